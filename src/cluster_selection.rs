@@ -1,7 +1,7 @@
-//! The cluster selection flags `--mdm` and `--context`, accepted before the noun or anywhere after it.
+//! The cluster selection flags `--mdm` and `--context`, accepted before the subcommand or anywhere after it.
 //!
 //! `up --mdm 3` has another meaning, and clap cannot exclude one command from a global option. So the flags are defined
-//! twice: at the top level, and as globals within each noun.
+//! twice: at the top level, and as globals within each subcommand.
 
 use std::path::PathBuf;
 
@@ -17,7 +17,7 @@ use crate::{
 /// hosts require TLS.
 const TLS_VARIABLE: &str = "PFLEX_TLS";
 
-/// The cluster selection flags after the noun.
+/// The cluster selection flags after the subcommand.
 #[derive(clap::Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Cluster selection")]
 pub(crate) struct Target {
@@ -29,7 +29,7 @@ pub(crate) struct Target {
     pub(crate) context: Option<String>,
 }
 
-/// The cluster selection flags before the noun.
+/// The cluster selection flags before the subcommand.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub(crate) struct TopTarget {
     #[arg(id = "top_mdm", long = "mdm", hide = true, value_name = "HOST:PORT,...")]
@@ -39,7 +39,7 @@ pub(crate) struct TopTarget {
 }
 
 impl TopTarget {
-    /// Merges both positions; flags after the noun win.
+    /// Merges the cluster selection flags given before and after the subcommand; those after it win.
     pub(crate) fn merge(self, inner: Target) -> Target {
         if inner.mdm.is_some() || inner.context.is_some() {
             return inner;
@@ -55,7 +55,7 @@ impl Target {
             tls.trust_ca(&dir).map_err(|error| Failure::new(Exit::Usage, format!("{source}: {error}")).cause(error))?;
         }
         let named = context::resolve(&self.flags(), variable, load)?;
-        // An explicit MDM list is not extended from the member cache.
+        // Add cached MDM addresses only if a context selected the cluster; an explicit MDM list is used as given.
         let by_name =
             self.mdm.is_some() || (self.context.is_none() && variable("PFLEX_MDM").is_some_and(|it| !it.is_empty()));
         Ok(if by_name { Members { mdm: named, cluster: None } } else { mdm_address_cache::complete(named) })
@@ -68,7 +68,7 @@ impl Target {
         pem.map_err(|error| Failure::io(format!("read {}", path.display()), error))
     }
 
-    /// Returns the source of the CA directory setting, and the directory.
+    /// Returns the directory with the cluster's CA certificate, and where it was configured, for error messages.
     fn tls_dir(&self) -> Option<(&'static str, PathBuf)> {
         let named = variable(TLS_VARIABLE).filter(|dir| !dir.is_empty()).map(|dir| (TLS_VARIABLE, PathBuf::from(dir)));
         named.or_else(|| Some(("context file", context::ca_dir(&self.flags(), variable, load)?)))

@@ -39,15 +39,15 @@ pub(crate) async fn run_confirmed<T>(
     change(session).await.map(Some)
 }
 
-/// Has the leader check the request that `change` sends, without executing it.
+/// Has the MDM leader check the request that `change` sends, without executing it.
 ///
-/// During an upgrade a check may be unavailable. That is a warning and no failure, since such dry runs have always
-/// passed.
+/// During an upgrade the leader may not support dry runs. That is only a warning, because such dry runs succeeded in
+/// earlier releases.
 pub(crate) async fn dry_run<T>(
     session: &Session,
     change: impl AsyncFnOnce(&Session) -> Result<T, Failure>,
 ) -> Result<(), Failure> {
-    // An older follower would not redirect a dry run to the leader.
+    // Find the MDM leader first: a follower of an older release would not redirect a dry run to it.
     mdm_read!(session, "find the leader", Freshness::Linearizable, AdminClient.list_domains(ListRequest::default()))?;
     match change(&session.dry_run()).await {
         Err(failure) if failure.is_unimplemented() => {

@@ -41,7 +41,7 @@ pub(crate) struct ContextFile {
     contexts: BTreeMap<String, Context>,
 }
 
-/// One cluster.
+/// A named cluster in the context file: its MDM addresses and how to connect.
 #[derive(Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 struct Context {
@@ -152,24 +152,24 @@ pub(crate) fn xdg_dir(variable: &str, below_home: &str) -> Result<PathBuf, Failu
 }
 
 impl ContextFile {
-    /// Reads the file; an absent one is empty.
+    /// Reads the context file; an absent one counts as empty.
     pub(crate) fn load(path: &Path) -> Result<Self, Failure> {
         let bytes = durable_file::read_if_exists(path)
             .map_err(|error| Failure::new(Exit::Failed, format!("{error}: {}", error.io())).cause(error))?
             .unwrap_or_default();
         let damaged = |why: String| {
             Failure::new(Exit::Usage, format!("context file {}: {why}", path.display()))
-                .remedy("fix it, remove it, or give --mdm")
+                .remedy("fix or remove the context file, or give --mdm")
         };
         let text = crate::text_file::decode(&bytes).map_err(damaged)?;
         toml::from_str(&text).map_err(|error| damaged(error.message().to_owned()))
     }
 
-    /// Edits the file under a lock, because several `up` commands on this host may write to it.
+    /// Edits the context file under a lock, because several `pflex up` commands on this host may write to it.
     pub(crate) fn change<T>(path: &Path, edit: impl FnOnce(&mut Self) -> T) -> Result<T, Failure> {
         let parent = path.parent().unwrap_or(Path::new("."));
         durable_file::create_dir(parent).map_err(|error| Failure::io(&error, error.io().kind().into()).cause(error))?;
-        // Continue unlocked on a file system without locks.
+        // Edit the context file without a lock if the file system has no locks.
         let lock = File::open(parent).and_then(|dir| dir.lock().map(|()| dir));
         let mut file = Self::load(path)?;
         let before = file.clone();
@@ -181,7 +181,7 @@ impl ContextFile {
         Ok(result)
     }
 
-    /// Replaces the file atomically.
+    /// Replaces the context file atomically.
     fn save(&self, path: &Path) -> Result<(), Failure> {
         let text = toml::to_string(self).expect("the context file serializes to TOML");
         durable_file::replace(path, text.as_bytes())
@@ -194,7 +194,7 @@ impl ContextFile {
         self.contexts.insert(name.to_owned(), Context { mdm, tls, console });
     }
 
-    /// As [`ContextFile::set`], for a cluster with its own CA.
+    /// Adds or replaces a context for a cluster with its own CA, and makes it current; see [`ContextFile::set`].
     pub(crate) fn set_secured(&mut self, name: &str, mdm: Vec<Endpoint>, tls: PathBuf) -> Option<String> {
         let before = self.set(name, mdm);
         if let Some(context) = self.contexts.get_mut(name) {
@@ -213,7 +213,7 @@ impl ContextFile {
         }
         if let (false, Some(tls), Some(first)) = (is_known, tls, mdm.first()) {
             let context = Context { mdm: mdm.to_vec(), tls: Some(tls.to_owned()), console: None };
-            // Another cluster may have the short name.
+            // The new context is named after the MDM's host, unless another cluster's context already has that name.
             let is_taken = self.contexts.contains_key(first.host());
             let name = if is_taken { first.to_string() } else { first.host().to_owned() };
             self.contexts.insert(name, context);
@@ -377,7 +377,7 @@ mod tests {
         assert_eq!((tls(&file, "a:1").as_deref(), tls(&file, "c:1")), (Some(dir), None));
         file.set_ca_dir(&members("b:1"), None);
         assert_eq!(tls(&file, "a:1"), None);
-        // A cluster without a context gets one, under a name that is not in use.
+        // A cluster without a context gets a new one, under a name that is not in use.
         file.insert("c", members("c:9"));
         file.set_ca_dir(&members("c:1,d:1"), Some(dir));
         assert_eq!((tls(&file, "d:1").as_deref(), tls(&file, "c:9")), (Some(dir), None));

@@ -14,10 +14,10 @@ use pflex_proto::pb::{
 use tokio::net::TcpStream;
 use tonic::{Response, Status};
 
-/// The outcome of a probe.
+/// The outcome of contacting a server or client directly at its management port.
 #[derive(Debug)]
 pub(crate) enum ProbeResult<T> {
-    /// The process serves; holds its statistics.
+    /// The process is serving, and returned these statistics.
     Serving(T),
     /// The connection was refused: the process is dead.
     Refused,
@@ -41,11 +41,11 @@ pub(crate) async fn client(endpoint: Endpoint, limit: Duration, tls: &TlsContext
     probe_endpoint(&endpoint, limit, call).await
 }
 
-/// Timeout for each process of a table; they are probed concurrently.
+/// Timeout for fetching one process's row of a statistics table; all are queried concurrently.
 const TABLE_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Probes the component `who` (`sds sds1`) for a table. A failure is reported on stderr and returns `None`, so that the
-/// other rows are still shown.
+/// Fetches the statistics of the process `who` (`sds sds1`) for a command's output. A failure is reported on stderr and
+/// returns `None`, so that the other rows are still shown.
 pub(crate) async fn for_table<'a, T, A: Future<Output = ProbeResult<T>>>(
     who: &str,
     addresses: Option<&Addresses>,

@@ -95,7 +95,7 @@ impl Failure {
         let what = what.to_string();
         let why = if status.message().is_empty() { status.code().description() } else { status.message() };
         let mut failure = Self::new(exit, format!("{what}: {}", strip_repeated_object(&what, why)));
-        // Prefer the MDM's own, more specific advice.
+        // Omit the generic advice if the MDM's message has its own, which follows a semicolon.
         failure.remedy = remedy.filter(|_| !why.contains("; ")).map(ToOwned::to_owned);
         failure.cause(status)
     }
@@ -110,7 +110,7 @@ impl Failure {
         status.is_some_and(|status| status.code() == Code::Unimplemented)
     }
 
-    /// The causes, outermost first, one a line; for `-v`.
+    /// The error's causes, outermost first, one per line; printed with `-v`.
     pub(crate) fn chain(&self) -> Vec<String> {
         let mut lines = Vec::new();
         let mut next = self.cause.as_deref().map(|cause| cause as &(dyn Error + 'static));
@@ -164,7 +164,7 @@ fn classify_reason(reason: Reason) -> (Exit, Option<&'static str>) {
         Reason::NotFound => (Exit::NotFound, Some("the matching `list` command shows what exists")),
         Reason::AlreadyExists => (Exit::Conflict, Some("choose another name")),
         Reason::InUse | Reason::ReportFirst | Reason::Precondition | Reason::NoCapacity => (Exit::Conflict, None),
-        Reason::StaleEpoch => (Exit::Conflict, Some("it was changed concurrently; run the command again")),
+        Reason::StaleEpoch => (Exit::Conflict, Some("the object was changed concurrently; run the command again")),
         Reason::LimitReached => (Exit::Conflict, Some("remove objects that are no longer needed")),
         Reason::OlderGeneration => (
             Exit::Conflict,
@@ -182,7 +182,7 @@ fn classify_reason(reason: Reason) -> (Exit, Option<&'static str>) {
         Reason::NotAllowed | Reason::NotLoggedIn => (Exit::NotAllowed, None),
         Reason::DeadlinePassed => (Exit::TimedOut, Some("nothing was changed; give a longer --timeout")),
         Reason::Overloaded => (Exit::Failed, Some("try again in a moment")),
-        Reason::Compacted => (Exit::Failed, Some("run it again")),
+        Reason::Compacted => (Exit::Failed, Some("run the command again")),
         Reason::Internal => (Exit::Failed, Some("see the MDM's log for details")),
     }
 }
@@ -198,7 +198,7 @@ fn classify_code(code: Code) -> (Exit, Option<&'static str>) {
         }
         Code::PermissionDenied | Code::Unauthenticated => (Exit::NotAllowed, None),
         Code::Unavailable => (Exit::Unreachable, Some("check that the MDMs are running and that --mdm lists them")),
-        // The transport reports a deadline of its own as a cancellation.
+        // The gRPC transport reports its own timeout as `Cancelled`.
         Code::DeadlineExceeded | Code::Cancelled => {
             (Exit::TimedOut, Some("a change may have been applied; check with `list`, or give a longer --timeout"))
         }
@@ -222,7 +222,7 @@ pub(crate) fn one_line(text: &str) -> String {
 mod tests {
     use super::*;
 
-    /// The whole mapping, because scripts depend on it.
+    /// Checks the exit status of every MDM error reason, because scripts depend on them.
     #[test]
     fn every_reason_has_its_exit_status() {
         let expected = [

@@ -28,7 +28,7 @@ use crate::{
     mdm_client::{Freshness, Session, mdm_read},
 };
 
-/// A token with less lifetime left is renewed, because it might expire in flight.
+/// A login's access token with less lifetime left is renewed, because it might expire in flight.
 const RENEW_MARGIN_MS: u64 = 30_000;
 const TOKEN_VARIABLE: &str = "PFLEX_TOKEN";
 
@@ -43,7 +43,7 @@ struct LoginsFile {
 
 /// The outcome of renewing a login.
 enum RenewOutcome {
-    /// The token needs no renewal yet.
+    /// The login's access token needs no renewal yet.
     StillValid,
     Renewed(Login),
     Expired,
@@ -62,7 +62,7 @@ pub(crate) struct Login {
 }
 
 impl Login {
-    /// Builds a login from a reply of these MDMs.
+    /// Builds a saved login from the MDMs' reply to a login request.
     pub(crate) fn new(reply: &LoginReply, mdm: Vec<Endpoint>) -> Self {
         let LoginReply { user, access_token, access_ms, refresh_token, .. } = reply.clone();
         Self { user, mdm, access_token, access_until_ms: wall_ms().saturating_add(access_ms), refresh_token }
@@ -90,13 +90,13 @@ pub(crate) async fn token(mdm: &MdmClient, patience: CallTimeouts) -> Result<Opt
             store(newer)?;
             Ok(access)
         }
-        // Continue without a token; if one is needed, the command's error says how to log in.
+        // Continue without a login token; if one is needed, the command's error says how to log in.
         RenewOutcome::Expired => {
             forget(&members)?;
             eprintln!("the login of {} has expired or was revoked", login.user);
             Ok(None)
         }
-        // If renewal failed, the command itself will report the cause.
+        // Use the current access token. If its renewal failed, the command's own request will report the cause.
         RenewOutcome::StillValid | RenewOutcome::Unknown => Ok(login.access_token.parse().ok()),
     }
 }
@@ -192,7 +192,7 @@ pub(crate) fn forget(mdm: &[Endpoint]) -> Result<(), Failure> {
 
 /// Drops the login of a previous cluster at these addresses, which the new cluster would reject.
 pub(crate) fn forget_stale(mdm: &[Endpoint]) {
-    // If the file is damaged or read-only, the next command that needs it says so.
+    // Ignore errors: if the logins file is damaged or read-only, the next command that needs it says so.
     if find(mdm).is_ok_and(|login| login.is_some()) {
         drop(forget(mdm));
     }
@@ -209,7 +209,7 @@ fn load() -> Result<LoginsFile, Failure> {
         .unwrap_or_default();
     toml::from_str(&String::from_utf8_lossy(&bytes)).map_err(|error| {
         Failure::new(Exit::Usage, format!("{}: {}", path.display(), error.message()))
-            .remedy("remove it, and log in again")
+            .remedy("remove the logins file, and log in again")
     })
 }
 

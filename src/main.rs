@@ -5,7 +5,7 @@
 //! [`console_client`] (calling the console), [`output`] and [`error`] (results), [`local`] (`up` and `down`),
 //! [`daemon`] (`mdm`, `sds`, `sdc`, `mgmt`).
 
-// First, because a macro is visible only below its definition.
+// Declared first, because its `eprintln!` macro is visible only to the modules below.
 #[macro_use]
 mod stderr;
 

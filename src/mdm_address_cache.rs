@@ -69,17 +69,17 @@ fn load() -> MdmCache {
 fn save(cache: &MdmCache) {
     let text = toml::to_string(cache).expect("the cache serializes to TOML");
     if let Some(path) = path().filter(|path| path.parent().is_some_and(std::path::Path::exists)) {
-        // Best effort: without the cache, the next command uses only its context.
+        // Best effort: without the cache, the next command uses only the MDM addresses in the context file.
         let _ = durable_file::replace(&path, text.as_bytes());
     }
 }
 
-/// Extends `named` with the cached MDMs of the same cluster.
+/// Extends the MDM addresses in `named` with the cached ones of the same cluster.
 pub(crate) fn complete(named: Vec<Endpoint>) -> Members {
     load().complete(named)
 }
 
-/// Caches the member list reported by a leader.
+/// Caches a cluster's MDM addresses, as reported by its leader.
 pub(crate) fn remember(id: ClusterId, members: Vec<Endpoint>) {
     let mut cache = load();
     if members.is_empty() || cache.clusters.iter().any(|cluster| cluster.id == id && cluster.mdm == members) {
@@ -89,7 +89,7 @@ pub(crate) fn remember(id: ClusterId, members: Vec<Endpoint>) {
     save(&cache);
 }
 
-/// Drops cached clusters with any of these addresses, after a cluster id mismatch.
+/// Drops cached clusters with any of these MDM addresses, after an MDM answered with another cluster id.
 pub(crate) fn forget(members: &[Endpoint]) {
     let mut cache = load();
     cache.forget(members);
@@ -125,7 +125,7 @@ mod tests {
         assert_eq!(cache.complete(members(&[3])), knows(&[3, 1, 2], Some(cluster(1))));
         assert_eq!(cache.complete(members(&[9])), knows(&[9], None));
         assert_eq!(cache.complete(members(&[8, 7])), knows(&[8, 7], None), "nothing by hearsay");
-        // One member was replaced.
+        // One MDM of the cluster was replaced.
         cache.record(cluster(1), members(&[2, 3, 4]));
         assert_eq!(cache.complete(members(&[2])), knows(&[2, 3, 4], Some(cluster(1))));
         assert_eq!(cache.complete(members(&[1])), knows(&[1], None), "it is no member any more");

@@ -27,7 +27,7 @@ use crate::{
 
 /// Default command timeout: longer than a Raft election plus one lost attempt, yet tolerable interactively.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout for each MDM in a stale read, so that a dead one does not delay the next.
+/// Timeout for each MDM in a read that any MDM may answer, so that a dead one does not delay trying the next.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Timeout of one attempt of a dry run, in which the leader copies its state and may wait for storage servers.
@@ -44,9 +44,9 @@ const MAX_CALLER_CHARS: usize = 128;
 /// The consistency level of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Freshness {
-    /// Linearizable, from the leader.
+    /// The MDM leader answers, with the latest committed state.
     Linearizable,
-    /// From any member, without a leader.
+    /// Any MDM answers, even without a leader; the result may be out of date.
     Stale,
 }
 
@@ -79,7 +79,7 @@ pub(crate) struct Session {
 #[derive(Debug, Default)]
 struct Login {
     token: Option<Bearer>,
-    /// A lookup that waited for an absent leader is not repeated at once.
+    /// When to look up the login again: a token renewal that waited for an absent MDM leader is not repeated at once.
     next_lookup: Option<Instant>,
 }
 
@@ -88,7 +88,7 @@ impl Session {
         Self { mdm: MdmClient::new(caller(), members, tls), timeout, trace, login: Arc::default(), is_dry_run: false }
     }
 
-    /// Creates a session for `members`, pinned to their cluster id if they have one.
+    /// Creates a client for the MDMs in `members`. If their cluster id is known, MDMs of other clusters reject it.
     pub(crate) fn for_members(members: Members, timeout: Duration, trace: Trace, tls: &TlsContext) -> Self {
         let session = Self::new(members.mdm, timeout, trace, tls);
         if let Some(cluster) = members.cluster {
@@ -110,13 +110,13 @@ impl Session {
         self.timeout
     }
 
-    /// Returns the same session with another timeout.
+    /// Returns a copy of this MDM client with another timeout.
     #[must_use]
     pub(crate) fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
     }
 
-    /// A session whose requests the leader checks and does not execute. Their replies are empty.
+    /// Returns an MDM client whose requests the leader checks but does not execute. Their replies are empty.
     #[must_use]
     pub(crate) fn dry_run(&self) -> Self {
         Self { is_dry_run: true, ..self.clone() }
@@ -166,7 +166,7 @@ impl Session {
         }
     }
 
-    /// Sends a mutating call, which is executed exactly once.
+    /// Sends a mutating call to the MDM leader, which executes it exactly once even if it is retried.
     pub(crate) async fn write<T, F, Fut>(&self, what: &str, call: F) -> Result<T, Failure>
     where
         T: Send,
@@ -189,7 +189,7 @@ impl Session {
         let mut last = Status::unavailable("no MDM answered");
         let members = self.mdm.members().len();
         let mut silent = false;
-        // A second round with more time, for a long list.
+        // Try each MDM briefly, then each again with more time, which a long list may need.
         for one in [MEMBER_TIMEOUT, self.timeout / u32::try_from(members.max(1)).unwrap_or(u32::MAX)] {
             for _ in 0..members {
                 let (endpoint, connection) = self.mdm.any_member();
@@ -233,8 +233,8 @@ impl Session {
             }
             MdmError::Refused(status) => {
                 if status::reason(&status) == Some(Reason::WrongCluster) {
-                    // An address belongs to another cluster: drop the cached members, so that the next command uses
-                    // only its context.
+                    // An MDM address now belongs to another cluster: drop the cached addresses, so that the next
+                    // command uses only those in the context file.
                     mdm_address_cache::forget(&self.mdm.members());
                 }
                 Failure::status(what, *status)

@@ -13,7 +13,7 @@ use crate::{
     text_file::decode,
 };
 
-/// Bounds the read, in case a disk is redirected to stdin by mistake.
+/// Maximum length of a password line, in case a disk is redirected to stdin by mistake.
 const MAX_LINE_BYTES: usize = 64 << 10;
 
 /// Flags that select where a password is read from.
@@ -44,7 +44,7 @@ impl PasswordArgs {
 }
 
 fn line() -> Result<String, Failure> {
-    /// `user passwd` reads two lines, and only the first has a byte-order mark.
+    /// Remembers stdin's encoding: `user passwd` reads two lines, and only the first has a byte-order mark.
     static LINES: Mutex<Lines> = Mutex::new(Lines { utf16_mark: None });
     LINES.lock().unwrap_or_else(PoisonError::into_inner).next(&mut io::stdin().lock())
 }
@@ -56,7 +56,7 @@ struct Lines {
 }
 
 impl Lines {
-    /// Spaces are part of a password; the byte-order mark and the line end are not.
+    /// Reads one password line. Spaces are part of the password; the byte-order mark and the line end are not.
     fn next(&mut self, input: &mut impl BufRead) -> Result<String, Failure> {
         let bytes = self.next_bytes(input).map_err(|error| Failure::io("read the password", error))?;
         let text = decode(&bytes).map_err(|why| Failure::new(Exit::Usage, format!("read the password: {why}")))?;

@@ -22,7 +22,7 @@ pub(crate) fn secret(given: &str) -> Result<String, Failure> {
             let text = text_file::read_from(io::stdin()).map_err(|error| failure("secret on standard input", error))?;
             Ok(text.trim().to_owned())
         }
-        // `$(cat FILE)` keeps the file's byte-order mark.
+        // Strip a byte-order mark, which a secret given as `$(cat FILE)` may start with.
         None => Ok(given.trim_start_matches('\u{feff}').trim().to_owned()),
     }
 }

@@ -17,7 +17,7 @@ use crate::error::Failure;
 pub(crate) struct Trace(Context);
 
 impl Trace {
-    /// Creates a trace from random ids. Commands are always sampled, because users ask about individual ones.
+    /// Creates a trace from random ids. Every command's trace is sampled, because users ask about individual commands.
     pub(crate) fn new(trace: u128, span: u64) -> Self {
         Self(Context::from_ids(trace, span).with_sampling())
     }

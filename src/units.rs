@@ -11,7 +11,7 @@ pub(crate) use pflex_common::{
     input::{parse_rate, parse_size},
 };
 
-/// The size of a volume, rounded up to whole blocks.
+/// Parses the size of a volume, rounded up to whole blocks.
 pub(crate) fn parse_volume_size(text: &str) -> Result<u64, String> {
     let size: VolumeSize = text.parse()?;
     print_note(size.note());
@@ -39,20 +39,20 @@ pub(crate) fn parse_host(text: &str) -> Result<String, String> {
     }
 }
 
-/// A duration above zero that may be days or months long. Warns of `30` and `6M`, which are seconds and minutes.
+/// Parses a positive duration that may be days or months long. Warns that `30` means seconds and `6M` minutes.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     parse_timeout(text).inspect(|_| warn_if_ambiguous(text))
 }
 
 /// Parses a timeout above zero. There is no ambiguity warning, because seconds and minutes are the expected units.
 pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
-    // Requests carry milliseconds, and 0 often means "forever" there.
+    // Reject less than 1 ms: requests carry milliseconds, and 0 often means "forever" there.
     Some(input::parse_duration(text)?)
         .filter(|duration| duration.as_millis() > 0)
         .ok_or_else(|| "the duration must be at least 1ms".to_owned())
 }
 
-/// A duration before now, or a date.
+/// Parses a point in time: a duration before now, or a date.
 pub(crate) fn parse_since(text: &str) -> Result<Since, String> {
     text.parse().inspect(|_| warn_if_ambiguous(text))
 }
@@ -60,6 +60,15 @@ pub(crate) fn parse_since(text: &str) -> Result<Since, String> {
 fn warn_if_ambiguous(text: &str) {
     if let Some(warning) = input::duration_warning(text) {
         eprintln!("warning: {warning}");
+    }
+}
+
+/// Formats a remaining lifetime for JSON values that scripts parse, so seconds are the largest unit.
+pub(crate) fn format_seconds(ms: u64) -> String {
+    match ms {
+        0..1_000 => format!("{ms} ms"),
+        _ if ms.is_multiple_of(1_000) => format!("{} s", ms / 1_000),
+        _ => format!("{}.{} s", ms / 1_000, ms % 1_000 / 100),
     }
 }
 

@@ -58,7 +58,7 @@ fn other_users_of_the_host_must_log_in_and_are_limited_by_their_role() {
     assert!(said.contains("pflex login"), "{said}");
     assert_eq!(run(None, "volume delete demo --yes", "").0, 5);
 
-    // NBD is protected too. An NBD server sends its greeting first.
+    // The NBD port must refuse other users too. An NBD server speaks first, so its greeting shows that it accepted.
     let port = cluster.at(8005).port();
     let greeted_as = |user: u32| {
         let hear = format!("exec 3<>/dev/tcp/127.0.0.1/{port} && head -c 8 <&3");
@@ -68,7 +68,8 @@ fn other_users_of_the_host_must_log_in_and_are_limited_by_their_role() {
     assert_eq!(greeted_as(0), "NBDMAGIC");
     assert_eq!(greeted_as(ANOTHER_USER), "");
 
-    // A gRPC server also sends first. The Raft port has no logins, and this cluster has no TLS.
+    // The Raft port must refuse other users too, although it has no logins and this cluster no TLS. A gRPC server
+    // speaks first, which shows that it accepted.
     let raft_answers = |user: u32| {
         let hear = format!("exec 3<>/dev/tcp/127.0.0.1/{} && head -c 1 <&3", cluster.at(8002).port());
         !Command::new("bash").args(["-c", &hear]).uid(user).output().unwrap().stdout.is_empty()
@@ -113,7 +114,7 @@ fn other_users_of_the_host_must_log_in_and_are_limited_by_their_role() {
     assert_eq!(run(None, "volume list", "").0, 5, "a role change ends the user's login");
     assert_eq!(run(None, "login alice --password-stdin", "correct horse\n").0, 0);
     assert_eq!(run(None, "volume create x --size 1GiB", "").0, 0);
-    // The refusals above may be recorded after this event, so search for it.
+    // Search the event log for this event: the refused requests above may be logged after it.
     let events = cluster.json("event list -o json");
     let event = events.as_array().unwrap().iter().find(|event| event["object"] == "volume x");
     let event = event.unwrap_or_else(|| panic!("{events}"));
@@ -127,7 +128,7 @@ fn other_users_of_the_host_must_log_in_and_are_limited_by_their_role() {
     cluster.expect(0, "key delete backup --yes");
     assert_eq!(run(Some(key.trim()), "volume list", "").0, 5);
 
-    // Users and keys survive a restart of the whole cluster.
+    // Users and API keys survive a restart of the whole cluster.
     let key = cluster.expect(0, "key create later --role monitor -o name");
     let dir = cluster.dir().display().to_string();
     assert_eq!(cluster.run("down --dir", &[&dir]).status.code(), Some(0));
@@ -137,7 +138,7 @@ fn other_users_of_the_host_must_log_in_and_are_limited_by_their_role() {
 
     cluster.expect(0, "cluster secure --undo");
     assert_eq!(run(None, "volume list", "").0, 0, "an unsecured cluster needs no login");
-    // Refusals are recorded in batches, a few seconds later.
+    // Refused requests reach the event log in batches, a few seconds later.
     let deadline = Instant::now() + Duration::from_secs(30);
     let events = loop {
         let events = cluster.expect(0, "event list --since 1h -o json");

@@ -18,7 +18,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).expect("messages are UTF-8")
 }
 
-/// Asserts the status, that stdout is empty, and that stderr is one line that has all of `parts`.
+/// Runs `pflex` and asserts its exit status, that stdout is empty, and that stderr is one line with all of `parts`.
 fn assert_refused(home: &Path, arguments: &str, status: i32, parts: &[&str]) {
     let output = pflex(home, arguments);
     let message = text(&output.stderr);
@@ -42,7 +42,7 @@ fn an_mdm_store_is_created_only_once() {
     let home = home.path();
     let sample = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/mdm.toml")).unwrap();
     let here = sample.replace("/var/lib/pflex/mdm", &home.join("mdm1").display().to_string());
-    // Nothing listens at this address, as in a new cluster whose members are not running yet.
+    // Nothing listens at this address, as in a new cluster whose MDMs are not running yet.
     let (config, nowhere) = (home.join("mdm.toml"), format!("127.0.0.1:{}", closed_port()));
     std::fs::write(&config, here.replace("10.0.0.", "127.0.0.").replace("127.0.0.1:8001", &nowhere)).unwrap();
     let init = format!("cluster init --config {}", config.display());
@@ -125,7 +125,7 @@ fn verbose_adds_the_causes() {
 #[test]
 fn a_taken_port_is_refused_before_anything_is_made() {
     let home = tempfile::tempdir().unwrap();
-    // Find an offset whose first MDM port this test can bind.
+    // Find a port offset at which this test can occupy the first MDM's port.
     let (offset, _listener) = (31_000..)
         .find_map(|offset: u16| Some((offset, TcpListener::bind(("127.0.0.1", 8_001 + offset)).ok()?)))
         .unwrap();
@@ -144,7 +144,7 @@ fn a_taken_port_is_refused_before_anything_is_made() {
 fn a_directory_of_something_else_is_refused_and_left_alone() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("cluster");
-    // Older builds put their first MDM in `mdm0`.
+    // Older builds put their first MDM in the directory `mdm0`.
     for name in ["mdm1", "mdm0"] {
         std::fs::create_dir_all(dir.join(name).join("precious")).unwrap();
         assert_refused(home.path(), &format!("up --dir {}", dir.display()), 4, &[name, "--dir"]);

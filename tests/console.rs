@@ -39,21 +39,21 @@ fn check_accessibility(browser: &Browser, url: &str, paths: &[&str]) {
     for path in paths {
         browser.open(&format!("{url}{path}"));
         browser.script(&axe, &[]);
-        // Include the collapsed sections.
+        // Expand the page's collapsed sections, so that they are checked too.
         browser.script("document.querySelectorAll('details').forEach(one => { one.open = true; })", &[]);
-        // The themes differ only in colours.
+        // The dark theme differs only in colours, so only the colour rules are checked there.
         for (theme, rules) in [("light", ""), ("dark", "cat.color")] {
             browser.set_theme(theme);
             found.extend(browser.violations(rules).into_iter().map(|line| format!("{path} ({theme}): {line}")));
         }
     }
-    // A planted violation proves that the check works.
+    // Add an image without alt text, to prove that the accessibility check can fail.
     browser.script("document.querySelector('main').append(new Image())", &[]);
     assert!(browser.violations("").iter().any(|line| line.starts_with("image-alt")));
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
-/// The pages that an administrator can open.
+/// The web console's pages that an administrator can open.
 const PAGES: [&str; 21] = [
     "/",
     "/alerts",
@@ -100,7 +100,7 @@ fn check_phone_layout(browser: &Browser, url: &str) {
     assert!(wide.is_empty(), "{}", wide.join("\n"));
 }
 
-/// Fetches JSON from the console with the browser's session.
+/// Fetches JSON from the web console's API, with the browser's login.
 fn api(browser: &Browser, path: &str) -> Value {
     browser.script("return fetch(arguments[0]).then(answer => answer.json())", &[path])
 }
@@ -205,7 +205,7 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     browser.wait_for("All data is safe.");
 }
 
-/// A restarted console has a gap in its samples, but keeps everything that it had stored.
+/// A restarted web console has a gap in its metric samples, but keeps everything that it had stored.
 #[test]
 fn a_restarted_console_keeps_its_sessions_alerts_and_samples() {
     let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
@@ -281,7 +281,7 @@ fn check_backup_download(cluster: &Cluster, url: &str) {
     assert!(rows > 0);
 }
 
-/// Disabling a user ends their session before its access token expires.
+/// Disabling a user logs them out of the web console before their access token expires.
 fn check_disabled_user_is_logged_out(cluster: &Cluster, url: &str) {
     let agent = ureq::Agent::config_builder().http_status_as_error(false).max_redirects(0).build().new_agent();
     let key = format!("Bearer {}", cluster.expect(0, "key create makes-users --role admin -o name").trim());
@@ -301,7 +301,7 @@ fn check_disabled_user_is_logged_out(cluster: &Cluster, url: &str) {
     }
 }
 
-/// The command line shows the same alerts, with no setup beyond `up`.
+/// Checks that the command line shows the web console's alerts, with no setup beyond `pflex up`.
 fn check_alert_commands(cluster: &Cluster) {
     let alerts = cluster.json("alert list -o json");
     let lost = alerts
@@ -334,7 +334,7 @@ fn check_alert_commands(cluster: &Cluster) {
     assert_eq!(cluster.run("alert test", &[]).status.code(), Some(4));
     // No console listens at this address.
     cluster.expect(6, "alert list --console http://127.0.0.1:1");
-    // All commands shared one login.
+    // The alert commands reused one console login instead of logging in each time.
     let events = cluster.json("event list -o json");
     let logins = events
         .as_array()

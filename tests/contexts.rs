@@ -14,7 +14,7 @@ const SMALL: &str = "--mdm 1 --sds 1 --sdc 0";
 /// The second cluster's ports are a multiple of this above those of the first.
 const PORT_STRIDE: u16 = 40;
 
-/// The cluster in the default directory of the same user.
+/// A second cluster of the same user, in the default directory of `pflex up`.
 struct DefaultCluster<'a>(&'a Cluster);
 
 impl Drop for DefaultCluster<'_> {
@@ -46,7 +46,7 @@ fn each_cluster_of_a_host_has_its_context_and_only_up_changes_the_current_one() 
     let volumes = |context: &str| other.expect(0, &format!("volume list -o name --context {context}"));
     let made = |name: &str| other.expect(0, &format!("volume create {name} --size 4MiB"));
 
-    // While it is the only cluster, it also answers to `local`, the only context name that older builds had.
+    // The only cluster on a host is also reachable as context `local`, the only name that older builds had.
     made("of-other");
     assert_eq!((volumes(&path), volumes("local")), ("demo\nof-other\n".into(), "demo\nof-other\n".into()));
 
@@ -61,7 +61,7 @@ fn each_cluster_of_a_host_has_its_context_and_only_up_changes_the_current_one() 
     assert_eq!(other.expect(0, "volume list -o name"), "demo\nof-other\n");
     assert_eq!(volumes("local"), "demo\nof-first\n");
 
-    // A stopped cluster stays current, so that commands meant for it never reach another cluster.
+    // A stopped cluster stays the current context, so that commands meant for it never reach another cluster.
     let output = other.run("down --dir", &[&path]);
     assert!(stderr(&output).contains(&format!("restart it with `pflex up --dir {path}`")), "{}", stderr(&output));
     let output = other.run("volume list --timeout 1s", &[]);
@@ -80,7 +80,7 @@ fn each_cluster_of_a_host_has_its_context_and_only_up_changes_the_current_one() 
 #[test]
 fn the_first_change_in_a_new_cluster_on_the_same_ports_works() {
     let cluster = Cluster::start_with("--mdm 3 --sds 1 --sdc 0");
-    // The command line remembers the cluster's id and members, and a login.
+    // These commands make the command line cache the cluster's id, its MDM addresses and a login.
     cluster.expect(0, "status");
     for words in ["user create alice --role admin", "login alice"] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));

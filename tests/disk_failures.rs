@@ -67,7 +67,7 @@ fn failed_disks_and_servers_are_rebuilt_on_the_remaining_ones() {
     });
     expect_static_data(&mut reader, STATIC_CHUNKS);
 
-    // Both servers return to PGs that no longer include them.
+    // Both servers restart after their replicas were rebuilt elsewhere, so no PG includes them any more.
     let _others = [cluster.start_daemon("sds2"), cluster.start_daemon("sds3")];
     wait_for_json(&cluster, "sds list", |rows| {
         rows.as_array().is_some_and(|rows| !rows.is_empty() && rows.iter().all(|row| row["alive"] == true))
@@ -128,7 +128,7 @@ fn a_running_server_adds_a_device_and_refuses_a_bad_one() {
     // After a restart the new device is still in service, and the bad one is still refused.
     cluster.kill("sds1");
     let _again = cluster.start_daemon("sds1");
-    // Wait for the new registration first: until then the MDM may not know that the old process died.
+    // Wait until the restarted server has registered: until then the MDM may not know that the old process died.
     wait_for_json(&cluster, "health", |_| cluster.registrations("sds1") > registrations);
     wait_for_json(&cluster, "device list --sds sds1", |rows| {
         rows.as_array().is_some_and(|rows| rows.len() == 2 && rows.iter().all(|row| row["in_service"] == true))
@@ -196,7 +196,7 @@ fn a_scrub_finds_and_repairs_a_corrupt_block_on_one_replica() {
     cluster.expect(0, "settings set scrub.rate_mib_s=0");
     let mut writer = disk(&cluster);
     for n in 0..16 {
-        // Whole chunks go straight to the data area.
+        // Write whole chunks, which bypass the journal and go straight to the device's data area.
         writer.write(n * MIB, &block(1_000 + n).repeat((MIB / BLOCK) as usize), false).expect("the write succeeds");
     }
     // Corrupt one replica of each of two blocks.
@@ -222,7 +222,7 @@ fn a_scrub_finds_and_repairs_a_corrupt_block_on_one_replica() {
     }
     let deadline = Instant::now() + TIMEOUT;
     let mut found = 0;
-    // A block that is still in memory is found only by a later scrub that reads it from disk.
+    // Repeat the scrub: a corrupt block that is still cached in memory is found only once it is read from disk.
     while found < 2 {
         cluster.expect(0, "pool scrub default --wait");
         let pool = cluster.json("pool show default -o json");

@@ -16,7 +16,7 @@ use kit::{
 };
 use pflex_jepsen::nbd::{NbdClient, NbdError};
 
-/// Long enough not to appear on a disk by chance.
+/// The plaintext to search for on the disks; long enough not to appear there by chance.
 const SECRET: &[u8] = b"the salaries of everybody in the company, 2026";
 
 fn text() -> Vec<u8> {
@@ -164,7 +164,7 @@ fn after_a_rotation_the_new_key_alone_opens_volumes_snapshots_and_clones() {
     let rotated: Vec<_> = rotated.as_array().unwrap().iter().map(|row| row["key"].as_str().unwrap()).collect();
     assert_eq!(rotated, ["new"; 3]);
     open.write(BLOCK, &text(), true).unwrap();
-    // Rotate the remaining volumes, as after an interruption.
+    // Rotate the keys of the remaining volumes, as after an interrupted rotation.
     refused(&cluster, &rotate("--all"), "the old key still wraps other@kept");
 
     key_file(&cluster, "client.key", "b");

@@ -11,11 +11,11 @@ use kit::{
 };
 use serde_json::Value;
 
-/// Too large to use the spare space.
+/// A write size too large for the spare space that a full pool still grants to small writes.
 const LARGE: usize = 512 << 10;
-/// Nearly the whole volume, which is as large as each of the two devices.
+/// The number of chunks to write: nearly the whole volume, which is as large as each of the two devices.
 const CHUNKS: u64 = 1_000;
-/// An offset beyond the range that the large writes fill.
+/// The offset of a simulated file system journal, beyond the range that the large writes fill.
 const JOURNAL: u64 = 1_010 * MIB;
 
 fn has_pool_reason(status: &Value, health: &str, severity: &str, part: &str) -> bool {

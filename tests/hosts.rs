@@ -6,7 +6,7 @@ use std::{fs, path::Path, process::Command};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 
-/// Starts each script, in a private network namespace. `$1` is the program, `$2` the directory.
+/// The start of each test script, which runs in a private network namespace. `$1` is pflex, `$2` the directory.
 const PROLOGUE: &str = r#"
 set -euo pipefail
 pflex=$1 dir=$2
@@ -26,7 +26,7 @@ finish() {
 trap 'finish $? "$BASH_COMMAND"' EXIT
 "#;
 
-/// Certificates and configurations are written by hand.
+/// Test script: sets up a cluster whose certificates and configurations are written by hand.
 const MANUAL_SETUP: &str = r#"
 export HOME=$dir PFLEX_MDM=10.99.0.1:8001,10.99.0.2:8001,10.99.0.3:8001
 
@@ -90,7 +90,7 @@ until "$pflex" device list -o json | grep -q '"incarnation": 2' && "$pflex" stat
 echo "secured and well"
 "#;
 
-/// Uses only `init` and join tokens: no certificate, UUID or configuration is written by hand.
+/// Test script: sets up a cluster with only `init` and join tokens; no certificate or configuration is handwritten.
 const JOINING: &str = r#"
 export HOME=$dir
 token() { "$pflex" cluster join-token create --timeout 60s -o name --role "$@"; }
@@ -225,7 +225,7 @@ done
 echo "joined and well"
 "#;
 
-/// TLS migration under IO of a plain-text cluster, as older builds created it.
+/// Test script: migrates a plain-text cluster, as older builds created it, to TLS while IO runs.
 const SECURING: &str = r#"
 export HOME=$dir PFLEX_MDM=10.99.0.1:8001,10.99.0.2:8001,10.99.0.3:8001
 well() { "$pflex" status --check; }
@@ -345,7 +345,7 @@ echo "$password" | "$pflex" login admin --password-stdin
 echo "encrypted and well"
 "#;
 
-/// Every process reads its wall clock from a file. `$faketime` is the library that does that.
+/// Test script for wrong clocks: every process reads its wall clock from a file, through the library `$faketime`.
 const CLOCKS: &str = r#"
 export HOME=$dir
 declare -A process
@@ -422,7 +422,7 @@ done
 echo "back and well"
 "#;
 
-/// The only MDM is lost with its certificates, twice.
+/// Test script: the only MDM is lost together with its certificates, twice.
 const LOST_MDMS: &str = r#"
 export HOME=$dir
 declare -A process

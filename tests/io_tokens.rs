@@ -1,4 +1,5 @@
-//! Tokens in a real cluster: invalid ones are refused, counted and reported, and no client ever has the secret.
+//! IO tokens in a real cluster: invalid ones are refused, counted and reported, and no client ever has the secret that
+//! signs them.
 
 mod kit;
 
@@ -34,7 +35,7 @@ fn open(token: Vec<u8>) -> OpenSession {
     OpenSession { volume: VOLUME, generation, token, renews: None }
 }
 
-/// Returns the counts of this test's refused tokens, by kind.
+/// Returns how many of this test's IO tokens the servers refused, by reason.
 fn counts(cluster: &Cluster) -> Option<[u64; 6]> {
     let rows = cluster.json("token refused -o json");
     let row = rows.as_array()?.iter().find(|row| row["sdc"] == "#77" && row["address"] == "127.0.0.1")?.clone();
@@ -78,7 +79,7 @@ fn invalid_tokens_are_refused_counted_and_reported_once_a_minute() {
             .expect("the server has a device");
         let device = DeviceId(device.try_into().expect("small"));
         let mut forger = Forger::connect(cluster.at(port), spy.cluster, device, (SDC, process()));
-        // The unaltered token opens a session, so each later refusal is due to the alteration alone.
+        // The server accepts the unaltered IO token, so each later refusal is due to the alteration alone.
         let (signed, token_key) = secret.sign(&token);
         let opened =
             eventually("the server knows the log time and the volume", || forger.open(&open(signed.clone())).ok());
@@ -136,7 +137,7 @@ fn invalid_tokens_are_refused_counted_and_reported_once_a_minute() {
     );
     assert_eq!(told[0]["severity"], "warning", "{told:?}");
     assert!(told.iter().any(|event| event["object"] == "sdc #77"), "{told:?}");
-    // The real client is unaffected, and no other source is reported.
+    // The real client's IO is unaffected, and only this test is reported as a sender of bad IO tokens.
     let mut disk = disk(&cluster);
     disk.write(0, &block(7), false).expect("the real client's IO succeeds");
     expect_block(&mut disk, 0, 7);
@@ -159,11 +160,11 @@ fn the_search_finds_every_encoding_across_read_boundaries() {
     assert!(!in_files(dir.path(), &encodings(&secret)), "a partial secret does not match");
 }
 
-/// I7. The secret can sign any token, so a client gets only tokens, and keys derived from a single token.
+/// The cluster's secret can sign any IO token, so a client gets only tokens, and keys derived from a single one (I7).
 #[test]
 fn a_client_has_no_secret_in_its_memory_or_files() {
     let cluster = Cluster::start();
-    // Restart them as children of the test, so that it may read their memory.
+    // Restart the MDM and the client as children of the test, so that it may read their memory.
     let [mdm, sdc] = ["mdm1", "sdc1"].map(|process| {
         cluster.kill(process);
         cluster.start_daemon(process)

@@ -53,7 +53,7 @@ fn a_cluster_with_directories_numbered_from_zero_still_works() {
     let output = cluster.up(0);
     assert!(stderr(&output).contains("starting mdm1 (in mdm0/)\n"), "{}", stderr(&output));
 
-    // New servers continue the old numbering.
+    // The directories of added servers continue the old numbering from 0.
     let grown = cluster.run("up --sds 3 --dir", &[&dir.display().to_string()]);
     assert_eq!(grown.status.code(), Some(0), "{}", stderr(&grown));
     assert!(stderr(&grown).contains("starting sds3 (in sds2/)\n"), "{}", stderr(&grown));

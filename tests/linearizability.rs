@@ -42,7 +42,7 @@ fn rounds(seed: u64) -> Vec<Round> {
     ]
 }
 
-/// Uses the build directory, which is on a real disk; /tmp may be a tmpfs.
+/// Creates a temporary directory under the build directory, which is on a real disk; /tmp may be a tmpfs.
 fn scratch() -> TempDir {
     let parent = Path::new(env!("CARGO_TARGET_TMPDIR"));
     fs::create_dir_all(parent).expect("cargo's temporary directory can be created");
@@ -82,7 +82,7 @@ fn io_continues_under_network_partitions() {
         return;
     }
     let checks = QUICK_SCENARIOS.map(|name| Scenario::named(name).expect("one of the checks")).to_vec();
-    // The stall limit is generous, because a strict one needs an otherwise idle machine.
+    // The limit on IO stalls is generous, because a strict one needs an otherwise idle machine.
     check_faults(seed(), 1, true, Faults::Checks { checks, stall_limit: Duration::from_secs(30) });
 }
 
@@ -143,7 +143,7 @@ fn check_run(config: &Config, scratch: TempDir) {
     };
     println!("{verdict}");
     if !good {
-        // Keep the history and the cluster's logs for diagnosis.
+        // Keep the recorded IO history and the daemons' logs for diagnosis.
         let kept = scratch.keep();
         panic!("seed {seed}: {verdict}\nhistory, logs and data are in {}", kept.display());
     }

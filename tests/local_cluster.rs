@@ -80,8 +80,8 @@ fn a_cluster_is_created_used_crashed_restarted_and_wiped() {
     assert_eq!(cluster.complete(&["sds", "show", "sds"]), ["sds1", "sds2"]);
     assert_eq!(cluster.complete(&["volume", "--mdm", "127.0.0.1:9", "show", ""]), [""; 0]);
 
-    // `status` sees a crash before the MDM does. `up` starts only the killed processes, and waits for their new
-    // incarnations instead of trusting the MDM's outdated state.
+    // `status` sees a crash before the MDM does. `up` starts only the killed processes, and waits until the new ones
+    // answer instead of trusting the MDM's outdated state.
     let untouched = cluster.pid("sds2");
     let (incarnation, registrations) = (cluster.incarnation("sds1"), cluster.registrations("sdc1"));
     cluster.kill("sds1");
@@ -121,7 +121,8 @@ fn a_cluster_is_created_used_crashed_restarted_and_wiped() {
     drop(by_hand);
     cluster.up(0);
 
-    // Without the MDM, commands fail within their timeout. A lost store is never recreated (S18).
+    // Without the MDM, commands fail within their timeout. A lost MDM store is never recreated, because the MDM could
+    // vote twice (S18).
     cluster.kill("mdm1");
     cluster.expect(6, "volume create x --size 4KiB --timeout 1s");
     let (data, aside) = (cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/aside"));
@@ -223,8 +224,8 @@ fn all_pgs(rows: &serde_json::Value, wanted: impl Fn(&serde_json::Value) -> bool
     rows.as_array().is_some_and(|rows| !rows.is_empty() && rows.iter().all(wanted))
 }
 
-/// S19: a replica that fell out of sync after the backup is still in sync in the backup, and a restore must not lose
-/// later writes because of that. S12: data is given up only by an explicit forced promotion.
+/// A metadata backup lists a replica as in sync that fell behind later; a restore must not lose the later writes
+/// because of that (S19). Data is given up only by an explicit forced promotion (S12).
 #[test]
 fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
     let cluster = Cluster::start();
@@ -256,7 +257,7 @@ fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
     cluster.wait_for_success("status --check");
     assert_eq!(cluster.read(), 2);
 
-    // The replicas are equal again, so sds2 alone serves the same data.
+    // The replicas are in sync again, so sds2 alone serves the same data.
     cluster.kill("sds1");
     assert_eq!(cluster.read(), 2);
     cluster.write(3);

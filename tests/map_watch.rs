@@ -1,6 +1,7 @@
-//! Map watchers receive every change once and in order while leaders are killed, with real processes.
+//! Watchers of the cluster map receive every change once and in order while MDM leaders are killed, with real
+//! processes.
 //!
-//! `PFLEX_SEED` reproduces the corruptions that are planted in the histories to test the checker.
+//! `PFLEX_SEED` reproduces the corruptions that are planted in the recorded updates to test the checker.
 
 mod kit;
 #[path = "../mdm-raft/tests/api/testing/watch_history.rs"]
@@ -30,11 +31,11 @@ const KILLS: usize = 4;
 /// Just below the cluster's limit of 1,024 domains.
 const MAX_DOMAINS: usize = 1_000;
 const RETRY_POLICY: CallTimeouts = CallTimeouts::within(Duration::from_secs(60));
-/// Timeout for an idle stream. MDMs send a message every second.
+/// Timeout for an idle stream of cluster map updates. MDMs send a message every second.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Watches the map until revision `goal`, resuming after each break, and records the updates in a shared history. If
-/// `roams`, each new stream uses the next member, as clients do.
+/// Watches the cluster map until revision `goal`, resuming after each break, and records the updates. If `roams`, each
+/// new stream uses the next MDM, as clients do.
 async fn follow(members: Vec<Endpoint>, first: usize, roams: bool, goal: Arc<AtomicU64>, history: Arc<Mutex<History>>) {
     let newest = || history.lock().expect("the lock is not poisoned").newest;
     let there = || {
@@ -106,7 +107,7 @@ fn watchers_receive_every_change_once_and_in_order_while_leaders_are_killed() {
     for round in 0..KILLS {
         let leader = cluster.json("cluster status")["leader"].as_u64().expect("there is a leader");
         cluster.kill(&format!("mdm{leader}"));
-        // Commit a change under the new leader before the killed member returns.
+        // Commit a change under the new leader before the killed MDM returns.
         cluster.expect(0, &format!("domain create between-{round}"));
         cluster.up(0);
     }
@@ -117,8 +118,8 @@ fn watchers_receive_every_change_once_and_in_order_while_leaders_are_killed() {
             made.extend(writer.await.expect("the writer does not panic"));
         }
         let client = MdmClient::new("last", members, &TlsContext::plaintext());
-        // A restarted member retains few changes, so lagging watchers get a full map. Write until the histories have
-        // enough updates to corrupt.
+        // A restarted MDM retains few map changes, so lagging watchers get a full map instead. Make changes until
+        // enough updates are recorded for the test to corrupt some.
         for n in 0.. {
             if can_be_mutated(&so_far(), &made) {
                 break;
@@ -129,7 +130,7 @@ fn watchers_receive_every_change_once_and_in_order_while_leaders_are_killed() {
             assert!(made.len() < MAX_DOMAINS, "no watcher received enough updates");
         }
         let revision = cluster.json("cluster status")["revision"].as_u64().expect("a number");
-        // Not every log entry changes the map, so make one more change after the goal.
+        // Not every Raft log entry changes the cluster map, so make one more change after the watchers' goal revision.
         goal.store(revision, Ordering::Release);
         create_domain(&client, "after").await;
         for watcher in watchers {

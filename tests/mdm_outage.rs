@@ -14,7 +14,7 @@ use kit::{
 };
 use pflex_jepsen::nbd::NbdClient;
 
-/// The length of the MDM outage. A token is valid for 60 s, of which at least 45 s remain.
+/// The length of the MDM outage. An IO token is valid for 60 s, of which at least 45 s remain when it begins.
 const OUTAGE: Duration = Duration::from_secs(30);
 const BLOCK: usize = 4096;
 
@@ -52,7 +52,8 @@ fn a_client_serves_and_restarts_without_mdms_but_a_copy_of_it_does_not() {
     let stats = || cluster.json("sdc stats sdc1 -o json")[0].clone();
     let before = stats();
 
-    // IO continues without a quorum, and while a new leader issues tokens whose log time the servers do not know yet.
+    // IO continues without an MDM quorum, and while a new leader issues IO tokens stamped with a Raft log time that the
+    // servers have not seen yet.
     let kept = cluster.dir().join("sdc1/data/kept-tokens");
     let modified =
         || std::fs::metadata(&kept).and_then(|file| file.modified()).expect("the client persists its tokens");
@@ -88,7 +89,7 @@ fn a_client_serves_and_restarts_without_mdms_but_a_copy_of_it_does_not() {
         assert!(copied.expect("cp runs").success());
         drop(disk);
         cluster.kill("sdc1");
-        // The lock and the ports are released when the client's last thread exits.
+        // The pid file lock and the ports are released only when the killed client's last thread exits.
         let lock = std::fs::File::open(cluster.dir().join("sdc1/pid")).expect("the client wrote its pid file");
         eventually("the killed client is gone", || lock.try_lock().is_ok().then_some(()));
         drop(lock);
@@ -132,7 +133,7 @@ fn a_client_serves_and_restarts_without_mdms_but_a_copy_of_it_does_not() {
         assert!(nobody.is_err(), "the copied client exports no volume");
         drop(_copied);
 
-        // The MDMs return. The client registers and gets new tokens, and IO continues on the same connection.
+        // The MDMs return. The client registers and gets new IO tokens, and IO continues on the same connection.
         let _mdms: Vec<_> = (1..=3).map(|n| cluster.start_daemon(&format!("mdm{n}"))).collect();
         eventually("the MDMs are back", || cluster.run("cluster status", &[]).status.success().then_some(()));
         let asked = modified();

@@ -8,13 +8,13 @@ use pflex_common::telemetry::{
     metrics::{Kind, Table, docs_page, openmetrics},
 };
 
-/// Returns the tables common to all processes, then those of each component.
+/// Returns the metric definitions common to all processes, then those of each component.
 fn tables() -> Vec<Table> {
     let components = [pflex_mdm::metrics::TABLE, pflex_sds::metrics::TABLE, pflex_sdc::metrics::TABLE];
     telemetry::tables().into_iter().chain(components).collect()
 }
 
-/// `make metrics-page` sets the variable.
+/// With `PFLEX_WRITE_METRICS_PAGE`, which `make metrics-page` sets, this test rewrites `docs/metrics.md`.
 #[test]
 fn the_metrics_page_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/metrics.md");

@@ -36,7 +36,7 @@ fn servers_without_their_data_directories_lose_nothing_and_serve_when_these_are_
     for name in SERVERS {
         cluster.kill(name);
         std::fs::rename(data(name), aside(name)).expect("the data directory is not in use");
-        // An empty mount point.
+        // An empty data directory stands in for a file system that is not mounted.
         std::fs::create_dir(data(name)).expect("the mount point is created");
     }
     let _running = SERVERS.map(|name| cluster.start_daemon(name));
@@ -49,8 +49,8 @@ fn servers_without_their_data_directories_lose_nothing_and_serve_when_these_are_
     }
     assert!(cluster.expect(0, "status").contains("check that the data directory is mounted"));
     assert!(cluster.expect(0, "event list -o json").contains("device.refused"));
-    // Servers without an open device confirm maps too. Otherwise the unmap would fail: their tokens outlast its
-    // timeout.
+    // Servers without an open device must still confirm new cluster maps. Otherwise the unmap below would wait for the
+    // client's IO tokens to expire, and time out.
     cluster.expect(0, "volume create other --size 1MiB");
     cluster.expect(0, "volume map other sdc1 --wait");
     let unmapped = cluster.run("volume unmap other sdc1 --yes", &[]);

@@ -35,7 +35,7 @@ fn io_until(over: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
     }
 }
 
-/// Returns the id and state of each generation of the secret.
+/// Returns the id and state of each version of the secret that signs IO tokens.
 fn keys(cluster: &Cluster) -> Vec<(u64, String)> {
     let status = cluster.json("cluster status");
     let keys = status["keys"].as_array().expect("a list");
@@ -44,7 +44,8 @@ fn keys(cluster: &Cluster) -> Vec<(u64, String)> {
     keys.iter().map(|key| (number(key), state(key))).collect()
 }
 
-/// A full rotation, until the old secret is dropped one token lifetime later. Takes a little over a minute.
+/// Rotates the secret that signs IO tokens, until the old one is dropped a token lifetime later. Takes a little over a
+/// minute.
 #[test]
 fn the_secret_is_rotated_under_io_and_no_operation_fails() {
     let cluster = Cluster::start_with("--mdm 3 --sds 2 --sdc 1");
@@ -70,7 +71,7 @@ fn the_secret_is_rotated_under_io_and_no_operation_fails() {
         println!("signing after {} ms", began.elapsed().as_millis());
         wait(&[(2, "signing")]);
         println!("the old secret was dropped after {} ms", began.elapsed().as_millis());
-        // IO now uses tokens of the new generation.
+        // IO now uses tokens signed with the new secret.
         let before = done.load(Ordering::Relaxed);
         let tokens = cluster.json("token list -o json");
         assert_eq!(tokens[0]["key_id"].as_u64(), Some(2), "{tokens}");

@@ -83,7 +83,7 @@ fn each_operation_of_a_per_io_volume_has_its_own_token_through_faults() {
     assert!(audit.contains("intact"), "{audit}");
 }
 
-/// A client that signs its own tokens, with one session at the device of sds1.
+/// A test client that signs its own IO tokens, with one connection to the device of server sds1.
 struct Client {
     forger: Forger,
     secret: Secret,
@@ -95,7 +95,7 @@ struct Client {
 }
 
 impl Client {
-    /// `boot` must increase with each call.
+    /// Connects the test client. `boot` counts its simulated restarts, and must increase with each call.
     fn open(cluster: &Cluster, spy: &Spy, boot: u64) -> Self {
         let (key, bytes) = spy.secrets()[0];
         let secret = Secret::new(KeyId(key), &bytes);
@@ -127,7 +127,7 @@ impl Client {
         Self { forger, secret, session: opened.session, key, sequence: 0, token, device }
     }
 
-    /// A token for one read of the first block of a chunk.
+    /// Signs a single-use IO token for reading the first block of a chunk.
     fn sign(&self, id: u64, chunk: u64, incarnation: u64) -> Vec<u8> {
         let plan = Plan { device: self.device, incarnation: Incarnation(incarnation), operation: OperationId(0) };
         let token = Token {
@@ -166,7 +166,7 @@ fn epochs(cluster: &Cluster) -> Vec<u64> {
     pg_epochs.as_array().expect("a list").iter().map(|group| number(group, "epoch")).collect()
 }
 
-/// A restart invalidates all earlier tokens, so a server need not persist which ones were used (S21).
+/// A server's restart invalidates all earlier single-use IO tokens, so it need not persist which were used (S21).
 #[test]
 fn a_token_is_accepted_once_and_not_by_the_next_incarnation_of_its_device() {
     let cluster = Cluster::start_with("--mdm 3 --sds 3 --sdc 1");
@@ -187,14 +187,15 @@ fn a_token_is_accepted_once_and_not_by_the_next_incarnation_of_its_device() {
     let spare = client.sign(ids.next().expect("enough"), chunk, before);
 
     cluster.kill("sds1");
-    // `up` would wait for a healthy cluster, which never happens because the spy sends no heartbeats.
+    // Start the server directly: `pflex up` would wait for a healthy cluster, but the test's fake server never sends
+    // heartbeats.
     let _back = cluster.start_daemon("sds1");
     let now = eventually("the server has restarted", || Some(cluster.incarnation("sds1")).filter(|now| *now > before));
     let mut client = Client::open(&cluster, &spy, 2);
     for (token, what) in [(&used, "already used"), (&spare, "issued before the restart")] {
         assert_eq!(client.read(&pg_epochs, chunk, token), Err(RefusalCode::NotReady), "{what}");
     }
-    // A token for the new incarnation is accepted, whichever replica is the primary by now.
+    // An IO token issued for the restarted device is accepted, whichever replica is the primary by now.
     let fresh = client.sign(ids.next().expect("enough"), chunk, now);
     let taken = client.read(&pg_epochs, chunk, &fresh);
     assert_ne!(taken, Err(RefusalCode::NotAllowed));

@@ -29,9 +29,9 @@ fn pgs_split_under_io_and_while_a_server_is_down() {
         let rows = cluster.json("pg list -o json");
         assert_eq!(rows.as_array().map(Vec::len), Some(2 * INITIAL_PGS));
         wait_for_json(&cluster, "pg list", all_pgs_active);
-        // A split copies no data.
+        // A PG split copies no data, so no rebuild is listed.
         assert_eq!(cluster.json("rebuild list -o json").as_array().map(Vec::len), Some(0));
-        // A server misses the next split, and returns with its chunks still in the old PGs.
+        // A server misses the next PG split, and returns with its chunks still in the old PGs.
         cluster.kill("sds2");
         wait_for_json(&cluster, "sds show sds2", |row| row["alive"] == false);
         cluster.expect(0, &format!("pool set-pgs default {}", 4 * INITIAL_PGS));

@@ -59,7 +59,8 @@ fn adding_and_draining_servers_never_degrades_a_pg() {
         cluster.expect(0, &format!("device drain {device} --wait --timeout 120s"));
         let after = cluster.json("pg list -o json");
         let within = count_moved_primaries(&before, &after, &format!("sds2/{device}"), &format!("sds2/{sibling}"));
-        // Such a resync uses a connection from the server to its own address.
+        // A replica that moves between two devices of one server is copied over a connection to that server's own
+        // address.
         assert!(within > 0, "no primary replica moved to the other device of its server");
         cluster.expect(0, &format!("device remove {device} --yes"));
         fourth

@@ -60,7 +60,7 @@ fn the_check_of_a_block_finds_what_is_torn_misplaced_or_lost() {
     let mut misplaced = whole.clone();
     misplaced[..SECTOR].copy_from_slice(&sector(5, 9));
     assert!(write_numbers(&misplaced).is_err());
-    // A read-modify-write of the whole block would undo another client's write like this.
+    // Simulate a lost update, as if a read-modify-write of the whole block had undone another client's write.
     let mut lost = whole;
     lost[2 * SECTOR..3 * SECTOR].copy_from_slice(&sector(2, 8));
     assert_ne!(write_numbers(&lost).expect("nothing is torn")[2], 9);

@@ -16,7 +16,7 @@ use pflex_jepsen::nbd::NbdClient;
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// One block in each of this many chunks reaches every server.
+/// Writing one block in each of this many chunks sends IO to every server.
 const CHUNKS: u64 = 32;
 
 fn write_and_read_all(disk: &mut NbdClient) {
@@ -38,7 +38,7 @@ fn behind_relay(cluster: &Cluster, process: &str, renamed: Vec<(SocketAddr, Sock
     cluster.kill(process);
     let config = fs::read_to_string(dir.join("config.toml")).unwrap();
     fs::write(dir.join("config.toml"), config.replace(&mdm.to_string(), &relay.address().to_string())).unwrap();
-    // The remembered MDM addresses would bypass the relay.
+    // Delete the process's cached MDM addresses, which would bypass the test's relay.
     drop(fs::remove_file(dir.join("data/mdms")));
     let starts = cluster.registrations(process);
     let restarted = cluster.start_daemon(process);
@@ -91,7 +91,7 @@ fn a_request_that_still_waits_is_the_longest_stall_and_is_named() {
     wait_for_json(&cluster, "status", |status| status["health"] == "ok");
 }
 
-/// Starts each script. `$1` is the program, `$2` an empty directory.
+/// The start of each test script. `$1` is the pflex binary, `$2` an empty directory.
 const PROLOGUE: &str = r#"
 set -euo pipefail
 pflex=$1

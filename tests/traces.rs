@@ -24,7 +24,7 @@ use opentelemetry_proto::tonic::{
 use pflex_common::net::TlsContext;
 use tonic::{Request, Response, Status};
 
-/// Enough writes that some are sampled at the rate of 1 %.
+/// Enough writes that some are traced at the sampling rate of 1 %.
 const WRITES: u64 = 2_000;
 
 /// The received spans, each with the process that sent it.
@@ -53,7 +53,7 @@ impl TraceService for Collector {
 }
 
 impl Collector {
-    /// Listens until the process ends.
+    /// Starts an OTLP trace collector, which listens until the test process ends.
     fn start() -> (Self, SocketAddr) {
         let collector = Self::default();
         let service = TraceServiceServer::new(collector.clone());

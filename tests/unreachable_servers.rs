@@ -17,7 +17,7 @@ use kit::{
 use pflex_jepsen::nbd::NbdClient;
 use serde_json::Value;
 
-/// One block in each of this many chunks reaches every server.
+/// Writing one block in each of this many chunks sends IO to every server.
 const CHUNKS: u64 = 64;
 
 fn write_all(disk: &mut NbdClient, stamp: u64) {
@@ -40,7 +40,7 @@ fn open(cluster: &Cluster, port: u16, volume: &str) -> NbdClient {
     eventually(&format!("{volume} is exported"), || NbdClient::open(cluster.at(port), volume, TIMEOUT).ok())
 }
 
-/// Returns the status reasons that are about clients.
+/// Returns the cluster's health warnings that are about clients.
 fn client_reasons(status: &Value) -> Vec<String> {
     let reasons = status["reasons"].as_array().into_iter().flatten();
     let of_clients =
@@ -64,7 +64,7 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
     let text = std::fs::read_to_string(&config).expect("the client has a configuration");
     let text = text.replace(&mdm.to_string(), &to_mdm.address().to_string());
     std::fs::write(&config, text).expect("the configuration is writable");
-    // The remembered MDM address would bypass the relay.
+    // Delete the client's cached MDM addresses, which would bypass the test's relay.
     drop(std::fs::remove_file(cluster.dir().join("sdc1/data/mdms")));
     let _client = cluster.start_daemon("sdc1");
     let mut disk = open(&cluster, 8_005, "demo");

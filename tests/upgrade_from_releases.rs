@@ -13,7 +13,7 @@ use std::{
 
 use pflex_jepsen::nbd::NbdClient;
 
-/// The directory in which `scripts/test/released-sample.sh` created the samples.
+/// The directory in which `scripts/test/released-sample.sh` created the sample clusters of earlier releases.
 const MADE_IN: &str = "/tmp/released";
 const MIB: usize = 1 << 20;
 
@@ -21,7 +21,7 @@ fn unpack(sample: &str, into: &Path) {
     let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(sample);
     let unpacked = Command::new("tar").arg("-xzf").arg(sample).arg("-C").arg(into).status().unwrap();
     assert!(unpacked.success());
-    // The configurations contain absolute paths.
+    // The sample cluster's configurations contain absolute paths, which must point to the new directory.
     for entry in fs::read_dir(into).unwrap() {
         let config = entry.unwrap().path().join("config.toml");
         if let Ok(text) = fs::read_to_string(&config) {
@@ -80,8 +80,8 @@ impl Drop for Sample {
     }
 }
 
-/// Checks that the sample has all its data, upgrades to the current formats, and still has its data after a restart.
-/// Its port offset is below those of the other tests.
+/// Starts a cluster written by an earlier release, and checks that it has all its data, upgrades to the current
+/// formats, and survives a restart. Its port offset is below those of the other tests.
 fn check_upgrade(commit: &str, port_offset: u16, users: &str, release: &str) {
     let sample = Sample { home: tempfile::tempdir().unwrap(), dir: tempfile::tempdir().unwrap() };
     unpack(&format!("{commit}.tar.gz"), sample.dir.path());
@@ -119,13 +119,14 @@ fn check_upgrade(commit: &str, port_offset: u16, users: &str, release: &str) {
         sample.expect(0, &format!("cluster upgrade-check --to {release} --wait"));
     }
     for store in ["mdm1/data/raft.db", "mdm1/data/state-0000000001", "sds1/data/sds_local.db"] {
-        // The first release counted directories from 0.
+        // The first release numbered the daemons' directories from 0, so try both names.
         let places = [store.to_owned(), store.replacen('1', "0", 1)].map(|store| sample.dir.path().join(store));
         assert_uncompressed(places.iter().find(|store| store.exists()).unwrap());
     }
 }
 
-/// Some builds of 0.1.0 cannot read compressed tables, so compression would prevent a downgrade.
+/// Asserts that an MDM store is not compressed: some builds of 0.1.0 could not read it, which would prevent a
+/// downgrade.
 fn assert_uncompressed(store: &Path) {
     let names = fs::read_dir(store).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let options = fs::read_to_string(store.join(names.filter(|name| name.starts_with("OPTIONS-")).max().unwrap()));

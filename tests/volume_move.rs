@@ -1,4 +1,4 @@
-//! Volume moves between pools, under IO and while processes are killed. Their layers survive the loss of the MDMs.
+//! Volume moves between pools, under IO and while processes are killed. Moved data survives the loss of the MDMs.
 
 mod kit;
 
@@ -50,8 +50,8 @@ fn expect_marked(cluster: &Cluster, volume: &str, stamp: u64) {
     expect_block(&mut disk, MARK, stamp);
 }
 
-/// Leaves mark 3 in `demo`, mark 1 in its snapshot `a` and in that snapshot's clone `copy`, and a trimmed mark in
-/// snapshot `b`.
+/// Writes a marker block with a different value per version: 3 in volume `demo`, 1 in its snapshot `a` and in that
+/// snapshot's clone `copy`, and trimmed in snapshot `b`.
 fn make_history(cluster: &Cluster) -> NbdClient {
     let mut disk = disk(cluster);
     write_static_data(&mut disk, STATIC_CHUNKS);
@@ -105,7 +105,7 @@ fn a_move_goes_on_when_its_target_a_source_and_the_leader_are_killed() {
         third
     });
     expect_history(&cluster);
-    // The volume no longer depends on the old pool.
+    // The moved volume no longer depends on the old pool, so that pool's servers may die.
     cluster.kill("sds2");
     expect_marked(&cluster, "demo", 3);
 }
@@ -121,7 +121,7 @@ fn a_move_into_a_full_pool_is_cancelled_and_frees_its_space() {
     });
     let moved = |volume: &str| cluster.run(&format!("volume move {volume} --pool other --wait"), &[]).status.code();
 
-    // The volume fits when its move is admitted, and outgrows the pool while the pool's server is down.
+    // The volume fits the destination pool when its move starts, and outgrows it while that pool's server is down.
     write_static_data(&mut large, 1);
     drop(third);
     cluster.expect(0, "volume move large --pool other");
@@ -175,7 +175,7 @@ fn a_volume_survives_the_restore_in_a_pool_and_on_a_server_that_the_backup_lacks
     wait_for_json(&cluster, "cluster status", |status| status["awaited_sds"] == serde_json::json!(["sds3"]));
     let refusal = kit::stderr(&cluster.run("cluster end-recovery", &[]));
     assert!(refusal.contains("nowhere else: demo") && refusal.contains("--without sds3"), "{refusal}");
-    // The procedure of 0.3.0 needed this step.
+    // The restore procedure of release 0.3.0 added the server again; that must still work.
     cluster.expect(0, "sds add sds3 --domain default");
     let _third = cluster.start_daemon("sds3");
     end_recovery(&cluster);
@@ -206,7 +206,7 @@ fn a_volume_survives_the_restore_on_a_device_that_went_to_a_new_pool() {
 fn layers_newer_than_the_backup_return_with_late_servers() {
     let cluster = Cluster::start();
     let backup = back_up(&cluster);
-    // sds1 misses all later writes, but is in sync according to the backup.
+    // sds1 misses all later writes, but is in sync according to the metadata backup.
     cluster.kill("sds1");
     make_history(&cluster);
     expect_history(&cluster);

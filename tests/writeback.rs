@@ -85,7 +85,7 @@ fn start() -> Cluster {
     cluster
 }
 
-/// The restarted processes, by name.
+/// The daemons that the test has restarted, by name.
 #[derive(Default)]
 struct Restarted(BTreeMap<&'static str, Daemon>);
 
@@ -120,7 +120,7 @@ fn flush_fails_exactly_when_unflushed_writes_may_be_lost() {
     write(&mut writer, 1, false);
     writer.flush().expect("both replicas flush to disk");
 
-    // One replica at a time: the other keeps the writes in memory, so FLUSH succeeds.
+    // Kill one replica's server at a time: the other keeps the unflushed writes in memory, so FLUSH succeeds.
     for process in ["sds1", "sds2"] {
         write(&mut writer, 2, false);
         again.restart(&cluster, &[process]);
@@ -130,27 +130,28 @@ fn flush_fails_exactly_when_unflushed_writes_may_be_lost() {
         expect(&mut writer, 3);
     }
 
-    // Both replicas at once, with no unflushed writes: flushed and FUA writes survive.
+    // Kill both replicas' servers at once, with no unflushed writes: flushed and FUA writes survive.
     write(&mut writer, 4, true);
     again.restart(&cluster, &["sds1", "sds2"]);
     wait_until_in_sync(&cluster);
     writer.flush().expect("FUA writes leave nothing to flush");
     expect(&mut writer, 4);
 
-    // Both replicas at once, with unflushed writes: these may be lost, so FLUSH must fail.
+    // Kill both replicas' servers at once, with unflushed writes: these may be lost, so FLUSH must fail.
     write(&mut writer, 5, false);
     again.restart(&cluster, &["sds1", "sds2"]);
     wait_until_in_sync(&cluster);
     let said = writer.flush().expect_err("every replica lost these unflushed writes");
     assert!(writer.read(0, &mut [0; BLOCK]).is_err(), "after {said} the export is closed for this connection");
 
-    // A new connection starts without unflushed writes.
+    // A new NBD connection starts without unflushed writes, so its FLUSH succeeds.
     let mut writer = disk(&cluster);
     write(&mut writer, 6, false);
     writer.flush().expect("writes of the new connection are flushed");
     expect(&mut writer, 6);
 
-    // The client restarts too. Its next incarnation still knows which volatility ids its unflushed writes depend on.
+    // The client restarts too. It must still know which servers' memory held its unflushed writes, to detect their
+    // loss.
     write(&mut writer, 7, false);
     again.restart(&cluster, &["sdc1"]);
     let mut writer = disk(&cluster);

@@ -1,4 +1,4 @@
-//! Compiles the few messages of etcd's API that the load needs, as `proto/build.rs` does ours.
+//! Compiles the few messages of etcd's API that the benchmark needs, as `proto/build.rs` does for pflex's own.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");

@@ -24,7 +24,7 @@ pub(crate) const VOLUME: &str = "jepsen";
 const SDS: u32 = 3;
 /// The clients' IO timeout. Longer than the SDC's IO deadline (120 s), so that its error reply arrives first.
 const IO_TIMEOUT: Duration = Duration::from_secs(150);
-/// The process id for the final reads; no workload client uses it.
+/// The client id under which the final verification reads are recorded; no workload client uses it.
 const LAST_READER: ProcessId = ProcessId(u32::MAX);
 /// Timeout for opening the export, which may appear shortly after the cluster is healthy.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -53,7 +53,7 @@ pub enum Faults {
     For(Duration),
     /// Like `For`, but server faults overlap and the cluster is not left to recover between rounds.
     RoughFor(Duration),
-    /// Exactly these rounds.
+    /// Exactly these rounds of faults.
     These(Vec<Round>),
     /// Named network partition scenarios, one after the other. Requires separate hosts.
     Checks {
@@ -96,7 +96,8 @@ pub struct Config {
 pub struct RunReport {
     /// The report of the consistency checkers.
     pub report: Report,
-    /// Product failures that the history does not show, such as crashes or a cluster that does not recover.
+    /// Product failures that the recorded reads and writes do not show, such as crashes or a cluster that does not
+    /// recover.
     pub failures: Vec<String>,
     /// The number of fault rounds and scenarios that ran.
     pub rounds: usize,
@@ -182,7 +183,7 @@ fn inject_and_check(
     stop: &dyn Fn() -> bool,
 ) -> Result<RunReport, RunError> {
     let mut load = Load {
-        // Filled in below: creating the volume needs the size that `load` computes.
+        // The NBD addresses are filled in below: creating the volume needs the size that `load` computes.
         servers: Vec::new(),
         export: VOLUME.to_owned(),
         clients: config.clients,
@@ -261,7 +262,7 @@ fn verify_each_replica(
         let noticed = until(DETECTION_TIMEOUT, || cluster.health().is_err());
         if !noticed {
             failures.push(format!(
-                "{victim} was killed, and {} s later the cluster is healthy",
+                "{victim} was killed, but {} s later the cluster still reports itself healthy",
                 DETECTION_TIMEOUT.as_secs()
             ));
         }

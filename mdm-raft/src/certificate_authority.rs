@@ -52,7 +52,7 @@ impl PublicKeyData for PublicKey {
     }
 }
 
-/// One generation of the cluster CA.
+/// One generation of the cluster CA, with its private key. Each rotation of the CA adds a generation.
 pub struct Signer {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
@@ -182,7 +182,7 @@ fn alternative_names(hosts: &[String]) -> Vec<SanType> {
     names
 }
 
-/// `DnsName` refuses wildcards.
+/// Converts a host name or IP address to a certificate's subject alternative name. Wildcard names yield `None`.
 fn alternative_name(host: &str) -> Option<SanType> {
     let host = host.trim_start_matches('[').trim_end_matches([']', '.']);
     if let Ok(ip) = host.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
@@ -203,7 +203,7 @@ fn params(cluster: ClusterId, generation: u32) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, format!("pflex {cluster} authority {generation}"));
-    // So that one generation can sign for the next.
+    // No path length limit, so that this CA can cross-sign its successor.
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params.serial_number = Some(serial_number());

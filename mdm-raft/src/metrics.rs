@@ -98,7 +98,7 @@ const KINDS: [(ComponentKind, &str); 4] = [
 
 /// Exports this MDM's metrics until the returned observer is dropped.
 pub(crate) fn publish(api: Api) -> Observer {
-    // Export the token counters from the start, at zero.
+    // Export the IO token counters from the start, at zero.
     ["volume", "operation"].into_iter().for_each(|scope| tokens(scope, 0, 0));
     observe(move |readings| {
         let is_leader = api.group().leader_term().is_some();
@@ -115,7 +115,7 @@ pub(crate) fn publish(api: Api) -> Observer {
     })
 }
 
-/// Adds to the counters of issued and refused tokens of `scope`.
+/// Adds to the counters of issued and refused IO tokens of `scope`.
 pub(crate) fn tokens(scope: &'static str, issued: usize, refused: usize) {
     TOKENS_ISSUED.shared([&scope]).add(issued as u64);
     TOKENS_REFUSED.shared([&scope]).add(refused as u64);

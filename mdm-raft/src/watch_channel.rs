@@ -67,7 +67,7 @@ pub(crate) fn pick<T: Send + Sync, Part>(metrics: &WatchReceiverOf<TypeConfig, T
 mod tests {
     use super::*;
 
-    /// With tokio's own receiver either `send_replace` would never return.
+    /// With tokio's own receiver, which keeps the read lock, either `send_replace` in this test would deadlock.
     #[tokio::test]
     async fn neither_a_condition_nor_its_result_blocks_the_sender() {
         let (sender, receiver) = tokio::sync::watch::channel(0);

@@ -43,7 +43,7 @@ pub enum CallError {
     Certificate {
         /// The console's address.
         at: String,
-        /// The verifier's reason.
+        /// Why the certificate was rejected.
         why: rustls::CertificateError,
     },
     /// The server at this address is not a pflex console.
@@ -127,7 +127,7 @@ fn certificate_error(error: &ureq::Error) -> Option<rustls::CertificateError> {
     if let rustls::Error::InvalidCertificate(why) = tls { Some(why.clone()) } else { None }
 }
 
-/// Status and body.
+/// An HTTP response's status code and body.
 type RawResponse = Result<(u16, String), ureq::Error>;
 
 fn read_response(mut response: Response<ureq::Body>) -> RawResponse {

@@ -8,7 +8,7 @@ use pflex_common::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The configuration file. Only `mdm` and `data_dir` have no default.
+/// The console's configuration file. Only `mdm` and `data_dir` have no default.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct ConfigFile {
@@ -17,21 +17,21 @@ pub struct ConfigFile {
     pub name: String,
     /// Seed MDMs, as host:port; the others are discovered.
     pub mdm: Vec<Endpoint>,
-    /// Where `mgmt.db` is.
+    /// The directory of the console's database, `mgmt.db`.
     pub data_dir: PathBuf,
-    /// Where browsers connect.
+    /// The address on which the console accepts browsers and API clients.
     #[serde(default = "default_listen")]
     pub listen: Endpoint,
     /// The IP address of a TLS-terminating reverse proxy. `X-Forwarded-For` is trusted only from this address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_proxy: Option<String>,
-    /// Idle time after which a session expires.
+    /// Idle time after which a user's console session expires.
     #[serde(default = "default_idle_s")]
     pub idle_timeout_s: u64,
     /// A file with an API key for the console's own polling. Not needed if the cluster requires no authentication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_file: Option<PathBuf>,
-    /// The version that the PowerFlex API reports; 3.6 if there is none.
+    /// The version that the PowerFlex API reports; 3.6 if not set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub powerflex_version: Option<String>,
 }
@@ -48,10 +48,10 @@ const fn default_idle_s() -> u64 {
     30 * 60
 }
 
-/// Allowed idle timeouts. A shorter one would expire while a user reads a page.
+/// Allowed idle timeouts of a console session. With a shorter one, a session would expire while its user reads a page.
 const IDLE_TIMEOUT_RANGE_S: std::ops::RangeInclusive<u64> = 60..=7 * 24 * 3_600;
 
-/// The validated configuration.
+/// The console's validated configuration.
 #[derive(Clone, Debug)]
 pub struct MgmtConfig {
     pub(crate) name: String,
@@ -70,16 +70,16 @@ pub enum ConfigError {
     /// No MDM is listed.
     #[error("`mdm` is empty; give at least one HOST:PORT")]
     NoMdm,
-    /// The name is invalid.
+    /// The console's name is invalid.
     #[error("`name` is {}; use 1 to 63 letters, digits, `-`, `_` or `.`, the first a letter or digit", quoted(.0))]
     Name(String),
-    /// The idle timeout is out of range.
+    /// The session idle timeout is out of range.
     #[error("`idle_timeout_s` is {0}; give {least} to {most} seconds", least = IDLE_TIMEOUT_RANGE_S.start(), most = IDLE_TIMEOUT_RANGE_S.end())]
     IdleTimeout(u64),
-    /// The proxy is not a specific IP address.
+    /// `tls_proxy` is not a specific IP address.
     #[error("`tls_proxy` is {}; give the IP address from which the proxy connects, like 127.0.0.1", quoted(.0))]
     TlsProxy(String),
-    /// A version at which clients would refuse to work, or speak another API.
+    /// `powerflex_version` is one with which PowerFlex clients would refuse to work, or would use another API.
     #[error("`powerflex_version` is {}; give 3.5 to 4.9, like \"3.6\" or \"4.5\"", quoted(.0))]
     PowerflexVersion(String),
 }

@@ -26,13 +26,13 @@ use crate::{
     web::{App, Connections, MAX_STREAMS, TcpPeer, health, router},
 };
 
-/// Why the console does not run.
+/// Why the console failed to start or stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum MgmtError {
-    /// The database cannot be opened.
+    /// The console's database cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The port cannot be bound.
+    /// The console's HTTP port cannot be bound.
     #[error(transparent)]
     Listen(#[from] ListenError),
     /// The HTTPS certificate is unusable.
@@ -57,7 +57,7 @@ pub enum MgmtError {
         source: ParseBearerError,
     },
     /// The HTTP server failed.
-    #[error("the HTTP server failed")]
+    #[error("the console's HTTP server failed")]
     Serve(#[from] io::Error),
 }
 
@@ -117,7 +117,8 @@ async fn serve(config: MgmtConfig, cluster_tls: TlsContext, shutdown: Shutdown) 
     let gateway = Gateway::new(config.powerflex_version);
     let app = App { gateway, monitor, sessions, store, mdm, notifier, cookie, tls_proxy, telemetry, live_streams };
     let pages = router(Arc::new(app)).into_make_service_with_connect_info::<TcpPeer>();
-    // No graceful shutdown: open event streams would block it, and dropping them loses nothing.
+    // The HTTP server is not shut down gracefully: the pages' open live-update streams would block that, and dropping
+    // them loses nothing.
     let served = tokio::select! {
         served = axum::serve(Connections::new(listener, tls, &cluster_tls)?, pages).into_future() => served,
         () = shutdown.cancelled() => Ok(()),

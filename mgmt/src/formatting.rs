@@ -13,7 +13,7 @@ pub(crate) fn duration(ms: u64) -> String {
     format_ms(if ms < 1_000 { ms } else { ms - ms % 1_000 })
 }
 
-/// Returns the label that pages show for a state. JSON and CSV keep the API value.
+/// Returns the label that console pages show for an object's state. JSON and CSV keep the API value.
 pub(crate) fn state(api_value: &str) -> &str {
     match api_value {
         "maintenance" => "in maintenance",
@@ -28,7 +28,7 @@ pub(crate) fn percent(part: u64, whole: u64) -> u64 {
     u64::try_from(percent).unwrap_or(u64::MAX)
 }
 
-/// A latency: `850 µs`, `3.2 ms`, `1.5 s`.
+/// Formats a latency given in microseconds: `850 µs`, `3.2 ms`, `1.5 s`.
 pub(crate) fn latency(us: f64) -> String {
     match us {
         us if us < 1_000.0 => format!("{us:.0} µs"),

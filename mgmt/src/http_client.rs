@@ -13,8 +13,8 @@ use ureq::{
 const CA_BUNDLES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
-/// Builds an agent whose timeout covers the whole response. No HTTP status is an error. Choose `proxy` with
-/// [`proxy_to`].
+/// Builds an HTTP client whose timeout covers the whole response, and which returns 4xx and 5xx responses as ordinary
+/// results. Choose `proxy` with [`proxy_to`].
 pub(crate) fn agent(timeout: Duration, proxy: Option<Proxy>, trusted: &[CaCertificate]) -> Agent {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = TlsConfig::builder()
@@ -27,8 +27,8 @@ pub(crate) fn agent(timeout: Duration, proxy: Option<Proxy>, trusted: &[CaCertif
     config.http_status_as_error(false).proxy(proxy).build().into()
 }
 
-/// Returns the environment's proxy for `url`. Local addresses bypass it: they would mean the proxy's host, and the
-/// request may carry a token that must not leave this one.
+/// Returns the environment's HTTP proxy for `url`. Local addresses bypass it: the proxy would resolve them to its own
+/// host, and the request may carry a login token that must not leave this host.
 pub(crate) fn proxy_to(url: &Uri) -> Option<Proxy> {
     if is_local(url) { None } else { crate::http_proxy::for_url(url, |name| std::env::var(name).ok()) }
 }
@@ -72,7 +72,8 @@ mod tests {
 
     use super::*;
 
-    /// Runs itself again: a process takes its proxy from the environment that it was started with.
+    /// Re-executes itself in a child process with `HTTP_PROXY` set, because the proxy is read from the process's
+    /// environment.
     #[test]
     fn local_urls_bypass_the_proxy() {
         const PROXY: &str = "http://127.0.0.1:1";

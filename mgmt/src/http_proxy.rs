@@ -6,7 +6,8 @@ use std::net::IpAddr;
 
 use ureq::{Proxy, http::Uri};
 
-/// `variable` reads the environment. Lower-case names win over upper-case ones, as for curl.
+/// Returns the HTTP proxy for `url`; `variable` reads an environment variable. Lower-case variable names take
+/// precedence over upper-case ones, as for curl.
 pub(crate) fn for_url(url: &Uri, variable: impl Fn(&str) -> Option<String>) -> Option<Proxy> {
     let read = |name: &str| {
         [name.to_owned(), name.to_uppercase()].iter().filter_map(|name| variable(name)).find(|it| !it.trim().is_empty())

@@ -14,10 +14,10 @@ pub(crate) enum Metric {
     /// Median (and, below, 99th percentile) request latency, in microseconds.
     LatencyP50,
     LatencyP99,
-    /// Bytes that clients can store, and have stored.
+    /// The cluster's usable capacity (and, below, its used capacity), in bytes.
     CapacityBytes,
     UsedBytes,
-    /// 0: ok, 1: degraded, 2: critical, 3: unresponsive.
+    /// Cluster health. 0: ok, 1: degraded, 2: critical, 3: unresponsive.
     Health,
 }
 
@@ -34,7 +34,7 @@ impl Metric {
         Self::Health,
     ];
 
-    /// Returns the code stored in the database. Codes must never change.
+    /// Returns the metric's code in the console's database. Codes must never change.
     pub(crate) const fn code(self) -> i64 {
         match self {
             Self::ReadsPerSecond => 1,
@@ -49,7 +49,7 @@ impl Metric {
         }
     }
 
-    /// Returns the name used in URLs and files.
+    /// Returns the metric's name in URLs and files.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::ReadsPerSecond => "reads_per_second",
@@ -65,16 +65,17 @@ impl Metric {
     }
 }
 
-/// A retention tier: samples of one resolution.
+/// A retention tier of the metric history: samples of one resolution.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Tier {
     /// Interval between samples.
     pub(crate) span_s: u64,
-    /// Retention time.
+    /// How long this tier's metric samples are kept.
     pub(crate) retention_s: u64,
 }
 
-/// From fine to coarse; each is made of the one before. About 10,000 points of each metric in all.
+/// The metric retention tiers, from fine to coarse; each is downsampled from the one before. About 16,000 points per
+/// metric in all.
 pub(crate) const TIERS: [Tier; 3] = [
     Tier { span_s: 10, retention_s: 6 * 3_600 },
     Tier { span_s: 60, retention_s: 3 * 86_400 },
@@ -86,16 +87,16 @@ pub(crate) fn tier_for(range_s: u64) -> Tier {
     TIERS.into_iter().find(|tier| tier.retention_s >= range_s).unwrap_or(TIERS[TIERS.len() - 1])
 }
 
-/// One metric at one time.
+/// One metric's mean and peak over one sampling interval.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Point {
-    /// Seconds since 1970; the beginning of its span.
+    /// The start of the sampling interval, in seconds since 1970.
     pub(crate) at_s: u64,
     pub(crate) mean: f64,
     pub(crate) peak: f64,
 }
 
-/// Downsamples to one point per non-empty span. `points` are of one metric, oldest first.
+/// Downsamples to one point per interval of `span_s` that has samples. `points` are of one metric, oldest first.
 pub(crate) fn downsample(points: &[Point], span_s: u64) -> Vec<Point> {
     let spans = points.chunk_by(|a, b| a.at_s / span_s == b.at_s / span_s);
     let one = |span: &[Point]| Point {
@@ -106,7 +107,7 @@ pub(crate) fn downsample(points: &[Point], span_s: u64) -> Vec<Point> {
     spans.map(one).collect()
 }
 
-/// Minimum history needed for a forecast.
+/// Minimum length of usage history needed to forecast when the cluster will be full.
 const MIN_TREND_S: u64 = 3_600;
 
 /// Forecasts the seconds until `capacity` is used, from the growth between the first and last point; `None` if usage is

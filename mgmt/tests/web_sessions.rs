@@ -28,7 +28,7 @@ async fn an_unauthenticated_user_is_redirected_to_the_login_and_back() {
     assert_eq!((right.status, right.header("location")), (303, "/volumes"));
     let cookie = right.header("set-cookie");
     assert!(cookie.contains("HttpOnly") && cookie.contains("SameSite=Strict"), "{cookie}");
-    // Browsers strip tabs from URLs, so the second target is equivalent to the first.
+    // Both login redirect targets point to another host: browsers strip tabs from URLs, so the second equals the first.
     for elsewhere in ["%2F%2Fevil.example", "%2F%09%2Fevil.example"] {
         let form = format!("user=alice&password=right&next={elsewhere}");
         assert_eq!(console.form("/login", "", &form).await.header("location"), "/", "{elsewhere}");
@@ -245,14 +245,14 @@ async fn start_request(url: &str, what: &str, rest: &str) -> TcpStream {
     stream
 }
 
-/// 200 people with the console open all day.
+/// The load that the console must support: 200 users with a page open all day.
 const VIEWERS: usize = 200;
 
 #[tokio::test]
 async fn an_mdm_that_answers_slowly_is_explained_and_holds_up_no_page_that_needs_none() {
     let console = console(Some(users().slow())).await;
     let alice = console.login(ALICE).await;
-    // Concurrent requests: the list blocks on the MDM, and must not block the overview.
+    // Concurrent requests: the volume list waits for the hanging MDM, and must not block the overview page.
     let (list, overview) = tokio::join!(console.page("/volumes", &alice), console.page("/", &alice));
     assert_eq!(overview.status, 200);
     assert_eq!(list.status, 503, "{}", list.body);
@@ -292,7 +292,7 @@ async fn two_hundred_viewers_receive_live_updates() {
         let stream = start_request(&console.url, "GET /live", &format!("cookie: {alice}\r\n\r\n")).await;
         followers.push(BufReader::new(stream).lines());
     }
-    // Every stream receives an event, and disables proxy buffering.
+    // Every live-update stream receives an event, and its response disables proxy buffering.
     for follower in &mut followers {
         let mut head = String::new();
         loop {

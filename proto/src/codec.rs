@@ -16,15 +16,15 @@ pub const MAX_LIST: usize = 1 << 20;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// Fewer bytes than the type needs.
-    #[error("{missing} bytes missing at offset {at}")]
+    #[error("the encoded data is truncated: {missing} bytes missing at offset {at}")]
     Truncated {
         /// Where reading stopped.
         at: usize,
-        /// How many more were needed.
+        /// How many more bytes the decoder needed.
         missing: usize,
     },
     /// Bytes left over after the last field.
-    #[error("{extra} unexpected trailing bytes")]
+    #[error("the encoded data has {extra} unexpected trailing bytes")]
     TrailingBytes {
         /// The number of leftover bytes.
         extra: usize,

@@ -20,7 +20,7 @@
 
 use crate::codec::{CodecError, Wire};
 
-/// Bytes of a header.
+/// Bytes of a data-plane frame's header.
 pub const HEADER_SIZE: usize = 32;
 /// Maximum body size: enough for the chunk version list of a full placement group.
 pub const MAX_BODY: u32 = 4 << 20;
@@ -177,7 +177,7 @@ pub enum FrameError {
 /// A validated header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FrameHeader {
-    /// What the body is.
+    /// The message type of the frame's body.
     pub kind: FrameKind,
     /// Bytes of the body.
     pub body_len: u32,

@@ -15,7 +15,7 @@ use crate::{
     pb,
 };
 
-/// The random mark of one leader's term of office. 0 means unknown, and is not compared.
+/// A random number that identifies one MDM leader's term of office. 0 means unknown, and is not compared.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct LeadershipMark(pub u64);
@@ -23,11 +23,12 @@ pub struct LeadershipMark(pub u64);
 /// The newest position in the cluster's history that a component has seen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HistoryPosition {
-    /// The cluster generation. Revisions of different generations are not comparable (S19).
+    /// The cluster generation, which each restore from backup raises. Revisions of different generations are not
+    /// comparable (S19).
     pub generation: ClusterGeneration,
-    /// The newest revision.
+    /// The newest metadata revision that the component has seen.
     pub revision: Revision,
-    /// The mark under which the revision was committed.
+    /// The random mark of the MDM leader that committed the revision.
     pub leadership: LeadershipMark,
 }
 

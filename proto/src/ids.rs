@@ -170,7 +170,7 @@ uuid_id!(/// One run of a process; distinguishes a restarted or cloned process f
 /// A placement group: its pool and its number there.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct PgId {
-    /// The pool.
+    /// The pool that the placement group belongs to.
     pub pool: PoolId,
     /// The index within the pool, below the pool's PG count.
     pub index: PgIndex,
@@ -185,9 +185,9 @@ impl fmt::Display for PgId {
 /// Identifies a chunk on its replicas: tree, layer and chunk index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct ChunkId {
-    /// The tree of volumes.
+    /// The snapshot tree: a volume with its snapshots and clones.
     pub vtree: VtreeId,
-    /// The layer inside the tree.
+    /// The layer inside the snapshot tree. Each snapshot closes one layer and starts another.
     pub layer: LayerId,
     /// The index of the 1 MiB chunk within the volume.
     pub index: ChunkIndex,
@@ -226,7 +226,8 @@ pub struct Member {
     pub device: DeviceId,
     /// The server of that device.
     pub sds: SdsId,
-    /// The incarnation of the device for which this membership is valid.
+    /// The incarnation of the device for which the replica is in sync. It increases each time that the device is
+    /// opened.
     pub incarnation: Incarnation,
 }
 
@@ -236,13 +237,13 @@ impl fmt::Display for Member {
     }
 }
 
-/// Orders the sessions of one SDC for one volume (S9): by boot counter, then by counter. `process` distinguishes equal
-/// generations of different processes.
+/// Orders the IO sessions of one SDC for one volume (S9): by boot counter, then by counter. `process` distinguishes
+/// equal generations of different processes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Generation {
     /// Boot counter of the SDC, synced before its first IO.
     pub boot: u64,
-    /// Counts the sessions opened by the process.
+    /// Counts the IO sessions opened by the client process.
     pub counter: u64,
     /// Random id of the process.
     pub process: ProcessId,

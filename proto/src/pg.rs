@@ -11,7 +11,7 @@ use crate::{
 pub struct PgConfig {
     /// The placement group.
     pub pg: PgId,
-    /// Grows by one with every change.
+    /// The version of the PG's configuration; grows by one with every change.
     pub epoch: Epoch,
     /// The device whose replica orders writes and serves reads; `None` while no in-sync replica is alive.
     pub primary: Option<DeviceId>,
@@ -19,7 +19,8 @@ pub struct PgConfig {
     pub in_sync: Vec<Member>,
     /// The replica targets, in order of preference. A live target that is not in `in_sync` is resynced and joins.
     pub replicas: Vec<DeviceId>,
-    /// Changes when an epoch opens in which no member has kept its unflushed writes in memory (S14).
+    /// Changes when a new PG epoch has no replica that kept its unflushed writes in memory, so that clients detect the
+    /// loss at their next flush (S14).
     pub volatility: VolatilityId,
     /// An operator force-promoted the primary (S12): its partly resynced chunks are accepted as they are.
     pub forced: bool,
@@ -31,12 +32,12 @@ pub struct PgConfig {
 wire_fields!(PgConfig { pg, epoch, primary, in_sync, replicas, volatility, forced, to_activate });
 
 impl PgConfig {
-    /// Returns the membership of `device`, or `None` if its replica is not in sync.
+    /// Returns the in-sync set's entry for `device`, or `None` if its replica is not in sync.
     pub fn member(&self, device: DeviceId) -> Option<Member> {
         self.in_sync.iter().copied().find(|member| member.device == device)
     }
 
-    /// The primary's membership.
+    /// The primary's entry in the PG's in-sync set.
     pub fn primary_member(&self) -> Option<Member> {
         self.primary.and_then(|device| self.member(device))
     }
@@ -105,7 +106,7 @@ impl From<&PgConfig> for pb::Pg {
             replica_device_ids: config.replicas.iter().map(|device| device.0).collect(),
             volatility: config.volatility.0,
             forced: config.forced,
-            // Informational only: no component acts on this field.
+            // The device that a replica is moving off is informational only: no component acts on this field.
             leaving_device_id: 0,
             fallback_device_ids: Vec::new(),
         }

@@ -8,11 +8,11 @@ use crate::{pb, pg::MalformedMessage};
 /// When the resync rate limit applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum RebuildMode {
-    /// Never: resync runs at full speed.
+    /// The rate limit never applies: resync runs at full speed.
     Unlimited,
-    /// Always.
+    /// The resync rate limit always applies.
     Limit,
-    /// Only while clients have IO on the device.
+    /// The resync rate limit applies only while clients have IO on the device.
     #[default]
     FavorAppIo,
 }
@@ -59,7 +59,7 @@ impl fmt::Display for RebuildMode {
 /// receives their sum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RebuildPolicy {
-    /// When the limits apply.
+    /// When the resync limits apply.
     pub mode: RebuildMode,
     /// Maximum resync bytes per second that a device sends; 0 means unlimited.
     pub bytes_per_second: u64,

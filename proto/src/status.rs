@@ -60,7 +60,7 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// This member is not the leader; nothing was appended.
+    /// This MDM is not the leader; nothing was appended to the Raft log.
     NotLeader = "not-leader" / FailedPrecondition,
     /// The command was proposed, but may or may not commit.
     UnknownOutcome = "unknown-outcome" / Unavailable,
@@ -70,11 +70,12 @@ reasons! {
     SessionExpired = "session-expired" / FailedPrecondition,
     /// The cluster was restored from a backup: the SDS must report its earlier state before it registers (S19).
     ReportFirst = "report-first" / FailedPrecondition,
-    /// The caller has seen a newer cluster generation than this member has (S19).
+    /// The caller has seen a newer cluster generation than this MDM has, so the MDM predates a restore from backup
+    /// (S19).
     OlderGeneration = "older-generation" / FailedPrecondition,
-    /// The caller has seen changes that this member's history lacks: the member was rolled back (S18).
+    /// The caller has seen changes that this MDM's history lacks: the MDM's files were rolled back (S18).
     OlderHistory = "older-history" / FailedPrecondition,
-    /// The request's sequence is below the session's low-water mark; its outcome is forgotten.
+    /// The request's sequence number is below its exactly-once session's low-water mark; its outcome is forgotten.
     OutcomeForgotten = "outcome-forgotten" / FailedPrecondition,
     /// No such object.
     NotFound = "not-found" / NotFound,
@@ -92,7 +93,7 @@ reasons! {
     LimitReached = "limit-reached" / ResourceExhausted,
     /// Not enough capacity.
     NoCapacity = "no-capacity" / FailedPrecondition,
-    /// The member is overloaded; retry later.
+    /// The MDM is overloaded; retry later.
     Overloaded = "overloaded" / ResourceExhausted,
     /// The caller belongs to another cluster.
     WrongCluster = "wrong-cluster" / FailedPrecondition,
@@ -100,19 +101,19 @@ reasons! {
     NotLoggedIn = "not-logged-in" / Unauthenticated,
     /// The caller lacks the permission.
     NotAllowed = "not-allowed" / PermissionDenied,
-    /// The updates after the watcher's revision were compacted away; fetch the full state again.
+    /// The cluster map updates after the watcher's revision were compacted away; fetch the full state again.
     Compacted = "compacted" / OutOfRange,
-    /// This member has not yet applied the revision that the caller has seen; try another one (S18).
+    /// This MDM has not yet applied the revision that the caller has seen; try another one (S18).
     Behind = "behind" / Unavailable,
-    /// This member was removed from the cluster; try another one.
+    /// This MDM was removed from the cluster; try another one.
     Removed = "removed" / Unavailable,
-    /// The caller's own deadline had passed before anything was appended.
+    /// The caller's own deadline had passed before anything was appended to the Raft log.
     DeadlinePassed = "deadline-passed" / DeadlineExceeded,
     /// A bug or a corrupt store; needs an operator's attention.
     Internal = "internal" / Internal,
 }
 
-/// Where the leader is, as far as a member knows.
+/// Where the leader is, as far as an MDM knows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LeaderHint {
     /// The leader's id.
@@ -130,7 +131,7 @@ pub fn status(reason: Reason, message: impl Into<String>) -> Status {
     status
 }
 
-/// Builds the error of a member that is not the leader.
+/// Builds the error of an MDM that is not the leader.
 pub fn not_leader(hint: &LeaderHint) -> Status {
     let message = match (&hint.id, &hint.address) {
         (Some(id), Some(address)) => {
@@ -150,7 +151,7 @@ pub fn not_leader(hint: &LeaderHint) -> Status {
     status
 }
 
-/// Builds the error of an overloaded member.
+/// Builds the error of an overloaded MDM.
 pub fn overloaded(message: impl Into<String>, retry_after_ms: u64) -> Status {
     let mut status = status(Reason::Overloaded, message);
     status.metadata_mut().insert(RETRY_AFTER_MS, retry_after_ms.into());

@@ -13,7 +13,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::io::poll_read_buf;
 
-/// Pieces up to this size are copied into the tail.
+/// Buffers up to this size are copied together before sending; larger ones are sent by reference.
 const COPY_LIMIT: usize = 16 << 10;
 /// Entries of one I/O vector; more than a few dozen gain nothing.
 const MAX_SLICES: usize = 32;
@@ -41,9 +41,9 @@ pub(crate) fn poll_fill<R: AsyncRead>(
 /// Bytes to be sent, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
-    /// Sent before the tail.
+    /// Buffers that are sent before `tail`, in order.
     pieces: VecDeque<Bytes>,
-    /// Where small pieces are gathered.
+    /// The buffer that small pieces are copied into; sent last.
     tail: BytesMut,
     queued: usize,
 }

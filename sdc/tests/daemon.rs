@@ -91,7 +91,7 @@ async fn from_registration_to_bytes_over_nbd_and_a_clean_end() {
     drop(held);
     assert!(stats.connections >= 1, "the connection that is open");
     assert_eq!(stats.sdc_id, SDC);
-    // The rows are unordered.
+    // The rows of the volume statistics are unordered.
     let row = stats.volumes.iter().find(|row| row.name == "demo").expect("it is mapped");
     assert!(row.written_bytes == 3 << 20 && row.errors == 0);
 
@@ -132,7 +132,7 @@ async fn growth_is_seen_on_reconnect_and_an_unmapped_volume_ends_its_connections
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let mut after = open().await;
-    // The SDC requests the token before it publishes the new size.
+    // Wait for the new volume size: the SDC requests a new IO token before it publishes the size.
     while after.size == before.size && tokio::time::Instant::now() < ended {
         after = open().await;
     }
@@ -191,7 +191,7 @@ async fn a_superseded_process_exits() {
     let mut registered = mdm.registered.subscribe();
     let request = registered.wait_for(Option::is_some).await.unwrap().clone().unwrap();
     mdm.registered.send_replace(Some(pb::RegisterRequest { process_id: vec![7; 16], ..request }));
-    // A new volume epoch makes the SDC request a token.
+    // A new volume epoch revokes the IO token, so the SDC requests another.
     let mut map = cluster_map(&cluster);
     map.revision = 2;
     map.volumes[0].epoch = 2;

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 const SIZE: u64 = 64 << 20;
 
-/// The known differences: (peer, step, the peer's reply, why both replies are valid).
+/// The known differences from other NBD servers: (server, step, its reply, why both replies are valid).
 const DIFFERENCES: &[(&str, &str, &str, &str)] = &include!("nbd/differences.in");
 
 type Steps = BTreeMap<String, String>;
@@ -226,7 +226,7 @@ async fn ask(client: &mut Client<UnixStream>, kind: u16, flags: u16, offset: u64
 
 async fn requests(socket: &Path, form: Form, steps: &mut Steps) {
     let mut client = Client::open(UnixStream::connect(socket).await.unwrap(), "demo", form).await;
-    // Not every peer advertises a maximum.
+    // Not every NBD server under comparison advertises a maximum payload size.
     client.longest_chunk = 64 << 20;
     // Start each reply form from the same device state: all holes.
     ask(&mut client, TRIM, 0, 0, SIZE, &[]).await;

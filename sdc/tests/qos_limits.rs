@@ -53,7 +53,7 @@ async fn limits_hold_are_counted_and_change_with_the_map_while_requests_wait() {
     for _ in 0..22 {
         assert_eq!(client.answer().await.1.error, 0);
     }
-    // The burst admits three at once, then one passes every 50 ms.
+    // The throttle's burst credit admits three writes at once, then one passes every 50 ms.
     assert!(began.elapsed() > Duration::from_millis(850), "{:?}", began.elapsed());
     let seen = stats().await;
     assert_eq!((seen.iops_limit, seen.bandwidth_limit, seen.writes, seen.errors), (20, 0, 22, 0));

@@ -15,7 +15,7 @@ pub struct Payload {
 }
 
 impl Payload {
-    /// Takes bytes whose checksums were verified.
+    /// Creates a payload from data and its already verified block checksums.
     pub fn verified(data: Bytes, checksums: impl Into<Arc<[u32]>>) -> Self {
         Self { data, checksums: checksums.into() }
     }

@@ -19,7 +19,7 @@ use crate::{
     output::{Document, Record, Value},
 };
 
-/// Timeout for one process; all are queried concurrently.
+/// Timeout for asking one process for its log filter; all are asked concurrently.
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Processes are listed with stale reads, so that the command also works without a leader.
 const STALE: Freshness = Freshness::Stale;
@@ -106,7 +106,7 @@ async fn processes(session: &Session) -> Result<Vec<Process>, Failure> {
     Ok(mdms.chain(servers).chain(clients).collect())
 }
 
-/// Returns the filter of a process, after changing it to `filter` if that is given.
+/// Returns the log filter of a process, after changing it to `filter` if that is given.
 async fn request_filter(process: &Process, session: &Session, filter: Option<&str>) -> Result<String, Failure> {
     let what = format!("query {}", process.name);
     let request = ProcessLogFilterRequest {
@@ -114,7 +114,8 @@ async fn request_filter(process: &Process, session: &Session, filter: Option<&st
         name: process.name.clone(),
         filter: filter.unwrap_or_default().to_owned(),
     };
-    // Any member answers these. `Linearizable` only selects the retries that give a slow process more time.
+    // Any MDM forwards log filter requests, not only the leader. `Linearizable` is used only for its retries, which
+    // give a slow process more time.
     let forwarded = match filter {
         Some(_) => mdm_read!(session, &what, Freshness::Linearizable, LogFiltersClient.set(request)),
         None => mdm_read!(session, &what, Freshness::Linearizable, LogFiltersClient.show(request)),

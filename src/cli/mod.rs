@@ -266,7 +266,7 @@ pub(crate) struct CommandEnv {
     options: Options,
     target: Target,
     trace: Trace,
-    /// Shared by all sessions of the command. [`CommandEnv::session`] loads the cluster's CA into it.
+    /// The TLS state of all the command's connections. [`CommandEnv::session`] loads the cluster's CA into it.
     tls: TlsContext,
 }
 
@@ -278,16 +278,16 @@ impl CommandEnv {
             .build()
             .map_err(|error| Failure::io("start the runtime", error))?;
         let outcome = self.trace.run_traced(Cli::command, || runtime.block_on(verb(&self)));
-        // An interrupted transfer may leave a thread that blocks on a pipe, and dropping the runtime would wait for it.
+        // Do not wait for the runtime's threads: an interrupted export or import may leave one blocked on a pipe.
         runtime.shutdown_background();
-        // Name the chosen cluster: with several configured, the user may have meant another one.
+        // Name the selected cluster in the error: with several configured, the user may have meant another one.
         outcome.map_err(|failure| match failure.exit() {
             Exit::Unreachable => failure.add_remedy(self.target.context_hint()),
             _ => failure,
         })
     }
 
-    /// Creates a session with the target cluster's MDMs.
+    /// Creates a client for the target cluster's MDMs.
     fn session(&self) -> Result<Session, Failure> {
         let members = self.target.members(&self.tls)?;
         Ok(Session::for_members(members, self.options.timeout.unwrap_or(DEFAULT_TIMEOUT), self.trace, &self.tls))

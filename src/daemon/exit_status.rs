@@ -14,7 +14,7 @@ use pflex_sds::{daemon::SdsError, store::OpenError as DeviceError};
 
 use crate::error::{Exit, Failure};
 
-/// Formats the whole cause chain, because a log reader cannot rerun with `-v`.
+/// Formats a daemon's fatal error with all its causes, because whoever reads its log cannot rerun it with `-v`.
 pub(super) fn fatal_error(who: &str, error: &(dyn Error + 'static)) -> Failure {
     let mut line = format!("{who}: {error}");
     let mut exit = Exit::Failed;
@@ -22,7 +22,7 @@ pub(super) fn fatal_error(who: &str, error: &(dyn Error + 'static)) -> Failure {
     while let Some(cause) = next {
         exit = if exit == Exit::Failed { status_of(cause) } else { exit };
         let text = cause.to_string();
-        // A transparent error repeats its source's message.
+        // Skip a cause that is already in the line: a `#[error(transparent)]` wrapper repeats its source's message.
         if !line.contains(&text) {
             line = format!("{line}: {text}");
         }
@@ -76,7 +76,8 @@ fn is_device_conflict(error: &DeviceError) -> bool {
         | DeviceError::Misplaced { .. }
         | DeviceError::Thin { .. }
         | DeviceError::TooSmall { .. } => true,
-        // A disk may appear late, and systemd does not restart after a conflict.
+        // A missing disk may appear late, so it must not get the conflict exit status, after which systemd does not
+        // restart the daemon.
         DeviceError::Missing
         | DeviceError::File { .. }
         | DeviceError::Damaged { .. }

@@ -101,7 +101,7 @@ pub(super) fn join_if_needed(
     let dir = std::path::absolute(dir).map_err(|error| Failure::io(format!("find {}", dir.display()), error))?;
     let path = dir.join(format!("{part}.toml"));
     if !path.exists() {
-        // Validate before the token is used up.
+        // Validate the flags before the single-use join token is spent.
         if part == ProcessRole::Sds && devices.device.is_empty() {
             let why = "a storage server needs at least one device to join";
             return Err(Failure::new(Exit::Usage, why).remedy("give --device PATH"));
@@ -135,7 +135,8 @@ struct Enrollment<'a> {
 }
 
 impl Enrollment<'_> {
-    /// Sends the join request. A retry reuses the key of the interrupted run, for which the token remains valid.
+    /// Sends the join request to an MDM. A retry reuses the private key of the interrupted run, for which the join
+    /// token remains valid.
     fn join(&self, address: Option<&str>) -> Result<(JoinReply, Certificates), Failure> {
         make_private(self.dir)?;
         let certificates = Certificates::in_data_dir(self.dir);
@@ -240,7 +241,7 @@ impl DeviceArgs {
                 std::path::absolute(path).map_err(|error| Failure::io(format!("find {}", path.display()), error))?;
             let mut device = Table::new();
             device.insert("path".into(), text(path.display()));
-            // Safe: the operator named this device, and one that holds any data is not formatted.
+            // Formatting is safe: the operator named this device, and one that holds any data is not formatted.
             device.insert("format_if_blank".into(), Value::Boolean(true));
             if let Some(size) = self.device_size {
                 device.insert("size_bytes".into(), Value::Integer(i64::try_from(size).unwrap_or(i64::MAX)));
@@ -251,7 +252,7 @@ impl DeviceArgs {
     }
 }
 
-/// Derives an MDM's store UUID from its key, so that a retried join requests the same one.
+/// Derives an MDM's store UUID from its TLS key, so that a retried join requests the same UUID.
 fn store_uuid_from_key(key: &KeyPair) -> StoreUuid {
     let hash = Fingerprint::of(key.public_key_raw()).to_string();
     StoreUuid(Uuid::try_parse(&hash).expect("16 bytes in hexadecimal are a uuid"))
@@ -275,7 +276,7 @@ fn join_failure(part: ProcessRole, error: &MdmError) -> Failure {
     match error {
         MdmError::Refused(status) => Failure::status(format!("join as {part}"), (**status).clone()),
         MdmError::NoLeader { .. } if error.certificate_problem().is_some() => Failure::new(Exit::Unreachable, what),
-        // The last error is more informative than "no leader".
+        // The error of the last attempt to reach an MDM is more informative than "no leader".
         MdmError::NoLeader { last: Some(last), .. } => {
             Failure::new(Exit::Unreachable, format!("{what}: {}", last.message()))
         }

@@ -57,7 +57,7 @@ pub(crate) struct DaemonArgs {
     no_start: bool,
 }
 
-/// `pflex sds --config ...`
+/// The flags of `pflex sds --config FILE`, which runs a storage server.
 #[derive(clap::Args, Debug)]
 pub(crate) struct SdsArgs {
     #[command(flatten)]
@@ -68,7 +68,7 @@ pub(crate) struct SdsArgs {
     devices: DeviceArgs,
 }
 
-/// `pflex sdc --config ...`
+/// The flags of `pflex sdc --config FILE`, which runs a storage client.
 #[derive(clap::Args, Debug)]
 pub(crate) struct SdcArgs {
     #[command(flatten)]
@@ -122,8 +122,8 @@ pub(crate) fn mdm(args: MdmArgs) -> Result<(), Failure> {
     serve(&settings, &tls, name, async |shutdown| pflex_mdm::daemon::run(config, tls.clone(), shutdown).await)
 }
 
-/// Creates the empty store of a new MDM, once per member (S18). A store left by an interrupted run is accepted: the
-/// daemon checks it against the configuration.
+/// Creates the empty store of a new MDM. This happens only once per MDM id, or the MDM could vote twice (S18). A store
+/// left by an interrupted run is accepted: the daemon checks it against the configuration.
 pub(crate) fn init_mdm(who: &str, file: MdmConfigFile) -> Result<(), Failure> {
     let config = MdmConfig::try_from(file)
         .map_err(|error| Failure::new(Exit::Usage, format!("configuration of {who}: {error}")))?;
@@ -140,7 +140,7 @@ pub(crate) fn sds(args: SdsArgs, target: Target) -> Result<(), Failure> {
     let (config, name) = (sds_config(&settings)?, settings.parse::<pflex_sds::daemon::ConfigFile>()?.name);
     serve(&settings, &tls, name, async |shutdown| {
         let (ask, asked) = tokio::sync::mpsc::channel(1);
-        // If the SIGHUP handler cannot be installed, the server runs without reloading.
+        // If the SIGHUP handler cannot be installed, the storage server runs but cannot reload its configuration.
         if let Ok(mut hangups) = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()) {
             tokio::spawn(async move { while hangups.recv().await.is_some() && ask.send(()).await.is_ok() {} });
         }
@@ -172,7 +172,7 @@ pub(crate) fn sdc(args: SdcArgs, target: Target) -> Result<(), Failure> {
 /// Common process setup. The returned guards hold the pid file and keep telemetry running until the process exits.
 fn start(args: &DaemonArgs, settings: &Settings) -> Result<(TlsContext, (Telemetry, Option<PidFile>)), Failure> {
     if args.detach {
-        // Fails only for a process group leader, which was not started by `up` and needs no new session.
+        // `setsid` fails only for a process group leader, which was not started by `pflex up` and need not detach.
         let _ = rustix::process::setsid();
     }
     let telemetry = telemetry::start(&format!("pflex-{}", settings.kind));

@@ -18,7 +18,7 @@ use rustix::{
 
 use crate::error::{Exit, Failure};
 
-/// How long to retry the lock: a liveness check by another process holds it briefly.
+/// How long to retry locking the pid file: another process that checks whether the daemon runs locks it briefly.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 const LOCK_RETRY: Duration = Duration::from_millis(20);
 
@@ -45,7 +45,7 @@ impl PidFile {
                         Exit::Conflict,
                         format!("this daemon is already running{pid} (pid file {})", path.display()),
                     )
-                    .remedy("stop it first"));
+                    .remedy("stop the running daemon first"));
                 }
                 Err(TryLockError::Error(error)) => return Err(failed(error)),
             }
@@ -55,7 +55,7 @@ impl PidFile {
     }
 }
 
-/// Empties the file on a clean exit. The kernel releases the lock on any exit.
+/// Empties the pid file on a clean exit. The kernel releases the lock on any exit.
 impl Drop for PidFile {
     fn drop(&mut self) {
         drop(self.file.set_len(0));
@@ -94,7 +94,7 @@ impl RunningDaemon {
         let Some(process) = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()) else {
             return Ok(None);
         };
-        // The lock was held both before and after the pidfd was opened, so the pid was not reused in between.
+        // The pid file was locked both before and after the pidfd was opened, so the pid was not reused in between.
         let same = is_locked(&file).map_err(failed)? && is_pflex(pid);
         Ok(same.then(|| Self { pid, process, path: path.to_owned() }))
     }
@@ -128,7 +128,7 @@ impl RunningDaemon {
     }
 }
 
-/// Whether another process holds the lock. The check briefly takes a shared lock.
+/// Whether another process has the pid file locked. The check briefly takes a shared lock.
 fn is_locked(file: &File) -> io::Result<bool> {
     match file.try_lock_shared() {
         Ok(()) => file.unlock().map(|()| false),
@@ -189,7 +189,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pid");
         let _held = PidFile::acquire(&path).unwrap();
-        // Test binaries are named pflex-<hash>.
+        // The test process passes for a pflex daemon, because test binaries are named pflex-<hash>.
         let running = RunningDaemon::find(&path).unwrap().unwrap();
         assert_eq!(running.pid(), std::process::id() as i32);
         assert!(!running.wait(Duration::ZERO).unwrap(), "it has not ended");

@@ -81,7 +81,7 @@ impl Settings {
         settings.take_common_keys().map_err(|problem| failure(kind, path, &problem))
     }
 
-    /// Reads the file without overrides.
+    /// Reads a daemon's configuration file, without overrides from flags or variables.
     pub(crate) fn read(kind: &'static str, path: &Path) -> Result<Self, Failure> {
         Self::read_text(kind, path)?.take_common_keys().map_err(|problem| failure(kind, path, &problem))
     }
@@ -124,7 +124,7 @@ impl Settings {
         Problem::from_validation(&self.source, why)
     }
 
-    /// Takes the keys of [`COMMON_KEYS`] out of the table.
+    /// Parses the configuration keys that all daemons share, and removes them from the TOML table.
     pub(super) fn take_common_keys(mut self) -> Result<Self, Problem> {
         self.pid_file = self.take_text(PID_FILE)?.map(PathBuf::from);
         let (certificates, mode) = (self.take_text(TLS_CERTIFICATES)?, self.take_text(TLS_MODE)?);
@@ -200,7 +200,8 @@ impl Settings {
         let mut ours = Vec::new();
         for (name, value) in variables {
             let Some(key) = name.strip_prefix(&prefix).map(str::to_lowercase) else { continue };
-            // Kubernetes sets variables such as PFLEX_SDC_PORT=tcp://... for a service named `pflex-sdc`.
+            // Not every variable with the prefix is a setting: Kubernetes sets PFLEX_SDC_PORT=tcp://... for a service
+            // named `pflex-sdc`.
             let present = legacy_keys::canonical_key(self.kind, &key);
             if COMMON_KEYS.contains(&present) || keys.contains(&present) {
                 ours.push((name, key, parse_value(&value)));
@@ -222,7 +223,8 @@ impl Settings {
         self.overlay(given.into_iter()).map_err(|why| self.invalid(why))
     }
 
-    /// Applies one source's overrides. Each item is the name as written, the key and the value.
+    /// Applies the settings of one source (file, variables or flags) over the earlier ones. Each item is the name as
+    /// written, the key and the value.
     fn overlay(&mut self, source: impl Iterator<Item = (String, String, Value)>) -> Result<(), String> {
         let mut spelled: BTreeMap<String, String> = BTreeMap::new();
         let home = env::var("HOME").ok().filter(|home| home.starts_with('/'));
@@ -340,7 +342,7 @@ mod tests {
         }
     }
 
-    /// Uses every key that such a file could have; the daemon must accept them all.
+    /// Uses every key that an older build's MDM configuration could have; the daemon must accept them all.
     #[test]
     fn an_mdms_file_of_an_earlier_build_is_read_whole() {
         let text = r#"

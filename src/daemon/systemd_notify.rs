@@ -8,10 +8,10 @@ use std::time::Duration;
 use pflex_common::{shutdown::Shutdown, startup};
 use sd_notify::NotifyState;
 
-/// Pings per watchdog period, so that two may be late.
+/// Pings per systemd watchdog period, so that two may be late.
 const PINGS_PER_PERIOD: u32 = 3;
 
-/// Reports readiness and shutdown, and feeds the watchdog until the runtime stops.
+/// Reports readiness and shutdown to systemd, and feeds its watchdog until the runtime stops.
 pub(super) async fn run(shutdown: Shutdown) {
     let phases = async {
         if shutdown.run_until_cancelled(startup::listening()).await.is_some() {

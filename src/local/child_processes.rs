@@ -14,7 +14,7 @@ use crate::{
     error::{Exit, Failure},
 };
 
-/// A log larger than this is rotated at the next start; one old log is kept.
+/// A daemon's log file larger than this is rotated at its next start; one old file is kept.
 const LOG_LIMIT_BYTES: u64 = 64 << 20;
 /// Time for a killed process to exit, unless it is stuck in disk IO.
 const EXIT_WAIT: Duration = Duration::from_millis(150);
@@ -29,7 +29,7 @@ const INHERITED_VARIABLES: [&str; 4] =
 struct ChildProcess {
     process: Process,
     child: Child,
-    /// The log offset at which this run's output begins.
+    /// The offset in the daemon's log file at which this run's output begins.
     log_start: u64,
 }
 
@@ -108,7 +108,7 @@ impl Children {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Returns a message for each child that exited since the last call; for `--foreground`.
+    /// Returns a message for each daemon that exited since the last call; for `pflex up --foreground`.
     pub(super) fn take_exited(&mut self) -> Vec<String> {
         let mut ended = Vec::new();
         self.0.retain_mut(|started| match started.child.try_wait() {
@@ -125,7 +125,7 @@ impl Children {
     pub(super) fn forget(&mut self, process: Process) {
         self.0.retain_mut(|started| {
             if started.process == process {
-                // A child without a pid file yet cannot be stopped any other way.
+                // Kill the child directly: the normal stop goes by pid file, which it may not have written yet.
                 drop(started.child.kill());
                 drop(started.child.wait());
             }
@@ -133,7 +133,7 @@ impl Children {
         });
     }
 
-    /// Kills all children; for a failed first start, which has no data to save.
+    /// Kills all started daemons; used when a new cluster fails to start, so there is no data to save.
     pub(super) fn kill(&mut self) {
         for started in &mut self.0 {
             drop(started.child.kill());
@@ -174,7 +174,7 @@ fn open_log(path: PathBuf) -> std::io::Result<File> {
     OpenOptions::new().append(true).create(true).open(path)
 }
 
-/// The last error line after `start`, else the last line.
+/// The last error line after offset `start` of a daemon's log file, else its last line.
 fn last_error_line(path: &PathBuf, start: u64) -> Option<String> {
     let mut file = File::open(path).ok()?;
     let end = file.metadata().ok()?.len();
@@ -233,7 +233,7 @@ mod tests {
         let refused = Children(vec![ended(process, "4")]).check(&layout).unwrap_err();
         assert_eq!(refused.exit(), Exit::Conflict, "nobody else runs: it was refused for another reason");
 
-        // The test process stands in for the daemon that won the race.
+        // The test process holds the pid file, standing in for another instance of the daemon that started first.
         let _first = crate::daemon::PidFile::acquire(&layout.pid_file(process)).unwrap();
         let mut children = Children(vec![ended(process, "4")]);
         children.check(&layout).unwrap();

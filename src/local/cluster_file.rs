@@ -39,11 +39,11 @@ use super::{
 };
 use crate::error::{Exit, Failure, one_line};
 
-/// The file's name within the cluster directory.
+/// The name of the file that describes a local cluster, within the cluster's directory.
 pub(super) const FILE: &str = "cluster.toml";
-/// The newest format this version knows, which new clusters get.
+/// The newest format of `cluster.toml` that this version knows, which new clusters get.
 const FORMAT: u32 = 2;
-/// The last format whose directories are numbered from 0.
+/// The last format of `cluster.toml` in which the daemons' directories are numbered from 0.
 const FORMAT_FROM_ZERO: u32 = 1;
 
 /// The contents of `cluster.toml`.
@@ -51,7 +51,7 @@ const FORMAT_FROM_ZERO: u32 = 1;
 pub(super) struct ClusterFile {
     format: u32,
     pub(super) cluster_id: ClusterId,
-    /// Whether the first start finished, including the pool and the demo volume.
+    /// Whether the first `pflex up` finished, including creating the pool and the demo volume.
     pub(super) complete: bool,
     mdm: u32,
     sds: u32,
@@ -61,11 +61,11 @@ pub(super) struct ClusterFile {
     /// Devices per SDS.
     #[serde(default = "one")]
     pub(super) devices: u32,
-    /// The store UUID of each MDM, in order (S18). Recorded before any store is created, so that all configurations
-    /// agree.
+    /// The UUID of each MDM's store, in order, by which a replaced store is detected (S18). Recorded before any store
+    /// is created, so that all configurations agree.
     pub(super) stores: Vec<StoreUuid>,
     made: BTreeSet<String>,
-    /// The entries of `made` that were since removed from the cluster, and are not started.
+    /// The directories of servers and clients that were removed from the cluster; `pflex up` no longer starts them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     removed: BTreeSet<String>,
     /// The OTLP endpoint last given with `--otlp`.
@@ -78,7 +78,7 @@ const fn one() -> u32 {
     1
 }
 
-/// Only the version field, the one part of a newer file that is safe to parse.
+/// Only the format version of `cluster.toml`, the one part of a newer file that is safe to parse.
 #[derive(Deserialize)]
 struct FormatOnly {
     format: u32,
@@ -128,7 +128,7 @@ impl ClusterFile {
         self.made.insert(process.directory());
     }
 
-    /// Whether an `up` has seen that the process was removed from the cluster (`pflex sds remove`).
+    /// Whether an earlier `pflex up` noticed that the process was removed from the cluster (`pflex sds remove`).
     pub(super) fn is_removed(&self, process: Process) -> bool {
         self.removed.contains(&process.directory())
     }
@@ -148,7 +148,7 @@ impl ClusterFile {
     fn parse(path: &Path, text: &str) -> Result<Self, Failure> {
         let damaged = |error: toml::de::Error| {
             Failure::new(Exit::Failed, format!("{} is damaged: {}", path.display(), one_line(error.message())))
-                .remedy("restore it, or remove the whole directory if its data is not needed")
+                .remedy("restore the file, or remove the whole directory if its data is not needed")
         };
         let FormatOnly { format } = toml::from_str(text).map_err(damaged)?;
         if format > FORMAT {
@@ -198,7 +198,7 @@ mod tests {
         assert!(!loaded.is_created(layout.process(Kind::Mdm, 1)));
     }
 
-    /// Uses a file as written by builds that knew only format 1.
+    /// Uses a `cluster.toml` as written by builds that knew only format 1.
     #[test]
     fn a_cluster_of_format_1_keeps_its_directories_and_its_format() {
         let dir = tempfile::tempdir().unwrap();

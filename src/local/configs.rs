@@ -32,7 +32,7 @@ pub(super) fn write(layout: &Layout, cluster_file: &ClusterFile, process: Proces
         .map_err(|error| Failure::io(&error, error.io().kind().into()).cause(error))
 }
 
-/// Builds an MDM's configuration. All members list the same store UUIDs, so that each can recognise a foreign store.
+/// Builds an MDM's configuration. All MDMs list the same store UUIDs, so that each can recognise a replaced store.
 pub(super) fn mdm(layout: &Layout, cluster_file: &ClusterFile, process: Process) -> MdmConfigFile {
     let member = |(process, store): (Process, &StoreUuid)| {
         let (api, raft) = (layout.port(process, "client API"), layout.port(process, "Raft"));
@@ -85,7 +85,7 @@ fn sdc(layout: &Layout, cluster_file: &ClusterFile, process: Process) -> Table {
         ("nbd", endpoint_value(layout, process, "NBD")),
         ("nbd_own_user_only", Value::Boolean(true)),
     ]);
-    // A deep directory exceeds the socket path limit; NBD over TCP is always available.
+    // Leave out the Unix socket if its path would be too long; NBD over TCP is always available.
     let socket = layout.nbd_socket(process);
     if socket.as_os_str().len() <= MAX_SOCKET_PATH_BYTES {
         table.insert("nbd_socket".to_owned(), text(socket.display()));

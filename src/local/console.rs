@@ -17,7 +17,7 @@ use crate::{
     mdm_client::{Freshness, Session, mdm_read},
 };
 
-/// Startup timeout; the console only opens a small database and a port.
+/// Startup timeout of the web console, which only opens a small database and a port.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -37,9 +37,10 @@ pub(super) fn make_current(
     file.retain(|name, _| !Path::new(name).is_absolute() || Path::new(name).join(cluster_file::FILE).exists());
     match default_dir_mdms(default) {
         Ok(None) => file.insert(LOCAL, mdm.to_vec()),
-        // Repair `local`, which older builds overwrote with any cluster's MDMs.
+        // Point the context `local` back at the default directory's cluster; older builds overwrote it with any
+        // cluster.
         Ok(Some(own)) => file.insert(LOCAL, own),
-        // `cluster.toml` is unreadable, probably from a newer build: leave `local` alone.
+        // `cluster.toml` is unreadable, probably from a newer build: leave the context `local` alone.
         Err(_) => {}
     }
     let name = name_of(default, dir);
@@ -145,7 +146,7 @@ mod tests {
         let (default, other) = (home.path().join("default"), canonical_path(home.path()).join("other"));
         let (own, others) = (found(&default, 0), found(&other, 100));
         let mut file = ContextFile::default();
-        // Older builds overwrote `local` like this.
+        // Older builds overwrote the context `local` with another cluster's MDMs, like this.
         file.set(LOCAL, others.clone());
         let entered = make_current(&mut file, Some(&default), &other, &others);
         assert_eq!(entered, ContextSwitch { name: other.display().to_string(), previous: Some(LOCAL.to_owned()) });

@@ -9,7 +9,7 @@ use crate::error::{Exit, Failure};
 
 const FILE: &str = "lock";
 
-/// Held while processes of the directory are started or stopped.
+/// A lock on a local cluster's directory, held while its daemons are started or stopped.
 #[derive(Debug)]
 pub(super) struct DirLock {
     dir: PathBuf,

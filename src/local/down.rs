@@ -24,7 +24,8 @@ use crate::{
     units::format_duration,
 };
 
-/// Grace period for all processes of a kind: an SDC drains for 5 s, an SDS checkpoints, an MDM transfers leadership.
+/// Time for all daemons of one kind to stop after SIGTERM: an SDC drains for 5 s, an SDS checkpoints, an MDM transfers
+/// leadership.
 pub(super) const STOP_GRACE: Duration = Duration::from_secs(15);
 /// Time to wait after SIGKILL, which takes effect once the current system call ends.
 const KILL_WAIT: Duration = Duration::from_secs(5);
@@ -48,7 +49,7 @@ pub(crate) fn down(args: DownArgs, options: &Options) -> Result<(), Failure> {
         Failure::new(Exit::NotFound, format!("{} contains no cluster created by `pflex up`", dir.display()))
             .remedy("name its directory with --dir")
     };
-    // Checked first, because locking would create the directory.
+    // Check that the cluster exists first, because taking the lock would create its directory.
     if !dir.join(cluster_file::FILE).exists() {
         return Err(nothing());
     }
@@ -76,7 +77,7 @@ pub(crate) fn down(args: DownArgs, options: &Options) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Stops the running processes, kind by kind.
+/// Stops the running daemons, one kind (client, server, MDM) at a time.
 pub(super) fn stop(layout: &Layout, processes: &[Process], timeout: Duration) -> Result<(), Failure> {
     for kind in [Kind::Mgmt, Kind::Sdc, Kind::Sds, Kind::Mdm] {
         let mut running = Vec::new();
@@ -96,14 +97,14 @@ pub(super) fn stop(layout: &Layout, processes: &[Process], timeout: Duration) ->
             found.signal(Signal::KILL)?;
             if !found.wait(KILL_WAIT)? {
                 return Err(Failure::new(Exit::TimedOut, format!("{process} (pid {}) cannot be killed", found.pid()))
-                    .remedy("it is stuck in the kernel, probably in disk IO; check its log and dmesg"));
+                    .remedy("the process is stuck in the kernel, probably in disk IO; check its log and dmesg"));
             }
         }
     }
     Ok(())
 }
 
-/// Removes only what `up` created: the directory may contain unrelated files.
+/// Deletes a local cluster's files, but only those that `pflex up` created: the directory may contain others.
 fn wipe(layout: &Layout, cluster_file: &ClusterFile, processes: &[Process]) -> Result<(), Failure> {
     for process in processes {
         remove(&layout.process_dir(*process))?;
@@ -112,7 +113,7 @@ fn wipe(layout: &Layout, cluster_file: &ClusterFile, processes: &[Process]) -> R
     // `cluster.toml` is removed last, so that an interrupted `down --wipe` can be repeated.
     let path = layout.dir().join(cluster_file::FILE);
     fs::remove_file(&path).map_err(|error| Failure::io(format!("remove {}", path.display()), error))?;
-    // Context clean-up is best effort: the data is already removed.
+    // Removing the cluster from the user's context file is best effort: its data is already gone.
     if let Ok(path) = context::path()
         && path.exists()
     {

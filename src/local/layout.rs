@@ -15,13 +15,13 @@ use crate::error::{Exit, Failure};
 
 /// The address of all listeners: the cluster of `up` is local to one host, and unencrypted.
 pub(crate) const HOST: &str = "127.0.0.1";
-/// SDS port ranges start at 9100, 9200 and 9700, and SDC and MDM ports end at 9099; more servers would collide.
+/// The most servers in a local cluster. Their port ranges start at 9100, 9200 and 9700, so more would collide.
 pub(super) const MAX_SERVERS: u32 = 100;
-/// Bounded by the port scheme, like the number of servers.
+/// The most clients in a local cluster; with more, their ports would collide with those of the servers.
 pub(super) const MAX_CLIENTS: u32 = 100;
-/// The highest port of the scheme; the offset must leave room for it.
+/// The highest port that a local cluster uses; `--port-offset` must leave room for it.
 const HIGHEST_PORT: u16 = 9_799;
-/// The largest offset that keeps all ports valid.
+/// The largest `--port-offset` that keeps all ports valid.
 pub(super) const MAX_OFFSET: u16 = u16::MAX - HIGHEST_PORT;
 
 /// The kind of daemon.
@@ -44,20 +44,20 @@ impl fmt::Display for Kind {
     }
 }
 
-/// How the process directories of a cluster are counted.
+/// Whether the daemons' directories of a local cluster are numbered from 1 or, by older builds, from 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum DirectoryNumbering {
-    /// `sds1/` has server `sds1`.
+    /// Directory `sds1/` holds server `sds1`.
     FromOne,
-    /// `sds0/` has server `sds1`.
+    /// Directory `sds0/` holds server `sds1`.
     FromZero,
 }
 
-/// One process of the cluster.
+/// One daemon of a local cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Process {
     pub(super) kind: Kind,
-    /// Counted from 1.
+    /// The daemon's number among those of its kind, counted from 1.
     pub(super) number: u32,
     directories: DirectoryNumbering,
 }
@@ -68,7 +68,7 @@ impl Process {
         format!("{}{}", self.kind, self.number)
     }
 
-    /// The name of its directory.
+    /// Returns the name of the daemon's directory.
     pub(super) fn directory(self) -> String {
         match self.directories {
             DirectoryNumbering::FromOne => self.name(),
@@ -96,7 +96,7 @@ pub(super) struct Counts {
     pub(super) sdc: u32,
 }
 
-/// Files and ports of a cluster.
+/// The file paths and ports of a local cluster that `pflex up` runs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Layout {
     dir: PathBuf,
@@ -105,12 +105,12 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// `port_offset` was checked against [`MAX_OFFSET`].
+    /// The caller must have checked `port_offset` against [`MAX_OFFSET`].
     pub(super) fn new(dir: PathBuf, port_offset: u16, directories: DirectoryNumbering) -> Self {
         Self { dir, port_offset, directories }
     }
 
-    /// A process of this cluster, counted from 1.
+    /// Returns the daemon of this kind and number, counted from 1.
     pub(super) fn process(&self, kind: Kind, number: u32) -> Process {
         Process { kind, number, directories: self.directories }
     }
@@ -138,7 +138,7 @@ impl Layout {
         processes
     }
 
-    /// Returns a warning if directory names differ from process names.
+    /// Returns a warning if the daemons' directories are numbered from 0 while their names count from 1.
     pub(super) fn warning(&self) -> Option<String> {
         match self.directories {
             DirectoryNumbering::FromOne => None,

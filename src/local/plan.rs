@@ -24,7 +24,7 @@ pub(super) fn parse_device_size(text: &str) -> Result<u64, String> {
     Ok(bytes)
 }
 
-/// The flags of `up`. Omitted ones default to the existing cluster's values, then to the built-in defaults.
+/// The flags of `pflex up`. Omitted ones default to the existing cluster's values, then to the built-in defaults.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct UpFlags {
     pub(super) mdm: Option<u32>,
@@ -35,7 +35,7 @@ pub(super) struct UpFlags {
     pub(super) devices: Option<u32>,
 }
 
-/// The cluster's resulting size and ports.
+/// The daemon counts, devices and ports that the local cluster has after this `pflex up`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Plan {
     pub(super) counts: Counts,
@@ -45,7 +45,8 @@ pub(super) struct Plan {
     pub(super) devices: u32,
 }
 
-/// Computes and validates the plan. An existing cluster may gain servers and clients; everything else is fixed.
+/// Computes and validates what `pflex up` starts. An existing cluster may gain servers and clients; everything else is
+/// fixed.
 pub(super) fn plan(existing: Option<&ClusterFile>, flags: UpFlags) -> Result<Plan, Failure> {
     let plan = match existing {
         None => plan_new(flags),
@@ -120,7 +121,7 @@ fn plan_existing(cluster_file: &ClusterFile, flags: UpFlags) -> Result<Plan, Fai
     }
     let grown = |flag: &str, wish: Option<u32>, has: u32| match wish {
         Some(wish) if wish < has => Err(settled(
-            format!("--{flag} {wish}: this cluster has {has}, and `up` never removes any"),
+            format!("--{flag} {wish}: this cluster has {has}, and `up` never removes servers or clients"),
             "remove one with `pflex sds remove` or `pflex sdc remove`",
         )),
         wish => Ok(wish.unwrap_or(has)),

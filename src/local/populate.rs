@@ -32,9 +32,9 @@ pub(super) const VOLUME: &str = "demo";
 pub(super) const VOLUME_BYTES: u64 = 1 << 30;
 /// The pool's replica count, unless there is only one server.
 const COPIES: u32 = 2;
-/// Polling interval.
+/// How often `pflex up` checks whether the cluster is ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Timeout of one poll.
+/// Timeout of one readiness check.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Creates the protection domain.
@@ -100,7 +100,7 @@ pub(super) async fn create_volume(session: &Session, client: Option<String>) -> 
         bandwidth_limit: 0,
     };
     match mdm_write!(session, &what, AdminClient.map_volume(request)) {
-        // An earlier, interrupted run got this far.
+        // The volume is already mapped, because an earlier, interrupted `pflex up` got this far.
         Err(failure) if failure.exit() == Exit::Conflict => Ok(()),
         other => other.map(drop),
     }
@@ -112,14 +112,14 @@ pub(super) async fn require_authentication(session: &Session) -> Result<(), Fail
     mdm_write!(session, "secure the cluster", UsersClient.set_access(request)).map(drop)
 }
 
-/// A device's id and current incarnation, as its server reports them.
+/// A device's id and incarnation (which grows each time the device is opened), as its server reports them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct OpenedDevice {
     device: u32,
     incarnation: u64,
 }
 
-/// The command's overall deadline, and the children to monitor while waiting.
+/// The deadline of `pflex up`, and the started daemons to watch for an early exit while it waits.
 pub(super) struct StartupWaiter<'a> {
     pub(super) layout: &'a Layout,
     pub(super) children: &'a mut Children,
@@ -128,7 +128,8 @@ pub(super) struct StartupWaiter<'a> {
 }
 
 impl StartupWaiter<'_> {
-    /// Waits until there is a leader and `good` accepts the status. An error from `good` says what is still missing.
+    /// Waits until there is an MDM leader and `good` accepts the cluster status. An error from `good` says what is
+    /// still missing.
     pub(super) async fn until(
         &mut self,
         session: &Session,
@@ -152,8 +153,8 @@ impl StartupWaiter<'_> {
         }
     }
 
-    /// Waits until each newly started process serves, and returns the devices they opened. Until then the MDM's view of
-    /// a process may describe its previous incarnation.
+    /// Waits until each newly started process serves, and returns the devices they opened. Until then the MDM may still
+    /// describe a process as it was before its restart.
     pub(super) async fn until_answering(
         &mut self,
         started: &[Process],
@@ -186,8 +187,8 @@ impl StartupWaiter<'_> {
         Ok(all)
     }
 
-    /// Waits until each server sends heartbeats and has a device, and the MDM knows the current incarnation of each
-    /// `opened` device. Only then can a pool place its replicas, and is the reported health current.
+    /// Waits until each server sends heartbeats and has a device, and the MDM knows that each `opened` device was
+    /// reopened. Only then can a pool place its replicas, and is the reported health current.
     pub(super) async fn until_serving(
         &mut self,
         session: &Session,
@@ -275,7 +276,7 @@ fn check_all_serving(rows: &[SdsRow], servers: &[String]) -> Result<(), String> 
     Ok(())
 }
 
-/// Extracts the opened devices from a probe; `None` if the server is not serving.
+/// Extracts the opened devices from a server's statistics; `None` if the server is not serving.
 fn opened_devices(answer: ProbeResult<SdsStats>) -> Option<Vec<OpenedDevice>> {
     match answer {
         ProbeResult::Serving(stats) => {
@@ -286,7 +287,7 @@ fn opened_devices(answer: ProbeResult<SdsStats>) -> Option<Vec<OpenedDevice>> {
     }
 }
 
-/// Checks that each device is registered with this incarnation or a later one.
+/// Checks that the MDM has registered each device's latest opening: the same incarnation number or a later one.
 fn check_incarnations(rows: &[SdsRow], opened: &[OpenedDevice]) -> Result<(), String> {
     for own in opened {
         let known = rows.iter().flat_map(|row| &row.devices).find(|device| device.id == own.device);
@@ -339,13 +340,14 @@ pub(super) async fn unrecoverable_pools(session: &Session) -> Result<BTreeSet<St
 /// Checks health, ignoring faults that this directory's processes cannot fix. `own` are their names, `undersized_pools`
 /// the pools that lack servers.
 pub(super) fn check_own_health(status: &ClusterStatus, own: &[String], short: &BTreeSet<String>) -> Result<(), String> {
-    // "sds s1", "device 3 of sds s1", "sdc c1"
+    // Whether a health warning is about a process that this `pflex up` does not run. `object` is like "sds s1", "device
+    // 3 of sds s1" or "sdc c1".
     let others = |object: &str| {
         let named = ["sds ", "sdc "].iter().find_map(|kind| object.rsplit_once(kind));
         named.is_some_and(|(_, name)| !own.iter().any(|own| own == name))
     };
     let faults = || status.reasons.iter().filter(|reason| reason.severity != "info");
-    // A faulty server outside this directory can degrade any pool.
+    // A faulty server that this `pflex up` does not run can degrade any pool.
     let lacks = faults().any(|reason| others(&reason.object) && reason.object.contains("sds "));
     let excused = |object: &str| {
         let pool = object.strip_prefix("pool ").is_some_and(|pool| lacks || short.contains(pool));

@@ -14,7 +14,7 @@ use pflex_common::net::Endpoint;
 use super::layout::Process;
 use crate::error::{Exit, Failure};
 
-/// How long the kernel may take to tear a killed process down.
+/// How long the kernel may take to release the ports of a killed process.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// `LISTEN` in `/proc/net/tcp`.

@@ -41,7 +41,7 @@ use crate::{
     units::format_size,
 };
 
-/// Default timeout: a first start takes seconds, a resync after a crash longer.
+/// Default timeout of `pflex up`: a first start takes seconds, a resync after a crash longer.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Free space required for logs and metadata; device files are sparse and grow as they are written.
 const MIN_FREE_BYTES: u64 = 1 << 30;
@@ -105,7 +105,7 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
     let mut up = match Up::prepare(dir, flags, args.otlp, options, trace) {
         Ok(up) => up,
         Err(failure) => {
-            // The checks failed before anything was created.
+            // The checks failed before anything was created, so remove the lock file and a newly created directory.
             lock.undo();
             return Err(failure);
         }
@@ -142,18 +142,18 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
     lost
 }
 
-/// One run of the command.
+/// The state of one run of `pflex up`.
 struct Up {
     layout: Layout,
     plan: Plan,
     cluster_file: ClusterFile,
     /// The directory had no cluster when this run began.
     is_new: bool,
-    /// The MDM quorum has answered, so the directory is kept on failure.
+    /// The MDMs have formed a quorum, so the cluster's directory is kept even if a later step fails.
     has_quorum: bool,
     /// Stopped processes that can be started.
     to_start: Vec<Process>,
-    /// MDMs whose store was lost (S18).
+    /// MDMs whose store was lost. They are not started, because with an empty store they could vote twice (S18).
     mdms_without_store: Vec<Process>,
     children: Children,
     session: Session,
@@ -161,7 +161,7 @@ struct Up {
 }
 
 impl Up {
-    /// Runs all checks without writing anything.
+    /// Checks the cluster's directory, daemon counts, ports and free space, without writing anything.
     fn prepare(
         dir: PathBuf,
         flags: UpFlags,
@@ -199,7 +199,8 @@ impl Up {
                 continue;
             }
             if let Err(taken) = check_ports(&layout, process) {
-                // The daemon may have been started since the first check; it takes its pid file before its ports.
+                // Check again whether the daemon runs: it may have just started and taken the port itself, and it locks
+                // its pid file before that.
                 if child_processes::find(&layout, process)?.is_some() {
                     continue;
                 }
@@ -207,7 +208,7 @@ impl Up {
             }
             to_start.push(process);
         }
-        // Without a majority there is nothing to wait for.
+        // Fail at once if too many MDMs lost their stores for the rest to form a majority.
         if mdms_without_store.len() * 2 >= plan.counts.mdm as usize && !mdms_without_store.is_empty() {
             return Err(lost_stores(&layout, &mdms_without_store));
         }
@@ -239,8 +240,8 @@ impl Up {
         self.announce_start();
         self.launch(Kind::Mdm, |_, _| true)?;
         let complete = self.cluster_file.complete;
-        // Start known servers and clients early: restarting MDMs query them about the cluster they have followed before
-        // electing a leader.
+        // Start existing servers and clients early: before electing a leader, restarting MDMs ask them which cluster
+        // state they last saw.
         let known = |cluster_file: &ClusterFile, process: Process| complete && cluster_file.is_created(process);
         self.launch(Kind::Sds, known)?;
         self.launch(Kind::Sdc, known)?;
@@ -256,7 +257,7 @@ impl Up {
         } else {
             populate::create_domain(&session).await?;
         }
-        // Also on a complete cluster: servers and clients that `up --sds` adds.
+        // Register the new servers and clients: all of them in a new cluster, or those that `--sds` and `--sdc` add.
         let new = |process: &Process| !complete || !self.cluster_file.is_created(*process);
         for process in self.to_start.iter().filter(|process| new(process)) {
             match process.kind {
@@ -274,7 +275,7 @@ impl Up {
         self.launch(Kind::Sdc, |_, process| new.contains(&process))?;
         let servers = self.names(Kind::Sds);
         let clients = self.names(Kind::Sdc);
-        // The MDM's view of just-started processes may still describe their previous incarnation.
+        // The MDM may still describe just-started processes as they were before their restart, so ask them directly.
         let started = self.to_start.clone();
         let tls = self.session.tls().clone();
         let opened = self.waiter(deadline).until_answering(&started, &tls).await?;
@@ -310,8 +311,8 @@ impl Up {
         Ok(status)
     }
 
-    /// Stops starting servers and clients that were removed from the cluster, even if the name is added again: the
-    /// cluster does not know their devices, and wiping those is the operator's decision.
+    /// Marks servers and clients that were removed from the cluster as never to be started, even if the name is added
+    /// again: the cluster does not know their devices, and wiping those is the operator's decision.
     async fn skip_removed(&mut self, session: &Session) -> Result<(), Failure> {
         let existing = populate::existing_components(session).await?;
         for process in self.layout.processes(self.plan.counts) {
@@ -349,7 +350,8 @@ impl Up {
         Ok(())
     }
 
-    /// Records a process's store before its first run, so that a store missing later counts as lost.
+    /// Notes in `cluster.toml`, before a daemon's first run, that its store exists; if missing later, it counts as
+    /// lost.
     fn record_created(&mut self, process: Process) -> Result<(), Failure> {
         self.cluster_file.set_created(process);
         self.cluster_file.save(self.layout.dir())
@@ -380,8 +382,8 @@ impl Up {
         }
     }
 
-    /// Cleans up after a failed first start: kills the children and, if no quorum formed, removes the files. Returns
-    /// whether the files were removed.
+    /// Cleans up after a new cluster failed to start: kills its daemons and, if the MDMs formed no quorum, removes its
+    /// files. Returns whether the files were removed.
     fn clean_up_failed_start(&mut self) -> bool {
         if !self.is_new {
             return false;
@@ -481,7 +483,7 @@ impl Up {
         down::stop(&self.layout, &self.layout.with_console(self.plan.counts), down::STOP_GRACE)
     }
 
-    /// The names of a kind's objects in the cluster.
+    /// The names under which the cluster knows this directory's daemons of one kind.
     fn names(&self, kind: Kind) -> Vec<String> {
         let processes = self.layout.processes(self.plan.counts).into_iter();
         let here = processes.filter(|process| process.kind == kind && !self.cluster_file.is_removed(*process));
@@ -528,7 +530,7 @@ fn lost_stores(layout: &Layout, lost: &[Process]) -> Failure {
             stores.join(", ")
         ),
     )
-    .remedy("put the store back, or replace the member with `pflex cluster replace-node`")
+    .remedy("put the store back, or replace the MDM with `pflex cluster replace-node`")
 }
 
 /// Fails if the file system is nearly full, before anything is written.

@@ -1,4 +1,4 @@
-//! JSON: one document, indented, keys in the order of the record.
+//! JSON output: one indented document, with keys in the order in which the object defines its fields.
 
 use super::record::Value;
 

@@ -8,21 +8,21 @@ use serde::{
 
 use crate::units::{format_size, format_time};
 
-/// A typed value, which tables and data formats each print in their own way.
+/// A typed output value, which tables and the data formats (JSON, YAML, CSV) each print in their own way.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Value {
     Null,
     Bool(bool),
     Text(String),
-    /// A state: data formats print `value`, which programs compare, and tables print `label`.
+    /// An object's state: JSON, YAML and CSV print `value`, which programs compare, and tables print `label`.
     State {
         value: String,
         label: String,
     },
     Count(u64),
-    /// A number of bytes: bare in data, with a unit in a table.
+    /// A number of bytes: a bare number in JSON, YAML and CSV, with a unit in a table.
     Bytes(u64),
-    /// Milliseconds since 1970: RFC 3339 everywhere.
+    /// A time in milliseconds since 1970, printed as RFC 3339 in every format.
     Time(u64),
     List(Vec<Value>),
     Object(Vec<(&'static str, Value)>),
@@ -34,7 +34,7 @@ impl Value {
         Self::labelled_state(value, state_label(value))
     }
 
-    /// A state whose value in data formats is not the word that people should read.
+    /// A state that is `value` in JSON, YAML and CSV, and `label` in tables for people.
     pub(crate) fn labelled_state(value: &str, label: &str) -> Self {
         Self::State { value: value.to_owned(), label: label.to_owned() }
     }
@@ -57,7 +57,7 @@ impl Value {
     }
 }
 
-/// As in JSON; YAML scalars and CSV follow it.
+/// Serializes an output value as JSON; YAML scalars and CSV cells use the same form.
 impl Serialize for Value {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
@@ -107,11 +107,11 @@ impl<T: Into<Value>> From<Option<T>> for Value {
     }
 }
 
-/// Which tables show a field. Data formats have all of them.
+/// Which of the command line's output tables show a field. JSON, YAML and CSV have all fields.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Visibility {
     Always,
-    /// The single-object view and the wide table.
+    /// Shown for a single object and with `-o wide`, but not in a normal list.
     Detail,
     Wide,
     Never,
@@ -125,7 +125,7 @@ pub(super) struct Field {
     pub(super) show: Visibility,
 }
 
-/// An object to print.
+/// An object, such as a volume or a server, as the named fields that a command prints.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
     /// The identifier that `-o name` prints and other commands accept.
@@ -138,25 +138,25 @@ impl Record {
         Self { name: name.to_string(), fields: Vec::new() }
     }
 
-    /// Adds a field that every table shows under `title`.
+    /// Adds a field that every output table shows, under the heading `title`.
     #[must_use]
     pub(crate) fn column(self, key: &'static str, title: &'static str, value: impl Into<Value>) -> Self {
         self.field(key, title, value.into(), Visibility::Always)
     }
 
-    /// Adds a field that only the wide table shows.
+    /// Adds a field that tables show only with `-o wide`.
     #[must_use]
     pub(crate) fn wide(self, key: &'static str, title: &'static str, value: impl Into<Value>) -> Self {
         self.field(key, title, value.into(), Visibility::Wide)
     }
 
-    /// Adds a field that the single-object view and the wide table show.
+    /// Adds a field that tables show only for a single object or with `-o wide`.
     #[must_use]
     pub(crate) fn detail(self, key: &'static str, title: &'static str, value: impl Into<Value>) -> Self {
         self.field(key, title, value.into(), Visibility::Detail)
     }
 
-    /// Adds a field that only the data formats include.
+    /// Adds a field that only JSON, YAML and CSV include.
     #[must_use]
     pub(crate) fn hidden(self, key: &'static str, value: impl Into<Value>) -> Self {
         self.field(key, "", value.into(), Visibility::Never)
@@ -168,7 +168,7 @@ impl Record {
         self
     }
 
-    /// Returns the fields shown in a list.
+    /// Returns the fields shown as columns when several objects are listed.
     pub(super) fn shown(&self, wide: bool) -> impl Iterator<Item = &Field> {
         self.fields.iter().filter(move |field| match field.show {
             Visibility::Always => true,

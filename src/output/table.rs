@@ -4,7 +4,7 @@ use pflex_common::display::escape;
 
 use super::record::{Field, Record};
 
-/// One line per record under a header. All records have the same fields.
+/// Formats a table with a header and one line per object. All objects have the same fields.
 pub(super) fn rows(records: &[Record], wide: bool) -> String {
     let Some(first) = records.first() else { return String::new() };
     let header: Vec<String> = first.shown(wide).map(|field| field.title.to_owned()).collect();
@@ -12,18 +12,18 @@ pub(super) fn rows(records: &[Record], wide: bool) -> String {
     align(std::iter::once(header).chain(lines).collect(), "  ")
 }
 
-/// One line per field.
+/// Formats a single object as one `key: value` line per field.
 pub(super) fn page(record: &Record, wide: bool) -> String {
     let line = |title: &str, cell: String| vec![format!("{}:", title.to_lowercase()), cell];
     align(record.page(wide).map(|field| line(field.title, cell(field))).collect(), "  ")
 }
 
-/// Escaped before the columns are measured, and without line feeds, which would forge a row.
+/// Returns a table cell with control characters escaped, so that widths are right and a line feed cannot forge a row.
 fn cell(field: &Field) -> String {
     escape::line(&field.value.cell()).into_owned()
 }
 
-/// Widths are in characters: names are ASCII, so wide glyphs do not come up.
+/// Pads cells into aligned columns. Widths are counted in characters: names are ASCII, so no glyph is wider.
 fn align(lines: Vec<Vec<String>>, gap: &str) -> String {
     let columns = lines.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {

@@ -1,5 +1,5 @@
-//! YAML, the small part of it that a tree of values needs. Scalars are JSON's, which YAML 1.2 contains; a text stays
-//! bare only where no YAML reader, old or new, can take it for anything else.
+//! YAML output. Scalars are written as JSON, which YAML 1.2 includes; a string is left unquoted only if no YAML parser,
+//! old or new, can read it as another type.
 
 use super::record::Value;
 
@@ -12,7 +12,7 @@ pub(super) fn render(value: &Value) -> String {
     text
 }
 
-/// Writes a list or an object that is not empty, each line indented by `depth`.
+/// Writes a non-empty list or object as a YAML block, each line indented by `depth`.
 fn block(value: &Value, depth: usize, text: &mut String) {
     let indent = "  ".repeat(depth);
     match value {
@@ -23,7 +23,7 @@ fn block(value: &Value, depth: usize, text: &mut String) {
                     Some(scalar) => text.push_str(&format!("{indent}- {scalar}\n")),
                     None => {
                         block(value, depth + 1, text);
-                        // The first line of the nested block carries the dash in its indentation.
+                        // Put the YAML list item's dash into the indentation of the nested block's first line.
                         text.replace_range(start..start + indent.len() + 2, &format!("{indent}- "));
                     }
                 }
@@ -35,7 +35,7 @@ fn block(value: &Value, depth: usize, text: &mut String) {
                     Some(scalar) => text.push_str(&format!("{indent}{key}: {scalar}\n")),
                     None => {
                         text.push_str(&format!("{indent}{key}:\n"));
-                        // A list needs no deeper indentation than its key.
+                        // In YAML a nested object is indented under its key, but a list need not be.
                         block(value, depth + usize::from(matches!(value, Value::Object(_))), text);
                     }
                 }
@@ -51,7 +51,7 @@ fn block(value: &Value, depth: usize, text: &mut String) {
     }
 }
 
-/// The value on one line, or none if it takes several.
+/// Returns the value as one line of YAML, or `None` if it takes several.
 fn scalar(value: &Value) -> Option<String> {
     match value {
         Value::Text(text) | Value::State { value: text, .. } if is_plain_scalar(text) => Some(text.clone()),

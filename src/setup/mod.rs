@@ -27,11 +27,11 @@ use crate::{
 };
 use service_account::Account;
 
-/// The context by which root's commands find the cluster.
+/// The name under which the cluster is saved in root's context file, so that root's commands find it.
 const CONTEXT: &str = "system";
-/// Time for a daemon to become healthy: a server formats its disks, and an MDM fetches the state.
+/// Time for a daemon to become healthy: a new server formats its disks, and a new MDM fetches the cluster's metadata.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
-/// Directories that the unit's hardening hides, or that are emptied when the unit or host stops.
+/// Directories unfit for device files: the systemd unit hides them, or they are emptied when it or the host stops.
 const FORBIDDEN_DEVICE_DIRS: [&str; 6] = ["/home", "/root", "/tmp", "/var/tmp", "/run", "/dev/shm"];
 
 #[derive(Subcommand, Debug)]
@@ -163,7 +163,7 @@ fn enrol(role: Role, account: &Account, words: &[String], token: Option<&str>) -
     account.make_dir(&dir).map_err(failed)?;
     let mut command = Command::new(std::env::current_exe().map_err(failed)?);
     command.args(words).arg("--data-dir").arg(dir).stdout(Stdio::inherit());
-    // Pass the token in a file, because every user can read command lines.
+    // Pass the join token in a file, because every user can read command lines.
     let token = token.map(|token| account.secret_file(token)).transpose().map_err(failed)?;
     command.args(token.as_ref().map(|file| format!("--join=file:{}", file.path().display())));
     let output = account.run_as(&mut command).output().map_err(failed)?;

@@ -25,7 +25,7 @@ pub(super) struct Account {
 }
 
 impl Account {
-    /// Looks up the account. Fails unless run as root on a host with the package installed.
+    /// Looks up the service account. Fails unless run as root on a host with the package installed.
     pub(super) fn find() -> Result<Self, Failure> {
         if !rustix::process::geteuid().is_root() {
             return Err(Failure::new(Exit::NotAllowed, "setting up services requires root").remedy("run it with sudo"));
@@ -40,12 +40,12 @@ impl Account {
         })
     }
 
-    /// Configures the command to run as this user, without root's environment.
+    /// Configures the command to run as the service account, without root's environment.
     pub(super) fn run_as<'a>(&self, command: &'a mut Command) -> &'a mut Command {
         command.uid(self.uid).gid(self.gid).env_clear().current_dir("/")
     }
 
-    /// Makes this user the owner of `path`; the group is unchanged.
+    /// Makes the service account the owner of `path`; the group is unchanged.
     pub(super) fn chown(&self, path: &Path) -> io::Result<()> {
         chown(path, Some(self.uid), None)
     }
@@ -56,14 +56,14 @@ impl Account {
         chown(dir, Some(self.uid), Some(self.gid))
     }
 
-    /// Creates an in-memory temporary file that only this user can read.
+    /// Creates an in-memory temporary file that only the service account can read.
     pub(super) fn secret_file(&self, secret: &str) -> io::Result<NamedTempFile> {
         let mut file = NamedTempFile::new_in("/run")?;
         file.write_all(secret.as_bytes())?;
         self.chown(file.path()).map(|()| file)
     }
 
-    /// Atomically replaces a file owned by this user.
+    /// Atomically replaces a file owned by the service account.
     pub(super) fn replace(&self, path: &Path, text: &str) -> io::Result<()> {
         let mut file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
         file.write_all(text.as_bytes())?;
@@ -73,11 +73,11 @@ impl Account {
         durable_file::sync_parent(path).map_err(io::Error::other)
     }
 
-    /// Moves a configuration that this user wrote to a root-owned path, because it decides which disks the user is
-    /// granted.
+    /// Moves a configuration that the service account wrote to a root-owned path, because it decides which disks that
+    /// account may access.
     pub(super) fn adopt(&self, from: &Path, to: &Path) -> Result<(), Failure> {
         let moved = || {
-            // Do not follow symlinks: one could make root copy any file for the user.
+            // Do not follow symlinks: with one, the service account could make root copy any file for it.
             let mut source = File::from(rustix::fs::open(from, OFlags::RDONLY | OFlags::NOFOLLOW, Mode::empty())?);
             let mut copy = NamedTempFile::new_in(to.parent().unwrap_or(to))?;
             io::copy(&mut source, &mut copy)?;

@@ -29,7 +29,7 @@ pub(super) fn start(role: Role, settings: &Settings, timeout: Duration) -> Resul
         Failure::new(exit, format!("start {unit}: {why}"))
             .remedy(format!("see `journalctl -u {unit}`, fix the cause and run this command again"))
     };
-    // `enable` reloads systemd, which runs the generator.
+    // `systemctl enable` also reloads systemd, which runs the generator that adds the unit's required mounts.
     systemctl(&["enable", "--now", &unit]).map_err(|why| failed(Exit::Failed, &why))?;
     let Some((_, endpoint)) = settings.listener("api").or_else(|| settings.listener("management")) else {
         return Ok(());
@@ -69,8 +69,8 @@ pub(super) fn grant_disks() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints a drop-in with the daemon's required mounts. Raw disks are left out: a server starts without one that has
-/// failed.
+/// Prints a systemd drop-in with the mounts that the daemon requires. Raw disks are left out, so that a server still
+/// starts when one has failed.
 pub(super) fn print_mounts(role: Role) -> Result<(), Failure> {
     let settings = Settings::read(role.as_str(), &role.system_config())?;
     let paths = settings.data_dir().into_iter().chain(settings.tls_dir().map(Path::to_owned)).chain(settings.devices());

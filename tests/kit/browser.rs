@@ -98,7 +98,7 @@ impl Browser {
         began.elapsed()
     }
 
-    /// Types into a field of an action's form, or selects an option there.
+    /// Types into a field of the web console's form for `action`, or selects an option there.
     pub(crate) fn fill(&self, action: &str, field: &str, text: &str) {
         let element = self.find(&format!("#do-{action} [name={field}]"));
         self.send_command(&format!("element/{element}/value"), &json!({"text": text}));

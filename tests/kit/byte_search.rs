@@ -10,7 +10,7 @@ use std::{
     path::Path,
 };
 
-/// The size of one read.
+/// How many bytes of memory or of a file are read at a time.
 const READ_SIZE: usize = 1 << 20;
 
 /// Returns the encodings of `bytes` to search for.
@@ -29,7 +29,7 @@ pub(crate) fn in_memory(pid: u32, forms: &[Vec<u8>]) -> bool {
         let (start, end) = line.split(' ').next().and_then(|range| range.split_once('-')).expect("a range");
         let address = |word| u64::from_str_radix(word, 16).expect("hexadecimal");
         let (start, end) = (address(start), address(end));
-        // The kernel's own pages are listed, but cannot be read.
+        // Ignore read errors: the process's memory map also lists kernel pages, which cannot be read.
         let mut read = |at, buffer: &mut [u8]| memory.read_at(buffer, at).unwrap_or(0);
         let (bytes, here) = scan_range(start, end, forms, &mut read);
         searched += bytes;

@@ -35,7 +35,7 @@ impl Forger {
         stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
         let mut forger = Self { stream, requests: 0 };
         let peer = Peer::Sdc { sdc, process };
-        // Use the oldest version, as clients of older releases do.
+        // Use the oldest data protocol version, as clients of older releases do.
         let version = OLDEST_PROTOCOL_VERSION;
         let hello = Hello { oldest: version, newest: version, cluster, device, peer };
         forger.send(FrameKind::Hello, &hello);
@@ -55,7 +55,7 @@ impl Forger {
         self.receive_reply(FrameKind::FlushReply)
     }
 
-    /// Reads a range that was never written, so the reply has no payload.
+    /// Sends a read of a range that was never written, so that the server's reply has no payload.
     pub(crate) fn read_hole(
         &mut self,
         request: &WithToken<ReadRequest>,

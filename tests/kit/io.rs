@@ -14,7 +14,7 @@ use super::{Cluster, stderr};
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) const BLOCK: u64 = 4_096;
 pub(crate) const MIB: u64 = 1 << 20;
-/// The size of the background writer's range. Static test data lies beyond it.
+/// The size of the volume range that the background writer overwrites. Static test data lies beyond it.
 pub(crate) const WRITER_RANGE: u64 = 64 * MIB;
 
 pub(crate) fn disk(cluster: &Cluster) -> NbdClient {

@@ -70,10 +70,10 @@ impl Cluster {
             let flags = ["--dir", &dir, "--port-offset", &offset];
             let size = if counts.contains("--device-size") { "" } else { "--device-size 1GiB" };
             let output = cluster.run(&format!("up --no-mgmt {counts} {size}"), &flags);
-            // The second message appears if the port was taken between the check and the start.
+            // Detect a port conflict. The second message appears if the port was taken between the check and the bind.
             let is_taken = |said: String| said.contains("is taken") || said.contains("Address already in use");
             if output.status.code() == Some(4) && is_taken(stderr(&output)) {
-                // The files created so far contain those ports, so start in a new directory.
+                // The configurations written so far contain the conflicting ports, so retry in a new directory.
                 cluster.home = tempfile::tempdir().expect("a temporary directory");
                 continue;
             }
@@ -133,14 +133,14 @@ impl Cluster {
         serde_json::from_str(&self.expect(0, words)).expect("JSON")
     }
 
-    /// Returns the incarnation of the first device of `sds`, according to the MDM.
+    /// Returns the incarnation of the first device of `sds`, according to the MDM; it grows each time it is opened.
     pub(crate) fn incarnation(&self, sds: &str) -> u64 {
         let devices: serde_json::Value =
             serde_json::from_str(&self.expect(0, &format!("device list --sds {sds} -o json"))).expect("JSON");
         devices[0]["incarnation"].as_u64().expect("the server has a device")
     }
 
-    /// Returns how many times a component has registered.
+    /// Returns how many times a daemon has registered with the MDM, which it does at each start.
     pub(crate) fn registrations(&self, name: &str) -> u64 {
         let rows: serde_json::Value = serde_json::from_str(&self.expect(0, "health -o json")).expect("JSON");
         let row = rows
@@ -168,7 +168,7 @@ impl Cluster {
     /// Returns when a killed process has released its ports and files.
     pub(crate) fn wait_until_dead(&self, process: &str) {
         let Some(pid) = self.pid(process) else { return };
-        // A zombie has one thread left.
+        // The process is dead once it is gone or a zombie, which has one thread left.
         let is_dead = || std::fs::read_dir(format!("/proc/{pid}/task")).map_or(true, |threads| threads.count() <= 1);
         io::eventually(process, || is_dead().then_some(()));
     }

@@ -16,10 +16,10 @@ use std::{
     time::Duration,
 };
 
-/// How long a possible address prefix is held back while waiting for the rest.
+/// How long the relay holds back bytes that may be the start of an address to rewrite, waiting for the rest.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The largest write that passes while large packets are dropped.
+/// The largest write that the relay forwards while it simulates the loss of large packets.
 const SMALL_PACKET: usize = 1_400;
 
 /// The faults currently injected into the link.
@@ -29,7 +29,7 @@ struct Faults {
     drops_large: AtomicBool,
 }
 
-/// Address substitutions for replies: original and replacement.
+/// The addresses that a relay rewrites in the replies it forwards, as (original, replacement).
 type AddressRewrites = Arc<Vec<(String, String)>>;
 
 pub(crate) struct Relay {
@@ -43,7 +43,7 @@ impl Relay {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let relay =
             Self { address: listener.local_addr().expect("the listener has an address"), faults: Arc::default() };
-        // The target's own address is replaced with the relay's, too.
+        // In replies, the target's own address is replaced with the relay's, too.
         let renamed = renamed.into_iter().chain([(target, relay.address)]);
         let renamed: AddressRewrites = Arc::new(renamed.map(|(from, to)| (from.to_string(), to.to_string())).collect());
         assert!(
@@ -51,7 +51,7 @@ impl Relay {
             "a rewrite must not change message lengths: {renamed:?}"
         );
         let faults = Arc::clone(&relay.faults);
-        // Runs until the test process exits.
+        // The relay's thread runs until the test process exits.
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let Ok(server) = TcpStream::connect(target) else { continue };

@@ -1,4 +1,4 @@
-//! Fetches a cluster's token secrets. Only storage servers get them, so the test registers as one.
+//! Fetches the secrets that sign a cluster's IO tokens. Only storage servers get them, so the test registers as one.
 
 use pflex_common::{
     mdm::{CallTimeouts, MdmClient},
@@ -15,7 +15,7 @@ use pflex_proto::{
 
 use super::{Cluster, io::TIMEOUT};
 
-/// A storage server without devices, registered only to fetch the secrets.
+/// A fake storage server without devices, registered only to fetch the secrets that sign IO tokens.
 pub(crate) struct Spy {
     runtime: tokio::runtime::Runtime,
     client: MdmClient,
@@ -47,7 +47,7 @@ impl Spy {
         Self { runtime, client, id: reply.id, process, cluster }
     }
 
-    /// Returns the key id and bytes of each valid generation of the secret, oldest first.
+    /// Returns the key id and bytes of each valid version of the secret that signs IO tokens, oldest first.
     pub(crate) fn secrets(&self) -> Vec<(u32, [u8; KEY_SIZE])> {
         let call = |connection| {
             let request = KeysRequest { sds_id: self.id, process_id: self.process.clone() };

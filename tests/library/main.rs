@@ -23,7 +23,7 @@ use kit::{
 };
 use rustix::process::Signal;
 
-/// Chunks that `submit_writes` of the application writes.
+/// The number of chunks that `submit_writes` in the C test program writes.
 const DEPTH: u64 = 32;
 
 #[test]
@@ -52,7 +52,7 @@ fn an_application_reads_and_writes_through_pauses_a_snapshot_and_the_death_of_a_
         cluster.expect(0, "snapshot create db@idle");
         cluster.expect(0, "volume map db@idle app --wait");
         assert!(cluster.expect(0, "sdc stats app").contains("db@idle"));
-        // The export must choose the client that serves NBD.
+        // `volume export` must choose the client daemon that serves NBD, not the client embedded in the application.
         cluster.expect(0, &format!("volume export db@idle {}", cluster.dir().join("export").display()));
         program.expect_failure("io", &config, "-16", "another SDC runs");
     });
@@ -103,13 +103,13 @@ fn write_config(cluster: &Cluster) -> PathBuf {
     path
 }
 
-/// `app.c`, compiled.
+/// The path of the compiled C test program `app.c`.
 struct Program(PathBuf);
 
 impl Program {
-    /// At run time the library is found by its soname alone.
+    /// Compiles the C test program. At run time it finds `libpflex.so` by its soname alone.
     fn compile(cluster: &Cluster) -> Self {
-        // Cargo builds it beside this test, as a dependency.
+        // Cargo builds the shared library beside this test's binary, as a dependency.
         let library = std::env::current_exe().unwrap().with_file_name("libpflex.so");
         symlink(&library, cluster.dir().join("libpflex.so.1")).unwrap();
         let (program, mut gcc) = (cluster.dir().join("application"), Command::new("gcc"));
@@ -142,7 +142,7 @@ impl Program {
 struct Running(Child);
 
 impl Running {
-    /// Does `action` when the application pauses for this step.
+    /// Runs `action` when the C test program pauses at this step.
     fn at_step(&mut self, step: &str, action: impl FnOnce()) {
         let mut line = String::new();
         BufReader::new(self.0.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();

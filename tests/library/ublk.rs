@@ -24,7 +24,7 @@ struct FakeQueue {
     doorbell: UnixStream,
     batches: Receiver<Vec<(Descriptor, Vec<u8>)>>,
     buffers: Vec<Vec<u8>>,
-    /// As with io_uring, commits become visible only at the next exchange.
+    /// Completed requests. As with io_uring, they become visible only at the next call to the mock kernel.
     committed: Vec<Committed>,
     results: Sender<Committed>,
 }

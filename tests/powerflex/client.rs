@@ -17,12 +17,13 @@ pub(crate) const PASSWORD: &str = "correct:horse";
 pub(crate) struct Gateway {
     pub(crate) cluster: Cluster,
     agent: ureq::Agent,
-    /// The `Authorization` of the operator `olga`.
+    /// The HTTP `Authorization` header of the test user `olga`, who has the operator role.
     pub(crate) operator: String,
 }
 
 impl Gateway {
-    /// Sizes are multiples of 8 GiB here, so the devices, which are sparse files, are larger than in other tests.
+    /// Starts a cluster. PowerFlex volume sizes are multiples of 8 GiB, so its sparse device files are larger than in
+    /// other tests.
     pub(crate) fn start(counts: &str) -> Self {
         let cluster = Cluster::start_with(&format!("{counts} --device-size 16GiB"));
         start_console(&cluster);
@@ -54,7 +55,7 @@ impl Gateway {
         text(&ok(self.send(&basic(user, password), "/api/login", None)))
     }
 
-    /// Sends a GET, or a POST if there is a body. Asserts that errors have the gateway's format.
+    /// Sends a GET to the PowerFlex API, or a POST if there is a body. Asserts that errors have PowerFlex's format.
     pub(crate) fn send(&self, authorization: &str, path: &str, body: Option<&str>) -> (u16, Value) {
         let url = format!("https://{}{path}", self.cluster.at(5000));
         let answer = match body {

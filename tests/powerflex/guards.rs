@@ -1,5 +1,5 @@
-//! The command line, the console's forms, its HTTP API and the gateway all keep the properties that a change omits, and
-//! give the same warnings.
+//! The command line, the console's forms, its HTTP API and the PowerFlex API all keep the properties that a change
+//! omits, and give the same warnings.
 
 use serde_json::{Value, json};
 
@@ -11,7 +11,7 @@ use crate::{
     },
 };
 
-/// The console of a gateway, for a program with a key and for the operator `olga` with a browser.
+/// A test client for the web console: as a program with an API key, and as the operator `olga` with a browser.
 struct Console {
     agent: ureq::Agent,
     url: String,

@@ -145,7 +145,7 @@ fn mappings_keep_their_conditions(api: &Gateway) {
     let info = api.object("Volume", &id)["mappedSdcInfo"][0].take();
     assert_eq!(json!([info["accessMode"], info["limitIops"], info["limitBwInMbps"]]), json!(["ReadOnly", 20, 2]));
 
-    // The command line has the same guards.
+    // The command line refuses the same changes as the PowerFlex API.
     assert_eq!(api.cluster.json("sdc show id:1 -o json")["name"], "sdc1");
     let (by_id, loser) = (format!("id:{}", native["id"]), ["other", "sdc1"][winner]);
     assert_eq!(api.cluster.json(&format!("volume access-limit {by_id} ro -o json"))["access_limit"], "ro");

@@ -1,4 +1,4 @@
-//! One schedule through the console's HTTP API and the PowerFlex API.
+//! Manages one snapshot schedule through both the console's HTTP API and the PowerFlex API.
 
 use serde_json::{Value, json};
 

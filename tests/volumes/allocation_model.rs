@@ -9,20 +9,20 @@ use crate::kit::io::{BLOCK, MIB};
 
 pub(crate) const BLOCKS_PER_CHUNK: u64 = MIB / BLOCK;
 
-/// The blocks of one chunk in one layer.
+/// The blocks that one snapshot, or the live volume, stores for one chunk.
 #[derive(Clone, Debug, Default)]
 struct Part {
     data: BTreeSet<u64>,
-    /// Trimmed blocks that hide older data.
+    /// Trimmed blocks, which hide the data of older snapshots.
     zeros: BTreeSet<u64>,
     is_whole_chunk: bool,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Chain {
-    /// The oldest first.
+    /// The names of the volume's snapshots, oldest first.
     pub(crate) snapshots: Vec<String>,
-    /// One for each snapshot and a last one for the volume, by chunk.
+    /// The blocks that each snapshot stores, and lastly those of the live volume, keyed by chunk.
     layers: Vec<BTreeMap<u64, Part>>,
     had_snapshots: bool,
     has_first_layer: bool,
@@ -38,8 +38,8 @@ impl Chain {
         parts.map(|part| if part.is_whole_chunk { MIB } else { part.data.len() as u64 * BLOCK }).sum()
     }
 
-    /// The least that a replica allocates after a backfill, which packs whole chunks once the first snapshot is
-    /// deleted.
+    /// The fewest bytes that a replica allocates after a full resync. Once the first snapshot is deleted, a resync
+    /// stores only the written blocks of a chunk instead of the whole chunk.
     pub(crate) fn allocated_if_backfilled(&self) -> u64 {
         let parts = self.layers.iter().flat_map(BTreeMap::values);
         if self.has_first_layer { self.allocated() } else { parts.map(|part| part.data.len() as u64 * BLOCK).sum() }
@@ -84,7 +84,7 @@ impl Chain {
         self.snapshots.remove(snapshot)
     }
 
-    /// Drops zeros that hide nothing, and empty parts.
+    /// Drops trim markers that hide no older data, and chunks without blocks.
     fn prune(&mut self) {
         let mut below: BTreeSet<u64> = BTreeSet::new();
         for layer in &mut self.layers {

@@ -13,7 +13,8 @@ use crate::{
     refused,
 };
 
-/// Creates `v@a`; `v@b` with one block written and one trimmed; and `v@c` after a shrink and a resize to 6 MiB.
+/// Creates snapshots of volume `v`: `v@a`; `v@b` with one block written and one trimmed; and `v@c` after a shrink and a
+/// resize to 6 MiB.
 fn with_history() -> Cluster {
     let cluster = Cluster::start();
     cluster.expect(0, "volume create v --size 8MiB");

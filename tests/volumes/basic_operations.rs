@@ -17,7 +17,7 @@ use crate::{
 
 const TAIL: u64 = 6 * MIB + BLOCK;
 
-/// Volume `v` of 8 MiB, mapped, with stamp 1 at its start and stamp 2 at [`TAIL`].
+/// Starts a cluster with a mapped 8 MiB volume `v`, with test pattern 1 at its start and pattern 2 at [`TAIL`].
 fn with_volume() -> (Cluster, NbdClient) {
     let cluster = Cluster::start();
     cluster.expect(0, "volume create v --size 8MiB");
@@ -27,7 +27,7 @@ fn with_volume() -> (Cluster, NbdClient) {
     (cluster, disk)
 }
 
-/// Returns a new connection once the client knows that the volume includes `offset`.
+/// Returns a new NBD connection once the client knows that the volume has grown to include `offset`.
 fn grown(cluster: &Cluster, offset: u64) -> NbdClient {
     eventually("the export grows", || {
         let mut disk = disk_of(cluster, "v");
@@ -48,7 +48,7 @@ fn test_create_volume() {
 fn test_map_volume() {
     let (cluster, _disk) = with_volume();
     cluster.expect(0, "volume map v sdc1 --access ro --wait");
-    // Repeating the command does not change the map, so it must not wait for the servers to confirm one.
+    // Repeating the command does not change the cluster map, so it must not wait for the servers to confirm a new one.
     cluster.expect(0, "volume map v sdc1 --access ro");
     let mut disk = disk_of(&cluster, "v");
     expect_block(&mut disk, TAIL, 2);
@@ -94,7 +94,7 @@ fn test_shrink_volume() {
     refused(&cluster, 4, &format!("volume resize v --size {TAIL} --yes"), "--discard-data");
     expect_block(&mut disk, TAIL, 2);
     cluster.expect(0, &format!("volume resize v --size {TAIL} --yes --discard-data"));
-    // This connection still has the old size from its handshake.
+    // This NBD connection still has the volume's old size from its handshake.
     assert!(disk.write(TAIL, &block(3), false).is_err() && disk.read(TAIL, &mut block(0)).is_err());
     expect_block(&mut disk, 0, 1);
     cluster.expect(0, "volume resize v --size 8MiB");
@@ -180,7 +180,7 @@ fn a_schedule_takes_its_volumes_as_a_group_once_though_the_leader_dies_at_the_ti
     cluster.expect(0, "schedule create often --every 1d --keep 2");
     refused(&cluster, 4, "schedule create often --every 1h --keep 2 --if-not-exists", "already");
     cluster.expect(0, "schedule assign often v demo");
-    // Without the server, the tick's snapshot barrier stays open.
+    // While a server is down, the scheduled snapshot stays pending, because that server cannot confirm it.
     cluster.kill("sds1");
     cluster.expect(0, "schedule set often --every 1m");
     wait_for_json(&cluster, "event list", |events| count(events, "schedule.tick") > 0);
@@ -190,7 +190,8 @@ fn a_schedule_takes_its_volumes_as_a_group_once_though_the_leader_dies_at_the_ti
         rows[1]["scheduled"] == true && rows[0]["group"] == rows[1]["group"]
     });
     cluster.expect(0, "schedule delete often --yes");
-    // A tick that ran twice, or was dropped with its leader, would have no outcome.
+    // Each run of the schedule must end in one snapshot or one failure; a run that was repeated, or dropped with the
+    // killed MDM leader, would break the count.
     wait_for_json(&cluster, "event list --limit 1000", |events| {
         count(events, "schedule.tick") == count(events, "snapshot.create") + count(events, "snapshot.fail")
     });
@@ -206,7 +207,7 @@ fn the_copies_of_a_pool_change_under_io() {
     refused(&cluster, 2, "pool set-copies default 1", "--yes");
     under_io(&cluster, || {
         for copies in [1, 2, 3] {
-            // A rebalance may follow a change, and the next one waits for it.
+            // Retry: changing the number of copies may start a rebalance, and the next change is refused until it ends.
             wait_for_json(&cluster, &format!("pool set-copies default {copies} --yes --wait"), |row| {
                 row["copies"] == copies
             });
@@ -217,7 +218,7 @@ fn the_copies_of_a_pool_change_under_io() {
         }
     });
     let mut snapshot = attach(&cluster, "demo@a");
-    // Only a third replica survives this.
+    // The data survives the loss of two servers only if a third replica was created.
     cluster.kill("sds1");
     cluster.kill("sds2");
     expect_static_data(&mut disk(&cluster), 32);

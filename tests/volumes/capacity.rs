@@ -21,10 +21,10 @@ use crate::{
 };
 
 const SEED: u64 = 1;
-/// Each has one volume of the same name. Pool `default` stays empty on the same servers.
+/// The test's pools, each with one volume of the same name. Pool `default` stays empty on the same servers.
 const POOLS: [&str; 2] = ["a", "b"];
 const CHUNKS: u64 = 12;
-/// Too large to use the spare space.
+/// A write size too large for the spare space that a full pool still grants to small writes.
 const LARGE: usize = 260 << 10;
 const ENOSPC: u32 = 28;
 
@@ -36,7 +36,7 @@ fn capacity_figures_agree_with_the_model() {
     let chains = POOLS.map(|pool| run_random_operations(&cluster, pool, &mut random));
     figures_agree(&cluster, &chains, false);
 
-    // A planted bug: the model has a block that the cluster never got.
+    // To prove that the comparison can fail, give the model a block that the cluster never got.
     let mut wrong = chains.clone();
     wrong[0].change(CHUNKS * BLOCKS_PER_CHUNK..CHUNKS * BLOCKS_PER_CHUNK + 1, false);
     assert!(differences(&cluster, &wrong, false).iter().any(|difference| difference.starts_with("pool a: USED")));
@@ -127,7 +127,8 @@ fn run_random_operations(cluster: &Cluster, name: &str, random: &mut StdRng) -> 
             7 if !chain.snapshots.is_empty() => {
                 let snapshot = chain.delete(random.random_range(0..chain.snapshots.len()));
                 cluster.expect(0, &format!("snapshot delete {snapshot} --yes"));
-                // A trim of an unmerged chunk may leave it in another shape than a trim after the merge.
+                // Wait until the deleted snapshot's blocks are merged: a trim before that may allocate differently than
+                // the model.
                 wait_for_json(cluster, &format!("volume show {name}"), |row| {
                     row["space_counted"] == true && row["chunks_to_merge"] == 0
                 });
@@ -166,7 +167,8 @@ fn differences(cluster: &Cluster, chains: &[Chain; 2], is_rebuilt: bool) -> Vec<
         if allocated != used {
             differences.push(format!("pool {pool}: its volume has {allocated:?} of {used:?}"));
         }
-        // Only the oldest snapshot has whole chunks, which a backfill may have packed.
+        // After a rebuild, skip the oldest snapshot: only it stores whole chunks, which a resync may have shrunk to
+        // their written blocks.
         for (at, snapshot) in chain.snapshots.iter().enumerate().skip(is_rebuilt.into()) {
             let (found, expected) = (figure(&snapshots, snapshot, "reclaimable_bytes"), chain.freed_by_deleting(at));
             if found != Some(expected) {
@@ -177,7 +179,8 @@ fn differences(cluster: &Cluster, chains: &[Chain; 2], is_rebuilt: bool) -> Vec<
     differences
 }
 
-/// Fills pool `b`, whose placement depends on the seed alone.
+/// Fills pool `b` and compares what fitted with the pool's estimate of writable space. Placement depends on the seed
+/// alone.
 fn check_writable_estimate(cluster: &Cluster, seed: u64) {
     let pool = cluster.json("pool show b -o json");
     let (left, capacity) = (number(&pool, "writable_bytes") / MIB, number(&pool, "capacity_bytes") / MIB);
@@ -188,7 +191,8 @@ fn check_writable_estimate(cluster: &Cluster, seed: u64) {
     let (stored, error) = (0..1_024).find_map(refusal).expect("the pool is smaller than the volume");
     assert!(matches!(error, NbdError::Request(ENOSPC)), "{error}");
     println!("CAPACITY {capacity} MiB, LEFT {left} MiB, stored {stored} MiB");
-    // On devices this small the hash alone can miss by more than 5 %: other seeds may be three standard deviations off.
+    // On devices this small, hashed placement alone can make the estimate miss by more than 5 %, so other seeds may be
+    // three standard deviations off.
     let tolerance = if seed == SEED { left / 20 } else { (left / 20).max(3 * (2 * left).isqrt()) };
     assert!(stored.abs_diff(left) <= tolerance);
     wait_for_json(cluster, "pool show b", |pool| pool["writable_bytes"] == 0 && pool["full_percent"] == 100);

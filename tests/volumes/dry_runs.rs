@@ -1,4 +1,4 @@
-//! `--dry-run` changes nothing, and ends with the status of the real command.
+//! `--dry-run` changes nothing, and ends with the same exit status as the real command.
 
 use crate::{
     attach,

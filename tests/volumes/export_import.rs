@@ -22,7 +22,7 @@ use crate::{
 struct Running(Child);
 
 impl Running {
-    /// `shell` runs first, in the same process.
+    /// Starts a `pflex` command. The shell code in `shell` runs first, in the same process.
     fn start(cluster: &Cluster, shell: &str, words: &str) -> Self {
         let mut command = Command::new("/usr/bin/env");
         command.args(["--default-signal=HUP", "/bin/sh", "-c", &format!("{shell}\nexec \"$0\" {words}")]);
@@ -30,7 +30,7 @@ impl Running {
         Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap())
     }
 
-    /// An export that has written its first byte, and then blocks.
+    /// Starts a volume export that writes its first byte and then blocks on its output pipe.
     fn export(cluster: &Cluster, shell: &str, snapshot: &str) -> Self {
         let mut export = Self::start(cluster, shell, &format!("volume export {snapshot}"));
         export.0.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
@@ -55,7 +55,7 @@ impl Running {
         kill_process(Pid::from_child(&self.0), signal).unwrap();
     }
 
-    /// Lets it run to its end, and returns whether it succeeded.
+    /// Lets the command run to its end, and returns whether it succeeded.
     fn finish(mut self) -> bool {
         drop(self.0.stdin.take());
         std::io::copy(self.0.stdout.as_mut().unwrap(), &mut std::io::sink()).unwrap();
@@ -114,7 +114,7 @@ fn a_chain_longer_than_the_limits_of_snapshots_layers_and_open_files_is_imported
         cluster.expect(0, &format!("snapshot list {name} -o name")).lines().count()
     };
     assert_eq!(import("first", 0..150), 100);
-    // This one begins as a clone, on 100 layers.
+    // This import begins as a clone of the previous one, and so inherits 100 snapshot layers.
     assert_eq!(import("second", 150..180), 30);
     for (name, hours) in [("first@h50", 51), ("first", 150), ("second@h150", 151), ("second", 180)] {
         let (mut disk, mut next) = (attach(&cluster, name), block(1));
@@ -138,7 +138,7 @@ fn an_import_leaves_a_running_one_alone_and_replaces_a_killed_one() {
     drop(Running::import(&cluster, "b", &stream));
     cluster.expect(0, &format!("volume import b {}", file.display()));
 
-    // Its input stays open without data.
+    // This import blocks, because its input stays open without further data.
     let mut hung_up = Running::import(&cluster, "c", &stream);
     hung_up.signal(Signal::HUP);
     assert_eq!(eventually("the import exits", || hung_up.0.try_wait().unwrap()).code(), Some(1));
@@ -156,7 +156,8 @@ fn an_import_goes_on_when_its_access_token_is_replaced() {
         assert!(command.finish(), "{words}");
     }
     let mut import = Running::import(&cluster, "a", &stream);
-    // As after 15 minutes: the next command renews the login, which voids the access token that the import began with.
+    // Age the saved login by 15 minutes: the next command renews it, which voids the access token that the running
+    // import began with.
     let path = cluster.dir().with_file_name(".config/pflex/logins.toml");
     let mut logins: toml::Table = fs::read_to_string(&path).unwrap().parse().unwrap();
     logins["logins"][0]["access_until_ms"] = 0.into();

@@ -46,18 +46,19 @@ impl Scenario {
         eventually("the store is removed", || fs::remove_dir_all(&data).ok());
     }
 
-    /// Brings the cluster back from `source`, and compares names, sizes and data. Nothing is mapped again.
+    /// Restores the MDMs from `source` (a backup or the servers), and compares volume names, sizes and data. No volume
+    /// is mapped again by hand.
     fn restore(&mut self, source: &str) {
         let mut attached = disk(&self.cluster);
         let config = self.cluster.dir().join("mdm1/config.toml").display().to_string();
-        // A dying MDM may still say that it has a leader.
+        // Retry the restore: it is refused while a dying MDM still says that it has a leader.
         let restore = format!("cluster restore {source} --config {config} --yes");
         eventually(&restore, || self.cluster.run(&restore, &[]).status.success().then_some(()));
         self.mdm = Some(self.cluster.start_daemon("mdm1"));
         let is_ended = || self.cluster.run("cluster end-recovery", &[]).status.success();
         eventually("the recovery ends", || is_ended().then_some(()));
         assert_eq!(differences(&self.cluster, &self.model), [""; 0], "restored with {source}");
-        // An application that stayed attached was only stalled.
+        // An application that stayed connected during the loss of the MDMs was only stalled, and can read again.
         expect_block(&mut attached, 0, 0);
     }
 }
@@ -77,7 +78,7 @@ fn every_volume_survives_the_loss_of_all_mdms_with_an_old_backup_and_with_none()
     life.lose_mdms();
     life.restore(&backup);
 
-    // The servers die with the MDMs this time, so only what they had stored counts.
+    // This time the servers are killed with the MDMs, so only the metadata that they had stored on disk is restored.
     life.run_steps(20);
     life.lose_mdms();
     for server in SERVERS {
@@ -87,7 +88,7 @@ fn every_volume_survives_the_loss_of_all_mdms_with_an_old_backup_and_with_none()
     life.servers = SERVERS.map(|server| life.cluster.start_daemon(server)).into();
     life.restore("--from-servers");
 
-    // The backup is two restores old by now.
+    // Restore from the metadata backup again, although the cluster has since been restored twice.
     life.run_steps(10);
     life.lose_mdms();
     life.restore(&backup);

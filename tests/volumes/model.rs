@@ -1,4 +1,5 @@
-//! A model of the content of volumes and snapshots, as plain maps that are copied whole. It has no layers.
+//! A model of the content of volumes and snapshots, as plain maps that are copied whole. Unlike the product, it shares
+//! no data between them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,22 +12,22 @@ use crate::kit::io::BLOCK;
 
 /// The maximum size of a volume: three chunks.
 pub(crate) const MAX_BLOCKS: u64 = 768;
-/// The number of volumes and snapshots at which snapshots and clones stop.
+/// The model creates no more snapshots or clones once it has this many volumes and snapshots.
 const MAX_VOLUMES: usize = 9;
 pub(crate) const POOLS: [&str; 2] = ["default", "other"];
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Volume {
     pub(crate) blocks: u64,
-    /// The stamp of each written block; other blocks are zeros. Each write has a unique stamp.
+    /// Maps each written block to the unique number (stamp) of its last write; other blocks are zeros.
     pub(crate) stamps: BTreeMap<u64, u64>,
     pub(crate) read_only: bool,
     /// The content at each snapshot or clone of this volume or its ancestors, oldest first.
     pub(crate) ancestors: Vec<Rc<BTreeMap<u64, u64>>>,
 }
 
-/// Counts the blocks that a tree of these volumes stores: each volume's content, and that of the latest common ancestor
-/// of any two.
+/// Counts the blocks stored for volumes that share one origin: each volume's content, and that of the latest common
+/// ancestor of any two.
 pub(crate) fn blocks_held(volumes: &[&Volume]) -> u64 {
     let mut held: BTreeSet<_> = volumes.iter().flat_map(|volume| &volume.stamps).collect();
     for (nth, one) in volumes.iter().enumerate() {
@@ -40,7 +41,7 @@ pub(crate) fn blocks_held(volumes: &[&Volume]) -> u64 {
 
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
-    /// Stamp 0 is a trim.
+    /// Writes blocks filled with the pattern for `stamp`; stamp 0 trims them instead.
     Write {
         volume: String,
         first: u64,
@@ -75,7 +76,7 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    /// Returns the `pflex` command for this step, or `None` for IO.
+    /// Returns the `pflex` command for this test step, or `None` if the step is IO.
     pub(crate) fn command(&self) -> Option<String> {
         let flag = |is_set: &bool, flag| if *is_set { flag } else { "" };
         Some(match self {
@@ -104,7 +105,7 @@ impl Step {
 pub(crate) struct Model(pub(crate) BTreeMap<String, Volume>);
 
 impl Model {
-    /// Chooses a step that is valid in the current state. `number` must be unique.
+    /// Chooses a random volume operation that is valid in the model's current state. `number` must be unique.
     pub(crate) fn choose(&self, random: &mut StdRng, number: u64) -> Step {
         let writable = || self.0.iter().filter(|(_, volume)| !volume.read_only).map(|(name, _)| name.clone());
         let (has_room, name) = (self.0.len() < MAX_VOLUMES, format!("n{number}"));
@@ -141,7 +142,7 @@ impl Model {
         }
     }
 
-    /// Returns false if the cluster must refuse it.
+    /// Applies a volume operation to the model. Returns false if the cluster must refuse the operation.
     pub(crate) fn apply(&mut self, step: &Step) -> bool {
         match step {
             Step::Write { volume, first, count, stamp } => {

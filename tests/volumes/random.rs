@@ -47,7 +47,7 @@ fn random_operations_with_crashes_agree_with_the_model() {
     assert_eq!(differences(&cluster, &model), [""; 0]);
     capacity_adds_up(&cluster, &model, first_trees);
 
-    // A planted bug: the model has a write that the cluster never got.
+    // To prove that the comparison can fail, give the model a write that the cluster never got.
     model.0.values_mut().next().unwrap().stamps.insert(0, u64::MAX);
     assert_eq!(differences(&cluster, &model).len(), 1);
 
@@ -64,7 +64,7 @@ pub(crate) fn map_new(cluster: &Cluster, model: &Model, mapped: &mut BTreeSet<St
     }
 }
 
-/// Takes a step in the model and in the cluster; with `crash`, processes are killed during its command.
+/// Applies a volume operation to the model and the cluster; with `crash`, processes are killed while it runs.
 pub(crate) fn perform(cluster: &Cluster, model: &mut Model, step: &Step, crash: Option<&mut StdRng>) {
     let status = if model.apply(step) { 0 } else { 4 };
     if let Step::Delete(name) = step {
@@ -78,7 +78,7 @@ pub(crate) fn perform(cluster: &Cluster, model: &mut Model, step: &Step, crash: 
     }
 }
 
-/// Two pools, with a volume in each.
+/// Starts a cluster with two pools and a volume in each, and returns it with its model.
 pub(crate) fn start() -> (Cluster, Model) {
     let (cluster, mut model) = (Cluster::start_with("--mdm 3 --sds 3 --sdc 1 --devices 2"), Model::default());
     cluster.expect(0, "settings set readmission.most_ms=1000");
@@ -95,7 +95,7 @@ pub(crate) fn start() -> (Cluster, Model) {
     (cluster, model)
 }
 
-/// The command must end as it would have without the crash.
+/// Runs a command while daemons are killed and restarted. It must end as it would have without the crash.
 fn with_crash(cluster: &Cluster, random: &mut StdRng, command: impl FnOnce() -> String + Send) {
     let victims = match random.random_range(0..7) {
         0 => vec!["sdc1".to_owned()],
@@ -108,7 +108,7 @@ fn with_crash(cluster: &Cluster, random: &mut StdRng, command: impl FnOnce() -> 
         scope.spawn(command);
         thread::sleep(Duration::from_millis(random.random_range(0..100)));
         victims.iter().for_each(|victim| cluster.kill(victim));
-        // A dying process may still have its ports.
+        // Retry `pflex up`, because a killed process may still hold its ports.
         let dir = cluster.dir().display().to_string();
         eventually("the cluster heals", || {
             cluster.run("up --no-mgmt --timeout 20s --dir", &[&dir]).status.success().then_some(())
@@ -123,7 +123,7 @@ fn open(cluster: &Cluster, name: &str, volume: &Volume) -> NbdClient {
     })
 }
 
-/// Every block is unique, so a misplaced one is detected.
+/// Returns a block's test data, unique for its position and write, so that a misplaced block is detected.
 fn content(at: u64, stamp: u64) -> Vec<u8> {
     block(if stamp == 0 { 0 } else { stamp << 16 | at })
 }
@@ -138,7 +138,7 @@ fn write(cluster: &Cluster, model: &Model, step: &Step) {
     }
 }
 
-/// The first wrong block of each volume.
+/// Describes the first block of each volume that differs from the model.
 pub(crate) fn differences(cluster: &Cluster, model: &Model) -> Vec<String> {
     let names = cluster.expect(0, "volume list -o name") + &cluster.expect(0, "snapshot list -o name");
     assert_eq!(names.lines().collect::<BTreeSet<_>>(), model.0.keys().map(String::as_str).chain(["demo"]).collect());
@@ -153,7 +153,8 @@ pub(crate) fn differences(cluster: &Cluster, model: &Model) -> Vec<String> {
     model.0.iter().filter_map(wrong).collect()
 }
 
-/// Asserts that volume and tree sizes match the model, and that pool usage matches device usage.
+/// Asserts that the space used by each volume and snapshot tree matches the model, and that pool usage matches device
+/// usage.
 fn capacity_adds_up(cluster: &Cluster, model: &Model, first_trees: [u64; 2]) {
     let mut trees: BTreeMap<u64, Vec<&String>> = BTreeMap::new();
     for (name, volume) in &model.0 {
@@ -161,12 +162,14 @@ fn capacity_adds_up(cluster: &Cluster, model: &Model, first_trees: [u64; 2]) {
         wait_for_json(cluster, &format!("volume show {name}"), |row| row["written_bytes"] == written);
         trees.entry(tree_of(cluster, name)).or_default().push(name);
     }
-    // USED counts the primaries. A resync may pack the blocks of a chunk that the other replica keeps whole.
+    // A pool's used space is counted on the primaries, and replicas may differ: a resynced one may store only the
+    // written blocks of a chunk that the other stores whole.
     let packable = trees.len() as u64 * MAX_BLOCKS * BLOCK;
     let mut in_trees = 0;
     for (tree, names) in trees {
         let bytes = BLOCK * blocks_held(&names.iter().map(|name| &model.0[*name]).collect::<Vec<_>>());
-        // To carry operation ids over, a move may rewrite the first block of each chunk, in any layer but the lowest.
+        // Allow extra space after a volume move: to carry over the ids that deduplicate retried writes, it may rewrite
+        // the first block of each chunk in any snapshot layer but the oldest.
         let rewritten_layers = if first_trees.contains(&tree) { 0 } else { 2 * (names.len() as u64 - 1) };
         let expected = bytes..=bytes + rewritten_layers * (MAX_BLOCKS * BLOCK / MIB) * BLOCK;
         println!("{names:?} hold {expected:?} bytes");

@@ -1,6 +1,6 @@
 //! Snapshot schedules with real processes, and restoring a deleted volume.
 //!
-//! No test waits for a tick: the MDM is restarted with a later wall clock, as after a power outage.
+//! No test waits until a snapshot is due: the MDM is restarted with a later wall clock, as after a power outage.
 
 use std::{
     path::{Path, PathBuf},
@@ -51,7 +51,7 @@ fn faketime() -> Option<PathBuf> {
     found
 }
 
-/// Schedule `s` on `demo`, with the MDM stopped once it has noted the time.
+/// Creates snapshot schedule `s` for volume `demo`, and stops the MDM once it has recorded the current time.
 fn stopped_with_schedule(cluster: &Cluster, words: &str) {
     cluster.expect(0, &format!("schedule create s {words}"));
     cluster.expect(0, "schedule assign s demo");

@@ -16,10 +16,10 @@ use tokio::task::JoinSet;
 
 use crate::{LoadArgs, target::Client};
 
-/// Delay between a client's writes, far below any gap that matters.
+/// Delay between a benchmark client's writes, far shorter than the failover gap that is measured.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Acknowledged writes of all clients together.
+/// The acknowledged writes of all benchmark clients together.
 struct Acknowledged {
     last: Instant,
     longest: Duration,

@@ -82,7 +82,7 @@ where
     while let Some(task) = tasks.join_next().await {
         all.merge(task.context("a client task failed")??);
     }
-    anyhow::ensure!(all.count() == count as usize, "only {} of {count} were created", all.count());
+    anyhow::ensure!(all.count() == count as usize, "only {} of {count} pools or volumes were created", all.count());
     Ok((all, started.elapsed()))
 }
 

@@ -19,7 +19,8 @@ use std::time::Duration;
 use clap::{Parser, Subcommand, ValueEnum};
 use pflex_common::net::Endpoint;
 
-/// The clients share the processors with the members of either system, and glibc's malloc took an eighth of their time.
+/// Use jemalloc: the benchmark clients share the CPUs with the MDMs or etcd, and glibc's malloc took an eighth of their
+/// time.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -25,13 +25,13 @@ mod etcd {
 
 use etcd::{PutRequest, RangeRequest, kv_client::KvClient};
 
-/// Attempts are short, so that a client whose member died asks another one soon.
+/// Attempts are short, so that a client whose MDM died asks another one soon.
 const RETRY_POLICY: CallTimeouts =
     CallTimeouts { deadline: Duration::from_secs(20), attempt: Duration::from_millis(1_000) };
 /// Timeout for one attempt on etcd, the same as on pflex.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
 const PAUSE: Duration = Duration::from_millis(20);
-/// Size of an etcd value, about that of a volume's row.
+/// Size of an etcd value, about that of a volume's row in the MDM's database.
 const VALUE: usize = 64;
 
 pub(crate) enum Client {
@@ -40,7 +40,7 @@ pub(crate) enum Client {
 }
 
 impl Client {
-    /// Connects client number `n` and creates the object that it works on.
+    /// Connects benchmark client number `n` and creates the volume or etcd key that it works on.
     pub(crate) async fn open(system: System, at: &[Endpoint], n: u32) -> anyhow::Result<Self> {
         let mut client = match system {
             System::Pflex => {
@@ -84,7 +84,7 @@ impl Client {
         Ok(())
     }
 
-    /// Makes a call that touches no state, to the member that takes this client's writes.
+    /// Makes a call that touches no state, to the MDM or etcd member that takes this client's writes.
     pub(crate) async fn empty_call(&mut self) -> anyhow::Result<()> {
         let check = HealthCheckRequest::default;
         match self {

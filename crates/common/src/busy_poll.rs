@@ -13,16 +13,17 @@ use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 
-/// The setting `busy_poll_us` by default.
+/// The default of the setting `busy_poll_us`: how long an idle thread polls before it sleeps.
 pub const BUSY_POLL_US: u64 = 100;
 /// Upper limit of `busy_poll_us`; longer polling only wastes CPU time.
 pub const MAX_BUSY_POLL_US: u64 = 10_000;
 
-/// A yield longer than this indicates an unrelated CPU-bound thread.
+/// A CPU yield that takes longer than this indicates that an unrelated CPU-bound thread is running.
 const LONG_YIELD: Duration = Duration::from_millis(1);
-/// Yielding is suspended for this long after a long yield, limiting the loss to a few per cent.
+/// CPU yields are suspended for this long after one was slow, which limits the time lost to other threads to a few per
+/// cent.
 const YIELD_PAUSE: Duration = Duration::from_millis(100);
-/// After this many consecutive long waits, the next wait sleeps without polling.
+/// After this many consecutive waits that outlasted the polling time, the next wait sleeps without polling.
 const MAX_MISSES: u8 = 3;
 
 /// The busy-polling state of one NBD connection or one thread that calls the library.
@@ -36,7 +37,7 @@ pub struct BusyPoll {
 }
 
 impl BusyPoll {
-    /// Polls for up to `max` in each wait.
+    /// Creates a state that busy-polls for up to `max` in each wait before sleeping.
     pub fn new(max: Duration) -> Self {
         Self { max, waiting_since: None, misses: 0, yields: Yields::default() }
     }
@@ -73,7 +74,7 @@ impl BusyPoll {
     }
 }
 
-/// Yields the processor, unless that has just proved expensive.
+/// Yields the CPU between polls, unless a recent yield lost it to another thread for a long time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Yields {
     last_long: Option<MonotonicTime>,

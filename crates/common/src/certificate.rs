@@ -22,12 +22,12 @@ pub enum ProcessRole {
     Sds,
     /// Storage data client.
     Sdc,
-    /// Management console. Its id is that of its join token.
+    /// Management console. Its process id is the id of the join token that it joined with.
     Mgmt,
 }
 
 impl ProcessRole {
-    /// Returns the persisted code; these values must never change.
+    /// Returns the number under which this role is stored; these values must never change.
     pub const fn code(self) -> u32 {
         match self {
             Self::Mdm => 1,
@@ -48,7 +48,7 @@ impl ProcessRole {
         }
     }
 
-    /// Returns the spelling used in commands and certificates.
+    /// Returns the role's spelling in commands and certificates.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Mdm => "mdm",
@@ -82,7 +82,7 @@ impl FromStr for ProcessRole {
 /// A process of a cluster, as its certificate names it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct ProcessIdentity {
-    /// The cluster.
+    /// The cluster that the process belongs to.
     pub cluster: ClusterId,
     /// The process's role.
     pub role: ProcessRole,
@@ -111,7 +111,7 @@ impl FromStr for ProcessIdentity {
             let (role, id) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
             parts.next().is_none().then_some(Self { cluster, role, id })
         });
-        // Accept only the canonical form, which is all that the built-in CA issues.
+        // Accept only the canonical spelling of the identity URI, which is all that the built-in CA issues.
         parsed.filter(|member| member.to_string() == text).ok_or_else(|| ParseIdentityError(text.to_owned()))
     }
 }
@@ -126,8 +126,8 @@ impl ProcessIdentity {
     }
 }
 
-/// Whether a certificate names a process in a way that this build cannot read, such as with a newer role. It must not
-/// pass for a certificate without a name, whose holder may do everything.
+/// Whether a certificate has a process identity that this build cannot parse, such as one with a newer role. It must
+/// not pass for a certificate without an identity, whose holder may do everything.
 pub(crate) fn has_unknown_identity(certificate: &CertificateDer<'_>) -> bool {
     let is_named = |parsed: EndEntityCert<'_>| parsed.valid_uri_names().any(|name| name.starts_with(SCHEME));
     ProcessIdentity::from_certificate(certificate).is_none() && EndEntityCert::try_from(certificate).is_ok_and(is_named)
@@ -136,7 +136,7 @@ pub(crate) fn has_unknown_identity(certificate: &CertificateDer<'_>) -> bool {
 /// The contents of a process's certificate. Parsing verifies nothing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeafCertificate {
-    /// `None` for a certificate from the operator's own CA.
+    /// The process that the certificate names; `None` for a certificate from the operator's own CA.
     pub member: Option<ProcessIdentity>,
     /// Start of the validity period, in milliseconds since 1970.
     pub not_before_ms: u64,
@@ -144,7 +144,7 @@ pub struct LeafCertificate {
     pub not_after_ms: u64,
     /// The raw public key.
     pub public_key: Vec<u8>,
-    /// Its DNS names and IP addresses.
+    /// The DNS names and IP addresses in the certificate.
     pub hosts: Vec<String>,
 }
 
@@ -186,7 +186,7 @@ pub fn fingerprint(pem: &str) -> Option<Fingerprint> {
     CertificateDer::from_pem_slice(pem.as_bytes()).ok().map(|certificate| Fingerprint::of(&certificate))
 }
 
-/// The CAs in a PEM file that a cluster has made itself, each as PEM, by cluster and generation.
+/// Returns the built-in cluster CAs in a PEM file, each as PEM, by cluster id and CA generation.
 pub fn cluster_cas(pem: &str) -> BTreeMap<(ClusterId, u32), String> {
     let authority = |block: &str| {
         let der = CertificateDer::from_pem_slice(block.as_bytes()).ok()?;

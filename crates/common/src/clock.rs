@@ -1,4 +1,5 @@
-//! Time values that are passed as arguments: monotonic time that includes suspend, and extrapolated log time (S20).
+//! Time values that are passed as arguments: monotonic time that includes suspend, and log time, the cluster-wide clock
+//! that the MDM leader advances and by which IO tokens expire (S20).
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -44,7 +45,7 @@ pub const MAX_QUORUM_ACK_AGE: Duration = Duration::from_secs(1);
 
 /// Milliseconds since 1970 in UTC as RFC 3339.
 pub fn rfc3339(ms: u64) -> String {
-    // `time` ends with the year 9999, but `ms` may be any value. The calendar repeats every 400 years.
+    // The `time` crate ends with the year 9999, but `ms` may be any value. The calendar repeats every 400 years.
     const CYCLE_MS: u64 = 146_097 * 86_400_000;
     let at = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(ms % CYCLE_MS);
     let year = u64::from(at.year().unsigned_abs()) + ms / CYCLE_MS * 400;
@@ -59,8 +60,8 @@ pub fn wall_ms() -> u64 {
     u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Tracks and extrapolates the newest leader's log time (S20). Never runs backwards. Before the first stamp the time is
-/// unknown and no IO is admitted.
+/// Tracks the cluster's clock (log time) from the newest MDM leader's timestamps, and extrapolates between them (S20).
+/// Never runs backwards. Before the first timestamp the time is unknown and no IO is admitted.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogTimeFollower {
     newest: Option<Stamp>,
@@ -74,8 +75,8 @@ struct Stamp {
 }
 
 impl LogTimeFollower {
-    /// Records a leader's stamp received at `now`. A stamp from an older term is ignored; one behind the extrapolated
-    /// time is raised to that time.
+    /// Records an MDM leader's timestamp received at `now`. One from an older Raft term is ignored; one behind the
+    /// extrapolated time is raised to that time.
     pub fn observe(&mut self, term: u64, log_time: LogTime, now: MonotonicTime) {
         if self.newest.is_some_and(|stamp| term < stamp.term) {
             return;
@@ -84,12 +85,13 @@ impl LogTimeFollower {
         self.newest = Some(Stamp { term, log_time: log_time.max(reached), at: now });
     }
 
-    /// Returns the newest stamp (at least the time extrapolated on its arrival) and when it arrived.
+    /// Returns the MDM leader's newest timestamp (at least the time extrapolated on its arrival) and when it arrived.
     pub fn newest(&self) -> Option<(LogTime, MonotonicTime)> {
         self.newest.map(|stamp| (stamp.log_time, stamp.at))
     }
 
-    /// Log time at `now`; none without a stamp since this process started.
+    /// Returns the cluster's clock (log time) at `now`; `None` until the first timestamp from an MDM leader has
+    /// arrived.
     pub fn now(&self, now: MonotonicTime) -> Option<LogTime> {
         let stamp = self.newest?;
         let elapsed_ms = u64::try_from(now.since(stamp.at).as_millis()).unwrap_or(u64::MAX);

@@ -2,12 +2,12 @@
 
 use crate::display::escape::csv_cell;
 
-/// What ends each row.
+/// What ends each CSV row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LineEnding {
-    /// For terminals and pipes.
+    /// A line feed, for terminals and pipes.
     Lf,
-    /// For downloads, as RFC 4180 specifies.
+    /// Carriage return and line feed, for downloads, as RFC 4180 specifies.
     CrLf,
 }
 

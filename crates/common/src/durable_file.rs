@@ -31,9 +31,9 @@ impl DurableError {
 /// The size of a file system, and how much of it any user may still write.
 #[derive(Clone, Copy, Debug)]
 pub struct FileSystemSpace {
-    /// Without the blocks that are reserved for root.
+    /// Free space, without the blocks that are reserved for root.
     pub free_bytes: u64,
-    /// 0 if the file system reports no size.
+    /// The size of the file system; 0 if it reports none.
     pub total_bytes: u64,
 }
 

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::telemetry::trace::Context;
 
-/// How much a reader asks for at once: many small frames, or a good part of a large one.
+/// Bytes requested by one socket read: many small frames, or a good part of a large one.
 const READ_SIZE: usize = 128 << 10;
 /// The buffer grows when less than this is free, since a smaller read wastes a system call. A new buffer for each read
 /// would be worse, because frames still in use keep the previous one alive.
@@ -38,15 +38,15 @@ pub enum FramesError {
 /// One received frame. Body and payload share the reader's buffer.
 #[derive(Clone, Debug)]
 pub struct Frame {
-    /// The checked header.
+    /// The frame's header, validated.
     pub header: FrameHeader,
-    /// The header as received, for the MAC.
+    /// The header bytes as received, which the frame's MAC covers.
     raw_header: [u8; HEADER_SIZE],
     /// The sender's trace context, if any.
     pub trace: Option<Context>,
     /// The encoded message, checksum verified.
     pub body: Bytes,
-    /// The raw bytes after it.
+    /// The raw bytes after the frame's body, such as block data.
     pub payload: Bytes,
 }
 
@@ -171,11 +171,12 @@ pub struct FrameQueue {
 
 /// The most pieces one `writev` takes; Linux allows 1,024, more than 64 gains nothing.
 const MAX_SLICES: usize = 64;
-/// A payload up to this is copied behind its head: cheaper than a slice of its own.
+/// A payload up to this size is copied behind its frame's header and body, which is cheaper than another `writev`
+/// slice.
 const COPY_LIMIT: usize = 512;
 
 impl FrameQueue {
-    /// Adds a frame without MAC.
+    /// Queues a frame without a MAC.
     pub fn push(&mut self, kind: FrameKind, request_id: u64, message: &impl Wire, payload: Bytes) {
         self.push_traced(kind, request_id, None, message, payload);
     }

@@ -88,7 +88,8 @@ impl Snapshot {
     }
 }
 
-/// Values below `SUB_BUCKETS` get a bucket each; otherwise the two bits after the leading one select the quarter.
+/// Returns the bucket of a latency. Values below `SUB_BUCKETS` get a bucket each; otherwise the two bits after the
+/// leading one select the quarter of the power of two.
 fn bucket_of(us: u64) -> usize {
     if us < SUB_BUCKETS {
         return us as usize;

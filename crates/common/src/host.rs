@@ -6,7 +6,7 @@ use std::{fs, thread};
 
 use pflex_proto::pb::{HostInfo, Metric};
 
-/// Strings are truncated to this many bytes.
+/// Strings that describe the host are truncated to this many bytes.
 const MAX_BYTES: usize = 128;
 
 /// The machine, as Linux describes it.
@@ -33,7 +33,7 @@ pub fn name() -> String {
 pub struct Usage {
     /// Memory in use; 0 if that cannot be read.
     pub memory_bytes: u64,
-    /// Threads; 0 if that cannot be read.
+    /// The number of threads; 0 if that cannot be read.
     pub threads: u64,
 }
 
@@ -61,24 +61,24 @@ fn truncate(text: &str) -> String {
     text
 }
 
-/// `PRETTY_NAME="Debian GNU/Linux 12"` without its quotes.
+/// Returns the OS name from an `os-release` line like `PRETTY_NAME="Debian GNU/Linux 12"`.
 fn os_name(release: &str) -> String {
     let line = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
     line.unwrap_or_default().trim_matches('"').to_owned()
 }
 
-/// `btime 1763780000`
+/// Returns the host's boot time from a `/proc/stat` line like `btime 1763780000`.
 fn boot_time_s(stat: &str) -> u64 {
     let value = stat.lines().find_map(|line| line.strip_prefix("btime "));
     value.and_then(|value| value.trim().parse().ok()).unwrap_or(0)
 }
 
-/// `VmRSS:     1234 kB` in bytes.
+/// Returns the value of a `/proc` line like `VmRSS: 1234 kB`, in bytes.
 fn kilobytes(text: &str, key: &str) -> u64 {
     number(text, key).saturating_mul(1_024)
 }
 
-/// `Threads:     7`
+/// Returns the value of a `/proc` line like `Threads: 7`.
 fn number(text: &str, key: &str) -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix(key));
     line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0)

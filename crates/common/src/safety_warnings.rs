@@ -5,10 +5,10 @@ use pflex_proto::pb::{Access, PoolRow, Volume};
 
 use crate::display::size::format_size;
 
-/// Volumes that one message names.
+/// Maximum number of volumes that one warning names.
 const MAX_NAMES: usize = 20;
 
-/// The access of a mapping when the request names none: an existing mapping keeps its own.
+/// Returns the access mode for a map request that names none: an existing mapping keeps its own.
 pub fn default_access(volume: &Volume, sdc_id: u32) -> Access {
     match volume.mappings.iter().find(|mapping| mapping.sdc_id == sdc_id) {
         Some(mapping) => mapping.access(),

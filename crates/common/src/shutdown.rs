@@ -1,4 +1,4 @@
-//! Clean shutdown: one token per process, cancelled by SIGTERM or SIGINT, handed to whatever must stop.
+//! Clean shutdown: one cancellation token per process, cancelled by SIGTERM or SIGINT, handed to whatever must stop.
 
 use std::io;
 

@@ -20,9 +20,9 @@ use crate::input::text_file;
 
 /// The CA certificate file.
 pub const CA_CERTIFICATE: &str = "ca-cert.pem";
-/// The server's certificate.
+/// The file of the server's certificate.
 pub const SERVER_CERTIFICATE: &str = "server-cert.pem";
-/// Its key.
+/// The file of the server's private key.
 pub const SERVER_KEY: &str = "server-key.pem";
 
 /// Failure to load a TLS configuration.
@@ -31,7 +31,7 @@ pub enum TlsError {
     /// A PEM file is missing or malformed.
     #[error("cannot read {path}: {source}")]
     File {
-        /// The file.
+        /// The path of the PEM file.
         path: PathBuf,
         /// The underlying error.
         source: pem::Error,
@@ -39,7 +39,7 @@ pub enum TlsError {
     /// A file that cannot be read.
     #[error("cannot read {path}: {source}")]
     Read {
-        /// The file.
+        /// The path of the PEM file.
         path: PathBuf,
         /// The underlying error.
         source: std::io::Error,
@@ -47,13 +47,13 @@ pub enum TlsError {
     /// A file contains no certificate.
     #[error("{path} contains no certificate")]
     Empty {
-        /// The file.
+        /// The path of the PEM file.
         path: PathBuf,
     },
     /// A certificate is not usable as a CA.
     #[error("{path} is not a valid CA certificate: {source}")]
     InvalidCa {
-        /// The file.
+        /// The path of the CA file.
         path: PathBuf,
         /// The underlying error.
         source: rustls::Error,

@@ -19,13 +19,13 @@ use zeroize::Zeroizing;
 
 use crate::input::text_file;
 
-/// Two keys of AES-256, as XTS takes them.
+/// The size of a volume's data key: two AES-256 keys, as XTS takes them.
 pub const VOLUME_KEY_BYTES: usize = 64;
-/// Keys in one file. Every health report of a client carries their fingerprints.
+/// Maximum keys in one key file, because every health report of a client carries their fingerprints.
 pub const MAX_KEYS: usize = 32;
-/// Part of the refusal of a client that has no key file.
+/// Text in the error with which a client that has no key file refuses to open an encrypted volume.
 pub const NO_KEY: &str = "this client has no key";
-/// Part of the refusal of a client that lacks the right key.
+/// Text in the error with which a client that lacks the right key refuses to open an encrypted volume.
 const WRONG_KEY: &str = "key was wrapped with another key";
 const CLIENT_KEY_BYTES: usize = 32;
 /// Associated data for domain separation: nothing else sealed with this key can pass as a volume key.
@@ -50,7 +50,7 @@ pub enum KeyError {
     Mode {
         /// The key file.
         path: PathBuf,
-        /// Its permissions.
+        /// The key file's permissions.
         mode: u32,
     },
     /// A line is not a valid key, or the file has no key.
@@ -58,10 +58,10 @@ pub enum KeyError {
     Malformed {
         /// The key file.
         path: PathBuf,
-        /// The first wrong line, from 1.
+        /// The number of the first invalid line, from 1.
         line: usize,
     },
-    /// It has more than [`MAX_KEYS`] keys.
+    /// The key file has more than [`MAX_KEYS`] keys.
     #[error("{path} has more than {MAX_KEYS} keys; remove those that no volume uses")]
     TooMany {
         /// The key file.
@@ -80,7 +80,7 @@ pub fn is_key_refusal(text: &str) -> bool {
     text.contains(NO_KEY) || text.contains(WRONG_KEY)
 }
 
-/// The keys of a key file, in its order.
+/// The wrapping keys of a key file, in file order.
 #[derive(Debug, Default)]
 pub struct KeyRing(Vec<ClientKey>);
 
@@ -112,7 +112,7 @@ impl KeyRing {
         }
     }
 
-    /// Adds the keys of another file behind these.
+    /// Appends the keys of another key file.
     pub fn append(&mut self, other: Self) {
         self.0.extend(other.0);
     }
@@ -136,7 +136,7 @@ impl KeyRing {
     }
 }
 
-/// One wrapping key.
+/// A client-held key that wraps (encrypts) the data keys of volumes.
 pub struct ClientKey {
     key: LessSafeKey,
     fingerprint: u64,
@@ -170,7 +170,7 @@ impl ClientKey {
         Some(Self { key: LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &*key).ok()?), fingerprint })
     }
 
-    /// Tells keys apart without revealing them.
+    /// Returns a hash that tells keys apart without revealing them.
     pub const fn fingerprint(&self) -> u64 {
         self.fingerprint
     }

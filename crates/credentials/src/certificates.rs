@@ -31,13 +31,14 @@ const DIR: &str = "tls";
 /// File with the TLS mode used when the configuration sets none: a [`TlsMode`] name, or [`NONE`].
 const MODE_FILE: &str = "mode";
 const NONE: &str = "none";
-/// File with the next renewal time, in wall-clock milliseconds.
+/// File with the certificate's next renewal time, in wall-clock milliseconds.
 pub const DUE: &str = "renew-at";
 /// DNS names and IP addresses to ask for in each certificate, one a line.
 const HOSTS_FILE: &str = "hosts";
 /// How soon a change of the clock or of the certificate file is noticed.
 const TICK: Duration = Duration::from_secs(5);
-/// After a failed reissue, unless the cluster refused it: the process is locked out until one succeeds.
+/// Retry interval after a failed reissue of an expired certificate, unless the cluster refused it. Short, because the
+/// process is locked out until one succeeds.
 const RETRY_REISSUE: Duration = Duration::from_secs(5);
 /// Maximum sleep between renewal checks, since the wall clock may be changed.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(600);
@@ -92,12 +93,12 @@ impl Certificates {
         Self(dir.join(DIR))
     }
 
-    /// Uses `dir` itself.
+    /// Uses `dir` itself as the certificate directory.
     pub const fn at(dir: PathBuf) -> Self {
         Self(dir)
     }
 
-    /// The directory.
+    /// Returns the certificate directory.
     pub fn dir(&self) -> &Path {
         &self.0
     }
@@ -362,7 +363,7 @@ mod tests {
         certificates.write(&issued).unwrap();
         std::fs::write(certificates.dir().join(DUE), start_of(2040).to_string()).unwrap();
         assert_eq!(certificates.due_in(now), Duration::from_millis(60 * DAY_MS));
-        // A rotation that was noticed while the clock was 20 days ahead.
+        // Simulate a CA rotation that was noticed while the clock was 20 days ahead.
         certificates
             .save_cas(&(issued.authorities + &issued_in(&certificates, 2031).chain), now + 20 * DAY_MS)
             .unwrap();

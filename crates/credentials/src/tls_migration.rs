@@ -18,7 +18,8 @@ use pflex_proto::{
 
 use crate::{CertificateError, Certificates, TlsSettings};
 
-/// Retry interval when there is no leader or the MDMs are too old. Shorter than the leader's timeout for this process.
+/// Retry interval of the TLS mode poll when there is no MDM leader or the MDMs run an older release. Shorter than the
+/// leader's timeout for this process.
 const RETRY: Duration = Duration::from_secs(5);
 /// Retry interval when the cluster does not know this process: an operator must act, and each refusal logs an event.
 const RETRY_UNKNOWN_PROCESS: Duration = Duration::from_secs(60);
@@ -95,7 +96,7 @@ impl TlsMigration {
         (!mdm.is_empty()).then_some(Self { kind, name, mdm, certificates, context: context.clone(), configured })
     }
 
-    /// Polls the cluster for the life of the process.
+    /// Polls the cluster for the TLS mode to use, for the life of the process.
     async fn run(self) {
         let client = MdmClient::new(self.name.clone(), self.mdm.clone(), &self.context);
         let mut renews = self.context.member().is_some();
@@ -135,10 +136,10 @@ impl TlsMigration {
         if to == now || self.configured {
             return Ok(Duration::from_millis(reply.again_ms));
         }
-        // Persist the mode before reporting it, so that it survives a crash.
+        // Persist the TLS mode before reporting it to the MDM, so that it survives a crash.
         self.certificates.save_mode(to)?;
         if let Err(error) = self.certificates.install_into(&self.context, to, self.kind == ComponentKind::Mgmt) {
-            // Roll back, or the next start would fail on the unusable certificates.
+            // Restore the saved TLS mode, or the next start would fail on the unusable certificates.
             self.certificates.save_mode(now)?;
             return Err(error.into());
         }

@@ -12,25 +12,25 @@ use pflex_common::{
 
 use crate::Certificates;
 
-/// The key that names the directory with this process's certificates.
+/// The configuration key that names the directory with this process's certificates.
 pub const TLS_CERTIFICATES: &str = "tls_certificates";
-/// The key that sets the TLS mode: `accept`, `use` or `require`.
+/// The configuration key that sets the TLS mode: `accept`, `use` or `require`.
 pub const TLS_MODE: &str = "tls_mode";
-/// The key that says whether data is encrypted between hosts.
+/// The configuration key that says whether data is encrypted between hosts.
 pub const DATA_PLANE: &str = "data_plane";
-/// The key that says whether root and the process's own user need no credentials on loopback connections.
+/// The configuration key that says whether root and the process's own user need no credentials on loopback connections.
 pub const TRUST_LOOPBACK: &str = "trust_loopback";
 
-/// The keys as they are written.
+/// The TLS keys of a configuration file, before validation.
 #[derive(Debug)]
 pub struct TlsKeys {
-    /// [`TLS_CERTIFICATES`].
+    /// The certificate directory ([`TLS_CERTIFICATES`]).
     pub certificates: Option<String>,
-    /// [`TLS_MODE`].
+    /// The TLS mode: `accept`, `use` or `require` ([`TLS_MODE`]).
     pub mode: Option<String>,
-    /// [`DATA_PLANE`].
+    /// Whether and how block data is protected between hosts ([`DATA_PLANE`]).
     pub data_plane: Option<String>,
-    /// [`TRUST_LOOPBACK`].
+    /// Whether root and this process's user need no credentials on loopback ([`TRUST_LOOPBACK`]).
     pub trust_loopback: Option<bool>,
 }
 
@@ -76,7 +76,8 @@ pub struct TlsSettings {
     pub encryption: TlsMode,
     /// Whether the configuration names the certificates; otherwise they came from a TLS migration.
     pub configured: bool,
-    /// [`TRUST_LOOPBACK`]. If false, certificates are needed inside the host too.
+    /// Whether root and this process's user need no credentials on loopback. If false, certificates are needed inside
+    /// the host too.
     pub trust_loopback: bool,
 }
 

@@ -9,7 +9,8 @@ use std::{cell::RefCell, task::Waker, time::Duration};
 use pflex_common::{busy_poll::BusyPoll, clock::MonotonicTime};
 
 thread_local! {
-    /// The waker of the call that this thread waits in. The standby thread has none, so it never polls.
+    /// The waker of the library call that this thread waits in. The library's background thread has none, so it never
+    /// busy-polls.
     static CALLER: RefCell<Option<Waker>> = const { RefCell::new(None) };
     static HISTORY: RefCell<Option<(Duration, BusyPoll)>> = const { RefCell::new(None) };
 }
@@ -36,7 +37,8 @@ pub(crate) fn end(limit: Duration) {
     with_history(limit, BusyPoll::record_work);
 }
 
-/// A thread may outlive its client, and the next one may have another limit.
+/// Gives `decide` this thread's busy-polling state. A thread may outlive its client, and the next client may have
+/// another polling limit.
 fn with_history<T>(limit: Duration, decide: impl FnOnce(&mut BusyPoll, MonotonicTime) -> T) -> T {
     HISTORY.with_borrow_mut(|history| {
         history.take_if(|(earlier, _)| *earlier != limit);

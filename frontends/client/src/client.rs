@@ -144,7 +144,7 @@ struct ControlThread {
 }
 
 impl ControlThread {
-    /// Stops and joins the control thread; the standby thread runs the final flush meanwhile.
+    /// Stops and joins the control thread; the library's standby IO thread runs the final flush meanwhile.
     fn stop(&mut self) {
         self.shutdown.cancel();
         drop(self.thread.take().map(JoinHandle::join));
@@ -160,7 +160,7 @@ impl Drop for ControlThread {
 fn prepare_process() {
     // Standard error and the OTEL_ variables belong to the application, unless it opts in with PFLEX_LOG.
     if std::env::var_os("PFLEX_LOG").is_some() {
-        // It runs to the end of the process, because a logger can be installed only once.
+        // Telemetry runs to the end of the process, because a logger can be installed only once.
         static TELEMETRY: Once = Once::new();
         TELEMETRY.call_once(|| std::mem::forget(telemetry::start("pflex-sdc")));
     }
@@ -170,7 +170,7 @@ fn prepare_process() {
     drop(std::hint::black_box(Vec::<u8>::with_capacity(16 << 20)));
 }
 
-/// Returns why the SDC has ended.
+/// Runs the embedded SDC on the control thread, and returns why it has ended.
 fn run_control(
     Config { sdc, tls, .. }: Config,
     context: TlsContext,

@@ -29,7 +29,7 @@ impl Config {
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        // Without the line's text: the file may be a key that was named by mistake.
+        // Report a syntax error without the line's text: the file may be a secret key that was named by mistake.
         let mut table = text.parse::<Table>().map_err(|error| {
             let before = text.bytes().take(error.span().map_or(0, |span| span.start));
             format!("line {}: {}", before.filter(|byte| *byte == b'\n').count() + 1, error.message())
@@ -100,7 +100,8 @@ mod tests {
             (format!("{MINIMAL}mdms = 1"), "mdms"),
             (format!("{MINIMAL}data_plane = 'tls'"), TLS_CERTIFICATES),
             (MINIMAL.replace("'/", "'~/"), "`data_dir`"),
-            // The default name would take over the daemon's identity.
+            // `name` is required: with the default name, the application would take over the identity of the host's SDC
+            // daemon.
             (MINIMAL.replace("name = 'app'", ""), "`name`"),
         ] {
             let why = Config::parse(&text).unwrap_err();

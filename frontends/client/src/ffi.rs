@@ -38,13 +38,13 @@ const SUBMIT_MORE: u32 = 1;
 
 type Volume = crate::Volume<Tag>;
 
-/// What is kept of a submitted request until its event.
+/// What is kept of a submitted request until its completion event is returned to the caller.
 struct Tag {
     user_data: u64,
     buffer_address: usize,
 }
 
-// The header lets any thread use a handle, which the compiler cannot see through a raw pointer.
+// `pflex.h` lets any thread use a handle. The compiler cannot check that through a raw pointer, so this asserts it.
 const fn is_thread_safe<T: Send + Sync>() {}
 const _: () = is_thread_safe::<(Client, Volume)>();
 
@@ -318,7 +318,7 @@ fn on_volume(volume: Option<&Volume>, call: impl FnOnce(&Volume) -> Result<c_int
 
 fn set_last_error(error: Error) -> c_int {
     let text = CString::new(error.to_string().replace('\0', " ")).unwrap_or_default();
-    // Fails only in a thread that is ending.
+    // Storing the thread-local error text fails only in a thread that is exiting.
     let _ = LAST_ERROR.try_with(|last| last.replace(text));
     -error.errno()
 }
@@ -357,7 +357,7 @@ fn ignore_sigpipe() {
     }
 }
 
-/// Blocks all signals in this thread while it is kept. Holds the mask from before.
+/// Blocks all signals in this thread until dropped. Holds the previous signal mask.
 struct BlockedSignals(libc::sigset_t);
 
 impl BlockedSignals {

@@ -27,9 +27,11 @@ use tokio::{
 
 use crate::busy_poll;
 
-/// How often the standby thread looks for callers. It takes over one to two intervals after the last one has left.
+/// How often the standby thread checks whether an application thread is running the IO engine. It takes over one to two
+/// intervals after the last one has left.
 const STANDBY_INTERVAL: Duration = Duration::from_millis(10);
-/// Tasks that may run before a caller returns: enough for a full queue and the connections that send it.
+/// Engine tasks that may run before a library call returns: enough for a full request queue and the connections that
+/// send it.
 const TASKS_PER_TURN: u32 = 4 * crate::MAX_DEPTH as u32;
 
 #[derive(Debug)]
@@ -42,11 +44,11 @@ pub(crate) struct Driver {
 struct Shared {
     runtime: Runtime,
     busy_poll: Duration,
-    /// Callers that wait now.
+    /// The number of application threads that are waiting in a library call, and so running the IO engine.
     waiting: AtomicUsize,
-    /// A caller has waited since the standby thread last looked.
+    /// An application thread has run the IO engine since the standby thread last checked.
     was_driven: AtomicBool,
-    /// Tells the standby thread to leave the runtime.
+    /// Tells the standby thread to stop running the IO engine, because an application thread takes over.
     recall: Notify,
     stopping: AtomicBool,
 }
@@ -87,7 +89,8 @@ impl Driver {
         let (mut future, mut waiting) = (pin!(future), None);
         self.shared.runtime.block_on(poll_fn(|context| {
             let outcome = future.as_mut().poll(context);
-            // A call that is done at once runs no task, so it must not keep the standby thread away.
+            // A call that completes at once runs no engine task, so it must not keep the standby thread from running
+            // them.
             if outcome.is_pending() {
                 waiting.get_or_insert_with(|| WaitGuard::begin(&self.shared));
                 busy_poll::wait(context.waker());
@@ -128,7 +131,7 @@ impl Drop for Driver {
 impl Shared {
     fn stand_by(&self) {
         loop {
-            // Made before the checks, so that it sees every recall after them.
+            // Subscribe before the checks, so that no later request to hand the engine back is missed.
             let recalled = self.recall.notified();
             if self.stopping.load(SeqCst) {
                 return;
@@ -142,7 +145,7 @@ impl Shared {
     }
 }
 
-/// Guard that counts a caller as waiting.
+/// Guard that counts an application thread as waiting in a library call.
 struct WaitGuard<'a>(&'a Shared);
 
 impl<'a> WaitGuard<'a> {

@@ -53,7 +53,7 @@ impl Request {
         check_length(self.data_bytes()).map(drop)
     }
 
-    /// The payload of a read has exactly the length that was asked for; any other is empty.
+    /// Runs the request. The returned payload of a read has exactly the requested length; any other is empty.
     pub(crate) async fn execute(self, backend: &impl BlockBackend) -> Result<Payload, Error> {
         if self.range().is_some_and(|range| range.length.0 == 0) {
             return Ok(Payload::default());
@@ -65,7 +65,7 @@ impl Request {
                 return Ok(payload);
             }
             Self::Write(offset, data, durability) => backend.write(offset, data, durability).await?,
-            // Boxed, so that the future of every read and write is not as large as these.
+            // Box the rarer operations, so that their large futures do not enlarge the future of every read and write.
             Self::Flush => Box::pin(backend.flush()).await?,
             Self::Trim(range, durability) => Box::pin(backend.trim(range, durability)).await?,
             Self::WriteZeroes(range, options) => Box::pin(backend.write_zeroes(range, options)).await?,

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 
 use crate::{Error, Request, client::Shared};
 
-/// Outstanding requests of one handle: `PFLEX_MAX_DEPTH`.
+/// Maximum outstanding requests of one volume handle: `PFLEX_MAX_DEPTH`.
 pub const MAX_DEPTH: usize = 1024;
 /// Maximum data bytes outstanding on one handle: eight of the largest requests.
 const MAX_BYTES: u64 = 8 * crate::MAX_LENGTH;
@@ -49,7 +49,7 @@ impl<T: Send> Volume<T> {
         Self { export, queue: Arc::new(Queue { state, changed: Notify::new() }), client }
     }
 
-    /// The volume as it was when it was opened.
+    /// Returns the volume's size and properties as of when it was opened.
     pub const fn info(&self) -> &ExportInfo {
         &self.export.info
     }

@@ -26,7 +26,7 @@ use crate::{Descriptor, KernelQueue, Pending, Tag, request, serve};
 
 /// The queue depth. Times [`BUFFER_BYTES`] this is 64 MiB, so the client library's queue is never full.
 const DEPTH: u16 = 64;
-/// The size of each tag's buffer: one chunk.
+/// The size of the data buffer of each ublk request slot (tag): one chunk.
 const BUFFER_BYTES: u32 = 1 << 20;
 /// The largest discard or write-zeroes request: 128 MiB, so that it is quick even if the zeros are really written.
 const MAX_ZERO_SECTORS: u32 = 1 << 18;
@@ -60,7 +60,7 @@ pub fn run(volume: Arc<Volume<Pending>>, shutdown: Shutdown) -> io::Result<()> {
         println!("{}", control.get_bdev_path());
         futures::executor::block_on(shutdown.cancelled());
         if let Err(error) = control.kill_dev() {
-            tracing::warn!(error = %io_error(error), "cannot stop the device");
+            tracing::warn!(error = %io_error(error), "cannot stop the ublk device");
         }
     };
     control.run_target(describe, run_queue, wait_and_stop).map(drop).map_err(io_error)
@@ -87,7 +87,7 @@ fn set_parameters(device: &mut UblkDev, info: &ExportInfo) {
         discard_granularity: 4096,
         max_discard_sectors: MAX_ZERO_SECTORS,
         max_write_zeroes_sectors: MAX_ZERO_SECTORS,
-        // A descriptor has one range.
+        // A ublk request can carry only one discard range.
         max_discard_segments: 1,
         ..Default::default()
     };

@@ -42,5 +42,5 @@ fn run(args: &Args) -> anyhow::Result<()> {
     let volume = Arc::new(client.open(&args.volume)?);
     let shutdown = volume.block_on(async { shutdown::on_signal() }).context("cannot catch signals")?;
     pflex_ublk::device::run(Arc::clone(&volume), shutdown).context("cannot add the ublk device")?;
-    volume.execute(Request::Flush).map(drop).context("the last flush failed")
+    volume.execute(Request::Flush).map(drop).context("the final flush of the volume failed")
 }

@@ -40,7 +40,7 @@ impl Descriptor {
     ///
     /// The result of a read or write is its length: the driver treats a smaller value as a partial transfer.
     pub(crate) fn translate(self, buffer: &[u8]) -> Result<(Request, i32), i32> {
-        // An offset that overflows is refused by the library, as beyond the end.
+        // An offset that overflows is refused by the client library, as beyond the end of the volume.
         let range =
             ByteRange::new(self.start_sector.saturating_mul(SECTOR_BYTES), u64::from(self.sectors) * SECTOR_BYTES);
         let durability = if self.op_flags & FUA == 0 { Durability::Policy } else { Durability::Stable };

@@ -12,23 +12,23 @@ use tokio::io::{Interest, unix::AsyncFd};
 
 use crate::Descriptor;
 
-/// The slot of a request in its queue.
+/// The index of a request's slot in its ublk queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tag(pub u16);
 
-/// A request that the library is working on.
+/// A ublk request that the client library is working on.
 #[derive(Debug)]
 pub struct Pending {
     tag: Tag,
-    /// The result to commit if the request succeeds.
+    /// The result to report to the ublk driver if the request succeeds.
     success: i32,
 }
 
 /// The kernel's side of a queue. Its file descriptor stays open for its lifetime, and becomes readable when events are
 /// pending.
 pub trait KernelQueue: AsRawFd {
-    /// Submits the queued commits and returns all new requests, without blocking. Returns `None` if the device has
-    /// stopped.
+    /// Submits the queued results to the ublk driver and returns all new requests, without blocking. Returns `None` if
+    /// the device has stopped.
     fn exchange(&mut self) -> io::Result<Option<Vec<(Tag, Descriptor)>>>;
 
     /// Returns a tag's data buffer, which userspace owns from the request until its commit.
@@ -66,7 +66,8 @@ pub fn serve(queue: &mut impl KernelQueue, volume: &Volume<Pending>) -> io::Resu
                 biased;
                 completions = volume.completions(1, usize::MAX) => io::Result::Ok(completions),
                 ready = readiness.readable() => {
-                    // Clear before the next exchange, so that events arriving after it wake this thread again.
+                    // Clear the descriptor's readiness before the next exchange with the driver, so that later events
+                    // wake this thread again.
                     ready?.clear_ready();
                     Ok(Vec::new())
                 }

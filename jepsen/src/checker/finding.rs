@@ -4,14 +4,14 @@ use std::fmt;
 
 use crate::history::{Block, OperationId, Value};
 
-/// A consistency violation in a history.
+/// A consistency violation in the recorded history of reads and writes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Finding {
     /// A read returned data that matches no single write: torn, from another block, or garbage.
     Broken {
         /// The affected block.
         block: Block,
-        /// The read.
+        /// The read that returned the corrupt data.
         read: OperationId,
         /// A description of the data read.
         what: String,
@@ -20,7 +20,7 @@ pub enum Finding {
     NeverWritten {
         /// The affected block.
         block: Block,
-        /// The read.
+        /// The read that returned the value.
         read: OperationId,
         /// The value read.
         value: Value,
@@ -29,7 +29,7 @@ pub enum Finding {
     Stale {
         /// The affected block.
         block: Block,
-        /// The read.
+        /// The read that returned the stale value.
         read: OperationId,
         /// The value read.
         value: Value,
@@ -56,11 +56,11 @@ pub enum Finding {
         /// A description of the block's possible values and the operations in flight at that point.
         state: String,
     },
-    /// The search exceeded its limits. This is no evidence against the product; use fewer clients.
+    /// The linearizability search exceeded its limits. This is no evidence against the product; use fewer clients.
     Undecided {
         /// The affected block.
         block: Block,
-        /// The operation at which the search gave up.
+        /// The operation at which the linearizability search gave up.
         at: OperationId,
     },
 }
@@ -83,7 +83,11 @@ impl fmt::Display for Finding {
                 block.0, write.0, read.0
             ),
             Self::NotLinearizable { block, stuck, state } => {
-                write!(f, "block {}: not linearizable: nothing explains the answer to {}; {state}", block.0, stuck.0)
+                write!(
+                    f,
+                    "block {}: not linearizable: no order of operations explains the result of operation {}; {state}",
+                    block.0, stuck.0
+                )
             }
             Self::Undecided { block, at } => {
                 write!(f, "block {}: undecided: too many possible orders at operation {}", block.0, at.0)

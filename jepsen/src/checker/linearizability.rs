@@ -15,7 +15,7 @@ use super::{
 };
 use crate::history::Value;
 
-/// The search gives up beyond this many configurations: a second run is a better use of the memory.
+/// The linearizability search gives up beyond this many candidate states: a second run is a better use of the memory.
 const MAX_CONFIGURATIONS: usize = 500_000;
 /// Maximum operations in flight on one block: the width of `Configuration::linearized`. Runs have fewer clients than
 /// this.
@@ -27,7 +27,7 @@ struct InFlight<'a> {
 }
 
 impl<'a> InFlight<'a> {
-    /// Returns false if no slot is free.
+    /// Puts an operation into a free in-flight slot. Returns false if there is none.
     fn begin(&mut self, entry: &'a Entry) -> bool {
         let free = self.slots.iter_mut().find(|slot| slot.is_none());
         free.map(|slot| *slot = Some(entry)).is_some()
@@ -43,7 +43,7 @@ impl<'a> InFlight<'a> {
     }
 }
 
-/// One possible state of the register, given the history so far.
+/// One possible state of a block, modelled as a register, given the operations so far.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct Configuration {
     value: Value,
@@ -100,7 +100,7 @@ pub(super) fn check(register: &Register) -> Result<(), Finding> {
     Ok(())
 }
 
-/// The invocation or completion of the entry with this index.
+/// The invocation or completion of the operation with this index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Edge {
     Begin(usize),
@@ -119,7 +119,7 @@ fn edges(entries: &[Entry]) -> Vec<(Position, Edge)> {
     all
 }
 
-/// Returns the reachable configurations in which the operation in `slot` is linearised, with that slot freed. Returns
+/// Returns the reachable search states in which the operation in `slot` is linearised, with that slot freed. Returns
 /// `None` if the search exceeds its limit.
 fn linearize(
     slot: usize,
@@ -161,7 +161,7 @@ fn describe(stuck: &Entry, configurations: &HashSet<Configuration>, in_flight: &
     let others: Vec<_> =
         in_flight.all().filter(|(_, entry)| entry.op != stuck.op).map(|(_, entry)| what(entry)).collect();
     format!(
-        "it is the {}; the block could hold {}; in flight: {}",
+        "the unexplained operation is {}; the block could hold {}; in flight: {}",
         what(stuck),
         possible.join(" or "),
         if others.is_empty() { "nothing else".to_owned() } else { others.join(", ") }

@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, HashMap};
 use super::finding::Finding;
 use crate::history::{Action, Block, Content, Event, OperationId, Value, What};
 
-/// The index of an event in the history; the only notion of time that the checkers use.
+/// The index of an event in the recorded history; the only notion of time that the consistency checkers use.
 pub(super) type Position = usize;
 
-/// Why a history is malformed.
+/// Why a recorded history of operations is malformed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum HistoryError {
     /// A completion without an invocation.
     #[error("operation {} ends at event {at} without having begun", .op.0)]
     NeverBegun {
-        /// The operation.
+        /// The operation that completed without an invocation.
         op: OperationId,
         /// The index of the completion event.
         at: usize,
@@ -22,7 +22,7 @@ pub enum HistoryError {
     /// An operation is invoked or completed twice.
     #[error("operation {} begins or ends a second time at event {at}", .op.0)]
     Twice {
-        /// The operation.
+        /// The operation that was recorded twice.
         op: OperationId,
         /// The index of the duplicate event.
         at: usize,
@@ -30,7 +30,7 @@ pub enum HistoryError {
     /// Two writes of the same value: a read could not tell them apart.
     #[error("operation {} writes value {value} a second time", .op.0)]
     SameValue {
-        /// The second write.
+        /// The second write of the same value.
         op: OperationId,
         /// The duplicate value.
         value: Value,
@@ -48,7 +48,7 @@ pub enum Outcome {
     Unknown,
 }
 
-/// An operation of the history.
+/// One read or write in the recorded history.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operation {
     /// The operation's id.
@@ -138,7 +138,8 @@ pub(super) struct Entry {
     pub(super) op: OperationId,
     pub(super) step: Step,
     pub(super) start: Position,
-    /// The completion. For a write of unknown outcome, the completion of the first read that saw it.
+    /// The index of the operation's completion event. For a write of unknown outcome, that of the first read that saw
+    /// it.
     pub(super) end: Position,
     /// Whether the client got a success reply. Always true for reads.
     pub(super) acknowledged: bool,
@@ -148,7 +149,7 @@ pub(super) struct Entry {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Register {
     pub(super) block: Block,
-    /// In invocation order.
+    /// The block's reads and writes, in invocation order.
     pub(super) entries: Vec<Entry>,
 }
 

@@ -24,7 +24,8 @@ pub(super) fn check(register: &Register) -> Vec<Finding> {
         writes.iter().map(|write| (value(write), effective_by(register, write))).collect();
     writes.retain(|write| write.acknowledged);
     writes.sort_by_key(|write| write.end);
-    // For each prefix of the writes by completion, the write that began last: the strongest witness.
+    // For each prefix of the writes in completion order, the write that began last: it is the most likely to prove a
+    // read stale.
     let mut latest: Vec<&Entry> = Vec::new();
     for write in &writes {
         latest.push(latest.last().copied().filter(|last| last.start > write.start).unwrap_or(write));

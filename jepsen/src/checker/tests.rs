@@ -11,7 +11,7 @@ use super::{
 };
 use crate::history::{Block, Content, OperationId, ProcessId, Value, What};
 
-/// A builder for histories. Operations are numbered consecutively.
+/// A builder for histories of reads and writes. Operations are numbered consecutively.
 #[derive(Default)]
 struct Script {
     events: Vec<Event>,
@@ -151,7 +151,7 @@ fn a_stale_read_is_found_with_its_witness() {
     assert_eq!(findings[0], stale);
     assert!(is_not_linearizable(&findings[1]));
     assert_eq!(findings.len(), 2);
-    assert!(findings[1].to_string().contains("it is the read 2 of 0.1;"), "{}", findings[1]);
+    assert!(findings[1].to_string().contains("the unexplained operation is read 2 of 0.1;"), "{}", findings[1]);
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn a_long_history_with_many_clients_is_checked() {
 fn brute_force(all: &[Operation]) -> bool {
     fn search(all: &[Operation], placed: u32, value: Value) -> bool {
         let left = |index: usize| placed & (1 << index) == 0;
-        // Unknown operations may be linearised but need not be; failed ones must not be.
+        // Operations of unknown outcome may be linearised but need not be; failed ones must not be.
         let mut owed = (0..all.len()).filter(|index| left(*index) && matches!(all[*index].outcome, Outcome::Ok(_)));
         if owed.next().is_none() {
             return true;

@@ -1,4 +1,4 @@
-//! Runs `pflex` commands from another thread while the nemesis holds the cluster.
+//! Runs `pflex` commands from another thread while the fault injector (nemesis) has exclusive use of the cluster.
 
 use std::process::{Command, Stdio};
 

@@ -50,7 +50,7 @@ pub enum ClusterError {
     /// A file or process operation of the harness failed.
     #[error("{what}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         what: String,
         /// Why it failed.
         source: io::Error,
@@ -58,11 +58,11 @@ pub enum ClusterError {
     /// A `pflex` command failed.
     #[error("pflex {command}: exit status {status:?}: {stderr}")]
     Command {
-        /// Its arguments.
+        /// The command's arguments.
         command: String,
-        /// Its exit status.
+        /// The command's exit status.
         status: Option<i32>,
-        /// Its stderr and stdout.
+        /// The command's stderr and stdout.
         stderr: String,
     },
     /// A process that should be running is not.
@@ -71,10 +71,10 @@ pub enum ClusterError {
     /// A killed process did not exit in time.
     #[error("{0} was killed but has not exited")]
     DidNotExit(Process),
-    /// No leader is known.
+    /// No MDM leader is known.
     #[error("there is no MDM leader")]
     NoLeader,
-    /// All ports are taken.
+    /// No range of free ports was found for the test cluster.
     #[error("no free ports in {MAX_PORT_ATTEMPTS} tries")]
     NoPorts,
     /// A network fault was requested, but all processes share one host.
@@ -155,8 +155,8 @@ impl Cluster {
         Err(ClusterError::NoPorts)
     }
 
-    /// Caps the readmission backoff. In a long run every server looks like a flapping one, and would be kept out for
-    /// longer than a round may take to heal.
+    /// Caps how long the MDM keeps a flapping server out. In a long run every server looks like a flapping one, and
+    /// would be kept out for longer than a round of faults may take to heal.
     fn cap_readmission_backoff(&self) -> Result<(), ClusterError> {
         self.expect("settings set readmission.most_ms=5000", &[]).map(drop)
     }
@@ -180,7 +180,7 @@ impl Cluster {
             None => self.expect("up --timeout 5m", &flags).map(drop),
             Some(_) => self.up_on_hosts(),
         };
-        // Even after a failure, the processes that did start are expected to keep running.
+        // Even if `pflex up` failed, the processes that did start are expected to keep running.
         self.expected = self.processes().into_iter().filter(|process| self.find(*process).is_some()).collect();
         outcome
     }
@@ -405,7 +405,7 @@ impl Cluster {
 
     /// Returns a handle with which another thread can run `pflex` commands.
     pub fn admin(&self) -> Admin {
-        // The admin host comes after the hosts of all processes.
+        // The host for admin commands is numbered after the hosts of all daemons.
         let mut command = self.binary(|| Host(self.processes().len() as u8));
         self.environment(&mut command);
         if self.network.is_some() {

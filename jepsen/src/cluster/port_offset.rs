@@ -10,15 +10,15 @@ use super::{
 
 /// The start of Linux's ephemeral port range (`net.ipv4.ip_local_port_range`).
 const FIRST_LOCAL_PORT: u16 = 32_768;
-/// The highest port of `up`'s scheme without an offset.
+/// The highest port that `pflex up` uses without a port offset.
 const HIGHEST_PORT: u16 = 9_799;
-/// Lower offsets could collide with services started by hand.
+/// Lower port offsets could collide with services started by hand.
 const MIN_OFFSET: u16 = 4_000;
 const MAX_OFFSET: u16 = FIRST_LOCAL_PORT - 1 - HIGHEST_PORT;
-/// A prime, so that retries and concurrent runs spread over the range.
+/// The step between port offsets: a prime, so that retries and concurrent runs spread over the range.
 const STRIDE: u64 = 1_237;
 
-/// Returns the offset for one attempt. The pid is mixed in, so that concurrent runs start at different offsets.
+/// Returns the port offset for one attempt. The pid is mixed in, so that concurrent runs start at different offsets.
 pub(super) fn offset(seed: u64, attempt: u16) -> u16 {
     let place =
         seed.wrapping_add(u64::from(std::process::id()).wrapping_mul(131)).wrapping_add(STRIDE * u64::from(attempt));

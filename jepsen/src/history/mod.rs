@@ -24,7 +24,7 @@ pub struct OperationId(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct ProcessId(pub u32);
 
-/// A block of the workload, counted from 0. The workload maps it to a volume offset.
+/// A block of the test workload, counted from 0. The workload maps it to a volume offset.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Block(pub u64);
 
@@ -39,7 +39,7 @@ impl Value {
     /// A block that was never written: zeros.
     pub const INITIAL: Self = Self(0);
 
-    /// The `count`th value of a client, both counted from 1.
+    /// Returns the unique value that a client stores in its `count`th write; both count from 1.
     pub fn for_client(client: u64, count: u64) -> Self {
         debug_assert!(client > 0 && count < VALUES_PER_CLIENT, "the value would be in another client's range");
         Self(client * VALUES_PER_CLIENT + count)
@@ -75,7 +75,7 @@ pub enum Content {
     Broken(String),
 }
 
-/// The kinds of events in a history.
+/// The kinds of events in a test run's recorded history.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum What {
@@ -118,7 +118,7 @@ pub enum What {
     },
 }
 
-/// One line of the history.
+/// One event of a test run's recorded history, stored as one JSON line.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Event {
     /// Monotonic time since the run began.

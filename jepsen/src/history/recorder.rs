@@ -10,7 +10,8 @@ use std::{
 
 use super::{Action, Block, Event, OperationId, ProcessId, What};
 
-/// The history recorder, shared by all clients and the nemesis. Its lock totally orders the events.
+/// Records the history of operations and faults, for all clients and the fault injector. Its lock totally orders the
+/// events.
 #[derive(Debug)]
 pub struct Recorder {
     started: Instant,
@@ -71,7 +72,7 @@ impl Recorder {
     fn with<T>(&self, make: impl FnOnce(&mut Inner) -> (What, T)) -> T {
         let mut inner = self.inner.lock().expect("no code panics while it holds this lock");
         let (what, result) = make(&mut inner);
-        // Inside the lock, so that times and order agree.
+        // Read the clock inside the lock, so that timestamps agree with the order of events.
         let at_us = self.started.elapsed().as_micros() as u64;
         let event = Event { at_us, what };
         // The checkers use the in-memory copy; a write error surfaces when the file is flushed.

@@ -4,7 +4,7 @@ use std::{collections::HashMap, time::Duration};
 
 use super::{Event, OperationId, What};
 
-/// The worst latency and the errors that clients saw in part of a history.
+/// The worst latency and the errors that clients saw during part of a test run.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Stall {
     /// The longest time that an operation took, or has taken so far.

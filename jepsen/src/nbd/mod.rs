@@ -23,9 +23,9 @@ const FIXED_NEWSTYLE: u32 = 1;
 const OPT_GO: u32 = 7;
 const REP_ACK: u32 = 1;
 const REP_INFO: u32 = 3;
-/// Replies with this bit set are refusals.
+/// NBD option replies with this bit set are errors.
 const REP_ERROR: u32 = 1 << 31;
-/// No reply to `NBD_OPT_GO` is longer.
+/// The size limit for an NBD option reply; no reply to `NBD_OPT_GO` is longer.
 const MAX_REPLY_BYTES: u32 = 64 << 10;
 const COMMAND_READ: u16 = 0;
 const COMMAND_WRITE: u16 = 1;

@@ -14,8 +14,8 @@ use crate::{
     history::Recorder,
 };
 
-/// Timeout for the cluster to become healthy after a round. Generous, because a slow machine or a long resync is not a
-/// violation; only a cluster that never heals is.
+/// Timeout for the cluster to become healthy after a round of faults. Generous, because a slow machine or a long resync
+/// is not a violation; only a cluster that never heals is.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 const TICK: Duration = Duration::from_millis(50);
 
@@ -25,12 +25,12 @@ pub struct Nemesis<'a> {
     recorder: &'a Recorder,
     stop: &'a dyn Fn() -> bool,
     rough: bool,
-    /// Product failures that the history does not show: processes that exited unexpectedly.
+    /// Product failures that the recorded reads and writes do not show: processes that exited unexpectedly.
     failures: Vec<String>,
 }
 
 impl<'a> Nemesis<'a> {
-    /// Creates a nemesis. `stop` cuts waits short, but injected faults are still healed.
+    /// Creates a fault injector. `stop` cuts waits short, but injected faults are still healed.
     pub fn new(cluster: &'a mut Cluster, recorder: &'a Recorder, rough: bool, stop: &'a dyn Fn() -> bool) -> Self {
         Self { cluster, recorder, stop, rough, failures: Vec::new() }
     }
@@ -42,7 +42,8 @@ impl<'a> Nemesis<'a> {
     pub fn round(&mut self, round: &Round) -> Result<(), ClusterError> {
         self.sleep_until(Instant::now() + Duration::from_millis(round.gap_ms));
         let started = Instant::now();
-        // Remember each fault's victim: the leader at the end of a fault differs from the one at its start.
+        // Remember the process that each fault hit: the MDM leader at the end of a fault differs from the one at its
+        // start.
         let mut victims: Vec<Option<Process>> = vec![None; round.faults.len()];
         // The links broken by each fault. Overlapping faults break the union of their links.
         let mut broken = vec![Vec::new(); round.faults.len()];
@@ -193,7 +194,7 @@ impl<'a> Nemesis<'a> {
         self.cluster
     }
 
-    /// Returns the product failures that the history does not show.
+    /// Returns the product failures that the recorded reads and writes do not show, such as crashes.
     pub fn into_failures(self) -> Vec<String> {
         self.failures
     }

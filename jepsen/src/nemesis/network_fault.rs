@@ -7,7 +7,7 @@ use crate::{
     network::PacketAction,
 };
 
-/// The processes from which a victim is partitioned.
+/// The processes from which a network fault cuts off its victim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Peers {
     /// All other processes.
@@ -33,11 +33,11 @@ pub enum Peers {
 /// One side of a two-way partition, as a bitmask of process indices for each role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Side {
-    /// Metadata managers.
+    /// The metadata managers on this side of the partition, one bit each.
     pub mdms: u8,
-    /// Storage servers.
+    /// The storage servers on this side of the partition, one bit each.
     pub servers: u8,
-    /// Clients.
+    /// The clients on this side of the partition, one bit each.
     pub clients: u8,
 }
 
@@ -55,7 +55,7 @@ impl Side {
 /// The direction of the affected packets, as seen from the victim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Direction {
-    /// Both directions.
+    /// Packets in both directions.
     Both,
     /// Packets sent by the victim.
     Out,
@@ -79,13 +79,13 @@ pub struct NetworkFault {
 /// One direction of one broken link.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Link {
-    /// The sender.
+    /// The process whose outgoing packets are affected.
     pub from: Process,
-    /// The receiver.
+    /// The process whose incoming packets are affected.
     pub to: Process,
-    /// As in [`NetworkFault`].
+    /// The affected service port; `None` affects all traffic.
     pub port: Option<u16>,
-    /// As in [`NetworkFault`].
+    /// What becomes of the packets.
     pub fate: PacketAction,
 }
 

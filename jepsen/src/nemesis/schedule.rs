@@ -102,7 +102,7 @@ impl fmt::Display for Target {
     }
 }
 
-/// An endless iterator of random rounds, determined by a seed.
+/// An endless iterator of random rounds of faults, determined by a seed.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     random: ChaCha8Rng,

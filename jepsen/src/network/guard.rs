@@ -11,7 +11,7 @@ use std::{
 
 use super::{NAMESPACES, NetworkError, tool};
 
-/// The name prefix that identifies this harness's namespaces.
+/// The name prefix that identifies this harness's network namespaces.
 const PREFIX: &str = "pflex-jepsen";
 /// The guard's script: waits for EOF on stdin, kills all processes in the given namespaces, and deletes the namespaces.
 const REMOVE: &str = r#"trap '' HUP INT TERM
@@ -19,7 +19,7 @@ read -r _
 for name; do ip netns pids "$name" | xargs -r kill -KILL; done
 for name; do ip netns delete "$name"; done"#;
 
-/// Identifies the run that created a namespace; encoded in the namespace's name.
+/// Identifies the test run that created a network namespace; encoded in the namespace's name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Run {
     pid: u32,
@@ -67,7 +67,7 @@ fn start_time(pid: u32) -> Option<u64> {
     stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
 }
 
-/// The guard process. Dropping this closes its pipe and waits for the cleanup.
+/// The child process that removes a run's network namespaces. Dropping this closes its pipe and waits for the cleanup.
 #[derive(Debug)]
 pub(super) struct Guard(Child);
 
@@ -84,11 +84,11 @@ impl Drop for Guard {
     }
 }
 
-/// Removes the namespaces of dead runs whose guard did not clean up.
+/// Removes the network namespaces of dead test runs whose cleanup process did not.
 pub(super) fn remove_leftovers() -> Result<(), NetworkError> {
     let names = match fs::read_dir(NAMESPACES) {
         Ok(entries) => entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()),
-        // No namespace was ever made on this machine.
+        // No network namespace was ever made on this machine.
         Err(_) => return Ok(()),
     };
     let left: Vec<_> = names.filter(|name| Run::from_namespace(name).is_some_and(|run| !run.is_alive())).collect();

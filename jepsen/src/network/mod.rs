@@ -46,8 +46,8 @@ pub enum NetworkError {
         /// The program's stderr.
         said: String,
     },
-    /// More hosts than addresses.
-    #[error("{0} hosts are more than {MAX_HOSTS}")]
+    /// The test network has too few addresses for this many hosts.
+    #[error("cannot create {0} test hosts; the maximum is {MAX_HOSTS}")]
     TooMany(usize),
 }
 
@@ -74,7 +74,7 @@ impl Network {
         guard::remove_leftovers()?;
         let run = Run::new();
         let all = || names.iter().map(String::as_str).chain([ROUTER]).map(|name| run.namespace(name));
-        // Start the guard before creating any namespace, so that no signal can leak one.
+        // Start the cleanup process before creating any network namespace, so that no signal can leak one.
         let guard = Guard::start(all())?;
         let added: String = all().map(|namespace| format!("netns add {namespace}\n")).collect();
         run_with_input(tool("ip").args(["-batch", "-"]), &added)?;
@@ -102,7 +102,8 @@ impl Network {
         let mut links = format!("link set lo up\naddr add {gateway}/32 dev lo\n");
         for (host, name) in self.hosts() {
             let (address, namespace) = (host.address(), self.run.namespace(name));
-            // Use the index, because interface names have a short length limit and host names do not.
+            // Name the interface by the host's index, because interface names have a short length limit and host names
+            // do not.
             let port = format!("host{}", host.0);
             links += &format!("link add name {port} type veth peer name eth0 netns {namespace}\n");
             links += &format!("link set {port} up\nroute add {address}/32 dev {port}\n");

@@ -8,7 +8,7 @@ pub(super) const NETWORK: &str = "10.77.0.0/24";
 pub(super) const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 1, 1);
 const TABLE: &str = "inet jepsen";
 
-/// A host, counted from 0.
+/// A host of the test network, counted from 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Host(pub u8);
 

@@ -139,7 +139,7 @@ fn nothing_stays_of_a_run_that_ended_or_was_killed() {
     drop(network);
     assert!(!exists(&namespace));
     a.child.wait().expect("the namespace's processes were killed");
-    // A namespace left by a run that died together with its guard.
+    // Simulate a network namespace left by a run that was killed together with its cleanup process.
     let killed = network_of_a_dead_run();
     assert!(exists(&killed));
     guard::remove_leftovers().unwrap();

@@ -18,7 +18,7 @@ use crate::{
 /// Timeout for an expected state to be reached. Generous, so that a slow machine does not fail a scenario.
 const STATE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The process id for a scenario's own reads; no workload client uses it.
+/// The client id under which a partition scenario records its own reads; no workload client uses it.
 const SCENARIO_READER: ProcessId = ProcessId(u32::MAX - 1);
 
 /// The result of one scenario.

@@ -39,7 +39,8 @@ pub const SCENARIOS: [Scenario; 9] = [
     },
     Scenario {
         name: "raft-rejected",
-        description: "a firewall rejects the leader's Raft links: the same",
+        description: "a firewall rejects the leader's Raft links: a new leader is elected, no server goes down, and IO \
+             continues",
         run: |scene| raft_links(scene, PacketAction::Refused),
     },
     Scenario { name: "one-way", description: "one server receives nothing from another: IO continues", run: one_way },

@@ -13,12 +13,12 @@ use crate::{
     workload::{BLOCK_BYTES, stamp},
 };
 
-/// The number of blocks (cells) that a chain writes in rotation. Each is in its own chunk, so consecutive writes
-/// usually go to different primaries.
+/// The number of blocks (cells) that a chain of dependent writes uses in rotation. Each is in its own chunk, so
+/// consecutive writes usually go to different primaries.
 pub(super) const CELLS: u64 = 16;
 pub(super) const VOLUME_BYTES: u64 = CELLS << 20;
 
-/// The block that one write of a chain goes to.
+/// The block that one write in a chain of dependent writes goes to.
 pub(super) struct Cell {
     pub(super) volume: usize,
     pub(super) offset: u64,
@@ -44,15 +44,16 @@ impl Chain {
         self.acknowledged() + 1
     }
 
-    /// Returns the cell of a write. All chains use the same chunks, at different offsets.
+    /// Returns the block that write number `write` of this chain goes to. All chains use the same chunks, at different
+    /// offsets.
     pub(super) const fn cell(&self, write: u64) -> Cell {
         let cell = write % CELLS;
         let offset = (cell << 20) + self.number * BLOCK_BYTES as u64;
         Cell { volume: cell as usize % VOLUMES.len(), offset, block: Block(self.number * CELLS + cell) }
     }
 
-    /// Writes until `done`, retrying failed writes. A cell always goes through the same SDC, which orders a retry after
-    /// the failed attempt.
+    /// Writes until `done`, retrying failed writes. A block is always written through the same SDC, which orders a
+    /// retry after the failed attempt.
     pub(super) fn write_until(&self, done: &AtomicBool, servers: &[Address], seed: u64) {
         let mut disks = HashMap::new();
         while !done.load(SeqCst) {

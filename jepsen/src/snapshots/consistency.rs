@@ -6,12 +6,12 @@
 
 use std::ops::RangeInclusive;
 
-/// A violation of the snapshot guarantee.
+/// A way in which a snapshot is not crash-consistent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum Violation {
-    #[error("write {0} was acknowledged before the command was sent, and is missing")]
+    #[error("write {0} was acknowledged before the snapshot was requested, but is missing from it")]
     Missing(u64),
-    #[error("write {0} was issued after the command had returned, and is in")]
+    #[error("write {0} was issued after the snapshot command had returned, but is in the snapshot")]
     Late(u64),
     #[error("write {newest} is in, but not write {missing}, which was acknowledged before it")]
     Gap { newest: u64, missing: u64 },

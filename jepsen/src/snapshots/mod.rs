@@ -40,7 +40,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub enum Method {
     /// Atomically, by one command.
     Group,
-    /// A planted bug: one after the other with writes in between, but checked as a group.
+    /// A planted bug: the snapshots are taken one after the other with writes in between, but checked as a group.
     OneByOne,
 }
 
@@ -81,7 +81,7 @@ impl SnapshotWorkload {
     }
 }
 
-/// The snapshots of both volumes, and the values first read from each chain's cells.
+/// The snapshots of both volumes, and the values first read from them, against which later reads are compared.
 struct Group {
     names: [String; 2],
     cells: Vec<Vec<u64>>,
@@ -146,7 +146,7 @@ impl Snapshotter {
     fn take(&self, names: [String; 2]) -> Result<Option<Group>, String> {
         let both = names.join(" ");
         let before: Vec<u64> = self.chains.iter().map(Chain::acknowledged).collect();
-        self.recorder.fault(format!("snapshot {both}: chains are at {before:?}"));
+        self.recorder.fault(format!("snapshot {both}: the writers have reached writes {before:?}"));
         let answer = match self.method {
             Method::Group => self.admin.run(&format!("snapshot create {both}")),
             Method::OneByOne => self.take_one_by_one(&names),
@@ -156,7 +156,7 @@ impl Snapshotter {
             let all = retry(|| self.admin.run("snapshot list -o name"))?;
             match names.iter().filter(|name| all.lines().any(|line| line == *name)).count() {
                 0 => return Ok(None),
-                1 => return Err(format!("only one of {both} exists")),
+                1 => return Err(format!("only one snapshot of the group {both} exists")),
                 _both => {}
             }
         }
@@ -185,11 +185,12 @@ impl Snapshotter {
         if now == group.cells {
             Ok(())
         } else {
-            Err(format!("{:?} had {:?}, and now {now:?}", group.names, group.cells))
+            Err(format!("snapshots {:?} have changed: they held {:?}, and now hold {now:?}", group.names, group.cells))
         }
     }
 
-    /// Reads all cells of a snapshot group. IO errors are retried, but corrupt content is a violation immediately.
+    /// Reads all written blocks of a snapshot group. IO errors are retried, but corrupt content is a violation
+    /// immediately.
     fn read(&self, names: &[String; 2]) -> Result<Vec<Vec<u64>>, String> {
         let mut disks: [Option<NbdClient>; 2] = [None, None];
         let mut read = |Cell { volume, offset, block }| {

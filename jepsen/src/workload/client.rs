@@ -114,7 +114,8 @@ impl Client {
         }
     }
 
-    /// Records an unknown outcome. The operation may stay in flight for ever, so the client continues as a new process.
+    /// Records an unknown outcome. The operation may stay in flight for ever, so the client continues under a new
+    /// logical process id.
     fn record_unknown(&mut self, op: OperationId, error: &NbdError) -> bool {
         self.recorder.record(What::Unknown { op, why: error.to_string() });
         self.process = ProcessId(self.process.0 + self.load.clients);

@@ -10,7 +10,7 @@ use crate::history::{Block, Content, Value};
 
 const STAMP_BYTES: usize = 32;
 const STAMPS: usize = BLOCK_BYTES / STAMP_BYTES;
-/// "pflexjep" as bytes.
+/// The magic number of the stamp that fills each written block: "pflexjep" as bytes.
 const MAGIC: u64 = u64::from_le_bytes(*b"pflexjep");
 /// The maximum number of distinct stamps listed in the description of a torn block.
 const MAX_PARTS: usize = 6;
@@ -30,12 +30,12 @@ pub fn write(run: u64, block: Block, value: Value) -> [u8; BLOCK_BYTES] {
 
 /// Decodes a block's content into the value written, or a description of the corruption.
 pub fn read(run: u64, block: Block, data: &[u8; BLOCK_BYTES]) -> Content {
-    // Fast path for identical stamps: this runs for every read.
+    // Fast path for a block whose stamps are all identical, that is, not torn: this runs for every read.
     let first = &data[..STAMP_BYTES];
     if data.chunks_exact(STAMP_BYTES).all(|stamp| stamp == first) {
         return match parse(run, block, first) {
             Ok(value) => Content::Whole(value),
-            Err(what) => Content::Broken(format!("all of it is {what}")),
+            Err(what) => Content::Broken(format!("the whole block holds {what}")),
         };
     }
     let mut parts: BTreeMap<String, usize> = BTreeMap::new();
@@ -91,7 +91,8 @@ mod tests {
     #[test]
     fn a_mixed_block_is_torn_wherever_the_tear_is() {
         let (old, new) = (write(RUN, BLOCK, Value::for_client(1, 1)), write(RUN, BLOCK, Value::for_client(2, 2)));
-        // Inside the first value, between stamps, half-way, inside the last value.
+        // Tear the block inside the first stamp's value, between two stamps, half-way, and inside the last stamp's
+        // value.
         for tear in [26, 512, 2048, BLOCK_BYTES - 6] {
             let mut data = old;
             data[..tear].copy_from_slice(&new[..tear]);
@@ -105,8 +106,11 @@ mod tests {
 
     #[test]
     fn foreign_content_is_named() {
-        assert_eq!(broken(&write(RUN, Block(4), Value::for_client(1, 2))), "all of it is value 1.2 of block 4");
-        assert_eq!(broken(&write(8, BLOCK, Value::for_client(1, 2))), "all of it is value 1.2 of another run");
-        assert!(broken(&[0xff; BLOCK_BYTES]).starts_with("all of it is no stamp"));
+        assert_eq!(
+            broken(&write(RUN, Block(4), Value::for_client(1, 2))),
+            "the whole block holds value 1.2 of block 4"
+        );
+        assert_eq!(broken(&write(8, BLOCK, Value::for_client(1, 2))), "the whole block holds value 1.2 of another run");
+        assert!(broken(&[0xff; BLOCK_BYTES]).starts_with("the whole block holds no stamp"));
     }
 }

@@ -125,7 +125,7 @@ fn rebuild_row(state: &State, job: &Job, now: LogTime, filling: Option<Resync>) 
         kind: job.kind.to_string(),
         copies_left: match job.kind {
             JobKind::Rebuild => state.missing_in(job.pool).filter(|_| open).map_or(0, |missing| missing.total()),
-            // One replica per PG.
+            // A drain or rebalance moves one replica per PG, so the replicas left equal the PGs left.
             JobKind::Drain | JobKind::Rebalance => job.pgs_left.into(),
         },
         bytes_left: filling.map(|filling| filling.left_bytes),

@@ -171,7 +171,8 @@ impl Api {
         &self.0.freezes
     }
 
-    /// Returns the callers that have seen more of the cluster's history than this MDM has.
+    /// Returns the detector that tracks callers who have seen newer metadata than this MDM has, a sign that its files
+    /// were rolled back.
     pub(crate) fn rollback_detector(&self) -> &RollbackDetector {
         &self.0.rollback_detector
     }
@@ -212,7 +213,7 @@ impl Api {
         &self.0.shutdown
     }
 
-    /// Returns this MDM's current log time.
+    /// Returns this MDM's current log time, the cluster clock that advances with the Raft log.
     pub(crate) fn log_time(&self) -> LogTime {
         self.0.group.log_time()
     }
@@ -238,7 +239,7 @@ impl Api {
             middleware::check_deadline()?;
             match self.0.group.propose(command.clone()).await {
                 Ok(outcome) => break outcome,
-                // Nothing was appended to the log, so a retry is safe.
+                // Nothing was appended to the Raft log, so a retry is safe.
                 Err(ProposeError::NotLeader { leader: None, .. }) => {
                     self.wait_for_election(deadline, &mut pause).await?
                 }
@@ -255,8 +256,8 @@ impl Api {
         }
     }
 
-    /// Like [`propose`](Self::propose), but requires a session, so that retrying an operator's request after a lost
-    /// reply cannot execute it twice.
+    /// Like [`propose`](Self::propose), but requires an exactly-once session, so that retrying an operator's request
+    /// after a lost reply cannot execute it twice.
     pub(crate) async fn propose_once(
         &self,
         request: Option<RequestId>,
@@ -308,8 +309,8 @@ impl Api {
         if self.0.group.has_applied_term(self.require_leader()?) { Ok(()) } else { Err(self.not_leader()) }
     }
 
-    /// Returns the log time from which components extrapolate (S20). It is valid only on a leader in contact with a
-    /// quorum, so leadership is checked after the clock is read.
+    /// Returns the log time (the Raft log's clock) from which servers extrapolate to expire IO tokens (S20). It is
+    /// valid only on a leader in contact with a quorum, so leadership is checked after the clock is read.
     pub(crate) fn stamp(&self, term: u64) -> Result<LogTime, Status> {
         let now = self.log_time();
         if self.require_leader()? == term { Ok(now) } else { Err(self.not_leader()) }
@@ -339,8 +340,8 @@ impl Api {
         Ok(())
     }
 
-    /// Refuses a caller that has seen a newer cluster generation: an MDM from before a restore must not undo that
-    /// restore (S19).
+    /// Refuses a caller that has seen a newer cluster generation (the number that each restore from backup raises): an
+    /// MDM from before a restore must not undo that restore (S19).
     pub(crate) fn check_generation(&self, theirs: u64) -> Result<(), Status> {
         let ours = self.0.group.generation().get();
         if ours == 0 || theirs <= ours {
@@ -367,7 +368,8 @@ fn request_of(id: RequestId) -> Request {
     }
 }
 
-/// Refuses callers that claim another cluster id, a newer cluster generation, or history that this MDM lacks.
+/// Refuses callers that claim another cluster id, a newer cluster generation, or metadata revisions that this MDM
+/// lacks.
 #[derive(Clone)]
 pub(crate) struct ClusterGuard {
     cluster: String,

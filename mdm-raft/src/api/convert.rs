@@ -126,7 +126,8 @@ pub(crate) fn pg_config(config: &proto::PgConfig) -> pb::Pg {
         in_sync: config.in_sync.iter().map(member).collect(),
         replica_device_ids: config.replica_device_ids.clone(),
         volatility: config.volatility,
-        // Only an active primary receives this message, and by then the configuration is not a forced one.
+        // `forced` is always false here: only an active primary receives this message, and by then the PG's
+        // configuration is no longer that of a forced promotion.
         forced: false,
         leaving_device_id: 0,
         fallback_device_ids: Vec::new(),
@@ -231,11 +232,13 @@ pub(crate) fn update(revision: Revision, events: &[MapEvent]) -> pb::MapUpdate {
             MapChange::Sdc(row) => update.sdcs.push(sdc(row)),
             MapChange::Tree(row) => update.trees.push(row.to_message()),
             MapChange::Volume(row, mappings, barrier) => update.volumes.push(volume(row, mappings.iter(), *barrier)),
-            // A separate field, because older watchers do not know this object kind.
+            // Removed snapshot trees have their own field, because map watchers of older releases do not know this
+            // object kind.
             MapChange::Removed(ObjectRef::Tree(id)) => update.removed_tree_ids.push(id.get()),
             MapChange::Removed(object) => update.removed.extend(removed(*object)),
             MapChange::RecoveryEnded => update.recovery_ended = true,
-            // The map feed makes its watchers fetch the full map again.
+            // Metadata was recovered from a server's catalog. No update is needed: the map feed makes its watchers
+            // fetch the full map again.
             MapChange::CatalogAdopted => {}
         }
     }

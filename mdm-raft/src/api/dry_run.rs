@@ -72,7 +72,8 @@ const METHODS: &[&str] = &[
     "VolumeKeys/Rewrap",
 ];
 
-/// The metadata key of [`passed`]. It never leaves this process.
+/// The gRPC metadata key that marks the internal error by which [`passed`] ends a successful dry run. It never leaves
+/// this process.
 const PASSED: &str = "pflex-dry-run-passed";
 
 tokio::task_local! {
@@ -102,7 +103,7 @@ impl Service<http::Request<HttpBody>> for DryRuns {
     type Error = Infallible;
     type Future = BoxFuture<Self::Response, Self::Error>;
 
-    /// Routes are always ready.
+    /// The gRPC routes are always ready for a request.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
@@ -125,7 +126,7 @@ pub(super) fn is_active() -> bool {
     SCRATCH.try_with(|_| ()).is_ok()
 }
 
-/// Ends a dry run as passed. Call it before a change that is not a command.
+/// Ends a dry run successfully; does nothing in a real request. Call it before a change that is not a Raft command.
 pub(super) fn stop() -> Result<(), Status> {
     if is_active() { Err(passed()) } else { Ok(()) }
 }
@@ -138,7 +139,7 @@ impl Api {
         self.read(false, |_| ()).await?;
         let bodies: Vec<Body> = self.unrecorded_layer_support(body).into_iter().chain([body.clone()]).collect();
         let api = self.clone();
-        // Copying and dropping a large state takes too long for a thread of the runtime.
+        // The dry run's copy of a large metadata state takes too long to make and drop on an async worker thread.
         let applied = tokio::task::spawn_blocking(move || {
             let (_one_copy, mut state) = (one_copy, api.read_local(State::clone));
             bodies.into_iter().fold(None, |_, body| {
@@ -150,7 +151,7 @@ impl Api {
         if let Some(Answer::Error(refusal)) = answer {
             return Err(error::from_rejection(&refusal));
         }
-        // The servers, not the state, refuse a shrink that would cut off data.
+        // Only the servers know whether a shrink would cut off data, so the dry run must ask them.
         if let Body::BeginCut(begin) = body
             && begin.purpose() == CutPurpose::Shrink
             && let Some(options) = begin.options.as_ref().filter(|options| !options.discard_data)
@@ -167,14 +168,14 @@ fn real_path(path: &str) -> Option<http::Uri> {
     METHODS.contains(&real.strip_prefix("/pflex.v1.")?).then(|| real.parse().ok())?
 }
 
-/// Unwinds the handler of a dry run that nothing has refused.
+/// Returns the internal error that stops the handler of a successful dry run before it changes anything.
 fn passed() -> Status {
     let mut status = Status::aborted("the dry run has passed");
     status.metadata_mut().insert(PASSED, MetadataValue::from_static("1"));
     status
 }
 
-/// A message without fields is valid for every reply type.
+/// The reply to a successful dry run: a protobuf message without fields, which is valid for every reply type.
 fn empty_reply() -> http::Response<HttpBody> {
     let message = futures::stream::iter([Ok(())]);
     let body = EncodeBody::new_server(ProstEncoder::<()>::default(), message, None, Default::default(), None);

@@ -80,7 +80,8 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()?;
     let mut routes = RoutesBuilder::default();
-    /// Adds services behind the cluster id check and authentication, and marks them as serving.
+    /// Adds services behind the cluster id check and authentication, and marks them as serving in the gRPC health
+    /// service.
     macro_rules! serve {
         ($($server:ident: $bytes:ident),*) => {$(
             reporter.set_serving::<$server<Api>>().await;

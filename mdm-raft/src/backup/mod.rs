@@ -22,21 +22,22 @@ use crate::{pb::pflex::mdm::backup::v1 as proto, state::Table};
 
 /// The first bytes of a backup file.
 const MAGIC: &[u8; 8] = b"PFLEXBAK";
-/// The newest format this version knows.
+/// The newest metadata backup format this version knows.
 const FORMAT: u32 = 2;
-/// The format of a backup without volume trees and snapshot barriers.
+/// The format of a metadata backup without snapshot trees and snapshot barriers.
 const FORMAT_WITHOUT_LAYERS: u32 = 1;
-/// A larger block counts as corruption: blocks are filled to 256 KiB, and a row is no larger than a command.
+/// A larger block in a metadata backup counts as corruption: blocks are filled to 256 KiB, and a row is no larger than
+/// a command.
 const MAX_BLOCK_BYTES: u32 = 16 << 20;
 
 const HEAD: u8 = 1;
 const ROWS: u8 = 2;
 const END: u8 = 3;
 
-/// The header of a backup.
+/// The header of a metadata backup file.
 pub type Head = proto::Head;
 
-/// Whether rows of this table belong into a backup.
+/// Whether rows of this table belong into a metadata backup.
 pub(crate) const fn is_backed_up(table: Table) -> bool {
     !matches!(
         table,
@@ -50,7 +51,7 @@ pub(crate) const fn is_backed_up(table: Table) -> bool {
     )
 }
 
-/// The checksum of block `number`.
+/// The checksum of block `number` of a metadata backup file.
 fn checksum(number: u64, kind: u8, payload: &[u8]) -> u32 {
     let crc = crc32c::crc32c(&number.to_le_bytes());
     crc32c::crc32c_append(crc32c::crc32c_append(crc, &[kind]), payload)

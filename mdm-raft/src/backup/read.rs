@@ -13,51 +13,55 @@ use crate::state::Table;
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// The file does not start with the backup magic.
-    #[error("it is not a pflex backup")]
+    #[error("the file is not a pflex metadata backup")]
     NotABackup,
-    /// The file has a newer format.
-    #[error("it has backup format {found}, this version reads up to {known}; restore with the version that made it")]
+    /// The backup file has a newer format.
+    #[error(
+        "the file has backup format {found}, this version reads up to {known}; restore with the version that made it"
+    )]
     NewerFormat {
         /// The file's format version.
         found: u32,
         /// The newest format that this build reads.
         known: u32,
     },
-    /// The file is truncated before its end block.
-    #[error("it is truncated in the block at byte {at}; use another copy of the file")]
+    /// The backup file is truncated before its end block.
+    #[error("the backup file is truncated in the block at byte {at}; use another copy of the file")]
     Truncated {
         /// Where the last, incomplete block begins.
         at: u64,
     },
-    /// The file is corrupt.
-    #[error("it is damaged at byte {at}: {what}; use another copy of the file")]
+    /// The backup file is corrupt.
+    #[error("the backup file is damaged at byte {at}: {what}; use another copy of the file")]
     Damaged {
         /// Where the bad block begins.
         at: u64,
         /// What is wrong.
         what: String,
     },
-    /// The file has a table that this build does not know.
-    #[error("it has the table {table}, which this version does not know; restore with the version that made it")]
+    /// The backup file has a metadata table that this build does not know.
+    #[error(
+        "the backup has the table {table}, which this version does not know; restore with the version that made it"
+    )]
     NewerTable {
         /// The table's name.
         table: String,
     },
     /// Reading the file failed.
-    #[error("it cannot be read: {0}")]
+    #[error("the backup file cannot be read: {0}")]
     Io(#[source] io::Error),
 }
 
-/// Rows of one table.
+/// Rows of one metadata table, as read from a backup.
 #[derive(Debug)]
 pub struct TableRows {
-    /// The table.
+    /// The metadata table that the rows belong to.
     pub table: Table,
     /// Keys and values.
     pub rows: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// Reads one backup.
+/// Reads one metadata backup file.
 pub struct BackupReader<R> {
     from: R,
     digest: digest::Context,

@@ -8,10 +8,10 @@ use ring::digest::{self, SHA256};
 use super::{END, FORMAT, FORMAT_WITHOUT_LAYERS, HEAD, Head, MAGIC, ROWS, checksum, proto};
 use crate::state::Table;
 
-/// The target size of a block of rows; small enough for one message.
+/// The target size of a block of rows in a metadata backup; small enough for one gRPC message.
 const BLOCK_BYTES: usize = 256 << 10;
 
-/// Writes one backup.
+/// Writes one metadata backup file.
 pub struct BackupWriter<W> {
     to: W,
     digest: digest::Context,

@@ -10,11 +10,11 @@ use super::Body;
 /// The command version that brought ids in place of names, labels, access limits and mappings with conditions.
 pub const PROPERTIES_VERSION: u32 = 8;
 
-/// Lists a command's reference fields, by shared or mutable borrow.
+/// Lists the fields of a Raft command that name an object, by shared or mutable borrow.
 macro_rules! references {
     ($body:expr, $($borrow:tt)+) => {{
         use EntityKind::{Domain, FaultSet, Pool, Schedule, Sdc, Volume};
-        // `Object` has the numbers of `EntityKind`.
+        // The command's `Object` enum uses the same numbers as `EntityKind`.
         let kind = |raw: i32| EntityKind::try_from(raw).unwrap_or_default();
         match $body {
             Body::CreatePool(it) => vec![(Domain, $($borrow)+ it.domain)],
@@ -59,7 +59,7 @@ impl Body {
         references!(self, &).iter().any(|(_, name)| id_reference::id_of(name).is_some())
     }
 
-    /// Returns the command with each reference replaced by the result of `resolve`.
+    /// Returns the command with each object name or `id:N` reference replaced by the result of `resolve`.
     #[must_use]
     pub fn resolved(mut self, resolve: impl Fn(EntityKind, &str) -> String) -> Self {
         for (kind, name) in references!(&mut self, &mut) {

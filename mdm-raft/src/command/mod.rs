@@ -17,11 +17,11 @@ pub use proto::{Command, ErrorCode, Outcome, command::Body, outcome::Result as A
 
 /// The newest command version this binary applies.
 pub const COMMAND_VERSION: u32 = 9;
-/// The command version that introduced volumes with several layers.
+/// The command version that introduced volumes with several snapshot layers.
 pub const LAYERS_VERSION: u32 = 7;
 /// The command version that introduced user requests for snapshots, restores and shrinking.
 pub const SNAPSHOTS_VERSION: u32 = 8;
-/// The command version that lets a restored cluster adopt its servers' catalogs.
+/// The command version that lets a restored cluster recover metadata from the copies (catalogs) that its servers keep.
 pub const CATALOG_VERSION: u32 = 9;
 /// The command version that introduced calendar schedules and undeleting volumes.
 const CALENDAR_VERSION: u32 = 9;
@@ -29,7 +29,8 @@ const CALENDAR_VERSION: u32 = 9;
 pub const FIRST_VERSION: u32 = 2;
 
 impl Body {
-    /// Creates the command that starts a leadership, with a random mark.
+    /// Creates a new leader's first Raft command. Its random mark tells this leader's history from others that began
+    /// with the same files.
     pub fn begin_leadership() -> Self {
         let mark = rand::random_range(1..=u64::MAX);
         Self::BeginLeadership(proto::BeginLeadership { mark, since_last_command: true })
@@ -90,7 +91,8 @@ impl Body {
             | Self::FollowPolicy(_)
             | Self::RunTick(_) => LAYERS_VERSION,
             Self::ReportGroups(report) if !report.trees.is_empty() => SNAPSHOTS_VERSION,
-            // An older member would drop the flag, and later diverge from the others on the first snapshot.
+            // An MDM of an older release would drop the flag for snapshot layer support, and later diverge from the
+            // others on the first snapshot.
             Self::RegisterComponent(register) if register.follows_layers => LAYERS_VERSION,
             Self::BootstrapCluster(_)
             | Self::OpenClientSession(_)
@@ -157,7 +159,7 @@ impl Body {
 /// Which exactly-once session and request a command belongs to (S17).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Request {
-    /// The session.
+    /// The id of the caller's exactly-once session.
     pub client: ClientId,
     /// The request's sequence number within the session.
     pub sequence: ClientSequence,
@@ -166,7 +168,7 @@ pub struct Request {
 }
 
 impl Command {
-    /// Creates a command without a session. It must be idempotent or guarded by a compare-and-set.
+    /// Creates a command without an exactly-once session. It must be idempotent or guarded by a compare-and-set.
     pub fn internal(wall_time_ms: u64, body: Body) -> Self {
         Self { version: body.since(), wall_time_ms, body: Some(body), ..Self::default() }
     }

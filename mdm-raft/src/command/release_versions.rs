@@ -1,7 +1,8 @@
 //! Which command version each earlier release applies. Processes register with the name of their release, so this is
 //! known even of a member that is down.
 
-/// Oldest first. A release is added here when the workspace's version is raised past it.
+/// Each earlier release and the newest Raft command version that it applies, oldest first. A release is added here when
+/// the workspace's version is raised past it.
 const EARLIER: [(&str, u32); 3] = [("0.1.0", 7), ("0.2.0", 8), ("0.3.0", 8)];
 
 /// The state records the highest command version that it has applied only above this one. Older members would not

@@ -1,4 +1,4 @@
-//! An MDM that joined with a token requests its own addition to the Raft group, so that no operator has to.
+//! An MDM that joined with a join token requests its own addition to the Raft group, so that no operator has to.
 
 use std::time::Duration;
 

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{api::Api, certificate_authority::PublicKey, raft::MemberStatus};
 
-/// The interval between validity checks, which bounds how soon a corrected clock is noticed.
+/// The interval between validity checks of this MDM's certificate, which bounds how soon a corrected clock is noticed.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]

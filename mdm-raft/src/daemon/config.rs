@@ -24,11 +24,11 @@ use crate::{
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MdmConfigFile {
-    /// The cluster, a uuid.
+    /// The uuid of the cluster that this MDM belongs to.
     pub cluster: ClusterId,
     /// This MDM's member id.
     pub id: MdmId,
-    /// The directory of the store.
+    /// The directory of this MDM's store: its Raft log and metadata.
     pub data_dir: PathBuf,
     /// The API's listen address, if different from the advertised one.
     #[serde(default)]
@@ -36,7 +36,7 @@ pub struct MdmConfigFile {
     /// Raft's listen address, if different from the advertised one.
     #[serde(default)]
     pub listen_raft: Option<Endpoint>,
-    /// The initial members, including this MDM. Used until the cluster has its own member list.
+    /// The initial Raft members, including this MDM. Used until the cluster has its own member list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<MemberFile>,
     /// Set instead of `members` to join a running cluster.
@@ -57,23 +57,24 @@ pub struct JoinFile {
     pub raft: Endpoint,
     /// The client API addresses of existing members.
     pub mdm: Vec<Endpoint>,
-    /// The uuid of the store to create, if the MDM joined with a token. The cluster then expects this store, and the
-    /// MDM adds itself instead of waiting for `cluster add-node`.
+    /// The uuid of the store to create, if the MDM joined with a join token. The cluster then expects this store, and
+    /// the MDM adds itself instead of waiting for `cluster add-node`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<StoreUuid>,
 }
 
-/// One of the initial members.
+/// One of the MDMs that the cluster starts with.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberFile {
-    /// The member id, starting at 1.
+    /// The MDM's id, starting at 1.
     pub id: MdmId,
     /// The advertised client API address.
     pub api: Endpoint,
     /// The advertised Raft address.
     pub raft: Endpoint,
-    /// The uuid of the member's store (S18), generated with the configuration before the store exists.
+    /// The uuid of the MDM's data directory, generated with the configuration before the directory exists. A recreated
+    /// directory gets another uuid, and so cannot vote under this id (S18).
     pub store: StoreUuid,
 }
 
@@ -86,10 +87,10 @@ pub enum ConfigError {
     /// Both `members` and `join` are set.
     #[error("`members` and `join` exclude each other; a node that is added later has only `join`")]
     MembersAndJoin,
-    /// A member id is 0 or duplicated.
+    /// An MDM id in the configuration is 0 or duplicated.
     #[error("member id {0} is 0 or listed twice; ids are unique and begin at 1")]
     BadId(MdmId),
-    /// Two members have the same store uuid.
+    /// Two MDMs in the configuration have the same store uuid.
     #[error("store {0} is listed twice; each member needs its own store uuid")]
     SharedStore(StoreUuid),
     /// This MDM's id is not in `members`.
@@ -106,9 +107,10 @@ pub struct MdmConfig {
     pub(super) listen_api: Endpoint,
     pub(super) listen_raft: Endpoint,
     pub(super) addresses: Addresses,
-    /// The store that this MDM must have (S18). `None` for a joining MDM, which creates its own.
+    /// The uuid that this MDM's data directory must have, so that a recreated one cannot vote (S18). `None` for a
+    /// joining MDM, which creates its own.
     pub(super) store: Option<StoreUuid>,
-    /// The store uuid that the cluster expects from an MDM that joined with a token.
+    /// The store uuid that the cluster expects from an MDM that joined with a join token.
     pub(super) expected_store: Option<StoreUuid>,
     /// The initial members; empty for a joining MDM.
     pub(super) initial_members: BTreeMap<MdmId, MdmNode>,

@@ -21,7 +21,7 @@ use crate::raft::{RaftGroup, StoreIdentity};
 /// The timeout for querying one MDM's member list.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Creates the store, unless the cluster already has a member with this id.
+/// Creates this MDM's empty store, unless the cluster already has a member with this id.
 pub(super) async fn make_store(config: &MdmConfig, tls: &TlsContext) -> Result<(), DaemonError> {
     let asked =
         futures::future::join_all(config.apis.iter().map(|member| is_member(member, config.id.get(), tls))).await;

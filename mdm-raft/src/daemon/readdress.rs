@@ -9,21 +9,21 @@ use pflex_proto::ids::MdmId;
 use super::MdmConfig;
 use crate::raft::{MdmNode, OfflineStore, RaftGroup, StoreError};
 
-/// A member's new address, as given by the operator.
+/// An MDM's new address, as given by the operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NewAddress {
-    /// The member.
+    /// The MDM whose address changes.
     pub id: MdmId,
-    /// Its client API.
+    /// The new address of the MDM's client API.
     pub api: Endpoint,
     /// The Raft address. Defaults to the previous port on the host of `api`.
     pub raft: Option<Endpoint>,
 }
 
-/// A member's addresses before and after the change.
+/// An MDM's addresses before and after the change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Readdressed {
-    /// The member.
+    /// The MDM whose addresses these are.
     pub id: MdmId,
     /// The old addresses.
     pub before: MdmNode,
@@ -37,7 +37,7 @@ pub enum ReaddressError {
     /// The store has no Raft members.
     #[error("this MDM's store lists no members: it has never been part of a running cluster")]
     NoMembers,
-    /// The id is not a member's.
+    /// The given id is not that of an MDM in the Raft membership.
     #[error("MDM {id} is not a member; the members are {members}")]
     NotAMember {
         /// The id that was given.
@@ -48,7 +48,7 @@ pub enum ReaddressError {
     /// The address is a wildcard, to which peers cannot connect.
     #[error("MDM {id} cannot advertise {address}: it is a wildcard address; use an address that other hosts can reach")]
     Wildcard {
-        /// The member.
+        /// The MDM that the address was given for.
         id: MdmId,
         /// The address that was given.
         address: String,

@@ -22,7 +22,7 @@ use crate::raft::{MemberStatus, RaftGroup, SpaceLevel};
 
 /// The interval between health reports.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
-/// The retry delay.
+/// The delay before this MDM retries its registration with the leader.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// This MDM's identity, and the MDMs to contact.

@@ -29,10 +29,10 @@ use crate::{
 /// Why a restore failed. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// The file cannot be opened.
+    /// The backup file cannot be opened.
     #[error("backup {}: {source}", path.display())]
     Open {
-        /// The file.
+        /// The backup file.
         path: PathBuf,
         /// The cause.
         source: std::io::Error,
@@ -40,15 +40,15 @@ pub enum RestoreError {
     /// The file is not a complete, readable backup.
     #[error("backup {}: {source}", path.display())]
     Backup {
-        /// The file.
+        /// The backup file.
         path: PathBuf,
         /// What is wrong, and where.
         source: BackupError,
     },
-    /// The file is intact, but its rows are not a valid state.
+    /// The backup file is intact, but its rows are not valid cluster metadata.
     #[error("backup {}: {source}", path.display())]
     State {
-        /// The file.
+        /// The backup file.
         path: PathBuf,
         /// What is wrong.
         source: StateError,
@@ -62,11 +62,11 @@ pub enum RestoreError {
         path.display()
     )]
     OtherCluster {
-        /// The file.
+        /// The backup file.
         path: PathBuf,
-        /// The file's cluster.
+        /// The cluster that the backup belongs to.
         found: ClusterId,
-        /// The configured cluster.
+        /// The cluster in this MDM's configuration.
         expected: ClusterId,
     },
     /// The CA certificate belongs to another cluster.
@@ -74,7 +74,7 @@ pub enum RestoreError {
     ForeignCa {
         /// The certificate's cluster.
         found: ClusterId,
-        /// The configured cluster.
+        /// The cluster in this MDM's configuration.
         expected: ClusterId,
     },
     /// The system random number generator failed.
@@ -85,16 +85,16 @@ pub enum RestoreError {
     Store(#[from] StoreError),
 }
 
-/// What was restored.
+/// The result of restoring an MDM from a metadata backup.
 #[derive(Debug)]
 pub struct Restored {
-    /// The cluster.
+    /// The id of the restored cluster.
     pub cluster: ClusterId,
-    /// Its new generation.
+    /// The restored cluster's new generation. Each restore raises it, so that MDMs from before the restore are refused.
     pub generation: ClusterGeneration,
     /// The revision the backup was made at.
     pub backup_revision: Revision,
-    /// The store that was made.
+    /// The uuid of the MDM store that the restore created.
     pub store: StoreUuid,
 }
 
@@ -117,7 +117,7 @@ pub fn check_restore(config: &MdmConfig, path: &Path) -> Result<(), RestoreError
     Ok(RaftGroup::refuse_existing_store(&config.dir)?)
 }
 
-/// Also returns the revision that the backup was made at.
+/// Reads a backup file into the restored state, and also returns the revision at which the backup was made.
 fn state_of_backup(config: &MdmConfig, path: &Path) -> Result<(RestoredState, Revision), RestoreError> {
     let file = File::open(path).map_err(|source| RestoreError::Open { path: path.into(), source })?;
     let damaged = |source| RestoreError::Backup { path: path.into(), source };
@@ -139,7 +139,8 @@ fn state_of_backup(config: &MdmConfig, path: &Path) -> Result<(RestoredState, Re
     Ok((restored, Revision(head.revision)))
 }
 
-/// Creates the MDM's store without a backup; the servers fill it from their catalogs when they connect.
+/// Creates the MDM's store without a backup; the servers fill it from their copies of the metadata (catalogs) when they
+/// connect.
 ///
 /// `certificates` are the PEM certificates of the CAs that the servers trust, or `None` if the cluster has no TLS.
 ///
@@ -164,7 +165,7 @@ fn empty_state(config: &MdmConfig, certificates: Option<&str>) -> Result<Restore
     if let Some((found, _)) = own.keys().find(|(cluster, _)| *cluster != config.cluster) {
         return Err(RestoreError::ForeignCa { found: *found, expected: config.cluster });
     }
-    // Leave one slot free for the CA that the restored cluster creates.
+    // Leave one slot in the list of trusted CAs free for the CA that the restored cluster creates.
     let authorities = own.into_iter().rev().take(MAX_TRUSTED_CAS - 1).map(|((_, generation), certificate)| TrustedCa {
         generation: CaGeneration(generation),
         certificate,
@@ -172,7 +173,8 @@ fn empty_state(config: &MdmConfig, certificates: Option<&str>) -> Result<Restore
         created_at_ms: 0,
         since: LogTime(0),
     });
-    // Processes on other hosts are known only by their certificates, so without TLS they need an open cluster.
+    // Processes on other hosts are known only by their certificates, so without TLS they need a cluster that requires
+    // no authentication.
     let closed = certificates.is_some() || config.addresses.api.parse::<Endpoint>().is_ok_and(|api| api.is_local());
     State::without_backup(config.cluster, closed, authorities.collect(), wall_seconds(), new_secret()?)
         .map_err(RestoreError::Empty)
@@ -187,7 +189,7 @@ fn make_store(
     let identity = StoreIdentity { cluster: config.cluster, node: config.id, store };
     let node =
         MdmNode { raft_address: config.addresses.raft.clone(), api_address: config.addresses.api.clone(), store };
-    // Term and index both begin at the restored revision, which is ahead of all earlier ones.
+    // The Raft term and log index both begin at the restored revision, which is ahead of all earlier ones.
     let before_skip = restored.revision.get().saturating_sub(State::RESTORE_SKIP);
     RaftGroup::restore_store(&config.dir, identity, node, restored, (before_skip, before_skip))?;
     Ok(Restored { cluster: config.cluster, generation: restored.generation, backup_revision, store })

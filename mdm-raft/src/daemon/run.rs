@@ -43,19 +43,19 @@ const MAX_HEADER_BYTES: u32 = 16 << 10;
 /// Why an MDM failed to start or to keep running.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
-    /// The store cannot be made.
+    /// The MDM's store cannot be made.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// Raft does not start.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The store is not the one that the configuration names (S18).
+    /// The uuid of the MDM's store is not the one that the configuration names (S18).
     #[error(
         "{dir} holds store {found}, but the configuration expects {expected}; replace an MDM that lost its store \
          with `pflex cluster replace-node`"
     )]
     OtherStore {
-        /// The directory.
+        /// The MDM's data directory.
         dir: String,
         /// The uuid of the store on disk.
         found: pflex_proto::ids::StoreUuid,
@@ -68,9 +68,9 @@ pub enum DaemonError {
              new id: run `pflex cluster replace-node {id} NEW`"
     )]
     IdTaken {
-        /// The id.
+        /// The id that the joining MDM is configured with.
         id: pflex_proto::ids::MdmId,
-        /// The directory.
+        /// The MDM's data directory.
         dir: String,
     },
     /// The API port cannot be opened.
@@ -149,7 +149,7 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
     bootstrap_if_needed(config, group).await?;
     readdress::warn_on_address_mismatch(config, group).await;
 
-    // Cancelled only after the leadership transfer, so that clients are served without a gap.
+    // The API's shutdown signal. It fires only after the leadership transfer, so that clients are served without a gap.
     let serving = Shutdown::new();
     let feed = MapFeed::start(group.clone(), serving.clone());
     let liveness = Liveness::default();

@@ -46,10 +46,10 @@ pub enum BootstrapError {
     /// The MDM did not become the leader.
     #[error("the MDM was not elected leader of its new single-member cluster")]
     NoLeader,
-    /// The first command was not applied.
+    /// The cluster's first Raft command was not applied.
     #[error("cannot write the cluster's bootstrap command")]
     Propose(#[from] ProposeError),
-    /// The first command was refused.
+    /// The cluster's first Raft command was refused.
     #[error("{0}")]
     Refused(String),
 }

@@ -7,12 +7,12 @@
 
 use std::collections::VecDeque;
 
-/// Number of reports considered, so that a delayed one has no effect.
+/// Number of health reports used to estimate a component's clock skew, so that a delayed one has no effect.
 const SAMPLES: usize = 3;
-/// Hysteresis: a warning clears once the skew is within this many quarters of the tolerance.
+/// Hysteresis: a clock skew warning clears once the skew is within this many quarters of the tolerance.
 const CLEAR_THRESHOLD_QUARTERS: u64 = 3;
 
-/// The apparent skew of a component's latest reports, in milliseconds; positive if ahead of the leader.
+/// The apparent clock skew of a component's latest reports, in milliseconds; positive if ahead of the leader.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClockSamples(VecDeque<i64>);
 
@@ -27,8 +27,9 @@ impl ClockSamples {
         self.0.push_back(ahead);
     }
 
-    /// Compares the skew with the last recorded value, `known`. Returns `Some(Some(ms))` for a new skew, `Some(None)`
-    /// if the clock is correct again, and `None` if nothing changed. A tolerance of 0 disables the check.
+    /// Compares the component's clock skew with the last recorded value, `known`. Returns `Some(Some(ms))` for a new
+    /// skew, `Some(None)` if the clock is correct again, and `None` if nothing changed. A tolerance of 0 disables the
+    /// check.
     pub(super) fn skew_change(&self, tolerance_ms: u64, known: Option<i64>) -> Option<Option<i64>> {
         if tolerance_ms == 0 {
             return known.map(|_| None);

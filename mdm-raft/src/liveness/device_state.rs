@@ -14,7 +14,7 @@ use crate::state::{
     model::{DeviceFaults, ScrubFindings},
 };
 
-/// Minimum interval between two heartbeats for computing a rate.
+/// Minimum interval between two heartbeats for computing a resync rate.
 const MIN_INTERVAL_MS: u128 = 100;
 
 /// Replicas that cannot be resynced because their device is full.
@@ -32,10 +32,11 @@ pub(crate) struct DeviceHeartbeat {
     pub(crate) resync: (u64, u64),
     /// Disk operations and their total latency in microseconds, since the process started.
     pub(crate) disk: (u64, u64),
-    /// The fault counters of this incarnation.
+    /// The device's disk fault counters since it was last opened (its incarnation).
     pub(crate) faults: DeviceFaults,
     pub(crate) scrub: ReportedScrub,
-    /// Number of durable journal groups (S26).
+    /// Number of record groups that the device has made durable in its journal. A lower number later reveals a
+    /// rolled-back disk (S26).
     pub(crate) journal_groups: u64,
     /// Replicas that this device, as primary, cannot resync because their devices are full.
     pub(crate) no_space: Vec<(PgId, DeviceId)>,
@@ -60,7 +61,7 @@ pub(crate) struct ReportedScrub {
 pub(crate) struct Resync {
     /// Upper bound on the bytes still to be sent.
     pub(crate) left_bytes: u64,
-    /// Exponential moving average over recent heartbeats.
+    /// The resync rate: an exponential moving average over recent heartbeats.
     pub(crate) bytes_per_second: u64,
 }
 
@@ -135,7 +136,8 @@ impl DeviceEntry {
         DiskLatency { incarnation: self.incarnation, ios: self.disk.0, us: self.disk.1 }
     }
 
-    /// Restarts the stall timer, because the leader itself was paused.
+    /// Restarts the timer that detects a hung device, because the MDM leader itself was paused and missed the
+    /// heartbeats.
     pub(super) const fn reset_stall_timer(&mut self, now: Instant) {
         self.last_progress = now;
     }

@@ -22,11 +22,12 @@ pub(crate) const MAX_METRICS: usize = 256;
 pub(crate) struct ReportedStatus {
     pub(crate) component: Component,
     pub(crate) status: Status,
-    /// Whether the component has reported in this leader term. If not, only its silence is known.
+    /// Whether the component has sent a health report in this leader term. If not, only the time without a report is
+    /// known.
     pub(crate) has_reported: bool,
 }
 
-/// A component's reporting statistics since the last sample.
+/// A component's health report statistics since the last metrics sample.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ReportingStats {
     pub(crate) component: Component,
@@ -80,7 +81,7 @@ struct Report {
     /// The servers that a client cannot reach; `None` before its first report.
     unreachable_servers: Option<Vec<UnreachableServer>>,
     condition: Condition,
-    /// The number of reports since the last sample.
+    /// The number of health reports since the last metrics sample.
     reports: u32,
     longest_gap: Duration,
 }
@@ -186,7 +187,7 @@ impl Reports {
         recent.map(|(component, report)| (*component, report.condition.clone())).collect()
     }
 
-    /// The leader's latest findings; none on other members.
+    /// The leader's latest stall warnings; none on other MDMs.
     pub(crate) fn stalls(&self) -> Vec<Stall> {
         self.stalls.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -215,7 +216,7 @@ impl Reports {
         board.0.iter().filter_map(judged).collect()
     }
 
-    /// Stores a report, replacing the component's previous one.
+    /// Stores a health report, replacing the component's previous one.
     pub(crate) fn record(&self, component: Component, metrics: BTreeMap<String, f64>, next: Option<Duration>) {
         self.table().record(Instant::now(), component, metrics, next);
     }
@@ -240,7 +241,8 @@ impl Reports {
         sums.into_iter().map(|(name, sum)| (name, sum as u64)).collect()
     }
 
-    /// Returns each registered component's status. For one that never reported, silence counts from the first poll.
+    /// Returns each registered component's status. For one that never reported, the timeout counts from this leader's
+    /// first check.
     pub(crate) fn statuses(
         &self,
         registered: &[(Component, ProcessId)],

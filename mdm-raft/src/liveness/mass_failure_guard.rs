@@ -15,34 +15,35 @@ use std::{
 
 use pflex_proto::ids::SdsId;
 
-/// A leader that cannot transfer leadership within this time acts on its own findings.
+/// When many servers time out at once, a leader that cannot transfer leadership within this time declares them down
+/// itself.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Tracks the SDSs that recently stopped sending heartbeats. The state is reset with each leadership.
 #[derive(Debug, Default)]
 pub(super) struct MassFailureGuard {
     silent: BTreeMap<SdsId, Instant>,
-    /// When the guard started holding verdicts.
+    /// When the mass-failure guard started to delay declaring timed-out servers down.
     held_since: Option<Instant>,
 }
 
-/// The guard's decision on timed-out SDSs that no previous leader held back.
+/// The mass-failure guard's decision on timed-out SDSs that no previous leader held back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum GuardDecision {
-    /// Declare them down.
+    /// Declare the timed-out servers down.
     DeclareDown,
-    /// The hold starts with this scan: leadership should be transferred.
+    /// Start to delay declaring the servers down, and transfer leadership so that another MDM can check them.
     StartHold,
-    /// The hold continues.
+    /// Keep delaying: the timed-out servers are not declared down yet.
     KeepHolding,
 }
 
 /// The size of a suspected mass failure.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct MassFailure {
-    /// SDSs that went silent within one timeout.
+    /// The number of servers whose heartbeats stopped within one timeout.
     pub(crate) silent: usize,
-    /// SDSs that were alive before.
+    /// The number of servers that were active before the suspected mass failure.
     pub(crate) total: usize,
 }
 

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 /// busy cluster keeps reaching its target; one that stands still, or crawls, does not.
 #[derive(Debug)]
 pub(crate) struct Lag<K> {
-    /// The position that each follower has to reach, and when that target was set.
+    /// The map revision or Raft log index that each lagging process has to reach, and when that target was set.
     targets: BTreeMap<K, (u64, Duration)>,
 }
 
@@ -38,7 +38,7 @@ impl<K: Ord + Copy> Lag<K> {
     }
 }
 
-/// The counters of a job. Any change is progress.
+/// The progress counters of a background job. Any change is progress.
 pub(crate) type Counters = [u64; 3];
 
 /// How long the counters of each job have not changed.

@@ -35,7 +35,8 @@ pub struct Liveness(Arc<Inner>);
 
 struct Inner {
     tracker: Mutex<Tracker>,
-    /// The last usage count of each device. Not cleared by a reset, which may come after a server has sent its count.
+    /// The last space usage report of each device. Not cleared when a leadership begins, because a server may already
+    /// have sent its report by then.
     usage: Mutex<BTreeMap<DeviceId, Arc<DeviceCensus>>>,
     next_stream: AtomicU64,
     /// Incremented on every heartbeat, which may confirm a map revision.
@@ -86,7 +87,7 @@ impl Liveness {
         self.tracker().applied(sds, process)
     }
 
-    /// Returns the names of the live SDSs that have not yet confirmed that they verify tokens with secret generation
+    /// Returns the names of the live SDSs that have not yet confirmed that they verify IO tokens with secret generation
     /// `key`.
     pub(crate) fn servers_without_key(&self, state: &State, key: KeyId) -> Vec<String> {
         let tracker = self.tracker();
@@ -119,13 +120,13 @@ impl Liveness {
         self.tracker().no_space(Instant::now())
     }
 
-    /// The inputs of the capacity model.
+    /// Returns the devices' reported free space and usage, from which pool capacity is computed.
     pub(crate) fn device_facts(&self) -> DeviceReports {
         let spaces = self.tracker().free_space(Instant::now());
         DeviceReports { spaces, counts: self.usage().clone() }
     }
 
-    /// Keeps the usage count of a device, if it comes from the device's own server.
+    /// Keeps the space usage report of a device, if it comes from the device's own server.
     pub(crate) fn record_usage(&self, state: &State, sds: SdsId, count: DeviceCensus) {
         let id = DeviceId(count.device_id);
         if state.device(id).is_some_and(|device| device.sds == sds) {

@@ -9,11 +9,12 @@ use std::collections::BTreeMap;
 
 use pflex_proto::ids::{DeviceId, Incarnation, PoolId};
 
-/// Consecutive windows needed to raise or clear a finding.
+/// Consecutive ten-second windows needed to mark a disk slow, or to clear that mark.
 const STRIKES: i8 = 3;
-/// A finding expires after this many consecutive windows in which the disk or its peers were too idle to compare.
+/// A disk's slow mark expires after this many consecutive windows in which the disk or its peers were too idle to
+/// compare.
 const EXPIRY_WINDOWS: u16 = 60;
-/// Minimum number of operations for a window to count.
+/// Minimum number of operations in a ten-second window for a disk's latency to be judged.
 const MIN_IOS: u64 = 20;
 /// Minimum number of other disks to compare with.
 const MIN_PEERS: usize = 2;
@@ -48,18 +49,18 @@ struct DiskHistory {
     counters: DiskLatency,
     /// Consecutive slow windows if positive, consecutive normal windows if negative.
     strikes: i8,
-    /// Windows since the disk was last compared.
+    /// Ten-second windows since the disk's latency was last compared with its peers'.
     idle_windows: u16,
 }
 
-/// The leader's per-disk window history. A new leader starts from scratch.
+/// The leader's recent latency history of each disk. A new leader starts from scratch.
 #[derive(Debug, Default)]
 pub(crate) struct SlowDiskDetector {
     history: BTreeMap<DeviceId, DiskHistory>,
 }
 
 impl SlowDiskDetector {
-    /// Closes a window and returns the disks that became slow or recovered.
+    /// Ends a ten-second measurement window and returns the disks that became slow or recovered.
     pub(crate) fn close_window(
         &mut self,
         disks: &BTreeMap<DeviceId, DiskLatency>,
@@ -98,7 +99,7 @@ impl SlowDiskDetector {
                 }
             }
         }
-        // Expire the findings of idle disks: they delay no IO, and their old latency is outdated.
+        // Expire the slow mark of idle disks: they delay no IO, and their old latency is outdated.
         for (id, seen) in &mut self.history {
             if seen.idle_windows >= EXPIRY_WINDOWS && placed.get(id).is_some_and(|placed| placed.slow) {
                 (seen.strikes, seen.idle_windows) = (0, 0);

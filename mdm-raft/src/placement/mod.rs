@@ -43,7 +43,7 @@ pub enum FaultDomain {
 /// A device that may hold replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Candidate {
-    /// The device.
+    /// The id of the device that may hold replicas.
     pub device: DeviceId,
     /// The device's fault domain.
     pub domain: FaultDomain,
@@ -84,7 +84,7 @@ pub fn place(pool: PoolId, pg_count: u32, copies: usize, candidates: &[Candidate
         while chosen.len() < copies {
             let shared = |at: usize| -> u32 { chosen.iter().map(|other| together[at * devices.len() + other]).sum() };
             let key = |at: usize| {
-                // Fractions of the quota in units of 1/2^20. Integers keep the result identical on every member.
+                // Fractions of the quota in units of 1/2^20. Integers keep the result identical on every MDM.
                 let part = |n: u32| (u64::from(n) << 20) / u64::from(quotas[at].max(1));
                 let hash = tie_breaker(pool, index, devices[at].device);
                 (owed[at] == 0, part(shared(at)), std::cmp::Reverse(part(owed[at])), hash, at)

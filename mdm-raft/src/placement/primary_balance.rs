@@ -25,7 +25,8 @@ pub fn balance_primaries(replica_sets: &[ReplicaSet], max_moves: usize) -> Vec<(
     if !shares.is_uneven() {
         return Vec::new();
     }
-    // Apply only whole paths: each brings one device closer to its share and none further from it.
+    // Apply only whole chains of primary changes (augmenting paths): each brings one device closer to its share of
+    // primaries and none further from it.
     let mut changed: BTreeSet<usize> = BTreeSet::new();
     while changed.len() < max_moves {
         let Some(path) = shares.next_path(&after).filter(|path| !path.is_empty()) else { break };
@@ -41,8 +42,8 @@ pub fn balance_primaries(replica_sets: &[ReplicaSet], max_moves: usize) -> Vec<(
 /// Reorders each PG's replicas so that the primary comes first and every device gets its share of primary roles.
 pub(super) fn spread_primaries(replica_sets: &mut [ReplicaSet]) {
     let mut shares = PrimaryShares::new(replica_sets);
-    // Each path reduces a device's excess or deficit by one, so the loop terminates; the bound only guards against a
-    // bug.
+    // Each chain of primary changes reduces a device's excess or deficit of primaries by one, so the loop terminates;
+    // the bound only guards against a bug.
     for _ in 0..replica_sets.len() {
         let Some(path) = shares.next_path(replica_sets) else { return };
         for (group, device) in path {
@@ -103,7 +104,7 @@ impl PrimaryShares {
         self.primary_of.get(&device).map_or(0, |pgs| pgs.len() as u32)
     }
 
-    /// Returns the device's share, rounded down and up.
+    /// Returns the device's fair share of primary roles, rounded down and up.
     fn share(&self, device: DeviceId) -> (u32, u32) {
         let owed = count(&self.owed, device);
         (owed / PRIMARY_UNIT, owed.div_ceil(PRIMARY_UNIT))

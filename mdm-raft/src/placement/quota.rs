@@ -21,7 +21,8 @@ pub(super) fn quotas(
 ) -> Option<BTreeMap<DeviceId, u32>> {
     let full = full_domains(copies, candidates)?;
     let mut quotas = BTreeMap::new();
-    // A saturated domain has one replica of each PG, divided among its devices.
+    // A fault domain that is too large for its proportional share has one replica of each PG, divided among its
+    // devices.
     for domain in &full {
         let inside: Vec<Candidate> = candidates.iter().copied().filter(|c| c.domain == *domain).collect();
         apportion(groups, &inside, now, groups, &mut quotas);
@@ -32,8 +33,8 @@ pub(super) fn quotas(
     Some(quotas)
 }
 
-/// Returns the saturated domains, whose share would reach one replica per PG. Removes the largest domain until the rest
-/// fit.
+/// Returns the saturated fault domains, whose share would reach one replica per PG. Removes the largest domain until
+/// the rest fit.
 fn full_domains(copies: usize, candidates: &[Candidate]) -> Option<BTreeSet<FaultDomain>> {
     let mut weights: BTreeMap<FaultDomain, u128> = BTreeMap::new();
     for candidate in candidates {

@@ -88,7 +88,7 @@ impl<'a> Planner<'a> {
         count(&self.quotas, device)
     }
 
-    /// Returns how many replicas the device has above its quota.
+    /// Returns how many replicas the device has above its quota (its fair share by capacity).
     fn excess(&self, device: DeviceId) -> u32 {
         self.load(device).saturating_sub(self.quota(device))
     }

@@ -9,14 +9,14 @@ use super::{Candidate, Move, ReplicaSet, count, quota, rebalance};
 /// What a rebalance would do.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// The moves, sorted by PG.
+    /// The replica moves, sorted by PG.
     pub moves: Vec<Move>,
     /// Replicas in excess of their devices' quotas: a lower bound on the number of moves.
     pub min_moves: u32,
     /// The largest deviation of a device from its quota before the moves, in thousandths of that quota. Devices that
     /// are not candidates have no quota and are ignored here.
     pub imbalance_before: u32,
-    /// The largest deviation after the moves, in thousandths.
+    /// The largest deviation of a device from its fair share of replicas after the moves, in thousandths.
     pub imbalance_after: u32,
 }
 

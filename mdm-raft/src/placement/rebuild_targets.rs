@@ -70,7 +70,7 @@ struct TargetRequest {
     used_domains: Vec<FaultDomain>,
     /// The candidates, by index, that hold the PG's other replicas.
     peers: Vec<usize>,
-    /// Number of allowed targets.
+    /// Number of devices that may take this replica.
     choices: usize,
 }
 
@@ -83,9 +83,9 @@ struct Planner {
     load: Vec<u32>,
     /// How many PGs two devices share, as an n x n matrix.
     shared_pgs: Vec<u32>,
-    /// For each device, the indexes of the needs assigned to it.
+    /// For each device, the indexes of the lost replicas assigned to it.
     assigned: Vec<BTreeSet<usize>>,
-    /// For each need, the index of its target device.
+    /// For each lost replica, the index of its target device.
     targets: Vec<Option<usize>>,
 }
 
@@ -173,7 +173,7 @@ impl Planner {
         self.allowed(need).min_by_key(|at| key(*at)).expect("only replicas with an allowed target are considered")
     }
 
-    /// Assigns a need to device `to`, undoing its previous assignment if it has one.
+    /// Assigns a lost replica to device `to`, undoing its previous assignment if it has one.
     fn assign(&mut self, needs: &[TargetRequest], need: usize, to: usize) {
         let n = self.devices.len();
         self.targets.resize(self.targets.len().max(need + 1), None);
@@ -193,10 +193,10 @@ impl Planner {
         }
     }
 
-    /// Assigns a need by the shortest chain in which each device passes on one newly assigned replica, ending at a
-    /// device below its quota. Returns `false` if there is no such chain.
+    /// Assigns a lost replica by the shortest chain in which each device passes on one newly assigned replica, ending
+    /// at a device below its quota. Returns `false` if there is no such chain.
     fn assign_by_chain(&mut self, needs: &[TargetRequest], need: usize) -> bool {
-        // Breadth-first search. For each device reached: the need that would move to it.
+        // Breadth-first search. For each device reached: the lost replica that would move to it.
         let mut reached: BTreeMap<usize, usize> = self.allowed(&needs[need]).map(|to| (to, need)).collect();
         let mut queue: VecDeque<usize> = reached.keys().copied().collect();
         let mut end = None;
@@ -220,7 +220,8 @@ impl Planner {
         end.is_some()
     }
 
-    /// Applies a chain backwards from `end`: each need moves to the device that the need handled before it has vacated.
+    /// Applies a chain of reassignments backwards from `end`: each lost replica moves to the device that the one
+    /// handled before it has vacated.
     fn apply_chain(&mut self, needs: &[TargetRequest], reached: &BTreeMap<usize, usize>, first: usize, end: usize) {
         let mut to = end;
         while let Some(passed) = reached.get(&to).copied() {

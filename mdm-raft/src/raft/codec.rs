@@ -24,13 +24,13 @@ const HEADER_BYTES: usize = 5;
 /// Why a stored record could not be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
-    /// Fewer bytes than a header.
-    #[error("a record of {0} bytes is too short")]
+    /// The stored record is shorter than its header.
+    #[error("a stored Raft record of {0} bytes is shorter than its header")]
     Short(usize),
-    /// A version this code does not know.
-    #[error("record version {0} is newer than this release supports")]
+    /// The stored record has a format version that this build does not know.
+    #[error("a stored Raft record has format version {0}, which is newer than this release supports")]
     Version(u8),
-    /// The bytes changed since they were written.
+    /// The stored record's bytes changed since they were written.
     #[error("checksum mismatch: stored {stored:08x}, computed {computed:08x}")]
     Checksum {
         /// The checksum in the record.
@@ -38,15 +38,15 @@ pub enum RecordError {
         /// The checksum of the bytes read.
         computed: u32,
     },
-    /// Intact, but not a message of the expected type.
-    #[error("the record cannot be decoded as the expected type")]
+    /// The stored record's checksum matches, but it is not a message of the expected type.
+    #[error("a stored Raft record cannot be decoded as the expected type")]
     Protobuf(#[from] prost::DecodeError),
-    /// Intact, but a field is missing or invalid.
+    /// The stored record's checksum matches, but a field is missing or invalid.
     #[error("field {0} is missing or malformed")]
     Field(&'static str),
 }
 
-/// Wraps a message for storage under `key`.
+/// Wraps a protobuf message in a version and a checksum, for storage under `key`.
 pub fn seal(key: &[u8], message: &impl Message) -> Vec<u8> {
     let mut record = Vec::with_capacity(HEADER_BYTES + message.encoded_len());
     record.push(VERSION);
@@ -79,7 +79,7 @@ fn checksum(key: &[u8], body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(key), body)
 }
 
-/// A log entry as protobuf.
+/// A Raft log entry as protobuf.
 pub(super) fn entry_to_pb(entry: &Entry) -> pb::Entry {
     let payload = match &entry.payload {
         EntryPayload::Blank => pb::entry::Payload::Blank(pb::Blank {}),
@@ -92,7 +92,7 @@ pub(super) fn entry_to_pb(entry: &Entry) -> pb::Entry {
     pb::Entry { log_id: Some(log_id_to_pb(&entry.log_id)), payload: Some(payload) }
 }
 
-/// A log entry from protobuf.
+/// A Raft log entry from protobuf.
 pub(super) fn entry_from_pb(entry: pb::Entry) -> Result<Entry, RecordError> {
     let log_id = entry.log_id.map(log_id_from_pb).ok_or(RecordError::Field("entry.log_id"))?;
     let payload = match entry.payload.ok_or(RecordError::Field("entry.payload"))? {

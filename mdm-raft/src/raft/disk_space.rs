@@ -10,13 +10,13 @@ use pflex_common::{display::size::format_size, durable_file::FileSystemSpace};
 use super::durable_fs;
 
 const RESERVE_FILE: &str = "RESERVE";
-/// Maximum size of the reserve: about a day of an idle cluster's log. On a small file system the reserve is a sixteenth
-/// of the size.
+/// Maximum size of the reserve file, which the MDM deletes when its disk is full: about a day of an idle cluster's Raft
+/// log. On a small file system the reserve is a sixteenth of the size.
 const MAX_RESERVE_BYTES: u64 = 32 << 20;
 /// Caps the low-space threshold of a tenth of the file system, because a large shared disk that is 91 % full is no
 /// problem.
 const MAX_LOW_BYTES: u64 = 1 << 30;
-/// What a snapshot needs besides the flushed tables: manifests, options and the rows not yet written.
+/// What a Raft snapshot needs besides the flushed tables: manifests, options and the rows not yet written.
 const SNAPSHOT_MARGIN_BYTES: u64 = 8 << 20;
 
 /// How urgently the file system needs free space.
@@ -25,24 +25,24 @@ pub enum SpaceLevel {
     /// There is enough space.
     #[default]
     Enough,
-    /// The operator is warned.
+    /// Space is low, so the operator is warned.
     Low,
-    /// The reserve is released.
+    /// The file system is full, so the MDM releases its reserve file to keep running.
     Full,
 }
 
 /// A measurement of the store's disk usage and its file system's free space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DiskSpace {
-    /// Free bytes, without the reserve.
+    /// Free bytes on the file system, not counting what the MDM's reserve file holds.
     pub free_bytes: u64,
     /// The size of the file system; 0 if it reports none.
     pub total_bytes: u64,
     /// Bytes that the reserve file holds.
     reserved_bytes: u64,
-    /// The state's table files, which a snapshot links and a compaction rewrites.
+    /// Bytes of the metadata database's RocksDB table files, which a Raft snapshot links and a compaction rewrites.
     table_bytes: u64,
-    /// The state's other files, which a snapshot flushes or copies.
+    /// Bytes of the metadata database's other files, which a Raft snapshot flushes or copies.
     unflushed_bytes: u64,
 }
 
@@ -56,7 +56,7 @@ impl DiskSpace {
         let reserved_bytes = fs::metadata(dir.join(RESERVE_FILE)).map_or(0, |file| file.blocks() * 512);
         let mut space = Self { free_bytes, total_bytes, reserved_bytes, ..Self::default() };
         for state in durable_fs::names(dir, "state-")? {
-            // Ignore errors: RocksDB may delete files, and a snapshot installation whole directories, during the
+            // Ignore errors: RocksDB may delete files, and a Raft snapshot installation whole directories, during the
             // listing.
             for file in fs::read_dir(dir.join(state)).into_iter().flatten().flatten() {
                 let bytes = file.metadata().map_or(0, |metadata| metadata.len());
@@ -70,8 +70,8 @@ impl DiskSpace {
         Ok(space)
     }
 
-    /// Releases the reserve if the file system is full, or allocates it if there is enough space. Returns the resulting
-    /// measurement. Blocks.
+    /// Releases the MDM's reserve file if the file system is full, or allocates it if there is enough space. Returns
+    /// the resulting measurement. Blocks.
     ///
     /// # Errors
     /// When the directory cannot be read, or the reserve cannot be released.
@@ -79,9 +79,12 @@ impl DiskSpace {
         let (space, path) = (Self::measure(dir)?, dir.join(RESERVE_FILE));
         if space.level() == SpaceLevel::Full && space.reserved_bytes > 0 {
             fs::remove_file(&path)?;
-            tracing::error!(dir = %dir.display(), "the file system is full, so the MDM released its reserve; free some space");
+            tracing::error!(
+                dir = %dir.display(),
+                "the file system is full, so the MDM released its reserved disk space to keep running; free some space"
+            );
         } else if space.wants_reserve() {
-            // Some file systems cannot preallocate. The warnings work without a reserve.
+            // Some file systems cannot preallocate. The low-space warnings work without a reserve file.
             if let Err(error) = pflex_common::durable_file::preallocate(&path, space.reserve_size()) {
                 tracing::debug!(%error, "cannot allocate the MDM's disk space reserve");
             }
@@ -91,8 +94,8 @@ impl DiskSpace {
         Self::measure(dir)
     }
 
-    /// Classifies the free space. The reserve counts as available, so allocating or releasing it does not change the
-    /// level.
+    /// Classifies the free space. The MDM's reserve file counts as available, so allocating or releasing it does not
+    /// change the level.
     pub fn level(&self) -> SpaceLevel {
         let tenth = (self.total_bytes / 10).min(MAX_LOW_BYTES);
         let low = tenth.max(4 * self.reserve_size()).max(2 * (self.table_bytes + self.snapshot_bytes()));
@@ -104,13 +107,13 @@ impl DiskSpace {
         }
     }
 
-    /// Whether a snapshot of the state can be written without running out of space.
+    /// Whether a Raft snapshot of the state can be written without running out of space.
     pub fn fits_snapshot(&self) -> bool {
         self.total_bytes == 0 || self.free_bytes >= self.snapshot_bytes()
     }
 
-    /// Returns the reason to refuse a snapshot that an operator requests, if any. Unlike an automatic snapshot it must
-    /// not use up the reserve.
+    /// Returns the reason to refuse a Raft snapshot that an operator requests, if any. Unlike an automatic snapshot it
+    /// must not use up the reserve.
     pub fn snapshot_refusal(&self) -> Option<String> {
         (self.level() == SpaceLevel::Full || !self.fits_snapshot()).then(|| {
             let needed = format_size(self.snapshot_bytes().max(2 * self.reserve_size()));

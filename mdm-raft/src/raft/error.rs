@@ -9,63 +9,63 @@ use pflex_proto::ids::{ClusterId, MdmId, StoreUuid};
 /// where possible, the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// There is no store in the directory.
+    /// There is no MDM store in the directory.
     #[error("{} holds no MDM store; create one with `pflex cluster init`, or use `pflex cluster replace-node` if this \
          MDM lost its store", dir.display())]
     Missing {
-        /// The directory.
+        /// The MDM's data directory.
         dir: PathBuf,
     },
-    /// The directory already holds a store.
+    /// The directory already holds an MDM store.
     #[error("{} already holds an MDM store; choose an empty directory", dir.display())]
     Exists {
-        /// The directory.
+        /// The MDM's data directory.
         dir: PathBuf,
     },
-    /// The directory belongs to another cluster.
+    /// The MDM's data directory belongs to another cluster.
     #[error("{} belongs to cluster {found}, not to {expected}; point the MDM at its own data directory", dir.display())]
     OtherCluster {
-        /// The directory.
+        /// The MDM's data directory.
         dir: PathBuf,
-        /// The expected cluster.
+        /// The cluster in this MDM's configuration.
         expected: ClusterId,
-        /// The cluster it belongs to.
+        /// The cluster that the data directory belongs to.
         found: ClusterId,
     },
-    /// The directory belongs to another member.
+    /// The data directory belongs to another MDM.
     #[error("{} belongs to MDM {found}, not to MDM {expected}; point the MDM at its own data directory", dir.display())]
     OtherNode {
-        /// The directory.
+        /// The MDM's data directory.
         dir: PathBuf,
-        /// The expected member.
+        /// The MDM id in the configuration.
         expected: MdmId,
-        /// The member it belongs to.
+        /// The MDM that the data directory belongs to.
         found: MdmId,
     },
-    /// Parts of the directory come from different stores.
+    /// Parts of the MDM's data directory come from stores with different uuids.
     #[error("{} holds parts of two stores ({header} and {part}); restore the directory whole, or replace the node", dir.display())]
     Mixed {
-        /// The directory.
+        /// The MDM's data directory.
         dir: PathBuf,
         /// The store uuid in the `STORE` file.
         header: StoreUuid,
         /// The store uuid in the database.
         part: StoreUuid,
     },
-    /// A newer version wrote the store.
+    /// A newer release wrote the MDM's store.
     #[error("{} has format {found}, this version reads up to {known}; start the version that wrote it", path.display())]
     NewerFormat {
         /// The file or database.
         path: PathBuf,
-        /// Its format.
+        /// The format version found on disk.
         found: u32,
-        /// The newest this version knows.
+        /// The newest format version that this build reads.
         known: u32,
     },
     /// Another process has the database open.
     #[error("{} is in use by another process; stop that one first", path.display())]
     InUse {
-        /// The database.
+        /// The path of the locked database.
         path: PathBuf,
     },
     /// The store is corrupt or has lost data.
@@ -100,8 +100,8 @@ pub enum StoreError {
         /// RocksDB's error.
         source: rocksdb::Error,
     },
-    /// An earlier sync failed, so all writes are refused.
-    #[error("the log store stopped after a failed sync: {0}")]
+    /// An earlier sync of the Raft log failed, so all writes are refused.
+    #[error("the Raft log accepts no more writes after a failed disk sync: {0}")]
     Poisoned(String),
 }
 

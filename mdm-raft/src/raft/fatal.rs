@@ -10,7 +10,7 @@ use std::{error::Error, sync::Arc};
 pub struct FatalHook(Arc<dyn Fn(&str) + Send + Sync>);
 
 impl FatalHook {
-    /// A hook that runs `f`.
+    /// Creates a handler for fatal store failures that runs `f`.
     pub fn new(f: impl Fn(&str) + Send + Sync + 'static) -> Self {
         Self(Arc::new(f))
     }
@@ -42,7 +42,7 @@ impl std::fmt::Debug for FatalHook {
 /// Logs the reason and aborts. `exit` would run handlers that close the databases and write more.
 pub fn stop_process(reason: &str) {
     tracing::error!("stopping: {reason}");
-    // The subscriber may not have flushed yet.
+    // Print to stderr too: the logging subscriber may not flush before the process aborts.
     eprintln!("pflex mdm: stopping: {reason}");
     std::process::abort();
 }

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use pflex_proto::ids::LogTime;
 
-/// The furthest that an SDS may advance the clock, which is the longest plausible outage of all MDMs. A larger jump
-/// indicates a corrupt value, and could not be undone because log time never goes back.
+/// The furthest that an SDS may advance log time (the Raft log's clock), which is the longest plausible outage of all
+/// MDMs. A larger jump indicates a corrupt value, and could not be undone because log time never goes back.
 const MAX_OUTAGE: Duration = Duration::from_hours(30 * 24);
 
 /// Extrapolates log time from a known value and the monotonic instant at which it held.
@@ -18,7 +18,7 @@ const MAX_OUTAGE: Duration = Duration::from_hours(30 * 24);
 pub struct LogClock {
     base: LogTime,
     at: Instant,
-    /// The highest log time reported by an SDS. No entry sets the clock back below it.
+    /// The highest log time reported by an SDS. No Raft log entry sets the clock back below it.
     floor: LogTime,
 }
 
@@ -28,7 +28,7 @@ pub struct LogClock {
 pub struct TooFarAhead {
     /// The reported log time.
     pub reported: LogTime,
-    /// This member's log time.
+    /// This MDM's log time.
     pub ours: LogTime,
 }
 

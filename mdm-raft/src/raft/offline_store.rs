@@ -31,16 +31,16 @@ impl OfflineStore {
     /// Opens the store in `dir`.
     ///
     /// # Errors
-    /// When the member is running, or the store is missing, damaged or belongs to another member.
+    /// When the member is running, or the store is missing, damaged or belongs to another MDM.
     pub fn open(dir: &Path, cluster: ClusterId, node: MdmId) -> Result<Self, StoreError> {
         let identity = store_identity::check(dir, cluster, node)?;
-        // Open the log first: its lock ensures that no other process has the state open.
+        // Open the Raft log first: its lock ensures that no other process has the state open.
         let log = LogStore::open(dir, identity, FatalHook::default())?;
         let state = StateStore::open(dir, identity, FatalHook::default())?;
         Ok(Self { log, state })
     }
 
-    /// Returns the membership that this member would start with, which is empty if it never joined a Raft group.
+    /// Returns the membership that this MDM would start with, which is empty if it never joined a Raft group.
     ///
     /// # Errors
     /// When the log cannot be read.
@@ -57,11 +57,11 @@ impl OfflineStore {
     pub fn readdress(&mut self, members: &BTreeMap<MdmId, MdmNode>) -> Result<(), StoreError> {
         let change = |membership: &Membership| readdressed(membership, members);
         self.state.readdress(&change)?;
-        // Update the log last, so that `Self::members` returns the old addresses until the change is complete.
+        // Update the Raft log last, so that `Self::members` returns the old addresses until the change is complete.
         self.log.readdress(&change)
     }
 
-    /// Simulates a crash between updating the state and the log.
+    /// Simulates a crash between updating the state and the Raft log.
     #[cfg(test)]
     pub(super) fn readdress_state_only(&mut self, members: &BTreeMap<MdmId, MdmNode>) -> Result<(), StoreError> {
         self.state.readdress(&|membership| readdressed(membership, members))

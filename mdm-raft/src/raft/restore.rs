@@ -49,7 +49,7 @@ pub(super) fn make_store(
     let layered = state.has_layers();
     let mark = AppliedPosition { last_applied: Some(last), revision, log_time, membership, layered };
     let database = StateStore::create_with(dir, identity, state, &mark)?;
-    // The log does not contain the restored state, so new members need a snapshot.
+    // The log does not contain the restored state, so new members need a Raft snapshot.
     let snapshots = SnapshotStore::open(dir, identity.cluster)?;
     snapshot::build_now(&snapshots, &|to: &Path| database.checkpoint(to))?;
     drop(database);

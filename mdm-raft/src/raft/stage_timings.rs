@@ -18,7 +18,8 @@ use pflex_proto::ids::MdmId;
 
 use super::group::ProposeError;
 
-/// Records kept per stage: about one second on a busy leader. A slower proposal is traced with those that remain.
+/// Timestamps kept per stage of a Raft log write (sync, commit and so on): about one second on a busy leader. A slower
+/// proposal is traced with those that remain.
 const MAX_RECORDS: usize = 4_096;
 
 /// The stage timings of one member's log. Clones share them.
@@ -27,39 +28,40 @@ pub(super) struct StageTimings(Arc<Stages>);
 
 #[derive(Default)]
 struct Stages {
-    /// The entries are readable; replication and the sync can start.
+    /// When Raft log entries became readable, so that replication and the sync can start.
     written: Milestones,
-    /// The entries are durable on this member.
+    /// When Raft log entries became durable on this MDM.
     synced: Milestones,
-    /// The entries are durable on a peer.
+    /// When Raft log entries became durable on each peer.
     acknowledged: Mutex<BTreeMap<MdmId, Arc<Milestones>>>,
-    /// The entries are committed, and applying them has begun.
+    /// When Raft log entries were committed, and applying them began.
     committed: Milestones,
-    /// The entries are applied, and their proposers are about to be answered.
+    /// When Raft log entries were applied, just before their proposers are answered.
     applied: Milestones,
     latencies: StageLatencies,
 }
 
-/// Latency histograms of the stages of this member's log.
+/// Latency histograms of the stages of this MDM's Raft log.
 #[derive(Debug, Default)]
 pub struct StageLatencies {
     /// Duration of one disk sync, which covers all waiting entries.
     pub sync: Histogram,
-    /// Time from appending an entry until this member begins to apply it as committed. Measured for the last entry of
-    /// each batch.
+    /// Time from appending an entry until this MDM begins to apply it as committed. Measured for the last entry of each
+    /// batch.
     pub commit: Histogram,
     /// Time to apply one batch.
     pub apply: Histogram,
 }
 
-/// The last index that a stage covered at each step, with the time. Both increase along the queue.
+/// The last Raft log index that a stage (such as sync or commit) covered at each step, with the time. Both increase
+/// along the queue.
 #[derive(Default)]
 struct Milestones(Mutex<VecDeque<(u64, Instant)>>);
 
 impl Milestones {
     fn reached(&self, index: u64, at: Instant) {
         let mut noted = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // A new leader may have truncated the log.
+        // A new leader may have truncated the Raft log.
         while noted.back().is_some_and(|(last, _)| *last >= index) {
             noted.pop_back();
         }
@@ -165,7 +167,7 @@ mod tests {
             [1, 3, 4, 7, 8].map(|index| milestones.covering(index)),
             [Some(at(1)), Some(at(1)), Some(at(2)), Some(at(2)), None]
         );
-        // A new leader truncated the log and replaced the entries up to 7.
+        // A new leader truncated the Raft log and replaced the entries up to 7.
         milestones.reached(5, at(3));
         assert_eq!([5, 6].map(|index| milestones.covering(index)), [Some(at(3)), None]);
     }

@@ -24,17 +24,17 @@ use super::{durable_fs, error::StoreError};
 
 const FILE: &str = "STORE";
 const MAGIC: &str = "pflex-mdm-store";
-/// The newest format of the whole directory this version knows.
+/// The newest format of an MDM's data directory that this version knows.
 pub(super) const FORMAT: u32 = 1;
 
 /// Identifies a store by cluster, member and uuid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StoreIdentity {
-    /// The cluster.
+    /// The cluster that this MDM store was created for.
     pub cluster: ClusterId,
-    /// The member.
+    /// The MDM that this store was created for.
     pub node: MdmId,
-    /// Distinguishes this directory from any other that was ever used under this member's id.
+    /// Distinguishes this directory from any other that was ever used under this MDM's id.
     pub store: StoreUuid,
 }
 
@@ -53,13 +53,13 @@ impl Phase {
     }
 }
 
-/// Writes the file durably.
+/// Writes the `STORE` file, which identifies the MDM's data directory, durably.
 pub(super) fn write(dir: &Path, identity: StoreIdentity, phase: Phase) -> Result<(), StoreError> {
     let path = dir.join(FILE);
     durable_fs::write_file(&path, render(identity, phase).as_bytes()).map_err(StoreError::io("write", path))
 }
 
-/// Reads the file, `None` if there is none.
+/// Reads the `STORE` file, which identifies the MDM's data directory; `None` if there is none.
 pub(super) fn read(dir: &Path) -> Result<Option<(StoreIdentity, Phase)>, StoreError> {
     let path = dir.join(FILE);
     let text = match fs::read_to_string(&path) {
@@ -77,7 +77,7 @@ pub(super) fn read(dir: &Path) -> Result<Option<(StoreIdentity, Phase)>, StoreEr
     }
 }
 
-/// Reads the file and checks that the store is ready and belongs to `cluster` and `node`.
+/// Reads the `STORE` file and checks that the store is ready and belongs to `cluster` and `node`.
 pub(super) fn check(dir: &Path, cluster: ClusterId, node: MdmId) -> Result<StoreIdentity, StoreError> {
     let dir_name = || dir.to_path_buf();
     let Some((found, Phase::Ready)) = read(dir)? else { return Err(StoreError::Missing { dir: dir_name() }) };

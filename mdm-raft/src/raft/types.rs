@@ -15,26 +15,26 @@ use crate::command::{Command, Outcome};
 /// How a member of the group is reached, and which store it must have. Part of the replicated membership.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MdmNode {
-    /// Where its Raft peer service listens, `host:port`.
+    /// Where the MDM's Raft peer service listens, `host:port`.
     pub raft_address: String,
-    /// Where its client API listens, `host:port`.
+    /// Where the MDM's client API listens, `host:port`.
     pub api_address: String,
-    /// The only store that may act under this member's id (S18).
+    /// The uuid of the only data directory that may act under this MDM's id, so that a recreated one cannot vote (S18).
     pub store: StoreUuid,
 }
 
 /// The payload of a normal log entry: a command and the log time that the leader stamped it with.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Proposal {
-    /// The leader's log time when it proposed. Proposals may reach the log out of stamp order, so apply takes the
+    /// The leader's log time when it proposed. Proposals may reach the Raft log out of stamp order, so apply takes the
     /// larger of this and the previous entry's time.
     pub log_time: LogTime,
     /// The command to apply.
     pub command: EncodedCommand,
 }
 
-/// A command with its bytes. Each member encodes or decodes it once, however often it is written, sent and applied.
-/// Clones share both.
+/// A command with its bytes. Each MDM encodes or decodes it once, however often it is written, sent and applied. Clones
+/// share both.
 #[derive(Clone)]
 pub struct EncodedCommand {
     command: Arc<Command>,
@@ -50,7 +50,7 @@ impl EncodedCommand {
         Ok(Self { command: Arc::new(Command::decode(bytes.clone())?), bytes })
     }
 
-    /// Returns the encoding that is stored in the log and sent to peers.
+    /// Returns the encoding that is stored in the Raft log and sent to peers.
     pub const fn bytes(&self) -> &Bytes {
         &self.bytes
     }
@@ -85,7 +85,7 @@ impl fmt::Debug for EncodedCommand {
 
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Never the command itself: it may hold a secret (I7).
+        // Never print the command itself: it may hold a secret (I7).
         write!(f, "a command at log time {} ms", self.log_time)
     }
 }
@@ -113,18 +113,18 @@ pub type CommittedLeaderId = openraft::alias::CommittedLeaderIdOf<TypeConfig>;
 pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
 /// A vote: for whom, and whether a quorum granted it.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
-/// A log entry.
+/// A Raft log entry.
 pub type Entry = openraft::alias::EntryOf<TypeConfig>;
-/// What a log entry carries.
+/// What a Raft log entry carries.
 pub type Payload = <TypeConfig as RaftTypeConfig>::Payload;
 /// The members and who of them votes.
 pub type Membership = openraft::Membership<MdmId, MdmNode>;
 /// A membership with the id of the entry that made it.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
-/// What a snapshot covers.
+/// What a Raft snapshot covers.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 
-/// A log id from its two numbers.
+/// A Raft log id from its term and index.
 pub fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(term), index)
 }

@@ -21,10 +21,10 @@ use crate::{
 
 /// A client-server pair's outage history is dropped after this long without an outage.
 const HISTORY_TTL_MS: u64 = 3_600_000;
-/// The longest penalty after a server becomes reachable again.
+/// The longest time for which primaries avoid a server after clients can reach it again.
 const MAX_PENALTY_MS: u64 = 300_000;
 
-/// Returns a command for the clients whose reported reachability differs from the logged one.
+/// Returns a Raft command for the clients whose reported list of unreachable servers differs from the recorded one.
 pub(super) fn transitions(group: &RaftGroup, reports: &Reports) -> Option<Body> {
     let heard = reports.unreachable_servers();
     let clients: Vec<_> = group.read_stale(|state| changes(state, heard)).1.into_iter().take(MAX_BATCH).collect();
@@ -43,7 +43,7 @@ fn changes(state: &State, mut heard: BTreeMap<SdcId, Vec<UnreachableServer>>) ->
         let logged = known(id);
         now.retain(|unreached| state.sds(unreached.sds).is_some());
         for unreached in &mut now {
-            // The start time varies with each report's delay, so keep the first logged time and reason.
+            // The outage's start time varies with each report's delay, so keep the first logged time and reason.
             if let Some(before) = logged.iter().find(|before| before.sds == unreached.sds) {
                 unreached.since = before.since;
                 unreached.why.clone_from(&before.why);

@@ -113,7 +113,8 @@ impl MoveInputs {
         })
     }
 
-    /// Returns the pool's shape if the pool may be rebalanced now and is not known to be balanced.
+    /// Returns the pool's shape (its last PG change and device weights) if the pool may be rebalanced now and is not
+    /// known to be balanced.
     fn balance(
         state: &State,
         balancer: &BalancerState,
@@ -125,7 +126,7 @@ impl MoveInputs {
         if !wanted && (pool.rebalance_cancelled || state.settings().get(Setting::RebalanceAuto) == 0) {
             return None;
         }
-        // Matches `State::candidates` when no server is in maintenance.
+        // The devices that stay in the pool. Matches `State::candidates` when no server is in maintenance.
         let stay = || devices.iter().filter(|device| device.draining.is_none());
         // A drain takes priority, even while it is blocked, for example by maintenance.
         let leaves = |device: &&&Device| {
@@ -142,7 +143,7 @@ impl MoveInputs {
             state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default(),
             stay()
                 .filter(|device| device.alive)
-                // A full device has weight 0, so the shape changes when it has space again.
+                // A full device has weight 0, so that the pool's balance is checked again when it has space again.
                 .map(|d| (d.id, if d.out_of_space_until(now).is_some() { 0 } else { d.capacity.get() }))
                 .collect(),
         );
@@ -174,7 +175,7 @@ impl MoveInputs {
         let (total, even) = (all.len(), all.is_empty());
         let moves = self.within_resync_limits(all);
         let left = u32::try_from(total - moves.len()).unwrap_or(u32::MAX);
-        // An empty command tells the open job that no moves remain.
+        // A command without moves tells the open rebalance job that no moves remain.
         let over = even && self.planned.is_some_and(|planned| planned > 0);
         let body = self.message(proto::MoveKind::Balance, &moves, left);
         let closing =

@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// The minimum sampling interval. Each sample is a log entry that covers every component.
+/// The minimum interval between metrics samples. Each sample is a Raft log entry that covers every component.
 const MIN_SAMPLE_MS: u64 = 10_000;
 
 /// Returns a command for the components whose reported status differs from the logged one.
@@ -80,7 +80,7 @@ fn changes(state: &State, verdicts: Vec<ReportedStatus>) -> Vec<(Component, Stat
             status = status.min(Status::Stale);
         }
         let logged = state.health_of(component).map_or(Status::Active, |health| health.status);
-        // Without a report in this leader term, a status may get worse but not better.
+        // Without a health report in this leader term, a component's status may get worse but not better.
         let known = verdict.has_reported || status > logged;
         (known && status != logged).then_some((component, status))
     };
@@ -110,7 +110,8 @@ const fn kind(kind: Kind) -> proto::Kind {
     }
 }
 
-/// Returns a sample command if one is due. The interval is in log time, so it carries over to a new leader.
+/// Returns the command that records a metrics sample, if one is due. The interval is in log time, so it carries over to
+/// a new leader.
 pub(super) fn sample(group: &RaftGroup, reports: &Reports, liveness: &Liveness) -> Option<Body> {
     let now = group.log_time().get();
     let (_, (due, mut sums)) = group.read_stale(|state| {

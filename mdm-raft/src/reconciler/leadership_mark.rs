@@ -2,7 +2,7 @@
 //!
 //! Each leadership starts with a new mark (`raft::group::propose`), and this module renews it hourly. That covers a VM
 //! that is resumed from a memory snapshot and continues as the same leader, and lets members upgraded in the meantime
-//! start recording the lineage (`state::lineage`).
+//! start recording the lineage (`state::recovery::log_lineage`).
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +10,10 @@ use pflex_proto::history_position::LeadershipMark;
 
 use crate::{command::Body, raft::RaftGroup, state::State};
 
-/// The interval at which the mark is renewed.
+/// The interval at which the leader renews its leadership mark, the random number that reveals rolled-back MDMs.
 const RENEW_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The current leadership mark, and when it was first seen.
+/// The current leadership mark (a random number that identifies this leader's history), and when it was first seen.
 pub(super) struct MarkRenewal {
     mark: Option<LeadershipMark>,
     since: Instant,
@@ -24,7 +24,7 @@ impl MarkRenewal {
         Self { mark: None, since: Instant::now() }
     }
 
-    /// Returns the command for a new mark if one is due, on every call until it is applied.
+    /// Returns the command for a new leadership mark if one is due, on every call until it is applied.
     pub(super) fn command_if_due(&mut self, group: &RaftGroup) -> Option<Body> {
         let known = group.read_stale(State::leadership).1;
         if known != self.mark {

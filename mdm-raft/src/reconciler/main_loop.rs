@@ -79,7 +79,7 @@ struct Reconciler {
     reports: Reports,
     /// The SDSs with a probe in flight; at most one probe each.
     probing: Arc<Mutex<BTreeSet<SdsId>>>,
-    /// Whether the mass-failure guard held back verdicts in the last poll (S23).
+    /// Whether the mass-failure guard delayed declaring servers down in the last poll (S23).
     held: AtomicBool,
 }
 
@@ -87,7 +87,8 @@ impl Reconciler {
     async fn run_as_leader(&self) {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // A leader must not treat its own eviction hold as a predecessor's, which would lift the guard.
+        // When many servers time out at once, the leader delays declaring them down, and its successor confirms. A
+        // leader must not take its own delay for a predecessor's, which would lift this mass-failure guard.
         let (began, mut held_here) = (self.group.log_time(), false);
         let mut leadership = MarkRenewal::new();
         let mut slowness = SlowDiskDetector::default();
@@ -191,7 +192,7 @@ impl Reconciler {
         self.propose_all(vec![Body::BootstrapCluster(bootstrap)]).await;
     }
 
-    /// Returns the next step of a secret rotation, if one is running and ready to advance.
+    /// Returns the next step of the rotation of the IO token signing secret, if one is running and ready to advance.
     fn rotation(&self) -> Option<Body> {
         let now = self.group.log_time();
         let step = self.group.read_stale(|state| {
@@ -319,7 +320,7 @@ fn describe(body: &Body) -> String {
         Body::EndScrub(end) => format!("scrub {} of pool #{} finished", end.pass, end.pool_id),
         Body::EnterMaintenance(enter) => format!("server {} is ready for maintenance", enter.name),
         Body::SignWithSecret(sign) => format!("signing IO tokens with secret generation {}", sign.key_id),
-        Body::DropSecret(drop) => format!("dropping secret generation {}", drop.key_id),
+        Body::DropSecret(drop) => format!("dropping generation {} of the IO token signing secret", drop.key_id),
         Body::JudgeDisk(judge) if judge.why.is_empty() => format!("device {} is no longer slow", judge.device_id),
         Body::JudgeDisk(judge) => format!("device {} is slow: {}", judge.device_id, judge.why),
         Body::JudgeClock(judge) => format!("recording clock skew changes of {} components", judge.verdicts.len()),

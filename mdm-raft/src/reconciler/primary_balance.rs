@@ -60,7 +60,8 @@ impl BalancerState {
         self.eligible.contains(&device)
     }
 
-    /// Returns whether the pool's replicas are known to be balanced for this shape.
+    /// Returns whether the pool's replicas are known to be balanced for this `shape`: its last PG change and device
+    /// weights.
     pub(super) fn is_balanced(&self, pool: PoolId, shape: &PoolShape) -> bool {
         self.replicas_balanced.get(&pool) == Some(shape)
     }
@@ -88,7 +89,7 @@ impl BalancerState {
             return Vec::new();
         }
         let mut commands = Vec::new();
-        // L4: moving a primary voids a barrier attempt, so wait for a pause between attempts.
+        // Moving a primary aborts a running snapshot barrier attempt (L4), so wait for a pause between attempts.
         for pool in state.all_pools().filter(|pool| pool.used && pool.copies > 1 && !state.has_running_barrier(pool.id))
         {
             let changed = state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default();

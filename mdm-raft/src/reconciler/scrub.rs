@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// The minimum interval between log entries about one device's faults. The counters are cumulative.
+/// The minimum interval between Raft log entries about one device's faults. The counters are cumulative.
 const FAULT_LOG_INTERVAL_MS: u64 = 60_000;
 
 /// Returns the scrub and disk fault commands to propose now.
@@ -57,8 +57,8 @@ fn scrub_command(
         let due = pool.used && interval_ms > 0 && now.get().saturating_sub(last) >= interval_ms;
         return due.then(|| Body::StartScrub(proto::StartScrub { pool: pool.name.clone() }));
     };
-    // A finished device may since have become primary of a PG that is not yet scrubbed. So accept "done" only from a
-    // heartbeat that reflects the newest PG configurations.
+    // A device that finished its scrub may since have become primary of a PG that is not yet scrubbed. So accept "done"
+    // only from a heartbeat that reflects the newest PG configurations.
     let newest = state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default();
     let mut found = proto::ScrubFound::default();
     let mut devices = state.all_devices().filter(|device| device.pool == Some(pool.id) && device.alive).peekable();

@@ -2,23 +2,23 @@
 //!
 //! They are part of the meaning of commands, so changing one requires a new `COMMAND_VERSION`.
 
-/// Protection domains.
+/// Maximum number of protection domains.
 pub const MAX_DOMAINS: usize = 1_024;
-/// Pools.
+/// Maximum number of pools.
 pub const MAX_POOLS: usize = 4_096;
 /// Fault sets: one for each SDS at most.
 pub const MAX_FAULT_SETS: usize = 2_048;
-/// SDSs.
+/// Maximum number of servers (SDSs).
 pub const MAX_SDS: usize = 2_048;
-/// Devices, eight per SDS.
+/// Maximum number of devices in the cluster: eight per SDS on average.
 pub const MAX_DEVICES: usize = 16_384;
-/// SDCs.
+/// Maximum number of clients (SDCs).
 pub const MAX_SDCS: usize = 8_192;
-/// Registered MDMs and consoles.
+/// Maximum number of registered MDMs and web consoles.
 pub const MAX_NODES: usize = 1_024;
 /// MDM ids ever used; each replaced MDM adds one.
 pub const MAX_MDM_IDS: usize = 4_096;
-/// Volumes.
+/// Maximum number of volumes.
 pub const MAX_VOLUMES: usize = 524_288;
 /// Snapshots of one volume: PowerFlex's documented limit.
 pub const MAX_SNAPSHOTS_PER_VOLUME: usize = 126;
@@ -34,13 +34,13 @@ pub const MAX_POLICY_LEVELS: usize = 6;
 pub const MAX_BARRIERS: usize = 256;
 /// Bytes of a snapshot's full name. `a@b@c` is a snapshot of a writable snapshot.
 pub const MAX_SNAPSHOT_NAME_BYTES: usize = 255;
-/// The longest protection that one command can give a snapshot: ten years. A protection cannot be shortened.
+/// The longest deletion protection that one command can give a snapshot: ten years. A protection cannot be shortened.
 pub const MAX_PROTECTED_MS: u64 = 3_653 * 86_400_000;
 /// Finished rebuild, drain and rebalance jobs kept per pool, so that a flapping disk cannot evict other pools' history.
 pub const MAX_JOBS_KEPT: usize = 8;
 /// Bytes kept of the reason for a rebuild.
 pub const MAX_JOB_REASON_BYTES: usize = 256;
-/// Mappings of one volume: every watcher gets them all with each change.
+/// Mappings of one volume: every watcher of the cluster map gets them all with each change.
 pub const MAX_MAPPINGS_PER_VOLUME: usize = 1_024;
 /// Bytes of a volume: 1 PiB.
 pub const MAX_VOLUME_BYTES: u64 = 1 << 50;
@@ -50,9 +50,9 @@ pub const MAX_PGS_PER_POOL: u32 = 4_096;
 pub const MAX_MOVES: usize = 512;
 /// Replicas per placement group.
 pub const MAX_COPIES: u32 = 4;
-/// Bytes of a name.
+/// Maximum length of an object's name.
 pub const MAX_NAME_BYTES: usize = 63;
-/// Labels of one object. They are notes, and every MDM holds them in memory.
+/// Maximum number of user-defined labels on one object. Every MDM holds them in memory.
 pub const MAX_LABELS: usize = 16;
 /// Bytes of a label's value.
 pub const MAX_LABEL_BYTES: usize = 255;
@@ -60,7 +60,8 @@ pub const MAX_LABEL_BYTES: usize = 255;
 pub const MAX_TEXT_BYTES: usize = 1_024;
 /// Devices one registration may list.
 pub const MAX_DEVICES_PER_SDS: usize = 64;
-/// Proposals, volumes or token uses in one command, so that one apply stays short.
+/// Maximum number of PG configuration proposals, volumes or IO token usage reports in one command, so that one apply
+/// stays short.
 pub const MAX_BATCH: usize = 16_384;
 /// Unreachable servers that one client may report; further ones are omitted.
 pub const MAX_UNREACHABLE: usize = 64;
@@ -68,61 +69,63 @@ pub const MAX_UNREACHABLE: usize = 64;
 pub const MAX_WAITING_VOLUMES: usize = 64;
 /// Per-IO tokens issued by one command. Each leaves a record, and the result is kept for retries.
 pub const MAX_PLANS: usize = 512;
-/// Failure detection verdicts per command; enough for all SDSs of a typical pool. Each adds text to the event.
+/// Failure detection verdicts per command; enough for all SDSs of a typical pool. Each adds text to the audit event.
 pub const MAX_VERDICTS: usize = 512;
 
 /// Volumes are thin: their sizes may add up to this many times what the pool can hold (its devices' bytes divided by
 /// the copies). Five is what PowerFlex allows at most; beyond it a pool can fill up faster than anyone can react.
 pub const OVERCOMMIT_RATIO: u64 = 5;
 
-/// PGs in one device report after a restore (S19), at about 100 bytes each.
+/// PGs in one device report after a restore from backup (S19), at about 100 bytes each.
 pub const MAX_REPORTED_PGS: usize = 1_024;
 /// Volumes in one report of a device after a restore: three bytes each, as a rule.
 pub const MAX_REPORTED_VOLUMES: usize = 16_384;
 /// PGs that devices report after a restore but the backup lacks, because their pools were created later.
 pub const MAX_UNKNOWN_PGS: usize = 65_536;
-/// Parts of a server's catalog, of 512 KiB each: twice the map of a cluster with the most volumes.
+/// Maximum number of 512 KiB parts in which a server uploads its stored cluster map after a restore: twice the map of a
+/// cluster with the most volumes.
 pub const MAX_CATALOG_PARTS: usize = 512;
 
-/// Sessions open at once.
+/// Maximum number of open exactly-once sessions of API clients.
 pub const MAX_SESSIONS: usize = 65_536;
-/// Outcomes kept above a client's low-water mark (S17); one of 4 KiB or more counts as several. Further requests are
-/// refused until the client advances the mark.
+/// Maximum number of command outcomes stored for a client's retries until it acknowledges them (S17); one of 4 KiB or
+/// more counts as several. Beyond it, requests are refused until the client acknowledges some.
 pub const MAX_OUTCOMES_PER_SESSION: u32 = 1_024;
-/// An idle session expires after this long: longer than any retry deadline, yet short enough that one CLI call per
-/// second keeps only a few thousand open.
+/// An idle exactly-once session expires after this long: longer than any retry deadline, yet short enough that one CLI
+/// call per second keeps only a few thousand open.
 pub const SESSION_IDLE_MS: u64 = 3_600_000;
 
 /// The lifetime of an IO token (S21).
 pub const TOKEN_LIFETIME_MS: u64 = 60_000;
-/// The time after a revocation by which no earlier token is valid anywhere (S20). On an SDS without contact to an MDM
-/// the bound is 68.5 s of real time, as proven in the SDS's `admission::freshness`; the rest covers clock drift (34 ms
-/// at 500 ppm).
+/// The time after a revocation by which no earlier IO token is valid anywhere (S20). On an SDS without contact to an
+/// MDM the bound is 68.5 s of real time, as proven in the SDS's `token_freshness` module; the rest covers clock
+/// drift (34 ms at 500 ppm).
 pub const REVOKED_WITHIN_MS: u64 = 68_500 + 1_500;
-/// How long an expired token stays in `io_tokens` for the audit.
+/// How long an expired IO token stays in `io_tokens` for the audit.
 pub const TOKEN_RETENTION_MS: u64 = 600_000;
-/// Rows of `io_tokens`; beyond it the oldest go first, even before their retention ends.
+/// Maximum number of IO token records; beyond it the oldest are dropped, even before their retention ends.
 pub const MAX_TOKENS: usize = 262_144;
-/// Distinct senders of refused tokens that are tracked, so that forged identities cannot grow the table without bound.
+/// Distinct senders of rejected IO tokens that are tracked, so that forged identities cannot grow the table without
+/// bound.
 pub const MAX_BAD_SOURCES: usize = 4_096;
-/// A sender of refused tokens may be evicted after this long without one: a day.
+/// A sender of rejected IO tokens may be dropped from the table after this long without one: a day.
 pub const BAD_SOURCE_RETENTION_MS: u64 = 24 * 3_600_000;
-/// The minimum interval between events about one sender of refused tokens.
+/// The minimum interval between audit events about one sender of rejected IO tokens.
 pub const BAD_SOURCE_EVENT_INTERVAL_MS: u64 = 60_000;
-/// Events kept: days of a busy cluster, some twenty megabytes.
+/// Audit events kept: days of a busy cluster, some twenty megabytes.
 pub const MAX_EVENTS: usize = 65_536;
-/// Samples of heartbeats kept: an hour of one a minute, each with all components.
+/// Samples of heartbeat statistics kept: an hour at one per minute, each covering all components.
 pub const MAX_HEARTBEAT_SAMPLES: usize = 60;
 /// Samples of cluster-wide totals kept: a day at one per minute.
 pub const MAX_METRIC_SAMPLES: usize = 1_440;
-/// Metrics of one sample.
+/// Maximum number of values in one sample of cluster-wide metrics.
 pub const MAX_METRICS_PER_SAMPLE: usize = 128;
 /// The maximum registration count of a component. An SDC packs the count into the bits above its other counters.
 pub const MAX_REGISTRATIONS: u64 = 1 << 20;
 /// Registrations remembered per component.
 pub const MAX_REGISTRATIONS_KEPT: usize = 16;
 
-/// Users.
+/// Maximum number of user accounts.
 pub const MAX_USERS: usize = 1_024;
 /// Logins, API keys and login codes in total.
 pub const MAX_CREDENTIALS: usize = 16_384;
@@ -139,7 +142,7 @@ pub const MAX_CROSS_SIGNED_BYTES: usize = 8 << 10;
 pub const CA_OVERLAP_MS: u64 = 2 * 3_600_000;
 /// Logins per user; enough for a browser and a shell on each machine. A further login ends the oldest.
 pub const MAX_LOGINS_PER_USER: usize = 32;
-/// The lifetime of an access token.
+/// The lifetime of a login's access token for the API.
 pub const ACCESS_TOKEN_MS: u64 = 15 * 60_000;
 /// The idle timeout of a login: a working day.
 pub const LOGIN_IDLE_MS: u64 = 12 * 3_600_000;
@@ -147,7 +150,7 @@ pub const LOGIN_IDLE_MS: u64 = 12 * 3_600_000;
 pub const LOGIN_LIFETIME_MS: u64 = 30 * 24 * 3_600_000;
 /// The lifetime of the code in a login link.
 pub const LOGIN_CODE_MS: u64 = 10 * 60_000;
-/// Distinct refused callers in one event.
+/// Maximum number of distinct denied API callers in one audit event.
 pub const MAX_REFUSED_CALLERS: usize = 64;
 /// Bytes of a volume's wrapped key: 92 today.
 pub const MAX_WRAPPED_KEY_BYTES: usize = 256;

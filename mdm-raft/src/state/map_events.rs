@@ -10,12 +10,12 @@ use super::{
     rows::cluster::ConfigRow,
 };
 
-/// One change of the map.
+/// One change of the cluster map, as sent to watchers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MapEvent {
     /// The revision of the change. A watcher applies all changes of one revision together.
     pub revision: Revision,
-    /// What changed.
+    /// The object that changed or was removed.
     pub change: MapChange,
 }
 
@@ -40,9 +40,10 @@ pub enum MapChange {
     Volume(Volume, Vec<Mapping>, Option<OpenBarrier>),
     /// An object was removed. Removing a pool also removes its placement groups.
     Removed(ObjectRef),
-    /// A recovery is over (S19).
+    /// The recovery after a restore from backup has ended (S19).
     RecoveryEnded,
-    /// A catalog changed which volume ids count as deleted, which only a full map can convey (S19).
+    /// After a restore, a server's stored cluster map was adopted. That changes which volume ids count as deleted,
+    /// which only a full map can convey (S19).
     CatalogAdopted,
 }
 
@@ -81,8 +82,8 @@ impl State {
         table!(devices, Device);
         table!(sdcs, Sdc);
         table!(trees, Tree);
-        // Skip placement groups that were only activated (S11): clients do not need that, and the primary learns it
-        // from the answer to its request.
+        // Skip placement groups whose configuration was only activated (S11): clients do not need that, and the primary
+        // learns it from the answer to its request.
         let pgs = self.pgs.changes().filter(|(_, before, now)| {
             before
                 .zip(*now)
@@ -119,7 +120,7 @@ impl State {
         changes
     }
 
-    /// Returns whether the current command adopted a catalog.
+    /// Returns whether the current command adopted a server's catalog (its stored cluster map) after a restore.
     pub(super) fn has_adopted_catalog(&self) -> bool {
         self.config.changes().any(|(_, before, now)| match (before, now) {
             (Some(ConfigRow::Cluster(before)), Some(ConfigRow::Cluster(now))) => {

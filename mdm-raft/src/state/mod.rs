@@ -1,14 +1,15 @@
 //! The replicated state and what commands do to it: pure, no clock, no randomness, no I/O.
 //!
-//! Reading order: `model` (domain types), `table` and `rows` (storage format), `tracked` (a table that records its
-//! changes), `apply` (commands), `check` (invariants), `query`, `why` and `event` (read access), `lineage` (leadership
-//! history), `limits`, `restore` and `recovery` (restoring from a backup).
+//! Reading order: `model` (domain types), `table` and `rows` (storage format), `tracked_table` (a table that records
+//! its changes), `apply` (commands), `check` (invariants), `query`, `why` and `map_events` (read access), `limits`, and
+//! `recovery` (restoring from a backup, and the leadership history). `auth`, `capacity`, `rebuild` and `snapshot` have
+//! the queries and derived state of their features.
 //!
 //! Invariants:
 //!
-//! - the same commands give the same state, rows and outcomes on every member;
+//! - the same commands give the same state, rows and outcomes on every MDM;
 //! - loading the rows written by all applies reproduces the state: only what `load` derives lives in memory alone;
-//! - a refused command changes nothing but its session.
+//! - a refused command changes nothing but its exactly-once session.
 
 mod apply;
 mod auth;
@@ -74,7 +75,7 @@ use crate::command::Outcome;
 /// The effects of applying one command.
 #[derive(Debug)]
 pub struct Applied {
-    /// The result for the proposer.
+    /// The result for the caller that proposed the command.
     pub outcome: Outcome,
     /// The row changes, which the store writes in one batch.
     pub rows: Vec<RowChange>,
@@ -90,7 +91,7 @@ pub struct LoadError {
     pub table: Table,
     /// The row's key.
     pub key: Vec<u8>,
-    /// The cause.
+    /// Why the row failed to decode.
     #[source]
     pub source: RowError,
 }
@@ -137,7 +138,7 @@ pub struct State {
     authorities: Tracked<TrustedCa>,
     authority_keys: Tracked<CaKey>,
     join_tokens: Tracked<JoinToken>,
-    /// Derived from the tables after each apply and at load.
+    /// Indexes from object names to ids, derived from the tables after each apply and at load.
     names: NameIndex,
     /// Per-pool totals, derived like `names`.
     totals: PoolTotals,
@@ -222,7 +223,7 @@ impl State {
         rows
     }
 
-    /// The last command applied.
+    /// Returns the Raft log position of the last command applied.
     pub fn position(&self) -> Position {
         match self.config.get(ConfigKey::Position) {
             Some(ConfigRow::Position(position)) => *position,
@@ -230,7 +231,7 @@ impl State {
         }
     }
 
-    /// Log index of the last command applied.
+    /// Raft log index of the last command applied.
     pub fn revision(&self) -> Revision {
         self.position().revision
     }
@@ -268,7 +269,7 @@ impl State {
         self.cluster().is_some_and(|cluster| cluster.recovering)
     }
 
-    /// Returns the store that each MDM id belongs to.
+    /// Returns the UUID of the data store that each MDM id belongs to.
     pub fn mdm_stores(&self) -> MdmStores {
         match self.config.get(ConfigKey::MdmStores) {
             Some(ConfigRow::MdmStores(stores)) => stores.clone(),
@@ -276,7 +277,8 @@ impl State {
         }
     }
 
-    /// Returns the last time that the mass-failure guard held back verdicts (S23), if ever.
+    /// Returns the last time that the mass-failure guard kept an MDM leader from declaring most servers down (S23), if
+    /// ever.
     pub fn eviction_hold(&self) -> Option<EvictionHold> {
         match self.config.get(ConfigKey::EvictionHold) {
             Some(ConfigRow::EvictionHold(hold)) => Some(*hold),
@@ -299,7 +301,7 @@ impl PartialEq for State {
     }
 }
 
-/// Counts only: the tables are large and hold secrets (I7).
+/// Prints row counts only: the tables are large and hold secrets (I7).
 impl std::fmt::Debug for State {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("State")

@@ -16,7 +16,7 @@ pub(super) struct NameIndex {
     pub(super) sdcs: BTreeMap<String, SdcId>,
     pub(super) volumes: BTreeMap<String, VolumeId>,
     pub(super) devices: BTreeMap<DeviceUuid, DeviceId>,
-    /// The volumes of each tree, except the one that shares the tree's id. Most trees have no others.
+    /// The volumes of each volume tree, except the one that shares the tree's id. Most trees have no others.
     pub(super) trees: BTreeSet<(VtreeId, VolumeId)>,
 }
 

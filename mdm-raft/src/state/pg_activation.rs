@@ -40,23 +40,25 @@ impl Pg {
         self.complete_replicas().iter().any(|member| member.device == device)
     }
 
-    /// Returns whether the primary may serve: the configuration is activated or needs no activation.
+    /// Returns whether the primary may serve: the PG's configuration is activated or needs no activation.
     pub fn is_activated(&self) -> bool {
         self.holders.is_empty()
     }
 
-    /// Returns the holders outside the in-sync set, which can still be chosen as primary.
+    /// Returns the replicas outside the in-sync set that still have all acknowledged writes, and so can still be chosen
+    /// as primary.
     pub fn fallback_replicas(&self) -> impl Iterator<Item = &Member> {
         self.holders.iter().filter(|member| self.config.member(member.device).is_none())
     }
 
-    /// Updates the holders after a configuration change. `before` lists the replicas that had all acknowledged writes.
+    /// After a configuration change, updates which replicas can become primary until the PG is activated. `before`
+    /// lists the replicas that had all acknowledged writes.
     pub(super) fn update_holders(&mut self, before: Vec<Member>) {
         let (in_sync, replicas) = (&self.config.in_sync, &self.replicas);
         self.holders = before;
         self.holders.retain(|holder| replicas.contains(&holder.device));
         for holder in &mut self.holders {
-            // S2: a restarted replica stays a holder under its new incarnation.
+            // A restarted replica keeps its durable writes, so it stays a fallback under its new incarnation (S2).
             if let Some(now) = in_sync.iter().find(|now| now.device == holder.device) {
                 holder.incarnation = holder.incarnation.max(now.incarnation);
             }
@@ -66,7 +68,8 @@ impl Pg {
         }
     }
 
-    /// Removes a replica that lacks committed writes from the holders, so that it cannot be chosen (S26).
+    /// Removes a replica that lacks committed writes from the PG's fallback replicas, so that it cannot become primary
+    /// (S26).
     pub(super) fn remove_holder(&mut self, device: DeviceId) {
         if self.holders.is_empty() {
             return;
@@ -77,14 +80,14 @@ impl Pg {
         }
     }
 
-    /// Marks the configuration as activated.
+    /// Marks the PG's configuration as activated: its primary may serve, and only in-sync replicas can succeed it.
     pub(super) fn activate(&mut self) {
         self.holders.clear();
         self.prune_lost_unflushed();
     }
 
-    /// Prunes `forgot` (S14). In-sync replicas of a served PG are the new baseline, and incomplete replicas are
-    /// irrelevant.
+    /// Prunes the set of replicas that lost unflushed writes (S14). In-sync replicas of a served PG are the new
+    /// baseline, and incomplete replicas are irrelevant.
     pub(super) fn prune_lost_unflushed(&mut self) {
         let mut forgot = std::mem::take(&mut self.lost_unflushed);
         forgot.retain(|device| match self.config.member(*device) {

@@ -100,7 +100,7 @@ impl State {
         volume, volume_by_name, all_volumes: Volume by VolumeId in volumes;
     }
 
-    /// Returns the row counts of the tables that have limits.
+    /// Returns the row counts of the tables that have size limits.
     pub fn row_counts(&self) -> RowCounts {
         RowCounts {
             domains: self.domains.len(),
@@ -223,7 +223,7 @@ impl State {
         self.heartbeats.get(revision)
     }
 
-    /// How often a component stopped being ACTIVE in the minute, hour and day before `now`.
+    /// How often a component went stale or down in the minute, hour and day before `now`.
     pub fn failure_counts(&self, component: Component, now: LogTime) -> [u32; 3] {
         self.health_of(component).map(|health| health.failures.counts(now)).unwrap_or_default()
     }
@@ -270,7 +270,7 @@ impl State {
         self.pgs.range(PgId { pool, index: PgIndex(0) }..=PgId { pool, index: PgIndex(u32::MAX) })
     }
 
-    /// Returns whether the member's device is alive and still in the same incarnation.
+    /// Returns whether a PG replica's device is alive and still in the same incarnation.
     pub fn is_alive(&self, member: &Member) -> bool {
         self.devices.get(member.device).is_some_and(|d| d.alive && d.incarnation == member.incarnation)
     }
@@ -347,33 +347,33 @@ impl State {
         usage
     }
 
-    /// The newest events after a revision, oldest first.
+    /// The retained audit events after a revision, oldest first.
     pub fn events_after(&self, revision: Revision) -> impl DoubleEndedIterator<Item = &Event> {
         self.events.range((Bound::Excluded(revision), Bound::Unbounded))
     }
 
-    /// The event of a command, if it is still kept.
+    /// The audit event of a command, if it is still kept.
     pub fn event(&self, revision: Revision) -> Option<&Event> {
         self.events.get(revision)
     }
 
-    /// A generation of the cluster secret.
+    /// A generation of the cluster secret that signs IO tokens.
     pub fn secret(&self, key: KeyId) -> Option<&Secret> {
         self.secrets.get(key).map(|row| &row.secret)
     }
 
-    /// Every generation of the cluster secret that may still verify.
+    /// Every generation of the cluster secret that may still verify IO tokens.
     pub fn all_secrets(&self) -> impl ExactSizeIterator<Item = (KeyId, &Secret)> {
         self.secrets.values().map(|row| (row.key, &row.secret))
     }
 
-    /// Returns the secret generation that verifies tokens but does not sign yet, if any.
+    /// Returns the secret generation that verifies IO tokens but does not sign yet, if any.
     pub fn next_key(&self) -> Option<KeyId> {
         let signing = self.cluster()?.newest_key;
         self.secrets.values().next_back().map(|row| row.key).filter(|newest| *newest > signing)
     }
 
-    /// Returns the retired secret generation, if any, and when the last token that it signed expires.
+    /// Returns the retired secret generation, if any, and when the last IO token that it signed expires.
     pub fn retiring_key(&self) -> Option<(KeyId, LogTime)> {
         self.secrets.values().find_map(|row| Some((row.key, row.last_expiry?)))
     }
@@ -383,30 +383,30 @@ impl State {
         self.sds.values().filter(|sds| sds.alive).filter_map(|sds| Some((sds, sds.registration.as_ref()?.process)))
     }
 
-    /// The record of a token.
+    /// The record of an issued IO token.
     pub fn token(&self, id: TokenId) -> Option<&IoToken> {
         self.tokens.get(id)
     }
 
-    /// Returns the senders of refused tokens, most recent first.
+    /// Returns the senders of rejected IO tokens, most recent first.
     pub fn bad_tokens_newest_first(&self) -> Vec<&RejectedTokens> {
         let mut rows: Vec<_> = self.bad_tokens.values().collect();
         rows.sort_by_key(|row| std::cmp::Reverse(row.last));
         rows
     }
 
-    /// Every recorded token, newest first.
+    /// Every recorded IO token, newest first.
     pub fn tokens_newest_first(&self) -> impl Iterator<Item = &IoToken> {
         self.tokens.values().rev()
     }
 
-    /// Returns the token hash chain and a copy of all records, oldest first, so that the slow verification can run
-    /// without the state's lock.
+    /// Returns the hash chain over IO tokens and a copy of all records, oldest first, so that the slow verification can
+    /// run without the state's lock.
     pub fn token_records(&self) -> (TokenChain, Vec<IoToken>) {
         (self.token_chain(), self.tokens.values().cloned().collect())
     }
 
-    /// Whether the token records still form the chain their links claim.
+    /// Whether the IO token records still form the hash chain their links claim.
     ///
     /// # Errors
     /// See [`TokenChain::verify`].

@@ -18,7 +18,7 @@ const MAX_LISTED_VOLUMES: usize = 8;
 
 impl State {
     /// Returns each client with each server that it cannot reach. Skips servers that are down, which is no network
-    /// problem, and clients that are not ACTIVE, whose reports are stale.
+    /// problem, and clients that are not active, whose reports are stale.
     pub fn unreachable_servers(&self) -> impl Iterator<Item = (&Sdc, &UnreachableServer)> {
         let active = self.sdcs.values().filter_map(move |sdc| {
             let health = self.health_of(Component { kind: Kind::Sdc, id: sdc.id.get() })?;
@@ -39,7 +39,8 @@ impl State {
         }
     }
 
-    /// Returns each client that has mapped volumes and is not ACTIVE, with descriptions of its volumes and its status.
+    /// Returns each client that has mapped volumes and is stale or down, with descriptions of its volumes and its
+    /// status.
     pub fn inactive_clients_with_volumes(&self) -> impl Iterator<Item = (&Sdc, String, String)> {
         let health = |id: SdcId| self.health_of(Component { kind: Kind::Sdc, id: id.get() });
         let silent = |id: &SdcId| health(*id).is_some_and(|health| health.status != Status::Active);

@@ -23,13 +23,13 @@ macro_rules! tables {
 }
 
 tables! {
-    /// Cluster identity, id counters, position, token chain; also `rows::properties`.
+    /// Cluster identity, id counters, Raft log position and IO token hash chain; also labels (`rows::properties`).
     Config = "config",
-    /// Generations of the cluster secret.
+    /// Generations of the cluster secret that signs IO tokens.
     Secrets = "secrets",
     /// Exactly-once sessions (S17).
     Sessions = "sessions",
-    /// First outcomes, per session and sequence.
+    /// The outcomes of commands, stored for retries by session and sequence number.
     SessionOutcomes = "session_outcomes",
     /// Protection domains.
     ProtectionDomains = "protection_domains",
@@ -59,15 +59,15 @@ tables! {
     Replicas = "replicas",
     /// Volumes.
     Volumes = "volumes",
-    /// Volume trees and snapshot barriers: see `rows::layers`.
+    /// Volume trees and snapshot barriers: see `rows::snapshot`.
     Snapshots = "snapshots",
     /// Rebuild, drain and rebalance jobs.
     RebuildJobs = "rebuild_jobs",
     /// Which SDC may use which volume.
     VolumeMappings = "volume_mappings",
-    /// Issued tokens and their use.
+    /// Issued IO tokens and their use.
     IoTokens = "io_tokens",
-    /// Counts of tokens that SDSs rejected, by source.
+    /// Counts of IO tokens that SDSs rejected, by source.
     BadTokens = "bad_tokens",
     /// The most recent audit events.
     Events = "events",
@@ -94,7 +94,7 @@ pub struct RowChange {
     pub table: Table,
     /// The key, big-endian so that the store sorts by id.
     pub key: Vec<u8>,
-    /// Format byte and protobuf.
+    /// The encoded row, a format byte followed by protobuf; `None` if the row was deleted.
     pub value: Option<Vec<u8>>,
 }
 

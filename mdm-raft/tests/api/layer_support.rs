@@ -9,7 +9,7 @@ use super::{
     testing::{fake_sds::FakeSds, mdm_cluster::Cluster},
 };
 
-/// Returns whether the server's layer support is recorded, by reading a backup.
+/// Returns whether the server's support for snapshot layers is recorded, by reading a backup.
 async fn has_layer_support(cluster: &Cluster, sds: &str) -> bool {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");

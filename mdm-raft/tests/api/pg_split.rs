@@ -81,7 +81,7 @@ async fn a_watcher_gets_the_pool_and_all_its_pgs_in_one_update() {
     cluster.stop().await;
 }
 
-/// A caller that splits in several steps waits for this count to reach zero.
+/// A caller that splits PGs in several steps waits for the count of lagging devices to reach zero.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_pool_counts_devices_that_have_not_applied_the_split() {
     let cluster = Cluster::start(1).await;

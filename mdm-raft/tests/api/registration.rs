@@ -100,7 +100,7 @@ async fn an_introduction_changes_nothing_and_a_registration_without_devices_does
     let unknown = register(&cluster, ComponentKind::Sds, "nobody", true).await.unwrap_err();
     assert_eq!(unknown.reason(), Some(Reason::NotFound));
 
-    // Unlike an introduction, a real registration changes the map.
+    // Unlike an introduction, which only looks up a component's id, a real registration changes the map.
     let registered = register(&cluster, ComponentKind::Sds, "s1", false).await.unwrap();
     assert_eq!(registered.registrations, 2);
     assert_ne!(map_of(&cluster, registered.revision).await, before, "it is there, without its devices");

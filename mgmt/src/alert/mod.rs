@@ -28,23 +28,23 @@ impl Severity {
     }
 }
 
-/// A fault found by a rule.
+/// A cluster fault found by an alert rule.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Finding {
     pub(crate) rule: Rule,
     /// The affected object, like `pool fast`. Rule and object together identify a finding.
     pub(crate) object: String,
     pub(crate) severity: Severity,
-    /// A sentence with the values in it, which may change while the alert is open.
+    /// The alert's message. It includes measured values, so it may change while the alert is open.
     pub(crate) text: String,
 }
 
-/// A finding with its history.
+/// An alert: a detected fault, and when it was raised, acknowledged and resolved.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Alert {
     pub(crate) id: u64,
     pub(crate) finding: Finding,
-    /// Wall clock of the console, like all times here.
+    /// When the alert was raised, by the console's wall clock, like the alert's other times.
     pub(crate) raised_at_ms: u64,
     /// The acknowledging user and the time.
     pub(crate) acknowledged: Option<(String, u64)>,

@@ -64,7 +64,8 @@ rules! {
     Reason = "cluster-reason",
 }
 
-/// Percent of a pool's capacity, for an MDM of release 0.3.0. Later ones report the stage.
+/// Pool usage, in percent, that raises a capacity warning. Used only with an MDM of release 0.3.0; later MDMs report
+/// the pool's fullness level themselves.
 const FULL_WARNING: u64 = 80;
 const FULL_CRITICAL: u64 = 90;
 /// Hysteresis: an open capacity alert resolves only this many percentage points below its threshold.
@@ -75,7 +76,7 @@ const HOUR_MS: u64 = 3_600_000;
 /// Lead time needed to get a certificate signed by an external CA.
 const CERTIFICATE_WARNING_MS: u64 = 21 * 24 * HOUR_MS;
 
-/// Evaluates all rules. `was_open` tells whether an alert is already open, for hysteresis.
+/// Evaluates all alert rules on one cluster poll. `was_open` tells whether an alert is already open, for hysteresis.
 pub(crate) fn findings(reading: &ClusterPoll, was_open: impl Fn(Rule, &str) -> bool) -> Vec<Finding> {
     let mut found: Vec<Finding> = Vec::new();
     found.extend(check_quorum(reading));
@@ -90,7 +91,7 @@ pub(crate) fn findings(reading: &ClusterPoll, was_open: impl Fn(Rule, &str) -> b
     found.extend(check_audit_log(reading));
     found.extend(check_schedules(reading));
     add_reasons(reading, &mut found);
-    // Added last: these are independent of other faults of the same object.
+    // Clock and certificate findings are added last, so that they do not hide other health reasons of the same object.
     found.extend(check_clocks(reading));
     found.extend(reading.certificates.known.iter().filter_map(|one| check_certificate(one, reading.taken_at_ms)));
     found
@@ -101,7 +102,8 @@ fn check_schedules(reading: &ClusterPoll) -> impl Iterator<Item = Finding> {
     reasons.map(|reason| finding(Rule::Schedule, &reason.object, Severity::Warning, &reason.why))
 }
 
-/// Detects clock skew by the reason's text. If that text changes, the alert falls back to [`Rule::Reason`].
+/// Detects clock skew by the text of the MDM's health reason. If that text changes, the alert falls back to
+/// [`Rule::Reason`].
 fn is_clock_skew(reason: &Reason) -> bool {
     reason.why.starts_with("its clock is ")
 }
@@ -123,7 +125,7 @@ fn check_certificate(one: &Certificate, now_ms: u64) -> Option<Finding> {
                  your own CA"
                 .to_owned(),
             _ => {
-                // Rounded to hours, so that the text does not change at each poll.
+                // Rounded to hours, so that the alert's text does not change at each poll.
                 let left = match left_ms / HOUR_MS {
                     0 => "less than an hour".to_owned(),
                     hours => duration(hours * HOUR_MS),
@@ -135,8 +137,8 @@ fn check_certificate(one: &Certificate, now_ms: u64) -> Option<Finding> {
     })
 }
 
-/// Adds the cluster's own health reasons. A rule's finding for the same object already covers the first reason; if
-/// there are more, such as remedies, they are all added.
+/// Turns the MDM's health reasons into alert findings. If an object already has a finding, that covers one reason; if
+/// the object has more reasons, such as remedies, they are all appended to the finding's text.
 fn add_reasons(reading: &ClusterPoll, found: &mut Vec<Finding>) {
     let planned = |object: &str| {
         let servers = reading.servers.iter().filter_map(|row| row.sds.as_ref());
@@ -191,7 +193,8 @@ fn check_server(row: &SdsRow) -> Option<Finding> {
     }
     let state = if sds.alive && row.status == "STALE" { "stale" } else { "down" };
     let why = row.component.as_ref().map(|component| component.why.as_str()).filter(|why| !why.is_empty());
-    // A server that is active but kept out of service has a `why` that does not describe a fault.
+    // If a server sends heartbeats but is kept out of service, the MDM's `why` text describes no fault, so it is not
+    // used as the alert's cause.
     let cause = why.filter(|_| row.status != "ACTIVE").unwrap_or("the MDM leader does not have it in service");
     let text = format!("server is {state}: {cause}; check its process, host and network");
     Some(finding(Rule::Server, format!("sds {}", sds.name), Severity::Warning, text))
@@ -276,13 +279,14 @@ fn check_scrub(row: &PoolRow) -> Option<Finding> {
 }
 
 fn check_rebuilds(reading: &ClusterPoll) -> impl Iterator<Item = Finding> {
-    // Drains and rebalances are requested by an operator and may legitimately wait.
+    // Only rebuilds can raise a "stuck" alert: drains and rebalances are requested by an operator and may legitimately
+    // wait.
     let rebuilds = reading.rebuilds.iter().filter(|job| job.kind == "rebuild" && job.state == "waiting");
     let stuck = rebuilds.filter(|rebuild| rebuild.state_ms > STUCK_MS);
     stuck.map(|rebuild| {
         let waits_for =
             if rebuild.waits_for.is_empty() { "an unknown cause".into() } else { rebuild.waits_for.join(", ") };
-        // Rounded to minutes, so that the text does not change at each poll.
+        // Rounded to minutes, so that the alert's text does not change at each poll.
         let waited = duration(rebuild.state_ms / 60_000 * 60_000);
         let text = format!("rebuild has been stuck for {waited}: {waits_for}");
         finding(Rule::Rebuild, format!("pool {}", rebuild.pool), Severity::Warning, text)

@@ -57,7 +57,7 @@ impl AlertTracker {
         self.open.contains_key(&(rule, object.to_owned()))
     }
 
-    /// Applies the complete findings of one poll and resolves every other alert.
+    /// Raises or updates an alert for each fault found in one cluster poll, and resolves every other open alert.
     pub(crate) fn apply_findings(&mut self, findings: Vec<Finding>, now_ms: u64) -> Vec<AlertChange> {
         let found: std::collections::BTreeSet<_> =
             findings.iter().map(|finding| (finding.rule, finding.object.clone())).collect();

@@ -26,7 +26,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Timeout for connecting and the TLS handshake.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_CONCURRENT_PROBES: usize = 16;
-/// Maximum number of ports probed; clients come last and are skipped first.
+/// Maximum number of ports probed for their TLS certificate; storage clients come last and are skipped first.
 const MAX_PORTS: usize = 2_048;
 
 /// A certificate's validity period, in milliseconds since 1970.
@@ -91,13 +91,13 @@ pub(crate) struct CertificateReader {
 }
 
 impl CertificateReader {
-    /// `name` is the console's, and `listen` its own port.
+    /// `name` is the console's name, and `listen` its own port, whose certificate is also monitored.
     pub(crate) fn new(name: &str, listen: &Endpoint, tls: &TlsContext) -> Self {
         let own_port = (format!("console {name}"), listen.wildcard_to_loopback());
         Self { own_port, tls: tls.clone(), last_scan: None, scan_task: None, latest: Certificates::default() }
     }
 
-    /// Returns the latest results, and starts a new scan if one is due.
+    /// Returns the latest certificate scan's results, and starts a new scan if one is due.
     pub(crate) async fn latest(&mut self, reading: &ClusterPoll) -> Certificates {
         if let Some(looking) = self.scan_task.take_if(|looking| looking.is_finished())
             && let Ok(looks) = looking.await
@@ -114,7 +114,7 @@ impl CertificateReader {
     }
 }
 
-/// One port of each process.
+/// Returns one port of each MDM, server and client, at which its TLS certificate is probed.
 fn ports(reading: &ClusterPoll) -> Vec<(String, Endpoint)> {
     let members = reading.status.members.iter();
     let members = members.map(|member| (format!("mdm {}", member.id), member.addresses.as_ref().map(|at| &at.api)));
@@ -147,7 +147,7 @@ async fn probe_port(endpoint: &Endpoint, tls: &TlsContext) -> ProbeResult {
         };
     }
     match greeted {
-        // The reply was not TLS.
+        // The probed port answered with something other than TLS.
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => ProbeResult::NoTls,
         Ok(_) | Err(_) => ProbeResult::NoResponse,
     }

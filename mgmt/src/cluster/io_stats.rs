@@ -17,7 +17,7 @@ const MAX_HISTOGRAMS: usize = 65_536;
 /// Number of busiest volumes shown on the overview.
 const BUSIEST_VOLUMES: usize = 8;
 
-/// One volume on one client.
+/// The IO rates of one volume on one client.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct VolumeIo {
     pub(crate) volume: String,
@@ -27,14 +27,14 @@ pub(crate) struct VolumeIo {
     pub(crate) bytes_per_second: f64,
 }
 
-/// Per second, over the last ten seconds.
+/// Requests and bytes per second, averaged over the last ten seconds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rate {
     pub(crate) requests: f64,
     pub(crate) bytes: f64,
 }
 
-/// Reads and writes, by the ids of volume and client.
+/// Read and write rates, by volume id and client id.
 pub(crate) type Traffic = Arc<HashMap<(u64, u32), [Rate; 2]>>;
 
 /// IO totals over all clients.
@@ -93,7 +93,8 @@ impl IoReader {
         io.busiest.retain(|volume| volume.bytes_per_second > 0.0);
         io.busiest.sort_by(|a, b| b.bytes_per_second.total_cmp(&a.bytes_per_second));
         io.busiest.truncate(BUSIEST_VOLUMES);
-        // A first histogram covers an unknown interval, so it only serves as a baseline.
+        // Latency histograms are cumulative. A volume's first one covers an unknown interval, so it only serves as the
+        // baseline for the next poll.
         let lately = volumes.filter_map(|(name, volume)| {
             let now =
                 merge_histograms(volume.latencies.iter().filter(|latency| latency.of != "flush").map(to_histogram));
@@ -123,7 +124,6 @@ fn to_histogram(latency: &Latency) -> Snapshot {
     Snapshot { sum_us: latency.sum_us, buckets }
 }
 
-/// Merges histograms.
 fn merge_histograms(parts: impl Iterator<Item = Snapshot>) -> Snapshot {
     let mut buckets: BTreeMap<u64, u64> = BTreeMap::new();
     let mut sum_us = 0_u64;

@@ -17,7 +17,7 @@ pub(super) struct ManagementPorts<const MAX: usize> {
     channels: HashMap<String, Channel>,
 }
 
-/// The results of one round of queries.
+/// The results of querying the management ports of all servers or all clients once.
 #[derive(Debug)]
 pub(super) struct QueryResults<T> {
     /// Each reply with its component's name.
@@ -48,7 +48,7 @@ impl<const MAX: usize> ManagementPorts<MAX> {
             });
         }
         let asked = asking.len();
-        // Drops channels to components that moved or are gone; the others reconnect.
+        // Clearing the cache drops the gRPC channels to components that moved or were removed; the others reconnect.
         if self.channels.len() > MAX {
             self.channels.clear();
         }

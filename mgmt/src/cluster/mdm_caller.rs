@@ -10,12 +10,12 @@ use pflex_common::{
 use pflex_proto::{auth::bearer::Bearer, status::Reason};
 use tonic::{Response, Status};
 
-/// Default deadline of an MDM call; the page then shows an error.
+/// Default deadline of an MDM call; after it, the console page shows an error.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Generous, because the cluster throttles logins after wrong passwords.
+/// Timeouts of a login call. Generous, because the cluster throttles logins after wrong passwords.
 const LOGIN_TIMEOUT: CallTimeouts =
     CallTimeouts { deadline: Duration::from_secs(60), attempt: Duration::from_secs(30) };
-/// Timeout for each member when any MDM may answer.
+/// Timeout for each MDM tried, in a read that any MDM may answer.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Maximum gRPC response size. Lists are not paginated; the cluster's limits bound them.
 pub(crate) const MAX_RESPONSE_BYTES: usize = 1 << 30;
@@ -28,13 +28,13 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// Calls as the console itself. On an MDM's host, under the same OS user, this has full rights without a key, so it
-    /// is never used for a user's requests.
+    /// Creates a caller that calls the MDM as the console itself. On an MDM's host, under the same OS user, it has full
+    /// rights without an API key, so it is never used for a user's requests.
     pub(crate) const fn for_console(mdm: MdmClient) -> Self {
         Self { mdm, timeouts: CallTimeouts::within(CALL_TIMEOUT) }
     }
 
-    /// Calls as the user who owns `token`.
+    /// Creates a caller that calls the MDM as the user who owns the login token or API key `token`.
     pub(crate) async fn for_user(mdm: MdmClient, token: &Bearer) -> Self {
         let viewer = Self { mdm, timeouts: CallTimeouts::within(CALL_TIMEOUT) };
         viewer.set_token(token).await;
@@ -62,12 +62,12 @@ impl Caller {
         Self { timeouts, ..self }
     }
 
-    /// Calls without a token, to log in or out.
+    /// Creates a caller that calls the MDM without credentials, to log in or out.
     pub(crate) const fn unauthenticated(mdm: MdmClient) -> Self {
         Self { mdm, timeouts: LOGIN_TIMEOUT }
     }
 
-    /// Sends a read-only call to the leader.
+    /// Sends a read-only call to the MDM leader.
     pub(crate) async fn read<T, F, Fut>(&self, call: F) -> Result<T, MdmError>
     where
         T: Send,
@@ -77,7 +77,7 @@ impl Caller {
         self.mdm.read(self.timeouts, call).await
     }
 
-    /// Sends a mutating call, which is executed exactly once.
+    /// Sends a mutating call to the MDM leader, which executes it exactly once despite retries.
     pub(crate) async fn write<T, F, Fut>(&self, call: F) -> Result<T, MdmError>
     where
         T: Send,
@@ -99,7 +99,7 @@ impl Caller {
             match tokio::time::timeout(MEMBER_TIMEOUT, call(connection)).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 Ok(Err(error)) => last = error,
-                Err(_) => last = Status::unavailable(format!("{endpoint} did not answer")),
+                Err(_) => last = Status::unavailable(format!("the MDM at {endpoint} did not answer")),
             }
         }
         Err(last)

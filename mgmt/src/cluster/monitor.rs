@@ -1,7 +1,8 @@
-//! Polls the cluster, maintains alerts and metric samples, and publishes the latest view.
+//! Polls the cluster, maintains alerts and metric samples, and publishes the latest view for the console's pages.
 //!
 //! One poll serves all users. It runs when the cluster map changes, and every two seconds because health can change
-//! without the map. The map watch provides only wake-ups and map-only data; everything else works without it.
+//! without the map. The subscription to the cluster map only triggers polls and supplies data that only the map has;
+//! everything else works without it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -37,27 +38,28 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Debounce delay: a burst of map changes causes one poll.
+/// Debounce delay: a burst of cluster map changes causes one poll.
 const DEBOUNCE: Duration = Duration::from_millis(300);
-/// Timeout of a whole poll; a slower leader is shown as unresponsive.
+/// Timeout of a whole cluster poll; a slower MDM leader is shown as unresponsive.
 const POLL_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// Deadline of each call within a poll.
+/// Deadline of each MDM call within a cluster poll.
 pub(crate) const POLL_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the cluster may be unresponsive before an alert; a Raft election takes less.
 const ALERT_AFTER_MS: u64 = 10_000;
 const AUDIT_PERIOD: Duration = Duration::from_secs(600);
-/// The value of [`Metric::Health`] when no leader answered.
+/// The value of [`Metric::Health`] when no MDM leader answered.
 const HEALTH_UNRESPONSIVE: f64 = 3.0;
-/// Capacity of the notification queue. On overflow the newest changes are dropped; the pages still show them.
+/// Capacity of the alert notification queue. On overflow the newest alert changes are not sent; the console's pages
+/// still show them.
 pub(crate) const MAX_QUEUED_NOTIFICATIONS: usize = 1_024;
 
-/// What the console shows now.
+/// The latest cluster state, statistics and alerts, from which the console renders its pages.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterView {
     /// The last successful poll; `None` before the first.
     pub(crate) reading: Option<Arc<ClusterPoll>>,
     pub(crate) read_at_ms: u64,
-    /// Since when polls have been failing, and why.
+    /// Since when cluster polls have been failing, and why.
     pub(crate) unresponsive: Option<(u64, String)>,
     pub(crate) stats: ComponentStats,
     pub(crate) alerts: Vec<Alert>,
@@ -71,8 +73,8 @@ impl ClusterView {
     }
 }
 
-/// Statistics from servers and clients. Collected apart from the poll, so that unresponsive ones do not delay health
-/// updates.
+/// Statistics from servers and clients. Collected separately from the MDM poll, so that an unresponsive server or
+/// client does not delay health updates.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ComponentStats {
     pub(crate) io: IoTotals,
@@ -287,7 +289,7 @@ impl Monitor {
     }
 }
 
-/// Formats a poll's error, without the "nothing was changed" of mutating calls.
+/// Formats a cluster poll's error, without the "nothing was changed" that errors of mutating calls end with.
 fn describe_poll_error(error: &MdmError) -> String {
     match error {
         MdmError::NoLeader { .. } if error.certificate_problem().is_some() => error.to_string(),

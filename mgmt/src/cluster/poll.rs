@@ -1,4 +1,4 @@
-//! One poll of the whole cluster, for the overview and the alert rules.
+//! One poll of the whole cluster's state, for the console's overview page and the alert rules.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use pflex_proto::pb::{
 use super::{Caller, Certificates, mdm_read};
 use crate::formatting;
 
-/// Events on the overview.
+/// Number of recent cluster events shown on the console's overview page.
 const RECENT_EVENTS: u32 = 12;
 
 /// The cluster's state as read from the MDM leader in one poll.
@@ -26,15 +26,15 @@ pub(crate) struct ClusterPoll {
     pub(crate) servers: Vec<SdsRow>,
     pub(crate) clients: Vec<SdcRow>,
     pub(crate) rebuilds: Vec<RebuildRow>,
-    /// Oldest first.
+    /// The most recent cluster events, oldest first.
     pub(crate) events: Vec<Event>,
     pub(crate) volumes: u64,
     /// Number of placement groups with only one in-sync replica, by pool id.
     pub(crate) single_replica_pgs: BTreeMap<u32, usize>,
-    /// The first token audit record that breaks the hash chain; 0 if the chain is intact.
+    /// The first record of the IO token audit log that breaks its hash chain; 0 if the chain is intact.
     pub(crate) audit_broken_at: u64,
     pub(crate) certificates: Certificates,
-    /// Wall clock of the console.
+    /// When the poll was taken, by the console's wall clock.
     pub(crate) taken_at_ms: u64,
 }
 
@@ -44,7 +44,8 @@ impl ClusterPoll {
         let all = ListRequest::default;
         let events = ListEventsRequest { limit: RECENT_EVENTS, ..Default::default() };
         let rebuilds = ListRebuildsRequest { unfinished: true, ..Default::default() };
-        // Status is read last, so that health is never older than the lists that explain it.
+        // The cluster status is read after these lists, so that the health shown is never older than the lists that
+        // explain it.
         let domains = mdm_read!(caller, AdminClient.list_domains(all()))?.domains;
         let fault_sets = mdm_read!(caller, TopologyClient.list_fault_sets(all()))?.fault_sets;
         let pools = mdm_read!(caller, AdminClient.list_pools(all()))?.pools;
@@ -79,7 +80,7 @@ impl ClusterPoll {
         }
     }
 
-    /// ok, degraded, critical.
+    /// Returns the cluster's health: `ok`, `degraded` or `critical`.
     pub(crate) fn health(&self) -> &str {
         &self.status.health
     }

@@ -28,7 +28,7 @@ pub(super) enum Code {
     NotMappedV4 = 4039,
 }
 
-/// A request that failed.
+/// The error response to a PowerFlex API request.
 #[derive(Clone, Debug)]
 pub(super) struct Error {
     status: StatusCode,
@@ -43,7 +43,7 @@ impl Error {
         Self { status, code: Code::Other, message: message.into(), reason: None }
     }
 
-    /// Builds a rejection. PowerFlex uses HTTP status 500 for all of them.
+    /// Builds the error for a refused request. PowerFlex uses HTTP status 500 for all refusals.
     pub(super) fn refused(message: impl Into<String>) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
     }
@@ -75,7 +75,7 @@ impl Error {
         Self { code, ..self }
     }
 
-    /// Sets `code` if the MDM refused for `reason`.
+    /// Sets the PowerFlex error `code` if the MDM rejected the request for `reason`.
     pub(super) fn code_for(self, reason: Reason, code: Code) -> Self {
         if self.reason == Some(reason) { self.with_code(code) } else { self }
     }
@@ -101,7 +101,7 @@ impl From<MdmError> for Error {
     fn from(error: MdmError) -> Self {
         let (message, reason) = (explain(&error), error.reason());
         let status = match reason {
-            // The MDM's message names a volume by id only if that id does not exist.
+            // The MDM's "not found" message begins with a volume id only if no volume has that id.
             Some(Reason::NotFound) if message.starts_with("volume id:") => return Self::not_found(Kind::Volume),
             Some(Reason::NotLoggedIn) => return Self::unauthorized(&message),
             Some(Reason::NotAllowed) => StatusCode::FORBIDDEN,

@@ -1,6 +1,6 @@
-//! Logins. PyPowerFlex logs in twice for each call, and the cluster needs tens of milliseconds to hash a password. So
-//! all logins of a user share one console session, and a password that the cluster has accepted is recognised without
-//! hashing it again.
+//! Logins to the PowerFlex gateway. PyPowerFlex logs in twice for each call, and the cluster needs tens of milliseconds
+//! to hash a password. So all logins of a user share one console session, and a password that the cluster has accepted
+//! is cached as a digest and recognized without hashing it again.
 //!
 //! The cache applies only while the cluster confirms the session, which a password change, role change or disabling
 //! ends, and only to addresses whose last attempt succeeded, so that guessing is always subject to login throttling.
@@ -33,7 +33,8 @@ use crate::{
     web::App,
 };
 
-/// Maximum cached users, and addresses per user. Overflow clears the cache, which costs each one password hash.
+/// Maximum users in the login cache, and addresses per user. Overflow clears the cache, so each user's password is
+/// hashed once more.
 const MAX_CACHED: usize = 1_024;
 
 pub(super) struct Logins {
@@ -43,7 +44,7 @@ pub(super) struct Logins {
     logged_out: Mutex<LoggedOut>,
 }
 
-/// A user's password that the cluster has accepted.
+/// A login cache entry: the digest of a password that the cluster has accepted, and the user's shared session.
 struct CachedLogin {
     digest: hmac::Tag,
     session: [u8; 32],
@@ -56,7 +57,7 @@ impl Logins {
         Self { key, accepted: Mutex::default(), logged_out: Mutex::default() }
     }
 
-    /// Returns a new token.
+    /// Checks the user's password and returns a new gateway login token.
     pub(super) async fn login(&self, app: &App, user: String, password: String, from: IpAddr) -> Result<String> {
         if user.is_empty() {
             return Err(Error::unauthorized("send a user and a password"));
@@ -70,18 +71,19 @@ impl Logins {
             }
         };
         let serial = Serial { expires_ms: formatting::now_ms() + LIFETIME_MS, nonce: rand::random() };
-        // The session's cookie was discarded, so no page ever shows its CSRF token, which is the signing key here.
+        // The session's CSRF token serves as the signing key. It stays secret: the session's cookie was discarded, so
+        // no console page ever shows it.
         Ok(Token { session: session.hash, serial }.sign(&session.csrf))
     }
 
-    /// Revokes this token. The user's other tokens stay valid.
+    /// Revokes this gateway login token. The user's other tokens stay valid.
     pub(super) async fn logout(&self, app: &App, token: &str) -> Result<()> {
         let (_, serial) = self.verify(app, token).await?;
         locked(&self.logged_out).add(serial, formatting::now_ms());
         Ok(())
     }
 
-    /// Authenticates a token and begins a request as its user.
+    /// Authenticates a gateway login token and begins a request as its user.
     pub(super) async fn authenticate(&self, app: &Arc<App>, token: &str) -> Result<RequestContext> {
         let (session, _) = self.verify(app, token).await?;
         let (caller, held) = caller(app, &session).await?;
@@ -105,7 +107,7 @@ impl Logins {
         if !equal_in_constant_time(token.sign(&session.csrf).as_bytes(), text.as_bytes()) {
             return Err(session_ended());
         }
-        // Only a genuine token counts as activity.
+        // Only a token with a valid signature resets the session's idle timeout.
         Ok((app.sessions.find_by_hash(token.session, true).await.ok_or_else(session_ended)?, token.serial))
     }
 
@@ -118,8 +120,8 @@ impl Logins {
         accepted.addresses.contains(&from).then_some(accepted.session)
     }
 
-    /// Returns the shared session of a user who has just authenticated. An existing session is reused: the cluster
-    /// keeps only 32 logins per user, so more hosts than that would evict one another.
+    /// Returns the console session shared by all gateway logins of a user who has just authenticated. An existing
+    /// session is reused: the cluster keeps only 32 sessions per user, so more hosts than that would evict one another.
     async fn shared_session(
         &self,
         app: &App,
@@ -149,7 +151,8 @@ impl Logins {
     }
 }
 
-/// Parses the user and secret from `Authorization`. The secret is a password at login and a token otherwise.
+/// Parses the user and secret from `Authorization`. The secret is a password at login and a gateway login token
+/// otherwise.
 pub(super) fn credentials(headers: &HeaderMap) -> Option<(String, String)> {
     let (scheme, value) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("Bearer") {
@@ -171,7 +174,7 @@ async fn open_session(app: &App, credentials: Credentials, from: IpAddr) -> Resu
     app.sessions.find(&cookie, true).await.ok_or_else(session_ended)
 }
 
-/// Returns the session with this hash if the cluster confirms that it is still valid.
+/// Returns the console session with this cookie hash if the cluster confirms that it is still valid.
 async fn confirmed_session(app: &App, hash: Option<[u8; 32]>) -> Result<Option<Arc<Session>>> {
     let Some(hash) = hash else { return Ok(None) };
     let Some(session) = app.sessions.find_by_hash(hash, true).await else { return Ok(None) };
@@ -183,10 +186,10 @@ async fn confirmed_session(app: &App, hash: Option<[u8; 32]>) -> Result<Option<A
     Ok((who.role() == session.role).then_some(session))
 }
 
-/// Returns a caller for the session's user, valid while the guard is held.
+/// Returns an MDM caller for the session's user. Its access token stays valid while the returned lock guard is held.
 async fn caller(app: &App, session: &Session) -> std::result::Result<(Caller, OwnedRwLockReadGuard<Tokens>), MdmError> {
-    // Persist the session without holding the guard: persisting takes the same lock, and would deadlock behind a
-    // request that waits to renew the token.
+    // Persist a renewed session without holding the read lock on its tokens: persisting takes the same lock, and would
+    // deadlock behind a request that waits for the write lock.
     let renewed = session.caller(false).await?.2;
     if renewed {
         app.sessions.persist(session).await;

@@ -42,16 +42,17 @@ use self::{
 use crate::web::{App, RemoteClient, TcpPeer, unknown_fields};
 pub(crate) use route::is_gateway_path;
 
-/// Enough for a group of 1,024 snapshots, or the ids of 10,000 volumes.
+/// Maximum request body size: enough for a group of 1,024 snapshots, or the ids of 10,000 volumes.
 const MAX_BODY_BYTES: usize = 256 << 10;
-/// Maximum requests in flight. Requests outlive their connections, so the connection limit does not bound them.
+/// Maximum gateway requests in flight. A request keeps running after its client disconnects, so the connection limit
+/// does not bound them.
 const MAX_REQUESTS: usize = 1_024;
 
-/// The gateway's in-memory state.
+/// The PowerFlex gateway's in-memory state.
 pub(crate) struct Gateway {
-    /// The version that `/api/version` reports.
+    /// The PowerFlex version that `/api/version` reports.
     version: String,
-    /// The id of the System, once it has been read.
+    /// The id of the PowerFlex System object (the cluster), cached after the first read.
     system_id: OnceCell<object_id::Id>,
     logins: login::Logins,
     revocations: revocations::Revocations,
@@ -70,7 +71,7 @@ impl Gateway {
     }
 }
 
-/// Answers a request for a path of [`is_gateway_path`].
+/// Serves a PowerFlex API request: one whose path satisfies [`is_gateway_path`].
 pub(crate) async fn serve(app: Arc<App>, client: RemoteClient, request: Request) -> Response {
     // Runs in its own task, so that a client disconnect cannot abort a multi-step change halfway.
     let answered = tokio::spawn(handle_request(app, client, request)).await;
@@ -89,7 +90,7 @@ async fn handle_request(app: Arc<App>, client: RemoteClient, request: Request) -
     let Gateway { version, logins, requests, .. } = &app.gateway;
     let _place = requests.try_acquire().map_err(|_| Error::unavailable("Too many requests at once; try again"))?;
     let route = Route::parse(&head.method, head.uri.path())?;
-    // goscaleio sends a body with some GETs; it is ignored.
+    // goscaleio, Dell's Go client, sends a body with some GETs; it is ignored.
     let params = if head.method.is_safe() { Params::default() } else { Params::parse(&body)? };
     let (user, secret) = login::credentials(&head.headers).unwrap_or_default();
     let admit = async || {

@@ -8,7 +8,8 @@ use super::{Error, Result};
 
 const PREFIX: &str = "b64.";
 
-/// Converts an API name to its cluster name. Snapshots taken by pflex itself are `VOLUME@NAME` in both.
+/// Converts an object name in the PowerFlex API to its name in pflex. Snapshots taken by pflex itself are `VOLUME@NAME`
+/// in both.
 pub(super) fn to_cluster_name(name: &str) -> Result<String> {
     let native = || (name.split('@').all(is_legal_name) && to_api_name(name) == name).then(|| name.to_owned());
     encoded(name).or_else(native).ok_or_else(|| {
@@ -20,7 +21,7 @@ pub(super) fn to_cluster_name(name: &str) -> Result<String> {
     })
 }
 
-/// Converts a cluster name to its API name.
+/// Converts an object name in pflex to its name in the PowerFlex API.
 pub(super) fn to_api_name(name: &str) -> String {
     let decoded = name.strip_prefix(PREFIX).map(|rest| rest.replace('-', "+").replace('_', "/").replace('.', "="));
     decoded.filter(|decoded| encoded(decoded).is_some()).unwrap_or_else(|| name.to_owned())

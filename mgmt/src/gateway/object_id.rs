@@ -14,7 +14,7 @@ use super::{Error, Result, error::Code};
 
 const NUMBER_BITS: u32 = 56;
 
-/// A type of object, spelt as in paths.
+/// A type of PowerFlex object, spelled as in URL paths.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Kind {
     System = 0xf0,
@@ -32,7 +32,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// The kinds that have instances under `/api`.
+    /// The PowerFlex object kinds whose instances can be listed under `/api`.
     const LISTED: [Self; 10] = [
         Self::System,
         Self::ProtectionDomain,
@@ -60,12 +60,12 @@ impl Kind {
         Id { kind: self, number: number.into() }
     }
 
-    /// Converts an MDM field in which 0 means none.
+    /// Converts an MDM object number to a PowerFlex id; `None` for 0, which means no object.
     pub(super) fn id_unless_zero(self, number: impl Into<u64>) -> Option<Id> {
         Some(self.id(number)).filter(|id| id.number != 0)
     }
 
-    /// Parses a client-supplied id, which must be of this kind.
+    /// Parses a client-supplied PowerFlex id, which must belong to an object of this kind.
     pub(super) fn parse(self, text: &str) -> Result<Id> {
         let raw = u64::from_str_radix(text, 16).ok().filter(|_| !text.starts_with('+'));
         let raw = raw.ok_or_else(|| {
@@ -85,7 +85,7 @@ impl Kind {
         }
     }
 
-    /// Returns the MDM's entity kind, which is used to address labels.
+    /// Returns the MDM's entity kind for this PowerFlex kind, which requests for an object's labels need.
     pub(super) const fn entity(self) -> EntityKind {
         match self {
             Self::ProtectionDomain => EntityKind::Domain,
@@ -107,7 +107,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// The id of one object.
+/// The PowerFlex id of one object.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Id {
     pub(super) kind: Kind,

@@ -1,5 +1,6 @@
-//! Request body parsing. Clients send numbers and booleans as strings or JSON values, and null or an empty string for
-//! an omitted field. Fields that no handler reads are ignored, and named in the reply.
+//! Parses PowerFlex API request bodies. Clients send numbers and booleans as strings or JSON values, and null or an
+//! empty string for an omitted field. Fields that no handler reads are ignored, and named in the response's `Warning`
+//! header.
 
 use std::{
     collections::BTreeSet,
@@ -14,11 +15,11 @@ use super::{
 };
 use crate::web::unknown_fields;
 
-/// A JSON object of a request.
+/// The JSON body of a PowerFlex API request, or an object nested in it.
 #[derive(Default, Debug)]
 pub(super) struct Params {
     fields: Map<String, Value>,
-    /// The keys that the handler has read so far.
+    /// The JSON keys that the request handler has read so far; the others are reported as ignored.
     read: Mutex<BTreeSet<String>>,
 }
 
@@ -87,7 +88,7 @@ impl Params {
         self.get::<String>(key)?.map(|text| kind.parse(&text)).transpose()
     }
 
-    /// Reads a name and converts it to its cluster name.
+    /// Reads an object name from the request and converts it from its PowerFlex form to its pflex form.
     pub(super) fn name(&self, key: &str) -> Result<Option<String>> {
         self.get::<String>(key)?.map(|text| name_encoding::to_cluster_name(&text)).transpose()
     }
@@ -99,7 +100,7 @@ impl Params {
         word.map(Some).ok_or_else(|| Error::refused(format!("In pflex {key} can only be {}", words.join(" or "))))
     }
 
-    /// Whether an access mode is `ReadOnly`. `NoAccess` is refused.
+    /// Reads a PowerFlex access mode and returns whether it is `ReadOnly`. `NoAccess` is refused.
     pub(super) fn read_only(&self, key: &str) -> Result<Option<bool>> {
         Ok(self.one_of(key, &["ReadOnly", "ReadWrite"])?.map(|mode| mode == "ReadOnly"))
     }

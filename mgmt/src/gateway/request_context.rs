@@ -23,24 +23,24 @@ use crate::{
     web::App,
 };
 
-/// Cinder times out after 30 s. One attempt may spend a second on an unresponsive MDM and another on an unresponsive
-/// server.
+/// Timeouts of the gateway's MDM calls. OpenStack Cinder gives up after 30 s. One attempt may spend a second on an
+/// unresponsive MDM and another on an unresponsive server.
 pub(super) const CALL_TIMEOUTS: CallTimeouts =
     CallTimeouts { deadline: Duration::from_secs(25), attempt: Duration::from_secs(4) };
 
 /// Label keys for PowerFlex attributes that clients set and compare but pflex does not use.
 pub(super) mod label {
-    /// A device's name.
+    /// The label that stores a device's PowerFlex name.
     pub(in crate::gateway) const NAME_LABEL: &str = "powerflex.name";
-    /// A pool's or device's media type.
+    /// The label that stores a pool's or device's PowerFlex media type.
     pub(in crate::gateway) const MEDIA_TYPE_LABEL: &str = "powerflex.media-type";
-    /// An SDS's comma-separated addresses, until its process registers.
+    /// The label that stores a server's comma-separated addresses, which are shown until its process registers.
     pub(in crate::gateway) const IPS_LABEL: &str = "powerflex.ips";
-    /// An SDS's port, until its process registers.
+    /// The label that stores a server's port, which is shown until its process registers.
     pub(in crate::gateway) const PORT_LABEL: &str = "powerflex.port";
-    /// On a clone that emulates a snapshot of a read-only snapshot: the source snapshot's number.
+    /// The label on a clone that emulates a snapshot of a read-only snapshot. It stores the source snapshot's number.
     pub(in crate::gateway) const ANCESTOR_LABEL: &str = "powerflex.ancestor";
-    /// Marks a schedule whose snapshots may be mapped read-write.
+    /// The label that marks a snapshot schedule whose snapshots may be mapped read-write.
     pub(in crate::gateway) const WRITABLE_LABEL: &str = "powerflex.writable";
 }
 
@@ -48,13 +48,13 @@ pub(super) struct RequestContext {
     pub(super) app: Arc<App>,
     pub(super) caller: Caller,
     pub(super) role: UserRole,
-    /// Text for the `Warning` header of the response to a change.
+    /// Text for the HTTP `Warning` header of the response to a mutating request.
     pub(super) warning: std::sync::OnceLock<Option<String>>,
-    /// Keeps the session from replacing the token that `caller` sends.
+    /// A read lock that keeps the session from renewing, and so invalidating, the access token that `caller` sends.
     pub(super) _token: OwnedRwLockReadGuard<Tokens>,
 }
 
-/// Labels and access limits of the objects of one kind, by their numbers.
+/// The labels and read-only access limits of all objects of one kind, by MDM object number.
 #[derive(Default)]
 pub(super) struct Properties(HashMap<u64, pb::PropertiesRow>);
 
@@ -114,7 +114,7 @@ impl RequestContext {
         Ok(rows.into_iter().map(|row| (row.key, row.value)).collect())
     }
 
-    /// Reads the properties of all objects of a kind, or of `only`.
+    /// Reads the labels and access limits of all objects of a kind, or only of the object `only`.
     pub(super) async fn properties(&self, kind: Kind, only: Option<Id>) -> Result<Properties> {
         let name = only.map(Id::reference).unwrap_or_default();
         let request = pb::ListPropertiesRequest { stale: false, kind: kind.entity().into(), name };
@@ -133,7 +133,7 @@ impl RequestContext {
         Ok(())
     }
 
-    /// Returns the System's id, which is the first half of the cluster id.
+    /// Returns the id of the PowerFlex System object, which is the first half of the cluster id.
     pub(super) async fn system_id(&self) -> Result<Id> {
         let read = || async {
             let first = self.status().await?.cluster_id.first_chunk().copied().map(u64::from_be_bytes);

@@ -24,9 +24,9 @@ use super::{
 };
 use crate::cluster::{Caller, mdm_read};
 
-/// Maximum pending revocations. Each has a task that polls the leader about once a second.
+/// Maximum pending revocations of volume mappings. Each has a task that polls the MDM leader about once a second.
 const MAX_PENDING: usize = 4_096;
-/// The longest time that a token stays usable after its revocation.
+/// The longest time that an IO token stays usable after its mapping is revoked.
 const MAX_REVOCATION_TIME: Duration = Duration::from_secs(70);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -36,14 +36,15 @@ type Table = BTreeMap<(Id, Id), (Mapping, watch::Sender<()>)>;
 #[derive(Clone, Default)]
 pub(super) struct Revocations(Arc<Mutex<Table>>);
 
-/// A guard that removes its table entry when dropped.
+/// A guard for one mapping's revocation; dropping it removes the mapping from the table of pending revocations.
 pub(super) struct PendingRevocation {
     all: Revocations,
     key: (Id, Id),
 }
 
 impl Revocations {
-    /// Registers a revocation. Call it before the MDM request, so that the mapping stays listed throughout.
+    /// Registers the revocation of a mapping. Call it before the MDM request, so that the PowerFlex API lists the
+    /// mapping without a gap until the revocation completes.
     pub(super) fn begin(&self, volume: Id, mapping: Mapping) -> Result<PendingRevocation> {
         let (key, mut table) = ((volume, Kind::Sdc.id(mapping.sdc_id)), self.table());
         if table.len() >= MAX_PENDING || table.contains_key(&key) {
@@ -53,12 +54,13 @@ impl Revocations {
         Ok(PendingRevocation { all: self.clone(), key })
     }
 
-    /// The old mappings of a volume that may still be in force.
+    /// Returns the volume's removed or changed mappings for which a storage server may still accept IO.
     pub(super) fn pending_mappings(&self, volume: Id) -> Vec<Mapping> {
         self.table().range(keys_of(volume)).map(|(_, (mapping, _))| *mapping).collect()
     }
 
-    /// Waits for the volume's current revocations to complete, giving up before the client's own timeout.
+    /// Waits until the volume's old mappings are revoked on all servers, giving up before the HTTP client's own
+    /// timeout.
     pub(super) async fn wait(&self, volume: Id) -> Result<()> {
         let ends: Vec<_> = self.table().range(keys_of(volume)).map(|(_, (_, end))| end.subscribe()).collect();
         let over = async {
@@ -80,11 +82,13 @@ impl Revocations {
 }
 
 impl PendingRevocation {
-    /// Keeps the entry until every server has confirmed the change, or the last old token has expired.
+    /// Keeps the revocation pending until every storage server has confirmed it, or the old mapping's last IO token has
+    /// expired.
     pub(super) fn track(self, console: Caller, outcome: std::result::Result<&MappingReply, &MdmError>) {
         let left = match outcome {
             Ok(reply) => Duration::from_millis(reply.pending_until_log_ms.saturating_sub(reply.log_time_ms)),
-            // The change may have been applied; a repeated call would then find no mapping and not wait.
+            // The mapping change may have been applied, so assume the longest revocation. Otherwise a repeated call
+            // would find no mapping and return without waiting.
             Err(MdmError::Unknown { .. }) => MAX_REVOCATION_TIME,
             Err(MdmError::Refused(_) | MdmError::NoLeader { .. }) => Duration::ZERO,
         };
@@ -99,7 +103,7 @@ impl PendingRevocation {
             match mdm_read!(console, PropertiesClient.await_revocation(request)) {
                 Ok(reply) if reply.waiting_for.is_empty() => return,
                 Ok(reply) => request.revision = reply.revision,
-                Err(error) => tracing::debug!("a revocation is not confirmed yet: {error}"),
+                Err(error) => tracing::debug!("the revocation of a mapping is not confirmed yet: {error}"),
             }
             sleep(RETRY_DELAY).await;
         }

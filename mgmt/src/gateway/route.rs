@@ -24,7 +24,7 @@ pub(super) enum Route {
     Change(Change),
 }
 
-/// A read-only request.
+/// A read-only PowerFlex API request.
 #[derive(Debug, PartialEq)]
 pub(super) enum Query {
     List(Kind),
@@ -42,15 +42,16 @@ pub(super) enum Query {
     SystemLimits,
 }
 
-/// A mutating request, which requires the operator role.
+/// A mutating PowerFlex API request, which requires the operator role.
 #[derive(Debug, PartialEq)]
 pub(super) enum Change {
     Create(Kind),
-    /// An action on an object, or on the System if there is no id.
+    /// A PowerFlex action on an object, or on the System (the cluster) if there is no id.
     Action(Option<Id>, String),
 }
 
-/// `/api/v1` is the console's own API; `/api/V1` is that of PowerFlex Manager.
+/// Whether the PowerFlex gateway serves this path. Case matters: `/api/v1` is the console's own API, and `/api/V1` that
+/// of PowerFlex Manager.
 pub(crate) fn is_gateway_path(path: &str) -> bool {
     let first = path.split('/').nth(1).unwrap_or_default();
     matches!(first, "api" | "Api" | "rest" | "dtapi") && !path.starts_with("/api/v1/")
@@ -86,7 +87,8 @@ fn parse_get(parts: &[&str]) -> Result<Option<Query>> {
         }
         ["types", word, "instances"] => Query::List(kind(word)?),
         ["types", word, "instances", key] => match (kind(word)?, key.split_once("::")) {
-            // os-brick encodes names twice. No name has a percent sign, so decoding twice is always right.
+            // OpenStack's os-brick percent-encodes names twice. No name has a percent sign, so decoding twice is always
+            // right.
             (kind, Some(("getByName", name))) => Query::IdByName(kind, decoded(name)),
             (Kind::Sdc, Some(("getByIp", ip))) => Query::SdcByIp(ip.to_owned()),
             _ => return Ok(None),
@@ -127,7 +129,7 @@ fn kind(word: &str) -> Result<Kind> {
         .ok_or_else(|| Error::new(StatusCode::NOT_FOUND, format!("There is no type {}", quoted(word))))
 }
 
-/// Parses `Type::ID`.
+/// Parses a URL path segment of the form `Type::ID` into an object id.
 fn instance(text: &str) -> Result<Id> {
     let (word, id) = text.split_once("::").unwrap_or((text, ""));
     kind(word)?.parse(id)

@@ -1,4 +1,5 @@
-//! Gateway tokens. Clients create one per call and rarely log out, so tokens are signed rather than stored.
+//! Login tokens of the PowerFlex gateway. Clients create one per call and rarely log out, so tokens are signed rather
+//! than stored.
 //!
 //! A token is base64 of: a version byte, the hash of a console session (32 bytes), the expiry in milliseconds since
 //! 1970 and a nonce (8 bytes each), and an HMAC of these keyed by a session secret. It never outlives its session.
@@ -10,17 +11,17 @@ use ring::hmac;
 
 pub(super) const LIFETIME_MS: u64 = 3_600_000;
 const VERSION: u8 = 1;
-/// Holds one hour of 290 logouts per second, in about 30 MiB.
+/// Maximum logged-out login tokens remembered: one token lifetime (an hour) at 290 logouts per second, in about 30 MiB.
 const MAX_LOGGED_OUT: usize = 1 << 20;
 
-/// Uniquely identifies a token. Ordered by expiry.
+/// Uniquely identifies a gateway login token. Ordered by expiry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(super) struct Serial {
     pub(super) expires_ms: u64,
     pub(super) nonce: u64,
 }
 
-/// A token's claims.
+/// The signed content of a gateway login token.
 pub(super) struct Token {
     pub(super) session: [u8; 32],
     pub(super) serial: Serial,
@@ -35,7 +36,8 @@ impl Token {
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
-    /// Parses a token without verifying it. The token is genuine only if signing the claims reproduces `text`.
+    /// Parses a gateway login token without verifying it. It is genuine only if signing the parsed content reproduces
+    /// `text`.
     pub(super) fn parse_unverified(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (session, rest) = bytes.strip_prefix(&[VERSION])?.split_first_chunk()?;
@@ -45,12 +47,12 @@ impl Token {
     }
 }
 
-/// Tokens that were logged out and have not expired yet.
+/// Gateway login tokens that were logged out and have not expired yet.
 #[derive(Default)]
 pub(super) struct LoggedOut<const MAX: usize = MAX_LOGGED_OUT> {
     serials: BTreeSet<Serial>,
-    /// Every token up to this serial is revoked. When the set is full, the oldest tokens expire early rather than
-    /// become valid again.
+    /// Every login token up to this serial counts as revoked. It rises when the set of logged-out tokens overflows, so
+    /// that old tokens expire early rather than evicted ones becoming valid again.
     floor: Serial,
 }
 

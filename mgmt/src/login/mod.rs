@@ -1,5 +1,6 @@
-//! Authentication: console sessions on top of cluster sessions. The cluster checks passwords, codes and roles; the
-//! console keeps the cluster's tokens behind a random cookie, and renews them while the session is used.
+//! Authentication: console sessions on top of cluster sessions. The cluster checks passwords, one-time login codes and
+//! roles; the console keeps the cluster's login tokens behind a random cookie, and renews them while the session is
+//! used.
 
 mod request_auth;
 mod session;

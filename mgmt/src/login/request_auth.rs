@@ -1,4 +1,4 @@
-//! Authenticates requests: browsers by cookie, API clients by a cluster token in `Authorization`.
+//! Authenticates console requests: browsers by cookie, API clients by a login token or API key in `Authorization`.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::{
     web::{App, TcpPeer, api::error_response},
 };
 
-/// Header that marks a page's automatic refresh, which does not count as user activity.
+/// HTTP header that marks a page's automatic refresh, which does not reset the session's idle timeout.
 const LIVE_HEADER: &str = "x-pflex-live";
 
 /// The authenticated user of one request.
@@ -26,7 +26,7 @@ pub(crate) struct Viewer {
     pub(crate) caller: Caller,
     /// `None` for an API client, which needs no CSRF protection.
     pub(crate) session: Option<Arc<Session>>,
-    /// Set for an automatic refresh, which must not consume one-time notices.
+    /// Set for a page's automatic refresh, which must not consume the one-time notice with the last action's result.
     pub(crate) is_live: bool,
     _token_guard: Option<OwnedRwLockReadGuard<Tokens>>,
 }
@@ -130,7 +130,8 @@ pub(crate) fn is_same_origin(headers: &HeaderMap) -> bool {
     site.is_none_or(|site| site == "same-origin" || site == "none")
 }
 
-/// Browsers send the cookies of every application on the host in one header, and those may contain any bytes.
+/// Returns the value of the cookie `wanted`. Decodes lossily, because the same header has the cookies of every
+/// application on the host, which may contain any bytes.
 fn cookie(headers: &HeaderMap, wanted: &str) -> Option<String> {
     let all: Vec<_> = headers.get_all(header::COOKIE).iter().map(|it| String::from_utf8_lossy(it.as_bytes())).collect();
     let mut pairs = all.iter().flat_map(|value| value.split(';')).filter_map(|pair| pair.trim().split_once('='));

@@ -25,14 +25,15 @@ use crate::{
     store::SessionRow,
 };
 
-/// A token with less lifetime left is renewed first: a page makes several calls, and each may take seconds.
+/// An access token with less lifetime left is renewed before use: a page makes several MDM calls, and each may take
+/// seconds.
 const RENEW_MARGIN_MS: u64 = 60_000;
-/// How often the user's role and status are rechecked; equal to an open page's refresh interval.
+/// How often a session's user and role are rechecked with the cluster; equal to an open page's refresh interval.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Deadline of the `WhoAmI` call, which delays the page.
+/// Deadline of the `WhoAmI` call that rechecks a session. Short, because the page waits for it.
 const WHO_AM_I_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The cluster's tokens of a session.
+/// The access and refresh tokens that the cluster issued for a console session.
 #[derive(Clone)]
 pub(crate) struct Tokens {
     pub(crate) access: Bearer,
@@ -40,7 +41,7 @@ pub(crate) struct Tokens {
     pub(crate) refresh: String,
 }
 
-/// The result of an action, which the next page shows once.
+/// The result message of a user's action, which the next console page shows once.
 #[derive(Debug)]
 pub(crate) struct Notice {
     pub(crate) text: String,
@@ -49,11 +50,11 @@ pub(crate) struct Notice {
 
 /// A logged-in user's console session.
 pub(crate) struct Session {
-    /// SHA-256 of the cookie.
+    /// SHA-256 of the session cookie.
     pub(crate) hash: [u8; 32],
     pub(crate) user: String,
     pub(crate) role: UserRole,
-    /// When the cluster last was asked to confirm the user; `None` if not since the console started.
+    /// When the cluster was last asked whether the session is still valid; `None` if not since the console started.
     last_checked: tokio::sync::Mutex<Option<Instant>>,
     /// The session's CSRF token.
     pub(crate) csrf: String,
@@ -68,7 +69,7 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Restores a session from its row. Returns `None` if the stored token is corrupt.
+    /// Restores a console session from its database row. Returns `None` if the stored access token is corrupt.
     pub(crate) async fn new(row: SessionRow, mdm: MdmClient) -> Option<Self> {
         let access: Bearer = row.access_token.parse().ok()?;
         let caller = Caller::for_user(mdm, &access).await;
@@ -104,13 +105,14 @@ impl Session {
     /// changing the role ends the session. If the cluster does not answer, the session stays valid so that the outage
     /// can be inspected. Call this while holding the guard from [`caller`](Self::caller).
     pub(crate) async fn is_still_valid(&self) -> bool {
-        // A page's requests arrive together; the lock lets one check serve them all.
+        // A page's requests arrive together; the lock lets one session check with the cluster serve them all.
         let mut asked = self.last_checked.lock().await;
         if asked.is_some_and(|at| at.elapsed() < RECHECK_INTERVAL) {
             return true;
         }
         match mdm_read!(self.caller.clone().with_deadline(WHO_AM_I_TIMEOUT), UsersClient.who_am_i(WhoAmIRequest {})) {
-            // An invalid token is treated as unauthenticated, which has no role.
+            // The MDM treats an invalid access token as an anonymous caller without a role, so comparing roles detects
+            // that too.
             Ok(who) if who.role() != self.role => return false,
             Err(error) if is_logged_out(&error) => return false,
             Ok(_) => {}
@@ -143,7 +145,7 @@ impl Session {
         if is_old(&tokens) && !is_unresponsive {
             drop(tokens);
             let mut alone = self.tokens.write().await;
-            // Another request may have renewed the token while this one waited.
+            // Another request may have renewed the access token while this one waited for the lock.
             if is_old(&alone) {
                 *alone = self.renew(&alone).await?;
                 self.caller.set_token(&alone.access).await;
@@ -170,8 +172,8 @@ impl Session {
     }
 }
 
-/// Extracts the tokens of a reply, keeping the `known` refresh token if it has none. Returns `None` without a valid
-/// access token.
+/// Extracts the tokens of the MDM's login or refresh reply, keeping the `known` refresh token if the reply has none.
+/// Returns `None` without a valid access token.
 pub(super) fn tokens(reply: &LoginReply, known: &str) -> Option<Tokens> {
     let refresh = if reply.refresh_token.is_empty() { known } else { &reply.refresh_token }.to_owned();
     let access_until_ms = formatting::now_ms().saturating_add(reply.access_ms);

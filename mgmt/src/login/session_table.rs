@@ -1,5 +1,5 @@
-//! The session table. Sessions are created on login to the cluster, looked up by cookie, and ended by logout or idle
-//! timeout.
+//! The console's table of user sessions. Sessions are created on login to the cluster, looked up by cookie, and ended
+//! by logout or idle timeout.
 
 use std::{
     collections::HashMap,
@@ -29,15 +29,16 @@ use crate::{
     store::{SessionRow, Store, StoreError},
 };
 
-/// Maximum sessions; beyond it the longest idle one is evicted.
+/// Maximum console sessions; beyond it the longest idle one is evicted.
 const MAX_SESSIONS: usize = 4_096;
 /// Maximum logins in flight; the cluster delays its answer to wrong passwords.
 const MAX_LOGINS: usize = 64;
 /// Maximum API clients whose MDM connections are cached.
 const MAX_API_CLIENTS: usize = 64;
-/// Deadline of calls while the cluster is known to be unresponsive.
+/// Deadline of the MDM call that identifies an API client, while the cluster is known to be unresponsive.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Granularity at which last activity is persisted; after a restart a session may expire this much early.
+/// Granularity at which a session's last activity is persisted; after a console restart the session may expire this
+/// much early.
 const ACTIVITY_PERSIST_MS: u64 = 60_000;
 
 /// Login credentials.
@@ -46,14 +47,14 @@ pub(crate) enum Credentials {
         user: String,
         password: String,
     },
-    /// From a link that `pflex up` printed.
+    /// A one-time login code, from a link that `pflex up` printed.
     Code(String),
 }
 
 /// Why a login failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LoginError {
-    /// The cluster rejected the name, password or code.
+    /// The cluster rejected the user name, password or one-time login code.
     #[error("{0}")]
     Refused(String),
     #[error("this cluster has no users yet; run `pflex up` on its host and open the link that it prints")]
@@ -66,16 +67,16 @@ pub(crate) enum LoginError {
     Store(#[from] StoreError),
 }
 
-/// An API client that authenticates with a cluster token.
+/// A client of the console's HTTP API, which authenticates with a login token or API key.
 #[derive(Clone)]
 pub(crate) struct ApiClient {
     caller: Caller,
-    /// Name and role as last confirmed by the cluster.
+    /// The API client's user name and role, as last confirmed by the cluster.
     identity: Arc<Mutex<Option<(String, UserRole)>>>,
 }
 
 impl ApiClient {
-    /// Returns the token's user and role, or `None` if the cluster rejects the token. While the cluster is
+    /// Returns the API client's user and role, or `None` if the cluster rejects its bearer token. While the cluster is
     /// unresponsive, returns the last known identity so that the outage can be inspected.
     pub(crate) async fn identify(&self, is_unresponsive: bool) -> Result<Option<(String, UserRole)>, MdmError> {
         let before = self.identity().clone();
@@ -104,7 +105,7 @@ impl ApiClient {
 /// All sessions and cached API clients of this console.
 pub(crate) struct Sessions {
     open: Mutex<HashMap<[u8; 32], Arc<Session>>>,
-    /// Cached API clients by token, least recently used first.
+    /// Cached API clients by bearer token, least recently used first.
     api_clients: Mutex<Vec<(Bearer, ApiClient)>>,
     logins: Semaphore,
     store: Store,
@@ -203,7 +204,7 @@ impl Sessions {
         Some(session)
     }
 
-    /// Persists a session. If that fails, the session still works until the console stops.
+    /// Stores a session in the console's database. If that fails, the session still works until the console stops.
     pub(crate) async fn persist(&self, session: &Session) {
         if let Err(error) = self.store.put_session(session.row().await).await {
             tracing::error!("cannot store a session: {error}: {:?}", std::error::Error::source(&error));
@@ -216,7 +217,7 @@ impl Sessions {
         self.remove(session).await;
         let row = session.row().await;
         let caller = Caller::unauthenticated(self.client());
-        // The page does not wait: if the cluster does not answer, its session expires anyway.
+        // The logout page does not wait for the cluster: if it does not answer, the cluster's session expires anyway.
         tokio::spawn(async move {
             let caller = caller;
             let request = LogoutRequest { refresh_token: row.refresh_token, user: String::new() };
@@ -251,11 +252,11 @@ impl Sessions {
         u128::from(now_ms.saturating_sub(seen_at_ms)) > self.idle_timeout.as_millis()
     }
 
-    /// Returns the cached API client for this token, creating it if needed.
+    /// Returns the cached API client for this bearer token, creating it if needed.
     pub(crate) async fn api_client(&self, token: &Bearer) -> ApiClient {
         let known = |programs: &mut Vec<(Bearer, ApiClient)>| {
             let at = programs.iter().position(|(known, _)| known == token)?;
-            // Move the entry to the most recently used end.
+            // Move the API client to the most recently used end of the cache.
             let found = programs.remove(at);
             let program = found.1.clone();
             programs.push(found);
@@ -273,7 +274,8 @@ impl Sessions {
         program
     }
 
-    /// Creates an MDM client. Each user has their own, because cluster events name the user who opened it.
+    /// Creates an MDM client. Each console user gets a separate one, because cluster events attribute an MDM client's
+    /// changes to the user who first used it.
     fn client(&self) -> MdmClient {
         MdmClient::new(self.name.clone(), self.members.clone(), &self.tls)
     }
@@ -291,7 +293,7 @@ fn hash(cookie: &str) -> [u8; 32] {
     digest(&SHA256, cookie.as_bytes()).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// 32 random bytes in hexadecimal.
+/// Returns 32 random bytes in hexadecimal, for a session cookie or CSRF token.
 fn random() -> String {
     let bytes: [u8; 32] = rand::rng().random();
     bytes.iter().fold(String::new(), |mut text, byte| {

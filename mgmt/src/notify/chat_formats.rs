@@ -10,13 +10,14 @@ use ureq::http::Uri;
 
 use super::{Notification, webhook};
 
-/// Discord refuses more than 2,000 UTF-16 units, and a character has up to two. The console has the whole text.
+/// Maximum length of a chat message. Discord refuses more than 2,000 UTF-16 units, and a character has up to two. The
+/// console shows the alert's whole text.
 const MAX_CHARACTERS: usize = 1_000;
 
 /// The payload format of a webhook.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Format {
-    /// The whole alert, for programs.
+    /// The whole alert as JSON, for receivers that are not chat services.
     Json,
     Slack,
     GoogleChat,
@@ -35,13 +36,14 @@ impl Format {
         }
     }
 
-    /// The format of the service that a URL belongs to.
+    /// Detects the payload format from the chat service that the webhook URL belongs to.
     pub(super) fn detect(url: &Uri) -> Self {
         let host = url.host().unwrap_or_default().to_ascii_lowercase();
         let is_at = |domain: &str| host == domain || host.ends_with(&format!(".{domain}"));
         let is_discord = is_at("discord.com") || is_at("discordapp.com");
         let is_slack = is_at("hooks.slack.com") || is_at("hooks.slack-gov.com");
-        // Slack's workflow triggers take fields of the user's choice. Discord has an endpoint for Slack's format.
+        // Only Slack's `/services/` URLs take its message format; its workflow triggers take user-defined fields.
+        // Discord also accepts Slack's format at URLs ending in `/slack`.
         if (is_slack && url.path().starts_with("/services/")) || (is_discord && url.path().ends_with("/slack")) {
             Self::Slack
         } else if is_discord {

@@ -49,7 +49,7 @@ pub(crate) struct Mail {
     to: Vec<Address>,
     /// SMTP credentials, if the server requires them.
     login: Option<Login>,
-    /// Overrides [`smtp_ehlo::default_name`].
+    /// The host name sent in the SMTP EHLO command; overrides [`smtp_ehlo::default_name`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     ehlo_name: Option<String>,
 }
@@ -67,7 +67,7 @@ impl std::fmt::Debug for Login {
 }
 
 impl Encryption {
-    /// Returns the value as users write it.
+    /// Returns the encryption mode's name as users write it.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::StartTls => "starttls",
@@ -78,7 +78,8 @@ impl Encryption {
 }
 
 impl Mail {
-    /// Validates user input. `login` is a name and a password, both empty for no authentication.
+    /// Validates e-mail settings entered by a user. `login` is the SMTP user name and password, both empty for no
+    /// authentication.
     pub(crate) fn parse(
         server: &str,
         encryption: Encryption,
@@ -113,7 +114,8 @@ impl Mail {
         Ok(Self { ehlo_name: (!name.is_empty()).then(|| name.to_owned()), ..self })
     }
 
-    /// Serialises the settings, with the password, for the database, which only its owner can read.
+    /// Serializes the e-mail settings for the console's database. They include the SMTP password; only the file's owner
+    /// can read it.
     pub(crate) fn to_setting(&self) -> String {
         serde_json::to_string(self).expect("the settings serialize to JSON")
     }
@@ -126,7 +128,7 @@ impl Mail {
         self.to.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     }
 
-    /// Returns the current values for prefilling the form; never the password.
+    /// Returns the e-mail settings for prefilling the console's form; never the password.
     pub(crate) fn form_values(&self) -> [(&'static str, String); 6] {
         let user = self.login.as_ref().map(|login| login.user.clone());
         [
@@ -139,8 +141,8 @@ impl Mail {
         ]
     }
 
-    /// Returns the stored password only if server, encryption and user are unchanged, so that it is never sent
-    /// elsewhere.
+    /// Returns the stored SMTP password only if mail server, encryption and user are unchanged, so that it is never
+    /// sent elsewhere.
     pub(crate) fn password_for(&self, server: &str, encryption: Encryption, user: &str) -> Option<&str> {
         let is_same = self.server.to_string() == server && self.encryption == encryption;
         self.login.as_ref().filter(|login| is_same && login.user == user).map(|login| login.password.as_str())
@@ -259,7 +261,7 @@ async fn send_to(
     }
 }
 
-/// Formats an error with its sources, which contain the server's reply.
+/// Formats an SMTP error with its sources, which contain the mail server's reply.
 fn error_chain(error: &dyn std::error::Error) -> String {
     let sources = std::iter::successors(error.source(), |error| error.source());
     sources.fold(error.to_string(), |text, cause| {

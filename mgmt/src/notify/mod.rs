@@ -19,20 +19,21 @@ pub(crate) use chat_formats::Format;
 use email::Outcomes;
 pub(crate) use email::{Encryption, Mail};
 
-/// Delay before each retry; after the last retry the notification is dropped.
+/// Delay before each retry of a failed alert notification; after the last retry it is dropped.
 const RETRY_DELAYS_S: [u64; 5] = [1, 5, 30, 120, 600];
 /// Timeout of a webhook request, and of each SMTP step.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum deliveries in flight per channel, including retries; further ones queue.
+/// Maximum deliveries in flight per notification channel (webhook or e-mail), including retries; further ones queue.
 const MAX_IN_FLIGHT: usize = 64;
-/// Queue capacity per channel. On overflow the newest notifications are dropped; the pages still show the alerts.
+/// Queue capacity per notification channel. On overflow the newest notifications are dropped; the console's pages still
+/// show the alerts.
 const MAX_QUEUED: usize = 1_024;
 
 /// The settings key of the chosen [`Format`]. It is separate from the URL, which release 0.3.0 reads verbatim.
 const WEBHOOK_FORMAT: &str = "webhook_format";
 
-/// The event name for a resolved alert.
+/// The `event` value in the notification of a resolved alert.
 const RESOLVED: &str = "resolved";
 
 /// A notification channel.
@@ -59,7 +60,7 @@ impl NotificationChannel {
     }
 }
 
-/// A failed delivery.
+/// A failed delivery of an alert notification.
 struct DeliveryError {
     why: String,
     /// Whether a retry may succeed.
@@ -75,12 +76,13 @@ pub(crate) enum TestError {
     Failed(String),
 }
 
-/// One notification.
+/// One notification of an alert change, or a test message, to send by webhook or e-mail.
 #[derive(Clone, Debug)]
 struct Notification {
     /// The sending console's name.
     console: Arc<str>,
-    /// `raised`, `worse`, `resolved`, or `test`, which is about no alert.
+    /// What happened to the alert: `raised`, `worse` (escalated) or `resolved`; or `test` for a test message without an
+    /// alert.
     event: &'static str,
     alert: Option<Alert>,
 }
@@ -89,7 +91,7 @@ impl Notification {
     /// Returns a one-line summary, for chat messages and e-mail subjects.
     fn summary(&self) -> String {
         match &self.alert {
-            None => format!("This is a test of the console {}.", self.console),
+            None => format!("This is a test notification from the console {}.", self.console),
             Some(Alert { finding, .. }) => {
                 format!("{}: {}: {}: {}", self.event, finding.severity.as_str(), finding.object, finding.text)
             }
@@ -97,7 +99,7 @@ impl Notification {
     }
 }
 
-/// Delivers notifications and stores their settings. Cheap to clone.
+/// Delivers alert notifications by webhook and e-mail, and stores their settings. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Notifier {
     store: Store,
@@ -115,7 +117,8 @@ impl Notifier {
         }
     }
 
-    /// Sets the webhook URL; an empty one disables it. Without a format, the URL decides.
+    /// Sets the webhook URL; an empty one disables the webhook. Without `format`, the payload format is detected from
+    /// the URL.
     pub(crate) async fn set_webhook(&self, url: &str, format: Option<Format>) -> Result<(), String> {
         if !url.is_empty() {
             http_client::parse_address(url)?;
@@ -134,7 +137,7 @@ impl Notifier {
         self.store.put_setting(channel.setting_key(), value).await.map_err(|error| error.to_string())
     }
 
-    /// Returns the configured destinations, for display.
+    /// Returns where alerts are sent (the webhook URL and e-mail recipients), for display.
     pub(crate) async fn destinations(&self) -> Vec<String> {
         let mut destinations = Vec::new();
         destinations.extend(self.setting(NotificationChannel::Webhook).await);
@@ -147,7 +150,7 @@ impl Notifier {
         self.setting(NotificationChannel::Webhook).await.unwrap_or_default()
     }
 
-    /// The format that was chosen for the webhook, if any.
+    /// Returns the webhook payload format that the user chose, if any.
     pub(crate) async fn webhook_format(&self) -> Option<Format> {
         self.store.setting(WEBHOOK_FORMAT).await.ok()??.parse().ok()
     }
@@ -166,8 +169,8 @@ impl Notifier {
             .map_err(|failure| TestError::Failed(failure.why))
     }
 
-    /// Delivers alert changes until the monitor stops. Each channel has its own queue, so that a stuck one does not
-    /// block the other.
+    /// Delivers alert changes until the cluster monitor stops. Webhook and e-mail each have their own queue, so that a
+    /// stuck one does not block the other.
     pub(crate) async fn run(self, mut changes: mpsc::Receiver<AlertChange>) {
         let (hook, for_hook) = mpsc::channel(MAX_QUEUED);
         let (mail, for_mail) = mpsc::channel(MAX_QUEUED);
@@ -178,7 +181,7 @@ impl Notifier {
                     AlertChange::Raised(alert) => ("raised", alert),
                     AlertChange::Escalated(alert) => ("worse", alert),
                     AlertChange::Resolved(alert) => (RESOLVED, alert),
-                    // These changes are shown only in the pages.
+                    // These alert changes send no notification; they appear only on the console's pages.
                     AlertChange::Updated(_) | AlertChange::Acknowledged(_) => continue,
                 };
                 let notification = Notification { console: Arc::clone(&console), event, alert: Some(alert) };
@@ -215,7 +218,7 @@ impl Notifier {
     async fn deliver(&self, channel: NotificationChannel, notification: &Notification) {
         let mut outcomes = Outcomes::default();
         for pause_s in RETRY_DELAYS_S.into_iter().map(Some).chain([None]) {
-            // Reread on each attempt, so that correcting a wrong address takes effect.
+            // Reread the channel's settings on each delivery attempt, so that correcting a wrong address takes effect.
             let Some(setting) = self.setting(channel).await else { return };
             let Err(failure) = self.send(channel, &setting, notification, &mut outcomes).await else { return };
             match pause_s.filter(|_| failure.is_retryable) {
@@ -225,7 +228,8 @@ impl Notifier {
                     return;
                 }
             }
-            // Do not retry a resolved alert: "raised" could arrive after "resolved".
+            // Stop retrying once the alert is resolved: otherwise its "raised" notification could arrive after
+            // "resolved".
             if self.is_outdated(notification).await {
                 return;
             }
@@ -239,7 +243,8 @@ impl Notifier {
         }
     }
 
-    /// Makes one delivery attempt and returns a summary. `outcomes` holds the results of earlier attempts.
+    /// Makes one attempt to deliver a notification and returns a summary. `outcomes` holds each e-mail recipient's
+    /// result from earlier attempts.
     async fn send(
         &self,
         channel: NotificationChannel,

@@ -10,7 +10,8 @@ use tokio::net::{UdpSocket, lookup_host};
 
 use super::DELIVERY_TIMEOUT;
 
-/// The host's fully qualified name, or else its address on the route to the mail server.
+/// Returns the default SMTP EHLO name: this host's fully qualified name, or else its address on the route to the mail
+/// server.
 pub(super) async fn default_name(server: &str, port: u16) -> ClientId {
     let hosts = tokio::fs::read_to_string("/etc/hosts").await.unwrap_or_default();
     match qualified_name(&pflex_common::host::name(), &hosts) {
@@ -19,7 +20,7 @@ pub(super) async fn default_name(server: &str, port: u16) -> ClientId {
     }
 }
 
-/// Whether a mail server accepts this as a domain: two labels or more, and not an IPv4 address.
+/// Whether a mail server accepts `name` as a fully qualified domain name: two labels or more, and not an IPv4 address.
 pub(super) fn is_qualified(name: &str) -> bool {
     let is_label = |label: &str| {
         let has_valid_bytes = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
@@ -28,7 +29,7 @@ pub(super) fn is_qualified(name: &str) -> bool {
     name.len() <= 253 && name.contains('.') && name.split('.').all(is_label) && name.parse::<Ipv4Addr>().is_err()
 }
 
-/// The host name if it is qualified, or else the qualified name on its line of the hosts file.
+/// Returns `hostname` if it is fully qualified, or else a fully qualified name on its line of `/etc/hosts`.
 fn qualified_name(hostname: &str, hosts: &str) -> Option<String> {
     let lines = hosts.lines().map(|line| line.split('#').next().unwrap_or_default().split_whitespace());
     let aliases = lines.filter(|names| names.clone().any(|name| name.eq_ignore_ascii_case(hostname))).flatten();
@@ -40,12 +41,14 @@ async fn address_literal(server: &str, port: u16) -> ClientId {
     match tokio::time::timeout(DELIVERY_TIMEOUT, source_address(server, port)).await {
         Ok(Some(IpAddr::V4(address))) => ClientId::Ipv4(address),
         Ok(Some(IpAddr::V6(address))) => ClientId::Ipv6(address),
-        // Connecting fails too, and reports why.
+        // There is no route to the mail server, so any EHLO name will do: the SMTP connection fails too, and reports
+        // why.
         Ok(None) | Err(_) => ClientId::Ipv4(Ipv4Addr::LOCALHOST),
     }
 }
 
-/// Connecting a UDP socket chooses the route and sends nothing.
+/// Returns this host's source address on the route to `server`. Connecting a UDP socket chooses the route and sends
+/// nothing.
 async fn source_address(server: &str, port: u16) -> Option<IpAddr> {
     for server in lookup_host((server, port)).await.ok()? {
         let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };

@@ -24,7 +24,7 @@ pub(super) fn message(notification: &Notification) -> Value {
     message
 }
 
-/// Posts one notification and returns a summary of the response.
+/// Posts one alert notification to the webhook and returns a summary of the HTTP response.
 pub(super) async fn post(
     agent: &Agent,
     url: &str,
@@ -37,7 +37,7 @@ pub(super) async fn post(
     let request = agent.post(&url).config().proxy(http_client::proxy_to(&url)).build();
     let posting =
         tokio::task::spawn_blocking(move || request.content_type("application/json").send(message.to_string()));
-    match posting.await.expect("posting does not panic and is not cancelled") {
+    match posting.await.expect("the webhook request does not panic and is not cancelled") {
         Ok(answer) if answer.status().is_success() => {
             Ok(format!("The webhook answered with status {}.", answer.status().as_u16()))
         }
@@ -71,7 +71,8 @@ mod tests {
         store::Store,
     };
 
-    /// Answers with each status in turn, and returns the body of each request.
+    /// Starts a mock webhook that answers with each HTTP status in turn. Returns its URL and the bodies of the
+    /// requests.
     async fn mock_receiver(statuses: &'static [u16]) -> (String, mpsc::Receiver<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/hook", listener.local_addr().unwrap());
@@ -118,7 +119,8 @@ mod tests {
         let (sender, changes) = mpsc::channel(8);
         tokio::spawn(notifier.clone().run(changes));
         let alert = sample_notification("sds s1").alert.unwrap();
-        // Stored first, so that the retry cannot come earlier. The first attempt does not look at the store.
+        // Store the alert as resolved before delivery starts, so that the retry is sure to see it. The first attempt
+        // does not read the store.
         let over = Alert { resolved_at_ms: Some(1), ..alert.clone() };
         store.put_alerts(vec![over.clone()]).await.unwrap();
         sender.send(AlertChange::Raised(alert)).await.unwrap();
@@ -135,7 +137,7 @@ mod tests {
     async fn each_chat_service_gets_its_own_json() {
         let notifier = Notifier::new(Store::in_memory(), "mgmt1");
         let (url, mut bodies) = mock_receiver(&[200, 200, 204, 400]).await;
-        let text = "[pflex mgmt1] This is a test of the console mgmt1.";
+        let text = "[pflex mgmt1] This is a test notification from the console mgmt1.";
         for (format, expected) in [
             (Format::Slack, json!({"text": text, "mrkdwn": false})),
             (Format::GoogleChat, json!({"text": text})),

@@ -1,4 +1,4 @@
-//! Alerts with their history.
+//! Stores open and resolved alerts in the console's database.
 
 use rusqlite::{Connection, Row, params};
 
@@ -12,7 +12,7 @@ const COLUMNS: &str =
     "id, rule, object, severity, text, raised_at_ms, acknowledged_by, acknowledged_at_ms, resolved_at_ms";
 
 impl Store {
-    /// The alerts that are open, and the id of the next one.
+    /// Returns the open alerts, and the id for the next new alert.
     pub(crate) async fn open_alerts(&self) -> Result<(Vec<Alert>, u64), StoreError> {
         self.run(|connection| {
             let open = select(connection, "resolved_at_ms IS NULL ORDER BY id", [])?;
@@ -24,7 +24,8 @@ impl Store {
 
     /// Returns the latest `limit` alerts and all older open ones, newest first.
     pub(crate) async fn alerts(&self, limit: u32) -> Result<Vec<Alert>, StoreError> {
-        // Ids have no gaps, and both sides of the condition have an index.
+        // Alert ids have no gaps, so the highest id minus `limit` selects the latest ones. Both sides of the OR use an
+        // index.
         let wanted = "resolved_at_ms IS NULL OR id > (SELECT max(id) FROM alerts) - ? ORDER BY id DESC";
         self.run(move |connection| select(connection, wanted, [limit])).await
     }
@@ -72,7 +73,7 @@ fn put(connection: &Connection, alert: &Alert) -> rusqlite::Result<()> {
 fn select(connection: &Connection, filter: &str, values: impl rusqlite::Params) -> rusqlite::Result<Vec<Alert>> {
     let mut statement = connection.prepare_cached(&format!("SELECT {COLUMNS} FROM alerts WHERE {filter}"))?;
     let rows = statement.query_map(values, alert)?;
-    // Skips alerts whose rule only a later release knows.
+    // Skips stored alerts whose rule is unknown, because a later release wrote them.
     rows.filter_map(Result::transpose).collect()
 }
 

@@ -6,7 +6,7 @@ use super::{Store, StoreError, signed, unsigned};
 use crate::metric_history::{Metric, Point, TIERS, Tier, downsample};
 
 impl Store {
-    /// Stores new samples, downsamples completed spans, and deletes expired samples.
+    /// Stores new metric samples, downsamples completed intervals into the coarser tiers, and deletes expired samples.
     pub(crate) async fn put_samples(&self, now_s: u64, values: Vec<(Metric, f64)>) -> Result<(), StoreError> {
         self.run(move |connection| {
             let transaction = connection.transaction()?;
@@ -39,7 +39,8 @@ impl Store {
     }
 }
 
-/// Computes the missing coarse samples of completed spans, including spans that ended while the console was down.
+/// Computes a metric's missing coarse samples for completed intervals, including those that ended while the console was
+/// down.
 fn coarsen(connection: &Connection, fine: Tier, coarse: Tier, metric: Metric, now_s: u64) -> rusqlite::Result<()> {
     let sql = "SELECT max(at_s) FROM samples WHERE span_s = ? AND metric = ?";
     let key = params![signed(coarse.span_s), metric.code()];

@@ -28,11 +28,11 @@ pub(crate) use sessions::SessionRow;
 /// Schema migrations, each applied once, in order. Append only.
 const MIGRATIONS: &[M<'_>] = &[M::up(include_str!("schema_1.sql"))];
 
-/// Why the database cannot be used.
+/// Why the console's database cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// Creating the directory or file, or setting its permissions, failed.
-    #[error("cannot create {path}")]
+    #[error("cannot create the console's database {path}")]
     File {
         /// The database file.
         path: PathBuf,
@@ -51,11 +51,11 @@ pub enum StoreError {
     Migration(#[from] rusqlite_migration::Error),
 }
 
-/// Handle to the database. Cheap to clone.
+/// Handle to the console's SQLite database. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Store {
     connection: Arc<Mutex<Connection>>,
-    /// Whether the last operation failed. Samples are written continually, so this is always current.
+    /// Whether the last database operation failed. Metric samples are written continually, so this is always current.
     last_operation_failed: Arc<AtomicBool>,
 }
 
@@ -68,9 +68,9 @@ impl Store {
         // Restrict permissions before SQLite writes anything; its side files inherit them.
         let file = fs::File::options().create(true).append(true).open(&path).map_err(failed)?;
         file.set_permissions(Permissions::from_mode(0o600)).map_err(failed)?;
-        // Closing any descriptor of a file releases all POSIX locks of the process on it. Without SQLite's lock, an
-        // outside reader takes itself for the last connection and deletes the write-ahead log that this process still
-        // writes to.
+        // Close the file before SQLite opens it: closing any descriptor of a file releases all of the process's POSIX
+        // locks on it. Without SQLite's lock, an outside reader assumes that it is the last connection and deletes the
+        // write-ahead log that this process still writes to.
         drop(file);
         Self::initialize(Connection::open(&path)?)
     }
@@ -87,7 +87,7 @@ impl Store {
         Self::initialize(Connection::open_in_memory().unwrap()).unwrap()
     }
 
-    /// Runs `work` on the connection, in a blocking thread.
+    /// Runs `work` on the SQLite connection, in a blocking thread.
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Connection) -> rusqlite::Result<T> + Send + 'static,
@@ -138,8 +138,8 @@ mod tests {
         assert_eq!(fs::metadata(path.join("mgmt.db")).unwrap().permissions().mode() & 0o777, 0o600);
     }
 
-    /// Checks the lock itself: the bundled SQLite as an outside reader tolerates its loss, but an older `sqlite3` does
-    /// not.
+    /// Checks SQLite's file lock directly. A test with an outside reader would miss a lost lock: the bundled SQLite
+    /// tolerates that, but an older `sqlite3` does not.
     #[test]
     fn an_open_store_holds_the_lock_that_outside_readers_respect() {
         let dir = tempfile::tempdir().unwrap();

@@ -41,7 +41,7 @@ pub(crate) fn error_response(status: StatusCode, why: &str) -> Response {
     (status, Json(json!({"error": why}))).into_response()
 }
 
-/// A list, filtered and sorted as its page is.
+/// Serves a list of objects as JSON or CSV, filtered and sorted like its console page.
 pub(super) async fn list(
     list: List,
     State(app): State<Arc<App>>,
@@ -67,7 +67,7 @@ pub(super) async fn list(
     response
 }
 
-/// Returns the cluster's health, as on the overview.
+/// Returns the cluster's health as JSON, as shown on the overview page.
 pub(super) async fn status(State(app): State<Arc<App>>, _: Viewer) -> Response {
     let view = app.monitor.view();
     let Some(reading) = &view.reading else {
@@ -95,7 +95,7 @@ pub(super) async fn status(State(app): State<Arc<App>>, _: Viewer) -> Response {
     .into_response()
 }
 
-/// Returns the busiest volumes, as on the overview.
+/// Returns the busiest volumes as JSON, as shown on the overview page.
 pub(super) async fn busiest(State(app): State<Arc<App>>, _: Viewer) -> Response {
     let one = |io: &VolumeIo| {
         json!({
@@ -109,7 +109,7 @@ pub(super) async fn busiest(State(app): State<Arc<App>>, _: Viewer) -> Response 
     Json(app.monitor.view().stats.io.busiest.iter().map(one).collect::<Vec<_>>()).into_response()
 }
 
-/// Verifies the whole token audit log and returns the result.
+/// Verifies the hash chain of the whole IO token audit log and returns the result.
 pub(super) async fn audit(_: State<Arc<App>>, viewer: Viewer) -> Response {
     match mdm_read!(viewer.caller, TokensClient.audit(AuditTokensRequest::default())) {
         Ok(audit) => {
@@ -162,7 +162,7 @@ pub(super) async fn why(_: State<Arc<App>>, viewer: Viewer, Query(asked): Query<
     }
 }
 
-/// An action, with its values as a JSON object.
+/// Performs a console action for an API request whose JSON body has the parameters.
 pub(super) async fn perform(
     State(app): State<Arc<App>>,
     viewer: Viewer,

@@ -1,4 +1,5 @@
-//! Style, script and icon. They are part of the program, so the console needs no files and no internet.
+//! The console's style sheet, script and icon. They are embedded in the binary, so the console needs no files and no
+//! internet access.
 
 use axum::{
     extract::Path,
@@ -6,7 +7,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 
-/// An upgraded console shows its new style within this time.
+/// How long browsers cache the static assets, and so how soon they load those of an upgraded console.
 const CACHE_MAX_AGE: &str = "max-age=300";
 
 pub(super) async fn asset(Path(name): Path<String>) -> Response {

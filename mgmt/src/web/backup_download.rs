@@ -20,12 +20,12 @@ use crate::{
     login::Viewer,
 };
 
-/// The download's URL path.
+/// The URL path of the metadata backup download.
 pub(super) const PATH: &str = "/api/v1/cluster/backup";
-/// Timeout between two messages of the backup stream.
+/// Timeout between two messages of the metadata backup that the MDM streams.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Renders the download link for the cluster page.
+/// Renders the link that downloads a metadata backup, for the console's cluster page.
 pub(super) fn download_link() -> Markup {
     html! {
         p {
@@ -35,8 +35,8 @@ pub(super) fn download_link() -> Markup {
     }
 }
 
-/// Streams a backup; the cluster checks the role. An interrupted download lacks its ending, which HTTP clients and the
-/// restore both detect.
+/// Streams a metadata backup; the cluster checks the user's role. HTTP clients and `pflex cluster restore` both detect
+/// a truncated download.
 pub(super) async fn download(_: State<Arc<App>>, viewer: Viewer) -> Response {
     let parts = match mdm_read!(viewer.caller, ClusterClient.backup(BackupRequest::default())) {
         Ok(parts) => parts,
@@ -44,7 +44,7 @@ pub(super) async fn download(_: State<Arc<App>>, viewer: Viewer) -> Response {
     };
     let parts = stream::try_unfold(parts, async |mut parts| {
         let part = tokio::time::timeout(STREAM_TIMEOUT, parts.message()).await;
-        let part = part.map_err(|_| Status::deadline_exceeded("the MDM stopped sending"))??;
+        let part = part.map_err(|_| Status::deadline_exceeded("the MDM stopped sending the metadata backup"))??;
         Ok::<_, Status>(part.map(|part| (part.data, parts)))
     });
     let time = formatting::time(formatting::now_ms()).chars().take(16).filter(|c| *c != ':').collect::<String>();

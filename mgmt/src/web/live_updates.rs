@@ -1,4 +1,5 @@
-//! Server-sent events that tell open pages to refresh. Each refresh is authorised again.
+//! Server-sent events that tell open console pages to refresh. Each refresh is a new request, which is authorized
+//! again.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -15,17 +16,17 @@ use futures::{StreamExt as _, stream};
 use super::App;
 use crate::{cluster::ClusterView, formatting, login::Viewer};
 
-/// Streams at a time: 200 viewers with several pages each.
+/// Maximum concurrent live-update streams: 200 users with several open pages each.
 pub(crate) const MAX_STREAMS: usize = 1_000;
 /// Minimum interval between refreshes of a page.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Keep-alive interval. A page that receives nothing shows a warning.
+/// Keep-alive interval of a live-update stream. A page that receives nothing warns that the console is not responding.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum lifetime of a stream; reconnecting checks that the session is still valid.
+/// Maximum lifetime of a live-update stream; reconnecting checks that the user's session is still valid.
 const MAX_STREAM_LIFETIME: Duration = Duration::from_secs(600);
 
 pub(super) async fn stream_updates(State(app): State<Arc<App>>, viewer: Viewer) -> Response {
-    // The stream lives longer than the token.
+    // Release the lock on the user's access token: the stream outlives the token and would block its renewal.
     drop(viewer);
     let Ok(place) = Arc::clone(&app.live_streams).try_acquire_owned() else {
         return (StatusCode::SERVICE_UNAVAILABLE, "too many live-update streams are open").into_response();
@@ -50,12 +51,12 @@ pub(super) async fn stream_updates(State(app): State<Arc<App>>, viewer: Viewer) 
     ([("x-accel-buffering", "no")], Sse::new(events.boxed()).keep_alive(beat)).into_response()
 }
 
-/// Returns a fingerprint that changes when a page would look different.
+/// Returns a fingerprint of the cluster view that changes when a console page would look different.
 fn fingerprint(view: &ClusterView) -> String {
     let revision = view.reading.as_ref().map_or(0, |reading| reading.status.revision);
     let health = view.reading.as_ref().map_or("", |reading| reading.health());
     let alerts = view.alerts.iter().map(|alert| alert.id + u64::from(alert.acknowledged.is_some())).sum::<u64>();
     let silent = view.unresponsive.is_some();
-    // Ten seconds: as often as charts get a new point.
+    // The fingerprint also changes every ten seconds, which is how often charts get a new point.
     format!("{revision}-{health}-{}-{alerts}-{silent}-{}", view.alerts.len(), formatting::now_ms() / 10_000)
 }

@@ -1,4 +1,4 @@
-//! Logging in and out.
+//! The console's login page, and its login and logout handlers.
 
 use std::sync::Arc;
 
@@ -24,7 +24,8 @@ pub(super) struct LoginParams {
     next: String,
 }
 
-/// Shows the login form. A link with a code logs in at once, unless the request is cross-site (login CSRF).
+/// Shows the login form. A link with a one-time login code logs in at once, unless the request is cross-site (login
+/// CSRF).
 pub(super) async fn login_page(
     State(app): State<Arc<App>>,
     browser: RemoteClient,

@@ -1,4 +1,5 @@
-//! The web server: pages rendered here, an HTTP API with the same content, and nothing from any other origin.
+//! The console's web server: server-rendered pages that load nothing from other origins, and an HTTP API with the same
+//! content.
 
 mod action;
 pub(crate) mod api;
@@ -41,7 +42,7 @@ pub(crate) use telemetry::health;
 /// Maximum size of a form or JSON body.
 const MAX_BODY_BYTES: usize = 64 << 10;
 
-/// State shared by all handlers.
+/// State shared by all HTTP handlers of the console.
 pub(crate) struct App {
     pub(crate) monitor: Monitor,
     pub(crate) sessions: Sessions,
@@ -49,8 +50,8 @@ pub(crate) struct App {
     pub(crate) mdm: MdmClient,
     pub(crate) notifier: Notifier,
     pub(crate) gateway: Gateway,
-    /// The name of the cookie. It has the port in it, because browsers give a host's cookies to all of its ports, and a
-    /// host may have the consoles of several clusters.
+    /// The name of the session cookie. It includes the console's port, because browsers send a host's cookies to all of
+    /// its ports, and a host may run the consoles of several clusters.
     pub(crate) cookie: String,
     /// The address of the TLS-terminating proxy, if any.
     pub(crate) tls_proxy: Option<IpAddr>,
@@ -83,7 +84,8 @@ async fn fallback(State(app): State<Arc<App>>, client: RemoteClient, request: Re
     }
 }
 
-/// A router with its list of paths, which axum does not expose. A test compares them with the OpenAPI document.
+/// An HTTP router with its list of paths, which axum does not expose. A test compares the paths with the OpenAPI
+/// document.
 #[derive(Default)]
 struct Routes {
     router: Router<Arc<App>>,
@@ -131,7 +133,7 @@ fn routes() -> Routes {
     routes
 }
 
-/// Each action, by its path in the table.
+/// The API route shared by all console actions; `{list}/{verb}` is the action's path in the action table.
 const ACTION: &str = "/api/v1/{list}/{verb}";
 
 /// Percent-encodes a URL component.

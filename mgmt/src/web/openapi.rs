@@ -20,7 +20,8 @@ const OTHER_ROUTES: [(&str, &str, &[&str]); 7] = [
 
 const LIST_PARAMETERS: &[&str] = &["q", "sort", "down", "format"];
 
-/// The query parameters of a GET; none if the path is not of the API.
+/// Returns the query parameters that a GET of this path accepts; `None` if the path is not part of the console's HTTP
+/// API.
 pub(super) fn parameters(path: &str) -> Option<&'static [&'static str]> {
     let list = path.strip_prefix("/api/v1")?;
     let other = OTHER_ROUTES.iter().find(|(other, ..)| *other == path).map(|(.., parameters)| *parameters);

@@ -1,4 +1,4 @@
-//! Security headers, connection limits and client address resolution.
+//! The console's HTTP security headers, connection limits and client address resolution.
 
 use std::{
     convert::Infallible,
@@ -22,7 +22,7 @@ use tokio::net::TcpListener;
 
 use super::App;
 
-/// 200 viewers with six connections each.
+/// Maximum HTTP connections to the console: enough for 200 browsers with six connections each.
 const MAX_CONNECTIONS: usize = 1_500;
 
 /// Content security policy: same-origin resources only, no inline scripts, no framing.
@@ -51,7 +51,8 @@ pub(crate) struct TcpPeer {
 }
 
 impl TcpPeer {
-    /// Keeps the connection of an authenticated request from being evicted when the port is full.
+    /// Keeps the connection of an authenticated request from being evicted when the console reaches its connection
+    /// limit.
     pub(crate) fn mark_authenticated(request: &Extensions) {
         if let Some(ConnectInfo(tcp_peer)) = request.get::<ConnectInfo<Self>>() {
             tcp_peer.peer.mark_authenticated();
@@ -69,18 +70,18 @@ impl Connected<IncomingStream<'_, Connections>> for TcpPeer {
     }
 }
 
-/// The originating client, directly connected or behind the proxy.
+/// The originating HTTP client, directly connected or behind the reverse proxy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RemoteClient {
-    /// The address used for login throttling, rather than the console's or the proxy's.
+    /// The HTTP client's own address, which login throttling uses rather than the console's or the proxy's.
     pub(crate) address: IpAddr,
     /// Whether the client uses TLS, so that its cookies can be marked `Secure`.
     pub(crate) is_secure: bool,
 }
 
 impl RemoteClient {
-    /// Resolves the client. `X-Forwarded-For` can be forged, so only its last entry, added by the configured proxy, is
-    /// trusted.
+    /// Determines the originating HTTP client. `X-Forwarded-For` can be forged, so only its last entry, added by the
+    /// configured proxy, is trusted.
     fn resolve(tcp_peer: &TcpPeer, proxy: Option<IpAddr>, headers: &HeaderMap) -> Self {
         if proxy != Some(tcp_peer.address) {
             return Self { address: tcp_peer.address, is_secure: tcp_peer.is_encrypted };
@@ -93,7 +94,7 @@ impl RemoteClient {
 
 const FORWARDED_FOR: &str = "x-forwarded-for";
 
-/// Some proxies add the port.
+/// Parses an `X-Forwarded-For` entry, to which some proxies add the port.
 fn address(text: &str) -> Option<IpAddr> {
     let with_port = || text.parse::<SocketAddr>().ok().map(|address| address.ip());
     text.parse().ok().or_else(with_port).map(|address: IpAddr| address.to_canonical())
@@ -104,7 +105,7 @@ impl FromRequestParts<Arc<App>> for RemoteClient {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Infallible> {
         let ConnectInfo(tcp_peer) =
-            parts.extensions.get::<ConnectInfo<TcpPeer>>().expect("the server is built with connect info");
+            parts.extensions.get::<ConnectInfo<TcpPeer>>().expect("the HTTP server records each peer's address");
         Ok(Self::resolve(tcp_peer, app.tls_proxy, &parts.headers))
     }
 }
@@ -136,7 +137,7 @@ impl Listener for Connections {
                     let browser = stream.peer().socket_addresses().map_or(self.address, |(browser, _)| browser);
                     return (stream, browser);
                 }
-                // The listener pauses by itself after an error.
+                // No delay is needed before accepting again: the listener itself pauses after an error.
                 Some(Err(error)) => tracing::debug!("cannot accept a connection: {error}"),
                 None => std::future::pending().await,
             }

@@ -1,4 +1,4 @@
-//! Fields of a request that the HTTP API or the gateway does not know.
+//! Request fields that the console's HTTP API or the PowerFlex gateway does not know.
 //!
 //! Programs have always been able to send such fields, and PowerFlex clients send many. So they are named in the reply
 //! and otherwise ignored, unless ignoring one would leave data less safe than the caller asked for.
@@ -11,11 +11,11 @@ use axum::{
 };
 use serde_json::Value;
 
-/// Limits on the field names quoted in one message, which come from the request.
+/// Limits on the number and length of unknown field names quoted in one message, because the sender controls them.
 const MAX_NAMES: usize = 16;
 const MAX_NAME_CHARS: usize = 64;
 
-/// Parts of the names of fields that are never ignored, with the remedy for each.
+/// Substrings that make an unknown request field unsafe to ignore, each with the remedy for the error message.
 const NEVER_IGNORED: [(&str, &str); 4] =
     [("crypt", ENCRYPTION), ("keyfile", ENCRYPTION), ("dryrun", DRY_RUN), ("checkmode", DRY_RUN)];
 const DRY_RUN: &str = "only the command line has dry runs";
@@ -39,12 +39,12 @@ pub(crate) fn is_set(value: &Value) -> bool {
     }
 }
 
-/// The warning for ignored fields, if there are any.
+/// Returns the warning that names a request's ignored fields, if there are any.
 pub(crate) fn ignored_warning(names: &[&str]) -> Option<String> {
     (!names.is_empty()).then(|| format!("unknown fields were ignored: {}", format_names(names.iter().copied())))
 }
 
-/// Names from a request, for a message.
+/// Formats field names from a request for an error or warning, limited in number and length.
 pub(crate) fn format_names<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     let shown = |name: &str| name.chars().take(MAX_NAME_CHARS).flat_map(char::escape_debug).collect::<String>();
     let mut names = names.into_iter();
@@ -55,15 +55,15 @@ pub(crate) fn format_names<'a>(names: impl IntoIterator<Item = &'a str>) -> Stri
     }
 }
 
-/// Adds a `Warning` header, for replies whose body has no place for a warning.
+/// Adds an HTTP `Warning` header, for responses whose body has no field for a warning.
 pub(crate) fn warn(response: &mut Response, warning: &str) {
     let printable = |letter: char| if letter.is_ascii_graphic() && !"\"\\".contains(letter) { letter } else { ' ' };
     let text: String = warning.chars().map(printable).collect();
-    let value = HeaderValue::try_from(format!("299 pflex \"{text}\"")).expect("it is printable ASCII");
+    let value = HeaderValue::try_from(format!("299 pflex \"{text}\"")).expect("the warning is printable ASCII");
     response.headers_mut().append(header::WARNING, value);
 }
 
-/// Middleware that names the unknown query parameters of a GET of the HTTP API.
+/// Middleware that adds a `Warning` header naming the unknown query parameters of a GET request to the HTTP API.
 pub(super) async fn warn_of_unknown_parameters(request: Request, next: Next) -> Response {
     let known = super::openapi::parameters(request.uri().path()).filter(|_| request.method() == Method::GET);
     let warning = known.and_then(|known| {

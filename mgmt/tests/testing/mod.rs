@@ -33,7 +33,7 @@ pub const BOB: (&str, &str, UserRole) = ("<b>bob</b>", "right too", UserRole::Mo
 /// A one-time login code for alice.
 pub const CODE: &str = "once";
 
-/// A fake user service that tracks logins by token.
+/// A fake of the MDM's user service, which tracks logins by login token.
 #[derive(Clone, Default)]
 pub struct FakeUsers {
     tokens: Arc<Mutex<HashMap<String, (String, UserRole)>>>,
@@ -56,12 +56,12 @@ impl FakeUsers {
         Self { access_ms, ..Self::default() }
     }
 
-    /// Makes all calls other than those of the user service hang.
+    /// Makes all MDM calls other than those of the user service hang.
     pub fn slow(self) -> Self {
         Self { is_slow: true, ..self }
     }
 
-    /// Makes all other calls return an empty reply.
+    /// Makes all MDM calls other than those of the user service return an empty reply.
     pub fn empty_cluster(self) -> Self {
         Self { is_empty: true, ..self }
     }
@@ -76,7 +76,7 @@ impl FakeUsers {
         self.from.lock().unwrap().clone()
     }
 
-    /// Makes identity checks fail from now on.
+    /// Makes the fake MDM's `WhoAmI` calls fail from now on.
     pub fn stop_responding(&self) {
         self.is_unresponsive.store(true, Ordering::SeqCst);
     }
@@ -194,7 +194,7 @@ pub async fn console_behind(tls_proxy: Option<&str>, users: Option<FakeUsers>) -
     let service = users.clone().map(UsersServer::new);
     let mut routes = service.map(tonic::service::Routes::new).unwrap_or_default();
     if users.as_ref().is_some_and(|users| users.is_slow) {
-        // All other calls hang.
+        // All MDM calls other than those of the user service hang.
         let router = routes.into_axum_router().fallback(async || std::future::pending::<()>().await);
         routes = tonic::service::Routes::from(router);
     }

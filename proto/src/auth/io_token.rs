@@ -40,7 +40,7 @@ pub const KEY_SIZE: usize = 32;
 /// Bytes of a request's MAC.
 pub const MAC_SIZE: usize = 16;
 
-/// What a token allows.
+/// What an IO token allows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rights {
     /// Reads only.
@@ -50,12 +50,12 @@ pub enum Rights {
 }
 wire_enum!(Rights { Read = 1, ReadWrite = 2 });
 
-/// How often a token may be used.
+/// How often an IO token may be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TokenMode {
-    /// Any number of IOs until it expires.
+    /// The IO token covers any number of IOs until it expires.
     Lease,
-    /// A token with a [`Plan`] covers that one operation. A token without one only opens sessions.
+    /// An IO token with a [`Plan`] covers that one operation. A token without one only opens sessions.
     PerIo,
 }
 wire_enum!(TokenMode { Lease = 1, PerIo = 2 });
@@ -68,7 +68,7 @@ wire_enum!(TokenMode { Lease = 1, PerIo = 2 });
 pub struct Plan {
     /// The only device that may execute the operation.
     pub device: DeviceId,
-    /// The device's incarnation when the token was issued; the token is void in any other.
+    /// The device's incarnation when the IO token was issued; the token is void in any other.
     pub incarnation: Incarnation,
     /// The operation id of a write (S7); 0 for reads and queries.
     pub operation: OperationId,
@@ -78,17 +78,17 @@ wire_fields!(Plan { device, incarnation, operation });
 /// The signed fields of an IO token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Token {
-    /// The cluster that issued it.
+    /// The cluster that issued this IO token.
     pub cluster: ClusterId,
-    /// The id of the cluster secret that signed the token.
+    /// The id of the cluster secret that signed the IO token.
     pub key: KeyId,
     /// The id of the token's record in the MDM.
     pub id: TokenId,
-    /// The only client that may use the token.
+    /// The only client that may use the IO token.
     pub sdc: SdcId,
-    /// The only process of that client that may use the token.
+    /// The only process of that client that may use the IO token.
     pub process: ProcessId,
-    /// The volume.
+    /// The volume that this IO token gives access to.
     pub volume: VolumeId,
     /// The permitted access.
     pub rights: Rights,
@@ -96,13 +96,13 @@ pub struct Token {
     pub from: ByteOffset,
     /// End of the permitted byte range, exclusive.
     pub to: ByteOffset,
-    /// Void when the volume's epoch is higher (S20).
+    /// The volume's access epoch at issue. Revoking access raises the epoch, which voids this IO token (S20).
     pub volume_epoch: VolumeEpoch,
-    /// Log time of issue.
+    /// When the IO token was issued, in log time (the Raft log's clock).
     pub issued: LogTime,
-    /// Void from this log time on.
+    /// When the IO token expires, in log time (the Raft log's clock).
     pub expires: LogTime,
-    /// Whether the volume uses lease mode or per-io mode.
+    /// Whether the IO token covers all IO until it expires (lease mode), or each IO needs its own (per-io mode).
     pub mode: TokenMode,
     /// Set in a single-operation token. The operation's range is then exactly `from..to`; `Read` allows one read or
     /// allocation query, and `ReadWrite` one write.
@@ -153,21 +153,21 @@ impl Wire for Token {
     }
 }
 
-/// Why a token is not accepted.
+/// Why an IO token is not accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// The token cannot be decoded.
-    #[error("malformed token")]
+    /// The IO token cannot be decoded.
+    #[error("malformed IO token")]
     Malformed(#[from] CodecError),
-    /// Signed with a secret this side does not have: fetch the keys and try again (S21).
-    #[error("token is signed with unknown key {0}")]
+    /// The IO token is signed with a secret this side does not have: fetch the keys and try again (S21).
+    #[error("IO token is signed with unknown key {0}")]
     UnknownKey(KeyId),
     /// The signature does not match: forged, altered, or of another cluster's secret.
-    #[error("token signature does not match")]
+    #[error("IO token signature does not match")]
     BadSignature,
 }
 
-/// The cluster's secret of one key id. Held by MDMs and SDSs only; never printed (I7).
+/// One generation of the cluster's secret for signing IO tokens. Held by MDMs and SDSs only; never printed (I7).
 #[derive(Clone)]
 pub struct Secret {
     id: KeyId,
@@ -239,7 +239,7 @@ pub fn verify(signed: &[u8], secrets: &[Secret]) -> Result<(Token, TokenKey), To
     Ok((token, secret.token_key(fields)))
 }
 
-/// A key derived from a token and the cluster secret. Possession proves the right to open sessions with that token.
+/// A key derived from an IO token and the cluster secret. Possession proves the right to open sessions with that token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct TokenKey([u8; KEY_SIZE]);
 
@@ -266,8 +266,8 @@ impl TokenKey {
         &self.0
     }
 
-    /// Derives the key of one session. The SDS chooses the nonce, so a captured request is invalid in any other
-    /// session.
+    /// Derives the key of one IO session between a client and a device. The SDS chooses the nonce, so a captured
+    /// request is invalid in any other session.
     pub fn session_key(&self, nonce: &[u8; 16], generation: &Generation, device: DeviceId) -> SessionKey {
         let mut binding = Vec::with_capacity(64);
         generation.encode(&mut binding);
@@ -277,7 +277,7 @@ impl TokenKey {
     }
 }
 
-/// Computes and verifies the MACs of one session's requests.
+/// Computes and verifies the MACs of one IO session's requests.
 #[derive(Clone)]
 pub struct SessionKey(hmac::Key);
 

@@ -13,11 +13,11 @@ include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 /// A user's role. Each role includes the permissions of the previous ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Role {
-    /// Reads everything except secrets.
+    /// A user role that reads everything except secrets.
     Monitor,
-    /// Also manages volumes, clients, servers and devices.
+    /// A monitor's rights, plus managing volumes, clients, servers and devices.
     Operator,
-    /// Also manages MDM members, settings, backups and users.
+    /// An operator's rights, plus managing MDM members, settings, backups and users.
     Admin,
 }
 
@@ -75,11 +75,11 @@ impl Role {
 pub enum RequiredAccess {
     /// Anyone, without authentication, as for logging in.
     Public,
-    /// The cluster's own processes.
+    /// Only the cluster's own processes may call the method.
     Component,
-    /// Storage servers.
+    /// Only storage servers (SDS) may call the method.
     Server,
-    /// Storage clients.
+    /// Only storage clients (SDC) may call the method.
     Client,
     /// Users with at least this role, and the cluster's own processes.
     Role(Role),
@@ -274,7 +274,7 @@ pub fn required_access(path: &str) -> Option<RequiredAccess> {
     ACCESS_BY_PATH.get(path.strip_prefix("/pflex.v1.")?).copied()
 }
 
-/// Methods that have no entry in the table.
+/// The API methods that are missing from the table of required roles.
 pub fn unlisted_methods() -> Vec<&'static str> {
     METHODS.iter().copied().filter(|method| !ACCESS_BY_PATH.contains_key(method)).collect()
 }

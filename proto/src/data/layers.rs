@@ -15,12 +15,13 @@ pub const CHANGES_SINCE: u16 = 5;
 pub struct ChangesRequest {
     /// The session, chunk and byte range.
     pub io: IoHeader,
-    /// A read-only snapshot in the same tree.
+    /// The snapshot to compare with: a read-only one in the volume's snapshot tree.
     pub since: VolumeId,
 }
 wire_fields!(ChangesRequest { io, since });
 
-/// Writes blocks of a closed layer into the destination tree of a volume move (L16). Answered when they are durable.
+/// Writes blocks of a closed (immutable) snapshot layer into the destination snapshot tree of a volume move (L16).
+/// Answered when they are durable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CopyRequest {
     /// The placement group of the chunk.
@@ -43,9 +44,9 @@ wire_fields!(CopyRequest { pg, epoch, chunk, offset, length, checksums, executed
 /// A write that was executed in the source tree, and that its client may still retry (S7).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ExecutedWrite {
-    /// The client.
+    /// The client that sent the write.
     pub sdc: SdcId,
-    /// The volume.
+    /// The volume that was written.
     pub volume: VolumeId,
     /// The write's operation id.
     pub operation: OperationId,

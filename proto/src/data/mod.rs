@@ -37,14 +37,15 @@ pub const fn common_version(oldest: u16, newest: u16) -> Option<u16> {
 pub enum Peer {
     /// Block IO of a client.
     Sdc {
-        /// The client.
+        /// The client that opens the connection.
         sdc: SdcId,
         /// The client's process id.
         process: ProcessId,
     },
     /// Replication and resync traffic from another replica.
     Replication(Member),
-    /// Leases, on a connection of their own so that bulk data never delays one (S6).
+    /// The leases that secondaries grant their primary, on a connection of their own so that bulk data never delays one
+    /// (S6).
     Lease(Member),
     /// A primary that copies blocks into the destination tree of a volume move.
     Move(Member),
@@ -84,7 +85,7 @@ impl Wire for Peer {
     }
 }
 
-/// Opens a connection.
+/// The first message on a data-plane connection, from the side that opens it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hello {
     /// Oldest protocol version the sender speaks.
@@ -100,28 +101,28 @@ pub struct Hello {
 }
 wire_fields!(Hello { oldest, newest, cluster, device, peer });
 
-/// Accepts a connection.
+/// A server's reply that accepts a data-plane connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HelloReply {
     /// The negotiated protocol version.
     pub version: u16,
-    /// The device's current incarnation.
+    /// The device's current incarnation, which increases each time that it is opened.
     pub incarnation: Incarnation,
 }
 wire_fields!(HelloReply { version, incarnation });
 
-/// Opens or renews a session with a token. Before it replies, the device retires all sessions of this SDC and volume
-/// that have a lower generation (S9).
+/// Opens or renews a client's IO session for one volume, with an IO token. Before it replies, the device retires all
+/// sessions of this SDC and volume that have a lower generation (S9).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OpenSession {
-    /// The volume.
+    /// The volume that the IO session is for.
     pub volume: VolumeId,
-    /// The session's generation.
+    /// Orders this client's IO sessions for the volume: opening a higher generation fences the lower ones.
     pub generation: Generation,
     /// A signed token, as `auth::io_token::Secret::sign` encodes it.
     pub token: Vec<u8>,
-    /// For a token renewal, the session to replace: same volume, generation and connection. The old session stays valid
-    /// until the first request in the new one, so no request is lost in between.
+    /// For an IO token renewal, the session to replace: same volume, generation and connection. The old session stays
+    /// valid until the first request in the new one, so no request is lost in between.
     pub renews: Option<SessionId>,
 }
 wire_fields!(OpenSession { volume, generation, token, renews });
@@ -133,7 +134,7 @@ pub struct SessionOpened {
     pub session: SessionId,
     /// An input to the session key, so that no two sessions share a key.
     pub nonce: [u8; 16],
-    /// The SDS's log time, for clock comparison.
+    /// The SDS's log time (the cluster clock by which IO tokens expire), for clock comparison.
     pub log_time: LogTime,
 }
 wire_fields!(SessionOpened { session, nonce, log_time });
@@ -203,13 +204,13 @@ pub struct IoHeader {
     pub session: SessionId,
     /// Strictly increasing within the session, to prevent replay.
     pub session_sequence: u64,
-    /// The volume.
+    /// The volume that the IO addresses.
     pub volume: VolumeId,
     /// The placement group of the chunk.
     pub pg: PgId,
     /// The PG's epoch as the client knows it. A mismatch is refused with the current configuration (S9).
     pub epoch: Epoch,
-    /// The chunk.
+    /// The chunk (1 MiB of a volume) that the IO addresses.
     pub chunk: ChunkId,
     /// The offset of the first byte within the chunk.
     pub offset: u32,
@@ -225,15 +226,15 @@ impl IoHeader {
     }
 }
 
-/// The maximum accepted token size. Real tokens have about 200 bytes.
+/// The maximum accepted IO token size. Real tokens have about 200 bytes.
 const MAX_TOKEN_BYTES: usize = 1024;
 
-/// A request in per-io mode, with its single-use token (S21).
+/// An IO request with its own single-use IO token, for a volume in per-io mode (S21).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WithToken<T> {
-    /// The signed token, which names this operation.
+    /// The signed IO token, which names this operation.
     pub token: Vec<u8>,
-    /// The request as in lease mode.
+    /// The IO request itself, the same as without a single-use token.
     pub request: T,
 }
 
@@ -395,7 +396,8 @@ wire_fields!(WriteRequest { io, operation, low_water, kind, fua, checksums });
 /// Acknowledges a write: it is durable on every in-sync replica, or in their memory in a writeback pool.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteReply {
-    /// The PG's volatility id. If it has changed by the next FLUSH, a writeback pool may have lost the write (S14).
+    /// The PG's volatility id, which changes whenever unflushed writes may have been lost from memory. If it has
+    /// changed by the next FLUSH, a writeback pool may have lost this write (S14).
     pub volatility: VolatilityId,
     /// The epoch and sequence number that the primary assigned to the write.
     pub version: Version,
@@ -407,7 +409,7 @@ wire_fields!(WriteReply { volatility, version });
 pub struct FlushRequest {
     /// The session; chunk, offset and length are zero.
     pub io: IoHeader,
-    /// The volatility id under which the writes were acknowledged.
+    /// The PG's volatility id when the writes were acknowledged; it changes if unflushed writes may be lost.
     pub volatility: VolatilityId,
 }
 wire_fields!(FlushRequest { io, volatility });
@@ -415,7 +417,7 @@ wire_fields!(FlushRequest { io, volatility });
 /// Confirms that the writes acknowledged before a [`FlushRequest`] are durable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FlushReply {
-    /// As in the request.
+    /// The volatility id from the flush request, under which the now durable writes were acknowledged.
     pub volatility: VolatilityId,
 }
 wire_fields!(FlushReply { volatility });
@@ -425,25 +427,25 @@ wire_fields!(FlushReply { volatility });
 pub enum RefusalCode {
     /// The peer belongs to another cluster, so the address is wrong. Fatal to the connection.
     WrongCluster,
-    /// Not the device or incarnation asked for. Fatal to the connection.
+    /// The connection did not reach the device or incarnation asked for. Fatal to the connection.
     WrongTarget,
     /// No common protocol version. Fatal to the connection.
     WrongVersion,
-    /// No such session on this connection: open one.
+    /// No such IO session on this connection: open one.
     NoSession,
-    /// The token or the MAC is invalid, or a sequence number was repeated.
+    /// The IO token or the MAC is invalid, or a sequence number was repeated.
     NotAuthentic,
-    /// The token has expired or the volume's epoch was raised: get a new token.
+    /// The IO token has expired, or was revoked by raising the volume's epoch: get a new token.
     TokenExpired,
-    /// The token does not allow this: rights, range or volume.
+    /// The IO token does not allow this: rights, range or volume.
     NotAllowed,
-    /// A newer generation of this SDC and volume is open (S9).
+    /// This client has opened a newer IO session for the volume, which fences this one (S9).
     StaleGeneration,
-    /// The request's epoch differs from the SDS's; `config` has the SDS's configuration.
+    /// The request's PG epoch differs from the SDS's; `config` has the SDS's configuration.
     WrongEpoch,
     /// This replica is not the primary; `config` names the primary, if known.
     NotPrimary,
-    /// The primary is still opening its epoch, waits for a lease, or has no log time yet: retry shortly.
+    /// The primary is still taking over the PG, waits for a lease, or lacks the cluster clock: retry shortly.
     NotReady,
     /// A resource limit is reached: retry with backoff.
     Busy,
@@ -459,11 +461,11 @@ pub enum RefusalCode {
     Unreadable,
     /// The SDS is shutting down: look for another primary.
     ShuttingDown,
-    /// Ordered but the outcome is not known (the primary lost its role meanwhile): resend the same operation.
+    /// The primary lost its role after ordering the write, so the outcome is unknown: resend the same operation.
     OutcomeUnknown,
-    /// The volatility id of a FLUSH is outdated, so unflushed writes may be lost (S14).
+    /// The writes to flush may have been lost from memory: the PG's volatility id has changed since (S14).
     LostMemory,
-    /// The volume is in per-io mode, and the request brought no token of its own (S21).
+    /// The volume is in per-io mode, and the request brought no IO token of its own (S21).
     NoOperationToken,
 }
 wire_enum!(RefusalCode {

@@ -20,10 +20,11 @@ use crate::{
     ids::{ByteOffset, ChunkIndex, LayerId},
 };
 
-/// Layer numbers are allocated in runs of this size. A volume takes consecutive numbers from its run, so its retired
-/// layers coalesce into one [`RetiredRange`] record.
+/// A snapshot tree's layer numbers are allocated in runs of this size. A volume takes consecutive numbers from its run,
+/// so its retired layers (those of deleted snapshots) coalesce into one [`RetiredRange`] record.
 pub const RUN_LENGTH: u32 = 4096;
-/// Maximum live layers in the chain from a head to the root: a read may have to check each of them.
+/// Maximum live layers of a snapshot tree in the chain from a volume's writable layer to the root: a read may have to
+/// check each of them.
 pub const MAX_CHAIN_LENGTH: usize = 127;
 /// Maximum number of [`RetiredRange`] and [`ShrinkBoundary`] records together. At the limit a tree refuses new runs and
 /// shrinks.
@@ -32,19 +33,21 @@ pub const MAX_RECORDS: usize = 4096;
 /// The live layers, retired layers and shrink boundaries of one tree of volumes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tree {
-    /// The number of runs started so far, which is also the index of the next run.
+    /// The number of runs (blocks of consecutive layer numbers) started so far, which is also the index of the next
+    /// run.
     pub runs: u32,
-    /// No more numbers are taken from runs below this one: a restored MDM may not know all numbers allocated in them.
+    /// No more layer numbers are taken from runs below this one: a restored MDM may not know all numbers allocated in
+    /// them.
     pub since: u32,
-    /// The live layers, in ascending order.
+    /// The snapshot tree's layers that are still in use, in ascending order.
     pub live: Vec<Node>,
-    /// The ranges of retired layers, in ascending order and without overlaps.
+    /// The ranges of retired layers (those of deleted snapshots and clones), in ascending order and without overlaps.
     pub gone: Vec<RetiredRange>,
-    /// The shrink boundaries, in ascending order of `under`.
+    /// The offsets beyond which shrunk volumes no longer see older layers, in ascending order of `under`.
     pub ends: Vec<ShrinkBoundary>,
 }
 
-/// A live layer and its parent.
+/// A layer of a snapshot tree that is still in use, and its parent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Node {
     /// The layer's number.
@@ -53,14 +56,15 @@ pub struct Node {
     pub below: Option<LayerId>,
 }
 
-/// A range of retired layers that share one alias.
+/// A range of a snapshot tree's retired layers (those no longer needed on their own) that are all merged into the same
+/// live layer, or all unreferenced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RetiredRange {
     /// The lowest layer number of the range.
     pub first: LayerId,
     /// The highest layer number of the range, inclusive.
     pub last: LayerId,
-    /// The live layer that they are merged into, or `None` if no volume references them.
+    /// The live layer that these retired layers are merged into, or `None` if no volume references them.
     pub into: Option<LayerId>,
 }
 
@@ -87,7 +91,7 @@ pub enum LayerResolution {
 /// Why a layer or shrink boundary cannot be added. The tree is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TreeError {
-    /// The given layer is not live.
+    /// The given layer is retired or unknown in this snapshot tree.
     #[error("layer {layer} is retired or unknown")]
     NotLive {
         /// The retired or unknown layer.
@@ -113,13 +117,14 @@ pub enum TreeError {
 pub struct Merge {
     /// The layer to remove.
     pub from: LayerId,
-    /// The layer that inherits the blocks for which it has no entry. With `None` the blocks are freed.
+    /// The layer that inherits the blocks for which it has no data or zero marker of its own. With `None` the blocks
+    /// are freed.
     pub into: Option<LayerId>,
     /// Blocks from this index on are freed instead of inherited, because they lie beyond a shrink boundary.
     pub end: u16,
 }
 
-/// The layers and shrink boundaries that are visible from one head layer.
+/// The layers and shrink boundaries of a snapshot tree that one volume or snapshot reads through.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct View {
     /// The visible layer numbers as inclusive ranges, newest first.
@@ -134,7 +139,7 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// Creates the tree of a single volume whose head is layer 0.
+    /// Creates the snapshot tree of a single volume whose writable layer is layer 0.
     pub fn new() -> Self {
         let root = Node { layer: LayerId(0), below: None };
         Self { runs: 1, since: 0, live: vec![root], gone: Vec::new(), ends: Vec::new() }
@@ -217,7 +222,7 @@ impl Tree {
         });
         let ends = std::mem::take(&mut self.ends);
         let matters = |end: &ShrinkBoundary| {
-            // A boundary is redundant if a later one of the same live layer hides at least as much.
+            // A shrink boundary is redundant if a later one of the same live layer hides at least as much.
             let hidden = |later: &&ShrinkBoundary| later.under > end.under && later.from <= end.from;
             let counts = self.resolve(end.under);
             counts != LayerResolution::Unreferenced
@@ -226,7 +231,8 @@ impl Tree {
         self.ends = ends.iter().filter(|end| matters(end)).copied().collect();
     }
 
-    /// Returns `None` if the layer must stay. Otherwise returns `Some` of the child that it merges into, if it has one.
+    /// Returns `None` if the snapshot layer must stay. Otherwise returns `Some` of the child that it merges into, if it
+    /// has one.
     fn merge_target(&self, node: &Node, has: &BTreeSet<LayerId>) -> Option<Option<LayerId>> {
         if has.contains(&node.layer) {
             return None;
@@ -285,8 +291,8 @@ impl Tree {
         view
     }
 
-    /// Returns the next merge step for a chunk stack with the layers `present` (ascending), or `None` if it is fully
-    /// merged.
+    /// Returns the next merge step for a chunk that a replica stores in the layers `present` (ascending), or `None` if
+    /// it is fully merged.
     pub fn next_merge(&self, present: &[LayerId], chunk: ChunkIndex) -> Option<Merge> {
         present.iter().enumerate().find_map(|(index, from)| {
             let living = match self.resolve(*from) {

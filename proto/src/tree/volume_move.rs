@@ -11,22 +11,24 @@ use crate::{
     pb,
 };
 
-/// A move in progress of a volume and its snapshots into a new tree.
+/// A move in progress of a volume and its snapshots into a new snapshot tree.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Move {
-    /// The destination tree. Its id also identifies the move.
+    /// The destination snapshot tree. Its id also identifies the volume move.
     pub to_tree: VtreeId,
-    /// The pool of the new tree.
+    /// The pool that the volume moves to.
     pub to_pool: PoolId,
     /// The volume being moved, followed by its snapshots.
     pub volumes: Vec<VolumeId>,
     /// The copy round, counted from 1; 0 until the first snapshot barrier has completed.
     pub round: u32,
-    /// The layers of the snapshots and those closed for each round. They are not merged until the move ends.
+    /// The immutable layers of a volume move: those of the snapshots, and those closed for each copy round. They are
+    /// not merged until the move ends.
     pub closed: BTreeSet<LayerId>,
-    /// The layers that this round copies.
+    /// The snapshot layers that the volume move's current round copies.
     pub copying: BTreeSet<LayerId>,
-    /// Whether this is the final round: IO to the volumes is paused, and they switch trees when it completes (L15).
+    /// Whether this is the volume move's final copy round: IO to the volumes is paused, and they switch trees when it
+    /// completes (L15).
     pub last: bool,
 }
 

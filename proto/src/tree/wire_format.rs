@@ -11,7 +11,8 @@ use crate::{
     wire_fields,
 };
 
-/// Maximum length of each list of a decoded tree: enough for 1,024 volumes with 126 snapshots each, with a margin.
+/// Maximum length of each list of a decoded snapshot tree: enough for 1,024 volumes with 126 snapshots each, with a
+/// margin.
 const MAX_LAYERS: usize = 1 << 18;
 
 wire_fields!(Node { layer, below });

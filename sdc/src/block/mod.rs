@@ -42,7 +42,7 @@ impl ByteRange {
 /// When a write may be acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// As the pool's write policy says.
+    /// Acknowledge as the pool's write policy says: from disk, or from memory in a writeback pool.
     Policy,
     /// Only when the write is on non-volatile storage of every in-sync replica (NBD's FUA).
     Stable,
@@ -84,10 +84,10 @@ pub enum IoError {
     /// The volume was unmapped from this client.
     #[error("{0} is no longer mapped to this client")]
     Unmapped(String),
-    /// Acknowledged writes that were not flushed may be lost (S14).
+    /// Acknowledged writes that were not flushed may be lost, because a writeback pool's replicas restarted (S14).
     #[error("acknowledged writes that were not flushed may be lost: {0}")]
     UnflushedWritesLost(String),
-    /// Anything else: the deadline passed, a right was withdrawn, data is unreadable.
+    /// Any other failure: the IO deadline passed, access was revoked, or data is unreadable.
     #[error("{0}")]
     Failed(String),
 }
@@ -200,7 +200,7 @@ pub enum OpenError {
     /// No such volume is mapped to this client.
     #[error("no export is named {name:?}")]
     Unknown {
-        /// The name asked for.
+        /// The export name that the NBD client asked for.
         name: String,
     },
     /// The volume is mapped, and has no such snapshot.
@@ -214,7 +214,7 @@ pub enum OpenError {
     /// The export exists but is currently unavailable.
     #[error("export {name:?} cannot be opened: {reason}")]
     Refused {
-        /// The name asked for.
+        /// The export name that the NBD client asked for.
         name: String,
         /// The reason, as sent to the client.
         reason: String,

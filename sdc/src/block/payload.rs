@@ -7,7 +7,7 @@ use bytes::Bytes;
 /// A shared zero buffer for expanding holes. A larger hole uses several slices of it.
 static ZEROS: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(vec![0; 1 << 20]));
 
-/// A part of a payload.
+/// A part of a read's result: data or a hole.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Piece {
     /// Stored bytes.

@@ -12,20 +12,20 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct ConfigFile {
-    /// The name it registers with.
+    /// The name under which this client registers with the MDM.
     #[serde(default = "default_name")]
     pub name: String,
-    /// MDMs, host:port.
+    /// The addresses of the MDMs, as host:port.
     pub mdm: Vec<Endpoint>,
-    /// Where it keeps its identity.
+    /// The directory in which this client keeps its identity and state.
     pub data_dir: PathBuf,
-    /// NBD over TCP.
+    /// The TCP address for NBD clients.
     #[serde(default = "default_nbd")]
     pub nbd: Endpoint,
-    /// NBD over a unix socket; none by default.
+    /// The path of a unix socket for NBD clients; none by default.
     #[serde(default)]
     pub nbd_socket: Option<PathBuf>,
-    /// TLS on the TCP port; none by default, and then anybody who reaches it is served in plain text.
+    /// TLS on the NBD TCP port; none by default, and then anybody who reaches the port is served in plain text.
     #[serde(default)]
     pub nbd_tls: Option<NbdTls>,
     /// Whether the TCP port may listen beyond the loopback only with `nbd_tls`. Joining writes it. It is off where a
@@ -35,13 +35,13 @@ pub struct ConfigFile {
     /// A file with the keys of the clients, which wrap the keys of encrypted volumes. Without it those are not served.
     #[serde(default)]
     pub volume_key_file: Option<PathBuf>,
-    /// Whether the TCP port serves only clients of the user who runs this process, and root, on its own host.
+    /// Whether the NBD TCP port serves only root and this process's user, on this host.
     #[serde(default)]
     pub nbd_own_user_only: bool,
-    /// Control plane.
+    /// The control-plane address, for the MDMs.
     #[serde(default = "default_control")]
     pub control: Endpoint,
-    /// Management plane.
+    /// The management-plane address, for operators and monitoring.
     #[serde(default = "default_management")]
     pub management: Endpoint,
     /// The NBD listen address, if different from the advertised one.
@@ -59,7 +59,7 @@ pub struct ConfigFile {
     /// Seconds that a write to a full pool waits for free space before failing with ENOSPC; 0 fails at once.
     #[serde(default = "default_full_wait_s")]
     pub full_wait_s: u64,
-    /// Threads of block IO; 0 is a half of the processors, 4 at most.
+    /// The number of block IO threads; 0 means half of the processors, 4 at most.
     #[serde(default)]
     pub data_threads: usize,
     /// Microseconds that an IO thread busy-polls for a client's next request before sleeping. 0 disables polling, which
@@ -121,31 +121,31 @@ const MAX_SOCKET_PATH: usize = 107;
 /// The validated SDC configuration.
 #[derive(Clone, Debug)]
 pub struct SdcConfig {
-    /// The name it registers with.
+    /// The name under which this client registers with the MDM.
     pub name: String,
-    /// MDMs; at least one.
+    /// The addresses of the MDMs; at least one.
     pub mdm: Vec<Endpoint>,
-    /// Where it keeps its identity.
+    /// The directory in which this client keeps its identity and state.
     pub data_dir: PathBuf,
-    /// NBD over TCP.
+    /// The TCP port for NBD clients.
     pub nbd: Port,
-    /// NBD over a unix socket.
+    /// The path of the unix socket for NBD clients, if any.
     pub nbd_socket: Option<PathBuf>,
-    /// TLS on the TCP port.
+    /// TLS on the NBD TCP port.
     pub nbd_tls: Option<NbdTls>,
     /// The file with the keys that wrap volume keys.
     pub volume_key_file: Option<PathBuf>,
-    /// Whether the TCP port serves only the user who runs this process, and root.
+    /// Whether the NBD TCP port serves only the user who runs this process, and root.
     pub nbd_own_user_only: bool,
-    /// Control plane.
+    /// The control-plane port, for the MDMs.
     pub control: Port,
-    /// Management plane.
+    /// The management-plane port, for operators and monitoring.
     pub management: Port,
-    /// When an IO fails with EIO.
+    /// How long an IO is retried before it fails with EIO.
     pub io_deadline: Duration,
     /// How long a write to a full pool waits for free space.
     pub full_wait: Duration,
-    /// Threads of block IO; at least one.
+    /// The number of block IO threads; at least one.
     pub data_threads: usize,
     /// How long to busy-poll for a client's next request.
     pub busy_poll: Duration,

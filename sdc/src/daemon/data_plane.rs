@@ -12,7 +12,7 @@ use super::SdcError;
 /// The tokio runtime that runs block IO.
 pub(super) struct DataPlane {
     handle: Handle,
-    /// `None` if the embedding application owns the runtime.
+    /// The IO runtime, if this process created it; `None` if the embedding application owns it.
     owned: Option<Runtime>,
 }
 
@@ -38,7 +38,7 @@ impl DataPlane {
         work()
     }
 
-    /// Listens with the data plane's own reactor.
+    /// Binds a TCP listener on the IO runtime, so that its connections are served there.
     pub(super) async fn listen(&self, endpoint: Endpoint) -> Result<TcpListener, SdcError> {
         let listening = self.runtime().spawn(async move { net::listen("NBD", &endpoint).await });
         Ok(listening.await.expect("binding does not panic")?)

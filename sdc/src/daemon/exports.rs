@@ -26,7 +26,8 @@ use crate::{
     },
 };
 
-/// How long to wait for an unknown export name: the map reaches this client shortly after `volume map` returns.
+/// How long to wait for an unknown export name to appear: the cluster map reaches this client shortly after `volume
+/// map` returns.
 const NAME_GRACE: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug)]
@@ -37,9 +38,9 @@ struct MappedVolume {
     limits: Limits,
     /// Throttle and latency statistics, kept for the lifetime of the mapping.
     usage: Arc<Usage>,
-    /// Cancelled when it is no longer mapped.
+    /// Cancelled when the volume is no longer mapped to this client.
     ended: CancellationToken,
-    /// Its key, if it is encrypted.
+    /// The volume's wrapped data key; empty if it is unencrypted.
     wrapped_key: Arc<[u8]>,
 }
 
@@ -50,14 +51,14 @@ pub struct MappedVolumes {
     keeper: Arc<TokenKeeper>,
     sdc: SdcId,
     volumes: RwLock<BTreeMap<String, MappedVolume>>,
-    /// The last map applied, used to skip unchanged entries in the next one.
+    /// The last cluster map applied, used to skip unchanged volumes in the next one.
     last_map: Mutex<ClusterMap>,
     changes: watch::Sender<u64>,
     /// Unwraps the keys of encrypted volumes.
     keys: WrappingKeys,
 }
 
-/// Follows the map until `shutdown`.
+/// Keeps the set of exports in step with the cluster map until `shutdown`.
 pub(super) async fn follow(volumes: Arc<MappedVolumes>, mut watcher: Watcher, shutdown: Shutdown) {
     let work = async {
         while watcher.changed().await.is_ok() {
@@ -90,11 +91,12 @@ impl MappedVolumes {
         &self.engine
     }
 
-    /// Applies a map. Routes are updated first, so that a new volume is usable at once.
+    /// Applies a cluster map. Routes to the primaries are updated first, so that a new volume is usable at once.
     pub fn apply_map(&self, map: Option<&ClusterMap>) {
         let Some(map) = map else { return };
         let mut followed = self.last_map.lock().unwrap_or_else(PoisonError::into_inner);
-        // S19: a restored cluster lacks volumes until the SDS catalogs are merged. Keep the exports; their IO waits.
+        // MDMs restored from a backup lack newer volumes until the servers have reported them (S19). Keep the exports
+        // meanwhile; their IO waits.
         let keeps_exports = map.recovering && !self.read().is_empty();
         let listed = if keeps_exports { &*followed } else { map };
         let map = &ClusterMap { volumes: listed.volumes.clone(), pools: listed.pools.clone(), ..map.clone() };
@@ -116,7 +118,7 @@ impl MappedVolumes {
             let auth = self.keeper.auth(new.spec.id);
             let known = known.get(&new.spec.id);
             if let Some(known) = known {
-                // Existing connections survive any other change.
+                // NBD connections to a volume that stays mapped survive the change.
                 new.ended = known.ended.clone();
                 new.usage = Arc::clone(&known.usage);
             }
@@ -124,8 +126,8 @@ impl MappedVolumes {
             if known.is_none() {
                 info!(volume = new.spec.name, size = new.info.size.0, read_only = new.info.read_only, "volume mapped");
             }
-            // A higher epoch invalidates the token (S20), and an old token does not cover a new size or access mode.
-            // Request a new token before any IO is refused.
+            // A higher volume epoch revokes the IO token (S20), and an old token does not cover a new size or access
+            // mode. Request a new token before any IO is refused.
             let covers = |known: &MappedVolume| {
                 let (before, now) = (&known.info, &new.info);
                 known.epoch == new.epoch && (before.size, before.read_only) == (now.size, now.read_only)
@@ -151,7 +153,7 @@ impl MappedVolumes {
                 volume.close();
             }
             old.ended.cancel();
-            // Release throttled requests so that they fail like the others.
+            // Lift the limits of the unmapped volume, so that its throttled requests fail like the others.
             old.usage.throttle.set(Limits::default());
             self.engine.remove_volume(old.spec.id);
             self.keeper.remove_volume(old.spec.id);
@@ -209,7 +211,8 @@ impl MappedVolumes {
         encrypted.filter_map(|one| Some((one.spec.id, self.keys.unwrap(&one.wrapped_key).err()?))).collect()
     }
 
-    /// Returns when a new map has made [`Self::locked`] differ from `known`. Cancel-safe.
+    /// Waits until a new cluster map makes the set of volumes without a key ([`Self::locked`]) differ from `known`.
+    /// Cancel-safe.
     pub(super) async fn locked_changed(&self, known: &BTreeMap<VolumeId, String>) {
         let mut changes = self.changes.subscribe();
         while self.locked() == *known && changes.changed().await.is_ok() {}
@@ -247,7 +250,7 @@ impl MappedVolumes {
             return Ok(None);
         }
         if self.keys.unwrap(&mapped.wrapped_key).is_err() {
-            // The key may have been added a moment ago.
+            // Reload the key file: the volume's key may have been added a moment ago.
             self.keys.reload().await;
         }
         let refused = |reason| OpenError::Refused { name: mapped.info.name.clone(), reason };
@@ -297,8 +300,8 @@ impl Exports for MappedVolumes {
         Ok(Export { info: mapped.info, backend, ended })
     }
 
-    /// Resolves a base snapshot in the export's tree by `id:N`, by its short name within the same volume, or by its
-    /// full name.
+    /// Resolves the base snapshot of a changed-block query within the export's snapshot tree: by `id:N`, by its short
+    /// name within the same volume, or by its full name.
     fn base_snapshot(&self, export: &ExportInfo, snapshot: &str) -> Option<VolumeId> {
         let (map, tree) = (self.map(), self.find(&export.name)?.spec.layout.vtree);
         let volume = export.name.rsplit_once('@').map_or(export.name.as_str(), |(volume, _)| volume);

@@ -20,7 +20,7 @@ pub(super) type Counters = [u64; 4];
 /// One sample of all volumes' counters.
 type Sample = (Instant, HashMap<VolumeId, Counters>);
 
-/// The recent samples. Clones share them.
+/// The recent samples of the volumes' IO counters, from which rates are computed. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Rates(Arc<Mutex<VecDeque<Sample>>>);
 
@@ -67,7 +67,7 @@ mod tests {
         let (rates, start, volume) = (Rates::default(), Instant::now(), VolumeId(1));
         assert_eq!(rates.per_second(volume, [5; 4], start), [0.0; 4]);
         for second in 0..30_u64 {
-            // 100 a second, and 200 from the 20th on.
+            // The counter rises by 100 a second, and by 200 from the 20th second on.
             let count = second * 100 + second.saturating_sub(20) * 100;
             rates.record_sample(start + Duration::from_secs(second), HashMap::from([(volume, [count, 0, count, 1])]));
         }

@@ -37,7 +37,7 @@ use crate::{
 
 /// How long running requests may take to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait for an MDM before starting from the cache. Longer than most elections.
+/// How long to wait for an MDM before starting from the cached cluster map and IO tokens. Longer than most elections.
 const RESUME_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) async fn serve(
@@ -46,7 +46,7 @@ pub(super) async fn serve(
     embedding: Option<Embedding>,
     shutdown: Shutdown,
 ) -> Result<(), SdcError> {
-    // A child token, because a superseded process shuts itself down.
+    // A child cancellation token, because this process also shuts itself down if another registers as the same client.
     let shutdown = shutdown.child_token();
     telemetry::set_attribute(telemetry::INSTANCE, &config.name);
     // Cancelled once IO is drained, or when this function returns early.
@@ -157,10 +157,11 @@ pub(super) async fn serve(
         shutdown.cancelled().await;
     }
     for task in serving {
-        // A panic is already logged; continue the orderly shutdown.
+        // A task's panic is already logged; continue the orderly shutdown.
         let _ = task.await;
     }
-    // All writers have stopped. The next process inherits any writes that cannot be flushed now (S14).
+    // All writers have stopped, so flush. Writes that cannot be flushed now stay recorded on disk, and the first FLUSH
+    // after a restart covers them (S14).
     let engine = Arc::clone(volumes.engine());
     let settled = data.runtime().spawn(async move { tokio::time::timeout(DRAIN_TIMEOUT, engine.flush_all()).await });
     let _ = settled.await;
@@ -200,8 +201,8 @@ impl Ports {
     }
 }
 
-/// Determines this process's identity. A start from the cache reuses the process id in the cached tokens; any other
-/// start registers as a new process.
+/// Determines this process's identity. A start without the MDMs reuses the process id in the cached IO tokens; any
+/// other start registers as a new process.
 async fn identify(
     client: &MdmClient,
     config: &SdcConfig,
@@ -213,7 +214,7 @@ async fn identify(
     let (cluster, sdc) = match &cache {
         Some(cache) => (cache.owner.cluster, SdcId(cache.owner.sdc)),
         None => {
-            // The cache belongs to the process being replaced and must not be used again.
+            // The cached IO tokens belong to the process that this registration replaces, and must not be used again.
             offline_cache::remove(&config.data_dir);
             let registered = mdm_requests::register(client, config, state, process, addresses).await?;
             (registered.cluster, registered.sdc)
@@ -231,7 +232,7 @@ async fn identify(
     Ok((Identity { cluster, sdc, process, boot }, cache))
 }
 
-/// Returns the cached state if it is usable and no MDM answers.
+/// Returns the cached cluster map and IO tokens if they are usable and no MDM answers.
 async fn cache_if_no_mdm_answers(
     client: &MdmClient,
     config: &SdcConfig,
@@ -286,7 +287,7 @@ struct TaskInputs {
     state: State,
     addresses: Addresses,
     cache: Option<offline_cache::OfflineCache>,
-    /// Whether the process started from the cache and has not registered yet.
+    /// Whether the process started from cached state, without the MDMs, and has not registered yet.
     resumed: Arc<AtomicBool>,
     watcher: map::Watcher,
     keeper: Arc<TokenKeeper>,
@@ -294,9 +295,9 @@ struct TaskInputs {
     takeover: Takeover,
 }
 
-/// The tasks started by a [`TaskInputs`].
+/// The SDC's running background tasks, started from [`TaskInputs`].
 struct Tasks {
-    /// Yields the state that holds the data directory's lock.
+    /// The task that registers again after a cluster restore. Yields the state that holds the data directory's lock.
     generations: JoinHandle<State>,
     /// The servers that this client does not reach.
     unreachable: watch::Receiver<reachability::UnreachableServers>,

@@ -40,7 +40,7 @@ pub(super) async fn set_serving(reporter: &HealthReporter) {
     reporter.set_service_status("", tonic_health::ServingStatus::Serving).await;
 }
 
-/// Serves health and the log's filter, on the control plane.
+/// Serves gRPC health checks and the log filter service on the control plane.
 pub(super) async fn serve_health(
     incoming: Incoming,
     reporter: logs::Reporter,
@@ -53,7 +53,7 @@ pub(super) async fn serve_health(
         .add_service(logs::service(reporter))
         .serve_with_incoming_shutdown(incoming, shutdown.cancelled_owned());
     if let Err(error) = served.await {
-        error!(%error, "the control plane stopped");
+        error!(%error, "the gRPC server of the control port stopped");
     }
 }
 
@@ -78,7 +78,7 @@ pub(super) async fn serve(
         .add_service(reflection)
         .serve_with_incoming_shutdown(incoming.with_pages(pages), shutdown.cancelled_owned());
     if let Err(error) = served.await {
-        error!(%error, "the management plane stopped");
+        error!(%error, "the gRPC server of the management port stopped");
     }
 }
 
@@ -177,11 +177,12 @@ fn latency(of: &str, histogram: &Histogram) -> Latency {
 impl SdcManagement for Management {
     async fn stats(&self, _request: Request<SdcStatsRequest>) -> Result<Response<SdcStats>, Status> {
         if !self.volumes.locked().is_empty() {
-            // `volume map --wait` fails on a key error, so a key that was added a moment ago must count.
+            // Reload the key file: `volume map --wait` fails on a key error, so a key that was added a moment ago must
+            // count.
             self.volumes.keys().reload().await;
         }
         let (usage, mut locked) = (self.volumes.usage(), self.volumes.locked());
-        // The engine has a new volume before it is exported, and so before its key is checked.
+        // Report only exported volumes: the IO engine knows a new volume earlier, before its encryption key is checked.
         let exported = |volume: &Arc<Volume>| {
             let key_error = locked.remove(&volume.id()).unwrap_or_default();
             Some(VolumeStats { key_error, ..self.volume_stats(volume, usage.get(&volume.id())?) })

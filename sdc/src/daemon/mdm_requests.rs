@@ -56,7 +56,7 @@ const MAX_LOCKED: usize = 64;
 /// The addresses this process listens on, with the ports it really got.
 #[derive(Clone, Debug)]
 pub(super) struct Addresses {
-    /// Empty inside an application.
+    /// The NBD address; empty for an SDC that is embedded in an application.
     pub(super) nbd: String,
     control: Endpoint,
     management: Endpoint,
@@ -77,7 +77,7 @@ impl Addresses {
     }
 }
 
-/// The ids assigned by registration.
+/// The ids that this SDC got by registering with the MDM.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Registered {
     pub(super) cluster: ClusterId,
@@ -218,7 +218,7 @@ fn registration_error(error: RegistrationError, config: &SdcConfig, dir: PathBuf
     }
 }
 
-/// Tokens from the MDM leader.
+/// The source of IO tokens that requests them from the MDM leader.
 #[derive(Debug)]
 pub(super) struct LeaderTokens {
     client: MdmClient,
@@ -228,7 +228,7 @@ pub(super) struct LeaderTokens {
 }
 
 impl LeaderTokens {
-    /// Creates a token source that caches issued tokens and signals `takeover` if another process of this SDC
+    /// Creates an IO token source that caches issued tokens, and signals `takeover` if another process of this SDC
     /// supersedes this one (S9).
     pub(super) const fn new(
         client: MdmClient,
@@ -255,7 +255,8 @@ impl LeaderTokens {
             async move { TokensClient::new(connection).issue(request).await }
         };
         let reply = self.client.write(TOKEN_TIMEOUT, call).await.inspect_err(|error| {
-            // The refusal went through the Raft log, so it is authoritative.
+            // The MDM says that another process has superseded this one. That went through the Raft log, so it is
+            // authoritative.
             if error.reason() == Some(Reason::StaleEpoch) {
                 self.takeover.declare(error.to_string());
             }
@@ -318,7 +319,7 @@ impl HealthReportTask {
     /// Reports health until `shutdown`: periodically, and immediately when the unreachable servers or missing volume
     /// keys change.
     pub(super) async fn run(mut self, shutdown: Shutdown) {
-        // Older leaders do not specify a report interval.
+        // The delay until the next health report. MDM leaders of older releases do not specify one.
         let mut next = Duration::ZERO;
         // Promise only an interval that the leader requested: a client that misses its promise is considered stale.
         let mut promised_ms = 0;
@@ -356,7 +357,7 @@ impl HealthReportTask {
                 }),
             };
             let call = |connection| {
-                // Computed per attempt, since the report may have waited for a leader.
+                // Build the health report for each attempt, since it may have waited for an MDM leader.
                 let report =
                     HealthReport { wall_ms: wall_ms(), unreached: reachability::report(&missing), ..report.clone() };
                 async move { LivenessClient::new(connection).report(report).await }
@@ -373,7 +374,8 @@ impl HealthReportTask {
     }
 }
 
-/// Returns the delay until the next report. IO does not depend on reports, so a failure is only logged at debug level.
+/// Returns the delay until the next health report. IO does not depend on reports, so a failure is only logged at debug
+/// level.
 fn next_report_delay(outcome: Result<pb::HealthReportReply, MdmError>) -> Duration {
     match outcome {
         Ok(reply) if reply.next_ms > 0 => Duration::from_millis(reply.next_ms).min(REPORT_INTERVAL),

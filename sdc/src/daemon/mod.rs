@@ -66,7 +66,7 @@ pub enum SdcError {
     OtherCluster {
         /// The data directory.
         dir: PathBuf,
-        /// Its cluster.
+        /// The cluster that the data directory belongs to.
         ours: ClusterId,
         /// The configured MDMs.
         members: String,
@@ -84,7 +84,7 @@ pub enum SdcError {
         /// The MDM's reason.
         why: String,
     },
-    /// Another process of this SDC has registered, and tokens go to that one (S9).
+    /// Another process has registered as this SDC, and the MDM issues IO tokens only to that one (S9).
     #[error("another process has registered as client {name}, so this one exits: {why}")]
     Superseded {
         /// The SDC's name.
@@ -104,12 +104,12 @@ pub fn run(config: SdcConfig, tls: TlsContext, shutdown: Shutdown) -> BoxFuture<
     Box::pin(lifecycle::serve(config, tls, None, shutdown))
 }
 
-/// What an SDC inside an application's process has in place of data threads and NBD.
+/// What an SDC that is embedded in an application uses in place of its own IO threads and NBD server.
 #[derive(Debug)]
 pub struct Embedding {
     /// The runtime for block IO. The application must drive it until the SDC has stopped.
     pub data: tokio::runtime::Handle,
-    /// Receives the volumes once the first map has arrived.
+    /// Receives the mapped volumes once the first cluster map has arrived.
     pub ready: tokio::sync::oneshot::Sender<Arc<MappedVolumes>>,
 }
 

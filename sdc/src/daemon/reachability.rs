@@ -24,11 +24,11 @@ use crate::engine::{Engine, io_stalls::StalledDevice};
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A server is probed once IO has waited this long for it.
 const PROBE_AFTER: Duration = Duration::from_secs(1);
-/// A server that answered is not probed again for this long; its IO is stalled for another reason.
+/// A server that answered a probe is not probed again for this long; its IO is stalled for another reason.
 const REPROBE_DELAY: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent probes.
 const MAX_CONCURRENT_PROBES: usize = 16;
-/// Maximum number of servers, and of volumes per server, in a report; the MDM accepts no more.
+/// Maximum number of unreachable servers, and of volumes per server, in a health report; the MDM accepts no more.
 const MAX_REPORTED: usize = 64;
 
 /// A server that does not answer this client.
@@ -55,7 +55,7 @@ pub(super) fn report(missing: &UnreachableServers) -> Vec<pb::UnreachedSds> {
     missing.iter().take(MAX_REPORTED).map(one).collect()
 }
 
-/// Probes until `shutdown`, publishing the unreachable servers.
+/// Probes the servers on which IO is stalled until `shutdown`, and publishes those that are unreachable.
 pub(super) async fn monitor(
     engine: Arc<Engine>,
     map: Watcher,
@@ -194,7 +194,7 @@ mod tests {
         let told = &probe_results.unreachable[&SdsId(1)];
         assert_eq!((told.since, told.why.as_str(), &told.volumes[..]), (at(0), "no answer", &[VolumeId(7)][..]));
 
-        // Its primaries have moved, so no IO waits for it, but it is still probed.
+        // The unreachable server's primaries have moved, so no IO waits for it, but it is still probed.
         let suspects = probe_results.suspects(&[], &both, at(9));
         assert_eq!(suspects[&SdsId(1)].since, at(0));
         assert!(probe_results.unreachable[&SdsId(1)].volumes.is_empty());

@@ -13,9 +13,9 @@ use pflex_common::durable_file::{self, DurableError};
 use pflex_proto::ids::{ClusterGeneration, ClusterId};
 use serde::{Deserialize, Serialize};
 
-/// The version this code writes, and the only one there is.
+/// The state file's format version; no other version exists.
 const VERSION: u32 = 1;
-/// Boot counters fit above the 40 bits of an operation id's counter.
+/// The highest boot counter: it fills the upper 24 bits of a 64-bit operation id.
 const MAX_BOOT: u64 = (1 << 24) - 1;
 /// Boot numbers reserved per registration. The MDM grants each registration to exactly one process, which uses the
 /// first number; the rest are for restarts in the same directory while no MDM answers. No two processes of one SDC
@@ -28,7 +28,7 @@ pub enum StateError {
     /// A file operation failed.
     #[error(transparent)]
     Durable(#[from] DurableError),
-    /// Another process runs on the directory.
+    /// Another process is using the data directory.
     #[error("another SDC runs on {0}; stop it or use another data directory")]
     InUse(PathBuf),
     /// The lock file cannot be created or locked.
@@ -57,7 +57,7 @@ pub enum StateError {
     Newer {
         /// The state file.
         path: PathBuf,
-        /// Its version.
+        /// The format version in the state file.
         found: u32,
     },
     /// The 24-bit boot counter is exhausted.
@@ -75,7 +75,7 @@ struct StateFile {
     version: u32,
     cluster: Option<ClusterId>,
     boot: u64,
-    /// The newest cluster generation seen (S19); 0 if none, as in older files.
+    /// The newest cluster generation seen, which each restore from backup raises (S19); 0 if none, as in older files.
     #[serde(default)]
     generation: ClusterGeneration,
 }
@@ -85,7 +85,7 @@ struct StateFile {
 pub(super) struct State {
     path: PathBuf,
     stored: StateFile,
-    /// Held as long as the process runs.
+    /// The data directory's lock, held as long as the process runs.
     lock: File,
     lock_id: LockId,
 }
@@ -98,7 +98,7 @@ pub(super) struct LockId {
 }
 
 impl State {
-    /// Opens the directory, creating it when it is new, and counts this start.
+    /// Opens the data directory, creating it if necessary, and increments the boot counter.
     pub(super) fn open(dir: &Path) -> Result<Self, StateError> {
         durable_file::create_dir(dir)?;
         let lock_path = dir.join("lock");
@@ -124,7 +124,7 @@ impl State {
         Ok(state)
     }
 
-    /// Returns the boot number of this start.
+    /// Returns the boot counter's value for this start of the SDC.
     pub(super) const fn boot(&self) -> u64 {
         self.stored.boot
     }
@@ -152,7 +152,7 @@ impl State {
         self.lock_id
     }
 
-    /// The cluster it belongs to, once it has registered.
+    /// Returns the cluster that this SDC belongs to, once it has registered.
     pub(super) const fn cluster(&self) -> Option<ClusterId> {
         self.stored.cluster
     }
@@ -191,7 +191,8 @@ impl State {
 }
 
 impl Drop for State {
-    /// Closing is not enough: a child that an application has forked has the same open file.
+    /// Unlocks the data directory explicitly: closing is not enough, since a forked child of the application shares the
+    /// open file.
     fn drop(&mut self) {
         drop(self.lock.unlock());
     }
@@ -199,7 +200,7 @@ impl Drop for State {
 
 fn parse(path: &Path, content: &[u8]) -> Result<StateFile, StateError> {
     let damaged = |source| StateError::Damaged { path: path.to_owned(), source };
-    // The version first: a newer file may have any other fields.
+    // Parse the format version first: a newer file may have any other fields.
     let Header { version } = serde_json::from_slice(content).map_err(damaged)?;
     if version != VERSION {
         return Err(StateError::Newer { path: path.to_owned(), found: version });

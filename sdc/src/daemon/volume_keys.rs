@@ -23,7 +23,7 @@ pub(super) struct WrappingKeys {
 #[derive(Debug, Default)]
 struct Loaded {
     ring: KeyRing,
-    /// Why the last reload failed.
+    /// Why the last reload of the key file failed.
     error: Option<String>,
 }
 
@@ -33,7 +33,7 @@ impl WrappingKeys {
         Ok(Self { path, loaded: Arc::new(Mutex::new(Loaded { ring, error: None })) })
     }
 
-    /// Reloads the file until `shutdown`.
+    /// Reloads the key file periodically until `shutdown`.
     pub(super) async fn reload_periodically(self, shutdown: Shutdown) {
         while self.path.is_some() && shutdown.run_until_cancelled(tokio::time::sleep(RELOAD_INTERVAL)).await.is_some() {
             shutdown.run_until_cancelled(self.reload()).await;
@@ -42,7 +42,7 @@ impl WrappingKeys {
 
     pub(super) async fn reload(&self) {
         let Some(path) = self.path.clone() else { return };
-        // A pipe can be read only once.
+        // A key file that is a pipe can be read only once, so it is not reloaded.
         let is_pipe = |path: &PathBuf| path.metadata().is_ok_and(|metadata| !metadata.is_file());
         let read = tokio::task::spawn_blocking(move || (!is_pipe(&path)).then(|| KeyRing::load(&path)));
         let Ok(Some(read)) = read.await else { return };

@@ -12,9 +12,9 @@ pub struct Layout {
     pub pool: PoolId,
     /// The number of placement groups in the pool: a power of two.
     pub pg_count: u32,
-    /// The volume's tree.
+    /// The snapshot tree whose chunks the volume shares.
     pub vtree: VtreeId,
-    /// The layer that the volume's requests name.
+    /// The layer of the snapshot tree that the volume's requests name.
     pub layer: LayerId,
 }
 
@@ -23,7 +23,7 @@ pub struct Layout {
 pub struct Part {
     /// The placement group of the chunk.
     pub pg: PgId,
-    /// The chunk.
+    /// The chunk that this part of the request lies in.
     pub chunk: ChunkId,
     /// The offset of the first byte within the chunk.
     pub offset: u32,
@@ -37,7 +37,7 @@ impl Layout {
         PgId { pool: self.pool, index: pg_of(self.vtree, chunk.index, self.pg_count) }
     }
 
-    /// The parts of a range, in order.
+    /// Splits a byte range into parts of one chunk each, in order.
     pub fn parts(self, range: ByteRange) -> impl ExactSizeIterator<Item = Part> + Clone {
         let first = range.offset.0 / u64::from(CHUNK_SIZE);
         let beyond = range.end().0.div_ceil(u64::from(CHUNK_SIZE)).max(first);

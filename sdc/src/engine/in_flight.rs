@@ -3,7 +3,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A set of operations in flight. It grows to the deepest queue seen, which the front end bounds.
+/// A set of operations in flight. It grows to the deepest queue seen, which the NBD server or client library bounds.
 #[derive(Debug, Default)]
 pub struct InFlight(Mutex<Slots>);
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use pflex_proto::ids::{DeviceId, VolumeId};
 use tokio::time::Instant;
 
-/// A stall expires if it is not reported again within this time. A link reports several times a second, or after each
-/// connection attempt, which takes at most a second.
+/// An IO stall expires if it is not reported again within this time. The link to a device reports several times a
+/// second, or after each connection attempt, which takes at most a second.
 const STALL_EXPIRY: Duration = Duration::from_secs(3);
 
 /// A device on which IO is stalled.

@@ -29,10 +29,10 @@ use crate::{
     cipher::VolumeCipher,
 };
 
-/// The throttle and metrics that all connections of a mapping share.
+/// The throttle and metrics that all connections to a mapped volume share.
 #[derive(Debug)]
 pub struct Usage {
-    /// Enforces the mapping's limits.
+    /// Enforces the mapping's IOPS and bandwidth limits.
     pub throttle: Arc<Throttle>,
     /// Latency of reads.
     pub reads: Histogram,
@@ -57,7 +57,7 @@ impl Usage {
     }
 }
 
-/// One connection's lane in the throttle of a mapping.
+/// One connection's fair-queueing lane in a mapped volume's IOPS and bandwidth throttle.
 #[derive(Debug)]
 struct ThrottleLane {
     throttle: Arc<Throttle>,

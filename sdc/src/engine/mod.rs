@@ -48,7 +48,8 @@ pub struct Identity {
     pub sdc: SdcId,
     /// Identifies this run of the process.
     pub process: ProcessId,
-    /// The SDC's boot counter, incremented and synced to disk before the first IO (S9).
+    /// The SDC's boot counter, incremented and synced to disk before the first IO, so that no restart reuses session
+    /// generations or operation ids (S9).
     pub boot: u64,
 }
 
@@ -59,8 +60,8 @@ pub struct IoTimeouts {
     pub io_deadline: Duration,
     /// A write to a full pool is retried for this long, then fails with ENOSPC.
     pub full_wait: Duration,
-    /// A request that gets no reply within this time is resent in a newer session. Broken connections and primary
-    /// changes are detected immediately, so this only catches a hung device.
+    /// A request that gets no reply within this time is resent in a newer IO session, which fences the first attempt.
+    /// Broken connections and primary changes are detected immediately, so this only catches a hung device.
     pub request_timeout: Duration,
     /// Timeout for connecting, including the `Hello` handshake.
     pub connect_timeout: Duration,
@@ -77,8 +78,8 @@ impl Default for IoTimeouts {
     }
 }
 
-/// Allocates session generations: each new session gets a higher one (S9). All volumes share the counter, so
-/// generations also increase across an unmap and remap of a volume.
+/// Allocates the generation numbers of IO sessions: each new session gets a higher one, and so fences older ones (S9).
+/// All volumes share the counter, so generations also increase across an unmap and remap of a volume.
 #[derive(Debug)]
 pub struct Generations {
     process: ProcessId,
@@ -169,7 +170,7 @@ impl Engine {
         self.volumes.lock().expect("no holder panics").values().cloned().collect()
     }
 
-    /// Drops an unmapped volume and its unflushed-write marks. Existing handles remain usable.
+    /// Drops an unmapped volume and its on-disk record of unflushed writes. Existing handles remain usable.
     pub fn remove_volume(&self, volume: VolumeId) {
         self.volumes.lock().expect("no holder panics").remove(&volume);
         self.marks.remove(volume);
@@ -181,12 +182,13 @@ impl Engine {
         futures::future::join_all(volumes.map(|volume| async move { volume.flush_at_shutdown().await })).await;
     }
 
-    /// Closes all volumes but keeps their unflushed-write marks. Breaks the reference cycle between volumes and engine.
+    /// Closes all volumes but keeps their on-disk records of unflushed writes. Breaks the reference cycle between
+    /// volumes and engine.
     pub fn close_all(&self) {
         self.volumes.lock().expect("no holder panics").drain().for_each(|(_, volume)| volume.close());
     }
 
-    /// Returns the link to a device, starting it on first use.
+    /// Returns the link that manages the connection to a device, starting it on first use.
     fn link(&self, device: DeviceId) -> link::Link {
         // Hot path: take only the read lock, so that threads do not contend.
         if let Some(link) = self.links.read().expect("no holder panics").get(&device) {

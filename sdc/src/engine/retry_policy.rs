@@ -8,11 +8,11 @@ use crate::block::IoError;
 /// The action to take after a failed attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RetryDecision {
-    /// Retry immediately, because the route or the session has changed.
+    /// Retry immediately, because the primary or the IO session has changed.
     RetryNow,
-    /// Retry after a backoff, or as soon as the route changes.
+    /// Retry after a backoff, or as soon as the PG's primary or epoch changes.
     BackOff,
-    /// Request a new token, and retry when it arrives or after a backoff.
+    /// Request a new IO token, and retry when it arrives or after a backoff.
     NewToken,
     /// Retry for a grace period, then fail with this error. The SDS's map may lack a change that this client already
     /// knows, such as a new mapping or size.
@@ -26,7 +26,7 @@ pub enum RetryDecision {
 /// Classifies a failed attempt. `learned` says whether the refusal carried a newer PG configuration.
 pub fn classify(error: &AttemptError, learned: bool) -> RetryDecision {
     match error {
-        // The next attempt goes to another primary or uses a newer session.
+        // No backoff is needed: the next attempt goes to another primary or uses a newer IO session.
         AttemptError::PrimaryMoved | AttemptError::Retired => RetryDecision::RetryNow,
         AttemptError::Unreachable(_) | AttemptError::ConnectionLost | AttemptError::BadReply(_) => {
             RetryDecision::BackOff
@@ -43,16 +43,17 @@ fn classify_refusal(refusal: &Refusal, learned: bool) -> RetryDecision {
         RefusalCode::WrongEpoch | RefusalCode::NotPrimary if learned => RetryDecision::RetryNow,
         // The SDS's map is older than this client's, or neither knows the new primary yet.
         RefusalCode::WrongEpoch | RefusalCode::NotPrimary => RetryDecision::BackOff,
-        // The address reached the wrong peer; a map update will correct it.
+        // The address reached the wrong server; a cluster map update will correct it.
         RefusalCode::WrongCluster | RefusalCode::WrongTarget | RefusalCode::WrongVersion => RetryDecision::BackOff,
-        // The link opens another session for the next attempt.
+        // The device no longer accepts this IO session; the link opens another for the next attempt.
         RefusalCode::NoSession | RefusalCode::StaleGeneration => RetryDecision::BackOff,
         RefusalCode::NotAuthentic | RefusalCode::TokenExpired => RetryDecision::NewToken,
         RefusalCode::NotReady | RefusalCode::Busy | RefusalCode::ShuttingDown => RetryDecision::BackOff,
         // Safe to retry, because the operation id deduplicates the write (S7).
         RefusalCode::OutcomeUnknown | RefusalCode::BadChecksum => RetryDecision::BackOff,
         RefusalCode::NoSpace => RetryDecision::PoolFull,
-        // A volume's token mode never changes, so `NoOperationToken` means that client or SDS has a stale map.
+        // Whether a volume needs per-operation IO tokens never changes, so `NoOperationToken` means that client or SDS
+        // has a stale cluster map.
         RefusalCode::NotAllowed | RefusalCode::NoOperationToken => {
             RetryDecision::Grace(IoError::NotAllowed(refusal.why.clone()))
         }

@@ -15,11 +15,11 @@ use tokio::sync::watch;
 /// The primary of a placement group in one epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Route {
-    /// The epoch a request must name.
+    /// The PG's configuration epoch, which each request must name.
     pub epoch: Epoch,
     /// The device to send requests to; `None` while no in-sync replica is available.
     pub primary: Option<DeviceId>,
-    /// The volatility id under which the PG acknowledges writes (S14).
+    /// Identifies the PG's write cache in a writeback pool; changes when unflushed writes may have been lost (S14).
     pub volatility: VolatilityId,
 }
 
@@ -39,7 +39,7 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// Creates an empty table, whose addresses are dialed with `tls`.
+    /// Creates an empty routing table, whose addresses are dialed with `tls`.
     pub fn new(tls: &TlsContext) -> Self {
         Self { table: RwLock::default(), changes: watch::Sender::new(0), tls: tls.clone() }
     }
@@ -70,7 +70,7 @@ impl Routes {
         self.notify();
     }
 
-    /// Applies a configuration from an SDS's refusal. Returns whether it was newer than the known route.
+    /// Applies a PG configuration that an SDS sent with a refusal. Returns whether it was newer than the known route.
     pub fn learn(&self, config: &PgConfig) -> bool {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         let new = route_of(config);
@@ -98,7 +98,7 @@ impl Routes {
         self.table.read().unwrap_or_else(PoisonError::into_inner).addresses.get(&device).cloned()
     }
 
-    /// Returns a receiver that is notified of every later change to the table.
+    /// Returns a receiver that is notified of every later change to the routing table.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }

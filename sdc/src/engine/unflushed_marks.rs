@@ -21,7 +21,7 @@ use tracing::error;
 /// The file format version; no other version exists.
 const VERSION: u32 = 1;
 
-/// For each PG, the volatility id under which its writes were acknowledged.
+/// For each PG, the id of the write cache (volatility id) from which its writes were acknowledged.
 pub(super) type VolatilityIds = BTreeMap<PgId, VolatilityId>;
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -32,7 +32,8 @@ struct MarksFile {
     groups: Vec<(PgId, VolatilityId)>,
 }
 
-/// On-disk store of marks: the PGs and volatility ids under which a volume may have unflushed writes.
+/// Records on disk in which PGs a volume may have unflushed writes, and under which write cache ids, so that a FLUSH
+/// after an SDC restart covers them.
 #[derive(Clone, Debug)]
 pub struct UnflushedMarks {
     /// The directory and the kernel's boot id. `None` disables persistence.
@@ -40,9 +41,10 @@ pub struct UnflushedMarks {
 }
 
 impl UnflushedMarks {
-    /// Creates a store that keeps its files in `dir`.
+    /// Creates a store that keeps its records of unflushed writes in `dir`.
     pub fn in_dir(dir: PathBuf) -> Self {
-        // If the boot id is unreadable, all boots look the same and marks are kept, which is the safe side.
+        // If the kernel's boot id is unreadable, all boots look the same and the records of unflushed writes are kept,
+        // which is the safe side.
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         Self { location: Some((dir, boot.trim().to_owned())) }
     }
@@ -52,7 +54,7 @@ impl UnflushedMarks {
         Self { location: None }
     }
 
-    /// Loads the marks that an earlier process left for the volume since the host last booted.
+    /// Loads the record of unflushed writes that an earlier process left for the volume since the host last booted.
     ///
     /// # Errors
     /// If the file is unreadable, corrupt or of an unknown version.
@@ -73,7 +75,7 @@ impl UnflushedMarks {
         }
     }
 
-    /// Durably replaces the marks of a volume. Blocks on disk IO.
+    /// Durably replaces a volume's record of unflushed writes. Blocks on disk IO.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -85,14 +87,16 @@ impl UnflushedMarks {
         durable_file::replace(&path, &content).map_err(|error| error.to_string())
     }
 
-    /// Deletes the marks of a volume that is fully flushed or unmapped. A failure is only logged: stale marks lose no
-    /// data.
+    /// Deletes the record of unflushed writes of a volume that is fully flushed or unmapped. A failure is only logged:
+    /// a stale record loses no data.
     pub(super) fn remove(&self, volume: VolumeId) {
         let Some((path, _)) = self.path(volume) else { return };
         match std::fs::remove_file(&path) {
             Ok(()) => {}
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => error!(path = %path.display(), %error, "cannot remove the file of unflushed-write marks"),
+            Err(error) => {
+                error!(path = %path.display(), %error, "cannot remove the record of unflushed writes")
+            }
         }
     }
 

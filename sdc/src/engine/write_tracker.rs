@@ -47,7 +47,8 @@ struct Entry {
     range: ByteRange,
     /// Wakes the write; set while an earlier overlapping write blocks it.
     wake: Option<oneshot::Sender<()>>,
-    /// Whether the ids assigned on entry may still be sent, and therefore pin the low-water mark.
+    /// Whether the write may still be sent under its first operation ids, so that servers must keep their deduplication
+    /// records.
     holds_ids: bool,
 }
 
@@ -55,7 +56,7 @@ struct Entry {
 struct TrackerState {
     /// The writes in flight, keyed by the first operation id assigned on entry.
     entries: BTreeMap<OperationId, Entry>,
-    /// The first replacement id of each write that released its original ids and has resumed.
+    /// The first new operation id of each write that released its original ids while blocked, and has resumed.
     reissued: BTreeSet<OperationId>,
 }
 
@@ -75,10 +76,10 @@ pub struct Admission {
 }
 
 impl WriteTracker {
-    /// Enters a write of `parts` parts.
+    /// Registers a write of `parts` chunks: locks its range and assigns its operation ids.
     pub fn enter(&self, range: ByteRange, parts: usize, ids: &OperationIds) -> Admission {
         let entries = &mut self.state().entries;
-        // Allocated under the lock, so that ids increase in order of entry.
+        // Allocate under the lock, so that operation ids increase in the order in which writes are registered.
         let first = ids.allocate(parts);
         let blocked = entries.values().any(|earlier| overlap(earlier.range, range));
         let (sender, receiver) = if blocked { Some(oneshot::channel()).unzip() } else { (None, None) };
@@ -98,13 +99,13 @@ impl WriteTracker {
         for (id, range) in waiting {
             let free = !entries.range(..id).any(|(_, earlier)| overlap(earlier.range, range));
             if free && let Some(turn) = entries.get_mut(&id).and_then(|entry| entry.wake.take()) {
-                // A waiter that has timed out or was cancelled removes its own entry.
+                // The blocked write may have timed out or been cancelled; it then removes its own entry.
                 let _ = turn.send(());
             }
         }
     }
 
-    /// Allocates `parts` new ids for a write that released its previous ones, and returns the first.
+    /// Allocates `parts` new operation ids for a write that released its previous ones, and returns the first.
     pub fn reissue_ids(&self, parts: usize, ids: &OperationIds) -> OperationId {
         let mut tracker_state = self.state();
         let first = ids.allocate(parts);
@@ -112,7 +113,7 @@ impl WriteTracker {
         first
     }
 
-    /// Releases the ids starting at `first`, from `enter` or `reissue_ids`: no further request will use them.
+    /// Releases the operation ids starting at `first`, from `enter` or `reissue_ids`: no further request will use them.
     pub fn release_ids(&self, first: OperationId) {
         let mut tracker_state = self.state();
         if !tracker_state.reissued.remove(&first)
@@ -122,7 +123,7 @@ impl WriteTracker {
         }
     }
 
-    /// Returns the id below which every operation is finished, or `None` if no write holds ids.
+    /// Returns the operation id below which every write is finished, or `None` if no write holds ids.
     pub fn low_water(&self) -> Option<OperationId> {
         let tracker_state = self.state();
         let oldest = tracker_state.entries.iter().find(|(_, entry)| entry.holds_ids).map(|(first, _)| *first);

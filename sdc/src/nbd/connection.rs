@@ -55,7 +55,8 @@ const LARGE_REQUEST: usize = 1 << 20;
 /// How long input is still read after the export is withdrawn or shutdown begins. Closing a socket with unread requests
 /// would make TCP discard the last replies.
 const LINGER: Duration = Duration::from_millis(250);
-/// Minimum bytes per stall period that a client must transfer while others wait for its memory, or it is disconnected.
+/// Minimum bytes that a client must transfer per stall timeout while other connections wait for its buffer memory, or
+/// it is disconnected.
 const MIN_PROGRESS: u64 = 1 << 20;
 
 /// Why a connection ended other than by an orderly client disconnect.
@@ -71,10 +72,10 @@ pub enum ConnectionError {
     #[error("the client violated the NBD protocol: {0}")]
     Protocol(#[from] Violation),
     /// The NBD handshake timed out.
-    #[error("the handshake took longer than {}", format_duration(*.0))]
+    #[error("the NBD handshake took longer than {}", format_duration(*.0))]
     HandshakeTimeout(Duration),
     /// The limit on concurrent handshakes was reached, and this one was the oldest.
-    #[error("too many concurrent handshakes; this one was the oldest")]
+    #[error("too many concurrent NBD handshakes; closing this one, the oldest")]
     HandshakeEvicted,
     /// The client transferred too little while it held memory that other connections waited for.
     #[error(
@@ -165,7 +166,7 @@ impl HandshakeLimits<'_> {
 /// The result of a successful command.
 enum CommandOutput {
     Payload(Payload),
-    /// The extents of each metadata context, with the context's id.
+    /// The block status extents of each NBD metadata context, with the context's id.
     Extents(Vec<(u32, Vec<Extent>)>),
 }
 
@@ -218,7 +219,7 @@ struct Transmission<S, B> {
     /// The slow-client timer and the value of `bytes_transferred` when it was started. Set only while pool memory is
     /// held.
     slow_client_timer: Option<(Pin<Box<Sleep>>, u64)>,
-    /// While `Refusing`: the timer after which the connection closes.
+    /// After the export is withdrawn: the timer after which the connection closes.
     refusing: Option<Pin<Box<Sleep>>>,
     busy_poll: BusyPoll,
 }
@@ -525,7 +526,7 @@ async fn execute<B: BlockBackend>(
             let extents = Box::pin(block_status(&*backend, agreed, range, max)).await;
             return Completion { reply, answer, weight, outcome: extents.map(CommandOutput::Extents) };
         }
-        // `next_to_start` handles both, so neither gets here.
+        // `next_to_start` handles empty requests and disconnects, so neither gets here.
         Command::Nothing | Command::Disconnect => Ok(Payload::default()),
     };
     Completion { reply, answer, weight, outcome: outcome.map(CommandOutput::Payload) }

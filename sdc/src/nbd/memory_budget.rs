@@ -12,7 +12,8 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::PollSemaphore;
 
-/// Each connection's allowance outside the pool: a few hundred requests of 4 KiB with their headers.
+/// The buffer memory that each connection may use outside the shared budget: a few hundred requests of 4 KiB with their
+/// headers.
 pub(super) const OWN_BYTES: usize = 1 << 20;
 /// How long a client may make too little progress while it holds memory that other connections wait for.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,7 +38,7 @@ impl Budget {
         self.waiting.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether more than half of the pool is free, so that a connection may exceed its usual limit.
+    /// Whether more than half of the shared buffer memory is free, so that a connection may exceed its usual limit.
     pub(super) fn is_mostly_free(&self) -> bool {
         self.pool.available_permits() > self.bytes / 2
     }
@@ -46,7 +47,7 @@ impl Budget {
         self.stall
     }
 
-    /// Creates the account of a new connection.
+    /// Creates the record of a new connection's share of the buffer memory.
     pub(super) fn account(&self) -> Account {
         Account {
             pool: PollSemaphore::new(Arc::clone(&self.pool)),
@@ -56,7 +57,7 @@ impl Budget {
     }
 }
 
-/// Counts an account in `Budget::waiting` while it waits, and removes it from the count on drop.
+/// Counts a connection in `Budget::waiting` while it waits for buffer memory, and removes it from the count on drop.
 #[derive(Debug)]
 struct WaiterGuard {
     on: bool,
@@ -80,7 +81,7 @@ impl Drop for WaiterGuard {
     }
 }
 
-/// One connection's reservation in the pool.
+/// One connection's reservation of shared buffer memory.
 #[derive(Debug)]
 pub(super) struct Account {
     pool: PollSemaphore,
@@ -89,7 +90,7 @@ pub(super) struct Account {
 }
 
 impl Account {
-    /// Returns the bytes reserved from the pool.
+    /// Returns the bytes of shared buffer memory that this connection has reserved.
     pub(super) fn held(&self) -> usize {
         self.held.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
     }
@@ -142,7 +143,7 @@ mod tests {
         poll_fn(|context| second.poll_reserve(context, 3 << 20)).await;
         assert!(!budget.is_contended());
         assert_eq!((first.held(), second.held()), (8 << 20, 2 << 20));
-        // An account that is dropped while it waits stops counting as a waiter.
+        // A connection that closes while it waits for memory stops counting as a waiter.
         let _ = poll_fn(|context| Poll::Ready(second.poll_reserve(context, 5 << 20).is_pending())).await;
         drop(second);
         assert!(!budget.is_contended());

@@ -80,7 +80,7 @@ impl Reply {
             return payload.pieces().for_each(|piece| output.put_bytes(piece));
         }
         if payload.is_empty() {
-            // A content chunk has at least one byte.
+            // An NBD data chunk must have at least one byte, so an empty read gets a NONE chunk.
             return self.chunk(output, chunk::FLAG_DONE, chunk::NONE, 0);
         }
         if whole || !payload.has_holes() {
@@ -104,7 +104,8 @@ impl Reply {
         }
     }
 
-    /// Merges adjacent pieces of the same kind. Hole edges that are not aligned to `CHUNK_ALIGNMENT` become zero data.
+    /// Merges adjacent data pieces, and adjacent holes, of a read. Hole edges that are not aligned to `CHUNK_ALIGNMENT`
+    /// become zero data.
     fn runs(self, payload: Payload) -> Vec<Payload> {
         let mut runs: Vec<Payload> = Vec::new();
         let mut add = |piece: Piece| match (runs.last_mut(), piece) {

@@ -8,13 +8,14 @@ fn writeback(cluster: &FakeCluster, marks: UnflushedMarks) -> Client {
     client_of(cluster, timeouts(), marks, true)
 }
 
-/// Opens another connection. It shares the session, unless unflushed writes were lost.
+/// Opens another connection to the volume. It shares the cancellation token of the others, unless unflushed writes were
+/// lost.
 fn connect(client: &Client) -> VolumeBackend {
     let volume = client.volume.volume();
     VolumeBackend::new(Arc::clone(volume), volume.session(&CancellationToken::new()), AdmitAll)
 }
 
-/// Returns the PGs flushed since the last call, with their volatility ids.
+/// Returns the PGs flushed since the last call, with their write cache ids.
 fn flushed(cluster: &FakeCluster) -> Vec<(u32, u64)> {
     let mut flushes = std::mem::take(&mut cluster.shared().flushes);
     flushes.sort_unstable();

@@ -33,7 +33,7 @@ const PROCESS: [u8; 16] = [5; 16];
 const VOLUME: VolumeId = VolumeId(9);
 const BLOCK: u64 = 4096;
 
-/// A token source that signs with the fake cluster's secret.
+/// A source of IO tokens that signs with the fake cluster's secret.
 struct Issuer {
     shared: Arc<Mutex<Shared>>,
     next: AtomicU64,
@@ -233,7 +233,7 @@ async fn an_expired_token_is_replaced_and_the_session_renewed() {
     written.unwrap();
 }
 
-/// The mapping was read-only when the token was issued.
+/// The mapping was read-only when the IO token was issued, so a write must be retried with a newer token.
 #[tokio::test]
 async fn what_an_older_token_does_not_allow_is_tried_with_a_newer_one() {
     let cluster = FakeCluster::start(1, 1).await;
@@ -252,7 +252,7 @@ async fn a_refused_token_renewal_does_not_delay_io() {
     let cluster = FakeCluster::start(1, 1).await;
     let client = client(&cluster, timeouts());
     client.write(0, pattern(4096, 1)).await.unwrap();
-    // The first write may have been retried while it waited for the first token.
+    // The first write may have been retried while it waited for the first IO token.
     let retries = client.retries();
     cluster.shared().faults.refuse_renewals = true;
     let auth = client.keeper.auth(VOLUME);
@@ -268,7 +268,7 @@ async fn a_refused_token_renewal_does_not_delay_io() {
         (1, retries),
         "each write was sent once, in the existing session"
     );
-    // Once the device accepts the new token, the session is renewed.
+    // Once the device accepts the new IO token, the session is renewed.
     cluster.shared().faults.refuse_renewals = false;
     while cluster.shared().sessions == 1 {
         client.write(0, pattern(4096, 7)).await.unwrap();
@@ -436,7 +436,8 @@ async fn a_write_that_was_held_back_never_comes_after_a_later_one_of_the_same_by
     }
 }
 
-/// Devices remember a limited number of operations per client. A pinned low-water mark would block all other writes.
+/// Devices keep a limited number of deduplication records per client, from its oldest unfinished write on. If a write
+/// that waits for space counted as that, it would block all other writes.
 #[tokio::test]
 async fn writes_waiting_for_space_do_not_pin_the_low_water_mark() {
     let cluster = FakeCluster::start(1, 1).await;

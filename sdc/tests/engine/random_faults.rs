@@ -17,7 +17,7 @@ struct Findings {
 async fn torture(seed: u64, faults: Faults, moves: bool) -> Findings {
     println!("PFLEX_SEED={seed}");
     let mut cluster = FakeCluster::start(2, seed).await;
-    // Many requests are never answered here.
+    // Use a short request timeout, because the injected faults leave many requests unanswered.
     let client = Arc::new(client(&cluster, IoTimeouts { request_timeout: Duration::from_millis(300), ..timeouts() }));
     cluster.shared().faults = faults;
     let mut workers = tokio::task::JoinSet::new();

@@ -1,4 +1,4 @@
-//! Authorisation: what a verified token allows at a given time.
+//! Authorisation: what an IO token with a verified signature allows at a given time.
 
 use pflex_common::map::{Access, ClusterMap, VolumeInfo};
 use pflex_proto::{
@@ -13,16 +13,17 @@ use super::{
     token_freshness::LeaderTime,
 };
 
-/// The inputs of an authorisation decision other than the token.
+/// The inputs for authorising an IO request, other than its IO token.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AuthContext<'a> {
     /// The newest cluster map.
     pub(crate) map: &'a ClusterMap,
-    /// The newest timestamp from an MDM leader. `None` before the first, and then nothing is admitted (S20).
+    /// The newest timestamp from an MDM leader. `None` before the first: token expiry cannot be checked then, so no IO
+    /// is admitted (S20).
     pub(crate) leader_time: Option<LeaderTime>,
 }
 
-/// What a request wants to do.
+/// What a client's IO request wants to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum IoIntent {
     /// Read data, or query whether any exists.
@@ -33,7 +34,7 @@ pub(crate) enum IoIntent {
     Flush,
 }
 
-/// A session's right to do IO: its token, signature already verified.
+/// A client session's right to do IO: its IO token, with the signature already verified.
 #[derive(Clone, Debug)]
 pub(crate) struct Authorization {
     token: Token,
@@ -84,8 +85,8 @@ impl Authorization {
             return no("issued for another operation");
         }
         if plan.incarnation != own.incarnation {
-            // The token was issued before the MDM knew of this incarnation, and the next one will be valid. Return a
-            // retryable error, so that the client keeps its session token, which is still good.
+            // The per-IO token was issued before the MDM knew that the device had been reopened; the next one will be
+            // valid. Return a retryable error, so that the client keeps its session token, which is still good.
             return Err((
                 RefusalCode::NotReady,
                 format!("token {id} was issued for another incarnation of the device"),
@@ -124,7 +125,7 @@ impl Authorization {
         Ok(authorization)
     }
 
-    /// The token.
+    /// Returns the IO token on which this authorisation rests.
     pub(crate) const fn token(&self) -> &Token {
         &self.token
     }
@@ -147,7 +148,8 @@ impl Authorization {
             ));
         }
         let Some(volume) = now.map.volumes.get(&self.token.volume) else {
-            // The volume was deleted, or is newer than this server's map. Either way the client gets a new token.
+            // The volume was deleted, or is newer than this server's cluster map. Either way the client fetches a new
+            // IO token.
             return Err((
                 RefusalCode::TokenExpired,
                 format!("volume {} is not in this server's cluster map", self.token.volume),
@@ -181,7 +183,7 @@ impl Authorization {
         }
         let volume = self.check_valid(now)?;
         if io.volume != self.token.volume {
-            let why = "the session is for another volume";
+            let why = "the IO session was opened for another volume than the request names";
             return Err(AdmissionError::bad_token(TokenFault::Foreign, RefusalCode::NotAllowed, why));
         }
         if !self.matches_io(io, intent) {
@@ -211,8 +213,8 @@ impl Authorization {
         if intent == IoIntent::Write && self.token.rights != Rights::ReadWrite {
             return Err((RefusalCode::NotAllowed, "the mapping is read-only".into()));
         }
-        // Removing a right raises the volume's epoch, and this token has the epoch known here. So if the token names a
-        // mapping or size that the map lacks, the map is behind.
+        // Revoking access raises the volume's epoch, and this token's epoch equals the one in the cluster map. So if
+        // the token names a mapping or size that the map lacks, nothing was revoked: the map is out of date.
         let behind = |what| Err((RefusalCode::NotReady, format!("this server's cluster map does not have {what} yet")));
         let mapped_rw = volume.mapping(self.token.sdc).is_some_and(|mapping| mapping.access == Access::ReadWrite);
         if intent == IoIntent::Write && !mapped_rw {
@@ -222,7 +224,8 @@ impl Authorization {
             return if (io.offset, io.length) != (0, 0) {
                 Err((RefusalCode::BadRange, "a flush must not have a range".into()))
             } else if io.pg.pool != volume.pool && volume.layers.is_plain() {
-                // A volume with layers may have moved, and its client may still need to flush the old pool (S14).
+                // A volume with snapshot layers may have moved to another pool, and its client may still need to flush
+                // its writes in the old one (S14).
                 Err((RefusalCode::BadRequest, format!("placement group {} belongs to another pool", io.pg)))
             } else {
                 Ok(())
@@ -248,7 +251,7 @@ impl Authorization {
             return Err((RefusalCode::BadRange, format!("bytes {from}..{to} are beyond the end of the volume")));
         }
         if ByteOffset(from) < self.token.from || ByteOffset(to) > self.token.to {
-            // The volume has grown since the token was issued; a newer token covers the range.
+            // The volume has grown since the IO token was issued; a newer token covers the range.
             return Err((
                 RefusalCode::TokenExpired,
                 format!("token {} does not cover bytes {from}..{to}", self.token.id),
@@ -278,7 +281,8 @@ impl Authorization {
     }
 }
 
-/// Returns whether the chunk maps to the named PG under any PG count.
+/// Returns whether the IO's chunk would belong to the PG that the IO names if the pool had another PG count, as before
+/// or after a PG split.
 fn may_map_to_pg(volume: &VolumeInfo, io: &IoHeader) -> bool {
     let mut counts = (0..32).map(|exponent| 1 << exponent);
     io.pg.pool == volume.pool && counts.any(|count| pg_of(volume.vtree, io.chunk.index, count) == io.pg.index)

@@ -11,28 +11,28 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use pflex_proto::{data::RefusalCode, ids::SdcId, pb};
 
-/// Maximum distinct sources per device between two reports; enough for many misconfigured clients. A server with 64
-/// devices has at most 16,384, of about 100 bytes each.
+/// Maximum distinct senders of rejected IO tokens that a device counts between two reports to the MDM; enough for many
+/// misconfigured clients. A server with 64 devices has at most 16,384, of about 100 bytes each.
 const MAX_SOURCES: usize = 256;
 
-/// What is wrong with a token, or with a request under one.
+/// What is wrong with an IO token, or with a request made under one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum TokenFault {
-    /// The signature or MAC does not match, or the token is malformed.
+    /// The IO token's signature or the request's MAC does not match, or the token is malformed.
     Forged,
-    /// The token has expired.
+    /// The IO token has expired.
     Expired,
-    /// The volume's epoch was raised after the token was issued.
+    /// The IO token was revoked: the volume's epoch was raised after it was issued.
     Revoked,
     /// The request or per-IO token was seen before.
     Replayed,
-    /// The token belongs to another client, process, volume or cluster.
+    /// The IO token belongs to another client, process, volume or cluster.
     Foreign,
-    /// Signed with a secret that this server does not have: too old, too new, or made up.
+    /// The IO token is signed with a secret that this server does not have: too old, too new, or made up.
     UnknownKey,
 }
 
-/// A rejection: the error for the client, and the token's flaw if that was the cause.
+/// The rejection of a client request: the error for the client, and the IO token's flaw if that was the cause.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct AdmissionError {
     pub(crate) code: RefusalCode,
@@ -41,13 +41,13 @@ pub(crate) struct AdmissionError {
 }
 
 impl AdmissionError {
-    /// Creates a rejection caused by a bad token.
+    /// Creates a rejection caused by a bad IO token.
     pub(crate) fn bad_token(fault: TokenFault, code: RefusalCode, why: impl Into<String>) -> Self {
         Self { code, why: why.into(), fault: Some(fault) }
     }
 }
 
-/// Creates a rejection that is not caused by a bad token.
+/// Creates a rejection that is not caused by a bad IO token.
 impl From<(RefusalCode, String)> for AdmissionError {
     fn from((code, why): (RefusalCode, String)) -> Self {
         Self { code, why, fault: None }
@@ -57,12 +57,12 @@ impl From<(RefusalCode, String)> for AdmissionError {
 /// The sender of a rejected request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Source {
-    /// The unauthenticated id from the handshake.
+    /// The client id that the sender claimed in the connection handshake; not authenticated.
     pub(crate) sdc: SdcId,
     pub(crate) address: IpAddr,
 }
 
-/// Rejection counts by reason.
+/// The number of rejected IO tokens, by reason.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct FaultCounts {
     pub(crate) forged: u64,
@@ -87,7 +87,8 @@ impl FaultCounts {
     }
 }
 
-/// Converts one source's counts into the report for the MDM. The shared counter has no address.
+/// Converts one sender's counts of rejected IO tokens into the report for the MDM. `None` stands for all senders that
+/// are unknown or beyond the limit, and has no address.
 pub(crate) fn to_proto((source, counts): (Option<Source>, FaultCounts)) -> pb::BadTokens {
     let FaultCounts { forged, expired, revoked, replayed, foreign, unknown_key } = counts;
     pb::BadTokens {
@@ -102,7 +103,7 @@ pub(crate) fn to_proto((source, counts): (Option<Source>, FaultCounts)) -> pb::B
     }
 }
 
-/// One device's rejections since its last report.
+/// The IO tokens that one device has rejected since its last report to the MDM, counted by sender.
 #[derive(Debug, Default)]
 pub(crate) struct BadTokens {
     by_source: BTreeMap<Source, FaultCounts>,
@@ -121,7 +122,8 @@ impl BadTokens {
         }
     }
 
-    /// Returns and resets all counts. The shared counter has `None` as its source.
+    /// Returns and resets the rejection counts of all senders. Senders that are unknown or beyond the limit share the
+    /// entry `None`.
     pub(crate) fn drain(&mut self) -> Vec<(Option<Source>, FaultCounts)> {
         let others = std::mem::take(&mut self.others);
         let known = std::mem::take(&mut self.by_source).into_iter().map(|(source, counts)| (Some(source), counts));

@@ -18,18 +18,20 @@ use super::{
     token_freshness::LeaderTime,
 };
 
-/// Maximum tokens kept: 16,000 operations a second for a minute, about 50 MiB.
+/// Maximum number of used per-IO tokens remembered to detect replays: 16,000 operations a second for a minute, about 50
+/// MiB.
 const MAX_USED: usize = 1 << 20;
-/// Retention after expiry, because log time may appear to step back by the granularity of the MDM's timestamps.
+/// How long a used token is remembered after its expiry, because this server's estimate of the MDMs' clock (log time)
+/// may step back by the granularity of their timestamps.
 const MARGIN_MS: u64 = 1_000;
 
 /// The per-IO tokens that were used and have not expired.
 #[derive(Debug)]
 pub(super) struct UsedTokens {
     ids: HashSet<TokenId>,
-    /// In the order of their use, which is nearly that of their expiry.
+    /// The used tokens in the order of their use, which is nearly that of their expiry.
     order: VecDeque<(LogTime, TokenId, SdcId)>,
-    /// The number of entries per SDC; never zero.
+    /// The number of remembered tokens per client; never zero.
     by_sdc: HashMap<SdcId, usize>,
     capacity: usize,
 }
@@ -41,10 +43,11 @@ impl Default for UsedTokens {
 }
 
 impl UsedTokens {
-    /// Marks a token as used.
+    /// Marks a per-IO token as used, so that it cannot be replayed.
     ///
     /// # Errors
-    /// If the token was used before; `Busy` if its SDC already holds as many entries as remain free.
+    /// If the token was used before; `Busy` if its client already holds as many entries of the replay table as remain
+    /// free.
     pub(super) fn mark_used(&mut self, token: &Token, leader_time: Option<LeaderTime>) -> Result<(), AdmissionError> {
         self.prune(leader_time);
         if self.ids.contains(&token.id) {

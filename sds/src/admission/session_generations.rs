@@ -1,4 +1,5 @@
-//! The newest session generation of each (SDC, volume) at this device (S9).
+//! The newest session generation of each (client, volume) at this device. A newer generation fences the client's older
+//! sessions, so that their delayed requests cannot execute (S9).
 //!
 //! Kept in memory only: after a restart of the SDS no request of an earlier connection can still be queued here, and
 //! the clients' operation ids (S7) catch what is resent.
@@ -7,13 +8,13 @@ use std::collections::HashMap;
 
 use pflex_proto::ids::{Generation, SdcId, VolumeId};
 
-/// The newest generation of each (SDC, volume).
+/// The newest session generation of each (client, volume); sessions of older generations are fenced.
 #[derive(Debug, Default)]
 pub(crate) struct Generations {
     newest: HashMap<(SdcId, VolumeId), Generation>,
 }
 
-/// The error for a session whose generation is not the newest.
+/// The error for a client session that was fenced by one with a newer generation.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Superseded;
 
@@ -33,12 +34,12 @@ impl Generations {
         }
     }
 
-    /// Drops the entries of deleted volumes, whose ids are never reused.
+    /// Drops the session generations of deleted volumes, whose ids are never reused.
     pub(crate) fn forget_volumes(&mut self, deleted: &impl Fn(VolumeId) -> bool) {
         self.newest.retain(|(_, volume), _| !deleted(*volume));
     }
 
-    /// Returns whether `generation` is still the newest.
+    /// Returns whether `generation` is still the newest session generation of this client and volume.
     pub(crate) fn is_newest(&self, sdc: SdcId, volume: VolumeId, generation: Generation) -> bool {
         self.newest.get(&(sdc, volume)) == Some(&generation)
     }

@@ -1,4 +1,4 @@
-//! The open sessions of one device.
+//! The open IO sessions of one device. A client opens one per volume by presenting an IO token.
 
 use std::collections::HashMap;
 
@@ -33,21 +33,21 @@ struct Session {
     authorization: Authorization,
     key: SessionKey,
     last_sequence: u64,
-    /// The session that this one renews, which is closed at this one's first request.
+    /// The older IO session that this one renews. It is closed when the first request arrives in this one.
     replaces: Option<SessionId>,
 }
 
-/// The result of opening a session.
+/// The result of opening a client's IO session.
 #[derive(Debug)]
 pub(crate) struct OpenedSession {
     /// The new session's id.
     pub(crate) session: SessionId,
-    /// Set if older generations of this SDC and volume were superseded. Their queued requests must be ordered or
-    /// discarded before the reply is sent (S9).
+    /// Set if the new session fences older sessions of this client and volume. Their queued requests must be ordered or
+    /// discarded before the client is told that the session is open (S9).
     pub(crate) supersedes: Option<(SdcId, VolumeId)>,
 }
 
-/// The session table of one device.
+/// The open client IO sessions of one device.
 #[derive(Debug)]
 pub(crate) struct Sessions {
     cluster: ClusterId,
@@ -72,7 +72,7 @@ impl Sessions {
         }
     }
 
-    /// Installs the secrets from the MDM with which tokens are verified.
+    /// Installs the secrets from the MDM with which IO tokens are verified.
     pub(crate) fn set_secrets(&mut self, secrets: Vec<Secret>) {
         self.secrets = secrets;
     }
@@ -93,7 +93,7 @@ impl Sessions {
             io_token::verify(&request.token, &self.secrets).map_err(|error| verification_error(&error))?;
         let authorization = Authorization::new(token, self.cluster, sdc, process, request.volume, now)?;
         if request.generation.process != process {
-            let why = "the session generation belongs to another process";
+            let why = "the IO session's generation belongs to another client process";
             return Err(AdmissionError::bad_token(TokenFault::Foreign, RefusalCode::NotAuthentic, why));
         }
         if let Some(old) = request.renews {
@@ -101,11 +101,11 @@ impl Sessions {
             let same =
                 known.is_some_and(|known| (known.volume, known.generation) == (request.volume, request.generation));
             if !same {
-                return Err((RefusalCode::NoSession, format!("there is no session {old} to renew")).into());
+                return Err((RefusalCode::NoSession, format!("there is no IO session {old} to renew")).into());
             }
         }
         if self.open.keys().filter(|(owner, _)| *owner == connection).count() >= MAX_SESSIONS_PER_CONNECTION {
-            return Err((RefusalCode::Busy, "too many sessions on this connection".into()).into());
+            return Err((RefusalCode::Busy, "too many IO sessions on this connection".into()).into());
         }
         let retires = self.generations.open(sdc, request.volume, request.generation).map_err(|Superseded| {
             (RefusalCode::StaleGeneration, "this client has opened a newer session for the volume".into())
@@ -143,7 +143,7 @@ impl Sessions {
         opens: impl FnOnce(&SessionKey) -> bool,
         now: AuthContext<'_>,
     ) -> Result<(SdcId, Authorization), AdmissionError> {
-        let no_session = || (RefusalCode::NoSession, format!("there is no session {}", io.session));
+        let no_session = || (RefusalCode::NoSession, format!("there is no IO session {}", io.session));
         let session = self.open.get_mut(&(connection, io.session)).ok_or_else(no_session)?;
         if !opens(&session.key) {
             let why = "the request's MAC does not match";
@@ -155,7 +155,11 @@ impl Sessions {
         }
         session.last_sequence = io.session_sequence;
         if !self.generations.is_newest(session.sdc, session.volume, session.generation) {
-            return Err((RefusalCode::StaleGeneration, "this session was superseded by a newer one".into()).into());
+            return Err((
+                RefusalCode::StaleGeneration,
+                "this IO session was superseded by a newer one of the same client".into(),
+            )
+                .into());
         }
         let authorization = match brings {
             None => session.authorization.clone(),
@@ -175,7 +179,7 @@ impl Sessions {
         Ok(admitted)
     }
 
-    /// Drops the sessions and generations of deleted volumes.
+    /// Drops the client sessions and session generations of deleted volumes.
     pub(crate) fn forget_volumes(&mut self, deleted: &impl Fn(VolumeId) -> bool) {
         self.open.retain(|_, session| !deleted(session.volume));
         self.generations.forget_volumes(deleted);

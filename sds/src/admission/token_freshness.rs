@@ -36,14 +36,16 @@ use pflex_common::{
 };
 use pflex_proto::{auth::io_token::Token, data::RefusalCode, ids::LogTime};
 
-/// No session opens if the last MDM timestamp is older than this, which is a token's lifetime (S21).
+/// No IO session opens if the last timestamp from an MDM leader is older than this, which is an IO token's lifetime:
+/// the server may have missed revocations (S21).
 pub(crate) const MAX_TIMESTAMP_AGE: Duration = Duration::from_secs(60);
-/// How far a token's issue time may be ahead of the last timestamp. Timestamps arrive every second; an election and a
-/// reconnect take up to 4 s.
+/// How far an IO token's issue time may be ahead of this server's last timestamp from an MDM leader. Timestamps arrive
+/// every second; an election and a reconnect take up to 4 s.
 pub(crate) const MAX_TOKEN_LEAD: Duration = Duration::from_secs(5);
-/// Maximum age of a timestamp when it is accepted.
+/// Maximum time that a timestamp from the MDM leader may have been in transit; a later one is not accepted.
 pub(crate) const MAX_STAMP_DELAY: Duration = Duration::from_millis(2_500);
-/// Maximum time until a revocation takes effect; the module documentation has the proof.
+/// Maximum time until the revocation of an IO token takes effect, even on a partitioned server; the module
+/// documentation has the proof.
 #[cfg(test)]
 pub(crate) const MAX_REVOCATION_DELAY: Duration =
     MAX_TIMESTAMP_AGE.saturating_add(MAX_TOKEN_LEAD).saturating_add(MAX_STAMP_DELAY).saturating_add(MAX_QUORUM_ACK_AGE);
@@ -51,19 +53,20 @@ pub(crate) const MAX_REVOCATION_DELAY: Duration =
 /// The newest timestamp received from an MDM leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LeaderTime {
-    /// The log time received, or the locally extrapolated one if that was later.
+    /// The MDMs' clock (log time) as received, or this server's extrapolation of it if that was later.
     pub(crate) stamp: LogTime,
-    /// The time since it was received.
+    /// The time since the MDM leader's timestamp was received.
     pub(crate) age: Duration,
 }
 
 impl LeaderTime {
-    /// Returns the newest timestamp; `None` before the first since startup, and then nothing is admitted (S20).
+    /// Returns the newest timestamp from an MDM leader. `None` before the first since startup: token expiry cannot be
+    /// checked then, so no IO is admitted (S20).
     pub(crate) fn latest(follower: &LogTimeFollower, now: MonotonicTime) -> Option<Self> {
         follower.newest().map(|(stamp, at)| Self { stamp, age: now.since(at) })
     }
 
-    /// Returns the current log time, extrapolated from the timestamp.
+    /// Returns the current time on the MDMs' clock (log time), extrapolated from their last timestamp.
     pub(crate) fn now(self) -> LogTime {
         let age_ms = u64::try_from(self.age.as_millis()).unwrap_or(u64::MAX);
         LogTime(self.stamp.0.saturating_add(age_ms))
@@ -103,7 +106,7 @@ mod tests {
     };
 
     const RUNS: u64 = 40;
-    /// The MDM's token lifetime.
+    /// The lifetime of the IO tokens that the MDM issues.
     const TOKEN_LIFETIME_MS: u64 = 60_000;
 
     fn open(token: &Token, map: &ClusterMap, leader_time: LeaderTime) -> Result<Authorization, RefusalCode> {
@@ -134,13 +137,13 @@ mod tests {
         );
     }
 
-    /// An injected bug that breaks the bound.
+    /// A bug injected into the simulation to show that it would break the bound on the delay of token revocation.
     #[derive(Clone, Copy, PartialEq, Eq)]
     enum InjectedBug {
         Nothing,
-        /// The server trusts every token until it expires.
+        /// The server accepts every IO token until it expires, however old its last MDM timestamp is.
         Trust,
-        /// A deposed leader keeps issuing timestamps until it learns of its successor.
+        /// A deposed MDM leader keeps issuing timestamps until it learns of its successor.
         Deposed,
     }
 
@@ -157,7 +160,7 @@ mod tests {
         let jumps: Vec<(u64, u64)> =
             (0..3).map(|_| (random.random_range(0..end), random.random_range(0..600_000))).collect();
         let mdm = |at: u64| at + jumps.iter().filter(|(when, _)| *when <= at).map(|(_, by)| by).sum::<u64>();
-        // The old leader's clock does not include its successor's jumps.
+        // The deposed MDM leader's clock does not include the forward jumps of its successor's clock.
         let stamp = |made: u64| match made.checked_sub(replaced) {
             Some(since) if since < goes_on => (1, mdm(replaced) + since),
             Some(_) => (2, mdm(made)),
@@ -169,7 +172,7 @@ mod tests {
         let (mut due, mut made) = (1_000, 0);
         for now in (0..end).step_by(100) {
             if now >= due && made < cut {
-                // Timestamps arrive in order, delayed by up to `MAX_STAMP_DELAY`.
+                // The MDM leader's timestamps arrive in order, delayed by up to `MAX_STAMP_DELAY`.
                 made = made.max(now.saturating_sub(random.random_range(0..=MAX_STAMP_DELAY.as_millis() as u64)));
                 let (term, log_time) = stamp(made);
                 follower.observe(term, LogTime(log_time), at(now));
@@ -209,7 +212,8 @@ mod tests {
             longest = longest.max(overrun);
         }
         assert!(longest > bound / 2, "the longest overrun is only {longest} ms, so the bound is not exercised");
-        // Needs many runs: the old leader must catch up with a jump of its successor's time before the partition.
+        // Finding the injected bug needs many runs: the deposed MDM leader must catch up with a jump of its successor's
+        // clock before the partition.
         let broken = |planted, limit| {
             let life = |run| overrun(&mut ChaCha8Rng::seed_from_u64(seed.wrapping_add(run)), planted);
             (0..20 * RUNS).any(|run| life(run) > limit)

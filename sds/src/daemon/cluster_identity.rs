@@ -15,7 +15,8 @@ const VERSION: u32 = 1;
 struct Persisted {
     version: u32,
     cluster: ClusterId,
-    /// 0 if none was recorded, as in older files.
+    /// The newest cluster generation (raised by each restore from backup) that the server has joined; 0 if none was
+    /// recorded, as in older files.
     #[serde(default)]
     generation: ClusterGeneration,
 }
@@ -39,7 +40,10 @@ impl Identity {
         let damaged = |why: String| SdsError::Identity { path: path.clone(), why };
         let found: Persisted = serde_json::from_slice(&content).map_err(|error| damaged(error.to_string()))?;
         if found.version != VERSION {
-            return Err(damaged(format!("it has version {}, this release supports {VERSION}", found.version)));
+            return Err(damaged(format!(
+                "the file has format version {}, but this release supports {VERSION}",
+                found.version
+            )));
         }
         Ok(Self { cluster: Some(found.cluster), generation: found.generation, ..Self::new(path) })
     }
@@ -59,7 +63,8 @@ impl Identity {
         self.cluster
     }
 
-    /// Returns the newest cluster generation that was followed; 0 if none.
+    /// Returns the newest cluster generation (raised by each restore from backup) that this server has joined; 0 if
+    /// none.
     pub(super) const fn generation(&self) -> ClusterGeneration {
         self.generation
     }
@@ -69,7 +74,8 @@ impl Identity {
         self.replace(cluster, self.generation)
     }
 
-    /// Persists that this generation is followed, so that no older one is ever followed again.
+    /// Persists that the server has joined this cluster generation, so that it never again obeys MDMs from before that
+    /// restore.
     pub(super) fn save_generation(
         &mut self,
         cluster: ClusterId,

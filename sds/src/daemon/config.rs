@@ -14,19 +14,19 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct ConfigFile {
-    /// The name it was created under (`pflex sds add NAME`).
+    /// The server's name, as given to `pflex sds add NAME`.
     pub name: String,
-    /// MDMs, host:port.
+    /// The addresses of the MDMs, as host:port.
     pub mdm: Vec<Endpoint>,
     /// The directory for `sds_local.db` and the identity file.
     pub data_dir: PathBuf,
-    /// Data plane.
+    /// The advertised address of the data plane, which carries client IO and replication.
     #[serde(default = "default_data")]
     pub data: Endpoint,
-    /// Control plane.
+    /// The advertised address of the control plane.
     #[serde(default = "default_control")]
     pub control: Endpoint,
-    /// Management plane.
+    /// The advertised address of the management plane, which serves health and statistics.
     #[serde(default = "default_management")]
     pub management: Endpoint,
     /// The data-plane listen address, if different from the advertised one.
@@ -51,7 +51,7 @@ pub struct ConfigFile {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeviceFile {
-    /// A file, made and formatted if it does not exist, or a raw block device.
+    /// The device's path: a raw block device, or a file that is created and formatted if it does not exist.
     pub path: PathBuf,
     /// Size of a newly created file; ignored if the file exists.
     #[serde(default = "default_size_bytes")]
@@ -59,7 +59,8 @@ pub struct DeviceFile {
     /// The journal size at format time. Defaults to 1/64 of the device, at least 64 MiB and at most 1 GiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub journal_bytes: Option<u64>,
-    /// The device's pool; empty means the first pool of the server's domain. Used only when the device first registers.
+    /// The device's storage pool; empty means the first pool of the server's protection domain. Used only when the
+    /// device first registers.
     #[serde(default)]
     pub pool: String,
     /// Allocate all of a new file's space up front, so that it cannot run out later.
@@ -96,7 +97,7 @@ const fn default_size_bytes() -> u64 {
 
 /// Smaller devices could not hold their journal and a few chunks.
 const MIN_SIZE_BYTES: u64 = 256 << 20;
-/// Each device has a thread; the limit matches PowerFlex's.
+/// Maximum devices per server. Each has a thread; the limit matches PowerFlex's.
 const MAX_DEVICES: usize = 64;
 
 /// The validated SDS configuration.
@@ -118,7 +119,7 @@ pub enum ConfigError {
     /// No MDM is listed.
     #[error("`mdm` is empty; give at least one HOST:PORT")]
     NoMdm,
-    /// The name is invalid.
+    /// The server's name is invalid.
     #[error("`name` is {}; use 1 to 63 letters, digits, `-`, `_` or `.`, the first a letter or digit", quoted(.0))]
     Name(String),
     /// There are no devices, or too many.
@@ -138,7 +139,7 @@ pub enum ConfigError {
     /// `busy_poll_us` is too large.
     #[error("`busy_poll_us` is {0}; give at most {MAX_BUSY_POLL_US}")]
     BusyPoll(u64),
-    /// The same path twice.
+    /// The same device path is listed twice.
     #[error("device {0} is listed twice; remove one")]
     DuplicateDevice(PathBuf),
 }

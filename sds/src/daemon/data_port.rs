@@ -41,7 +41,7 @@ pub(super) async fn run(server: Arc<Server>, listener: TcpListener) {
                 tokio::spawn(async move {
                     let greeted = tokio::select! {
                         greeted = handshake(&server, stream) => greeted,
-                        () = slot.ended() => Err(anyhow::anyhow!("evicted: too many pending handshakes")),
+                        () = slot.ended() => Err(anyhow::anyhow!("dropped: too many connections await a handshake")),
                     };
                     match greeted {
                         Ok(()) => {}
@@ -108,7 +108,7 @@ async fn handshake(server: &Server, stream: TcpStream) -> anyhow::Result<()> {
         queue.send_all(&mut stream).await?;
         return Ok(());
     };
-    // The socket moves to the data thread's own reactor.
+    // Detach the socket from this async runtime, so that the device's data thread can register it with its own.
     let stream = DetachedStream::new(stream)?;
     let accepted = Command::Accepted(Accepted { stream, hello, request_id, leftover });
     anyhow::ensure!(device.try_send(accepted), "device {} is too busy to accept connections", device.own.device);

@@ -17,9 +17,9 @@ use super::{
     health::{self, ManagementService},
 };
 
-/// Concurrent requests per connection. Both ports serve only small requests.
+/// Concurrent gRPC requests per connection. The control and management ports serve only small requests.
 const REQUESTS_PER_CONNECTION: usize = 16;
-/// Timeout for a request.
+/// Timeout for a gRPC request to the control or management port.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A port that is served by its own thread until this handle is dropped or ended.
@@ -37,7 +37,7 @@ impl GrpcPort {
         routes: Routes,
         pages: Option<Pages>,
     ) -> io::Result<Self> {
-        // The listener moves to the new thread's reactor.
+        // Detach the listener from this async runtime, so that the port's thread can register it with its own.
         let listener = listener.into_std()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (stop, stopped) = oneshot::channel();
@@ -57,7 +57,7 @@ impl GrpcPort {
                         .map_err(io::Error::other)
                 };
                 tokio::select! {
-                    // Dropping the sender also stops the server.
+                    // Dropping the sender of the stop signal also stops the gRPC server.
                     _ = stopped => {}
                     ended = served => {
                         if let Err(error) = ended {
@@ -75,7 +75,7 @@ impl GrpcPort {
     pub(super) async fn close(mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
-            // A panic has already been printed by the thread.
+            // Ignore the join result: if the port's thread panicked, it has already printed the panic.
             drop(tokio::task::spawn_blocking(move || thread.join()).await);
         }
     }

@@ -1,4 +1,4 @@
-//! The health report that this process sends to the MDM every 10 s, and the answers of its management port.
+//! The health report that this server sends to the MDM every 10 s, and the service on its management port.
 
 use std::{sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -24,7 +24,7 @@ use crate::{admission::MAX_TIMESTAMP_AGE, worker::DeviceHandle};
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between samples of the IO counters.
 const RATES_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for one report.
+/// Timeout for sending one health report to the MDM.
 const REPORT_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
 
 /// Sends health reports until the task is aborted.
@@ -39,7 +39,7 @@ pub(super) async fn report(server: Arc<Server>) {
             ..HealthReport::default()
         };
         let call = |connection| {
-            // Read the clock at the time of sending, because the call may first wait for a leader.
+            // Read the wall clock at the time of sending, because the call may first wait for an MDM leader.
             let request = HealthReport { wall_ms: wall_ms(), ..request.clone() };
             async move { LivenessClient::new(connection).report(request).await }
         };

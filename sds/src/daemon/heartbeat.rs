@@ -44,23 +44,26 @@ use crate::{
 
 /// Heartbeat interval.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// A heartbeat unanswered for this long is followed by one that reports it. Must be below 200 ms, after which TCP sends
-/// no new data on a link without acknowledgements.
+/// If the MDM has not answered a heartbeat for this long, an extra heartbeat reports the missing reply. Must be below
+/// 200 ms, after which TCP sends no new data on a link without acknowledgements.
 const REPLY_DUE: Duration = Duration::from_millis(140);
-/// Reply timeout, after which the leader is presumed lost.
+/// Timeout for a heartbeat reply, after which the MDM leader is presumed down.
 const REPLY_TIMEOUT: Duration = MAX_STAMP_DELAY;
-/// Above an MTU of 1,500 bytes, as Ceph's `osd_heartbeat_min_size` is.
+/// Heartbeats are padded beyond an MTU of 1,500 bytes to detect links that drop large packets, as with Ceph's
+/// `osd_heartbeat_min_size`.
 const PADDING_BYTES: usize = 2_000;
-/// Poll interval for the confirmed revision, which an unmap waits for.
+/// Interval between checks whether the data threads have confirmed a newer cluster map. Unmapping a volume waits for
+/// that confirmation.
 const CONFIRM_POLL: Duration = Duration::from_millis(20);
-/// Initial back-off between attempts to find the leader. It grows and is jittered, so that hundreds of reconnecting
+/// Initial back-off between attempts to find the MDM leader. It grows and is jittered, so that hundreds of reconnecting
 /// servers do not slow the election.
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_millis(300);
-/// For fetching keys.
+/// Timeout for fetching the keys that verify IO tokens from the MDM.
 const KEYS_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
 
-/// Log time as the data threads count it: the same stamps, kept across streams and leaders. Clones share it.
+/// This server's estimate of the MDMs' clock (log time), from the same timestamps that the data threads get. Kept
+/// across heartbeat streams and MDM leaders; clones share it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SharedLogTime(Arc<Mutex<LogTimeFollower>>);
 
@@ -69,12 +72,13 @@ impl SharedLogTime {
         self.follower().observe(term, log_time, at);
     }
 
-    /// Returns the log time to report in a heartbeat; 0 before the first stamp.
+    /// Returns this server's estimate of the MDMs' clock, to report in a heartbeat; 0 before the first timestamp from
+    /// an MDM leader.
     pub(super) fn now_ms(&self, now: MonotonicTime) -> u64 {
         self.follower().now(now).map_or(0, LogTime::get)
     }
 
-    /// Returns the age of the newest stamp, or `None` before the first.
+    /// Returns the age of the newest timestamp from an MDM leader, or `None` before the first.
     pub(super) fn age(&self, now: MonotonicTime) -> Option<Duration> {
         self.follower().newest().map(|(_, at)| now.since(at))
     }
@@ -95,7 +99,7 @@ async fn stream_with_retry(server: Arc<Server>) {
     loop {
         let (endpoint, connection) = server.client.leader_guess();
         let error = match run_stream(&server, connection, &mut keys, &mut pause).await {
-            Ok(()) => Status::unavailable("the stream ended"),
+            Ok(()) => Status::unavailable("the MDM closed the heartbeat stream"),
             Err(error) => error,
         };
         debug!(%endpoint, error = error.message(), "heartbeat stream ended");
@@ -110,8 +114,9 @@ async fn stream_with_retry(server: Arc<Server>) {
     }
 }
 
-/// Confirms a takeover with a linearizable read of the keys, which only the registered process may fetch. Heartbeats
-/// are answered from applied state, which right after an election may lack this process's registration.
+/// Confirms that another process has registered as this server, by a linearizable read of the token keys, which only
+/// the registered process may fetch. A rejected heartbeat is no proof: the MDM answers it from applied state, which
+/// right after an election may lack this process's registration.
 async fn is_superseded(server: &Server) -> bool {
     matches!(keys(server).await, Err(error) if error.reason() == Some(Reason::NotAllowed))
 }
@@ -127,7 +132,8 @@ async fn run_stream(
     let answered = Arc::new(LastAnswered(AtomicU64::new(now_ms())));
     let silent = |_| Status::deadline_exceeded("the MDM leader did not respond in time");
     let mut last = MonotonicTime::now();
-    // The request travels alone and names this server, so the leader learns of it even if no heartbeat gets through.
+    // Name this server in the request that opens the stream. That request is sent on its own, so the MDM leader learns
+    // of the server even if no heartbeat gets through.
     let mut request = tonic::Request::new(ReceiverStream::new(queue));
     request.metadata_mut().insert(status::SDS_ID, server.id.0.into());
     let opened = tokio::time::timeout(REPLY_TIMEOUT, client.beats(request)).await.map_err(silent)?;
@@ -147,13 +153,14 @@ async fn run_stream(
         answered.record(beat_sent_ms);
         server.log_time.observe(term, LogTime(log_time_ms), at);
         for device in server.devices().iter() {
-            // Dropping a stamp is harmless; the next one replaces it.
+            // If the data thread's queue is full, dropping this timestamp is harmless; the next one replaces it.
             device.try_send(Command::LogTime { term, log_time: LogTime(log_time_ms), at });
             let order = scrubs.iter().find(|order| order.device_id == device.own.device.0);
             let order = order.map(|order| ScrubOrder { pass: order.pass, bytes_per_second: order.bytes_per_second });
             device.try_send(Command::Scrub(order));
         }
-        // Also refetch if a thread's full queue dropped the keys: a new key signs only once all threads have it (S21).
+        // Also refetch the token keys if a data thread's full queue dropped them: the MDM signs with a new key only
+        // once all threads have it (S21).
         if (*keys != key_ids || server.newest_key() < newest_key_id) && fetch_keys(server).await {
             *keys = key_ids;
         }
@@ -161,9 +168,9 @@ async fn run_stream(
     Ok(())
 }
 
-/// Returns the maximum age of a stamp received at `now`. Revocation relies on this bound, since a process pause or the
-/// network can delay a stamp. A stamp is newer than the heartbeat that it answers; older MDMs do not identify that
-/// heartbeat, so the time since the previous reply (`before`) is used.
+/// Returns the maximum age of an MDM timestamp received at `now`. Token revocation relies on this bound, since a
+/// process pause or the network can delay a timestamp. A timestamp is newer than the heartbeat that it answers; older
+/// MDMs do not identify that heartbeat, so the time since the previous reply (`before`) is used.
 fn max_stamp_age(now: MonotonicTime, before: MonotonicTime, beat_sent_ms: u64) -> Duration {
     match beat_sent_ms {
         0 => now.since(before),
@@ -180,7 +187,8 @@ fn now_ms() -> u64 {
 struct LastAnswered(AtomicU64);
 
 impl LastAnswered {
-    /// Records a reply. Older MDMs do not identify the heartbeat, so their reply covers all sent so far.
+    /// Records the MDM's reply to a heartbeat. Older MDMs do not identify the heartbeat, so their reply covers all sent
+    /// so far.
     fn record(&self, beat_sent_ms: u64) {
         let sent = if beat_sent_ms == 0 { now_ms() } else { beat_sent_ms };
         self.0.fetch_max(sent, Ordering::Relaxed);
@@ -204,7 +212,8 @@ async fn send_heartbeats(server: Arc<Server>, heartbeats: mpsc::Sender<Beat>, an
     loop {
         let (confirmed, sick) = (server.confirmed_revision(), server.down_devices());
         let sent_ms = now_ms();
-        // Extra heartbeats confirm map changes, up to fifty a second, and stay small.
+        // Only the regular heartbeats are padded. The extra ones, which confirm cluster map changes up to fifty times a
+        // second, stay small.
         let mut padding = Vec::new();
         if sent_ms >= next_padded_ms {
             padding.resize(PADDING_BYTES, 0);
@@ -265,7 +274,7 @@ fn device_heartbeat(device: &crate::worker::DeviceHandle) -> DeviceBeat {
         resync_sent_bytes: device.counters.resync_sent_bytes.load(Ordering::Relaxed),
         disk_ios,
         disk_us,
-        // Load the pass number before the counters that belong to it.
+        // Load the scrub pass number before that pass's counters.
         scrub_pass: device.counters.scrub_pass.load(Ordering::Acquire),
         scrub_done: device.counters.scrub_done.load(Ordering::Relaxed),
         scrubbed_chunks: device.counters.scrubbed_chunks.load(Ordering::Relaxed),
@@ -311,7 +320,8 @@ pub(super) async fn fetch_keys(server: &Arc<Server>) -> bool {
         Some(Secret::new(KeyId(key.key_id), &bytes))
     };
     let secrets: Vec<Secret> = keys.into_iter().filter_map(secret).collect();
-    // A thread with a full queue is either hung or gets the keys when it next sees an unknown key id.
+    // Skip a data thread whose queue is full: it is either hung or gets the token keys when it next sees an unknown key
+    // id.
     for device in server.devices().iter() {
         device.try_send(Command::Secrets(secrets.clone()));
     }
@@ -330,7 +340,7 @@ impl Server {
         self.devices().iter().filter(|device| device.counters.failure_reason(now).is_some()).count()
     }
 
-    /// Returns the newest key generation that every data thread has, or `u32::MAX` if there are no threads.
+    /// Returns the id of the newest IO token key that every data thread has, or `u32::MAX` if there are no threads.
     fn newest_key(&self) -> u32 {
         self.devices().iter().map(|device| device.counters.newest_key.load(Ordering::Acquire)).min().unwrap_or(u32::MAX)
     }
@@ -358,11 +368,13 @@ mod tests {
 
     use super::*;
 
-    /// A leader that rejects this process's heartbeats, while linearizable reads confirm the takeover only later.
+    /// A fake MDM leader that rejects this process's heartbeats as superseded, while its linearizable reads confirm
+    /// that only later.
     #[derive(Clone)]
     struct FakeMdm {
         keys_asked: Arc<AtomicUsize>,
-        /// As long as its applied state is behind, a linearizable read still finds this process registered.
+        /// The number of linearizable reads that still find this process registered, although heartbeats are already
+        /// rejected.
         registered_for: usize,
     }
 

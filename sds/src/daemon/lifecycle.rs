@@ -39,14 +39,16 @@ use crate::{
     worker::{DeviceHandle, Report},
 };
 
-/// Capacity of the report queue: enough for a proposal from every PG of every device.
+/// Capacity of the queue of reports from the data threads to the MDM: enough for a configuration proposal from every PG
+/// of every device.
 const MAX_REPORTS: usize = 4096;
 
 /// Timeout for closing the devices when they must be reopened or this process has been superseded.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for handing the PGs over to other servers at shutdown.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which the confirmed map revision is polled during that handover.
+/// Interval at which a stopping server checks whether its data threads have confirmed the cluster map that hands its
+/// PGs over.
 const CONFIRM_POLL: Duration = Duration::from_millis(10);
 
 /// Serves until `shutdown`, or until all devices must be reopened.
@@ -100,7 +102,8 @@ pub(super) async fn serve(
     });
 
     let _published = metrics::publish(&server);
-    // The map watch outlives `shutdown`: a stopping server follows the map until other servers have taken over.
+    // The cluster map watch outlives `shutdown`: a stopping server follows the map until other servers have taken over
+    // its PGs.
     let until = Shutdown::new();
     let watching = until.clone().drop_guard();
     let watcher = map::watch(server.client.clone(), ComponentKind::Sds, id.0, until);
@@ -185,7 +188,7 @@ impl LocalState {
         let without_dir = looking.await.expect("inspecting the devices does not panic");
         let name = format!("sds {}", config.name);
         let (identity, client) = match &without_dir {
-            // The client persists the MDM members, because all configured ones may have been replaced by the next
+            // The MDM client persists the list of MDMs, because all configured ones may have been replaced by the next
             // start.
             None => (
                 Identity::open(&config.data_dir)?,
@@ -251,8 +254,8 @@ fn start_tasks(
     tasks
 }
 
-/// Hands this server's PGs over before it stops, so that the stop is not counted as a failure and no client waits. A
-/// leader that does not answer, or is too old to support this, detects the stop like any failure.
+/// Hands this server's PGs over to other servers before it stops, so that the stop is not counted as a failure and no
+/// client waits. An MDM leader that does not answer, or is too old to support this, detects the stop like any failure.
 async fn hand_over_pgs(server: &Server) {
     server.stopping.cancel();
     let request = LeaveRequest { sds_id: server.id.0, process_id: server.process.as_bytes().to_vec() };
@@ -262,7 +265,8 @@ async fn hand_over_pgs(server: &Server) {
     };
     let left = async {
         let without = server.client.read(CallTimeouts::within(HANDOVER_TIMEOUT), call).await?.revision;
-        // Once that map is in force here, the PGs have been handed over (S6).
+        // The PGs have been handed over once every data thread has confirmed the cluster map that excludes this server
+        // (S6).
         while !server.devices().is_empty() && server.confirmed_revision().0 < without {
             tokio::time::sleep(CONFIRM_POLL).await;
         }
@@ -275,7 +279,7 @@ async fn hand_over_pgs(server: &Server) {
     }
 }
 
-/// Reasons for ending a run, besides `shutdown` and `Server::restored`.
+/// Why the server stops serving, other than a requested shutdown or a cluster restore (`Server::restored`).
 struct StopReasons {
     /// The devices must be reopened.
     reopen_reason: Option<ExitReason>,
@@ -284,7 +288,7 @@ struct StopReasons {
 }
 
 impl StopReasons {
-    /// Closes the devices, and then everything else.
+    /// Closes the devices, and then the server's background tasks and ports.
     async fn shut_down(
         self,
         server: &Server,
@@ -293,8 +297,8 @@ impl StopReasons {
         planes: [grpc_ports::GrpcPort; 2],
     ) -> Result<ExitReason, SdsError> {
         let Self { reopen_reason, superseded } = self;
-        // Stop the data threads before closing the listeners, because a refused connection counts as proof of death
-        // (S8).
+        // Stop the data threads before closing the listeners: a refused connection is taken as proof that this server
+        // no longer serves IO, and starts failover (S8).
         let reopens = (reopen_reason.is_some() || server.restored.is_cancelled()) && !shutdown.is_cancelled();
         let stopping = async {
             let devices = server.devices();

@@ -49,7 +49,7 @@ pub enum SdsError {
     /// A file in the data directory cannot be read or written.
     #[error(transparent)]
     File(#[from] DurableError),
-    /// The identity file is damaged or has an unknown version.
+    /// The data directory's `identity.json`, which names its cluster, is damaged or has an unknown version.
     #[error(
         "{path} is damaged or was written by a newer release: {why}; restore it from a backup, or remove only this \
          file"
@@ -69,12 +69,12 @@ pub enum SdsError {
         #[source]
         source: MetaError,
     },
-    /// A device is refused. It was left untouched.
+    /// A device cannot be opened. It was left untouched.
     #[error("device {path} is refused: {source}")]
     Device {
         /// The device's path.
         path: PathBuf,
-        /// The reason for the refusal.
+        /// Why the device cannot be opened.
         source: OpenError,
     },
     /// The MDMs belong to a different cluster than the data directory.
@@ -85,7 +85,7 @@ pub enum SdsError {
     OtherCluster {
         /// The data directory.
         dir: PathBuf,
-        /// The data directory's cluster.
+        /// The id of the cluster that the data directory belongs to.
         ours: ClusterId,
         /// The configured MDMs.
         members: String,
@@ -97,7 +97,7 @@ pub enum SdsError {
     Refused {
         /// The server's name.
         name: String,
-        /// The MDM's reason.
+        /// The MDM's reason for refusing the server.
         why: String,
     },
     /// Another process has registered as this SDS, so this one must stop (S2).
@@ -105,7 +105,7 @@ pub enum SdsError {
     Superseded {
         /// The server's name.
         name: String,
-        /// The MDM's reason.
+        /// The MDM's explanation of why this process is superseded.
         why: String,
     },
     /// The devices must be reopened, but one of them hangs and cannot be closed.
@@ -133,9 +133,9 @@ pub(crate) struct Server {
     pub(crate) started: Instant,
     /// Whether a newer process of this SDS has registered.
     pub(crate) takeover: Takeover,
-    /// The log time as last reported by an MDM leader.
+    /// The MDMs' clock (log time), as last reported by an MDM leader.
     pub(crate) log_time: heartbeat::SharedLogTime,
-    /// The cluster generation that this server registered with.
+    /// The cluster generation (raised by each restore from backup) that this server registered with.
     pub(crate) generation: ClusterGeneration,
     /// Cancelled when the cluster turns out to have a newer generation, after a restore from backup.
     pub(crate) restored: CancellationToken,
@@ -165,7 +165,7 @@ enum ExitReason {
     Restored,
     /// Some PGs cannot be served until their device is reopened.
     PgsStuck(String),
-    /// No device was open, and some may now be usable.
+    /// No device could be opened, and some may now be usable, so opening is retried.
     DevicesAvailable(String),
 }
 
@@ -173,7 +173,7 @@ enum ExitReason {
 struct ReopenState {
     /// The configured device entries, including those added by a reload.
     entries: Vec<DeviceFile>,
-    /// Devices to reinitialise if they are incomplete.
+    /// Devices to reinitialise as empty if they lack acknowledged data.
     to_reinitialize: BTreeSet<DeviceUuid>,
     backoff: devices::reopen::ReopenBackoff,
 }
@@ -203,7 +203,9 @@ pub fn run(
             config.devices.clone_from(&carried.entries);
             match lifecycle::serve(config.clone(), &tls, &mut reload, shutdown.clone(), &mut carried).await? {
                 ExitReason::Stopped => return Ok(()),
-                ExitReason::DevicesAvailable(why) => warn!(sds = %config.name, why, "retrying the refused devices"),
+                ExitReason::DevicesAvailable(why) => {
+                    warn!(sds = %config.name, why, "trying again to open the refused devices");
+                }
                 ExitReason::PgsStuck(why) => error!(sds = %config.name, why, "reopening all devices"),
                 // Like a process restart: everything is closed, and all in-memory state is discarded.
                 ExitReason::Restored => warn!(

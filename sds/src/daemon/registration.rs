@@ -28,16 +28,17 @@ use super::{
 
 /// Delay between attempts to report to, and register with, a restored cluster.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Interval between offers of the catalog while the introduction is unanswered.
+/// Interval between offers of this server's saved cluster map (the catalog) while the MDM has not answered the first
+/// registration step.
 const OFFER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of registering the devices.
 pub(super) struct RegisteredDevices {
-    /// The device ids, in the order in which the devices were passed.
+    /// The ids that the MDM assigned to the devices, in the order in which the devices were passed.
     pub(super) ids: Vec<DeviceId>,
-    /// The revision of the map that has this registration.
+    /// The revision of the first cluster map that has this registration.
     pub(super) registered: Revision,
-    /// The generation of the cluster that is followed from now on.
+    /// The cluster generation (raised by each restore from backup) that this server has now joined.
     pub(super) generation: ClusterGeneration,
     /// The devices as registered, with their ids.
     pub(super) rows: Vec<RegisteredDevice>,
@@ -63,7 +64,8 @@ pub(super) struct Registration<'a> {
     pub(super) client: &'a MdmClient,
     pub(super) process: ProcessId,
     pub(super) addresses: pb::Addresses,
-    /// The newest generation of a restored cluster that was offered the catalog; 0 if none.
+    /// The newest generation of a restored cluster that was offered this server's saved cluster map (the catalog); 0 if
+    /// none.
     pub(super) offered_to: AtomicU64,
 }
 
@@ -76,7 +78,7 @@ impl Registration<'_> {
         let Registered { cluster, reply } = introduced.map_err(|error| self.to_sds_error(error))?;
         identity.save_cluster(cluster)?;
         let life = |device: KnownDevice| {
-            // Entries with an invalid uuid are skipped: they match no device here.
+            // Device records with an invalid uuid are skipped: they match no device here.
             let mdm_records = MdmDeviceRecord {
                 incarnation: Incarnation(device.incarnation),
                 journal_groups: device.journal_groups,
@@ -138,7 +140,7 @@ impl Registration<'_> {
         let mut rows: Vec<_> = open.iter().map(row).collect();
         let Registered { cluster, reply } = self.register(identity, Some(rows.clone())).await?;
         if reply.device_ids.len() != open.len() {
-            let why = format!("it returned ids for {} of {} devices", reply.device_ids.len(), open.len());
+            let why = format!("the MDM returned ids for {} of {} devices", reply.device_ids.len(), open.len());
             return Ok(Err(SdsError::Refused { name: self.config.name.clone(), why }));
         }
         let generation = ClusterGeneration(reply.cluster_generation);
@@ -163,7 +165,7 @@ impl Registration<'_> {
         let registered = self.register(identity, Some(all.clone())).await;
         let Registered { reply, .. } = registered.map_err(|error| self.to_sds_error(error))?;
         let Some(id) = reply.device_ids.last().copied().filter(|_| reply.device_ids.len() == all.len()) else {
-            let why = format!("it returned ids for {} of {} devices", reply.device_ids.len(), all.len());
+            let why = format!("the MDM returned ids for {} of {} devices", reply.device_ids.len(), all.len());
             return Err(SdsError::Refused { name: self.config.name.clone(), why });
         };
         *rows = all;
@@ -195,20 +197,20 @@ impl Registration<'_> {
                 Ok(()) if self.offered_to.load(Ordering::Relaxed) == offered_to => return introduced,
                 Ok(()) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "cannot send the catalog to the restored cluster yet");
+                    tracing::warn!(%error, "cannot send the catalog (saved cluster map) to the restored cluster yet");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
-    /// Keeps offering the catalog. If a restored cluster does not know this server, its introduction is retried until a
-    /// catalog has added it.
+    /// Keeps offering this server's saved cluster map (the catalog) to the MDM. If a restored cluster does not know
+    /// this server, registration is retried until some server's catalog has added it.
     async fn keep_offering(&self, identity: &Identity) -> Infallible {
         loop {
             tokio::time::sleep(OFFER_INTERVAL).await;
             if identity.cluster().is_some() {
-                // The introduction logs why the MDMs do not answer.
+                // Ignore the error: the registration that runs alongside logs why the MDMs do not answer.
                 drop(self.offer_catalog(identity).await);
             }
         }

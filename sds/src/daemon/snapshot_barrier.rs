@@ -18,20 +18,22 @@ use tonic::Status;
 use super::Server;
 use crate::worker::{Command, DeviceHandle};
 
-/// Capacity of the report queue: three answers from each device for a few dozen concurrent barriers.
+/// Capacity of the queue to the MDM leader: three replies from each device for a few dozen concurrent snapshot
+/// barriers.
 const MAX_REPORTS: usize = 4096;
-/// While more reports than this are queued, status reports are held back and only answers are sent.
+/// While more messages than this are queued for the MDM leader, status reports are held back and only replies to
+/// snapshot barrier orders are sent.
 const MAX_BACKLOG: usize = 32;
 /// Interval between checks for new devices, or for space in the report queue.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Delay before reconnecting to the same leader, which may run a release without snapshots.
+/// Delay before reconnecting to the same MDM leader, which may run a release without snapshots.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
-/// Timeout for the leader to accept the stream.
+/// Timeout for the MDM leader to accept the snapshot barrier stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for the prepare step. The leader has abandoned the attempt by then.
+/// Timeout for the prepare step of a snapshot barrier. The MDM leader has abandoned the attempt by then.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Keeps a stream open to the current MDM leader until the task is aborted.
+/// Keeps the snapshot barrier stream open to the current MDM leader until the task is aborted.
 pub(super) async fn run(server: Arc<Server>) {
     let mut leader = server.leader.subscribe();
     loop {
@@ -59,7 +61,7 @@ async fn run_stream(server: &Server, connection: Connection) -> Result<(), Statu
     let opened = timeout(OPEN_TIMEOUT, CutsClient::new(connection).follow(ReceiverStream::new(reports))).await;
     let mut orders =
         opened.map_err(|_| Status::deadline_exceeded("the MDM leader did not respond in time"))??.into_inner();
-    // The tasks end with the stream.
+    // The reporting and prepare tasks are aborted when the stream to the MDM leader ends.
     let (mut tasks, mut reporting) = (JoinSet::new(), HashSet::new());
     let mut look = tokio::time::interval(POLL_INTERVAL);
     loop {
@@ -78,8 +80,8 @@ async fn run_stream(server: &Server, connection: Connection) -> Result<(), Statu
     }
 }
 
-/// Forwards a leader's order to the data threads. A thread with a full queue is hung; its order is dropped and the
-/// attempt fails.
+/// Forwards the MDM leader's snapshot barrier order to the data threads. A thread with a full queue is hung; its order
+/// is dropped and the snapshot attempt fails.
 fn forward_order(server: &Server, order: Option<Order>, leader: &mpsc::Sender<LayersReport>, tasks: &mut JoinSet<()>) {
     let devices = server.devices();
     match order {
@@ -104,12 +106,13 @@ fn forward_order(server: &Server, order: Option<Order>, leader: &mpsc::Sender<La
                 device.try_send(Command::FindData(query, leader.clone()));
             }
         }
-        // An order from a newer release.
+        // Ignore an unknown kind of order, which comes from an MDM of a newer release.
         None => {}
     }
 }
 
-/// Answers the prepare step once the attempt's map is in force on all these devices (L2).
+/// Acknowledges a snapshot barrier's prepare step to the MDM leader, once all these devices enforce the cluster map
+/// revision that the order names (L2).
 async fn prepare(devices: Vec<DeviceHandle>, order: CutOrder, leader: mpsc::Sender<LayersReport>) {
     let CutOrder { cut_id, attempt, step, revision, .. } = order;
     for device in devices {
@@ -121,7 +124,8 @@ async fn prepare(devices: Vec<DeviceHandle>, order: CutOrder, leader: mpsc::Send
     send_report(&leader, Report::Cut(CutAnswer { cut_id, attempt, step, ..CutAnswer::default() })).await;
 }
 
-/// Reports a device's layer status and usage, and each change of them, until the device is gone.
+/// Reports a device's snapshot layer status and space usage to the MDM leader, again on each change, until the device
+/// is closed.
 fn report(device: &DeviceHandle, leader: mpsc::Sender<LayersReport>) -> impl Future<Output = ()> + use<> {
     let device_id = device.own.device.0;
     let (mut layers, mut census) = (device.counters.layers.subscribe(), device.counters.usage.subscribe());
@@ -129,7 +133,8 @@ fn report(device: &DeviceHandle, leader: mpsc::Sender<LayersReport>) -> impl Fut
     census.mark_changed();
     async move {
         loop {
-            // A usage report can be large, and only the newest matters.
+            // Wait until the queue to the MDM leader is short: a space usage report can be large, and only the newest
+            // matters.
             while leader.capacity() < MAX_REPORTS - MAX_BACKLOG {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -144,6 +149,6 @@ fn report(device: &DeviceHandle, leader: mpsc::Sender<LayersReport>) -> impl Fut
 }
 
 async fn send_report(leader: &mpsc::Sender<LayersReport>, report: Report) {
-    // If the stream has ended, the next stream reports everything again.
+    // If the stream to the MDM leader has ended, the next stream reports everything again.
     drop(leader.send(LayersReport { report: Some(report) }).await);
 }

@@ -29,12 +29,12 @@ const MIN_DIRECT_BYTES: u64 = 256 << 10;
 /// The range that one lock covers: the largest folio, and folios are aligned to their size. Other architectures may
 /// have 64 KiB pages, and 2,048 of them in a folio.
 const REGION_BYTES: u64 = if cfg!(target_arch = "x86_64") { 2 << 20 } else { 128 << 20 };
-/// The number of locks that regions share; enough that writes to different regions rarely contend.
+/// The number of locks that the regions of a data file share; enough that writes to different regions rarely contend.
 const LOCKS: usize = 256;
 
 /// The direct IO path of one data file.
 pub(super) struct DirectIo {
-    /// `None` if the file system does not support direct IO.
+    /// The data file, opened for direct IO; `None` if the file system does not support that.
     file: Option<File>,
     /// A descriptor without readahead, for probing the page cache.
     probe: File,
@@ -50,12 +50,13 @@ impl DirectIo {
             Err(error) => return Err(error),
         };
         let probe = File::open(path)?;
-        // Only a hint: without it more reads go through the cache.
+        // Turn off readahead. Ignore a failure: more reads then go through the page cache.
         let _ = fadvise(&probe, 0, None, Advice::Random);
         Ok(Self { file, probe, locks: [const { RwLock::new(()) }; LOCKS] })
     }
 
-    /// Writes the pieces if they are large and block-aligned, and returns whether it did. A sync is still needed.
+    /// Writes the buffers with direct IO if they are large and block-aligned, and returns whether it did. A sync is
+    /// still needed.
     pub(super) fn try_write(&self, offset: u64, pieces: &[Bytes]) -> io::Result<bool> {
         let length = total_len(pieces);
         let Some(file) = self.file_for(offset, length) else { return Ok(false) };

@@ -73,7 +73,8 @@ pub struct FileDevice {
     writes: IoThreadPool,
     /// Syncs have their own thread, because one takes milliseconds and data writes continue meanwhile.
     syncs: IoThreadPool,
-    /// Offsets and lengths for [`Device::evict_after_sync`]: at most one for each write since the last sync.
+    /// The (offset, length) ranges to evict from the page cache after the next sync ([`Device::evict_after_sync`]): at
+    /// most one for each write since the last sync.
     to_evict: Mutex<Vec<(u64, u64)>>,
 }
 
@@ -190,18 +191,18 @@ impl Device for FileDevice {
 
 struct Files {
     data: File,
-    /// The same file, for large reads and writes.
+    /// The data file opened for direct IO, for large reads and writes.
     uncached: DirectIo,
-    /// The front part, if it has a file of its own.
+    /// The front part of the device (superblock copy and journal), if it has a file of its own.
     front: Option<File>,
-    /// `O_DSYNC` descriptor of the front file; `durable_data` is that of the data file.
+    /// `O_DSYNC` descriptor of the journal (front) file; `durable_data` is that of the data file.
     durable_front: Option<File>,
     durable_data: File,
     front_bytes: u64,
     capacity: u64,
     direct: bool,
     sparse: bool,
-    /// `None` for a regular file.
+    /// The exclusive claim on a raw disk; `None` for a regular file.
     disk: Option<ClaimedDisk>,
 }
 
@@ -212,7 +213,8 @@ impl Files {
         let is_block = data.metadata()?.file_type().is_block_device();
         let disk = is_block.then(|| ClaimedDisk::claim(&config.path)).transpose()?;
         if !is_block {
-            // Do not lock `data`: an `io_uring` read keeps it open after a kill, which would lock out the next process.
+            // Lock this descriptor, not `data`: an `io_uring` read keeps `data` open after a kill, which would lock out
+            // the next process.
             lock(&durable_data)?;
         }
         if !is_block && let Err(error) = thin_detection::unshare_blocks(&data) {
@@ -260,12 +262,13 @@ impl Files {
             Op::Write { offset, data } => self.write(offset, &data)?,
             Op::WriteMany { writes } => {
                 writes.iter().try_for_each(|(offset, data)| self.write(*offset, data))?;
-                // Each open file sees a writeback error once, so use another one: the syncs of `data` must not miss it.
+                // Linux reports a writeback error once per open file, so write back through another descriptor: the
+                // syncs of `data` must still see the error.
                 write_back(&self.durable_data)?;
             }
             Op::WriteDurable { offset, data } => self.write_durable(offset, &data)?,
             Op::Sync => {
-                // Only the data file needs a sync; all writes to the front file are durable.
+                // Only the data file needs a sync; all writes to the journal (front) file are already durable.
                 self.data.sync_data()?;
             }
             Op::Allocate { offset, length } => {
@@ -364,7 +367,7 @@ fn write_back(file: &File) -> io::Result<()> {
         return Ok(());
     }
     let error = io::Error::last_os_error();
-    // Where a sandbox lacks or forbids the call, the next sync does all the work.
+    // Where a sandbox lacks or forbids `sync_file_range`, the next sync does all the writeback.
     if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM)) { Ok(()) } else { Err(error) }
 }
 
@@ -375,7 +378,7 @@ fn lock(file: &File) -> io::Result<()> {
 /// Opens a descriptor whose writes are durable on return. Also returns whether it uses direct IO.
 fn open_durable(path: &Path) -> io::Result<(File, bool)> {
     let open = |flags| OpenOptions::new().write(true).custom_flags(flags).open(path);
-    // `OFlags::DSYNC` of rustix 1.1 is O_SYNC.
+    // Use libc's flag, because `OFlags::DSYNC` of rustix 1.1 is really the slower O_SYNC.
     match open(libc::O_DSYNC | libc::O_DIRECT) {
         Ok(file) => Ok((file, true)),
         Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => Ok((open(libc::O_DSYNC)?, false)),

@@ -18,7 +18,7 @@ use super::{ALIGNMENT, Device, DeviceError, DiskLayout, Op, run};
 /// The partition type of a pflex disk.
 const PARTITION_TYPE: Uuid = uuid!("f4ad3496-e89c-4275-8e16-dd786d731153");
 const PARTITION_NAME: &str = "pflex";
-/// Inside the first MiB, so that there is room for the nested GPT before the journal.
+/// The partition starts inside the first MiB, so that there is room for the nested GPT before the journal.
 const PARTITION_START: u64 = 512 << 10;
 const NESTED_BYTES: u64 = 256 << 10;
 
@@ -29,12 +29,12 @@ const HEADER_BYTES: usize = 92;
 const ENTRIES: u32 = 128;
 const ENTRY_BYTES: u32 = 128;
 
-/// The bytes of a label, and where they go.
+/// The bytes of the GPT label that marks a raw disk as in use, and their offsets.
 #[derive(Debug)]
 pub struct Label {
-    /// From the start of the disk.
+    /// The part of the GPT label that begins at offset 0 of the disk.
     head: Vec<u8>,
-    /// The other parts, by offset.
+    /// The other parts of the GPT label, each with its disk offset.
     rest: Vec<(u64, Vec<u8>)>,
 }
 
@@ -42,7 +42,8 @@ impl Label {
     /// The bytes that a new store leaves free at the end of a disk, for the backup GPT.
     pub const TAIL_BYTES: u64 = 32 << 10;
 
-    /// Builds the label, with GUID `id`, for a store in the first `used_bytes`. Returns `None` unless on a raw disk.
+    /// Builds the GPT label, with GUID `id`, for a store in the first `used_bytes`. Returns `None` unless on a raw
+    /// disk.
     pub fn for_device(device: &dyn Device, used_bytes: u64, id: Uuid) -> Option<Self> {
         Some(Self::new(device.disk_layout()?, device.capacity(), used_bytes, id))
     }
@@ -66,13 +67,13 @@ impl Label {
         Self { head: disk.primary(&entry), rest }
     }
 
-    /// Copies the label's part of the disk's first block into `block`, which also holds the superblock.
+    /// Copies the GPT label's part of the disk's first block into `block`, which also holds the superblock.
     pub fn fill_first_block(&self, block: &mut [u8]) {
         let end = self.head.len().min(ALIGNMENT);
         block[MBR_TABLE_AT..end].copy_from_slice(&self.head[MBR_TABLE_AT..end]);
     }
 
-    /// Writes and syncs everything after the first block. Blocks the thread.
+    /// Writes and syncs the parts of the GPT label after the disk's first block. Blocks the thread.
     ///
     /// # Errors
     /// The device's error.

@@ -19,13 +19,13 @@ use super::{Completion, Device, DiskLayout, Op, OpKind};
 /// A device's latency statistics. Latencies run from submission to completion.
 #[derive(Debug, Default)]
 pub struct LatencyMeter {
-    /// [`Op::Read`].
+    /// Latency of [`Op::Read`].
     pub reads: Histogram,
-    /// [`Op::Write`].
+    /// Latency of [`Op::Write`].
     pub writes: Histogram,
-    /// [`Op::WriteDurable`]: the journal.
+    /// Latency of journal writes ([`Op::WriteDurable`]).
     pub durable_writes: Histogram,
-    /// [`Op::Sync`].
+    /// Latency of [`Op::Sync`].
     pub syncs: Histogram,
     completed: AtomicU64,
     /// The total latency of all completed foreground operations, in microseconds.

@@ -47,7 +47,7 @@ pub const ALIGNMENT: usize = 4096;
 /// a handoff to another thread takes.
 pub const SMALL_READ_BYTES: usize = 128 << 10;
 
-/// One operation. Offsets are bytes from the start of the device.
+/// One IO operation on a block device. Offsets are bytes from the start of the device.
 #[derive(Debug)]
 pub enum Op {
     /// Read `length` bytes.
@@ -57,11 +57,11 @@ pub enum Op {
         /// The length in bytes.
         length: usize,
     },
-    /// Write the pieces one after the other. Durable only after a later [`Op::Sync`].
+    /// Write the buffers contiguously. Durable only after a later [`Op::Sync`].
     Write {
-        /// Where the first piece goes.
+        /// The device offset of the first buffer.
         offset: u64,
-        /// The pieces.
+        /// The buffers to write, in order.
         data: Vec<Bytes>,
     },
     /// Many small [`Op::Write`]s as one operation, in any order. Completes when the disk has written them, so that the
@@ -72,9 +72,9 @@ pub enum Op {
     },
     /// A write that is durable on completion, for the journal. These run one at a time in submission order.
     WriteDurable {
-        /// A multiple of [`ALIGNMENT`].
+        /// The device offset; a multiple of [`ALIGNMENT`].
         offset: u64,
-        /// A multiple of [`ALIGNMENT`] long.
+        /// The bytes to write; their length is a multiple of [`ALIGNMENT`].
         data: AlignedBuffer,
     },
     /// Make every [`Op::Write`] durable whose completion was called before this was submitted.
@@ -230,7 +230,8 @@ impl DeviceError {
 /// How an operation ended.
 pub type Outcome = Result<Done, DeviceError>;
 
-/// Called once, on any thread, possibly before `submit` returns. It should only forward the outcome.
+/// The callback of a device operation. Called once, on any thread, possibly before `submit` returns. It should only
+/// forward the outcome.
 pub type Completion = Box<dyn FnOnce(Outcome) + Send>;
 
 /// A block device.
@@ -238,7 +239,7 @@ pub trait Device: Send + Sync + 'static {
     /// Returns the size in bytes.
     fn capacity(&self) -> u64;
 
-    /// Returns where the data file starts, if the front part has its own file. No operation may straddle this offset.
+    /// Returns where the data file starts, if the journal has its own file. No operation may straddle this offset.
     fn data_file_offset(&self) -> Option<u64> {
         None
     }

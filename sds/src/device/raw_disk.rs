@@ -18,10 +18,11 @@ use rustix::{
     ioctl::{Opcode, Setter, ioctl, opcode},
 };
 
-/// udev rereading a partition table, and scans by md or multipath, hold a disk exclusively for a moment.
+/// Retries of the exclusive open: udev rereading a partition table, and scans by md or multipath, hold a disk
+/// exclusively for a moment.
 const CLAIM_RETRIES: u32 = 60;
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// From `linux/fs.h`.
+/// The ioctl that discards a range of a block device, from `linux/fs.h`.
 const BLKDISCARD: Opcode = opcode::none(0x12, 119);
 
 /// The properties of a raw disk that its [label](super::Label) depends on.
@@ -36,13 +37,14 @@ pub struct DiskLayout {
 /// A block device that this process has claimed until the value is dropped.
 #[derive(Debug)]
 pub(super) struct ClaimedDisk {
-    /// Never given to an `io_uring`, where a read would keep the claim alive after the process is killed.
+    /// The descriptor that holds the disk exclusively. Never given to an `io_uring`, where a read would keep the claim
+    /// alive after the process is killed.
     file: File,
     pub(super) layout: DiskLayout,
 }
 
 impl ClaimedDisk {
-    /// Fails with `WouldBlock` if the disk is still in use after three seconds.
+    /// Opens a raw disk exclusively. Fails with `WouldBlock` if the disk is still in use after three seconds.
     pub(super) fn claim(path: &Path) -> io::Result<Self> {
         for _ in 0..CLAIM_RETRIES {
             match Self::try_claim(path) {

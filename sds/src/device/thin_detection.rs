@@ -99,7 +99,7 @@ pub fn device_risk(path: &Path) -> io::Result<Option<SpaceRisk>> {
 /// # Errors
 /// The operating system's error.
 pub fn directory_risk(directory: &Path) -> io::Result<Option<SpaceRisk>> {
-    // New device files are marked NOCOW.
+    // Assume overwrites in place on btrfs, because new device files are marked NOCOW.
     Ok(file_system_risk(magic(&File::open(directory)?)?, true))
 }
 

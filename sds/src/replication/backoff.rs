@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::limits::{MAX_RESYNC_RETRY, RESYNC_RETRY};
 
-/// Counts consecutive failures.
+/// Counts consecutive failures, from which the next retry delay follows.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Backoff {
     failures: u32,

@@ -21,12 +21,12 @@ pub enum Effect<D> {
     /// Apply a write: data, chunk version and operation record in one atomic step. After a crash each chunk holds
     /// exactly a prefix of its writes, with the operation records of exactly that prefix (S4, S7).
     Apply {
-        /// The position in the store's order.
+        /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
         /// The write.
         write: OrderedWrite<D>,
-        /// For zeroing above layer 0: the volume's view, so that zero markers are stored only over data. With `None`,
-        /// they are always stored.
+        /// For zeroing a snapshot layer above 0: the layers that the volume sees, so that zero markers are stored only
+        /// where they hide data. With `None`, they are always stored.
         view: Option<Arc<View>>,
         /// The watermark, up to which in-sync replicas are identical (S1). A hint to persist with the write; the store
         /// may do so later or never.
@@ -35,18 +35,19 @@ pub enum Effect<D> {
     /// Make a secondary's chunk equal to the primary's. Writes the blocks and the version, and replaces the chunk's
     /// operation records, in one crash-atomic step (S1, S7).
     FixChunk {
-        /// The position in the store's order.
+        /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
         /// The chunk; created when missing.
         chunk: ChunkId,
-        /// The delta. A version of `None` deletes the chunk.
+        /// The primary's chunk version and differing blocks. A version of `None` deletes the chunk.
         image: ChunkDelta<D>,
-        /// All operation records of this chunk.
+        /// The records of the client operations that wrote this chunk, which detect resent writes.
         operations: Vec<OperationEntry>,
     },
-    /// Mark a joiner's chunk unsynced, creating it if missing. It is listed without a version until `SetVersion` (S10).
+    /// Mark a chunk unsynced on a replica under resync, creating it if missing. It is listed without a version until
+    /// `SetVersion`, so a partial copy never passes for a complete one (S10).
     MarkUnsynced {
-        /// The position in the store's order.
+        /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
         /// The chunk.
         chunk: ChunkId,
@@ -54,7 +55,7 @@ pub enum Effect<D> {
     /// Write blocks of an unsynced chunk; need not be atomic. Zero markers are always stored, because the data they
     /// hide may arrive later.
     WriteBlocks {
-        /// The position in the store's order.
+        /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
         /// The chunk.
         chunk: ChunkId,
@@ -63,33 +64,35 @@ pub enum Effect<D> {
     },
     /// Set the version of a chunk that equals the primary's, and clear its unsynced mark.
     SetVersion {
-        /// The position in the store's order.
+        /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
         /// The chunk.
         chunk: ChunkId,
-        /// The version; `None` deletes the chunk.
+        /// The chunk's new version; `None` deletes the chunk.
         version: Option<Version>,
     },
-    /// Replace this placement group's operation table and its watermark (which may fall), atomically.
+    /// Atomically replace this PG's table of executed client operations and its watermark (which may fall).
     ReplaceOperations {
-        /// The position in the store's order.
+        /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
-        /// The new table.
+        /// The new table of executed client operations.
         operations: OperationSnapshot,
-        /// The new watermark, valid for the current configuration's volatility id (S25).
+        /// The new watermark: the write sequence up to which in-sync replicas are identical. Valid only for the current
+        /// configuration's volatility id (S25).
         watermark: Sequence,
-        /// Sequences up to this one may have been assigned; a later incarnation starts above it (S4, S25).
+        /// Write sequence numbers up to this one may have been assigned; after a restart, new ones start above it (S4,
+        /// S25).
         last: Sequence,
     },
     /// Persist the watermark soon, best effort, when there is no write to carry it. This lets a replica that lost its
     /// last writes be detected (S26).
     NoteWatermark {
-        /// The watermark.
+        /// The write sequence up to which all in-sync replicas are durable and identical.
         watermark: Sequence,
     },
     /// Accept changes again after a `StoreFailed`: everything emitted before this and not yet done is dropped.
     ClearFailure {
-        /// The position in the store's order.
+        /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
     },
     /// Read for a client; answered by `ReadDone`.
@@ -110,34 +113,34 @@ pub enum Effect<D> {
         request: RequestId,
         /// The chunk.
         chunk: ChunkId,
-        /// As in `Read`.
+        /// The snapshot layers that the volume reads through; `None` if there is only layer 0.
         view: Option<Arc<View>>,
         /// The client's unaligned byte range.
         extent: Extent,
         /// The client's data.
         data: D,
     },
-    /// List this placement group's chunks with a version above the sequence, or all of them, and in both cases all
-    /// unsynced ones; answered by `Listed`.
+    /// List this PG's chunks whose last write is above a sequence number, or all chunks, and in both cases the partly
+    /// resynced (unsynced) ones; answered by `Listed`.
     ListVersions {
-        /// The attempt.
+        /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
-        /// List only chunks above this sequence; `None` lists all.
+        /// List only chunks last written above this sequence number; `None` lists all.
         above: Option<Sequence>,
     },
     /// Read a chunk's block checksums; answered by `SumsRead`.
     ReadSums {
-        /// The attempt.
+        /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// The tree that says which layers count as merged; `None` if there is only layer 0.
+        /// The snapshot layer tree that says which layers count as merged; `None` if there is only layer 0.
         tree: Option<Arc<Tree>>,
     },
     /// Read the chunk's version and those blocks whose checksums differ from these, a mebibyte of them at most;
     /// answered by `DeltaRead`. A driver that limits resync memory delays these.
     ReadDelta {
-        /// The attempt.
+        /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
@@ -146,22 +149,22 @@ pub enum Effect<D> {
     },
     /// Find the unreadable blocks in a range; answered by `UnreadableFound`.
     FindUnreadable {
-        /// The attempt.
+        /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// As in `ReadSums`. Every live layer is checked.
+        /// The snapshot layer tree, all of whose live layers are checked; `None` if there is only layer 0.
         tree: Option<Arc<Tree>>,
         /// A block-aligned range of the chunk.
         extent: Extent,
     },
     /// Read blocks for another replica; answered by `BlocksRead`.
     ReadBlocks {
-        /// The attempt.
+        /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// The layer to read.
+        /// The snapshot layer to read.
         live_layer: LiveLayer,
         /// A block-aligned range of the chunk.
         extent: Extent,
@@ -169,29 +172,29 @@ pub enum Effect<D> {
     /// Rewrite unreadable blocks. Succeeds without doing anything if the chunk's version has changed or the data does
     /// not match the locally stored checksums (S13).
     Repair {
-        /// The position in the store's order.
+        /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
         /// The chunk.
         chunk: ChunkId,
-        /// The layer to repair.
+        /// The snapshot layer to repair.
         live_layer: LiveLayer,
         /// The chunk's version, both here and on the replica that supplied the data.
         version: Version,
         /// A block-aligned range of the chunk.
         extent: Extent,
-        /// The data.
+        /// The intact data, from another replica.
         data: D,
     },
     /// Read a whole chunk and verify each block's checksum; answered by `Verified`.
     Verify {
-        /// The attempt.
+        /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// As in `ReadSums`.
+        /// The snapshot layer tree that says which layers count as merged; `None` if there is only layer 0.
         tree: Option<Arc<Tree>>,
     },
-    /// The answer to `Event::Scrub`.
+    /// Report how the scrub of a chunk, started by `Event::Scrub`, ended.
     Scrubbed {
         /// The chunk.
         chunk: ChunkId,
@@ -209,7 +212,7 @@ pub enum Effect<D> {
     Reserve {
         /// The chunk.
         chunk: ChunkId,
-        /// The reservation may use spare space.
+        /// The reservation may use the spare space that is normally kept free for rebuilds.
         spare: bool,
     },
     /// Release this chunk's reservation if it is unused.
@@ -221,37 +224,37 @@ pub enum Effect<D> {
     ReleaseReservations,
     /// Reserve block slots in layers above 0 (L14); answered by `BlocksReserved`.
     ReserveBlocks {
-        /// The reservation id.
+        /// The id of the space reservation.
         reservation: ReservationId,
-        /// The number of blocks.
+        /// The number of blocks to reserve space for.
         blocks: u32,
-        /// As in `Reserve`.
+        /// The reservation may use the spare space that is normally kept free for rebuilds.
         spare: bool,
     },
     /// Release slots from `ReserveBlocks`, either for the write that follows or because their write was abandoned.
     ReleaseBlocks {
-        /// The number of blocks; `None` releases all of this PG's.
+        /// The number of reserved blocks to release; `None` releases all of this PG's.
         blocks: Option<u32>,
     },
-    /// Send to `message.to`. Dropped when no connection to that member is up.
+    /// Send a message to another replica, `message.to`. Dropped when no connection to it is up.
     Send(Message<D>),
     /// Answer a client.
     Reply {
         /// The client request.
         request: RequestId,
-        /// The result.
+        /// The result of the client's request.
         outcome: Outcome<D>,
     },
-    /// Send a proposal to the MDM. The driver retries under one exactly-once sequence number until it is committed or
-    /// definitively rejected, and batches the proposals of several PGs.
+    /// Propose a PG configuration change to the MDM. The driver retries under one exactly-once sequence number until it
+    /// is committed or definitively rejected, and batches the proposals of several PGs.
     Propose(Proposal),
-    /// A newer epoch was seen: get the configuration.
+    /// A newer epoch of the PG was seen: get its configuration from the MDM.
     FetchConfig {
         /// The placement group.
         pg: PgId,
         /// The minimum epoch to fetch.
         at_least: Epoch,
     },
-    /// Request fresh leases for the new epoch immediately instead of at the next periodic renewal.
+    /// Request read leases from the other replicas for the new epoch now, instead of at the next periodic renewal.
     RenewLeases,
 }

@@ -12,20 +12,20 @@ use super::types::{
     ReservationId, Round, Sums, Trees, VerifiedChunk, WriteKind,
 };
 
-/// A write that was admitted: session, token and checksums are already verified, local space is reserved.
+/// An admitted client write: session, IO token and checksums are already verified, local space is reserved.
 #[derive(Clone, Debug)]
 pub struct ClientWrite<D> {
-    /// The driver's handle for the answer.
+    /// Identifies the client request, so that the reply can be routed to it.
     pub request: RequestId,
-    /// The client's epoch for this PG (S9).
+    /// The PG epoch that the client knows; the request is rejected unless it is the replica's (S9).
     pub epoch: Epoch,
     /// The client that issued the write.
     pub client: ClientKey,
     /// The operation id, which is the same on every resend (S7).
     pub operation: OperationId,
-    /// The client never resends operations below this id.
+    /// The client never resends operations below this id, so their deduplication records can be dropped.
     pub low_water: OperationId,
-    /// The chunk stack, identified by its layer 0 chunk regardless of the layer written.
+    /// The chunk stack (all snapshot layers of one chunk), identified by its layer 0 chunk whichever layer is written.
     pub chunk: ChunkId,
     /// The volume's writable layer and view; the default value for a volume without layers.
     pub head: Head,
@@ -39,33 +39,35 @@ pub struct ClientWrite<D> {
     /// secondary reserves one (S4). In a higher layer: some blocks may be new, so every replica, including the primary,
     /// reserves block slots (L14).
     pub creates_chunk: bool,
-    /// The reservation may use spare space, because a file system in a full pool needs some to delete anything.
+    /// The reservation may use the spare space kept for rebuilds, because a file system in a full pool must write in
+    /// order to delete anything.
     pub spare: bool,
     /// Reply only when the write is durable on every in-sync replica, even in a writeback pool (S14).
     pub fua: bool,
-    /// See [`OrderedWrite::trace`](super::OrderedWrite::trace).
+    /// The request's distributed tracing context; see [`OrderedWrite::trace`](super::OrderedWrite::trace).
     pub trace: Option<TraceBytes>,
 }
 
 /// An admitted FLUSH. Only PGs of writeback pools receive these.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClientFlush {
-    /// The driver's handle for the answer.
+    /// Identifies the client request, so that the reply can be routed to it.
     pub request: RequestId,
-    /// The client's epoch for this PG (S9).
+    /// The PG epoch that the client knows; the request is rejected unless it is the replica's (S9).
     pub epoch: Epoch,
-    /// The volatility id under which the client's writes were acknowledged (S14).
+    /// The volatility id under which the client's writes were acknowledged. If the PG's id has changed since, unflushed
+    /// writes may be lost and the FLUSH fails (S14).
     pub volatility: VolatilityId,
 }
 
-/// A read that was admitted.
+/// A client read whose session and IO token are already verified.
 #[derive(Clone, Debug)]
 pub struct ClientRead {
-    /// The driver's handle for the answer.
+    /// Identifies the client request, so that the reply can be routed to it.
     pub request: RequestId,
-    /// The client's epoch for this PG (S9).
+    /// The PG epoch that the client knows; the request is rejected unless it is the replica's (S9).
     pub epoch: Epoch,
-    /// The chunk stack, identified by its layer 0 chunk.
+    /// The chunk stack (all snapshot layers of one chunk), identified by its layer 0 chunk.
     pub chunk: ChunkId,
     /// The volume's view of the layers; the default value for a volume without layers.
     pub head: Head,
@@ -76,12 +78,12 @@ pub struct ClientRead {
 /// One input of [`super::Pg::handle`].
 #[derive(Clone, Debug)]
 pub enum Event<D> {
-    /// The MDM's configuration, and the live replicas outside it that may join. Repeated with the same epoch, in order,
-    /// when only the joiners change. Older epochs are ignored.
+    /// The PG's configuration from the MDM, and the running out-of-sync replicas that may be resynced (joiners).
+    /// Repeated with the same epoch, in order, when only the joiners change. Older epochs are ignored.
     Config {
-        /// The configuration.
+        /// The PG's epoch, primary and in-sync set.
         config: CoreConfig,
-        /// Live replicas outside `in_sync`, with the incarnation they registered.
+        /// Running replicas outside `in_sync` that may be resynced, each in the incarnation that it registered.
         joiners: Vec<Member>,
     },
     /// The layer trees from the cluster map. Must precede the `Config` events of the same map, because a new primary
@@ -93,13 +95,13 @@ pub enum Event<D> {
     Read(ClientRead),
     /// A client's FLUSH.
     Flush(ClientFlush),
-    /// Discards a write whose session or token became invalid, unless it is already ordered (S9, S20). The client gets
-    /// `Cancelled`.
+    /// Discards a write whose client session or IO token became invalid, unless it is already ordered (S9, S20). The
+    /// client gets `Cancelled`.
     Cancel {
         /// The write to discard.
         request: RequestId,
     },
-    /// Completes `Effect::Merge` with the write extended to whole blocks.
+    /// Completes the read of a read-modify-write (`Effect::Merge`), with the write extended to whole blocks.
     Merged {
         /// The client request.
         request: RequestId,
@@ -110,12 +112,12 @@ pub enum Event<D> {
     /// device can undo it. Cumulative, and implied by `Durable`. Used only in writeback pools (S14), where the driver
     /// delays it to throttle clients that write faster than the disk.
     Applied {
-        /// The last applied ticket.
+        /// The ticket of the last store change that is applied in memory.
         through: EffectTicket,
     },
     /// Every store effect up to this ticket is durable. Cumulative.
     Durable {
-        /// The last durable ticket.
+        /// The ticket of the last store change that is durable.
         through: EffectTicket,
     },
     /// The store failed to execute this ticket, and executes no later one of this PG until `Effect::ClearFailure` (S4).
@@ -123,7 +125,7 @@ pub enum Event<D> {
     /// the very next event: later store reads lack the effect, and the primary would otherwise resync a joiner from
     /// them.
     StoreFailed {
-        /// The first failed ticket.
+        /// The ticket of the first store change that failed.
         ticket: EffectTicket,
         /// Lack of space was the only cause.
         no_space: bool,
@@ -135,34 +137,34 @@ pub enum Event<D> {
         /// The data; `None` if it is unreadable.
         data: Option<D>,
     },
-    /// The answer to `Effect::ListVersions`.
+    /// The local store's list of chunk versions, in answer to `Effect::ListVersions`.
     Listed {
-        /// The attempt.
+        /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
-        /// The chunks asked for, in any order.
+        /// The listed chunks with their versions, in any order.
         entries: Vec<ChunkEntry>,
     },
-    /// The answer to `Effect::ReadSums`.
+    /// A chunk's block checksums from the local store, in answer to `Effect::ReadSums`.
     SumsRead {
-        /// The attempt.
+        /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
         /// The chunk's block checksums.
         sums: Sums,
     },
-    /// The answer to `Effect::ReadDelta`.
+    /// The blocks in which another replica differs, read from the local store for `Effect::ReadDelta`.
     DeltaRead {
-        /// The attempt.
+        /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
         /// The version and the differing blocks; `None` if they are unreadable.
         image: Option<ChunkDelta<D>>,
     },
-    /// The answer to `Effect::FindUnreadable`.
+    /// The blocks that the local store cannot read, in answer to `Effect::FindUnreadable`.
     UnreadableFound {
-        /// The attempt.
+        /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
@@ -171,13 +173,13 @@ pub enum Event<D> {
         /// The blocks that cannot be read, in rising order.
         blocks: Vec<LayerBlock>,
     },
-    /// The answer to `Effect::ReadBlocks`.
+    /// Blocks read from the local store to repair another replica, in answer to `Effect::ReadBlocks`.
     BlocksRead {
-        /// The attempt.
+        /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// The layer that was read.
+        /// The snapshot layer that was read.
         live_layer: LiveLayer,
         /// The blocks that were read.
         extent: Extent,
@@ -193,25 +195,25 @@ pub enum Event<D> {
         /// An earlier scrub already found a mismatch (`ScrubOutcome::Suspect`).
         confirmed: bool,
     },
-    /// The answer to `Effect::Verify`.
+    /// The result of verifying a local chunk's checksums for a scrub, in answer to `Effect::Verify`.
     Verified {
-        /// The attempt.
+        /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// The verification result.
+        /// The chunk's version, stored checksums and unreadable blocks.
         verified: VerifiedChunk,
     },
-    /// The answer to `Effect::Reserve`.
+    /// Whether the local store reserved space for a new chunk, in answer to `Effect::Reserve`.
     Reserved {
         /// The chunk.
         chunk: ChunkId,
         /// Whether the space was reserved.
         granted: bool,
     },
-    /// The answer to `Effect::ReserveBlocks`.
+    /// Whether the local store reserved space for snapshot layer blocks, in answer to `Effect::ReserveBlocks`.
     BlocksReserved {
-        /// The reservation id.
+        /// The id of the space reservation.
         reservation: ReservationId,
         /// Whether the space was reserved.
         granted: bool,
@@ -222,14 +224,14 @@ pub enum Event<D> {
     PeerConnected(Member),
     /// The connection to a peer broke, and messages may be lost. Precedes that peer's next `PeerConnected`.
     PeerDisconnected(Member),
-    /// The MDM rejected the proposal, which can never commit. A committed proposal arrives as a `Config` instead.
+    /// The MDM rejected the proposed PG configuration for good. An accepted proposal arrives as a `Config` instead.
     ProposalRejected {
-        /// The epoch that the proposal expected.
+        /// The PG epoch that the rejected proposal expected to be current.
         expected_epoch: Epoch,
     },
-    /// The MDM has committed the activation of this epoch, so its primary may serve (S11).
+    /// The MDM has recorded that this epoch is in use (its activation), so its primary may serve IO (S11).
     Activated {
-        /// The epoch.
+        /// The PG epoch that was activated.
         epoch: Epoch,
     },
     /// The device deleted its stale replica of this PG, which is placed elsewhere. This replica is empty.

@@ -12,7 +12,8 @@ pub const MAX_QUEUED: usize = 256;
 /// Maximum reads in flight per PG.
 pub const MAX_READS: usize = 1024;
 
-/// Maximum requests waiting on one in-flight write. A client has one, or two around a reconnect.
+/// Maximum requests (the original and its resends) that wait on one in-flight write. A client has one, or two around a
+/// reconnect.
 pub const MAX_WAITERS: usize = 8;
 
 /// Maximum operation records per (SDC, volume) in one PG. Clients raise their low-water mark with every write, so only
@@ -22,14 +23,14 @@ pub const MAX_OPERATIONS_PER_CLIENT: usize = 4096;
 /// Maximum operation records per PG. The whole table (56 bytes per operation, 20 per client) must fit into one frame,
 /// one 4 MiB journal record, and lists of 65,536 entries. The margin is for writes that are already ordered.
 pub const MAX_OPERATIONS_PER_PG: usize = 48 << 10;
-/// Maximum (SDC, volume) pairs per PG; see [`MAX_OPERATIONS_PER_PG`].
+/// Maximum (SDC, volume) pairs in one PG's table of executed operations; see [`MAX_OPERATIONS_PER_PG`].
 pub const MAX_CLIENTS_PER_PG: usize = 48 << 10;
 const _: () = assert!(56 * (MAX_OPERATIONS_PER_PG + 4096) + 20 * MAX_CLIENTS_PER_PG < (4 << 20) - (64 << 10));
 
 /// Maximum FLUSHes and FUA writes per PG that wait for durability. Each client has a few at once.
 pub const MAX_FLUSHES: usize = 4096;
 
-/// Entries in one page of a version list: 40 bytes each stay far below the frame limit.
+/// Chunks per message when a replica lists its chunk versions: at 40 bytes each, far below the frame limit.
 pub const LIST_PAGE: usize = 8192;
 
 /// Chunks compared or copied concurrently per PG and peer: enough to hide a round trip, at most 4 MiB of memory.
@@ -57,24 +58,26 @@ pub const RESYNC_RETRY: Duration = Duration::from_secs(1);
 /// Maximum resync backoff for persistent errors (no space, an unreadable block).
 pub const MAX_RESYNC_RETRY: Duration = Duration::from_secs(60);
 
-/// Initial delay before repeating a rejected proposal; gives the map that explains the rejection time to arrive.
+/// Initial delay before repeating a configuration proposal that the MDM rejected; gives the cluster map that explains
+/// the rejection time to arrive.
 pub const PROPOSAL_RETRY: Duration = TICK;
 
-/// Maximum proposal backoff. The delay doubles with each rejection, because each costs a Raft log entry.
+/// Maximum backoff for configuration proposals. The delay doubles with each rejection, because each costs the MDM a
+/// Raft log entry.
 pub const MAX_PROPOSAL_RETRY: Duration = Duration::from_secs(5);
 
 /// Timeout for scrubbing one chunk. Each replica reads 1 MiB, queued behind its other disk I/O.
 pub const SCRUB_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Lease duration for the holder, counted from when it sent the request.
+/// Read lease duration as the holder (the primary) counts it, from when it sent the request.
 pub const LEASE: Duration = Duration::from_secs(3);
 
-/// Lease duration for the granter, counted from its reply. 10 % longer, to allow for clock drift.
+/// Read lease duration as the granting replica counts it, from its reply. 10 % longer, to allow for clock drift.
 pub const LEASE_GRANTED: Duration = Duration::from_millis(3300);
 
-/// Lease renewal interval for granters that reply.
+/// Interval at which read leases are renewed with replicas that reply.
 pub const LEASE_RENEWAL: Duration = Duration::from_millis(500);
 
-/// Renewal interval for granters that do not reply. Each request that a granter receives extends the next primary's
-/// wait, even if the grant is lost.
+/// Read lease renewal interval for replicas that do not reply. It is longer because each request that a replica
+/// receives extends the next primary's wait for old leases, even if the grant is lost.
 pub const LEASE_UNANSWERED: Duration = Duration::from_secs(1);

@@ -13,7 +13,7 @@ use super::types::{
     Sums, VerifiedChunk,
 };
 
-/// A message with its addresses.
+/// A message between two replicas of a PG, with its sender, receiver and epoch.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Message<D> {
     /// The sender, with its incarnation.
@@ -24,7 +24,7 @@ pub struct Message<D> {
     pub pg: PgId,
     /// The sender's epoch.
     pub epoch: Epoch,
-    /// The payload.
+    /// The request or reply that the message carries.
     pub body: Body<D>,
 }
 
@@ -33,9 +33,9 @@ pub struct Message<D> {
 pub enum Body<D> {
     /// Request: apply this write. `previous` lets the receiver detect a gap (S4).
     Write {
-        /// The round in which the receiver was reconciled or began its resync.
+        /// The attempt in which the receiver was reconciled or began its resync; older attempts are ignored.
         round: Round,
-        /// The sequence of the write sent before this one.
+        /// The sequence number of the write sent before this one, so that the receiver can detect a gap.
         previous: Sequence,
         /// The watermark: writes up to here are durable on every in-sync replica (S1).
         committed: Sequence,
@@ -44,35 +44,36 @@ pub enum Body<D> {
     },
     /// Reply: writes up to this sequence are durable, or in a writeback pool in memory (S14). Cumulative.
     WriteAck {
-        /// As in `Write`.
+        /// The attempt in which the secondary was reconciled or began its resync; older attempts are ignored.
         round: Round,
         /// Covers every write sent on this stream up to this sequence.
         through: Sequence,
     },
     /// Reply, in writeback pools only: writes up to this sequence are durable (S14). Cumulative.
     Durable {
-        /// As in `Write`.
+        /// The attempt in which the secondary was reconciled or began its resync; older attempts are ignored.
         round: Round,
         /// Covers every write sent on this stream up to this sequence.
         through: Sequence,
     },
     /// Reply: a write is missing; resend everything that follows `after`.
     Gap {
-        /// As in `Write`.
+        /// The attempt in which the secondary was reconciled or began its resync; older attempts are ignored.
         round: Round,
-        /// The sequence of the last write received.
+        /// The sequence number of the last write received before the gap.
         after: Sequence,
     },
     /// Reply: the sender cannot apply ordered writes and must be removed (S4).
     CannotApply,
-    /// Request: advance the watermark. Sent when there is no write to carry it.
+    /// Request: advance the watermark of committed writes. Sent when there is no write to carry it.
     Committed {
-        /// As in `Write`.
+        /// The attempt in which the secondary was reconciled or began its resync; older attempts are ignored.
         round: Round,
         /// Writes up to this sequence are durable on every in-sync replica.
         through: Sequence,
     },
-    /// Request that starts reconciliation in a new epoch: list the chunks above your watermark (S1).
+    /// Request that starts reconciliation in a new epoch: list the chunks written after your watermark, the only ones
+    /// in which in-sync replicas can differ (S1).
     Collect {
         /// Identifies this reconciliation attempt.
         round: Round,
@@ -84,29 +85,29 @@ pub enum Body<D> {
     },
     /// Reply to `Collect` and `JoinStart`: one page of the chunk list. Everything listed is durable.
     VersionList {
-        /// The attempt.
+        /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
-        /// The highest sequence that the sender has applied or seen. New writes get higher ones.
+        /// The highest write sequence number that the sender has applied or seen. New writes get higher ones.
         highest: Sequence,
-        /// The sender's watermark.
+        /// The write sequence up to which the sender knows all in-sync replicas to be identical.
         watermark: Sequence,
-        /// The chunks on this page.
+        /// The chunks, with their versions, on this page of the list.
         entries: Vec<ChunkEntry>,
-        /// Another page follows.
+        /// Another page of the chunk list follows.
         more: bool,
     },
     /// Request: send the block checksums of this chunk.
     SumsRequest {
-        /// The attempt.
+        /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// The primary's tree, if there may be layers above 0.
+        /// The primary's snapshot layer tree, if there may be layers above 0.
         tree: Option<Arc<Tree>>,
     },
-    /// Reply to `SumsRequest`.
+    /// Reply to `SumsRequest`: a chunk's block checksums, from which the primary finds the blocks that differ.
     Sums {
-        /// The attempt.
+        /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
@@ -115,81 +116,81 @@ pub enum Body<D> {
     },
     /// Request to a secondary: apply this delta and replace the chunk's operation records (S1, S7).
     Fix {
-        /// The attempt.
+        /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// The delta.
+        /// The primary's chunk version and the blocks in which the receiver differs.
         image: ChunkDelta<D>,
-        /// All operation records of the chunk at the primary.
+        /// The primary's records of the client operations that wrote this chunk, which detect resent writes.
         operations: Vec<OperationEntry>,
     },
-    /// Reply to `Fix`: the delta is durable.
+    /// Reply to `Fix`: the secondary has durably made the chunk equal to the primary's.
     Fixed {
-        /// The attempt.
+        /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
     },
     /// Request that ends reconciliation: all chunks are equal, so start accepting writes.
     Open {
-        /// The attempt.
+        /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
-        /// The write stream continues after this sequence.
+        /// The primary's stream of writes continues after this sequence number.
         last: Sequence,
-        /// Replaces the receiver's operation table.
+        /// The primary's table of executed client operations, which replaces the receiver's.
         operations: OperationSnapshot,
     },
-    /// Reply to `Open`: the operation table is durable.
+    /// Reply to `Open`, which ends reconciliation: the secondary has persisted the primary's operation table.
     Opened {
-        /// The attempt.
+        /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
     },
     /// Request to a joiner: mark the chunk unsynced, apply this delta, then set the version (S10). The chunk stays
     /// unsynced if more parts follow.
     SyncChunk {
-        /// The attempt.
+        /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// The delta.
+        /// The primary's chunk version and the blocks in which the receiver differs.
         image: ChunkDelta<D>,
     },
-    /// Reply to `SyncChunk`: the delta is durable.
+    /// Reply to `SyncChunk`: the replica under resync has persisted the chunk's blocks.
     ChunkSynced {
-        /// The attempt.
+        /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
     },
     /// Request that ends a resync: all chunks are equal, so make everything durable and reply.
     JoinEnd {
-        /// The attempt.
+        /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
         /// Every write up to this sequence is in the copied chunks or has been forwarded.
         last: Sequence,
-        /// The joiner's new watermark.
+        /// The resynced replica's new watermark: the write sequence up to which in-sync replicas are identical.
         watermark: Sequence,
-        /// Replaces the joiner's operation table.
+        /// The primary's table of executed client operations, which replaces the resynced replica's.
         operations: OperationSnapshot,
     },
-    /// Reply to `JoinEnd`: everything is durable.
+    /// Reply to `JoinEnd`: the resynced replica has made everything durable and can be added to the in-sync set.
     JoinReady {
-        /// The attempt.
+        /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
     },
     /// Request: reserve space for a new chunk before its first write is ordered (S4).
     Reserve {
-        /// The round in which the receiver was reconciled.
+        /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// See [`ClientWrite::spare`](super::ClientWrite::spare).
+        /// May use the spare space kept for rebuilds; see [`ClientWrite::spare`](super::ClientWrite::spare).
         spare: bool,
     },
-    /// Reply to `Reserve`.
+    /// Reply to `Reserve`: whether the secondary reserved space for the new chunk.
     Reserved {
-        /// As in `Reserve`.
+        /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
@@ -198,7 +199,7 @@ pub enum Body<D> {
     },
     /// Reply to `SyncChunk`: the joiner has no space and left the chunk unchanged (S10).
     ChunkRefused {
-        /// The attempt.
+        /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
@@ -209,82 +210,82 @@ pub enum Body<D> {
     Refused,
     /// Request: send these blocks, which the primary cannot read (S13).
     FetchBlocks {
-        /// The round in which the receiver was reconciled.
+        /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// The layer to read.
+        /// The snapshot layer to read.
         live_layer: LiveLayer,
         /// A block-aligned range of the chunk.
         extent: Extent,
     },
     /// Reply to `FetchBlocks`. Also sent by the primary to repair blocks that a secondary cannot read (S13).
     Blocks {
-        /// As in `FetchBlocks`.
+        /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// As in `FetchBlocks`.
+        /// The snapshot layer that the blocks belong to.
         live_layer: LiveLayer,
-        /// As in `FetchBlocks`.
+        /// The block-aligned range of the chunk that the data covers.
         extent: Extent,
         /// The chunk version that the data belongs to.
         version: Option<Version>,
         /// The data; `None` if the sender cannot read it either.
         data: Option<D>,
     },
-    /// Request: release this chunk's `Reserve`, because its write was never ordered.
+    /// Request: release the space reserved for this chunk, because its write was never ordered.
     Unreserve {
-        /// The round in which the receiver was reconciled.
+        /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
         /// The chunk.
         chunk: ChunkId,
     },
     /// Scrub request: read the whole chunk and verify each block's checksum.
     Verify {
-        /// The round in which the receiver was reconciled.
+        /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
         /// Identifies this scrub of the chunk, because the reply to an earlier one may still be in flight.
         scrub: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// As in `SumsRequest`.
+        /// The primary's snapshot layer tree, if there may be layers above 0.
         tree: Option<Arc<Tree>>,
     },
-    /// Reply to `Verify`.
+    /// Reply to `Verify`: what the secondary found when it read the chunk for a scrub.
     Verified {
-        /// As in `Verify`.
+        /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
-        /// As in `Verify`.
+        /// Identifies the scrub of the chunk that this reply belongs to.
         scrub: Round,
         /// The chunk.
         chunk: ChunkId,
-        /// The verification result.
+        /// The chunk's version, stored checksums and unreadable blocks on the secondary.
         verified: VerifiedChunk,
     },
     /// Request: reserve block slots in layers above 0 before the write that needs them is ordered (L14).
     ReserveBlocks {
-        /// The round in which the receiver was reconciled.
+        /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
-        /// The reservation id.
+        /// The id of the space reservation.
         reservation: ReservationId,
-        /// The number of blocks.
+        /// The number of blocks to reserve space for.
         blocks: u32,
-        /// See [`ClientWrite::spare`](super::ClientWrite::spare).
+        /// May use the spare space kept for rebuilds; see [`ClientWrite::spare`](super::ClientWrite::spare).
         spare: bool,
     },
-    /// Reply to `ReserveBlocks`.
+    /// Reply to `ReserveBlocks`: whether the secondary reserved space for the blocks.
     BlocksReserved {
-        /// As in `ReserveBlocks`.
+        /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
-        /// As in `ReserveBlocks`.
+        /// The id of the space reservation that this reply answers.
         reservation: ReservationId,
         /// Whether the space was reserved.
         granted: bool,
     },
-    /// Request: release all block reservations except these.
+    /// Request: release all space reserved for blocks, except the listed reservations.
     KeepBlocks {
-        /// The round in which the receiver was reconciled.
+        /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
         /// The reservations of writes that are waiting or in flight.
         wanted: Vec<ReservationId>,

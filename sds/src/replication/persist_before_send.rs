@@ -1,4 +1,5 @@
-//! Persist-before-send: queues messages until the store reports their ticket durable (or in memory, S14).
+//! Persist-before-send: holds a message to another replica until the store changes that it confirms are durable (in a
+//! writeback pool: in memory, S14).
 
 use std::collections::VecDeque;
 
@@ -7,7 +8,8 @@ use pflex_proto::ids::Member;
 use super::message::Body;
 use super::types::EffectTicket;
 
-/// Messages waiting for a store ticket. Cleared at each new epoch and round, whose messages supersede them.
+/// Outgoing messages that wait for a store change to complete. Cleared at each new epoch and each new reconciliation or
+/// resync attempt, whose messages supersede them.
 #[derive(Debug)]
 pub(super) struct SendGate<D> {
     waiting: VecDeque<(EffectTicket, Member, Body<D>)>,
@@ -20,7 +22,7 @@ impl<D> Default for SendGate<D> {
 }
 
 impl<D> SendGate<D> {
-    /// Queues a message behind `ticket`, which must not be lower than that of the previous call.
+    /// Holds a message until store change `ticket` completes. `ticket` must not be lower than in the previous call.
     pub(super) fn push(&mut self, ticket: EffectTicket, to: Member, body: Body<D>) {
         debug_assert!(self.waiting.back().is_none_or(|(last, ..)| *last <= ticket));
         self.waiting.push_back((ticket, to, body));

@@ -69,7 +69,7 @@ pub struct PgStatus {
     pub epoch: Epoch,
     /// The highest sequence that this replica has applied or seen.
     pub last: Sequence,
-    /// The watermark: the highest sequence known to be durable on every in-sync replica.
+    /// The watermark: the highest write sequence known to be durable on every in-sync replica.
     pub committed: Sequence,
     /// Ordered and uncommitted writes.
     pub in_flight: usize,
@@ -84,7 +84,7 @@ pub struct PgStatus {
 /// A replica's role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RoleName {
-    /// The configuration does not name this incarnation of the device.
+    /// The PG's configuration does not name this incarnation of the device, so the replica has no role.
     Outside,
     /// Primary that is still reconciling its new epoch.
     Opening {
@@ -95,12 +95,12 @@ pub enum RoleName {
     Serving,
     /// Secondary.
     Secondary {
-        /// Whether it has been reconciled in this epoch and accepts writes.
+        /// Whether the secondary has been reconciled with the primary in this epoch and accepts writes.
         opened: bool,
     },
-    /// In sync without a primary.
+    /// An in-sync replica of a PG that has no primary.
     NoPrimary,
-    /// Not in sync.
+    /// An out-of-sync replica that waits for or receives a resync.
     Joiner,
 }
 
@@ -232,7 +232,7 @@ impl<D: Clone> Pg<D> {
         }
     }
 
-    /// Returns the resync's demand for `Event::SyncPermit`. Any event may change it.
+    /// Returns whether the resync wants a throttle permit to copy another chunk. Any event may change this.
     pub fn resync_demand(&self) -> ResyncDemand {
         match &self.role {
             Role::Primary(primary) => primary.resync.as_ref().map(Resync::demand).unwrap_or_default(),
@@ -436,7 +436,7 @@ impl<D: Clone> Pg<D> {
         {
             base.lease_waits.add_holder(cx.now, old, cx.leases.expiry(old));
         }
-        // No reads precede epoch 1; if it names this incarnation, no earlier one can have granted a lease.
+        // A new PG has no old read leases to wait for: epoch 1 is its first, and names this incarnation.
         if config.epoch == Epoch(1) && config.in_sync.contains(&base.own) {
             base.lease_waits.skip_restart_wait();
         }
@@ -459,7 +459,7 @@ impl<D: Clone> Pg<D> {
         }
         let refused = matches!(message.body, Body::Refused);
         if message.epoch > base.epoch() {
-            // Acted upon once the configuration is known, not before.
+            // The message is from a newer epoch: fetch that configuration before acting on it.
             cx.emit(Effect::FetchConfig { pg: base.id, at_least: message.epoch });
             if base.injected.is(Bug::ReturnLeasesTooEarly) {
                 let early = Message { epoch: message.epoch, ..base.message(message.from, Body::ReturnLeases) };
@@ -569,7 +569,7 @@ fn enter_role<D: Clone>(
     window: Option<WriteWindow<D>>,
 ) -> Role<D> {
     if base.behind && base.config.as_ref().is_some_and(|config| config.forced) {
-        // S12: the operator has accepted the data loss.
+        // Forced promotion: the operator has accepted the data loss, so a failed replica may serve (S12).
         clear_failure(base, cx);
     }
     let Some(config) = &base.config else { return Role::Outside };

@@ -84,7 +84,8 @@ impl<D: Clone> Pg<D> {
         Self { base: child, role: Role::Outside, early: None }
     }
 
-    /// Takes over the early message buffered by a placeholder for this PG, because peers may have split sooner.
+    /// Takes over the message that a placeholder replica of this PG buffered: peers that split sooner may write to the
+    /// new PG before it exists here.
     pub fn adopt_early_message(&mut self, earlier: Self) {
         self.early = earlier.early;
     }

@@ -42,7 +42,7 @@ pub(super) struct ReplicaState<D> {
     pub(super) config: Option<CoreConfig>,
     pub(super) connected: Vec<Member>,
     pub(super) operations: OperationTable,
-    /// The highest sequence that this replica has applied or seen.
+    /// The highest write sequence number that this replica has applied or seen.
     pub(super) last: Sequence,
     /// The watermark: in-sync replicas are identical up to this sequence (S1).
     pub(super) committed: Sequence,
@@ -52,32 +52,32 @@ pub(super) struct ReplicaState<D> {
     /// The highest sequence that the store has persisted, or will persist before any later change. `last` may be higher
     /// if this replica only learned of a write that was rolled back.
     pub(super) floor: Sequence,
-    /// The last ticket given to a store effect.
+    /// The last ticket (serial number) given to a change sent to the store.
     pub(super) issued: EffectTicket,
     /// Every store effect up to here is applied in memory; reported only in writeback pools (S14).
     pub(super) applied: EffectTicket,
     /// Every store effect up to here is durable.
     pub(super) durable: EffectTicket,
-    /// Messages waiting for tickets to become durable.
+    /// Messages to other replicas that wait until the store changes they confirm are durable.
     pub(super) durable_gate: SendGate<D>,
-    /// Messages waiting for tickets to be applied in memory.
+    /// Messages to other replicas that wait until the store changes they confirm are applied in memory.
     pub(super) applied_gate: SendGate<D>,
     /// Leases that must end before this replica may serve as primary (S6).
     pub(super) lease_waits: LeaseWaits,
     /// A store effect failed, and this replica applies nothing until its next resync (S4).
     pub(super) failed: bool,
-    /// The failure was for lack of space.
+    /// The store change that failed did so for lack of space.
     pub(super) no_space: bool,
     /// This incarnation has completed a reconciliation or a resync.
     pub(super) caught_up: bool,
     /// `failed` is set because this replica restarted without committed writes (S26).
     pub(super) behind: bool,
-    /// The random number of the last tick.
+    /// The random number of the last timer tick, for retry jitter.
     pub(super) jitter: u16,
     pub(super) last_round: Round,
-    /// The volume trees that have layers above 0.
+    /// The snapshot layer trees of the volumes that have layers above 0.
     pub(super) trees: Arc<Trees>,
-    /// This replica's block reservations for those layers (L14).
+    /// The space that this replica has reserved for blocks in snapshot layers above 0 (L14).
     pub(super) reserved_blocks: ReservedBlocks,
     /// Maximum blocks of a chunk stack by which replicas may differ (L9).
     pub(super) max_divergence: u32,
@@ -89,7 +89,7 @@ impl<D: Clone> ReplicaState<D> {
         self.config.as_ref().map_or(Epoch(0), |config| config.epoch)
     }
 
-    /// Returns whether the MDM has yet to commit this epoch's activation (S11).
+    /// Returns whether the MDM has yet to record that this epoch is in use, which must precede serving IO (S11).
     pub(super) fn needs_activation(&self) -> bool {
         !self.injected.is(Bug::AnswerUnactivated) && self.config.as_ref().is_some_and(|config| config.needs_activation)
     }
@@ -118,7 +118,7 @@ impl<D: Clone> ReplicaState<D> {
         self.issued
     }
 
-    /// Returns the highest sequence to report to the primary. New writes get higher ones.
+    /// Returns the highest write sequence number to report to the primary. New writes get higher ones.
     pub(super) fn highest(&self) -> Sequence {
         self.last.max(self.committed)
     }

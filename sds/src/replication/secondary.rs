@@ -19,10 +19,10 @@ use super::{
 #[derive(Debug)]
 pub(super) struct Secondary {
     primary: Member,
-    /// The primary's current attempt. Messages with an older round are late arrivals from a broken connection.
+    /// The primary's current reconciliation attempt. Messages of older ones are late arrivals from a broken connection.
     round: Round,
     opened: bool,
-    /// The sequence received last (S4).
+    /// The sequence number of the last write received, to detect gaps (S4).
     received: Sequence,
     gap_reported: Option<Sequence>,
     reserved: bool,
@@ -114,7 +114,7 @@ impl Secondary {
                 base.send_when_durable(cx, self.primary, Body::Fixed { round, chunk });
             }
             Body::Open { round, last, operations } if round == self.round => {
-                // Ignore the table of a duplicate `Open`: the local table has changed since.
+                // Ignore the operation table in a duplicate `Open`: later writes have changed the local one since.
                 if !self.opened {
                     self.opened = true;
                     self.compared.clear();
@@ -160,7 +160,7 @@ impl Secondary {
             Body::FetchBlocks { round, chunk, live_layer, extent } if round == self.round && self.opened => {
                 cx.emit(Effect::ReadBlocks { round, chunk, live_layer, extent });
             }
-            // From another round, or meant for a primary or joiner.
+            // Ignore messages of another reconciliation attempt, and those meant for a primary or joiner.
             Body::Collect { .. }
             | Body::SumsRequest { .. }
             | Body::Fix { .. }
@@ -243,7 +243,8 @@ impl Secondary {
     }
 }
 
-/// Replies to `Collect` or `JoinStart` once everything listed is durable, because the primary relies on the list.
+/// Sends the primary the list of chunk versions for `Collect` or `JoinStart`. Waits until everything listed is durable,
+/// because the primary relies on the list.
 pub(super) fn send_list<D: Clone>(
     base: &mut ReplicaState<D>,
     cx: &mut Cx<'_, D>,

@@ -22,23 +22,23 @@ use super::{
     types::{Extent, OrderedWrite, WriteKind},
 };
 
-/// The volume trees that have layers above 0, from the current cluster map.
+/// The snapshot layer trees that have layers above 0, from the current cluster map.
 pub type Trees = BTreeMap<VtreeId, Arc<Tree>>;
 
 /// A volume's writable layer and its view of lower layers, passed in with each request. The default describes a volume
 /// without layers and allocates nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Head {
-    /// The layer that is written.
+    /// The snapshot layer that the volume's writes go to.
     pub layer: LayerId,
-    /// The visible layers; `None` if there is only layer 0.
+    /// The snapshot layers that the volume reads through; `None` if there is only layer 0.
     pub view: Option<Arc<View>>,
     /// The block reservation that all replicas hold for this write (L14).
     pub(super) reservation: Option<ReservationId>,
 }
 
 impl Head {
-    /// Creates the head of a volume whose tree has layers.
+    /// Describes a volume with snapshot layers: it writes `layer` and reads through `view`.
     pub const fn layered(layer: LayerId, view: Arc<View>) -> Self {
         Self { layer, view: Some(view), reservation: None }
     }
@@ -52,7 +52,7 @@ impl Head {
 /// The content of a run of blocks in one layer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RunContent<D> {
-    /// These bytes.
+    /// The blocks contain these bytes.
     Data(D),
     /// Zero markers, which hide the data of lower layers.
     Zeros,
@@ -70,19 +70,20 @@ impl<D> RunContent<D> {
     }
 }
 
-/// A live layer of a chunk stack. The default is layer 0 of a stack without other layers.
+/// A snapshot layer that is live (still in use and not merged into another), with the tree that says so. The default is
+/// layer 0 of a chunk without other layers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LiveLayer {
     /// The layer id.
     pub layer: LayerId,
-    /// The tree in which the layer is live; `None` if there is only layer 0.
+    /// The snapshot layer tree in which the layer is live (not merged away); `None` if there is only layer 0.
     pub tree: Option<Arc<Tree>>,
 }
 
-/// A block of a live layer.
+/// A block of a chunk in one snapshot layer that is still in use.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct LayerBlock {
-    /// The layer.
+    /// The snapshot layer that holds the block.
     pub layer: LayerId,
     /// The block number within the chunk.
     pub block: u16,
@@ -98,7 +99,7 @@ impl LayerBlock {
 /// Block checksums of one live layer of a chunk stack, including the layers merged into it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LayerSums {
-    /// The layer.
+    /// The snapshot layer that the checksums describe.
     pub layer: LayerId,
     /// Bitmap of the blocks with data.
     pub written: [u64; BLOCK_WORDS],
@@ -168,7 +169,7 @@ pub(super) const fn blocks(extent: Extent) -> u32 {
 }
 
 impl<D: Clone> ReplicaState<D> {
-    /// Returns the tree for comparing this chunk stack, or `None` if it has only layer 0.
+    /// Returns the snapshot layer tree by which replicas compare this chunk stack; `None` if it has only layer 0.
     pub(super) fn tree_of(&self, stack: ChunkId) -> Option<Arc<Tree>> {
         self.trees.get(&stack.vtree).cloned()
     }
@@ -183,7 +184,7 @@ impl<D: Clone> ReplicaState<D> {
         (tree.resolve(write.layer) == LayerResolution::Live(write.layer)).then(|| Arc::new(tree.view(write.layer)))
     }
 
-    /// Returns the L9 limit, unless the simulator has disabled it.
+    /// Returns by how many blocks of a chunk stack replicas may differ (L9), unless the simulator disabled the limit.
     pub(super) fn divergence_limit(&self) -> u32 {
         if self.injected.is(Bug::NoDivergenceLimit) { u32::MAX } else { self.max_divergence }
     }

@@ -41,7 +41,7 @@ pub struct EffectTicket(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Round(pub u64);
 
-/// The driver's handle of a client request that waits for an answer.
+/// Identifies a pending client request between the state machine and its caller, which sends the reply.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct RequestId(pub u64);
 
@@ -50,7 +50,7 @@ pub struct RequestId(pub u64);
 pub struct CoreConfig {
     /// The placement group.
     pub pg: PgId,
-    /// Grows by one with every change.
+    /// The configuration's number, which grows by one with every change.
     pub epoch: Epoch,
     /// The device that orders writes and serves clients; `None` if the PG is unavailable.
     pub primary: Option<DeviceId>,
@@ -80,7 +80,7 @@ impl CoreConfig {
 pub struct ClientKey {
     /// The client host.
     pub sdc: SdcId,
-    /// The volume it writes.
+    /// The volume that the client writes.
     pub volume: VolumeId,
 }
 
@@ -133,7 +133,7 @@ impl Extent {
 /// What a write puts into its extent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WriteKind<D> {
-    /// These bytes, with their checksums.
+    /// The write stores these bytes, with their checksums.
     Data(D),
     /// Zeros: TRIM and WRITE_ZEROES are ordered writes too (S13).
     Zeroes,
@@ -146,7 +146,7 @@ pub struct OrderedWrite<D> {
     pub version: Version,
     /// The chunk stack. All its layers share one order, version and set of operation ids (L8).
     pub chunk: ChunkId,
-    /// The layer being written.
+    /// The snapshot layer being written.
     pub layer: LayerId,
     /// The byte range within the chunk.
     pub extent: Extent,
@@ -177,34 +177,36 @@ pub struct OperationEntry {
     pub chunk: ChunkId,
 }
 
-/// A placement group's whole operation table as persisted and as sent.
+/// A PG's whole table of executed client operations, which detects resent writes, as persisted and as sent.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct OperationSnapshot {
     /// Operations executed and not yet below their client's low-water mark.
     pub entries: Vec<OperationEntry>,
-    /// Each client's low-water mark.
+    /// For each client, the operation id below which it never resends.
     pub low_waters: Vec<(ClientKey, OperationId)>,
 }
 
 /// What the store found for a placement group when the device was opened.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
-    /// The highest sequence of any chunk, operation entry or tombstone.
+    /// The highest write sequence number of any stored chunk, operation record or deleted chunk's tombstone.
     pub highest: Sequence,
-    /// The last persisted watermark. A lower bound: it may be stale, but is never too high.
+    /// The last persisted watermark, the write sequence up to which in-sync replicas are identical. It may be stale,
+    /// but is never too high.
     pub watermark: Sequence,
-    /// The volatility id under which the watermark was persisted, and for which it is valid (S25).
+    /// The volatility id under which the watermark was persisted. That id changes when the PG may have lost writes,
+    /// which invalidates the watermark (S25).
     pub mark_volatility: VolatilityId,
-    /// The operation table.
+    /// The table of executed client operations, which detects resent writes.
     pub operations: OperationSnapshot,
 }
 
-/// A chunk in a version list.
+/// A chunk and its version, in the lists by which replicas are compared.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChunkEntry {
     /// The chunk.
     pub chunk: ChunkId,
-    /// The chunk's version; `None` if it is marked *unsynced*, which equals no version (S10).
+    /// The chunk's version; `None` if it is partly resynced (*unsynced*), which matches no other replica (S10).
     pub version: Option<Version>,
 }
 
@@ -239,14 +241,14 @@ pub struct ScrubFindings {
     pub bad_on_primary: usize,
     /// Number of unreadable blocks on secondaries.
     pub bad_on_secondaries: usize,
-    /// Number of secondaries that differ from the primary. This violates I4 and is critical.
+    /// Number of secondaries that differ from the primary. Critical, because in-sync replicas must be identical (I4).
     pub differing: usize,
 }
 
 /// Consecutive blocks of one layer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BlockRun<D> {
-    /// The live layer that contains the blocks.
+    /// The snapshot layer that contains the blocks.
     pub layer: LayerId,
     /// The first block.
     pub first_block: u16,
@@ -275,7 +277,7 @@ pub struct ChunkDelta<D> {
 pub struct Proposal {
     /// The placement group.
     pub pg: PgId,
-    /// The MDM rejects the proposal unless this is the current epoch.
+    /// The MDM rejects the proposed configuration unless this is the PG's current epoch.
     pub expected_epoch: Epoch,
     /// The proposed in-sync set.
     pub in_sync: Vec<Member>,
@@ -294,7 +296,8 @@ pub enum ProposalReason {
     JoinerSynced(Member),
     /// The primary cannot apply an ordered write and steps down (S4).
     PrimaryCannotApply(Member),
-    /// The primary is ready to serve; the membership stays the same (S11). `Event::Activated` reports the commit.
+    /// The primary is ready to serve and asks the MDM to record that; the in-sync set stays the same (S11).
+    /// `Event::Activated` reports the commit.
     Activation,
     /// The primary has just restarted, and this in-sync replica has newer writes and should be primary instead (S26).
     HasNewerWrites(Member),
@@ -320,7 +323,10 @@ pub enum PgRejection {
         epoch: Epoch,
     },
     /// The primary of a new epoch is still reconciling or waiting for old leases (S1, S6).
-    #[error("the primary is still reconciling replicas or waiting for old leases in epoch {epoch}")]
+    #[error(
+        "the primary is not serving epoch {epoch} yet: it is reconciling replicas or waiting for old read leases \
+         to end"
+    )]
     Opening {
         /// The new epoch.
         epoch: Epoch,
@@ -331,11 +337,14 @@ pub enum PgRejection {
         /// The current epoch.
         epoch: Epoch,
     },
-    /// A limit in `limits` has been reached.
+    /// The PG has too many requests in flight: a limit in `limits` has been reached.
     #[error("the placement group has too many requests in flight")]
     Busy,
-    /// The operation table cannot grow (S7).
-    #[error("the placement group's operation table is full (too many clients and volumes); delete unused volumes")]
+    /// The PG's table of executed operations, which detects resent writes, is full (S7).
+    #[error(
+        "the placement group's table for detecting resent writes is full (too many clients and volumes); delete \
+         unused volumes"
+    )]
     OperationsFull,
     /// An in-sync replica has no space for the write (S4).
     #[error("device {device} has no space for another chunk")]
@@ -343,8 +352,8 @@ pub enum PgRejection {
         /// The full device.
         device: DeviceId,
     },
-    /// The client promised never to send this operation again.
-    #[error("the operation is below the client's low-water mark")]
+    /// The operation id is below the client's low-water mark: the client promised never to send it again.
+    #[error("the write is a late duplicate: its operation id is below the client's low-water mark")]
     OldOperation,
     /// This replica lost the primary role after ordering the write, which may yet commit or be rolled back. The client
     /// must resend it.
@@ -365,13 +374,13 @@ pub enum PgRejection {
          {present})"
     )]
     LostMemory {
-        /// The volatility id under which the writes were acknowledged.
+        /// The volatility id that the FLUSH named: the one under which the client's writes were acknowledged.
         named: VolatilityId,
-        /// The current volatility id.
+        /// The PG's current volatility id, which changed when unflushed writes may have been lost.
         present: VolatilityId,
     },
-    /// The write's session or token became invalid before the write was ordered (S9, S20).
-    #[error("the request was discarded before it was ordered")]
+    /// The write's client session or IO token became invalid before the write was ordered (S9, S20).
+    #[error("the request was cancelled before it was executed")]
     Cancelled,
     /// This replica has failed and is waiting to be replaced (S4).
     #[error("this replica cannot apply writes and has left the placement group")]
@@ -383,19 +392,19 @@ pub enum PgRejection {
 pub enum Outcome<D> {
     /// The write is durable (in a writeback pool: in memory) on every in-sync replica. Resends get the same reply.
     Written {
-        /// The volatility id of the current epoch (S14).
+        /// The PG's volatility id. The client names it in its next FLUSH, which fails if it has changed (S14).
         volatility: VolatilityId,
         /// The version assigned when the write was first executed.
         version: Version,
     },
     /// All writes that this PG acknowledged under this volatility id are durable on every in-sync replica (S14).
     Flushed {
-        /// The current volatility id, which equals the request's.
+        /// The PG's volatility id, unchanged since the writes were acknowledged, so none of them was lost.
         volatility: VolatilityId,
     },
     /// The read succeeded.
     Read {
-        /// The payload.
+        /// The data that was read.
         data: D,
     },
     /// Not executed in this attempt (but see `OutcomeUnknown`); an earlier attempt of the same operation may have been.

@@ -13,13 +13,13 @@ use super::types::{ClientKey, OperationEntry, OperationSnapshot, OrderedWrite};
 /// The result of looking up an operation id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Lookup {
-    /// Never executed.
+    /// The operation was never executed, so the write is not a resend.
     New,
-    /// Executed by this write.
+    /// The operation was already executed, by the write with this version.
     Executed(Version),
-    /// Below the low-water mark: a straggler from the network.
+    /// The client has promised never to resend this operation id: a late duplicate from the network.
     Old,
-    /// The client keeps too many operations open.
+    /// The client has too many operations that it may still resend.
     Full,
     /// The table has reached the maximum size that can be sent and stored.
     TableFull,
@@ -35,7 +35,7 @@ struct ClientOperations {
 #[derive(Debug, Default, Clone)]
 pub(super) struct OperationTable {
     clients: HashMap<ClientKey, ClientOperations>,
-    /// The number of records across all clients.
+    /// The number of executed operations recorded, across all clients.
     executed: usize,
 }
 
@@ -79,7 +79,8 @@ impl OperationTable {
         self.entries().filter(|entry| entry.chunk == chunk).collect()
     }
 
-    /// Replaces a chunk's records, so that ids are rolled back or forward together with its writes.
+    /// Replaces the records of the operations that wrote a chunk, so that they are rolled back or forward with its
+    /// data.
     pub(super) fn replace_chunk(&mut self, chunk: ChunkId, entries: &[OperationEntry]) {
         for known in self.clients.values_mut() {
             let before = known.executed.len();
@@ -113,7 +114,7 @@ impl OperationTable {
         self.executed = self.clients.values().map(|known| known.executed.len()).sum();
     }
 
-    /// Drops the clients for which `gone` is true.
+    /// Drops the operation records of the clients for which `gone` is true.
     pub(super) fn forget(&mut self, gone: impl Fn(ClientKey) -> bool) {
         self.clients.retain(|client, _| !gone(*client));
         self.executed = self.clients.values().map(|known| known.executed.len()).sum();

@@ -23,18 +23,18 @@ use super::{
     types::{BlockRange, ChunkState, Ticket},
 };
 
-/// A durable block whose newest bytes are in the journal and in memory, not in the unit yet.
+/// A durable block whose newest bytes are in the journal and in memory, but not yet checkpointed to the data area.
 #[derive(Clone, Debug)]
 pub(super) struct DirtyBlock {
     pub(super) data: Bytes,
-    /// Number of the record that wrote the block. A checkpoint uses it to detect that the block was rewritten.
+    /// Number of the journal record that wrote the block. A checkpoint uses it to detect that the block was rewritten.
     pub(super) record: u64,
 }
 
-/// The durable state of a chunk stack, which would survive a crash.
+/// The durable state of a chunk and its snapshot layers, which would survive a crash.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Stable {
-    /// False until the first record, and again after a removal.
+    /// Whether the chunk exists: false until its first journal record, and again after its removal.
     pub(super) exists: bool,
     pub(super) version: Version,
     /// The chunk is being resynced and matches no version, regardless of `version` (S10).
@@ -45,24 +45,26 @@ pub(super) struct Stable {
     /// Checksums of the written blocks; `None` if no block was written.
     pub(super) checksums: Option<Box<[u32; BLOCKS_PER_CHUNK as usize]>>,
     pub(super) overlay: BTreeMap<u16, DirtyBlock>,
-    /// Number of the last record applied. Replay skips records up to this number.
+    /// Number of the last journal record applied to the chunk. Replay skips records up to this number.
     pub(super) record: u64,
-    /// The layers above 0, if any. `unit`, `written`, `checksums` and `overlay` describe layer 0.
+    /// The snapshot layers above the base layer 0, if any. `unit`, `written`, `checksums` and `overlay` describe layer
+    /// 0.
     pub(super) layers: Option<Box<Layers>>,
 }
 
-/// A unit that a chunk released, and whether to discard it so that the file system gets the space back.
+/// A unit (1 MiB extent) that a chunk released, and whether to discard it so that the file system gets the space back.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Freed {
     pub(super) unit: UnitId,
     pub(super) discard: bool,
-    /// The released slots of a packed unit; `None` means the whole unit. Boxed because trimming a volume frees hundreds
-    /// of thousands of whole units.
+    /// The released 4 KiB slots of a unit (1 MiB extent) that many chunks share; `None` means the whole unit. Boxed
+    /// because trimming a volume frees hundreds of thousands of whole units.
     pub(super) slots: Option<Box<BlockSet>>,
 }
 
 impl Stable {
-    /// Applies a durable record. `placed` is the unit to which its data was written directly, bypassing the journal.
+    /// Applies a durable journal record to the chunk. `placed` is the unit (1 MiB extent) to which its data was written
+    /// directly, bypassing the journal.
     pub(super) fn apply(&mut self, record: &Record, placed: Option<UnitId>, number: u64, freed: &mut Vec<Freed>) {
         self.exists = true;
         self.record = number;
@@ -87,7 +89,8 @@ impl Stable {
         if let Some(above) = &record.upper {
             self.apply_upper(above, placed.is_some(), number, freed);
         }
-        // Keep the zero markers of an unsynced chunk stack: the lower-layer data that they hide may still arrive.
+        // While the chunk is being resynced, keep the zero markers of its snapshot layers: the lower-layer data that
+        // they hide may still arrive.
         let whole = !self.unsynced;
         #[cfg(test)]
         let whole = whole || super::tests::is_planted(super::tests::Bug::PruneUnsynced);
@@ -109,7 +112,8 @@ impl Stable {
         self.layers = Some(layers);
     }
 
-    /// Converts layer 0's unit into a packed unit for a merge. No block moves; unused slots are freed.
+    /// Converts the base layer's own 1 MiB unit into a packed unit, whose 4 KiB slots any chunk may use, so that the
+    /// layer can be merged. No block moves; unused slots are freed.
     fn convert_to_packed(&mut self, layers: &mut Layers, freed: &mut Vec<Freed>) {
         let (Some(unit), Some(checksums)) = (self.unit.take(), self.checksums.take()) else { return };
         let written = std::mem::take(&mut self.written);
@@ -131,7 +135,8 @@ impl Stable {
             && self.unit != Some(unit)
             && !record.runs.is_empty()
         {
-            // The whole chunk was written to a fresh unit. The old unit is reused soon, so a discard is not worthwhile.
+            // The whole chunk was written to a fresh unit (1 MiB extent). The old unit is reused soon, so a discard is
+            // not worthwhile.
             freed.extend(self.unit.replace(unit).map(|unit| Freed { unit, discard: false, slots: None }));
         }
         for run in &record.runs {
@@ -217,12 +222,12 @@ impl Stable {
         Ok((pg, Self { exists: true, version, unsynced, unit, written, checksums, overlay, record, layers }))
     }
 
-    /// Returns the number of layers above 0.
+    /// Returns the number of the chunk's snapshot layers above the base layer 0.
     pub(super) fn layers(&self) -> usize {
         self.layers.as_ref().map_or(0, |layers| layers.all.len())
     }
 
-    /// Returns the location of each layer 0 block in `range`.
+    /// Returns where each base layer block in `range` is: in memory, on disk, or a hole.
     pub(super) fn sources(&self, range: BlockRange) -> Vec<BlockSource> {
         let checksum = |block: u16| self.checksums.as_ref().map_or(0, |all| all[usize::from(block)]);
         range
@@ -251,19 +256,20 @@ pub(super) struct Pending {
     pub(super) record: Arc<Record>,
 }
 
-/// A chunk stack's in-memory entry: durable state plus pending changes.
+/// A chunk and its snapshot layers in memory: durable state plus pending changes.
 #[derive(Debug)]
 pub(super) struct Chunk {
     pub(super) pg: PgId,
     pub(super) stable: Stable,
     /// Changes in submission order, which is also the order in which they are applied to `stable`.
     pub(super) pending: VecDeque<Pending>,
-    /// Whether the chunk has a unit once all pending changes are applied.
+    /// Whether the chunk has a unit (1 MiB extent) allocated once all pending changes are applied.
     pub(super) claimed: bool,
     /// A direct write to the data area is in flight; later changes of this chunk wait in `blocked`.
     pub(super) placing: bool,
     pub(super) blocked: VecDeque<super::write_pipeline::Work>,
-    /// `stable` with all pending changes applied. Kept only while a chunk stack with layers has pending changes.
+    /// The chunk's durable state (`stable`) with all pending changes applied. Kept only while a chunk with snapshot
+    /// layers has pending changes.
     visible: Option<Box<Stable>>,
 }
 
@@ -272,11 +278,11 @@ const _: () = assert!(size_of::<Chunk>() <= 200, "one entry per MiB is kept in m
 /// Where a block's bytes are.
 #[derive(Clone, Debug)]
 pub(super) enum BlockSource {
-    /// Never written, or zeroed.
+    /// The block was never written, or was zeroed.
     Hole,
-    /// In memory.
+    /// The block's newest bytes are in memory.
     Memory { data: Bytes, checksum: u32 },
-    /// In the chunk's unit.
+    /// The block is on disk, in the chunk's unit (1 MiB extent).
     Disk { checksum: u32 },
 }
 
@@ -323,7 +329,8 @@ impl Chunk {
         Some(ticket)
     }
 
-    /// Returns the state including pending changes if the chunk stack has layers, and otherwise only the durable state.
+    /// Returns the chunk's state including pending changes if it has snapshot layers, and otherwise only its durable
+    /// state.
     pub(super) fn visible(&self) -> &Stable {
         self.visible.as_deref().unwrap_or(&self.stable)
     }
@@ -350,7 +357,7 @@ impl Chunk {
         }
     }
 
-    /// Returns the location of each layer 0 block in `range`, including pending changes.
+    /// Returns where each base layer block in `range` is (memory, disk or hole), including pending changes.
     pub(super) fn sources(&self, range: BlockRange) -> Vec<BlockSource> {
         if let Some(shown) = &self.visible {
             return shown.sources(range);
@@ -391,7 +398,7 @@ impl Chunk {
     /// Frees the spare capacity of queues and maps: a device has up to a million chunks, and most are idle.
     pub(super) fn shrink_to_fit(&mut self) {
         if self.stable.overlay.is_empty() {
-            // An emptied map keeps a node: half a kilobyte.
+            // Replace the map: an emptied `BTreeMap` keeps a node of half a kilobyte.
             self.stable.overlay = BTreeMap::new();
         }
         if self.pending.is_empty() && self.blocked.is_empty() {
@@ -428,7 +435,7 @@ pub(super) fn assemble(sources: &[BlockSource]) -> Bytes {
     }
 }
 
-/// Encodes a chunk's row key, big-endian so that a volume tree's chunks are adjacent.
+/// Encodes a chunk's key in the metadata database, big-endian so that a volume tree's chunks are adjacent.
 pub(super) fn row_key(chunk: ChunkId) -> Vec<u8> {
     let mut key = Vec::with_capacity(20);
     key.extend_from_slice(&chunk.vtree.0.to_be_bytes());

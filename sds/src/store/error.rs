@@ -47,9 +47,9 @@ pub enum OpenError {
     /// The device belongs to another cluster.
     #[error("the device belongs to cluster {found}, not to {expected}")]
     OtherCluster {
-        /// The cluster in the superblock.
+        /// The cluster id in the device's superblock.
         found: ClusterId,
-        /// This process's cluster.
+        /// The id of the cluster that this server belongs to.
         expected: ClusterId,
     },
     /// The device was formatted for another server and has no row in this server's `sds_local.db`.
@@ -58,9 +58,9 @@ pub enum OpenError {
              remove it there before you reuse it"
     )]
     OtherServer {
-        /// The server in the superblock.
+        /// The server id in the device's superblock.
         found: SdsId,
-        /// This server.
+        /// The id of the server that tried to open the device.
         expected: SdsId,
     },
     /// The device's files or metadata are missing, incomplete or stale, so acknowledged writes are absent. Those writes
@@ -70,7 +70,7 @@ pub enum OpenError {
     Incomplete {
         /// The newest valid superblock found, which identifies the device.
         superblock: Box<Superblock>,
-        /// What is missing, where, and what would bring it back.
+        /// Which of the device's data is missing, where, and what would bring it back.
         what: String,
     },
     /// The MDM has no record of the device or its data.
@@ -86,7 +86,7 @@ pub enum OpenError {
     /// The device cannot be formatted or opened until a precondition is met.
     #[error("{what}")]
     NotReady {
-        /// Describes what is being waited for.
+        /// The unmet precondition for using the device, as text for the operator.
         what: String,
     },
     /// Formatting was refused because the backing storage may be thinly provisioned.
@@ -95,26 +95,26 @@ pub enum OpenError {
         /// Why the space is not guaranteed.
         risk: crate::device::thin_detection::SpaceRisk,
     },
-    /// Written by a later release.
+    /// The device was written by a later release, in a format that this one cannot read.
     #[error("the device has format {found}, but this release supports up to {known}; upgrade pflex on this server")]
     NewerFormat {
-        /// The format in the superblock.
+        /// The on-disk format version in the superblock.
         found: u32,
-        /// The newest format that this release reads.
+        /// The newest on-disk format version that this release reads.
         known: u32,
     },
     /// A superblock exists, but its copies are invalid or contradict each other.
     #[error("the superblock is damaged: {reason}")]
     Damaged {
-        /// Describes the damage.
+        /// Describes the damage to the superblock.
         reason: String,
     },
     /// A valid superblock copy was written for another offset, so it belongs to another device.
     #[error("the superblock copy at offset {at} was written for offset {own}")]
     Misplaced {
-        /// The offset at which the copy was found.
+        /// The device offset at which the superblock copy was found.
         at: u64,
-        /// The offset recorded in the copy.
+        /// The offset that the superblock copy records as its own.
         own: u64,
     },
     /// The device is smaller than its superblock says, or than the minimum size.
@@ -132,7 +132,7 @@ pub enum OpenError {
     JournalCorrupt {
         /// Sequence number of the unreadable journal group.
         sequence: u64,
-        /// Its expected offset on the device.
+        /// The device offset at which the unreadable journal group should be.
         offset: u64,
     },
     /// Journal records or metadata rows violate an invariant.
@@ -141,10 +141,10 @@ pub enum OpenError {
         /// Describes the inconsistency.
         reason: String,
     },
-    /// A record or row does not decode.
+    /// A journal record or metadata row does not decode.
     #[error("cannot decode a {what}")]
     Codec {
-        /// The kind of record or row.
+        /// The kind of journal record or metadata row that does not decode.
         what: &'static str,
         /// The decoding error.
         source: CodecError,
@@ -152,12 +152,12 @@ pub enum OpenError {
     /// The disk failed.
     #[error("the device failed while it was being opened")]
     Device(#[from] DeviceError),
-    /// `sds_local.db` failed.
+    /// The server's metadata database, `sds_local.db`, failed.
     #[error(transparent)]
     Meta(#[from] MetaError),
 }
 
-/// `sds_local.db` failed.
+/// An error of the server's metadata database, `sds_local.db`.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("the local metadata store failed: {message}")]
 pub struct MetaError {
@@ -170,8 +170,8 @@ impl From<WalError> for MetaError {
         let message = match error {
             WalError::Damaged { .. } => {
                 format!(
-                    "{error}; if other servers have complete replicas, move it aside: this server's devices \
-                         then rejoin empty"
+                    "{error}; if other servers have complete replicas, move sds_local.db aside: this server's \
+                         devices then rejoin empty"
                 )
             }
             WalError::Io { ref source, .. } => format!("{error}: {source}"),
@@ -184,14 +184,14 @@ impl From<WalError> for MetaError {
 /// Why a change was refused. The store is unchanged.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// No unit is free for another chunk (S4).
+    /// The device has no free unit (1 MiB extent) for another chunk (S4).
     #[error("no space for another chunk on device {device}")]
     NoSpace {
         /// The full device.
         device: DeviceUuid,
     },
     /// A write must have a higher version than the chunk (S4).
-    #[error("chunk {chunk} is at version {present}, the write has {offered}")]
+    #[error("the write's version {offered} is not newer than version {present} of chunk {chunk}")]
     StaleVersion {
         /// The chunk.
         chunk: ChunkId,
@@ -200,13 +200,13 @@ pub enum ApplyError {
         /// The write's version.
         offered: Version,
     },
-    /// Ordered writes need a synced chunk, resync writes an unsynced one, and repairs the version at which their data
-    /// was read.
+    /// The chunk is in the wrong state for the change: client writes need a synced chunk, resync writes an unsynced
+    /// one, and repairs the version at which their data was read.
     #[error("chunk {chunk} is in the wrong state for this change: it must be {needs}")]
     WrongState {
         /// The chunk.
         chunk: ChunkId,
-        /// The required state.
+        /// The state that the chunk must be in for this change.
         needs: &'static str,
     },
     /// The change names a different PG than the chunk belongs to.
@@ -219,7 +219,7 @@ pub enum ApplyError {
         /// The PG named by the change.
         offered: PgId,
     },
-    /// A run's data or checksums do not match its block count.
+    /// The data or checksums of a run of blocks do not match its block count.
     #[error("the data or checksums for chunk {chunk} do not match the block count")]
     BadRun {
         /// The chunk.
@@ -231,12 +231,12 @@ pub enum ApplyError {
         /// The placement group.
         pg: PgId,
     },
-    /// The change does not fit into one journal group.
+    /// The change does not fit into one journal write (group commit).
     #[error("a change of {bytes} bytes exceeds the journal group limit of {limit} bytes")]
     TooLarge {
         /// The change's encoded size.
         bytes: usize,
-        /// The maximum size.
+        /// The maximum encoded size of a change.
         limit: usize,
     },
     /// The device is out of service.

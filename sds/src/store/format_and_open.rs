@@ -44,9 +44,9 @@ use crate::device::{Device, FileConfig, FileDevice, Label, LatencyMeter, TimedDe
 /// Parameters for formatting a device.
 #[derive(Clone, Copy, Debug)]
 pub struct FormatConfig {
-    /// The cluster it will belong to.
+    /// The id of the cluster that the formatted device will belong to.
     pub cluster: ClusterId,
-    /// The server it is for.
+    /// The id of the server that the device is formatted for.
     pub sds: SdsId,
     /// The device's uuid, chosen at random.
     pub uuid: DeviceUuid,
@@ -57,22 +57,23 @@ pub struct FormatConfig {
 /// Parameters for opening a device.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreConfig {
-    /// The cluster of this process.
+    /// The id of this server's cluster, which the device's superblock must match.
     pub cluster: ClusterId,
-    /// The id of this server.
+    /// The id of the server that opens the device.
     pub sds: SdsId,
     /// The device's newest incarnation registered with the MDM, or 0 if unknown. Files of an older incarnation are
     /// stale.
     pub registered: Incarnation,
-    /// The device's journal group count as last reported to the MDM, or 0 if unknown. Files with fewer groups are stale
-    /// (S26).
+    /// The device's count of journal writes (group commits) as last reported to the MDM, or 0 if unknown. Files with
+    /// fewer are outdated (S26).
     pub journal_groups: u64,
-    /// What to do if the device is incomplete.
+    /// What to do if the device lacks acknowledged writes.
     pub if_incomplete: IfIncomplete,
 }
 
 impl StoreConfig {
-    /// Returns the parameters for a device about which the MDM has reported nothing. An incomplete device is refused.
+    /// Returns the parameters for opening a device about which the MDM has reported nothing. A device that lacks
+    /// acknowledged writes is refused.
     pub const fn new(cluster: ClusterId, sds: SdsId) -> Self {
         Self { cluster, sds, registered: Incarnation(0), journal_groups: 0, if_incomplete: IfIncomplete::Refuse }
     }
@@ -92,17 +93,17 @@ pub enum IfIncomplete {
 /// The state that was recovered when a device was opened.
 #[derive(Clone, PartialEq, Debug)]
 pub struct OpenReport {
-    /// The current superblock, with the new incarnation (S2).
+    /// The device's superblock, with the incarnation that this open has raised (S2).
     pub superblock: Superblock,
-    /// The device was incomplete and has been reinitialised, so it joins empty (S13).
+    /// The device lacked acknowledged writes and has been reinitialised, so it rejoins the cluster empty (S13).
     pub reinitialized: bool,
-    /// Journal groups replayed.
+    /// The number of journal groups (group commits) replayed at open.
     pub replayed_groups: u64,
-    /// Every placement group known.
+    /// The stored state of every placement group on the device.
     pub pgs: Vec<PgReport>,
     /// The newest configuration of each PG that this device acted in (S19).
     pub configs: Vec<(PgId, PersistedConfig)>,
-    /// The newest record of each tree with layers (L13).
+    /// The newest persisted description of each volume tree that has snapshot layers (L13).
     pub trees: Vec<KnownTree>,
     /// The PG count by which chunks are assigned to PGs, or `None` if not recorded yet.
     pub pg_count: Option<PoolPgCount>,
@@ -142,7 +143,7 @@ impl Store {
         formatted
     }
 
-    /// Formats a device whose front part is zeros.
+    /// Formats a device whose front part (superblock copy and journal) is all zeros.
     ///
     /// # Errors
     /// If the device is already formatted or too small, or a write fails.
@@ -172,7 +173,8 @@ impl Store {
             reinitialized: false,
             layered: false,
         };
-        // Write the device row first: a superblock without one would be opened as a reinitialised device.
+        // Write the device's row in the metadata database first: a superblock without that row would be opened as a
+        // reinitialised device.
         clear_rows(meta, &superblock)?;
         superblock.write(device)?;
         Ok(superblock)
@@ -210,7 +212,8 @@ impl Store {
         let configs = load_configs(meta.as_ref(), superblock.uuid)?;
         let trees = super::meta::snapshot_trees::load(meta.as_ref(), superblock.uuid)?;
         superblock.sequence += 1;
-        // Exceed every registered incarnation, even when continuing with the files of an earlier one.
+        // The new incarnation must exceed every one that the MDM has registered, even when the device continues with
+        // outdated files.
         superblock.incarnation = superblock.incarnation.max(config.registered).next();
         superblock.write(device.as_ref())?;
         superblock.complete_label(device.as_ref())?;
@@ -263,8 +266,9 @@ impl Store {
         Ok((superblock, recovered))
     }
 
-    /// Reinitialises a device under a new generation, which invalidates the old journal. The device row is written
-    /// before the superblock, so a crash in between leaves the device incomplete again.
+    /// Reinitialises a device as empty under a new store generation, which invalidates the old journal. The device's
+    /// metadata row is written before the superblock, so after a crash in between the device again counts as lacking
+    /// data.
     fn reinitialize(
         device: &dyn Device,
         meta: &dyn MetaStore,

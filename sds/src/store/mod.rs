@@ -131,13 +131,13 @@ pub struct Store {
     splits: PoolSplits,
     space: UnitAllocator,
     packed: layers::slot_allocator::SlotAllocator,
-    /// Number of layers above 0, summed over all chunk stacks.
+    /// Number of snapshot layers above the base layer, summed over all chunks.
     layers: usize,
     /// Number of blocks that compaction is reading in order to relocate them.
     moving: usize,
     ring: Ring,
     dirty: DirtyIndex,
-    /// PGs whose latest watermark is only in memory.
+    /// PGs whose latest commit watermark is only in memory.
     dirty_watermarks: BTreeSet<PgId>,
     pipeline: Pipeline,
     checkpoint: journal::checkpoint::Checkpoint,
@@ -153,7 +153,7 @@ pub struct Store {
     poison_reported: bool,
 }
 
-/// Progress of [`Store::drop_some`].
+/// Progress of removing a PG's replica step by step with [`Store::drop_some`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DropProgress {
     /// Removal of some chunks was submitted; call again.
@@ -164,48 +164,49 @@ pub enum DropProgress {
     All,
 }
 
-/// The store is opened on one thread and then moved to another.
+/// Asserts at compile time that the store is `Send`: it is opened on one thread and then moved to another.
 const _: () = {
     const fn is_send<T: Send>() {}
     is_send::<Store>();
 };
 
-/// Counts and sizes, for telemetry and admission.
+/// A device store's counts and sizes, for metrics and for admitting requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Stats {
     /// 1 MiB units of the data area.
     pub units_total: u32,
-    /// Units that are not used, reserved or quarantined.
+    /// Units (1 MiB extents) that are not used, reserved or waiting to become reusable.
     pub units_available: u32,
-    /// Unused units for which the underlying file system has no space.
+    /// Unused units (1 MiB extents) for which the underlying file system has no space.
     pub units_unbacked: u32,
-    /// Units reserved by `reserve`.
+    /// Units (1 MiB extents) reserved for upcoming writes by [`Store::reserve`].
     pub units_reserved: u32,
-    /// Released units that cannot be reused yet.
+    /// Released units (1 MiB extents) that cannot be reused yet, because a checkpoint or read may still access them.
     pub units_quarantined: u32,
     /// Bytes of the journal ring.
     pub journal_bytes: u64,
     /// Journal bytes that would be replayed after a crash.
     pub journal_used_bytes: u64,
-    /// Changes that wait for ring space; the owner stops taking requests while this is not zero.
+    /// Changes that wait for journal space; the data thread stops taking requests while this is not zero.
     pub waiting_changes: u64,
     /// Submitted changes that are not durable yet.
     pub pending_changes: u64,
     /// Free 4 KiB slots in packed units, which hold blocks of many chunk stacks.
     pub blocks_packed: u64,
-    /// Layers above 0, summed over all chunk stacks.
+    /// Snapshot layers above the base layer, summed over all chunks.
     pub layers: u64,
-    /// Chunks known, tombstones included.
+    /// The number of chunks on the device, tombstones included.
     pub chunks: u64,
     /// Chunks and placement groups that the next checkpoints will persist.
     pub dirty: u64,
-    /// Checkpoints done since the open.
+    /// Checkpoints completed since the device was opened.
     pub checkpoints: u64,
-    /// Journal groups written since the open.
+    /// Journal groups (group commits) written since the device was opened.
     pub journal_groups: u64,
-    /// Changes in those journal groups.
+    /// Changes in the journal groups written since the device was opened.
     pub grouped_changes: u64,
-    /// Durable journal groups, over all incarnations since the device was last empty (S26).
+    /// Journal groups made durable since the device was last empty, across restarts. The MDM records this count to
+    /// detect outdated device files (S26).
     pub durable_groups: u64,
 }
 

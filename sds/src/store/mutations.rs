@@ -22,7 +22,7 @@ use super::{
 };
 
 impl Store {
-    /// Applies an ordered write: data, version and operation id in one atomic step (S4, S7).
+    /// Applies a write that the primary has ordered: data, chunk version and operation id in one atomic step (S4, S7).
     ///
     /// # Errors
     /// The store is unchanged on error.
@@ -115,8 +115,8 @@ impl Store {
         self.submit(record, Lane::Replication)
     }
 
-    /// Replaces a PG's operation table, its watermark, which may decrease (S1), and the watermark's volatility id (S14,
-    /// S25). After recovery the PG's highest sequence is at least `last`.
+    /// Replaces a PG's table of executed operations, its commit watermark, which may decrease (S1), and the watermark's
+    /// volatility id (S14, S25). After recovery the PG's highest write sequence is at least `last`.
     ///
     /// # Errors
     /// The store is unchanged on error.
@@ -260,7 +260,7 @@ impl Store {
         self.pgs.get(&pg).is_some_and(|pg| pg.queued > 0)
     }
 
-    /// Whether the chunk has a unit of its own, so that writing to it needs no space.
+    /// Whether the chunk has a unit (1 MiB extent) of its own, so that writing to it needs no space.
     pub fn has_unit(&self, chunk: ChunkId) -> bool {
         self.chunks.get(&chunk).is_some_and(|entry| entry.claimed)
     }
@@ -292,7 +292,7 @@ impl Store {
         synced.chain(pg.unsynced().iter().map(|chunk| ChunkEntry { chunk: *chunk, version: None })).collect()
     }
 
-    /// Returns a chunk's entry including pending changes, or `None` if the chunk does not exist.
+    /// Returns a chunk's id and version including pending changes, or `None` if the chunk does not exist.
     pub fn chunk(&self, chunk: ChunkId) -> Option<ChunkEntry> {
         let state = self.chunks.get(&chunk)?.state();
         (state != ChunkState::Absent).then(|| ChunkEntry { chunk, version: state.version() })
@@ -303,17 +303,18 @@ impl Store {
         self.pgs.get(&pg)?.visible.find(client, id)
     }
 
-    /// A placement group's operation table.
+    /// Returns a copy of a PG's table of executed client operations, which detects retries.
     pub fn operations(&self, pg: PgId) -> OperationSnapshot {
         self.pgs.get(&pg).map(|pg| pg.visible.snapshot()).unwrap_or_default()
     }
 
-    /// Returns a PG's latest watermark and its volatility id.
+    /// Returns a PG's latest commit watermark, and the volatility id that changes when unflushed writes may have been
+    /// lost.
     pub fn watermark(&self, pg: PgId) -> Option<(Sequence, VolatilityId)> {
         Some(self.pgs.get(&pg)?.visible.watermark())
     }
 
-    /// Counts and sizes.
+    /// Returns the store's space, journal and checkpoint statistics.
     pub fn stats(&self) -> Stats {
         let mut stats = self.pipeline.stats();
         stats.units_total = self.space.total();
@@ -337,7 +338,7 @@ impl Store {
         let (mut trees, mut from) = (Vec::new(), Some(ChunkId::default()));
         while let Some((chunk, _)) = from.and_then(|from| self.chunks.range(from..).next()) {
             trees.push(chunk.vtree);
-            // Skip to the next tree: each may have a million chunks.
+            // Skip to the next volume tree: each may have a million chunks.
             from = chunk.vtree.0.checked_add(1).map(|next| ChunkId { vtree: VtreeId(next), ..ChunkId::default() });
         }
         trees
@@ -368,7 +369,8 @@ impl Store {
             return Err(ApplyError::BadRun { chunk: record.chunk });
         }
         if self.chunks.get(&record.chunk).is_some_and(|entry| entry.is_emptied_by(&record)) {
-            // Rewrite the record as zeroing the whole chunk, which frees the unit.
+            // The change zeroes the chunk's last data, so rewrite it as zeroing the whole chunk, which frees the
+            // chunk's 1 MiB unit.
             record.runs = vec![Run::zeros(BlockRange::WHOLE)];
         }
         let bytes = record.encoded_bytes(false);
@@ -394,7 +396,8 @@ impl Store {
         self.make_visible(ticket, &record);
         let pg = self.pgs.entry(record.pg).or_default();
         pg.begin(ticket);
-        // While earlier changes of the PG wait in a lane, use the same lane to preserve their order.
+        // While earlier changes of the PG wait for journal space in a lane (the client or replication queue), use the
+        // same lane to preserve their order.
         let lane = if pg.queued > 0 { pg.lane.unwrap_or(lane) } else { lane };
         pg.queued += 1;
         pg.lane = Some(lane);
@@ -403,7 +406,8 @@ impl Store {
         Ok(ticket)
     }
 
-    /// Allocates a unit for a chunk that gets its first data, or records that the chunk releases its unit (S4).
+    /// Allocates a unit (1 MiB extent) for a chunk that gets its first data, or records that the chunk releases its
+    /// unit (S4).
     fn claim_unit(&mut self, record: &mut Record) -> Result<(), ApplyError> {
         let claimed = self.chunks.get(&record.chunk).is_some_and(|entry| entry.claimed);
         if record.has_data() && (!claimed || record.empties_chunk()) {

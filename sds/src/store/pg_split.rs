@@ -59,18 +59,19 @@ impl PoolPgCount {
     }
 }
 
-/// A pool's last PG split, as stored in the device row.
+/// A pool's last PG split, as stored in the device's metadata row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct PoolSplit {
     pub(super) into: PoolPgCount,
-    /// Number of the first journal record after the split. Replay does not recreate a PG without a row from earlier
-    /// records.
+    /// Number of the first journal record after the PG split. Replay does not use earlier records to recreate a PG that
+    /// has no metadata row.
     pub(super) before: u64,
 }
 
 wire_fields!(PoolPgCount { pool, pg_count });
 
-/// Maximum pools in a device row: the current pool, and former pools that still have PGs on the device.
+/// Maximum pools whose PG count a device's metadata row records: the current pool, and former pools that still have PGs
+/// on the device.
 const MAX_POOLS: usize = 1024;
 
 /// The last split of each pool that has PGs on this device, with the current pool last. A device may move to another
@@ -87,28 +88,29 @@ impl PoolSplits {
         self.0.last().copied()
     }
 
-    /// Returns a chunk's current PG. Rows and records from before a split name the parent PG.
+    /// Returns a chunk's current PG. Metadata rows and journal records from before a PG split name the parent PG.
     pub(super) fn pg_of(&self, pg: PgId, chunk: ChunkId) -> PgId {
         self.get(pg.pool).map_or(pg, |sorted| sorted.into.pg_of(pg, chunk))
     }
 
-    /// Returns the number of the last record before the latest split, a lower bound for record numbering after
-    /// recovery.
+    /// Returns the number of the last journal record before the latest PG split, a lower bound for record numbering
+    /// after recovery.
     pub(super) fn newest_record(&self) -> u64 {
         self.0.iter().map(|sorted| sorted.before - 1).max().unwrap_or_default()
     }
 
-    /// Returns a copy with `sorted` as the last entry, without the pools for which `is_here` is false.
+    /// Returns a copy of this list of PG splits with `sorted` as the last entry, without the pools for which `is_here`
+    /// is false.
     fn with(&self, sorted: PoolSplit, is_here: impl Fn(PoolId) -> bool) -> Self {
         let others = self.0.iter().filter(|other| other.into.pool != sorted.into.pool && is_here(other.into.pool));
         let others: Vec<_> = others.copied().collect();
-        // Drop the oldest entries beyond the limit. This is not expected, because stale replicas are removed after a
-        // minute.
+        // Drop the oldest pools beyond the limit. This is not expected, because a former pool's stale replicas are
+        // removed after a minute.
         let too_many = (others.len() + 1).saturating_sub(MAX_POOLS);
         Self(others.into_iter().skip(too_many).chain([sorted]).collect())
     }
 
-    /// Appends the end of the device row and returns the row format that it requires.
+    /// Appends the pools' PG splits to the device's metadata row and returns the row format that they require.
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> u8 {
         match self.0.as_slice() {
             [] => 1,
@@ -169,12 +171,12 @@ impl Store {
         self.pgs.keys().copied()
     }
 
-    /// Sets whether a PG split is pending. While it is, a checkpoint starts only if a change waits for ring space.
+    /// Sets whether a PG split is pending. While it is, a checkpoint starts only if a change waits for journal space.
     pub const fn set_split_pending(&mut self, due: bool) {
         self.checkpoint.set_paused(due);
     }
 
-    /// Whether no checkpoint is running and no change waits for one, so that all pending changes have ring space.
+    /// Whether no checkpoint is running and no change waits for one, so that all pending changes have journal space.
     pub fn is_checkpoint_idle(&self) -> bool {
         !self.checkpoint.is_active() && !self.pipeline.has_waiting()
     }

@@ -15,7 +15,8 @@ use super::{
     types::{ChunkState, Client, Lane, Operation, OperationSnapshot, Ticket},
 };
 
-/// A PG's executed operation ids, client low-water marks, watermark and highest version.
+/// A PG's operation table: the ids of executed client operations, each client's lowest id that may be resent (low-water
+/// mark), the commit watermark and the highest version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Operations {
     entries: BTreeMap<(Client, OperationId), (Version, ChunkId)>,
@@ -26,7 +27,8 @@ pub(super) struct Operations {
 }
 
 impl Operations {
-    /// Applies a record. Used for both the visible and the durable table.
+    /// Applies a journal record to a PG's table of executed operations. Used for both the visible and the durable
+    /// table.
     pub(super) fn apply(&mut self, record: &Record) {
         match record.kind {
             Kind::Fix | Kind::Remove => self.entries.retain(|_, (_, chunk)| *chunk != record.chunk),
@@ -64,7 +66,7 @@ impl Operations {
         }
     }
 
-    /// Drops the entries of clients for which `gone` is true. Returns whether there were any.
+    /// Forgets the executed operations of clients for which `gone` is true. Returns whether there were any.
     pub(super) fn forget(&mut self, gone: &impl Fn(Client) -> bool) -> bool {
         let before = self.entries.len() + self.low_waters.len();
         self.entries.retain(|(client, _), _| !gone(*client));
@@ -77,7 +79,7 @@ impl Operations {
         self.entries.retain(|_, (_, chunk)| here(*chunk));
     }
 
-    /// Raises the watermark. Only [`Kind::ReplaceOperations`] can lower it.
+    /// Raises the PG's commit watermark. Only [`Kind::ReplaceOperations`] can lower it.
     pub(super) fn raise_watermark(&mut self, watermark: Sequence, volatility: VolatilityId) {
         if watermark >= self.watermark {
             self.watermark = watermark;
@@ -151,8 +153,8 @@ impl Operations {
 
 const ROW_FORMAT: u8 = 1;
 
-/// Returns the higher version. Sequences continue across epochs, so the sequence decides and the epoch only breaks
-/// ties.
+/// Returns the higher of two write versions. Sequence numbers continue across PG epochs, so the sequence decides and
+/// the epoch only breaks ties.
 fn highest(a: Version, b: Version) -> Version {
     if (b.sequence, b.epoch) > (a.sequence, a.epoch) { b } else { a }
 }
@@ -162,14 +164,15 @@ fn highest(a: Version, b: Version) -> Version {
 pub(super) struct Pg {
     pub(super) visible: Operations,
     pub(super) durable: Operations,
-    /// Number of the last record applied to `durable`.
+    /// Number of the last journal record applied to the PG's durable operation table (`durable`).
     pub(super) record: u64,
-    /// Synced chunks by (sequence, epoch), for lists above a watermark.
+    /// The PG's synced chunks ordered by version (sequence, epoch), to list those written after a given sequence.
     by_version: BTreeSet<(Sequence, Epoch, ChunkId)>,
     unsynced: BTreeSet<ChunkId>,
     /// Changes not yet reported as durable, in order. The flag is true for those that already are durable.
     outstanding: VecDeque<(Ticket, bool)>,
-    /// Number of changes that wait for ring space in `lane`. Later changes use the same lane to preserve order.
+    /// Number of the PG's changes that wait for journal space in `lane`, the client or replication queue. Later changes
+    /// use the same lane to preserve order.
     pub(super) queued: usize,
     pub(super) lane: Option<Lane>,
     /// The PG is being dropped and refuses changes.
@@ -181,7 +184,7 @@ impl Pg {
         Self { visible: table.clone(), durable: table, record, ..Self::default() }
     }
 
-    /// Keeps the index in step with a chunk's visible state.
+    /// Updates the PG's index of chunks by version when a chunk's visible state changes.
     pub(super) fn reindex(&mut self, chunk: ChunkId, old: ChunkState, new: ChunkState) {
         match old {
             ChunkState::At(version) => drop(self.by_version.remove(&(version.sequence, version.epoch, chunk))),
@@ -215,12 +218,13 @@ impl Pg {
         self.outstanding.push_back((ticket, false));
     }
 
-    /// The oldest change that is not durable.
+    /// Returns the ticket of the PG's oldest change that is not durable.
     pub(super) fn oldest(&self) -> Option<Ticket> {
         self.outstanding.front().map(|(ticket, _)| *ticket)
     }
 
-    /// Marks a change as durable. Returns the last ticket of the durable prefix if the prefix grew.
+    /// Marks a change as durable. Returns the ticket up to which all of the PG's changes are now durable, if that has
+    /// advanced.
     pub(super) fn finish(&mut self, ticket: Ticket) -> Option<Ticket> {
         if let Ok(index) = self.outstanding.binary_search_by_key(&ticket, |(other, _)| *other) {
             self.outstanding[index].1 = true;
@@ -234,7 +238,7 @@ impl Pg {
     }
 }
 
-/// Encodes a PG's row key.
+/// Encodes a PG's key in the metadata database.
 pub(super) fn row_key(pg: PgId) -> Vec<u8> {
     [pg.pool.0.to_be_bytes(), pg.index.0.to_be_bytes()].concat()
 }

@@ -32,7 +32,8 @@ use super::{
 use crate::device::{DeviceError, Done, Op, SMALL_READ_BYTES};
 
 const BLOCK: usize = BLOCK_SIZE as usize;
-/// Units with ended reads that may stay in [`ReadPins`], so that it is not pruned at each read.
+/// How many units (1 MiB extents) whose reads have ended may stay in [`ReadPins`], so that it is not pruned at each
+/// read.
 const UNPRUNED_UNITS: usize = 32;
 
 /// The future of a read. It may be dropped; the device IO completes regardless.
@@ -73,7 +74,7 @@ impl Future for Read {
     }
 }
 
-/// A pin on the blocks of a unit that a read in flight needs.
+/// A guard that keeps disk blocks from being overwritten while a read of them is in flight.
 pub(super) struct ReadPin {
     blocks: BlockSet,
     awaited: Arc<AtomicBool>,
@@ -82,19 +83,19 @@ pub(super) struct ReadPin {
 
 impl Drop for ReadPin {
     fn drop(&mut self) {
-        // `Weak::upgrade` already fails here, so a waiter that sets the flag and then checks again cannot miss this
-        // wake-up.
+        // Wake the store if it waits for reads to end. This pin already counts as released (`Weak::upgrade` fails), so
+        // a waiter that sets the flag and then checks again cannot miss the wake-up.
         if self.awaited.load(Ordering::SeqCst) {
             drop(self.sender.send(Event::ReaderGone));
         }
     }
 }
 
-/// Which blocks of which units are being read.
+/// The disk blocks that reads in flight have pinned against overwriting, by unit (1 MiB extent).
 #[derive(Default)]
 pub(super) struct ReadPins {
     of_unit: BTreeMap<UnitId, Vec<Weak<ReadPin>>>,
-    /// When `of_unit` reaches this size, units without reads in flight are pruned.
+    /// When the table of pinned units (`of_unit`) reaches this size, units without reads in flight are removed from it.
     prune_at: usize,
 }
 
@@ -164,7 +165,8 @@ impl Store {
         }
         let pin = self.pin(unit, blocks);
         let (sender, receiver) = oneshot::channel();
-        // Checksums are computed in the completion: for a large read that is on the device's thread.
+        // Checksums are verified in the completion callback, which for a large read runs on an IO thread and not on the
+        // data thread.
         let done = move |outcome| {
             let result = match outcome {
                 Ok(Done::Read(buffer)) => job.finish(buffer),
@@ -219,7 +221,7 @@ struct ReadJob {
     chunk: ChunkId,
     range: BlockRange,
     sources: Vec<BlockSource>,
-    /// The first source that is on disk; the buffer starts there.
+    /// Index of the read's first block that is on disk; the disk buffer starts with that block.
     first: usize,
     checksums: Vec<u32>,
     version: Option<pflex_proto::ids::Version>,

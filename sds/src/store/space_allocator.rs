@@ -15,42 +15,43 @@ use pflex_proto::ids::{ChunkId, PgId};
 
 use super::{chunk_state::Freed, journal::record::UnitId};
 
-/// Units to keep preallocated beyond the reserved ones. Exceeds the number of chunks created during one preallocation:
-/// the owner takes 64 requests before it sees the completion.
+/// Free 1 MiB units to keep preallocated in the file system beyond the reserved ones. Exceeds the number of chunks
+/// created during one preallocation: the data thread takes 64 requests before it sees the completion.
 const PREALLOCATE_AHEAD: usize = 128;
 /// Preallocations per second for units that were in use at open: 1 GiB/s. Nearly all of those units are allocated
 /// already, so a call costs only an extent lookup.
 const OLD_BATCHES: u32 = 64;
-/// Maximum units per preallocation. A failed one is retried at half the size, to use a file system's last megabytes
-/// too.
+/// Maximum 1 MiB units per file system preallocation. A failed one is retried at half the size, to use a file system's
+/// last megabytes too.
 const BATCH: u32 = 16;
 
-/// The allocation state of a device's units.
+/// The allocation state of a device's units, the 1 MiB extents of its data area.
 #[derive(Debug, Default)]
 pub(super) struct UnitAllocator {
     total: u32,
-    /// Units that are kept from clients for rebuilds.
+    /// The number of 1 MiB units that client writes may not use, so that rebuilds have space.
     pub(super) spare: usize,
-    /// Free units that have space. Allocated from the end, where the low units are.
+    /// Free 1 MiB units whose space the file system has already provided. Allocated from the end of the list, where the
+    /// low-numbered units are.
     free: Vec<UnitId>,
-    /// Free units that are not preallocated yet, in the same order.
+    /// Free 1 MiB units that are not preallocated in the file system yet, ordered like `free`.
     unbacked: Vec<UnitId>,
     thin: bool,
-    /// Units that were allocated before being preallocated. They are preallocated first.
+    /// Units that were put to use before the file system had preallocated their space. They are preallocated first.
     used_unbacked: BTreeSet<UnitId>,
-    /// Units that were in use at open and are not known to be preallocated.
+    /// Units that were in use when the device was opened, and whose file system space is not known to be preallocated.
     old: BTreeSet<UnitId>,
-    /// Preallocations left for `old` in the current second.
+    /// How many more preallocations may run in the current second for units that were in use at open (`old`).
     old_batches: u32,
-    /// The preallocation in flight: first unit and count.
+    /// The file system preallocation in flight: first unit and count.
     backing: Option<(UnitId, u32)>,
-    /// The units in `backing` are already in use.
+    /// The preallocation in flight (`backing`) covers units that are already in use, not free ones.
     in_use: bool,
     /// The file system is full: preallocating a single unit failed, and none has succeeded since.
     fs_full: bool,
     /// Preallocation should be retried despite `fs_full`.
     retry: bool,
-    /// Maximum units of the next preallocation.
+    /// Maximum 1 MiB units of the next file system preallocation.
     batch: u32,
     reserved: BTreeMap<PgId, BTreeSet<ChunkId>>,
     reserved_count: usize,
@@ -59,15 +60,15 @@ pub(super) struct UnitAllocator {
     pub(super) quarantine: Vec<Quarantined>,
     /// Number of whole units in `quarantine`. Cached because the data thread reads it in every loop iteration.
     pub(super) quarantined: usize,
-    /// Units whose discard is running.
+    /// The number of freed units whose discard (TRIM) is in flight.
     pub(super) discarding: usize,
 }
 
-/// A unit, or some of its slots, that was released and cannot be reused yet.
+/// A unit (1 MiB extent), or some of its slots, that was released but that a checkpoint or read may still access.
 #[derive(Clone, Debug)]
 pub(super) struct Quarantined {
     pub(super) freed: Freed,
-    /// The checkpoint round that must complete before reuse.
+    /// The checkpoint round that must complete before the freed space is reused.
     pub(super) checkpoint: u64,
 }
 
@@ -97,7 +98,8 @@ impl UnitAllocator {
         (self.free.len() + hoped).saturating_sub(self.reserved_count + self.for_slots)
     }
 
-    /// Whether clients have at most `1 / divisor` of all units left, not counting spare units.
+    /// Whether at most `1 / divisor` of the device's 1 MiB units are left for client writes, which may not use the
+    /// spare ones.
     pub(super) fn is_below(&self, divisor: usize) -> bool {
         self.available() <= self.spare + self.total as usize / divisor
     }
@@ -107,12 +109,13 @@ impl UnitAllocator {
         self.backing.filter(|_| !self.in_use).map_or(0, |(_, count)| count as usize)
     }
 
-    /// Free units for which the file system has no space.
+    /// Returns the number of free 1 MiB units for which the file system has no space.
     pub(super) fn unbackable(&self) -> usize {
         if self.fs_full { self.unbacked.len() } else { 0 }
     }
 
-    /// Quarantines released units and slots until round `checkpoint` has completed.
+    /// Keeps released units and slots from reuse until checkpoint round `checkpoint`, which may still write to them,
+    /// has completed.
     pub(super) fn quarantine(&mut self, freed: Vec<Freed>, checkpoint: u64) {
         self.quarantined += freed.iter().filter(|freed| freed.slots.is_none()).count();
         self.quarantine.extend(freed.into_iter().map(|freed| Quarantined { freed, checkpoint }));
@@ -122,7 +125,7 @@ impl UnitAllocator {
         self.reserved_count
     }
 
-    /// Reserves a unit for a chunk if more than `keep` are available. Idempotent per chunk.
+    /// Reserves a unit (1 MiB extent) for a chunk if more than `keep` are available. Idempotent per chunk.
     pub(super) fn reserve(&mut self, pg: PgId, chunk: ChunkId, keep: usize) -> bool {
         if self.reserved.get(&pg).is_some_and(|chunks| chunks.contains(&chunk)) {
             return true;
@@ -170,7 +173,7 @@ impl UnitAllocator {
     fn allocate_unbacked(&mut self) -> Option<UnitId> {
         let unit = match (self.unbacked.pop(), &mut self.backing) {
             (Some(unit), _) => unit,
-            // Take a unit from the preallocation in flight, without waiting for the result.
+            // Take a unit from the file system preallocation that is in flight, without waiting for its result.
             (None, Some((first, count))) if !self.in_use && *count > 0 => {
                 *count -= 1;
                 UnitId(first.0 + *count)
@@ -199,7 +202,7 @@ impl UnitAllocator {
         }
     }
 
-    /// Returns the first unit and the count of the next preallocation, or `None` if none is due.
+    /// Returns the first unit and the count of the next file system preallocation, or `None` if none is due.
     pub(super) fn next_preallocation(&mut self) -> Option<(UnitId, u32)> {
         let vain = self.fs_full && !self.retry;
         if self.backing.is_some() || vain {
@@ -270,7 +273,8 @@ impl UnitAllocator {
         }
     }
 
-    /// Called each second: allows a retry, as the file system may have gained space, and renews the budget for `old`.
+    /// Called each second: allows a failed preallocation to be retried, as the file system may have gained space, and
+    /// renews the preallocation budget for units that were in use at open.
     pub(super) const fn allow_retry(&mut self) {
         self.retry = true;
         self.old_batches = OLD_BATCHES;
@@ -389,7 +393,7 @@ mod tests {
         assert!(!preallocate(&mut space, 5000));
         assert_eq!(space.old.len(), 2000 - (OLD_BATCHES * BATCH) as usize);
         assert_eq!(space.available(), 1000);
-        // A freed unit that was in use at open may not be preallocated.
+        // A unit that was in use when the device was opened may lack file system space, also after it is freed.
         space.deallocate(UnitId(1999), false);
         assert!(space.unbacked.contains(&UnitId(1999)));
         space.allow_retry();

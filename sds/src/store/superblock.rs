@@ -20,23 +20,23 @@ use crate::device::{self, ALIGNMENT, AlignedBuffer, Device, Label, Op};
 
 /// Starts every superblock copy.
 const MAGIC: [u8; 8] = *b"pflexSDS";
-/// Format of devices without layers.
+/// On-disk format version of devices without snapshot layers.
 const FORMAT: u32 = 1;
-/// Format of devices that may have layers above 0. Makes older builds, which would read only layer 0, refuse the
-/// device.
+/// On-disk format version of devices that may have snapshot layers. Makes older builds, which would read only the base
+/// layer, refuse the device.
 const LAYERED_FORMAT: u32 = 2;
 const CRC_AT: usize = 12;
 const UNIT: u64 = CHUNK_SIZE as u64;
-/// The smallest journal: a few of the largest groups.
+/// The smallest journal size: room for a few of the largest group commits.
 pub(super) const MIN_JOURNAL: u64 = 24 << 20;
 
 /// A device's layout: `[copy 0 | journal ring] [copy 1 | unit 0 | unit 1 ...]`. Each part starts with 1 MiB whose first
 /// block is the superblock copy. The first part may be a separate file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Geometry {
-    /// Bytes of the ring.
+    /// Size of the journal ring in bytes.
     pub journal_bytes: u64,
-    /// 1 MiB units of data.
+    /// The number of 1 MiB units in the data area.
     pub units: u32,
 }
 
@@ -74,17 +74,17 @@ impl Geometry {
         Ok(Self { journal_bytes, units })
     }
 
-    /// Where the ring starts.
+    /// Returns the device offset of the journal ring.
     pub const fn journal_offset(&self) -> u64 {
         UNIT
     }
 
-    /// Where the second part, with copy 1, starts.
+    /// Returns the size of the device's front (journal) part, which is also the offset of the second superblock copy.
     pub const fn front_bytes(&self) -> u64 {
         UNIT + self.journal_bytes
     }
 
-    /// Where a unit starts.
+    /// Returns the device offset of a unit (1 MiB extent) of the data area.
     pub const fn unit_offset(&self, unit: u32) -> u64 {
         self.front_bytes() + UNIT + unit as u64 * UNIT
     }
@@ -98,30 +98,31 @@ impl Geometry {
 /// A device's identity, layout and incarnation, as stored in its superblock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Superblock {
-    /// Rises with every rewrite.
+    /// Rises with every rewrite of the superblock; of two valid copies the higher wins.
     pub sequence: u64,
-    /// The cluster it belongs to.
+    /// The id of the cluster that the device belongs to.
     pub cluster: ClusterId,
-    /// Assigned when the device is formatted.
+    /// The device's uuid, assigned when it is formatted.
     pub uuid: DeviceUuid,
     /// The device id; 0 until the MDM has assigned one.
     pub device: DeviceId,
-    /// The server it was formatted for.
+    /// The id of the server that the device was formatted for.
     pub sds: SdsId,
-    /// The store's generation, which must match the device row in `sds_local.db` (S13).
+    /// The store's generation, which changes when the device is reinitialised. Must match the device's row in
+    /// `sds_local.db` (S13).
     pub generation: u64,
-    /// Raised at each open (S2).
+    /// The device's incarnation, raised each time that it is opened (S2).
     pub incarnation: Incarnation,
     /// The device's layout.
     pub geometry: Geometry,
     /// The device was reinitialised (S13) and the MDM does not know yet. Persisted so that after a crash the device
     /// does not appear to still hold the data of its PGs.
     pub reinitialized: bool,
-    /// The device may have layers above 0. Never reset.
+    /// The device may have snapshot layers. Never reset.
     pub layered: bool,
 }
 
-/// In `flags`: see [`Superblock::reinitialized`].
+/// The bit of the superblock's flags that stores [`Superblock::reinitialized`].
 const REINITIALIZED: u32 = 1;
 
 impl Superblock {
@@ -196,8 +197,8 @@ impl Superblock {
         Ok((superblock, own))
     }
 
-    /// Reads both copies and returns the newest valid one. Copy 1 is at the start of the data file if there are two
-    /// files; otherwise copy 0 gives its offset.
+    /// Reads both superblock copies and returns the newest valid one. Copy 1 is at the start of the data file if there
+    /// are two files; otherwise copy 0 gives its offset.
     pub(super) fn read(device: &dyn Device) -> Result<Self, OpenError> {
         let (capacity, front_bytes) = (device.capacity(), device.data_file_offset());
         if capacity < 2 * UNIT {
@@ -208,7 +209,8 @@ impl Superblock {
         let second_at = match (&first, front_bytes) {
             (_, Some(front)) => Some(front),
             (Ok(superblock), None) => Some(superblock.geometry.front_bytes()),
-            // Copy 0 is damaged, so search for copy 1 at MiB boundaries: journal sizes are whole MiB.
+            // Superblock copy 0 is damaged, so search for copy 1, which follows the journal, at MiB boundaries: journal
+            // sizes are whole MiB.
             (Err(OpenError::Damaged { .. }), None) => Self::find_second(device, &first_block)?,
             (Err(_), None) => None,
         };
@@ -222,11 +224,13 @@ impl Superblock {
             (Ok(a), Ok(b)) if a.uuid != b.uuid => Err(OpenError::Damaged {
                 reason: format!("its two copies belong to different devices, {} and {}", a.uuid, b.uuid),
             }),
-            // Both copies are written before the next change, so a crash leaves them at most one step apart.
+            // Both superblock copies are written before the next change, so a crash leaves their sequences at most one
+            // apart.
             (Ok(a), Ok(b)) if a.sequence.abs_diff(b.sequence) > 1 => {
                 let (older, newer, superblock) =
                     if a.sequence < b.sequence { ("journal", "data", b) } else { ("data", "journal", a) };
-                let what = format!("the {older} part is older than the {newer} part; they do not belong together");
+                let what =
+                    format!("the {older} part is older than the device's {newer} part; they do not belong together");
                 Err(OpenError::Incomplete { superblock: Box::new(superblock), what })
             }
             (Ok(a), Ok(b)) => Ok(if b.sequence > a.sequence { b } else { a }),
@@ -246,8 +250,8 @@ impl Superblock {
         }
     }
 
-    /// Searches for copy 1, starting at the offset that the damaged copy 0 gives. If only the label was changed, as by
-    /// `wipefs`, that offset is still right.
+    /// Searches for superblock copy 1, starting at the offset that the damaged copy 0 gives. If only the GPT label was
+    /// changed, as by `wipefs`, that offset is still right.
     fn find_second(device: &dyn Device, damaged: &[u8]) -> Result<Option<u64>, OpenError> {
         const MAX_JOURNAL_UNITS: u64 = 4096;
         let units = device.capacity() / UNIT;
@@ -262,7 +266,7 @@ impl Superblock {
         Ok(None)
     }
 
-    /// Writes both copies, each durable before the other is touched.
+    /// Writes both superblock copies, each durable before the other is touched.
     pub(super) fn write(&self, device: &dyn Device) -> Result<(), OpenError> {
         let label = self.label(device);
         for address in Self::addresses(&self.geometry) {
@@ -272,7 +276,7 @@ impl Superblock {
         Ok(())
     }
 
-    /// Writes the parts of a raw disk's label that [`Self::write`] does not. Runs at every open, so that older and
+    /// Writes the parts of a raw disk's GPT label that [`Self::write`] does not. Runs at every open, so that older and
     /// resized disks get a current label.
     pub(super) fn complete_label(&self, device: &dyn Device) -> Result<(), OpenError> {
         Ok(self.label(device).map_or(Ok(()), |label| label.write_rest(device))?)

@@ -17,7 +17,7 @@ pub struct Ticket(pub u64);
 pub struct Durable {
     /// The placement group.
     pub pg: PgId,
-    /// The last ticket of the durable prefix.
+    /// The ticket up to which all of the PG's changes are durable.
     pub through: Ticket,
 }
 
@@ -74,7 +74,7 @@ impl BlockRange {
         self.first
     }
 
-    /// The number of blocks.
+    /// The number of blocks in the range.
     pub const fn count(self) -> u16 {
         self.count
     }
@@ -89,7 +89,7 @@ impl BlockRange {
         self.count as usize * BLOCK_SIZE as usize
     }
 
-    /// Whether it is the whole chunk.
+    /// Whether the block range covers the whole chunk.
     pub const fn is_whole(self) -> bool {
         self.count as u32 == BLOCKS_PER_CHUNK
     }
@@ -100,7 +100,7 @@ impl BlockRange {
 pub struct Run {
     /// The blocks to change.
     pub blocks: BlockRange,
-    /// Their data; `None` means zeros.
+    /// The blocks' new data; `None` means zeros.
     pub data: Option<Bytes>,
     /// CRC32C of each block of `data`; empty for zeros.
     pub checksums: Vec<u32>,
@@ -118,7 +118,8 @@ impl Run {
         Self { blocks, data: Some(data), checksums }
     }
 
-    /// Whether the lengths of data and checksums match the block count. The store refuses other runs.
+    /// Whether the lengths of data and checksums match the run's block count. The store refuses a run where they do
+    /// not.
     pub(crate) fn is_well_formed(&self) -> bool {
         match &self.data {
             None => self.checksums.is_empty(),
@@ -127,10 +128,10 @@ impl Run {
     }
 }
 
-/// Contiguous blocks of one layer and their new content.
+/// Contiguous blocks of one snapshot layer and their new content.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LayerRun {
-    /// The layer to change.
+    /// The snapshot layer to change.
     pub layer: LayerId,
     /// The blocks, and their data if any.
     pub run: Run,
@@ -144,7 +145,7 @@ pub struct LayerRun {
 pub struct Client {
     /// The client host.
     pub sdc: SdcId,
-    /// The volume it writes.
+    /// The volume that the client writes to.
     pub volume: VolumeId,
 }
 
@@ -155,18 +156,18 @@ pub struct Operation {
     pub client: Client,
     /// The operation's id.
     pub id: OperationId,
-    /// The write that executed it.
+    /// The version of the write that executed the client operation.
     pub version: Version,
-    /// The chunk it wrote: undoing a chunk's writes undoes their ids.
+    /// The chunk that the operation wrote. When a chunk's writes are undone, their operation ids are dropped too.
     pub chunk: ChunkId,
 }
 
-/// A copy of a PG's operation table.
+/// A copy of a PG's table of executed client operations, which detects retries.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct OperationSnapshot {
-    /// Executed and not yet below their client's low-water mark.
+    /// The executed operations that their client may still resend.
     pub entries: Vec<Operation>,
-    /// Each client's low-water mark.
+    /// Each client's low-water mark: it never resends an operation with a lower id.
     pub low_waters: Vec<(Client, OperationId)>,
 }
 
@@ -177,7 +178,7 @@ pub struct Origin {
     pub client: Client,
     /// The operation's id, which is the same on every resend.
     pub operation: OperationId,
-    /// The client will never resend an operation below this id, so their entries are dropped.
+    /// The client will never resend an operation below this id, so the store forgets those operations.
     pub low_water: OperationId,
 }
 
@@ -190,15 +191,16 @@ pub struct OrderedWrite {
     pub chunk: ChunkId,
     /// The chunk's new version; must be higher than the current one.
     pub version: Version,
-    /// What changes, in whole blocks.
+    /// The blocks that the write changes, and their new content.
     pub run: Run,
     /// The client operation that caused the write.
     pub origin: Origin,
-    /// Persisted with the write. In-sync replicas are identical up to this sequence (S1).
+    /// The PG's commit watermark, persisted with the write: in-sync replicas are identical up to this sequence (S1).
     pub watermark: Sequence,
-    /// The watermark's volatility id, persisted with the write (S14).
+    /// The PG's volatility id, which changes when unflushed writes may have been lost. Persisted with the write and its
+    /// watermark (S14).
     pub volatility: VolatilityId,
-    /// Which journal reserve it may use.
+    /// Whether the write uses the client or the replication share of the journal.
     pub lane: Lane,
 }
 
@@ -211,9 +213,9 @@ pub struct Fix {
     pub chunk: ChunkId,
     /// The primary's version, which may be lower than the local one. `None` removes the chunk.
     pub version: Option<Version>,
-    /// The blocks that differ, in rising order.
+    /// The blocks that differ from the primary's, with its content, in ascending order.
     pub runs: Vec<Run>,
-    /// All operation ids of this chunk; they replace the local ones.
+    /// All of the primary's operation ids for this chunk; they replace the local ones.
     pub operations: Vec<Operation>,
 }
 
@@ -230,7 +232,7 @@ pub(super) enum ChunkState {
 }
 
 impl ChunkState {
-    /// Returns `None` for an absent or unsynced chunk.
+    /// Returns the chunk's version; `None` for an absent or unsynced chunk.
     pub(super) const fn version(self) -> Option<Version> {
         match self {
             Self::Absent | Self::Unsynced => None,
@@ -239,7 +241,7 @@ impl ChunkState {
     }
 }
 
-/// A chunk in a version list.
+/// A chunk and its version, as listed for comparing replicas.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ChunkEntry {
     /// The chunk.
@@ -273,17 +275,18 @@ pub struct Checksums {
 pub struct PgReport {
     /// The placement group.
     pub pg: PgId,
-    /// The last watermark persisted: possibly old, never too high.
+    /// The PG's last persisted commit watermark, up to which its in-sync replicas are identical: possibly old, never
+    /// too high.
     pub watermark: Sequence,
-    /// The last volatility id persisted.
+    /// The PG's last persisted volatility id, which changes when unflushed writes may have been lost.
     pub volatility: VolatilityId,
-    /// The highest version ever applied here, so that none is used twice (S4).
+    /// The highest write version ever applied to this replica, so that none is assigned twice (S4).
     pub highest: Version,
-    /// The operation table.
+    /// The PG's executed client operations, by which retries are detected.
     pub operations: OperationSnapshot,
-    /// Chunks known, tombstones included.
+    /// The number of the PG's chunks, tombstones included.
     pub chunks: u64,
-    /// How many of those chunks are unsynced.
+    /// How many of the PG's chunks are in the middle of a resync.
     pub unsynced: u64,
 }
 

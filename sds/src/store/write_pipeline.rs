@@ -31,10 +31,10 @@ use super::{
 };
 use crate::device::{AlignedBuffer, DeviceError, Op, Outcome};
 
-/// Limit on direct writes in flight. Bounds memory and reserved ring space (up to 1 MiB each until synced).
+/// Limit on large writes in flight that bypass the journal. Bounds memory and reserved journal space (1 MiB each).
 const MAX_DIRECT_WRITES: usize = 16;
 
-/// The completion of an asynchronous operation. Callbacks only report; the owner's thread makes all decisions.
+/// The completion of an asynchronous store operation. Callbacks only report; the data thread makes all decisions.
 #[derive(Debug)]
 pub(super) enum Event {
     GroupWritten(Result<(), DeviceError>),
@@ -50,12 +50,12 @@ pub(super) enum Event {
     ReaderGone,
 }
 
-/// A change that is passing through the pipeline.
+/// A change on its way through the write pipeline to the journal.
 #[derive(Clone, Debug)]
 pub(super) struct Work {
     pub(super) ticket: Ticket,
     pub(super) record: Arc<Record>,
-    /// Ring bytes that the change needs; reserved when it leaves its lane.
+    /// Journal bytes that the change needs; reserved when it leaves its waiting queue (lane).
     pub(super) ring_bytes: u64,
     pub(super) lane: Lane,
 }
@@ -84,15 +84,15 @@ struct DataSync {
 pub(super) struct Pipeline {
     last_ticket: Ticket,
     next_record: u64,
-    /// Changes that wait for ring space: the client lane, then the replication lane.
+    /// Changes that wait for journal space: the queue of client writes, then that of replication.
     lanes: [VecDeque<Work>; 2],
     journal: VecDeque<(Work, Option<UnitId>)>,
     in_flight: Option<InFlight>,
     placing: BTreeMap<Ticket, DirectWrite>,
-    /// Written to the data area, waiting for the next sync.
+    /// Large writes that went directly to the data area and wait for the next sync.
     placed: Vec<Ticket>,
     sync: Option<DataSync>,
-    /// The position after the last durable journal group. Only dirty rows need the journal before it.
+    /// The position after the last durable journal group. Earlier groups are needed only until they are checkpointed.
     pub(super) folded: Position,
     completed: BTreeMap<PgId, Ticket>,
     pending: u64,
@@ -143,7 +143,7 @@ impl Pipeline {
         }
     }
 
-    /// Returns the next record number, which counts journal records across incarnations.
+    /// Returns the number of the next journal record. The numbering continues across restarts.
     pub(super) const fn records(&self) -> u64 {
         self.next_record
     }
@@ -152,7 +152,7 @@ impl Pipeline {
         self.pending == 0
     }
 
-    /// Whether any change is still waiting in a lane.
+    /// Whether any change is still waiting for journal space.
     pub(super) fn has_waiting(&self) -> bool {
         self.lanes.iter().any(|lane| !lane.is_empty())
     }
@@ -305,11 +305,12 @@ impl Store {
         self.sync_data();
     }
 
-    /// Returns the ring bytes that a change must leave free for changes of higher priority (S24).
+    /// Returns the journal bytes that a change must leave free for changes of higher priority (S24).
     fn keep_bytes(&self, work: &Work) -> u64 {
         let share = self.ring.bytes() / 16;
         match work.lane {
-            // Changes without data (marks, removals, TRIM, table replacements) may use the last share: they free space.
+            // Changes without data (removals, TRIM, metadata updates) may use the journal's last reserve: they free
+            // space.
             _ if work.record.data().next().is_none() => 0,
             Lane::Replication => share,
             Lane::Client => 3 * share,
@@ -371,19 +372,20 @@ impl Store {
         let record = &work.record;
         let run = record.large_run()?;
         if let Some(above) = &record.upper {
-            // These slots were free until this change, so no read or checkpoint uses them either.
+            // These block slots were free until this change, so no read or checkpoint uses them: a direct write is
+            // safe.
             return above.slots.first().map(|slot| (slot.unit, slot.at.into()));
         }
         self.direct_unit(work, run).map(|unit| (unit, run.blocks.first()))
     }
 
-    /// Returns the unit for a direct write to layer 0, if there is a safe one.
+    /// Returns the unit (1 MiB extent) to which a base layer write can safely go, bypassing the journal, if any.
     fn direct_unit(&mut self, work: &Work, run: &Run) -> Option<UnitId> {
         let record = &work.record;
         let chunk = self.chunks.get(&record.chunk)?;
         let earlier = || chunk.pending.iter().take_while(|pending| pending.ticket < work.ticket);
         if run.blocks.is_whole() {
-            // A unit allocated for this change is unreferenced, whatever earlier pending changes do.
+            // No durable metadata references a unit allocated for this change, so a direct write to it is safe.
             return record.unit.or_else(|| self.space.allocate_optional());
         }
         let blocks = BlockSet::from_range(run.blocks);
@@ -395,7 +397,7 @@ impl Store {
             return None;
         }
         let unit = chunk.stable.unit.or(record.unit)?;
-        // Zeroed blocks are unreferenced, but an earlier read or the current checkpoint may still access them.
+        // Zeroed blocks could be written directly, unless an earlier read or the checkpoint still accesses them.
         let busy = self.checkpoint.is_writing(unit, &blocks)
             || self.readers.is_pinned(unit, Some(&blocks), &self.awaits_readers);
         (!busy).then_some(unit)
@@ -538,7 +540,7 @@ impl Store {
         self.space.quarantine(freed, checkpoint);
     }
 
-    /// Frees quarantined units and slots once no checkpoint or read accesses them.
+    /// Makes released units and slots reusable once no checkpoint or read accesses them.
     fn release_quarantine(&mut self) {
         let completed = self.checkpoint.completed();
         let (mut waiting, mut units) = (Vec::new(), 0);
@@ -557,7 +559,7 @@ impl Store {
                 units += usize::from(slots.is_none());
                 waiting.push(quarantined);
             } else if slots.as_ref().is_some_and(|slots| !self.packed.deallocate(unit, slots)) {
-                // The rest of the unit is in use.
+                // Only some slots were freed; the rest of the 1 MiB unit is in use, so it is not discarded.
             } else if discard {
                 self.space.discarding += 1;
                 let offset = self.superblock.geometry.unit_offset(unit.0);

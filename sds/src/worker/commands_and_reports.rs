@@ -33,23 +33,24 @@ pub(crate) enum Command {
     Accepted(Accepted),
     /// The cluster map changed.
     Map(Arc<ClusterMap>),
-    /// The log time as reported by an MDM leader (S20).
+    /// The cluster's clock (Raft log time) as reported by an MDM leader, by which IO tokens expire (S20).
     LogTime { term: u64, log_time: LogTime, at: MonotonicTime },
-    /// The secrets to verify tokens with.
+    /// The secrets to verify clients' IO tokens with.
     Secrets(Vec<Secret>),
     /// The scrub pass that this device should run; `None` if no pass is running.
     Scrub(Option<ScrubOrder>),
-    /// The MDM leader's order to close or open the gate of a snapshot barrier, and the channel for the answers.
+    /// The MDM leader's order to pause or resume IO for a snapshot barrier, and the channel for the answers.
     Barrier(CutOrder, mpsc::Sender<LayersReport>),
     /// The MDM leader's query for where a volume has data, and the channel for the answer.
     FindData(DataQuery, mpsc::Sender<LayersReport>),
-    /// The tree revision that each device has in force, by device id (L11).
+    /// The revision of the snapshot layer trees that each device has applied, by device id. Layers are merged only by
+    /// trees that all have (L11).
     TreesInForce(Arc<HashMap<u32, u64>>),
-    /// The MDM rejected a proposal permanently.
+    /// The MDM permanently rejected a PG configuration that this device proposed.
     ProposalRejected { pg: PgId, expected_epoch: Epoch },
     /// The MDM accepted this primary's proposal from epoch `proposed_in`; `config` is the result.
     Reconfigured { proposed_in: Epoch, config: PgConfig },
-    /// The MDM committed the activation of this epoch, so the primary may serve IO in it (S11).
+    /// The MDM has recorded that this PG epoch is in use (its activation), so the primary may serve IO in it (S11).
     Activated { pg: PgId, epoch: Epoch },
     /// Blocks the thread until the sender of `until` sends or is dropped, to test hang detection.
     #[cfg(test)]
@@ -65,10 +66,10 @@ pub(crate) enum Report {
     Propose { device: DeviceId, proposal: Proposal },
     /// A replica that this device resyncs, or has resynced, disconnected: drop the join proposals still queued for it.
     JoinerDisconnected { device: DeviceId, joiner: Member },
-    /// A token named a key that this process does not have (S21).
+    /// A client's IO token named a signing key that this process does not have, so the keys must be fetched (S21).
     UnknownKey,
-    /// Uses of tokens since the last report.
+    /// Uses of IO tokens since the last report to the MDM.
     TokenUses(Vec<TokenUse>),
-    /// Tokens refused since the last report, by source; at most one for each.
+    /// IO tokens refused since the last report to the MDM; at most one entry per source.
     BadTokens(Vec<BadTokens>),
 }

@@ -40,7 +40,7 @@ pub(crate) struct DeviceCounters {
     pub(crate) writes: AtomicU64,
     pub(crate) written_bytes: AtomicU64,
     pub(crate) completed: AtomicU64,
-    /// Requests refused because of their token.
+    /// Requests refused because of their IO token.
     pub(crate) bad_tokens: AtomicU64,
     pub(crate) waiting: AtomicBool,
     /// Why the store failed. Never cleared once set.
@@ -70,13 +70,14 @@ pub(crate) struct DeviceCounters {
     pub(crate) journal_used_bytes: AtomicU64,
     /// Checkpoints completed since the device was opened.
     pub(crate) checkpoints: AtomicU64,
-    /// Chunks and PGs that the next checkpoints have to persist.
+    /// Changed chunks and PGs whose metadata the next journal checkpoints have to persist.
     pub(crate) checkpoint_backlog: AtomicU64,
-    /// Changes that are not durable yet.
+    /// Journaled changes that are not durable yet.
     pub(crate) journal_pending: AtomicU64,
     /// Changes that wait for a checkpoint to free space in the journal.
     pub(crate) journal_blocked: AtomicU64,
-    /// Journal batches made durable, summed over all incarnations since the device was empty (S26).
+    /// Journal batches made durable since the device was empty, across restarts. The MDM uses this position to detect a
+    /// disk that was reverted to an older state (S26).
     pub(crate) durable_batches: AtomicU64,
     pub(crate) pgs_primary: AtomicU32,
     pub(crate) pgs_secondary: AtomicU32,
@@ -97,22 +98,24 @@ pub(crate) struct DeviceCounters {
     pub(crate) scrub_left_chunks: AtomicU64,
     /// Blocks that a scrub found unreadable on any replica, since the device was opened.
     pub(crate) scrub_bad_blocks: AtomicU64,
-    /// Replicas that a scrub found to differ from this primary (a violation of I4), since the device was opened.
+    /// Replicas that a scrub found to differ from this primary although in sync (I4), since the device was opened.
     pub(crate) scrub_mismatches: AtomicU64,
-    /// The same two counts for the current pass only.
+    /// Unreadable blocks and differing replicas that the current scrub pass has found.
     pub(crate) scrub_pass_bad_blocks: AtomicU64,
     pub(crate) scrub_pass_mismatches: AtomicU64,
     /// Chunks, in PGs whose primary is here, with a block known to be unreadable on every replica.
     pub(crate) unreadable_chunks: AtomicU64,
-    /// The map revision up to which changes are in force and requests admitted earlier have drained (S20).
+    /// The cluster map revision up to which revocations of access have taken effect here: requests that were admitted
+    /// earlier have been answered (S20).
     pub(crate) confirmed: AtomicU64,
-    /// The newest map revision whose trees and configurations are durable and known to the replication cores (L2).
+    /// The newest cluster map revision whose snapshot layer trees and PG configurations are persisted here and known to
+    /// the PGs' state machines (L2).
     pub(crate) in_force: watch::Sender<Revision>,
     /// Reports for the MDM leader, with the device id left unset: progress of trees and volume moves, and space usage
     /// per volume.
     pub(crate) layers: watch::Sender<DeviceLayers>,
     pub(crate) usage: watch::Sender<DeviceCensus>,
-    /// The newest generation of the token secret that this thread verifies with; 0 if it has none yet.
+    /// The newest generation of the secret with which this thread verifies IO tokens; 0 if it has none yet.
     pub(crate) newest_key: AtomicU32,
     /// Latency of successful client reads, from admission to reply.
     pub(crate) read_latency: Histogram,
@@ -140,7 +143,7 @@ impl DeviceCounters {
         self.completed.load(Ordering::Relaxed).wrapping_add(self.meter.completed().0)
     }
 
-    /// Locks the rate samples. Only the daemon's runtime uses them, never the data thread.
+    /// Locks the samples from which IO rates are computed. Only the daemon's runtime uses them, never the data thread.
     fn rates(&self) -> MutexGuard<'_, Rates> {
         self.rates.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -225,7 +228,7 @@ impl DeviceHandle {
     /// Sends a command, waiting while the queue is full. The command is dropped if the thread has ended.
     pub(crate) async fn send(&self, command: Command) {
         if self.commands.send(command).await.is_err() {
-            tracing::debug!(device = %self.own.device, "the data thread has ended");
+            tracing::debug!(device = %self.own.device, "the device's data thread has ended");
         }
     }
 

@@ -21,7 +21,7 @@ use crate::store::{self, PersistedConfig, PoolPgCount, Store};
 /// How the map's PG count compares with the store's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PgCountComparison {
-    /// The counts match.
+    /// The cluster map and the store have the same PG count.
     Equal,
     /// The map has more PGs, so the store must split.
     Split(PoolPgCount),
@@ -38,14 +38,14 @@ const MAX_CHECKPOINTS_BEFORE_PAUSE: u64 = 2;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct PendingSplit {
     into: PoolPgCount,
-    /// The checkpoint count at which the PGs pause at the latest.
+    /// The store's checkpoint count at which the PGs pause for the split at the latest.
     deadline_checkpoint: u64,
-    /// The PGs are paused.
+    /// The PGs have stopped serving, in preparation for the split.
     paused: bool,
 }
 
 impl PendingSplit {
-    /// Returns whether the PGs should pause now.
+    /// Returns whether the PGs should stop serving now, so that the split can run.
     const fn is_due(&self, quiet: bool, rounds: u64) -> bool {
         quiet || rounds >= self.deadline_checkpoint
     }
@@ -58,7 +58,7 @@ pub(super) struct PgSplit {
 }
 
 impl PgSplit {
-    /// Schedules a split for when it will take only one commit. A split that was already `waiting` keeps its progress.
+    /// Schedules a PG split for when it takes only one metadata commit. A split already `waiting` keeps its progress.
     pub(super) fn schedule(&mut self, store: &mut Store, into: PoolPgCount, waiting: Option<PendingSplit>) {
         let deadline_checkpoint = store.stats().checkpoints + MAX_CHECKPOINTS_BEFORE_PAUSE;
         self.pending =
@@ -348,7 +348,7 @@ mod tests {
             // A pre-split map whose rows are still being persisted at the time of the split reaches no core.
             worker.on_map(Arc::new(map(8, 7, own)));
             worker.on_map(Arc::new(map(16, 8, own)));
-            // The store has nothing left of PG 1, and its core does not know that yet.
+            // The store has nothing left of PG 1, and the PG's state machine does not know that yet.
             worker.pgs.get_or_create(&worker.links, pg(1));
             while worker.store.report(pg(1)).is_some() {
                 worker.store.drop_some(pg(1), 100).unwrap();
@@ -394,7 +394,7 @@ mod tests {
             let count = |worker: &Worker| worker.store.pg_count().map(|sorting| sorting.pg_count);
             let change = |worker: &mut Worker, sequence| {
                 let n = (1..=CHUNKS).find(|n| pg_of(VtreeId(5), ChunkIndex(*n), 2).0 == 0).unwrap();
-                // Small enough for the journal.
+                // A write small enough that its data goes into the journal.
                 let blocks = BlockRange::new(0, 8).unwrap();
                 let run = Run::data(blocks, Bytes::from(vec![8; blocks.bytes()]));
                 worker.store.apply(OrderedWrite { run, ..write(pg(0), chunk(n), 4, sequence) }).unwrap();
@@ -415,7 +415,7 @@ mod tests {
             assert_eq!(count(&worker), Some(2));
             assert!(matches!(role(&worker), RoleName::Opening { .. }), "the PG keeps its role");
             assert_eq!(worker.pgs[&pg(0)].core.status().epoch, Epoch(4));
-            // A newer map with the same count neither cancels the split nor takes effect.
+            // A newer cluster map with the same PG count neither cancels the pending split nor takes effect before it.
             worker.on_map(Arc::new(map(8, 6, own)));
 
             delay(OpKind::WriteDurable);

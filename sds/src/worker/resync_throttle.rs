@@ -39,11 +39,11 @@ const MAX_CHUNKS_WITH_CLIENT_IO: u32 = 4;
 #[derive(Debug, Default)]
 pub(super) struct ResyncThrottle {
     policy: RebuildPolicy,
-    /// PGs that have a chunk to copy and no permit.
+    /// PGs that have a chunk to resync and wait for a permit to copy it.
     waiting: BTreeSet<PgId>,
-    /// The PG that got the last permit.
+    /// The PG that got the last resync permit, for round-robin order.
     last: PgId,
-    /// The number of chunks in flight, for each PG that has any.
+    /// The number of chunks being resynced, for each PG that has any.
     syncing: HashMap<PgId, usize>,
     in_flight: usize,
     /// The token bucket's balance in bytes; negative when in debt.
@@ -91,7 +91,7 @@ impl ResyncThrottle {
         self.had_client_io = true;
     }
 
-    /// Records a PG's current demand, replacing its previous one.
+    /// Records how many chunks a PG is resyncing and whether it wants another permit.
     pub(super) fn set_demand(&mut self, pg: PgId, demand: ResyncDemand) {
         let before = match demand.syncing {
             0 => self.syncing.remove(&pg),
@@ -105,7 +105,7 @@ impl ResyncThrottle {
         }
     }
 
-    /// Charges the bytes that were sent for one chunk.
+    /// Charges the bytes that were sent to resync one chunk against the rate limit.
     pub(super) fn record_sent(&mut self, bytes: u64) {
         self.credit -= bytes as f64;
         let cost = self.bytes_per_chunk.get_or_insert(bytes as f64);
@@ -117,12 +117,12 @@ impl ResyncThrottle {
         (chunks as f64 * self.bytes_per_chunk.unwrap_or(f64::from(CHUNK_SIZE))) as u64
     }
 
-    /// Resets the cost estimate while no resync is running, because the next one may be quite different.
+    /// Resets the estimate of bytes per chunk while no resync is running, because the next one may be quite different.
     pub(super) fn reset_estimate(&mut self) {
         self.bytes_per_chunk = None;
     }
 
-    /// Returns the PG that gets the next permit, if one is available. Call again after that PG has used it.
+    /// Returns the PG that may resync its next chunk, if the limits allow. Call again after it has used the permit.
     pub(super) fn grant(&mut self, now: Time) -> Option<PgId> {
         let busy = self.has_recent_client_io(now);
         let limited = match self.policy.mode {

@@ -39,7 +39,7 @@ const BUSY_IOS: u64 = 10;
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between rechecks of unreadable chunks.
 const UNREADABLE_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
-/// Bytes per second for rechecks while no pass is running.
+/// Bytes per second for rereading chunks known to be unreadable, while no scrub pass is running.
 const RECHECK_BYTES_PER_SECOND: u64 = 8 << 20;
 /// Maximum number of chunks tracked as unreadable; tracking more would not change the alarm.
 const MAX_UNREADABLE: usize = 4096;
@@ -47,9 +47,9 @@ const MAX_UNREADABLE: usize = 4096;
 /// The MDM's order for this device's part in a scrub of its pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ScrubOrder {
-    /// The pass number, which only increases.
+    /// The scrub pass number, which only increases.
     pub(crate) pass: u64,
-    /// The rate limit per device; 0 means unlimited.
+    /// The scrub rate limit per device; 0 means unlimited.
     pub(crate) bytes_per_second: u64,
 }
 
@@ -71,7 +71,7 @@ pub(super) struct ScrubScheduler {
     /// The PG being scrubbed and its remaining chunks.
     current: Option<(PgId, VecDeque<ChunkId>)>,
     in_flight: Option<ChunkCheck>,
-    /// Chunks to retry, each with the earliest time.
+    /// Chunks to scrub again, each with the earliest time for that.
     retries: VecDeque<(ChunkCheck, Time)>,
     next_at: Time,
     last_at: Time,
@@ -114,7 +114,7 @@ impl ScrubScheduler {
         }
     }
 
-    /// Applies an order. A new pass number resets the progress; the rate may change within a pass.
+    /// Applies the MDM's scrub order. A new pass number resets the progress; the rate may change within a pass.
     pub(super) fn set_order(&mut self, order: Option<ScrubOrder>) {
         if self.order.map(|order| order.pass) != order.map(|order| order.pass) {
             let unreadable = std::mem::take(&mut self.unreadable);
@@ -123,8 +123,8 @@ impl ScrubScheduler {
         self.order = order;
     }
 
-    /// Adjusts the progress after a PG split. Children of a finished PG are finished; the current PG keeps only its own
-    /// chunks.
+    /// Adjusts the scrub progress after a PG split. Children of a scrubbed PG count as scrubbed; the current PG keeps
+    /// only its own chunks.
     pub(super) fn on_pg_split(&mut self, into: PoolPgCount, from: u32) {
         let done: Vec<PgId> = self.done.iter().flat_map(|pg| into.children(*pg, from)).collect();
         self.done.extend(done);
@@ -275,7 +275,8 @@ impl ScrubScheduler {
         let pass = self.order.map_or(0, |order| order.pass);
         // Until the store has been split as the map says, look up the parent PG.
         let whole = |pg: PgId| store.pg_count_of(pg.pool).map_or(pg, |known| parent_pg(pg, known.pg_count));
-        // Use the map, not the cores' roles: a heartbeat's scrub status refers to the map revision that it confirms.
+        // Take the primaries from the cluster map, not from the local replicas' roles: a heartbeat's scrub status
+        // refers to the map revision that it confirms.
         let open = |(pg, config): (&PgId, &std::sync::Arc<pflex_proto::pg::PgConfig>)| {
             config.primary == Some(own.device) && !self.done.contains(&whole(*pg))
         };

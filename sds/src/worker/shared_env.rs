@@ -19,7 +19,7 @@ use crate::{
 pub(super) struct Env {
     pub(super) cluster: ClusterId,
     pub(super) own: Member,
-    /// The newest map received, which may not be in force yet.
+    /// The newest cluster map received. Its PG configurations may not be persisted and applied yet.
     pub(super) map: Arc<ClusterMap>,
     pub(super) log_time: LogTimeFollower,
     pub(super) counters: Arc<DeviceCounters>,

@@ -28,7 +28,7 @@ pub(crate) struct WorkerConfig {
     pub(crate) opened: OpenReport,
     /// When the device was opened. Leases granted before then are unknown, and must be waited out (S6).
     pub(crate) opened_at: MonotonicTime,
-    /// The revision of the map that has this registration.
+    /// The first cluster map revision that includes this device's registration with the MDM.
     pub(crate) registered: Revision,
     /// How long a stale replica is kept.
     pub(crate) stale_replica_grace: Duration,
@@ -79,7 +79,7 @@ pub(crate) fn spawn(mut config: WorkerConfig) -> io::Result<DeviceHandle> {
             }
             Worker::new(config, for_thread, receiver).run().await;
         });
-        runtime.block_on(worker).expect("the worker does not panic");
+        runtime.block_on(worker).expect("the data thread's event loop does not panic");
     })?;
     outcome.recv().map_err(io::Error::other)??;
     Ok(DeviceHandle { own, counters, commands, thread: Arc::new(Mutex::new(Some(thread))) })

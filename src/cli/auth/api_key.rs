@@ -15,7 +15,7 @@ use crate::{
     error::Failure,
     mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Document, Record, Value},
-    units::{format_duration, parse_duration},
+    units::{format_seconds, parse_duration},
 };
 
 #[derive(clap::Args, Debug)]
@@ -75,8 +75,8 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let valid_ms = valid.map_or(0, |valid| u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
             let request =
                 CreateKeyRequest { request: None, name: name.clone(), role: role.to_proto().into(), valid_ms };
-            let key = mdm_write!(session, &format!("create key {name}"), UsersClient.create_key(request))?.key;
-            // `-o name` prints only the key, for use in a shell variable.
+            let key = mdm_write!(session, &format!("create API key {name}"), UsersClient.create_key(request))?.key;
+            // `-o name` prints only the API key, for use in a shell variable.
             env.print(&Document::One(Record::new(&key).column("name", "NAME", &name).column("key", "KEY", &key)))
         }
         Verb::List { view } => {
@@ -90,10 +90,10 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let found = rows(&session, fresh).await?.into_iter().filter(|key| key.name == name);
             expect_one(found.collect(), "key", &name)?;
             let (what, request) =
-                (format!("delete key {name}"), DeleteKeyRequest { request: None, name: name.clone() });
+                (format!("delete API key {name}"), DeleteKeyRequest { request: None, name: name.clone() });
             let delete = async |session: &Session| mdm_write!(session, &what, UsersClient.delete_key(request));
-            if run_confirmed(&session, args, &format!("remove key {name}"), &name, delete).await?.is_some() {
-                eprintln!("key {name} is deleted");
+            if run_confirmed(&session, args, &format!("remove API key {name}"), &name, delete).await?.is_some() {
+                eprintln!("API key {name} is deleted");
             }
             Ok(())
         }
@@ -102,13 +102,15 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 
 async fn rows(session: &Session, fresh: Freshness) -> Result<Vec<KeyRow>, Failure> {
     let request = ListKeysRequest { stale: fresh.is_stale() };
-    Ok(mdm_read!(session, "list keys", fresh, UsersClient.list_keys(request))?.keys)
+    Ok(mdm_read!(session, "list API keys", fresh, UsersClient.list_keys(request))?.keys)
 }
 
 fn record(key: &KeyRow) -> Record {
+    const DAY_MS: u64 = 86_400_000;
     let left = match key.valid_ms {
         None => "until deleted".to_owned(),
-        Some(ms) => format_duration(Duration::from_millis(ms)),
+        Some(ms @ DAY_MS..) => format!("{} d", ms / DAY_MS),
+        Some(ms) => format_seconds(ms),
     };
     Record::new(&key.name)
         .column("name", "NAME", &key.name)

@@ -1,4 +1,4 @@
-//! `pflex token`: lists and audits the IO tokens that the leader issued.
+//! `pflex token`: lists and audits the IO tokens that the MDM leader issued.
 
 use std::cell::Cell;
 
@@ -35,19 +35,19 @@ pub(crate) struct Args {
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Verb {
-    /// List the newest tokens.
+    /// List the newest IO tokens.
     #[command(after_help = "Example:\n  pflex token list --volume demo --limit 10")]
     List {
-        /// Only tokens for this volume.
+        /// Only IO tokens for this volume.
         #[arg(long, value_name = "NAME", add = NameKind::Volumes.candidates())]
         volume: Option<String>,
-        /// Maximum number of tokens to list.
+        /// Maximum number of IO tokens to list.
         #[arg(long, default_value_t = DEFAULT_LIMIT, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Show a token.
+    /// Show an IO token.
     #[command(after_help = "Example:\n  pflex token show 1042")]
     Show {
         id: u64,
@@ -85,16 +85,20 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                     None => 0,
                 };
                 let request = ListTokensRequest { volume_id, limit, ..ListTokensRequest::default() };
-                Ok(Document::List("tokens", rows(&session, "list tokens", fresh, request).await?))
+                Ok(Document::List("tokens", rows(&session, "list IO tokens", fresh, request).await?))
             })
             .await
         }
         Verb::Show { id, view } => {
             view.show(env, async || {
                 let request = ListTokensRequest { token_id: id, limit: 1, ..ListTokensRequest::default() };
-                let found = rows(&session, &format!("show token {id}"), view.freshness(), request).await?;
-                let missing =
-                    || Failure::new(Exit::NotFound, format!("token {id} does not exist, or its record has expired"));
+                let found = rows(&session, &format!("show IO token {id}"), view.freshness(), request).await?;
+                let missing = || {
+                    Failure::new(
+                        Exit::NotFound,
+                        format!("IO token {id} does not exist, or its audit record has expired"),
+                    )
+                };
                 found.into_iter().next().map(Document::One).ok_or_else(missing)
             })
             .await
@@ -103,7 +107,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             view.show(env, async || {
                 let fresh = view.freshness();
                 let request = ListBadTokensRequest { stale: fresh.is_stale() };
-                let reply = mdm_read!(session, "list refused tokens", fresh, RefusedTokensClient.list(request))?;
+                let reply = mdm_read!(session, "list refused IO tokens", fresh, RefusedTokensClient.list(request))?;
                 let (sdcs, sds) = (Names::sdcs(&session, fresh).await?, Names::sds(&session, fresh).await?);
                 let rows = reply.rows.iter().map(|row| refused_record(row, &sdcs, &sds, reply.log_time_ms));
                 Ok(Document::List("sources of refused tokens", rows.collect()))
@@ -115,14 +119,17 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             view.show(env, async || {
                 let fresh = view.freshness();
                 let request = AuditTokensRequest { stale: fresh.is_stale() };
-                let reply = mdm_read!(session, "audit the tokens", fresh, TokensClient.audit(request))?;
+                let reply = mdm_read!(session, "audit the IO tokens", fresh, TokensClient.audit(request))?;
                 broken_at.set(reply.broken_at);
                 Ok(Document::One(audit_record(&reply)))
             })
             .await?;
             match broken_at.get() {
                 0 => Ok(()),
-                id => Err(Failure::new(Exit::Failed, format!("the chain of token records breaks at token {id}"))),
+                id => Err(Failure::new(
+                    Exit::Failed,
+                    format!("the hash chain of the IO token audit records breaks at token {id}"),
+                )),
             }
         }
     }
@@ -140,7 +147,8 @@ async fn rows(
     Ok(reply.tokens.iter().map(|row| record(row, &sdcs, reply.log_time_ms)).collect())
 }
 
-/// One row per client and address. The row that aggregates the remaining senders has neither.
+/// The output row for the IO tokens rejected from one client and address. The row that sums up all remaining senders
+/// has neither.
 fn refused_record(row: &BadTokensRow, sdcs: &Names, sds: &Names, now_log_ms: u64) -> Record {
     let BadTokens { sdc_id, address, forged, expired, revoked, replayed, foreign, unknown_key } =
         row.refused.clone().unwrap_or_default();
@@ -182,7 +190,8 @@ async fn volume_id(session: &Session, fresh: Freshness, name: &str) -> Result<u6
     Ok(expect_one(reply.volumes, "volume", name)?.id)
 }
 
-/// Log time is not wall-clock time, so tables show the remaining lifetime; data formats add the raw log times.
+/// The output row of an IO token. Its times are on the Raft log's clock, not the wall clock, so tables show the
+/// remaining lifetime; JSON, YAML and CSV add the raw times.
 fn record(row: &TokenRow, sdcs: &Names, now_log_ms: u64) -> Record {
     let usage = row.r#use.unwrap_or_default();
     Record::new(row.token_id)
@@ -200,7 +209,7 @@ fn record(row: &TokenRow, sdcs: &Names, now_log_ms: u64) -> Record {
         .wide("written_bytes", "WRITTEN", Value::Bytes(usage.written_bytes))
         .wide("from_byte", "FROM BYTE", row.from_byte)
         .wide("to_byte", "TO BYTE", row.to_byte)
-        // In per-io mode, the single operation that the token authorizes.
+        // In per-io mode, these fields name the single operation that the IO token authorizes.
         .wide("device_id", "DEVICE ID", row.device_id)
         .wide("operation_id", "OPERATION ID", row.operation_id)
 }

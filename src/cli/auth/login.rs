@@ -75,7 +75,7 @@ pub(crate) async fn logout(args: LogoutArgs, env: &CommandEnv) -> Result<(), Fai
     let user = if args.everywhere { login.user.clone() } else { String::new() };
     let request = LogoutRequest { refresh_token: login.refresh_token, user };
     let reply = mdm_read!(session, "log out", Freshness::Linearizable, UsersClient.logout(request));
-    // Forget the local login even if the request failed.
+    // Delete the saved login even if the logout request failed.
     logins::forget(&members)?;
     let ended = reply?.ended;
     eprintln!("logged out{}", if ended > 1 { format!(" of {ended} sessions") } else { String::new() });

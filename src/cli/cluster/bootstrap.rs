@@ -23,7 +23,7 @@ use crate::{
     units::parse_host,
 };
 
-/// Omits characters that are easily confused. A password of 24 has about 119 bits of entropy.
+/// The characters of generated passwords, without easily confused ones. 24 of them give about 119 bits of entropy.
 const PASSWORD_ALPHABET: &[u8] = b"abcdefghjkmnpqrstuvwxyz23456789";
 const PASSWORD_GROUPS: usize = 6;
 const GROUP_LETTERS: usize = 4;
@@ -40,7 +40,7 @@ pub(in crate::cli) struct NewCluster {
     /// The name of the first administrator.
     #[arg(long, value_name = "NAME", default_value = "admin", requires = "address")]
     user: String,
-    /// For `pflex setup`, which writes the context and starts the MDM itself.
+    /// Set by `pflex setup`, which adds the cluster to the context file and starts the MDM itself.
     #[arg(long, hide = true, requires = "address")]
     for_service: bool,
 }
@@ -76,10 +76,10 @@ async fn begin(env: &CommandEnv, address: &str, dir: &Path, user: String, for_se
     })?;
     certificates.write(&given)?;
 
-    // Written last: the configuration marks the creation as complete.
+    // The MDM's configuration file is written last, because its presence marks the cluster's creation as complete.
     write_config(&path, &file)?;
     eprintln!("the password of {user} is shown only once");
-    // Drop the cached members and logins of an earlier cluster at this address.
+    // Drop the cached MDM addresses and saved logins of an earlier cluster at this address.
     mdm_address_cache::forget_others(file.cluster, std::slice::from_ref(&api));
     logins::forget_stale(std::slice::from_ref(&api));
     if !for_service {
@@ -122,7 +122,7 @@ pub(super) fn single_member_config(cluster: ClusterId, address: &str, dir: &Path
     })
 }
 
-/// Writes the configuration, with the certificates in its data directory.
+/// Writes an MDM's configuration file, which points to the certificates in the MDM's data directory.
 pub(super) fn write_config(path: &Path, file: &MdmConfigFile) -> Result<(), Failure> {
     let mut table = Table::try_from(file).map_err(|error| Failure::new(Exit::Failed, error.to_string()))?;
     set_certificate_dir(&mut table, &Certificates::in_data_dir(&file.data_dir));
@@ -130,7 +130,7 @@ pub(super) fn write_config(path: &Path, file: &MdmConfigFile) -> Result<(), Fail
     durable_file::replace_private(path, text.as_bytes()).map_err(|error| Failure::io(&error, error.io().kind().into()))
 }
 
-/// Makes the new cluster this user's current context.
+/// Saves the new cluster in this user's context file, as the default target of later commands.
 fn save_context(address: &str, api: Endpoint, tls: &Path) -> Result<(), Failure> {
     let before = ContextFile::change(&context::path()?, |file| file.set_secured(address, vec![api], tls.to_owned()))?;
     if let Some(before) = before {

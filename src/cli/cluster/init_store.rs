@@ -1,7 +1,7 @@
 //! `pflex cluster init --config FILE`: creates the empty store of one of a new cluster's initial MDMs.
 //!
-//! Run once on each of them. A lost store must never be recreated under its old id (S18): the MDM could vote twice in
-//! one term.
+//! Run once on each of them. A lost store must never be recreated under its old id: the MDM would forget its Raft vote
+//! and could vote twice in one term (S18).
 
 use std::path::Path;
 
@@ -24,7 +24,7 @@ pub(super) async fn init(env: &CommandEnv, config: &Path) -> Result<(), Failure>
         let why = "a joining MDM creates its store at its first start".to_owned();
         return Err(refuse(why).remedy("start it with `pflex mdm --config FILE`, then `pflex cluster add-node`"));
     }
-    // Two clusters with one id would accept one another's disks.
+    // Reject the example file's all-zero cluster id: two clusters with one id would accept one another's disks.
     if file.file.cluster.0.is_nil() {
         let why = format!("configuration {}: `cluster` is the example's all-zero id", config.display());
         let remedy = format!("set the same new id on all MDMs, such as {}", uuid::Uuid::new_v4());

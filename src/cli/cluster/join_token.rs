@@ -19,10 +19,10 @@ use crate::{
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Document, Record, Value},
-    units::{format_duration, parse_duration},
+    units::{format_duration, format_seconds, parse_duration},
 };
 
-/// Lifetime of the token that `certify` creates and uses immediately.
+/// Lifetime of the join token that `pflex cluster certify` creates and uses immediately.
 const CERTIFY_TOKEN_TTL_MS: u64 = 60_000;
 
 /// The role of a joining process.
@@ -71,7 +71,7 @@ pub(in crate::cli) enum Verb {
         /// The role of the joining process.
         #[arg(long, value_enum)]
         role: RoleArg,
-        /// How long the token is valid, like 30m or 2d.
+        /// How long the join token is valid, like 30m or 2d.
         #[arg(long, value_parser = parse_duration, value_name = "TIME", default_value = "1h")]
         ttl: Duration,
         /// Name of the server, client or console [default: the next free name]. An existing one gets new certificates.
@@ -96,7 +96,7 @@ pub(in crate::cli) enum Verb {
     /// Delete a join token. It can no longer be used, and a console that joined with it loses access.
     #[command(after_help = "Example:\n  pflex cluster join-token delete 17 --yes")]
     Delete {
-        /// The token's id, as shown by `list`.
+        /// The join token's id, as shown by `list`.
         id: u64,
         #[command(flatten)]
         confirm: ConfirmArgs,
@@ -124,7 +124,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             };
             let reply = mdm_write!(session, "create a join token", JoiningClient.create_token(request))?;
             let invitation = format!("{}@{}", reply.token, reply.mdm.join(","));
-            // `-o name` prints exactly the value for `--join`.
+            // `-o name` prints exactly the value that the joining daemon passes to `--join`.
             let row = Record::new(&invitation).column("id", "ID", reply.id).column("join", "JOIN", &invitation);
             env.print(&Document::One(row))
         }
@@ -176,15 +176,6 @@ pub(super) async fn certify(role: RoleArg, name: &str, dir: &Path, env: &Command
     certificates.write(&reply.certificates.unwrap_or_default())?;
     eprintln!("wrote the certificates of {} to {}", reply.name, dir.display());
     Ok(())
-}
-
-/// Formats a join token's remaining lifetime for its JSON `state`. Scripts parse it, so seconds are the largest unit.
-fn format_seconds(ms: u64) -> String {
-    match ms {
-        0..1_000 => format!("{ms} ms"),
-        _ if ms.is_multiple_of(1_000) => format!("{} s", ms / 1_000),
-        _ => format!("{}.{} s", ms / 1_000, ms % 1_000 / 100),
-    }
 }
 
 fn record(token: &JoinTokenRow) -> Record {

@@ -17,7 +17,7 @@ use crate::{
     error::{Exit, Failure},
 };
 
-/// Timeout for asking one MDM whether it knows a leader.
+/// Timeout for asking one MDM whether it knows a Raft leader.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An MDM's configuration, as written and as resolved, and the addresses of the MDMs that it lists.
@@ -36,7 +36,7 @@ impl MdmFile {
         Self::new(path, file, tls)
     }
 
-    /// A configuration that is yet to be written to `path`, with its certificates in its data directory.
+    /// Wraps an MDM configuration that is yet to be written to `path`. Its certificates are in its data directory.
     pub(super) fn from_unsaved(path: &Path, file: MdmConfigFile) -> Result<Self, Failure> {
         let tls = Certificates::in_data_dir(&file.data_dir).dir().to_owned();
         Self::new(path, file, Some(tls))
@@ -53,7 +53,7 @@ impl MdmFile {
         Ok(Self { resolved: MdmConfig::try_from(file.clone()).map_err(refuse)?, file, tls, peers })
     }
 
-    /// Returns a listed MDM that knows a leader, which proves that the cluster is running.
+    /// Returns an MDM from the configuration that knows a Raft leader, which proves that the cluster is running.
     pub(super) async fn find_member_with_leader(&self) -> Option<&Endpoint> {
         let tls = TlsContext::plaintext();
         // Best effort: the certificates may be lost, and then MDMs that require TLS do not answer.

@@ -81,17 +81,18 @@ impl MembershipChange {
     }
 }
 
-/// Removes a member after confirmation: its id belongs to its store and can never be reused.
+/// Removes an MDM from the Raft group. Asks for confirmation, because its id can never be reused.
 pub(super) async fn remove(env: &CommandEnv, remove: RemoveNodeRequest, args: ConfirmArgs) -> Result<(), Failure> {
     let change = MembershipChange::Remove(remove);
-    // The MDM treats an unknown member as removed, to keep retries idempotent. From a user, it is a mistake.
+    // The leader reports success for removing an unknown MDM, to keep retries idempotent. Check first, so that a
+    // mistyped id is an error.
     let status = fetch_status(&env.session()?, Freshness::Linearizable).await?;
     if !status.members.iter().any(|member| member.id == remove.id) {
-        return Err(Failure::new(Exit::NotFound, format!("{}: it is not a member", change.description()))
-            .remedy("list the members with `pflex cluster status`"));
+        return Err(Failure::new(Exit::NotFound, format!("{}: no such MDM is in the cluster", change.description()))
+            .remedy("list the MDMs with `pflex cluster status`"));
     }
     let (name, left) = (format!("mdm{}", remove.id), status.members.len() - 1);
-    let action = format!("permanently remove {name} and leave {left} members");
+    let action = format!("permanently remove {name} and leave {left} MDMs");
     if args.dry_run {
         change.check(&env.session()?).await?;
     }
@@ -101,7 +102,7 @@ pub(super) async fn remove(env: &CommandEnv, remove: RemoveNodeRequest, args: Co
     run(env, change, false).await
 }
 
-/// Runs the change to completion; with `dry_run`, only checks and describes it.
+/// Runs the MDM membership change to completion; with `dry_run`, only checks and describes it.
 pub(super) async fn run(env: &CommandEnv, change: MembershipChange, dry_run: bool) -> Result<(), Failure> {
     let session = env.session()?;
     if dry_run {

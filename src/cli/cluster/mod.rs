@@ -131,7 +131,7 @@ pub(super) enum Verb {
         /// The MDM's id.
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         id: u64,
-        /// Remove it even if no majority of the remaining MDMs is reachable. The cluster then has no quorum.
+        /// Remove the MDM even if no majority of the remaining MDMs is reachable. The cluster then has no quorum.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -261,7 +261,7 @@ pub(super) enum Verb {
 }
 
 pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
-    // These verbs run without a session or open their own: there may be no cluster yet.
+    // These subcommands need no MDM connection or open their own, because there may be no cluster yet.
     let verb = match verb {
         Verb::Init { config, new } => {
             return match (config, new.create(env).await) {
@@ -297,7 +297,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Status { view } => {
             view.repeat(async || {
                 let status = fetch_status(&session, view.freshness()).await?;
-                // Scripts read this output, so the default format is JSON.
+                // Scripts read the output of `cluster status`, so its default format is JSON.
                 match env.format(Format::Json) {
                     Format::Table | Format::Wide => {
                         output::print(&Document::One(summary(&status)), Format::Table)?;
@@ -321,7 +321,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let session = env.session()?;
             let reply = mdm_read!(
                 session.with_timeout(session.timeout().max(LONG_TIMEOUT)),
-                "build a snapshot",
+                "take a Raft snapshot",
                 Freshness::Linearizable,
                 ClusterClient.snapshot(SnapshotRequest {})
             )?;
@@ -343,12 +343,12 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::UpgradeCheck(args) => upgrade_check::run(args, env).await,
         Verb::Secure { undo, dry_run } => secure::secure(env, undo, dry_run).await,
         Verb::RotateSecret => {
-            let what = "rotate the secret";
+            let what = "rotate the secret that signs IO tokens";
             let reply = mdm_write!(session, what, ClusterClient.rotate_secret(RotateSecretRequest { request: None }))?;
             env.print(&Document::One(Record::new(reply.key_id).column("key_id", "KEY", reply.key_id)))
         }
         Verb::TransferLeader { to } => {
-            let what = "transfer the leadership";
+            let what = "transfer the MDM leadership";
             let request = TransferLeaderRequest { to: to.unwrap_or(0) };
             let reply = mdm_read!(session, what, Freshness::Linearizable, ClusterClient.transfer_leader(request))?;
             let record = Record::new(reply.leader).column("leader", "LEADER", reply.leader);
@@ -369,7 +369,7 @@ pub(super) async fn fetch_status(session: &Session, fresh: Freshness) -> Result<
     Ok(status)
 }
 
-/// The leader's id; the API uses 0 for no leader.
+/// The MDM leader's id; the API uses 0 for no leader.
 fn leader(status: &ClusterStatus) -> Option<u64> {
     Some(status.leader).filter(|leader| *leader != 0)
 }
@@ -390,14 +390,14 @@ fn summary(status: &ClusterStatus) -> Record {
         .hidden("awaited_sds", Value::List(status.awaited_sds.iter().map(|name| Value::from(name.as_str())).collect()))
 }
 
-/// The keys that CLI scripts depend on.
+/// The output of `cluster status`. Scripts depend on its keys.
 pub(super) fn record(status: &ClusterStatus) -> Record {
     summary(status)
         .hidden("members", Value::List(status.members.iter().map(|row| member_record(row).value()).collect()))
         .hidden("keys", Value::List(status.keys.iter().map(|row| key_record(row).value()).collect()))
 }
 
-/// A generation of the secret that signs tokens.
+/// The output row for one version of the secret that signs IO tokens.
 fn key_record(row: &SecretKeyState) -> Record {
     Record::new(row.key_id)
         .column("key_id", "KEY", row.key_id)

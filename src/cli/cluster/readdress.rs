@@ -16,7 +16,7 @@ use crate::{
     output::{Document, Record},
 };
 
-/// `ID=API` or `ID=API,RAFT`.
+/// An MDM's id and new addresses, given as `ID=API` or `ID=API,RAFT`.
 #[derive(Clone, Debug)]
 pub(in crate::cli) struct MemberAddressArg(NewAddress);
 
@@ -33,7 +33,7 @@ impl FromStr for MemberAddressArg {
     }
 }
 
-/// Changes the addresses in the store of the MDM configured in `config`.
+/// Changes the MDMs' addresses in the store of the MDM configured in `config`.
 pub(super) fn readdress(
     env: &CommandEnv,
     config: &Path,
@@ -52,7 +52,7 @@ pub(super) fn readdress(
         Failure::new(exit, format!("change addresses in the store of {}: {error}", config.display())).cause(error)
     })?;
     match (dry_run, members.iter().any(|member| member.before != member.after)) {
-        (_, false) => eprintln!("all members already have these addresses"),
+        (_, false) => eprintln!("all MDMs already have these addresses"),
         (true, true) => eprintln!("nothing was changed"),
         (false, true) => eprintln!("next: run this command on every other MDM host, then start the MDMs"),
     }

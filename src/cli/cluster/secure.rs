@@ -24,7 +24,7 @@ const FIRST_USER: &str = "admin";
 pub(super) async fn secure(env: &CommandEnv, undo: bool, dry_run: bool) -> Result<(), Failure> {
     let session = env.session()?;
     let Some(mut migration) = TlsMigration::fetch(&session).await? else {
-        // The MDMs are too old to support the TLS migration.
+        // The MDMs are too old to support the TLS migration, so only authentication is switched on or off.
         return set_access(&session, undo, dry_run).await;
     };
     if undo {
@@ -56,16 +56,16 @@ pub(super) async fn secure(env: &CommandEnv, undo: bool, dry_run: bool) -> Resul
         return Ok(());
     }
     migration.enable_tls(env).await?;
-    // Only after the migration: before it, the password would cross the network in plain text.
+    // Create the administrator only after the TLS migration, or its password would cross the network in plain text.
     if needs_first_admin {
         create_first_admin(env, &session).await?;
     }
-    // A new session picks up the new login.
+    // Open a new MDM connection, which uses the administrator's login if one was just saved.
     set_access(&env.session()?, undo, dry_run).await
 }
 
 async fn set_access(session: &Session, undo: bool, dry_run: bool) -> Result<(), Failure> {
-    let what = if undo { "open the cluster" } else { SECURE };
+    let what = if undo { "stop requiring authentication" } else { SECURE };
     let request = SetAccessRequest { request: None, open: undo, dry_run };
     let reply = mdm_write!(session, what, UsersClient.set_access(request))?;
     for component in &reply.shut_out {
@@ -76,7 +76,7 @@ async fn set_access(session: &Session, undo: bool, dry_run: bool) -> Result<(), 
         confirm::dry_run(session, async |session| mdm_write!(session, what, UsersClient.set_access(request))).await?;
     }
     let now = match (undo, reply.was_open == undo) {
-        (true, true) => "the cluster is already open",
+        (true, true) => "the cluster already accepts unauthenticated requests",
         (false, true) => "the cluster already requires authentication",
         (true, false) if dry_run => "anyone who can reach the cluster would have administrator rights",
         (false, false) if dry_run => "the cluster would require authentication",

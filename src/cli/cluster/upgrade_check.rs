@@ -19,7 +19,7 @@ use crate::{
 };
 
 const THIS_RELEASE: &str = env!("CARGO_PKG_VERSION");
-/// An MDM more than this many log entries behind is still catching up; a busy one always lags by a few.
+/// An MDM more than this many Raft log entries behind is still catching up; a busy one always lags by a few.
 const MAX_LAG: u64 = 1_024;
 /// A message names at most this many objects and counts the rest.
 const MAX_NAMES: usize = 12;
@@ -61,7 +61,7 @@ struct Finding {
 
 pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     let (session, fresh, started) = (env.session()?, Freshness::Linearizable, Instant::now());
-    // A cluster with one MDM has no leader while that one restarts.
+    // With `--wait`, keep retrying: a cluster with one MDM has no leader while that MDM restarts.
     let session = if args.wait { session.with_timeout(env.options.timeout.unwrap_or(LONG_TIMEOUT)) } else { session };
     let to = args.to.unwrap_or_else(this_release);
     loop {
@@ -136,19 +136,22 @@ fn check_quorum(status: &ClusterStatus) -> (CheckOutcome, String) {
             return (CheckOutcome::Wait, format!("mdm{} cannot be reached; start it or replace it", member.id));
         }
         if member.role == "learner" || member.lag > MAX_LAG {
-            return (CheckOutcome::Wait, format!("mdm{} is catching up, {} entries behind", member.id, member.lag));
+            return (
+                CheckOutcome::Wait,
+                format!("mdm{} is catching up, {} Raft log entries behind", member.id, member.lag),
+            );
         }
     }
     match status.members.len() {
         _ if status.recovering => {
             (CheckOutcome::Wait, "a restore is unfinished; see `pflex cluster end-recovery`".into())
         }
-        ..3 => (CheckOutcome::Note, "with fewer than three MDMs, changes wait while one restarts".into()),
+        ..3 => (CheckOutcome::Note, "with fewer than three MDMs, metadata changes wait while one MDM restarts".into()),
         count => (CheckOutcome::Ok, format!("all {count} MDMs are up to date")),
     }
 }
 
-/// A stopped client endangers no data, so it is only a note.
+/// Checks that servers and clients are running. A stopped client endangers no data and does not block the upgrade.
 fn check_processes(status: &ClusterStatus) -> (CheckOutcome, String) {
     for (kind, verdict) in [(ComponentKind::Sds, CheckOutcome::Wait), (ComponentKind::Sdc, CheckOutcome::Note)] {
         let started = status.components.iter().filter(|one| one.kind() == kind && one.registrations > 0);
@@ -197,7 +200,7 @@ mod tests {
 
     use super::*;
 
-    /// The checks that are not ok after `change` to a healthy cluster.
+    /// Applies `change` to a healthy cluster's status, and returns the upgrade checks that are then not ok.
     fn findings_after(change: fn(&mut ClusterStatus)) -> Vec<(&'static str, CheckOutcome)> {
         let member = |id| ClusterMember { id, state: "up".into(), ..ClusterMember::default() };
         let component = |kind: ComponentKind| Component {

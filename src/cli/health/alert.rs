@@ -114,16 +114,16 @@ pub(crate) struct Mail {
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 enum Encryption {
-    /// Usually port 587.
+    /// Upgrade the SMTP connection with STARTTLS; usually port 587.
     Starttls,
-    /// Usually port 465.
+    /// Connect to the SMTP server with TLS; usually port 465.
     Tls,
-    /// For a server on the console's own host.
+    /// No encryption; for an SMTP server on the console's own host.
     None,
 }
 
 impl Encryption {
-    /// The value in the console's API.
+    /// The name of this SMTP encryption mode in the web console's API.
     const fn api_name(self) -> &'static str {
         match self {
             Self::Starttls => "starttls",
@@ -134,7 +134,7 @@ impl Encryption {
 }
 
 impl Mail {
-    /// Builds the request body for the console's API, prompting for the password if a user is given.
+    /// Builds the SMTP settings request for the web console's API, prompting for the password if a user is given.
     fn to_json(&self) -> Result<Json, Failure> {
         let password = match (&self.user, &self.server) {
             (Some(user), Some(server)) if !user.is_empty() => self.password.ask(&format!("{user} at {server}"))?,
@@ -173,7 +173,7 @@ pub(crate) async fn run(verb: Verb, console: Option<String>, env: &CommandEnv) -
         }
         Verb::Acknowledge { ids } => {
             let known = fetch_alerts(&console).await?;
-            // Check every id first, so that one bad id does not leave the others half acknowledged.
+            // Check every alert id first, so that one bad id does not leave only some of the alerts acknowledged.
             for id in &ids {
                 if !is_open(&&find_alert(&known, *id)?) {
                     return Err(Failure::new(
@@ -219,7 +219,7 @@ pub(crate) async fn run(verb: Verb, console: Option<String>, env: &CommandEnv) -
     }
 }
 
-/// Prints the console's description of what it did.
+/// Prints the sentence in which the web console's reply says what it did.
 fn print_result(answer: &Json) {
     eprintln!("{}", answer["done"].as_str().unwrap_or_default());
 }
@@ -234,7 +234,7 @@ async fn send_test_notifications(console: &Console) -> Result<(), Failure> {
                 print_result(&reply);
             }
             Err(failure) if failure.exit() == Exit::Conflict => {}
-            // Still test the other channel.
+            // Remember the failure, but still test the other notification channel.
             Err(failure) => failed = failed.or(Some(failure)),
         }
     }
@@ -273,7 +273,7 @@ fn records<'a>(alerts: impl Iterator<Item = &'a Json>) -> Vec<Record> {
     alerts.map(record).collect()
 }
 
-/// The keys are those of the console's API.
+/// The output row of an alert, with the same keys as in the web console's API.
 fn record(alert: &Json) -> Record {
     let text = |key: &str| alert[key].as_str().map(ToOwned::to_owned);
     let id = alert["id"].as_u64().unwrap_or_default();

@@ -1,6 +1,5 @@
 //! Output columns shared by all components: last heartbeat, failure counts, host and restarts.
 
-use pflex_common::display::format_ms;
 use pflex_proto::pb::{Component, ComponentKind, RegistrationRow, RegistrationsRequest, vitals_client::VitalsClient};
 
 use crate::{
@@ -43,9 +42,14 @@ fn format_ago(ms: u64) -> String {
     if ms < 1_000 { "now".to_owned() } else { format!("{} ago", age(ms)) }
 }
 
-/// Formats a duration without fractions of a second, which would only flicker under `--watch`.
+/// Formats an age with one coarse unit, so that it does not flicker under `--watch`. JSON output has this text too.
 pub(crate) fn age(ms: u64) -> String {
-    format_ms(if ms < 1_000 { ms } else { ms - ms % 1_000 })
+    match ms / 1_000 {
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds @ 120..7_200 => format!("{} min", seconds / 60),
+        seconds @ 7_200..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} d", seconds / 86_400),
+    }
 }
 
 /// Failure counts for the last minute, hour and day: `1/4/4`.
@@ -59,7 +63,7 @@ pub(crate) fn is_flapping(component: &Component) -> bool {
     component.oscillation.is_some_and(|counts| counts.hour > 2)
 }
 
-/// Adds the fields that every component has to its record.
+/// Adds the output columns that MDMs, servers and clients have in common.
 pub(crate) fn columns(record: Record, component: &Component) -> Record {
     let counts = component.oscillation.unwrap_or_default();
     let host = component.host.clone().unwrap_or_default();
@@ -98,7 +102,7 @@ pub(crate) async fn fetch_registrations(
     Ok(reply.registrations.into_iter().rev().collect())
 }
 
-/// Adds a component's recent starts to its record.
+/// Adds a component's recent process starts to its output row.
 pub(crate) fn with_registrations(record: Record, starts: &[RegistrationRow]) -> Record {
     let value = |start: &RegistrationRow| {
         Value::Object(vec![
@@ -131,7 +135,7 @@ mod tests {
 
     #[test]
     fn ages_and_counters_are_short() {
-        let texts = ["now", "now", "1 s ago", "61 s ago", "2m ago", "3h ago", "9d ago"];
+        let texts = ["now", "now", "1 s ago", "61 s ago", "2 min ago", "3 h ago", "9 d ago"];
         assert_eq!([0, 999, 1_500, 61_000, 120_000, 3 * 3_600_000, 9 * 86_400_000].map(format_ago), texts);
         let oscillation_of = |minute, hour, day| Component {
             oscillation: Some(Oscillation { minute, hour, day }),

@@ -54,7 +54,7 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
                 let request = SamplesRequest { stale: fresh.is_stale(), limit, kind: kind.into(), name: name.clone() };
                 let reply = mdm_read!(session, "show the history of health", fresh, VitalsClient.samples(request))?;
                 if reply.more {
-                    eprintln!("older samples are kept too; --limit shows more of them");
+                    eprintln!("older health samples exist; --limit shows more of them");
                 }
                 let of_one = !name.is_empty();
                 let rows = reply.samples.iter();

@@ -54,8 +54,8 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<Exit, Failure> {
         .repeat(async || {
             let servers = servers(&session, args.view.freshness()).await?;
             let suspects = probe_servers(&servers, session.tls()).await;
-            // Fetched after the probes: a server that answered has registered, so the status covers its current
-            // incarnation.
+            // Fetch the status after probing the servers: one that answered has registered with the MDM, so the status
+            // describes its current process and not one from before a restart.
             let mut status = cluster::fetch_status(&session, args.view.freshness()).await?;
             add_probe_failures(&mut status, suspects);
             healthy.set(is_healthy(&status));
@@ -83,7 +83,7 @@ pub(crate) fn is_healthy(status: &ClusterStatus) -> bool {
     status.health == "ok"
 }
 
-/// Lists the servers. Their `alive` flag reflects a failure within 3 s; the component status takes 10 s or more.
+/// Lists the storage servers. Their `alive` flag shows a failure within 3 s; their health status takes 10 s or more.
 async fn servers(session: &Session, fresh: Freshness) -> Result<Vec<Sds>, Failure> {
     let reply = mdm_read!(session, "list servers", fresh, AdminClient.list_sds(name_lookup::list_all(fresh)))?;
     Ok(reply.sds.into_iter().filter_map(|row| row.sds).collect())
@@ -103,7 +103,7 @@ async fn probe_servers(servers: &[Sds], tls: &TlsContext) -> Vec<Reason> {
                 ProbeResult::Unresponsive => {
                     format!("not responding at its management port {endpoint}; it may be starting")
                 }
-                // If this host has no route to the server, defer to the MDM.
+                // If this host has no route to the server, the probe proves nothing, so trust the MDM's view.
                 ProbeResult::Serving(_) | ProbeResult::Unreachable => return None,
             };
             Some(Reason { object, severity: "warning".to_owned(), why })
@@ -116,7 +116,7 @@ async fn probe_servers(servers: &[Sds], tls: &TlsContext) -> Vec<Reason> {
     suspects
 }
 
-/// Adds failed probes to the health reasons, except for servers that the MDM already reports.
+/// Adds the servers that failed a direct probe to the health warnings, unless the MDM already reports them.
 fn add_probe_failures(status: &mut ClusterStatus, suspects: Vec<Reason>) {
     for suspect in suspects {
         if !status.reasons.iter().any(|reason| reason.object == suspect.object) {
@@ -245,7 +245,7 @@ fn server_names<'a>(servers: impl Iterator<Item = &'a Sds>) -> Vec<&'a str> {
     servers.map(|server| server.name.as_str()).collect()
 }
 
-/// Whether a health reason names this server.
+/// Whether one of the cluster's health warnings names this server.
 fn has_health_reason(status: &ClusterStatus, server: &Sds) -> bool {
     status.reasons.iter().any(|reason| reason.object.strip_prefix("sds ") == Some(&server.name))
 }

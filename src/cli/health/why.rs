@@ -54,7 +54,7 @@ fn render_explanation(explanation: &Explanation) -> String {
     text
 }
 
-/// The revision, time and author of a cause, as far as they are known.
+/// Formats the metadata revision, time and author of the change that caused a state, as far as they are known.
 fn origin(cause: &Cause) -> String {
     match (cause.revision, cause.at_ms) {
         (0, _) => String::new(),

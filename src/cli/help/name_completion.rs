@@ -14,7 +14,7 @@ use crate::{
     trace::Trace,
 };
 
-/// Overall timeout: enough for a healthy cluster, short enough for interactive use.
+/// Timeout for fetching names for shell completion: enough for a healthy cluster, short enough for typing.
 const TIMEOUT: Duration = Duration::from_millis(500);
 const STALE: Freshness = Freshness::Stale;
 

@@ -10,7 +10,7 @@ use crate::error::{Exit, one_line};
 pub(crate) fn report(error: &clap::Error) -> ExitCode {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
-            // A closed pipe is not an error.
+            // Ignore a failure to print the help text, such as a closed pipe.
             drop(error.print());
             ExitCode::SUCCESS
         }

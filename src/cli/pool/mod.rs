@@ -40,9 +40,9 @@ pub(super) struct Args {
 /// When a write is acknowledged.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Policy {
-    /// When every in-sync replica has it on disk.
+    /// Acknowledge a write when every in-sync replica has it on disk.
     Sync,
-    /// When every in-sync replica has it in memory; a flush makes it durable.
+    /// Acknowledge a write when every in-sync replica has it in memory; a flush makes it durable.
     Writeback,
 }
 

@@ -1,4 +1,5 @@
-//! `pflex pg`: lists placement groups (PGs) and force-promotes an out-of-sync replica (rule S12).
+//! `pflex pg`: lists placement groups (PGs), and force-promotes an out-of-sync replica when the in-sync ones are gone.
+//! That loses writes, so only an operator may do it (S12).
 
 use std::{collections::BTreeMap, time::Instant};
 
@@ -24,7 +25,8 @@ use crate::{
     units::format_duration,
 };
 
-/// Default timeout of a forced promotion: old tokens expire after 70 s, and a new leader restarts that wait.
+/// Default timeout of a forced replica promotion. It waits 70 s for old IO tokens to expire, and a new MDM leader
+/// restarts that wait.
 const PROMOTE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(300);
 const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
 
@@ -115,7 +117,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let (pool, found) = table.find(&pg)?;
             let request = UnfreezePgRequest { request: None, pool: pool.name.clone(), index: index(found) };
             mdm_write!(session, &format!("unfreeze pg {pg}"), RecoveryClient.unfreeze_pg(request))?;
-            eprintln!("pg {pg} is no longer frozen; volumes of pool {} get tokens again", pool.name);
+            eprintln!("pg {pg} is no longer frozen; volumes of pool {} get IO tokens again", pool.name);
             Ok(())
         }
     }
@@ -146,7 +148,7 @@ async fn force_promote(
     let freeze = async |session: &Session| mdm_write!(session, &what, RecoveryClient.freeze_pg(request));
     let Some(frozen) = run_confirmed(session, confirm, &action, &id, freeze).await? else { return Ok(()) };
     eprintln!(
-        "pg {id} is frozen; {} volumes of pool {pool} get no new tokens until the promotion ends",
+        "pg {id} is frozen; {} volumes of pool {pool} get no new IO tokens until the promotion ends",
         frozen.volumes.len()
     );
     let (started, wait) = (Instant::now(), env.options.timeout.unwrap_or(PROMOTE_TIMEOUT));
@@ -165,12 +167,12 @@ async fn force_promote(
         let left = std::time::Duration::from_millis(reply.wait_ms);
         if started.elapsed() >= wait {
             let why =
-                format!("{what}: timed out; the PG is frozen, and older tokens expire in {}", format_duration(left));
+                format!("{what}: timed out; the PG is frozen, and older IO tokens expire in {}", format_duration(left));
             return Err(Failure::new(Exit::TimedOut, why)
                 .remedy("run the command again to resume, or cancel with `pflex pg unfreeze`"));
         }
         if started.elapsed() < POLL_INTERVAL {
-            eprintln!("waiting {} for older tokens to expire", format_duration(left));
+            eprintln!("waiting {} for older IO tokens to expire", format_duration(left));
         }
         tokio::time::sleep(left.min(POLL_INTERVAL)).await;
     }
@@ -271,7 +273,8 @@ impl PgTable {
     }
 }
 
-/// Replicas outside the in-sync set that still have every write, because the primary has not activated yet (S11).
+/// Replicas that have left the in-sync set but still have every write, because the PG's primary has not started serving
+/// without them yet (S11).
 fn fallback_replicas(pg: &Pg) -> impl Iterator<Item = u32> + '_ {
     let in_sync = |device: &u32| pg.in_sync.iter().any(|member| member.device_id == *device);
     pg.fallback_device_ids.iter().copied().filter(move |device| !in_sync(device))

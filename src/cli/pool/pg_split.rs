@@ -14,9 +14,10 @@ use crate::{
     units::format_duration,
 };
 
-/// The MDM's limit. Checked here too, because the MDM would reject a larger target only after the splits up to it.
+/// The MDM's limit on PGs per pool. Checked here too, because the MDM would reject a larger target only after all the
+/// splits up to the limit.
 const MAX_PG_COUNT: u32 = 4_096;
-/// Default timeout for the servers to apply one split; they normally need seconds.
+/// Default timeout for the servers to apply one PG split; they normally need seconds.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -68,7 +69,8 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, target:
     }
 }
 
-/// The PG count to request next. An unreachable target is passed on, so that the MDM's error names the valid ones.
+/// The PG count to request next. A target that doubling cannot reach is sent unchanged, so that the MDM's error names
+/// the valid counts.
 fn next_pg_count(current: u32, target: u32) -> u32 {
     if target > current { current.saturating_mul(2) } else { target }
 }

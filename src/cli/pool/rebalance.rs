@@ -16,7 +16,7 @@ use crate::{
     units::{format_duration, format_size},
 };
 
-/// Default timeout of `--wait`: a large pool takes hours.
+/// Default timeout of `--wait`: rebalancing a large pool takes hours.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -38,7 +38,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, pool: &str, args: &
     let request = RebalanceRequest { request: None, pool: pool.to_owned(), cancel: args.cancel };
     let start = async |session: &Session| mdm_write!(session, &what, TopologyClient.rebalance(request));
     if args.dry_run {
-        // Print the plan first: the monitor role may see it, but fails the check that follows.
+        // Print the rebalance plan first: a read-only user may see it, but fails the permission check that follows.
         dry_run(env, session, &what, pool).await?;
         return confirm::dry_run(session, start).await;
     }
@@ -100,7 +100,7 @@ fn pg(step: &pflex_proto::pb::CopyMove) -> String {
     format!("{}.{}", pg.pool_id, pg.index)
 }
 
-/// Summarizes a plan: how much data moves, and the imbalance before and after.
+/// Summarizes a rebalance plan: how much data moves, and the imbalance before and after.
 fn summary(plan: &PlanRebalanceReply, devices: &Names) -> Vec<String> {
     let percent = |permille: u32| format!("{}.{} %", permille / 10, permille % 10);
     let amount = match plan.bytes_per_copy {

@@ -74,7 +74,7 @@ pub(crate) enum Verb {
                       pflex rebuild policy limit --rate 100MiB --concurrency 4 --pool default"
     )]
     Policy {
-        /// When the limits apply.
+        /// When the rebuild limits apply.
         mode: Option<Mode>,
         /// Bytes per second, like 100MB/s; 0 is no limit.
         #[arg(long, value_parser = parse_rate)]
@@ -100,14 +100,14 @@ pub(crate) enum Verb {
     },
 }
 
-/// When a policy's limits apply.
+/// When the rate limits of rebuilds apply.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// Never, except that a device with client IO copies at most four chunks at a time.
+    /// Do not limit rebuilds, except that a device with client IO copies at most four chunks at a time.
     Unlimited,
-    /// Always.
+    /// Always limit rebuilds.
     Limit,
-    /// While clients have IO on the device.
+    /// Limit rebuilds while clients have IO on the device.
     FavorAppIo,
 }
 

@@ -15,7 +15,7 @@ use crate::{
     units::format_duration,
 };
 
-/// Default timeout of `--wait`. It suits small pools; a large one takes days at the default rate.
+/// Default timeout of `--wait`. It suits small pools; scrubbing a large one takes days at the default rate.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(3600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

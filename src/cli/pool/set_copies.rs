@@ -26,7 +26,7 @@ pub(crate) struct Args {
     confirm: ConfirmArgs,
 }
 
-/// Reducing the count needs confirmation, like a deletion.
+/// Changes a pool's number of copies. Reducing it needs confirmation, like a deletion.
 pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, args: Args) -> Result<(), Failure> {
     let (Args { copies, wait, confirm }, started) = (args, Instant::now());
     let what = format!("set the copies of pool {name}");
@@ -45,7 +45,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, args: A
         if env.options.timeout.is_some_and(|limit| started.elapsed() >= limit) {
             return Err(Failure::new(
                 Exit::TimedOut,
-                format!("{what}: the count is changed, but not all replicas are in sync yet"),
+                format!("{what}: the number of copies is changed, but not all replicas are in sync yet"),
             )
             .remedy("follow the progress with `pflex rebuild list`"));
         }

@@ -9,7 +9,7 @@ use crate::{
     mdm_client::{Freshness, Session, mdm_read},
 };
 
-/// Names of one kind of object.
+/// Maps the ids of one kind of object, such as pools or servers, to their names.
 #[derive(Default, Debug)]
 pub(crate) struct Names(HashMap<u32, String>);
 
@@ -44,7 +44,7 @@ impl Names {
         Ok(Self(reply.sds.into_iter().filter_map(|row| row.sds).map(|sds| (sds.id, sds.name)).collect()))
     }
 
-    /// Names each device `SERVER/ID`.
+    /// Fetches the devices, and names each `SERVER/ID`.
     pub(crate) async fn devices(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
         let reply = mdm_read!(session, "list servers", freshness, AdminClient.list_sds(list_all(freshness)))?;
         let mut names = HashMap::new();
@@ -71,7 +71,7 @@ pub(crate) fn freshness(request: &ListRequest) -> Freshness {
     if request.stale { Freshness::Stale } else { Freshness::Linearizable }
 }
 
-/// The single row of a reply to a request by name. An empty reply is reported as "not found".
+/// Returns the single row that the MDM listed for an object's name, or a "not found" error if there is none.
 pub(crate) fn expect_one<T>(rows: Vec<T>, kind: &str, name: &str) -> Result<T, Failure> {
     rows.into_iter().next().ok_or_else(|| {
         Failure::new(crate::error::Exit::NotFound, format!("{kind} {name} does not exist"))

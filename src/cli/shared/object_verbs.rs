@@ -15,20 +15,20 @@ use crate::{
     output::{Document, Record},
 };
 
-/// A kind of object.
+/// A kind of cluster object, such as pool or server, that has the generic list, show, rename and delete commands.
 pub(crate) trait ObjectKind {
-    /// The kind's name in messages.
+    /// What messages call this kind of object.
     const NOUN: &'static str;
     /// The plural of `NOUN`.
     const PLURAL: &'static str;
-    /// The noun on the command line.
+    /// The subcommand for this kind of object, like `fault-set`.
     const COMMAND: &'static str;
     /// The verb that removes an object, and its past participle.
     const REMOVE: (&'static str, &'static str) = ("delete", "deleted");
-    /// Appended to the confirmation to say what else is removed.
+    /// Appended to the confirmation prompt to say what is removed together with the object.
     const REMOVED_WITH: &'static str = "";
 
-    /// Fetches the requested rows as records. `what` names the operation in errors.
+    /// Fetches the requested objects as output rows. `what` names the operation in errors.
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure>;
 
     /// Adds the fields that `show` prints but `list` does not.
@@ -103,7 +103,7 @@ async fn fetch_document<K: ObjectKind>(
     let what = format!("show {} {name}", K::NOUN);
     let records = K::records(session, &what, list_named(freshness, name)).await?;
     let record = expect_one(records, K::COMMAND, name)?;
-    // `name` may have been an id; use the resolved name.
+    // The user may have given an id as `name`; use the object's real name.
     let name = record.name.clone();
     Ok(Document::One(K::add_details(session, &name, freshness, record).await?))
 }

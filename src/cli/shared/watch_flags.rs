@@ -27,7 +27,7 @@ impl ViewArgs {
         if self.stale { Freshness::Stale } else { Freshness::Linearizable }
     }
 
-    /// Prints the fetched document once, or repeatedly with `--watch`.
+    /// Fetches and prints a command's output once, or repeatedly with `--watch`.
     pub(crate) async fn show(
         &self,
         env: &CommandEnv,

@@ -32,7 +32,8 @@ use crate::{
     units::parse_duration,
 };
 
-/// Longer than the MDM's timeout for a snapshot barrier, so that the command receives the reason for a failure.
+/// Longer than the MDM waits for the servers to confirm a new snapshot (the snapshot barrier), so that the command
+/// receives the reason for a failure.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(50);
 const FRESH: Freshness = Freshness::Linearizable;
 
@@ -170,7 +171,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     }
 }
 
-/// A session whose default timeout is long enough for a snapshot barrier.
+/// An MDM client whose default timeout is long enough for all servers to confirm a new snapshot.
 pub(super) fn with_barrier_timeout(env: &CommandEnv, session: &Session) -> Session {
     session.with_timeout(env.options.timeout.unwrap_or(BARRIER_TIMEOUT))
 }
@@ -214,7 +215,7 @@ pub(super) async fn find(session: &Session, fresh: Freshness, name: &str) -> Res
         AdminClient.list_volumes(list_named(fresh, name))
     ) {
         Err(failure) if failure.exit() != Exit::NotFound => return Err(failure),
-        // An empty name lists all volumes, which is not a match.
+        // For an empty name the MDM lists all volumes, which must not count as finding the snapshot.
         Ok(reply) if !name.is_empty() => reply.volumes,
         Ok(_) | Err(_) => Vec::new(),
     };
@@ -239,7 +240,7 @@ async fn delete(
     }
     let Some(first) = names.first() else {
         return Err(Failure::new(Exit::NotFound, "the snapshot group has no snapshots")
-            .remedy("`pflex snapshot list` shows the groups"));
+            .remedy("`pflex snapshot list` shows the snapshot groups"));
     };
     let object = format!("snapshot{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "));
     let request = DeleteSnapshotsRequest { request: None, snapshots: names.clone(), group_id: 0 };

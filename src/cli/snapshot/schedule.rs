@@ -69,7 +69,7 @@ pub(crate) enum Verb {
         every: Option<u32>,
         #[command(flatten)]
         calendar: CalendarArgs,
-        /// Remove its time of day, weekdays and time zone.
+        /// Remove the schedule's time of day, weekdays and time zone.
         #[arg(long, conflicts_with_all = ["at", "on", "timezone"])]
         any_time: bool,
         /// Snapshots to keep per retention level.
@@ -130,7 +130,8 @@ pub(crate) struct CalendarArgs {
 }
 
 impl CalendarArgs {
-    /// Overlays the given options on `old` and normalizes the result as the MDM does. `None` if no option was given.
+    /// Applies the given `--at`, `--on` and `--timezone` to a schedule's `old` calendar, and normalizes the result as
+    /// the MDM does. `None` if none was given.
     fn merge_into(self, old: Option<Calendar>) -> Result<Option<Calendar>, Failure> {
         let (Self { at, on, timezone }, old) = (self, old.unwrap_or_default());
         if at.is_none() && on.is_none() && timezone.is_none() {
@@ -191,7 +192,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     object_verbs::print::<Schedules>(env, &session, &changed).await
 }
 
-/// Returns whether the schedule was changed. Only a change that deletes snapshots must be confirmed.
+/// Changes a snapshot schedule and returns whether it did. Only a change that deletes snapshots must be confirmed.
 async fn set(
     session: &Session,
     now: &Schedule,
@@ -209,7 +210,8 @@ async fn set(
             if let more @ 1.. = count.saturating_sub(deleted_snapshots.len() as u64) {
                 eprintln!("  and {more} more");
             }
-            // For compatibility, scripts may lower the retention without `--yes`; they only get the list.
+            // For compatibility, scripts may lower the retention without `--yes`; the affected snapshots are only
+            // listed.
             args.yes |= !(io::stdin().is_terminal() && io::stderr().is_terminal());
             format!("{what} and delete {count} of its snapshots")
         }
@@ -227,8 +229,8 @@ async fn set(
     Ok(run_confirmed(session, args, &action, &now.name, set).await?.is_some())
 }
 
-/// Returns `None` from an MDM of release 0.3.0. Such a leader would silently drop a calendar, so a request with one is
-/// refused here.
+/// Asks the MDM which snapshots a schedule change would delete; `None` from release 0.3.0. That release would silently
+/// drop a time of day or weekdays, so such a change is refused here.
 async fn preview(
     session: &Session,
     what: &str,

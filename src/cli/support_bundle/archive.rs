@@ -13,13 +13,13 @@ use tempfile::NamedTempFile;
 use super::redact;
 use crate::error::{Exit, Failure};
 
-/// The content of one file, or the reason why it could not be collected.
+/// The content of one file of a support bundle, or the reason why it could not be collected.
 pub(super) type Part = Result<Vec<u8>, String>;
 
 pub(super) struct Archive {
     path: PathBuf,
     tar: tar::Builder<GzEncoder<NamedTempFile>>,
-    /// The parts that could not be collected, as (name, reason).
+    /// The files that could not be collected for the support bundle, as (name, reason).
     missing: Vec<(String, String)>,
 }
 
@@ -35,7 +35,7 @@ impl Archive {
         Ok(Self { path: path.to_owned(), tar, missing: Vec::new() })
     }
 
-    /// Adds a redacted part, or records it as missing. Fails only if the archive cannot be written.
+    /// Adds a file with its secrets redacted, or lists it as missing. Fails only if the archive cannot be written.
     pub(super) fn add(&mut self, name: &str, part: Part) -> Result<(), Failure> {
         let text = match part {
             Ok(bytes) => redact::text(&String::from_utf8_lossy(&bytes)),

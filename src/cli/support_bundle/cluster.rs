@@ -45,9 +45,10 @@ const CONSOLE_SERIES: [&str; 6] = [
     "latency_p50_us",
     "latency_p99_us",
 ];
-/// The MDMs keep one sample per minute for a day.
+/// The MDMs keep one health sample per minute for a day.
 const MAX_SAMPLES: u64 = 1_440;
-/// Pages are fetched concurrently and with a timeout, so a rack that is down delays the bundle by only seconds.
+/// The processes' health and metrics pages are fetched concurrently and with a timeout, so a rack that is down delays
+/// the support bundle by only seconds.
 const MAX_CONCURRENT_PAGES: usize = 32;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -85,7 +86,7 @@ pub(super) async fn collect(archive: &mut Archive, since: Duration, env: &Comman
     archive.add("metrics/console.json", console.map_err(|failure| failure.to_string()))
 }
 
-/// Fetches the components from the leader, or from any MDM if there is no leader.
+/// Fetches the list of the cluster's processes from the MDM leader, or from any MDM if there is no leader.
 async fn connect(env: &CommandEnv) -> Result<(Session, Freshness, Vec<Component>), Failure> {
     let session = env.session()?;
     let (fresh, status) = match fetch_status(&session, Freshness::Linearizable).await {

@@ -12,7 +12,7 @@ use tokio::process::Command;
 use super::{Archive, Args, CommandEnv, Part, output_of, redact};
 use crate::{daemon::Role, error::Failure, local, text_file, units::format_time};
 
-/// Only the tail of each log is collected: days of normal operation, yet small enough to send.
+/// Only the tail of each daemon's log file is collected: days of normal operation, yet small enough to send.
 const MAX_LOG_BYTES: u64 = 16 << 20;
 const MAX_JOURNAL_LINES: u32 = 100_000;
 
@@ -45,7 +45,7 @@ pub(super) async fn collect(archive: &mut Archive, args: &Args, env: &CommandEnv
 
     for unit in Role::ALL.into_iter().filter(|role| role.system_config().exists()).map(Role::unit) {
         let (since, lines) = (format!("--since=-{}s", args.since.as_secs()), format!("--lines={MAX_JOURNAL_LINES}"));
-        // With --since, only --reverse makes --lines keep the newest.
+        // With --since, journalctl's --lines keeps the newest lines only if --reverse is given too.
         let journal = ["--unit", &unit, &since, &lines, "--reverse", "--output=short-iso"];
         let newest_first = output_of(Command::new("journalctl").args(journal)).await;
         let in_order = |text: Vec<u8>| text.split_inclusive(|byte| *byte == b'\n').rev().collect::<Vec<_>>().concat();
@@ -72,7 +72,7 @@ fn tail(path: &Path) -> io::Result<Vec<u8>> {
     let (mut file, mut bytes) = (File::open(path)?, Vec::new());
     let skipped = file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(MAX_LOG_BYTES)))?;
     file.take(MAX_LOG_BYTES).read_to_end(&mut bytes)?;
-    // Drop a truncated first line: redaction would not recognize half a token.
+    // Drop the log's first line if it was cut: redaction would not recognize half of a secret.
     let partial = bytes.iter().position(|byte| *byte == b'\n').filter(|_| skipped > 0).map_or(0, |end| end + 1);
     Ok(bytes.split_off(partial))
 }

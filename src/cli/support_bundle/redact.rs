@@ -6,7 +6,8 @@
 use toml::{Table, Value};
 
 const REDACTED: &str = "REDACTED";
-/// Tokens, keys and login codes are `pflex_` plus 80 hex digits. Module and metric names share the prefix.
+/// Login tokens, API keys and login codes are `pflex_` plus 80 hex digits. Module and metric names share the prefix and
+/// must not be redacted.
 const TOKEN_PREFIX: &str = "pflex_";
 const MIN_TOKEN_DIGITS: usize = 17;
 const SECRET_WORDS: [&str; 6] = ["pass", "secret", "token", "key", "credential", "auth"];
@@ -19,7 +20,7 @@ pub(super) fn text(text: &str) -> String {
     redact_after(&text, "://", |rest| rest.split(['/', '"', ' ', '\n']).next()?.rfind('@'))
 }
 
-/// Drops comments and redacts the values of keys whose names suggest a secret.
+/// Returns a configuration file without comments, and redacts the values of keys whose names suggest a secret.
 pub(super) fn configuration(mut table: Table) -> String {
     table.iter_mut().for_each(|(key, value)| redact_value(key, value));
     table.to_string()

@@ -93,7 +93,7 @@ pub(crate) enum Verb {
     Reset {
         /// The device id, as shown by `device list`.
         id: u32,
-        /// Keep serving its older files instead of erasing it.
+        /// Keep serving the device's older files instead of erasing it.
         #[arg(long)]
         as_it_is: bool,
         #[command(flatten)]
@@ -137,7 +137,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     }
 }
 
-/// Resets a refused device, after showing what would be lost and asking for confirmation.
+/// Resets a device that its server refuses to use, after showing what would be lost and asking for confirmation.
 async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs) -> Result<(), Failure> {
     let what = format!("reset device {id}");
     let preview = ResetDeviceRequest { request: None, device_id: id, dry_run: true, as_it_is };
@@ -168,7 +168,7 @@ async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs)
     Ok(())
 }
 
-/// Fetches the device's current record.
+/// Fetches the device's current state from the MDM, as an output row.
 async fn find(session: &Session, id: u32) -> Result<Record, Failure> {
     let fresh = Freshness::Linearizable;
     let pools = Names::pools(session, fresh).await?;

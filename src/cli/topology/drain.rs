@@ -41,7 +41,7 @@ impl DrainTarget {
         }
     }
 
-    /// The `sds` and `device_id` fields of a request.
+    /// The values of `sds` and `device_id` in a drain request for this server or device.
     fn request_fields(&self) -> (String, u32) {
         match self {
             Self::Sds(name) => (name.clone(), 0),
@@ -49,7 +49,7 @@ impl DrainTarget {
         }
     }
 
-    /// The command that removes the target once it is empty.
+    /// The command that removes the server or device once it is drained.
     fn remove_command(&self) -> String {
         match self {
             Self::Sds(name) => format!("`pflex sds remove {name}`"),

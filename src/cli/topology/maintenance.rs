@@ -72,7 +72,8 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Resu
                 let request = MaintenanceRequest { request: None, sds: name.clone(), protected: false };
                 match mdm_write!(session, &what, TopologyClient.enter_maintenance(request)) {
                     Ok(_) => break,
-                    // A conflict may clear as replicas resync; other errors are permanent.
+                    // A refusal to enter maintenance may clear as replicas resync, so retry it; other errors are
+                    // permanent.
                     Err(refusal) if wait && refusal.exit() == Exit::Conflict => {
                         if Instant::now() >= deadline {
                             return Err(refusal);
@@ -133,8 +134,8 @@ async fn enter_protected(env: &CommandEnv, session: &Session, name: String, wait
         let sds = row.sds.unwrap_or_default();
         (entered, left) = (sds.maintenance_since_ms.is_some(), progress.copies_left);
         if !entered && sds.protected_since_ms.is_none() {
-            let why = format!("{what}: it was cancelled while this command was waiting");
-            return Err(Failure::new(Exit::Conflict, why).remedy("run the command again to restart it"));
+            let why = format!("{what}: maintenance was cancelled while this command was waiting");
+            return Err(Failure::new(Exit::Conflict, why).remedy("run the command again to enter maintenance"));
         }
         let words = drain::progress(&progress);
         if !entered && left > 0 && reported != words {

@@ -59,7 +59,7 @@ async fn client_records(row: &SdcRow, tls: &TlsContext) -> Vec<Record> {
         return Vec::new();
     };
     if stats.resumed {
-        eprintln!("{who}: serving from its saved cluster map and tokens; no MDM has answered it yet");
+        eprintln!("{who}: serving from its saved cluster map and IO tokens; no MDM has answered it yet");
     }
     stats.volumes.iter().map(|volume| record(&sdc.name, volume)).collect()
 }
@@ -67,7 +67,7 @@ async fn client_records(row: &SdcRow, tls: &TlsContext) -> Vec<Record> {
 fn record(sdc: &str, volume: &VolumeStats) -> Record {
     let per_second = |bytes: f64| format!("{}/s", format_size(bytes as u64));
     let p = |of: &str, part: f64| quantile(&volume.latencies, of, part).map_or(Value::Null, Value::from);
-    // No limit is printed as null, because 0 could be read as "nothing allowed".
+    // An absent IOPS or bandwidth limit is printed as null, because 0 could be read as "nothing allowed".
     let limit = |value: u64| Some(value).filter(|value| *value > 0);
     Record::new(&volume.name)
         .column("volume", "VOLUME", &volume.name)

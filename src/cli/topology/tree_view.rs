@@ -76,16 +76,15 @@ impl Node {
 
     fn component(kind: &'static str, row: &Component) -> Self {
         let host = component_columns::describe_host(row);
-        let details = |status: &str, last_seen: &str| {
-            [status, host.as_str(), last_seen]
+        let last_seen = component_columns::last_seen(row);
+        let details = |status: &str| {
+            [status, host.as_str(), last_seen.as_str()]
                 .into_iter()
                 .filter(|part| !part.is_empty())
                 .collect::<Vec<_>>()
                 .join(", ")
         };
-        let note = details(&row.status, &row.heard_ms_ago.map_or_else(String::new, last_seen_note));
-        let label = details(state_label(&row.status), &component_columns::last_seen(row));
-        Self::new(kind, &row.name, note).with_label(label)
+        Self::new(kind, &row.name, details(&row.status)).with_label(details(state_label(&row.status)))
     }
 
     fn text(&self) -> String {
@@ -109,17 +108,6 @@ impl Node {
             ("note", (&self.note).into()),
             ("children", Value::List(self.children.iter().map(Self::value).collect())),
         ])
-    }
-}
-
-/// The age of a component's last heartbeat, in the fixed wording of the JSON `note`.
-fn last_seen_note(ms: u64) -> String {
-    match ms / 1_000 {
-        0 => "now".to_owned(),
-        seconds @ 1..120 => format!("{seconds} s ago"),
-        seconds @ 120..7_200 => format!("{} min ago", seconds / 60),
-        seconds @ 7_200..172_800 => format!("{} h ago", seconds / 3_600),
-        seconds => format!("{} d ago", seconds / 86_400),
     }
 }
 
@@ -213,7 +201,7 @@ mod tests {
         root.children.push(Node::component("sds", &row));
         let Value::Object(server) = root.children[0].value() else { panic!() };
         assert_eq!(server[2], ("note", "ACTIVE, 2 min ago".into()));
-        assert_eq!(root.text(), "domain d\n  sds s1  active, 2m ago\n");
+        assert_eq!(root.text(), "domain d\n  sds s1  active, 2 min ago\n");
         let Value::Object(fields) = root.value() else { panic!() };
         assert_eq!(fields.iter().map(|(key, _)| *key).collect::<Vec<_>>(), ["kind", "name", "note", "children"]);
     }

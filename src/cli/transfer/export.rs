@@ -87,8 +87,8 @@ async fn copy_to_file(client: &Client<'_>, disk: &mut Disk, header: &Header, pat
     Ok(bytes)
 }
 
-/// Writes the stream and returns the number of data bytes. Only an incremental export records zeros, because a new
-/// volume already reads as zeros.
+/// Writes the export stream and returns the number of data bytes. Only an incremental export records zeros, because a
+/// new volume already reads as zeros.
 async fn copy(
     client: &Client<'_>,
     disk: &mut Disk,

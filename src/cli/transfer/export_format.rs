@@ -27,21 +27,21 @@ const HEADER: u32 = 1;
 const DATA: u32 = 2;
 const ZEROS: u32 = 3;
 const END: u32 = 4;
-/// Bounds the memory of a reader.
+/// Maximum bytes in one frame of an export stream; bounds the memory that an import needs.
 pub(super) const MAX_RECORD: u64 = 1 << 20;
 
-/// Describes the snapshot that a stream contains.
+/// The first frame of an export stream, which describes the exported snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) snapshot: Origin,
-    /// The base snapshot, if the stream is incremental.
+    /// The base snapshot, if the export is incremental.
     pub(super) since: Option<Origin>,
     pub(super) size_bytes: u64,
-    /// Whether the source volume is encrypted. The stream itself never is.
+    /// Whether the source volume is encrypted. The export stream itself never is.
     pub(super) encrypted: bool,
 }
 
-/// A snapshot in the cluster that exported it.
+/// Identifies a snapshot in the cluster from which it was exported.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Origin {
     pub(super) name: String,
@@ -49,12 +49,12 @@ pub(super) struct Origin {
     pub(super) id: String,
 }
 
-/// The error for a file of another format, with its first bytes.
+/// The error for a file that is not a volume export; holds the file's first bytes.
 #[derive(Debug, thiserror::Error)]
-#[error("it was not written by `pflex volume export`")]
+#[error("the file was not written by `pflex volume export`")]
 pub(super) struct UnknownFormat(pub(super) [u8; 8]);
 
-/// A range of the volume.
+/// One range of the volume in an export stream: data or zeros.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Record {
     pub(super) offset: u64,
@@ -63,7 +63,7 @@ pub(super) struct Record {
     pub(super) data: Option<Vec<u8>>,
 }
 
-/// Splits what was read into runs of blocks with data and runs of zeros.
+/// Splits data read from the volume at `offset` into runs of non-zero blocks and runs of zeros.
 pub(super) fn records(mut offset: u64, data: &[u8]) -> Vec<Record> {
     static ZERO_BLOCK: [u8; BLOCK_SIZE as usize] = [0; BLOCK_SIZE as usize];
     let is_zero = |block: &[u8]| *block == ZERO_BLOCK[..block.len()];
@@ -118,9 +118,9 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
 pub(super) struct Reader<R> {
     input: R,
     digest: Context,
-    /// Bytes read so far.
+    /// Bytes of the export stream read so far.
     position: u64,
-    /// The part of the volume in which the next record may lie.
+    /// The part of the volume in which the export's next range may lie; ranges must ascend without overlap.
     remaining: std::ops::Range<u64>,
 }
 
@@ -133,17 +133,19 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
         let version = u32::from_le_bytes(reader.read_array().await?);
         if version != VERSION {
-            return Err(io::Error::other(format!("it has format {version}, and this build reads format {VERSION}")));
+            return Err(io::Error::other(format!(
+                "the export has format {version}, and this build reads format {VERSION}"
+            )));
         }
         let (HEADER, Record { data: Some(json), .. }) = reader.frame().await? else {
-            return Err(reader.damaged("the header is missing"));
+            return Err(reader.damaged("the export's header is missing"));
         };
         let header: Header = serde_json::from_slice(&json)?;
         reader.remaining = 0..header.size_bytes;
         Ok((reader, header))
     }
 
-    /// Returns the next record, or `None` once the end frame has verified the whole stream.
+    /// Returns the export's next range of data or zeros, or `None` once the end frame has verified the whole stream.
     pub(super) async fn next(&mut self) -> io::Result<Option<Record>> {
         let before = self.digest.clone();
         let (kind, record) = self.frame().await?;
@@ -153,12 +155,14 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 self.remaining.start = end;
                 Ok(Some(record))
             }
-            END if record.data.as_deref() != Some(before.finish().as_ref()) => Err(self.damaged("the digest is wrong")),
+            END if record.data.as_deref() != Some(before.finish().as_ref()) => {
+                Err(self.damaged("the export's SHA-256 digest is wrong"))
+            }
             END if self.input.read(&mut [0]).await? != 0 => {
                 Err(self.damaged("there is data after the end of the export"))
             }
             END => Ok(None),
-            _ => Err(self.damaged("a record is out of order or out of range")),
+            _ => Err(self.damaged("a data range in the export is out of order or outside the volume")),
         }
     }
 
@@ -167,12 +171,12 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let (offset, length) =
             (u64::from_le_bytes(self.read_array().await?), u64::from_le_bytes(self.read_array().await?));
         if length > MAX_RECORD {
-            return Err(self.damaged("a record is too long"));
+            return Err(self.damaged("a frame of the export is too long"));
         }
         let mut payload = vec![0; if kind == ZEROS { 0 } else { length as usize }];
         self.read_exact(&mut payload).await?;
         if self.read_array().await? != checksum(&frame_head(kind, offset, length), &payload) {
-            return Err(self.damaged("a checksum is wrong"));
+            return Err(self.damaged("a checksum is wrong in the export"));
         }
         Ok((kind, Record { offset, length, data: (kind != ZEROS).then_some(payload) }))
     }

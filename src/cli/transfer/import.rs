@@ -34,9 +34,9 @@ use crate::{
     mdm_client::{Session, mdm_read, mdm_write},
 };
 
-/// The snapshot label that holds the [`Origin::id`] of the imported stream.
+/// The label on an imported snapshot that holds the id of the original snapshot ([`Origin::id`]).
 const ORIGIN_LABEL: &str = "import.origin";
-/// For waiting until the servers have flattened the volume.
+/// How often to check whether the servers have flattened the imported volume.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(clap::Args, Debug)]
@@ -71,7 +71,8 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume,
         is_complete = true;
         let request = pb::RenameRequest { request: None, name: by_id(volume.id), new_name: name.clone() };
         let renamed = mdm_write!(session, &format!("import volume {name}"), AdminClient.rename_volume(request));
-        // The data is complete, so even if the rename failed, the next import must not delete this volume.
+        // Remove the "unfinished import" label even if the rename failed: the data is complete, so the next import must
+        // not delete this volume.
         let unlabelled = label(session, &volume, TARGET_LABEL, "").await;
         if let Err(failure) = unlabelled {
             eprintln!("warning: {failure}");
@@ -81,7 +82,7 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume,
     match client.while_mapped(&volume, Access::ReadWrite, import).await {
         Ok(imported) => {
             eprintln!("imported {name}");
-            // The reply to the rename still has the temporary mapping.
+            // Fetch the volume again, because the MDM's reply to the rename still lists the import's temporary mapping.
             Ok(unfinished_imports::find(session, imported.id).await.ok().flatten().unwrap_or(imported))
         }
         Err(failure) if is_complete => {
@@ -94,7 +95,7 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume,
     }
 }
 
-/// Validates the name up front; the MDM would reject it only after all data was copied.
+/// Validates the new volume's name up front; the MDM would reject it only after all data was copied.
 fn parse_name(text: &str) -> Result<String, &'static str> {
     is_legal_name(text).then(|| text.to_owned()).ok_or("a name has 1 to 63 letters, digits, `.`, `_` or `-`")
 }
@@ -129,19 +130,20 @@ async fn create(
     mdm_write!(session, what, AdminClient.create_volume(request))
 }
 
-/// Finds the base snapshot or its newest import. A snapshot that was made writable may have changed and is skipped.
+/// Finds the base snapshot of an incremental export, or its newest imported copy. A snapshot that was made writable may
+/// have changed and is skipped.
 async fn find_base(session: &Session, base: &Origin) -> Result<Volume, Failure> {
     let imported = volumes_with_label(session, ORIGIN_LABEL, &base.id).await?;
     let fits =
         |snapshot: &Volume| snapshot.frozen && (imported.contains(&snapshot.id) || origin(snapshot).id == base.id);
     let candidates = snapshot::list(session, FRESH, "", None).await?.into_iter().filter(fits);
-    // The snapshots of an import that still runs may be deleted at any moment.
+    // Prefer the snapshot of a finished import: those of a running one may be deleted at any moment.
     candidates.max_by_key(|snapshot| !snapshot.name.starts_with(PREFIX)).ok_or_else(|| {
         Failure::new(
             Exit::Conflict,
             format!("the export is incremental to {}, which this cluster does not have", base.name),
         )
-        .remedy("import that first, or name its file before this one")
+        .remedy("import that snapshot first, or name its export file before this one")
     })
 }
 
@@ -160,7 +162,7 @@ async fn resize(session: &Session, volume: &mut Volume, size_bytes: u64) -> Resu
     Ok(())
 }
 
-/// Writes the whole chain. The volume stays open between files, so that other imports see this one is running.
+/// Writes all export files into the volume. It stays open between files, so that other imports see this one is running.
 async fn write_chain(
     session: &Session,
     client: &Client<'_>,
@@ -196,15 +198,15 @@ async fn write(client: &Client<'_>, disk: &mut Disk, link: &mut ExportFile) -> R
     disk.flush().await.map_err(unwritten)
 }
 
-/// Takes the file's snapshot. A clone inherits the layers of all earlier imports, so it is flattened when they reach
-/// the limit.
+/// Snapshots the volume after one export file was applied. A clone inherits the snapshot layers of all earlier imports,
+/// so it is flattened when they reach the limit.
 async fn take_snapshot(session: &Session, volume: &Volume, link: &ExportFile) -> Result<Volume, Failure> {
     let targets = vec![pb::SnapshotTarget { volume: by_id(volume.id), name: link.snapshot_name().to_owned() }];
     let request = pb::CreateSnapshotsRequest { targets, ..Default::default() };
     let take = async || mdm_write!(session, &link.what, SnapshotsClient.create(request.clone()));
     let taken = match take().await {
         Err(failure) if failure.to_string().contains(&TreeError::ChainTooLong.to_string()) => {
-            eprintln!("the base has too many snapshots below it; copying the shared data into the new volume");
+            eprintln!("the base snapshot has too many ancestors; copying the shared data into the new volume");
             flatten(session, volume).await?;
             take().await?
         }
@@ -213,7 +215,7 @@ async fn take_snapshot(session: &Session, volume: &Volume, link: &ExportFile) ->
     Ok(taken.snapshots.into_iter().next().unwrap_or_default())
 }
 
-/// Flattens the volume, and waits until the servers have finished or aborted.
+/// Copies the data that a clone shares with its base into the clone, and waits until the servers finish or abort.
 async fn flatten(session: &Session, volume: &Volume) -> Result<(), Failure> {
     let (what, volume) = ("flatten the imported volume", by_id(volume.id));
     let request = pb::MoveVolumeRequest { volume: volume.clone(), ..Default::default() };

@@ -12,7 +12,8 @@ use tokio::io::{AsyncRead, BufReader};
 use super::export_format::{Header, MAX_RECORD, Reader, UnknownFormat};
 use crate::error::{Exit, Failure};
 
-/// Snapshots kept from a chain that exceeds the per-volume limit. The rest of the limit stays free for new snapshots.
+/// How many snapshots an import keeps if it has more export files than a volume may have snapshots. The rest of that
+/// limit stays free for new snapshots.
 const LONG_CHAIN_SNAPSHOTS: usize = 100;
 
 type Input = Reader<BufReader<Box<dyn AsyncRead + Unpin>>>;
@@ -25,11 +26,13 @@ pub(super) struct ExportFile {
     /// Whether the new volume gets this export's snapshot.
     pub(super) keeps_snapshot: bool,
     path: PathBuf,
-    /// Kept open only for a pipe. A regular file is reopened when needed, so a long chain needs no extra descriptors.
+    /// The export stream, kept open only for a pipe. A regular file is reopened when needed, so many files need no
+    /// extra descriptors.
     input: Option<Input>,
 }
 
-/// Reads all headers and checks that they form a chain. `name` is the new volume's name, for messages.
+/// Reads the headers of the export files and checks that each is incremental to the previous one. `name` is the new
+/// volume's name, for messages.
 pub(super) async fn read(files: Vec<PathBuf>, name: &str) -> Result<Vec<ExportFile>, Failure> {
     let mut chain: Vec<ExportFile> = Vec::new();
     for path in files {
@@ -39,7 +42,8 @@ pub(super) async fn read(files: Vec<PathBuf>, name: &str) -> Result<Vec<ExportFi
         if let Some(before) = chain.last().map(|link| &link.header.snapshot)
             && header.since.as_ref().is_none_or(|base| base.id != before.id)
         {
-            let why = format!("{what}: it is not an incremental export based on {}, which precedes it", before.name);
+            let why =
+                format!("{what}: the file is not an incremental export based on {}, which precedes it", before.name);
             return Err(Failure::new(Exit::Conflict, why).remedy("list all files of the chain, oldest first"));
         }
         let input = (is_stdin || !path.is_file()).then_some(input);
@@ -62,21 +66,24 @@ impl ExportFile {
         self.header.snapshot.name.rsplit('@').next().unwrap_or_default()
     }
 
-    /// The stream, positioned at its first record.
+    /// Returns the export stream, positioned after its header.
     pub(super) async fn records(&mut self) -> Result<Input, Failure> {
         if let Some(input) = self.input.take() {
             return Ok(input);
         }
         let (input, header) = open(&self.path).await.map_err(|error| Failure::io(&self.what, error))?;
         if header != self.header {
-            return Err(Failure::new(Exit::Conflict, format!("{}: it was replaced during the import", self.what)));
+            return Err(Failure::new(
+                Exit::Conflict,
+                format!("{}: the file was replaced during the import", self.what),
+            ));
         }
         Ok(input)
     }
 }
 
-/// Returns the positions whose snapshots are kept, and how many names the limit drops. If a name repeats, as with
-/// rotating backups, the newest wins.
+/// Returns the indexes of the export files whose snapshots are kept, and how many the per-volume limit drops. If a
+/// snapshot name repeats, as with rotating backups, the newest wins.
 fn snapshots_to_keep(names: &[&str]) -> (Vec<usize>, usize) {
     let mut seen = BTreeSet::new();
     let mut newest_first: Vec<usize> = (0..names.len()).rev().filter(|index| seen.insert(names[*index])).collect();
@@ -95,7 +102,7 @@ async fn open(path: &Path) -> io::Result<(Input, Header)> {
     Reader::begin(BufReader::with_capacity(MAX_RECORD as usize, input)).await
 }
 
-/// Converts a read error. For a file in another format, suggests the tool that can convert it.
+/// Converts an error in reading an export file. For another format, suggests the tool that can convert it.
 fn read_failure(what: &str, name: &str, error: io::Error) -> Failure {
     let Some(foreign @ UnknownFormat(magic)) = error.get_ref().and_then(|inner| inner.downcast_ref()) else {
         return Failure::io(what, error);
@@ -107,10 +114,10 @@ fn read_failure(what: &str, name: &str, error: io::Error) -> Failure {
         )
     };
     let decompress = |program: &str| {
-        format!("it is compressed, so use `{program} -dc FILE | pflex volume import {name}` if it is an export")
+        format!("the file is compressed, so use `{program} -dc FILE | pflex volume import {name}` if it is an export")
     };
     let remedy = match magic {
-        [b'Q', b'F', b'I', 0xfb, ..] => format!("it is a qcow2 image, so {}", convert("qcow2")),
+        [b'Q', b'F', b'I', 0xfb, ..] => format!("the file is a qcow2 image, so {}", convert("qcow2")),
         [0x28, 0xb5, 0x2f, 0xfd, ..] => decompress("zstd"),
         [0x1f, 0x8b, ..] => decompress("gzip"),
         [0xfd, b'7', b'z', b'X', b'Z', ..] => decompress("xz"),

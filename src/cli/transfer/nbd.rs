@@ -16,18 +16,18 @@ use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 
 use super::export_format::Record;
 
-/// Maximum number of requests in flight.
+/// Maximum number of NBD requests in flight.
 pub(super) const BATCH: usize = 32;
-/// The range covered by one block status request.
+/// The range covered by one NBD block status request.
 const STATUS_BYTES: u64 = 1 << 30;
-/// Timeout for one batch; longer than a storage client retries an IO.
+/// Timeout for one batch of NBD requests; longer than a storage client keeps retrying an IO.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(600);
-/// Timeout for each step of a probe.
+/// Timeout for each step of checking whether an NBD export can be opened.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Option replies with this bit set are errors.
+/// NBD option replies with this bit set are errors.
 const REP_ERROR: u32 = 1 << 31;
 
-/// Returns whether the server at `address` would open `export`.
+/// Returns whether the NBD server at `address` would open `export`.
 pub(crate) async fn is_open(address: SocketAddr, export: &str) -> io::Result<bool> {
     refusal(address, export).await.map(|refusal| refusal.is_none())
 }
@@ -36,14 +36,14 @@ pub(crate) async fn is_open(address: SocketAddr, export: &str) -> io::Result<boo
 pub(crate) async fn refusal(address: SocketAddr, export: &str) -> io::Result<Option<String>> {
     let socket = timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await??;
     let mut disk = timeout(PROBE_TIMEOUT, Disk::handshake(Box::new(socket))).await??;
-    // No further information is requested.
+    // The export's name, followed by a count of zero NBD information requests.
     let request = [&length_prefixed(export)[..], &0_u16.to_be_bytes()].concat();
     let replies = timeout(PROBE_TIMEOUT, disk.try_option(option::INFO, &request)).await??;
     timeout(PROBE_TIMEOUT, disk.send_option(option::ABORT, &[])).await??;
     Ok(replies.err().map(|error| error.message))
 }
 
-/// An error reply to an option.
+/// The NBD server's error reply to a negotiation option.
 struct OptionError {
     kind: u32,
     message: String,
@@ -61,8 +61,8 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    /// Negotiates an export. Fails with `NotFound` if it is refused, possibly because the mapping has not reached the
-    /// server yet.
+    /// Negotiates an NBD export. Fails with `NotFound` if it is refused, possibly because the storage client has not
+    /// learned of the volume's mapping yet.
     pub(super) async fn open(
         socket: Box<dyn Socket>,
         tls: Option<(TlsConnector, ServerName<'static>)>,
@@ -79,7 +79,10 @@ impl Disk {
         let context = since.map_or_else(|| wire::BASE_ALLOCATION.to_owned(), |base| format!("{}{base}", wire::SINCE));
         let query = [&length_prefixed(export)[..], &1_u32.to_be_bytes(), &length_prefixed(&context)].concat();
         if disk.option(option::SET_META_CONTEXT, &query).await?.is_empty() {
-            return Err(io::Error::new(io::ErrorKind::NotFound, format!("it does not offer {context}")));
+            return Err(io::Error::new(
+                io::ErrorKind::NotFound,
+                format!("the NBD server does not offer the metadata context {context}"),
+            ));
         }
         let go_request =
             [&length_prefixed(export)[..], &1_u16.to_be_bytes(), &info::DESCRIPTION.to_be_bytes()].concat();
@@ -94,7 +97,7 @@ impl Disk {
         Ok(disk)
     }
 
-    /// Reads the server's greeting and selects fixed newstyle negotiation.
+    /// Reads the NBD server's greeting and selects fixed newstyle negotiation.
     async fn handshake(socket: Box<dyn Socket>) -> io::Result<Self> {
         let mut socket = BufStream::new(socket);
         if (socket.read_u64().await?, socket.read_u64().await?) != (wire::INIT_MAGIC, wire::OPTION_MAGIC) {
@@ -105,11 +108,12 @@ impl Disk {
         Ok(Self { socket, size: 0, description: String::new(), is_diff: false })
     }
 
-    /// Returns the data or changed ranges from `*offset` on, and advances `offset` past the part that the reply covers.
+    /// Returns the allocated or changed ranges from `*offset` on, and advances `offset` past the part that the NBD
+    /// block status reply covers.
     pub(super) async fn extents(&mut self, offset: &mut u64) -> io::Result<Vec<Range<u64>>> {
         let asked = *offset..self.size.min(*offset + STATUS_BYTES);
         let reply = self.exchange(&[(command::BLOCK_STATUS, asked, &[])]).await?.remove(0);
-        // Skip the context id.
+        // Skip the 4-byte metadata context id that starts an NBD block status reply.
         let mut descriptors = reply.get(4..).filter(|rest| !rest.is_empty()).ok_or_else(malformed)?;
         let mut found = Vec::new();
         while !descriptors.is_empty() {
@@ -147,7 +151,7 @@ impl Disk {
         self.exchange(&[(command::FLUSH, 0..0, &[])]).await.map(drop)
     }
 
-    /// Sends requests, and returns the payloads of their replies in the same order.
+    /// Sends NBD requests, and returns the payloads of their replies in the same order.
     async fn exchange(&mut self, requests: &[(u16, Range<u64>, &[u8])]) -> io::Result<Vec<Vec<u8>>> {
         let exchange = async {
             for (cookie, (kind, range, data)) in (0..).zip(requests) {
@@ -170,7 +174,8 @@ impl Disk {
         timeout(BATCH_TIMEOUT, exchange).await?
     }
 
-    /// Cookie and payload. With unfragmented reads and one context, a storage client answers each request in one chunk.
+    /// Reads one NBD reply and returns its cookie and payload. With unfragmented reads and one metadata context, a
+    /// storage client answers each request in one reply chunk.
     async fn reply(&mut self) -> io::Result<(u64, Vec<u8>)> {
         let (magic, flags, kind) =
             (self.socket.read_u32().await?, self.socket.read_u16().await?, self.socket.read_u16().await?);
@@ -178,7 +183,7 @@ impl Disk {
         match (magic, flags, kind) {
             (wire::SIMPLE_REPLY_MAGIC, 0, 0) => Ok((cookie, Vec::new())),
             (wire::STRUCTURED_REPLY_MAGIC, _, chunk::ERROR) => {
-                // Skip the error code and the message length.
+                // The text of an NBD error follows its error code and message length.
                 Err(io::Error::other(String::from_utf8_lossy(self.payload().await?.get(6..).unwrap_or_default())))
             }
             (
@@ -190,10 +195,10 @@ impl Disk {
         }
     }
 
-    /// Sends an option, and returns the replies before its acknowledgement.
+    /// Sends an NBD negotiation option, and returns the server's replies before its acknowledgement.
     async fn option(&mut self, option: u32, data: &[u8]) -> io::Result<Vec<Vec<u8>>> {
         self.try_option(option, data).await?.map_err(|error| match error.kind {
-            rep::ERR_TLS_REQD => io::Error::other("it requires TLS; give --tls-certificates"),
+            rep::ERR_TLS_REQD => io::Error::other("the NBD server requires TLS; give --tls-certificates"),
             rep::ERR_UNKNOWN | rep::ERR_POLICY => io::Error::new(io::ErrorKind::NotFound, error.message),
             _ => io::Error::other(error.message),
         })
@@ -255,7 +260,7 @@ mod tests {
 
     use super::is_open;
 
-    /// A server that answers one `NBD_OPT_INFO` with one reply.
+    /// Starts a mock NBD server that answers one `NBD_OPT_INFO` with this reply type.
     fn server(reply: u32) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();

@@ -52,7 +52,8 @@ pub(super) struct Client<'a> {
 }
 
 impl<'a> Client<'a> {
-    /// Never picks one of several clients on other hosts, because the mapping exposes the data to that host.
+    /// Chooses the storage client for an export, import or diff. Never picks one of several on other hosts, because
+    /// mapping the volume exposes its data to that host.
     pub(super) async fn choose(session: &'a Session, args: ClientArgs) -> Result<Self, Failure> {
         let named = list_named(FRESH, args.sdc.as_deref().unwrap_or_default());
         let mut rows = mdm_read!(session, "find a storage client", FRESH, AdminClient.list_sdcs(named))?.sdcs;
@@ -99,7 +100,7 @@ impl<'a> Client<'a> {
         temporary_mapping::while_mapped(self.session, (volume, &self.sdc), access, Box::pin(work)).await
     }
 
-    /// Connects, retrying until the client serves this volume id at its current size.
+    /// Opens the volume over NBD, retrying until the client serves this volume id at its current size.
     pub(super) async fn open(&self, volume: &Volume, since: Option<&Volume>) -> Result<Disk, Failure> {
         let (started, limit) = (Instant::now(), self.session.timeout());
         loop {
@@ -136,7 +137,10 @@ impl<'a> Client<'a> {
         if disk.size == volume.size_bytes && disk.description.starts_with(&format!("pflex volume {} ", volume.id)) {
             return Ok(disk);
         }
-        Err(io::Error::new(io::ErrorKind::NotFound, format!("it serves another volume as {}", volume.name)))
+        Err(io::Error::new(
+            io::ErrorKind::NotFound,
+            format!("its NBD export {} is another volume, or has an outdated size", volume.name),
+        ))
     }
 }
 

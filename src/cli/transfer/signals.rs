@@ -10,7 +10,7 @@ use crate::error::{Exit, Failure};
 pub(super) struct Signals {
     interrupt: Signal,
     terminate: Signal,
-    /// None under `nohup`: a handler would end the command that was started to survive a hangup.
+    /// The SIGHUP stream; `None` under `nohup`, where a handler would end a command that is meant to survive a hangup.
     hangup: Option<Signal>,
 }
 
@@ -39,7 +39,7 @@ impl Signals {
     }
 }
 
-/// Reads the mask from `/proc`, because `sigaction` would need `unsafe`.
+/// Whether this process ignores the signal. Reads the mask from `/proc`, because `sigaction` would need `unsafe`.
 fn is_ignored(kind: SignalKind) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());

@@ -19,9 +19,9 @@ use crate::{
     mdm_client::{Session, mdm_read, mdm_write},
 };
 
-/// Well below the leader's expiry of a temporary mapping, which is at least 10 s.
+/// Well below the time after which the MDM leader removes an unrenewed temporary mapping, which is at least 10 s.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for one renewal; a failed renewal is retried.
+/// Timeout for one renewal of a temporary volume mapping; a failed renewal is retried.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs `work` while `volume` is mapped to `sdc`. An existing mapping is left in place.
@@ -50,7 +50,8 @@ pub(super) async fn while_mapped<T>(
             outcome = signals.interrupt(work) => outcome,
             () = renewing => Err(mapping_lost(volume, sdc)),
         };
-        // The NBD connection breaks before a renewal fails, and its error does not say why.
+        // If the transfer failed, check whether the volume was unmapped: that breaks the NBD connection before a
+        // renewal fails, and the NBD error does not say why.
         let outcome =
             if outcome.is_err() && is_lost(session, holder).await { Err(mapping_lost(volume, sdc)) } else { outcome };
         let what = format!("unmap {}", volume.name);
@@ -81,16 +82,16 @@ pub(super) async fn unmap(session: &Session, volume: &Volume, sdc: u32) -> Resul
     }
 }
 
-/// Renews the mapping, and returns whether the leader says that it is gone.
+/// Renews the temporary volume mapping, and returns whether the MDM leader says that it is gone.
 async fn is_lost(session: &Session, holder: MappingHolder) -> bool {
     let session = session.with_timeout(RENEW_TIMEOUT);
-    let renewed = mdm_read!(session, "renew a mapping", FRESH, TemporaryMappingsClient.renew(holder));
+    let renewed = mdm_read!(session, "renew a temporary volume mapping", FRESH, TemporaryMappingsClient.renew(holder));
     renewed.is_err_and(|failure| failure.exit() == Exit::NotFound)
 }
 
 fn mapping_lost(volume: &Volume, sdc: &Sdc) -> Failure {
-    let cause =
-        "it was unmapped, or this command was suspended or cut off from the MDMs for longer than health.stale_ms";
+    let cause = "the volume was unmapped, or this command was suspended or cut off from the MDMs for longer than \
+             health.stale_ms";
     Failure::new(Exit::Failed, format!("{} is no longer mapped to {}: {cause}", volume.name, sdc.name))
         .remedy("run the command again")
 }

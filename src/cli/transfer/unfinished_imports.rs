@@ -25,13 +25,13 @@ use crate::{
     mdm_client::{Session, mdm_read, mdm_write},
 };
 
-/// The label that holds a temporary volume's final name.
+/// The label on an import's temporary volume that holds the volume's final name.
 pub(super) const TARGET_LABEL: &str = "import.as";
-/// The name prefix of temporary volumes.
+/// The name prefix of the temporary volumes that imports write to.
 pub(super) const PREFIX: &str = "importing-";
 /// Long enough to observe a running import, which renews its mapping every second and keeps its volume open.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(5);
-/// Longer than the default lifetime of a mapping that is not renewed.
+/// How long to wait for a killed import's mapping to expire; longer than the default lifetime of an unrenewed one.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -41,7 +41,7 @@ pub(super) async fn remove_abandoned(session: &Session, name: &str) -> Result<()
         if is_in_use(session, &volume).await? {
             return Err(already_running(name, &volume));
         }
-        // An import that has finished meanwhile has no mapping either.
+        // List the unfinished imports again before deleting: one that has just finished has no mapping either.
         if imports_of(session, name).await?.iter().any(|still| still.id == volume.id) {
             eprintln!("deleting {}, an unfinished import of {name}", volume.name);
             discard(session, volume.id).await?;
@@ -56,12 +56,12 @@ pub(super) async fn yield_to_earlier(session: &Session, name: &str, own: &Volume
     earlier.map_or(Ok(()), |volume| Err(already_running(name, &volume)))
 }
 
-/// Deletes a temporary volume with its mappings and snapshots, unless another import has done so.
+/// Deletes an import's temporary volume with its mappings and snapshots, unless another import has done so.
 pub(super) async fn discard(session: &Session, id: u64) -> Result<(), Failure> {
     let delete = async {
         let Some(volume) = find(session, id).await? else { return Ok(()) };
         let show = pb::ShowMoveRequest { volume: by_id(id) };
-        if mdm_read!(session, "show a move", FRESH, RelocationClient.show_move(show))?.moving.is_some() {
+        if mdm_read!(session, "show a volume move", FRESH, RelocationClient.show_move(show))?.moving.is_some() {
             let request = pb::CancelMoveRequest { request: None, volume: by_id(id) };
             mdm_write!(session, &format!("stop flattening {}", volume.name), RelocationClient.cancel_move(request))?;
         }
@@ -92,7 +92,8 @@ async fn imports_of(session: &Session, name: &str) -> Result<Vec<Volume>, Failur
     Ok(volumes)
 }
 
-/// Observes the volume for a few seconds. When in doubt, it counts as in use.
+/// Watches an import's temporary volume for a few seconds to tell whether the import still runs. When in doubt, it
+/// does.
 async fn is_in_use(session: &Session, volume: &Volume) -> Result<bool, Failure> {
     let (started, mut last_idle) = (Instant::now(), None);
     loop {
@@ -113,8 +114,8 @@ async fn is_in_use(session: &Session, volume: &Volume) -> Result<bool, Failure> 
             return Ok(true);
         }
         if started.elapsed() >= OBSERVATION_PERIOD && (open == Some(0) || idle.is_none()) {
-            // If the client does not answer, only an expiring mapping proves abandonment, and a permanent one never
-            // expires.
+            // If the storage client does not answer, assume that the import still runs: only an expiring mapping could
+            // prove otherwise, and a permanent one never expires.
             return Ok(open.is_none());
         }
         last_idle = idle;
@@ -141,6 +142,8 @@ pub(super) async fn find(session: &Session, id: u64) -> Result<Option<Volume>, F
 
 fn already_running(name: &str, volume: &Volume) -> Failure {
     let what = format!("import volume {name}: another import of {name} is running, into volume {}", volume.name);
-    Failure::new(Exit::Conflict, what)
-        .remedy(format!("wait for it or choose another name; if it was killed, unmap {} and try again", volume.name))
+    Failure::new(Exit::Conflict, what).remedy(format!(
+        "wait for that import or choose another name; if it was killed, unmap {} and try again",
+        volume.name
+    ))
 }

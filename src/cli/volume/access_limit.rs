@@ -14,7 +14,7 @@ use crate::{
     output::{Document, Record},
 };
 
-/// Sets the access limit if one is given, and prints the effective limit.
+/// Sets the highest access mode (ro or rw) that a volume's mappings may have, if one is given, and prints it.
 pub(super) async fn limit(
     env: &CommandEnv,
     session: &Session,

@@ -23,7 +23,7 @@ use crate::{
     output::{Document, Record, Value},
 };
 
-/// Rows without `--count`; a large volume has a million chunks.
+/// How many chunks are listed without `--count`; a large volume has a million.
 const DEFAULT_COUNT: u64 = 1_024;
 
 #[derive(clap::Args, Debug)]
@@ -71,7 +71,7 @@ fn records(
     first: u64,
     count: u64,
 ) -> Result<Vec<Record>, Failure> {
-    // `pg_of` masks with the count, so a count that is no power of two would give wrong answers, not an error.
+    // `pg_of` uses the PG count as a bit mask, so a count that is not a power of two would silently give wrong PGs.
     if !pool.pg_count.is_power_of_two() {
         return Err(Failure::new(Exit::Failed, format!("pool {} has {} placement groups", pool.name, pool.pg_count)));
     }

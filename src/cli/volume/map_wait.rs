@@ -34,8 +34,11 @@ pub(super) async fn wait(session: &Session, what: &str, volume: &Volume, sdc: &s
         };
         if Instant::now() >= deadline {
             let waited = format_duration(session.timeout());
-            return Err(Failure::new(Exit::TimedOut, format!("{what}: it is mapped, but after {waited} {missing}"))
-                .remedy("check that the client is running, or give a longer --timeout"));
+            return Err(Failure::new(
+                Exit::TimedOut,
+                format!("{what}: the volume is mapped, but after {waited} {missing}"),
+            )
+            .remedy("check that the client is running, or give a longer --timeout"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -56,8 +59,9 @@ async fn not_served_reason(
     if nbd.is_empty() && management.is_empty() {
         return Ok(Some(format!("{sdc} has not registered")));
     }
-    // Waiting does not help a client that lacks the key.
-    let locked = |why: &str| Failure::new(Exit::Conflict, format!("{what}: it is mapped, but {sdc} refuses it: {why}"));
+    // Fail at once if the client lacks the volume's encryption key, because waiting does not help.
+    let locked =
+        |why: &str| Failure::new(Exit::Conflict, format!("{what}: the volume is mapped, but {sdc} refuses it: {why}"));
     // A remote client's loopback address would reach nothing on this host, or a different client.
     let is_private = nbd.parse::<Endpoint>().is_ok_and(|nbd| nbd.is_local());
     let is_only_way = |management: &Endpoint| nbd.is_empty() || (is_private && !management.is_local());
@@ -66,7 +70,7 @@ async fn not_served_reason(
             ProbeResult::Serving(stats) => match stats.volumes.iter().find(|served| served.volume_id == volume.id) {
                 Some(served) if served.key_error.is_empty() => None,
                 Some(served) => return Err(locked(&served.key_error)),
-                None => Some(format!("{sdc} does not serve it")),
+                None => Some(format!("{sdc} does not serve the volume")),
             },
             ProbeResult::Refused | ProbeResult::Unresponsive | ProbeResult::Unreachable => {
                 Some(format!("{sdc} does not answer at {management}"))
@@ -79,7 +83,7 @@ async fn not_served_reason(
     Ok(match nbd::refusal(address, &volume.name).await {
         Ok(None) => None,
         Ok(Some(why)) if is_key_refusal(&why) => return Err(locked(&why)),
-        Ok(Some(why)) => Some(format!("{sdc} does not serve it ({why})")),
+        Ok(Some(why)) => Some(format!("{sdc} does not serve the volume ({why})")),
         Err(_) => Some(format!("{sdc} does not answer at {nbd}")),
     })
 }

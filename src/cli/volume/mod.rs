@@ -59,9 +59,9 @@ pub(super) struct Args {
 /// How IO on the volume is authorised.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
-    /// One token covers all IO for a minute and is renewed in the background.
+    /// One IO token covers all IO for a minute and is renewed in the background.
     Lease,
-    /// One token for each IO.
+    /// Each read or write needs its own IO token.
     PerIo,
 }
 
@@ -399,13 +399,13 @@ fn key_failure(error: KeyError) -> Failure {
     Failure::new(Exit::Usage, error.to_string()).cause(error)
 }
 
-/// With `--if-not-exists` the volume may already exist; the given keys must then unwrap its key.
+/// With `--if-not-exists` the volume may already exist; the given keys must then unwrap its encryption key.
 fn check_key(what: &str, volume: &Volume, keys: &KeyRing) -> Result<(), Failure> {
     if keys.unwrap(&volume.wrapped_key).is_ok() {
         return Ok(());
     }
     let state = if volume.wrapped_key.is_empty() { "is not encrypted" } else { "is encrypted with another key" };
-    Err(Failure::new(Exit::Conflict, format!("{what}: it exists and {state}")).remedy("choose another name"))
+    Err(Failure::new(Exit::Conflict, format!("{what}: the volume exists and {state}")).remedy("choose another name"))
 }
 
 /// With `--if-not-exists`, an existing volume of another size is an error, so that a script does not continue with it.
@@ -413,12 +413,12 @@ fn check_size(what: &str, volume: &Volume, asked: u64) -> Result<(), Failure> {
     if volume.size_bytes == asked {
         return Ok(());
     }
-    // Sizes that differ by only a few blocks can round to the same text.
+    // Print exact byte counts if the two sizes differ so little that they round to the same text.
     let (actual, requested) = match (format_size(volume.size_bytes), format_size(asked)) {
         (actual, requested) if actual != requested => (actual, requested),
         _ => (format!("{} bytes", volume.size_bytes), format!("{asked} bytes")),
     };
-    Err(Failure::new(Exit::Conflict, format!("{what}: it exists with {actual}, not {requested}"))
+    Err(Failure::new(Exit::Conflict, format!("{what}: the volume exists with {actual}, not {requested}"))
         .remedy("choose another name, or use `pflex volume resize`"))
 }
 

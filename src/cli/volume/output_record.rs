@@ -10,7 +10,7 @@ use crate::{
     output::{Record, Value},
 };
 
-/// Warns on stderr about volumes whose data is lost. Data formats report this in `without_data`.
+/// Warns on stderr about volumes whose data is lost. JSON, YAML and CSV report this in `without_data`.
 pub(crate) fn warn_without_data<'a>(names: impl Iterator<Item = &'a str>) {
     if let Some(warning) = safety_warnings::without_data(&names.collect::<Vec<_>>()) {
         eprintln!("{warning}");
@@ -57,7 +57,7 @@ impl Lookup {
             Access::ReadWrite | Access::Unspecified => "rw",
             Access::ReadOnly => "ro",
         };
-        // No limit is printed as null, because 0 could be read as "nothing allowed".
+        // An absent IOPS or bandwidth limit is printed as null, because 0 could be read as "nothing allowed".
         let limit = |value: u64| Some(value).filter(|value| *value > 0);
         Value::Object(vec![
             ("sdc", self.sdcs.name_of(mapping.sdc_id).into()),

@@ -26,7 +26,7 @@ use crate::{
 };
 
 const FRESH: Freshness = Freshness::Linearizable;
-/// A client needs up to a second to reload its key file, and another one to report it.
+/// A client needs up to a second to reload its key file, and another one to report its keys to the MDM.
 const REPORT_DELAY: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -53,7 +53,7 @@ pub(in crate::cli) struct Args {
     dry_run: bool,
 }
 
-/// Which of the given keys wraps a volume's key.
+/// Which of the keys given on the command line wraps a volume's encryption key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Wrapping {
     New,
@@ -153,7 +153,7 @@ async fn select(session: &Session, args: &Args, keys: &Keys<'_>) -> Result<Vec<V
         volume_keys.push(keys.ring.unwrap(&volume.wrapped_key).map_err(|_| wrong_key(&format!("volume {name}")))?);
         trees.insert(volume.vtree_id);
     }
-    // A flattened clone has left the tree, and still has the same volume key.
+    // Match by encryption key too: a flattened clone has left its origin's snapshot tree, but keeps the same key.
     let is_related = |volume: &Volume| {
         trees.contains(&volume.vtree_id)
             || keys.ring.unwrap(&volume.wrapped_key).is_ok_and(|key| volume_keys.contains(&key))
@@ -166,7 +166,7 @@ async fn select(session: &Session, args: &Args, keys: &Keys<'_>) -> Result<Vec<V
     Ok(volumes)
 }
 
-/// Refuses to lock out a client that has one of the volumes mapped.
+/// Fails if a client that has one of the volumes mapped has not reported the new key, and so would lose access.
 async fn check_clients(session: &Session, volumes: &[&Volume], new: &ClientKey) -> Result<(), Failure> {
     let mut lacking: BTreeSet<u32> = volumes.iter().flat_map(|it| &it.mappings).map(|it| it.sdc_id).collect();
     let (what, started) = ("ask which keys the clients hold", Instant::now());
@@ -189,11 +189,12 @@ async fn check_clients(session: &Session, volumes: &[&Volume], new: &ClientKey) 
     let names = clients.map(|sdc| sdc.name).collect::<Vec<_>>().join(", ");
     Err(Failure::new(Exit::Conflict, format!("no key was rotated: the new key is not reported by client {names}"))
         .remedy(
-            "add it to the `volume_key_file` there; for a client that is stopped or of release 0.3.0, give --force",
+            "add the new key to that client's `volume_key_file`; for a client that is stopped or of release \
+                 0.3.0, give --force",
         ))
 }
 
-/// The first name, and how many others there are.
+/// Formats the first volume's name, and how many other volumes there are.
 fn summarize_names(volumes: &[&Volume]) -> String {
     match volumes {
         [] => String::new(),

@@ -8,7 +8,7 @@ use crate::{
     output::{Record, Value},
 };
 
-/// Adds the allocation columns. Only volumes from a list reply carry these figures.
+/// Adds the columns for a volume's allocated space. The MDM fills in these figures only when it lists volumes.
 pub(in crate::cli) fn with_allocation(record: Record, volume: &Volume) -> Record {
     let (allocated, freed) = (volume.allocated_bytes.map(Value::Bytes), volume.reclaimable_bytes.map(Value::Bytes));
     if volume.snapshot_of == 0 {
@@ -18,8 +18,8 @@ pub(in crate::cli) fn with_allocation(record: Record, volume: &Volume) -> Record
     }
 }
 
-/// Adds detailed usage, which only the leader knows. Accounting takes minutes in a large pool, so partial figures are
-/// shown too.
+/// Adds a volume's detailed space usage, which only the MDM leader knows. Accounting takes minutes in a large pool, so
+/// partial figures are shown too.
 pub(in crate::cli) async fn with_usage(
     record: Record,
     session: &Session,

@@ -74,12 +74,15 @@ pub(in crate::cli) async fn wait_for_revocation(
         );
         return Err(Failure::new(Exit::TimedOut, why).remedy("wait that long, or give --wait or a longer --timeout"));
     }
-    eprintln!("{done}; {servers} cannot be reached: waiting {} until the last token expires", format_duration(pending));
+    eprintln!(
+        "{done}; {servers} cannot be reached: waiting {} until the last IO token expires",
+        format_duration(pending)
+    );
     tokio::time::sleep(pending).await;
     Ok(())
 }
 
-/// How long an unreachable server may still accept IO; `None` if all servers have confirmed.
+/// How long an unreachable server may still accept the client's IO; `None` if all servers confirmed the revocation.
 fn pending(reply: &MappingReply) -> Option<Duration> {
     let ms = reply.pending_until_log_ms.saturating_sub(reply.log_time_ms);
     (ms > 0).then(|| Duration::from_millis(ms))

@@ -85,7 +85,7 @@ async fn start_move(
             return print(env, shown);
         }
         let Some(moving) = shown.moving.filter(|moving| moving.to_tree_id == to_tree) else {
-            let why = format!("{what}: it was cancelled, and the volume is still in pool {}", shown.pool);
+            let why = format!("{what}: the operation was cancelled, and the volume is still in pool {}", shown.pool);
             return Err(Failure::new(Exit::Conflict, why).remedy("`pflex event list` has the reason"));
         };
         if env.options.timeout.is_some_and(|limit| started.elapsed() >= limit) {

@@ -2,17 +2,17 @@
 
 use toml::de::{DeTable, DeValue};
 
-/// A key or a list element as written.
+/// A key or a list element of a TOML configuration file, with its line number.
 #[derive(Debug)]
 struct Entry {
-    /// Like `device[1].path`.
+    /// The key's full path, like `device[1].path`.
     key: String,
     line: usize,
     /// The value, if it is a string or an integer.
     value: Option<String>,
 }
 
-/// All entries of a file, in the order of their lines.
+/// All keys and list elements of a configuration file, in the order of their lines.
 #[derive(Debug, Default)]
 pub(in crate::daemon) struct KeyLines(Vec<Entry>);
 
@@ -30,7 +30,7 @@ impl KeyLines {
         source
     }
 
-    /// Drops the entries of a top-level `key` that was overridden, whose lines are irrelevant.
+    /// Forgets the line numbers of a top-level `key` whose value in the file was overridden by a flag or variable.
     pub(in crate::daemon) fn remove_key(&mut self, key: &str) {
         self.0.retain(|entry| entry.key.split(['.', '[']).next() != Some(key));
     }

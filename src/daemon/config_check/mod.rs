@@ -55,7 +55,8 @@ fn errors<T: DeserializeOwned, C, E: fmt::Display>(
     }
 }
 
-/// Guesses the role from the file name's prefix, or else from which role recognises the most keys.
+/// Guesses which daemon a configuration file is for: by the file name's prefix, or else by which daemon recognises the
+/// most keys.
 fn guess_role(path: &Path, table: &Table) -> Option<Role> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let known = |role| {
@@ -124,7 +125,7 @@ mod tests {
         assert_eq!(file.device[0].size_bytes, 2 << 30);
     }
 
-    /// Also checks each example with all its commented-out settings enabled.
+    /// Also checks each example configuration with all its commented-out settings enabled.
     #[test]
     fn the_examples_of_the_package_are_valid() {
         for (role, text) in [

@@ -11,7 +11,7 @@ use toml::{Table, Value};
 use super::KeyLines;
 use crate::{daemon::settings::COMMON_KEYS, error::one_line};
 
-/// Maximum problems reported; a file with more is probably the wrong file.
+/// Maximum problems reported for one configuration file; a file with more is probably the wrong file.
 const MAX_PROBLEMS: usize = 20;
 /// The Jaro-Winkler similarity from which an unknown key counts as a typing error.
 const TYPO_SIMILARITY: f64 = 0.8;
@@ -19,7 +19,7 @@ const TYPO_SIMILARITY: f64 = 0.8;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Problem {
     pub(crate) line: Option<usize>,
-    /// Like `device[1].path`; empty if it concerns the whole file.
+    /// The configuration key at fault, like `device[1].path`; empty if the problem concerns the whole file.
     pub(crate) key: String,
     pub(crate) message: String,
     /// Not fatal: the daemon can run anyway, or the file may be meant for another host.
@@ -56,7 +56,7 @@ impl Problem {
     }
 }
 
-/// Omits the line number, which callers print next to the file name.
+/// Formats a configuration problem without its line number, which callers print next to the file name.
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.key.is_empty() && !self.message.starts_with(&format!("`{}`", self.key)) {
@@ -82,7 +82,8 @@ pub(in crate::daemon) fn deserialize_table<T: DeserializeOwned>(
         let (path, message) = (error.path().iter().collect::<Vec<_>>(), error.inner().message());
         let key = if path.is_empty() { String::new() } else { error.path().to_string() };
         if let Some(missing) = message.strip_prefix("missing field ") {
-            // After other problems, the missing key may be one that was removed here or misspelt.
+            // Report a missing key only as the first problem: after others, it may just be misspelt, or have been taken
+            // out here for its bad value.
             if problems.is_empty() {
                 problems.push(Problem::at(source, &key, format!("{missing} is missing and has no default; add it")));
             }
@@ -97,7 +98,8 @@ pub(in crate::daemon) fn deserialize_table<T: DeserializeOwned>(
     Err(problems)
 }
 
-/// Removes the innermost key on the path. List elements stay, so that the others keep their numbers.
+/// Removes the innermost key on `path` from a TOML value. List elements stay, so that error messages keep the right
+/// indexes.
 fn remove(value: &mut Value, path: &[&Segment]) -> Option<Value> {
     match path {
         [Segment::Map { key }, rest @ ..] => {

@@ -12,7 +12,7 @@ use crate::daemon::settings::TLS_CERTIFICATES;
 /// The port keys of all daemons. The prefix `listen_` overrides the bind address.
 const PORTS: [&str; 7] = ["api", "raft", "data", "control", "management", "nbd", "listen"];
 
-/// A key, and what is wrong with it.
+/// A configuration key, and what is wrong with it.
 type Warning = (String, String);
 
 pub(super) fn collect(settings: &Settings) -> Vec<Problem> {

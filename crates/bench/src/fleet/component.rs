@@ -42,7 +42,7 @@ const REGISTRATION_POLICY: CallTimeouts =
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 const STEPS: u32 = 128;
 
-/// One simulated process.
+/// One simulated storage server or client process.
 pub(super) struct Component {
     kind: ComponentKind,
     n: u32,
@@ -50,10 +50,10 @@ pub(super) struct Component {
     name: String,
     process: Vec<u8>,
     client: MdmClient,
-    /// The device id, for a server.
+    /// The id of the only device, if this component is a server.
     device: u32,
     incarnation: u64,
-    /// The volume id, for a client.
+    /// The id of the mapped volume, if this component is a client.
     volume: u64,
 }
 
@@ -87,10 +87,10 @@ impl Component {
             .await
             .context("create")?;
         }
-        // Increases from run to run, as a real device's incarnation does with each open.
+        // The incarnation increases from one benchmark run to the next, as a real device's does with each open.
         let incarnation = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?;
         let device = RegisteredDevice {
-            // The same in every run, so that a second run reuses the same servers.
+            // The device UUID is the same in every benchmark run, so that a second run reuses the same servers.
             uuid: Uuid::from_u128(0xbe7c_0000 + u128::from(n)).as_bytes().to_vec(),
             incarnation,
             capacity_bytes: DEVICE_BYTES,
@@ -102,8 +102,8 @@ impl Component {
             kind: kind.into(),
             name: name.clone(),
             process_id: process.clone(),
-            // The leader probes this address when a stream breaks; a refused connection would be half a proof of death
-            // (S8).
+            // The MDM leader probes this address when a heartbeat stream breaks. It must accept connections, because a
+            // refusal counts as evidence that the server has exited (S8).
             addresses: Some(Addresses { control: control.clone(), data: control, ..Default::default() }),
             version: env!("CARGO_PKG_VERSION").into(),
             devices: if kind == ComponentKind::Sds { vec![device] } else { Vec::new() },
@@ -274,7 +274,7 @@ impl Component {
     }
 }
 
-/// Applies the timeout that real servers and clients use.
+/// Adds to a future the timeout that real servers and clients use.
 trait Timed: Future + Sized {
     fn timed(self) -> tokio::time::Timeout<Self> {
         tokio::time::timeout(IDLE_TIMEOUT, self)
@@ -283,7 +283,7 @@ trait Timed: Future + Sized {
 
 impl<F: Future> Timed for F {}
 
-/// Exponential backoff with jitter, so that thousands of components that lost the same member do not reconnect at once.
+/// Exponential backoff with jitter, so that thousands of components that lost the same MDM do not reconnect at once.
 struct Backoff(Duration);
 
 const MIN_BACKOFF: Duration = Duration::from_millis(50);

@@ -24,12 +24,13 @@ use super::{
 
 /// Polling interval, and so the resolution of the measured times.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Timeout for the fleet to reconnect.
+/// Timeout for all simulated servers and clients to reconnect after an MDM leader change.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time to wait for false failure detections: a new leader's grace period is 3 s, and reports follow within a second.
+/// How long to watch for servers that are wrongly declared down after an MDM leader change: the new leader's grace
+/// period is 3 s, and reports follow within a second.
 const FAILURE_DETECTION_WAIT: Duration = Duration::from_secs(8);
 
-/// How the leader is replaced.
+/// How the MDM leader is replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LeaderChange {
     /// The leader transfers its leadership.
@@ -38,7 +39,7 @@ pub(super) enum LeaderChange {
     Kill,
 }
 
-/// Triggers a leader change, waits until the fleet has reconnected, and returns the measurements.
+/// Triggers an MDM leader change, waits until all simulated components have reconnected, and returns the measurements.
 pub(super) async fn observe(
     how: LeaderChange,
     client: &MdmClient,

@@ -37,12 +37,12 @@ use self::{
 const RETRY_POLICY: CallTimeouts = CallTimeouts::within(Duration::from_secs(60));
 /// Number of components that register concurrently.
 const CONCURRENT_REGISTRATIONS: usize = 64;
-/// Component starts are spread over this time to avoid load peaks: each watch begins with a full map, and this one
-/// process has to receive them all.
+/// The simulated components start spread over this time to avoid load peaks: each map watch begins with a full cluster
+/// map, and this one process has to receive them all.
 const SPREAD: Duration = Duration::from_secs(60);
-/// Extra wait before measuring, after every component has the map.
+/// Extra wait before measuring, after every simulated component has the cluster map.
 const SETTLE: Duration = Duration::from_secs(5);
-/// Timeout for all streams to come up; beyond it the MDMs are considered broken.
+/// Timeout for all heartbeat and map streams to come up; beyond it the MDMs are considered broken.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(clap::Args, Clone, Debug)]
@@ -75,7 +75,7 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
     let mut arriving = JoinSet::new();
     let turn = Arc::new(Semaphore::new(CONCURRENT_REGISTRATIONS));
     let (all_there, whole) = watch::channel(false);
-    // The control port that all servers share: it accepts the leader's probes and sends nothing.
+    // The control port that all simulated servers share: it accepts the MDM leader's liveness probes and sends nothing.
     let listener = listen("control", &Endpoint::new("127.0.0.1", 0)).await?;
     let control = listener.local_addr()?.to_string();
     fleet.spawn(async move { while listener.accept().await.is_ok() {} });
@@ -121,7 +121,7 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
     .to_string())
 }
 
-/// Waits until every stream is up and the startup load has passed.
+/// Waits until every heartbeat and map stream is up and the startup load has passed.
 async fn settle(streams: &Streams) -> anyhow::Result<()> {
     tokio::time::sleep(SPREAD).await;
     let begun = Instant::now();
@@ -143,8 +143,8 @@ fn processor_times(pids: &[u32]) -> anyhow::Result<Vec<f64>> {
     pids.iter()
         .map(|pid| {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).with_context(|| format!("process {pid}"))?;
-            // The name, in brackets, may hold blanks; utime and stime are the 12th and 13th fields after it, in
-            // hundredths of a second on every Linux.
+            // In `/proc/PID/stat` the command name, in brackets, may hold blanks; utime and stime are the 12th and 13th
+            // fields after it, in hundredths of a second on every Linux.
             let fields = stat.rsplit_once(") ").context("a stat line has a name in brackets")?.1;
             let ticks: f64 =
                 fields.split(' ').skip(11).take(2).map(|field| field.parse::<f64>().unwrap_or_default()).sum();

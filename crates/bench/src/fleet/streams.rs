@@ -1,4 +1,4 @@
-//! The fleet's request counters, and the state of its streams.
+//! The request counters of the simulated servers and clients, and the state of their heartbeat and map streams.
 
 use std::{
     fmt,
@@ -62,7 +62,7 @@ impl Counts {
 
 /// Which leader receives each server's heartbeats, and which components have a live map watch.
 pub(super) struct Streams {
-    /// The term of the leader that answered the last heartbeat, by server.
+    /// For each server, the Raft term of the MDM leader that answered its last heartbeat.
     terms: Vec<AtomicU64>,
     servers: Vec<AtomicBool>,
     clients: Vec<AtomicBool>,
@@ -94,12 +94,12 @@ impl Streams {
         flags[n as usize].store(stands, Ordering::Relaxed);
     }
 
-    /// Returns the newest term that any server has seen.
+    /// Returns the newest Raft term that any server has seen.
     pub(super) fn term(&self) -> u64 {
         self.terms.iter().map(|term| term.load(Ordering::Relaxed)).max().unwrap_or(0)
     }
 
-    /// Returns the number of servers that no leader of a term after `term` has answered yet.
+    /// Returns the number of servers whose heartbeats no MDM leader of a Raft term after `term` has answered yet.
     pub(super) fn count_without_heartbeat_after(&self, term: u64) -> usize {
         self.terms.iter().filter(|heard| heard.load(Ordering::Relaxed) <= term).count()
     }
@@ -109,7 +109,7 @@ impl Streams {
         self.servers.iter().chain(&self.clients).filter(|stands| !stands.load(Ordering::Relaxed)).count()
     }
 
-    /// Resets `first_break`, so that the next break is recorded.
+    /// Resets `first_break`, so that the next break of a heartbeat stream is recorded.
     pub(super) fn forget_breaks(&self) {
         *self.first_break.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }

@@ -5,12 +5,12 @@
 
 use std::borrow::Cow;
 
-/// Text for one line of a terminal or log: a table cell, a name, a log record.
+/// Escapes all control characters, for one line of a terminal or log: a table cell, a name, a log record.
 pub fn line(text: &str) -> Cow<'_, str> {
     escape(text, is_control)
 }
 
-/// Like [`line`], but line feeds and tabs stay.
+/// Escapes control characters like [`line`], but keeps line feeds and tabs.
 pub fn lines(text: &str) -> Cow<'_, str> {
     escape(text, |c| is_control(c) && !matches!(c, '\n' | '\t'))
 }
@@ -24,7 +24,8 @@ pub fn csv_cell(text: &str) -> String {
     if text.contains(['"', ',', '\n']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text }
 }
 
-/// C0 and C1 controls, and the bidirectional overrides, which reorder the text around them.
+/// Whether `c` must be escaped: C0 and C1 controls, and the bidirectional overrides, which reorder the text around
+/// them.
 fn is_control(c: char) -> bool {
     c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

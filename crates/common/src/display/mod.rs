@@ -36,6 +36,7 @@ pub fn state_label(api_value: &str) -> &str {
         "STALE" => "stale",
         "DOWN" | "lost" | "out of service" => "down",
         "NEVER-SEEN" => "never seen",
+        "being drained" => "draining",
         other => other,
     }
 }
@@ -64,5 +65,6 @@ mod tests {
     #[test]
     fn both_spellings_of_a_state_have_one_label() {
         assert_eq!(["ACTIVE", "alive", "DOWN", "lost"].map(state_label), ["active", "active", "down", "down"]);
+        assert_eq!(state_label("being drained"), "draining");
     }
 }

@@ -20,7 +20,7 @@ pub enum Since {
 }
 
 impl Since {
-    /// In milliseconds since 1970.
+    /// Returns the start of the period, in milliseconds since 1970.
     pub fn resolve(self, now_ms: u64) -> u64 {
         match self {
             Self::Ago(duration) => now_ms.saturating_sub(duration.as_millis().try_into().unwrap_or(u64::MAX)),
@@ -80,7 +80,7 @@ fn time_of_day_ms(time: &str) -> Option<i64> {
     Some(((field(hour, 23)? * 60 + field(minute, 59)?) * 60 + field(second, 60)?) * 1_000 + ms)
 }
 
-/// `+01:00`, `-0530`, `+01`, or nothing.
+/// Parses a time zone offset: `+01:00`, `-0530`, `+01`, or nothing.
 fn offset_ms(offset: &str) -> Option<i64> {
     let Some((sign, digits)) = offset.split_at_checked(1) else { return Some(0) };
     let (hours, minutes) = digits.split_once(':').or(digits.split_at_checked(2))?;

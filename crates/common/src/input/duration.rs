@@ -7,7 +7,7 @@ use super::number::Term;
 const SECOND_US: u64 = 1_000_000;
 const DAY_US: u64 = 86_400 * SECOND_US;
 
-/// Spellings, and microseconds.
+/// The units of time: the spellings of each, and its length in microseconds.
 const UNITS: [(&[&str], u64); 9] = [
     (&["us", "µs", "usec"], 1),
     (&["ms", "msec"], 1_000),
@@ -57,7 +57,7 @@ fn microseconds(text: &str) -> Option<u128> {
     }
     let (mut sum, mut previous) = (0u128, u64::MAX);
     for term in terms {
-        // `6m1d` is more likely months and a day than minutes and a day.
+        // Units must descend: `6m1d` more likely means months and a day than minutes and a day, so it is refused.
         previous = factor(term.unit).filter(|factor| *factor < previous)?;
         sum = sum.checked_add(term.times(previous)?)?;
     }

@@ -1,11 +1,11 @@
 //! A decimal number with a unit, in exact integer arithmetic: `1.1GB` is 1,100,000,000 bytes and not one more.
 
-/// A number and the letters that follow it.
+/// A number and the unit that follows it, such as `1.5GB`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Term<'a> {
-    /// As typed.
+    /// The number as the user typed it.
     pub(super) number: &'a str,
-    /// As typed; empty for a bare number.
+    /// The unit as the user typed it; empty for a bare number.
     pub(super) unit: &'a str,
     /// The number is `digits / scale`.
     digits: u128,
@@ -13,7 +13,7 @@ pub(super) struct Term<'a> {
 }
 
 impl<'a> Term<'a> {
-    /// The term at the start of `text`, and the rest of the text.
+    /// Splits off the number and unit at the start of `text`, and returns them with the rest of the text.
     pub(super) fn split(text: &'a str) -> Option<(Self, &'a str)> {
         let (number, rest) = split_while(text.trim_start(), |c| c.is_ascii_digit() || c == '.');
         let (unit, rest) = split_while(rest.trim_start(), char::is_alphabetic);

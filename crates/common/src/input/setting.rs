@@ -3,7 +3,7 @@
 
 use super::{parse_duration, parse_rate, parse_size};
 
-/// A value in the unit of its key.
+/// A setting's value, in the unit that the suffix of its key names.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SettingValue {
     /// Never rounded down, because 0 often means "off" or "unlimited".
@@ -45,7 +45,7 @@ pub fn config_value(key: &str, text: &str) -> Option<i64> {
 
 struct Unit {
     name: &'static str,
-    /// To bytes or microseconds.
+    /// Parses a value into bytes or microseconds.
     parse: fn(&str) -> Result<u128, String>,
     factor: u128,
 }

@@ -48,7 +48,7 @@ fn factor(unit: &str) -> Option<u64> {
 /// The size of a volume: above zero, and rounded up to whole blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VolumeSize {
-    /// A multiple of the block size.
+    /// The volume's size, a multiple of the block size.
     pub bytes: u64,
     typed_bytes: u64,
 }
@@ -85,7 +85,7 @@ impl FromStr for VolumeSize {
 pub enum NewSize {
     /// The new size itself.
     Absolute(VolumeSize),
-    /// What is added.
+    /// The amount by which the volume grows.
     Increase(VolumeSize),
 }
 

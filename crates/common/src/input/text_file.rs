@@ -11,9 +11,9 @@ use std::{
 
 use zeroize::Zeroizing;
 
-/// Far more than any configuration has. A disk that is named by mistake is not read to its end.
+/// The file size limit: far more than any configuration has. A disk that is named by mistake is not read to its end.
 const MAX_BYTES: usize = 4 << 20;
-/// Holds any key, so that a growing buffer leaves no copy of one behind.
+/// The initial read buffer is large enough for any key, so that no reallocation leaves a copy of a secret in memory.
 const INITIAL_BYTES: usize = 16 << 10;
 
 /// The text of a file, with LF line ends.

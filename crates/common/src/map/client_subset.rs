@@ -1,4 +1,4 @@
-//! Extracts the part of the map that a client caches in order to start without the MDMs.
+//! Extracts the part of the cluster map that a client caches in order to start without the MDMs.
 
 use pflex_proto::{ids::SdcId, pb};
 

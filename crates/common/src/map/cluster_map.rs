@@ -18,13 +18,13 @@ use super::{DeviceInfo, PoolInfo, SdcInfo, SdsInfo, Table, TableKey, TreeInfo, V
 /// copies only the part of them that it changes.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterMap {
-    /// The cluster.
+    /// The id of the cluster that this map describes.
     pub cluster: ClusterId,
     /// The revision of the last applied change.
     pub revision: Revision,
-    /// Raised by a restore (S19).
+    /// The cluster generation, which each restore of the MDMs from a backup raises (S19).
     pub generation: ClusterGeneration,
-    /// A restore is in progress: no PG is served and no chunk is deleted (S19).
+    /// A restore of the MDMs from a backup is in progress: no PG is served and no chunk is deleted (S19).
     pub recovering: bool,
     /// The names of protection domains.
     pub domains: Table<DomainId, String>,
@@ -40,7 +40,7 @@ pub struct ClusterMap {
     pub sdcs: Table<SdcId, SdcInfo>,
     /// Volumes by id.
     pub volumes: Table<VolumeId, Arc<VolumeInfo>>,
-    /// Trees with layers by id.
+    /// Snapshot trees by id.
     pub trees: Table<VtreeId, Arc<TreeInfo>>,
     /// The highest volume id allocated; `None` if the MDM cannot tell whether ids missing from `volumes` were deleted.
     pub last_volume: Option<VolumeId>,
@@ -49,7 +49,7 @@ pub struct ClusterMap {
 }
 
 impl ClusterMap {
-    /// From the full map at the start of a watch.
+    /// Builds the cluster map from the full map that an MDM sends at the start of a watch.
     ///
     /// # Errors
     /// [`MalformedMessage`].
@@ -91,7 +91,8 @@ impl ClusterMap {
         insert_all(&mut self.sds, update.sds, |sds: SdsInfo| (sds.id, Arc::new(sds)))?;
         insert_all(&mut self.devices, update.devices, |device: DeviceInfo| (device.id, device))?;
         insert_all(&mut self.sdcs, update.sdcs, |sdc: SdcInfo| (sdc.id, sdc))?;
-        // Ids are allocated in order, and each appears as a volume or as the target tree of a move.
+        // Volume ids are allocated in order, and each appears as a volume or as the target snapshot tree of a volume
+        // move.
         let targets = update.trees.iter().filter_map(|tree| Some(tree.moving.as_ref()?.to_tree_id));
         let newest = update.volumes.iter().map(|volume| volume.id).chain(targets).max().map(VolumeId);
         self.last_volume = self.last_volume.map(|last| last.max(newest.unwrap_or_default()));
@@ -103,7 +104,7 @@ impl ClusterMap {
         }
         for pg in &update.pgs {
             let config = PgConfig::try_from(pg)?;
-            // Epochs only grow (I3): an older configuration can only be a server's mistake.
+            // A PG's epoch only grows (I3), so an older configuration can only be the sender's mistake and is ignored.
             if self.pgs.get(&config.pg).is_none_or(|known| known.epoch <= config.epoch) {
                 self.pgs.insert(config.pg, Arc::new(config));
             }

@@ -24,7 +24,7 @@ pub struct Table<K, V> {
 
 /// A key of a table.
 pub trait TableKey: Copy + Ord {
-    /// Consecutive keys give different numbers.
+    /// Returns the number that selects the key's bucket. Consecutive keys give different numbers.
     fn number(self) -> u64;
 }
 
@@ -200,7 +200,7 @@ mod tests {
         for _ in 0..200 {
             let (mut table, mut plain) = versions[rng.random_range(0..versions.len())].clone();
             for _ in 0..rng.random_range(0..20) {
-                // Some share a bucket.
+                // Keys that differ by 1,024 share a bucket.
                 let key = rng.random_range(0..40_u64) + 1_024 * rng.random_range(0..3);
                 if rng.random_bool(0.6) {
                     let value = rng.random_range(0..4);

@@ -2,7 +2,7 @@
 
 use pflex_proto::ids::VolumeId;
 
-/// The first and the last id.
+/// An inclusive range of volume ids: the first and the last.
 pub type IdRange = (VolumeId, VolumeId);
 
 /// Whether the id is in one of the ranges.

@@ -1,4 +1,4 @@
-//! The map's objects, checked when they arrive.
+//! The objects of the cluster map, validated when they arrive from an MDM.
 
 use pflex_proto::{
     auth::io_token::TokenMode,
@@ -14,16 +14,16 @@ use pflex_proto::{
 use super::VolumeLayers;
 use crate::net::Endpoint;
 
-/// A pool.
+/// A storage pool, as the cluster map describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PoolInfo {
-    /// Its id.
+    /// The pool's id.
     pub id: PoolId,
-    /// Its name.
+    /// The pool's name.
     pub name: String,
-    /// Its protection domain.
+    /// The protection domain that the pool belongs to.
     pub domain: DomainId,
-    /// How many copies each chunk has.
+    /// How many replicas each chunk has.
     pub copies: u32,
     /// How many placement groups; a power of two.
     pub pg_count: u32,
@@ -31,7 +31,8 @@ pub struct PoolInfo {
     pub first_pg_count: u32,
     /// Whether writes are acknowledged from memory.
     pub writeback: bool,
-    /// PGs under forced promotion, each with the promoted device. No tokens are issued for the pool meanwhile (S12).
+    /// PGs in which an operator is forcing a replica to become primary, each with that replica's device. No IO tokens
+    /// are issued for the pool meanwhile, so that the old primary loses its clients (S12).
     pub frozen: Vec<(PgIndex, DeviceId)>,
     /// The policy that limits the resync rate.
     pub rebuild: RebuildPolicy,
@@ -40,40 +41,40 @@ pub struct PoolInfo {
 /// A storage server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SdsInfo {
-    /// Its id.
+    /// The server's id.
     pub id: SdsId,
-    /// Its name.
+    /// The server's name.
     pub name: String,
-    /// Its protection domain.
+    /// The protection domain that the server belongs to.
     pub domain: DomainId,
-    /// Its fault set.
+    /// The server's fault set: the servers that may fail together with it.
     pub fault_set: FaultSetId,
-    /// Its data-plane address; `None` before its first registration.
+    /// The server's data-plane address; `None` before its first registration.
     pub data: Option<Endpoint>,
-    /// Its control-plane address.
+    /// The server's control-plane address.
     pub control: Option<Endpoint>,
-    /// Its management-plane address.
+    /// The server's management-plane address.
     pub management: Option<Endpoint>,
     /// Whether the MDM considers the server up.
     pub alive: bool,
-    /// The MDM leader has proof that the process has exited (S8).
+    /// The MDM leader has proof, not just a timeout, that the server's process has exited (S8).
     pub proven_dead: bool,
 }
 
 /// A device of an SDS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceInfo {
-    /// Its id.
+    /// The device's id.
     pub id: DeviceId,
-    /// Its server.
+    /// The server that has the device.
     pub sds: SdsId,
     /// The UUID assigned when the device was formatted.
     pub uuid: DeviceUuid,
-    /// Its incarnation at the last registration.
+    /// The device's incarnation, which increases with each open, as of its last registration.
     pub incarnation: Incarnation,
-    /// Its pool, if it has one.
+    /// The pool that the device belongs to, if any.
     pub pool: Option<PoolId>,
-    /// Bytes of its data area.
+    /// The size of the device's data area.
     pub capacity: ByteCount,
     /// In service: open in its server's registered process, and not found down since.
     pub alive: bool,
@@ -82,20 +83,20 @@ pub struct DeviceInfo {
 /// A client host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SdcInfo {
-    /// Its id.
+    /// The client's id.
     pub id: SdcId,
-    /// Its name.
+    /// The client's name.
     pub name: String,
-    /// Whether the client may obtain tokens.
+    /// Whether the client may obtain IO tokens.
     pub approved: bool,
 }
 
-/// What a mapping allows.
+/// What a volume's mapping allows its client to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Reads.
+    /// The client may only read.
     ReadOnly,
-    /// Reads and writes.
+    /// The client may read and write.
     ReadWrite,
 }
 
@@ -108,7 +109,7 @@ pub struct Limits {
     pub bandwidth: u64,
 }
 
-/// A volume's use by one SDC.
+/// The mapping of a volume to one client (SDC), which lets that client use it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mapping {
     /// The client that the volume is mapped to.
@@ -119,37 +120,37 @@ pub struct Mapping {
     pub limits: Limits,
 }
 
-/// A volume.
+/// A volume, as the cluster map describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeInfo {
-    /// Its id.
+    /// The volume's id.
     pub id: VolumeId,
-    /// Its name, the NBD export name.
+    /// The volume's name, which is also its NBD export name.
     pub name: String,
-    /// Its pool.
+    /// The pool that stores the volume.
     pub pool: PoolId,
-    /// Its size; a multiple of 4 KiB.
+    /// The volume's size; a multiple of 4 KiB.
     pub size: ByteCount,
     /// The snapshot tree whose chunks the volume shares.
     pub vtree: VtreeId,
-    /// The volume's initial layer, which client requests name.
+    /// The volume's first layer in its snapshot tree. Client requests keep naming it after snapshots are taken.
     pub layer: LayerId,
-    /// Its position in the snapshot tree.
+    /// The volume's position in its snapshot tree.
     pub layers: VolumeLayers,
-    /// Tokens of a lower epoch are void (S20).
+    /// The volume's epoch, raised to revoke access: IO tokens of a lower epoch are invalid (S20).
     pub epoch: VolumeEpoch,
-    /// How its IO is authorised.
+    /// Whether one IO token covers all of the volume's IO, or each operation needs its own.
     pub token_mode: TokenMode,
-    /// Its mappings to clients.
+    /// The volume's mappings to clients.
     pub mappings: Vec<Mapping>,
     /// The data encryption key, wrapped by a key that only clients hold; empty if the volume is unencrypted.
     pub wrapped_key: Vec<u8>,
-    /// When it was created, by the wall clock.
+    /// When the volume was created, by the wall clock.
     pub created_at_ms: u64,
 }
 
 impl VolumeInfo {
-    /// The mapping to `sdc`.
+    /// Returns this volume's mapping to the client `sdc`, if any.
     pub fn mapping(&self, sdc: SdcId) -> Option<&Mapping> {
         self.mappings.iter().find(|mapping| mapping.sdc == sdc)
     }

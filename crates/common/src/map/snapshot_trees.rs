@@ -12,41 +12,43 @@ use pflex_proto::{
 
 use super::ClusterMap;
 
-/// A tree that has, or had, more than one layer.
+/// A snapshot tree that has, or had, more than one layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TreeInfo {
-    /// Its id.
+    /// The snapshot tree's id.
     pub id: VtreeId,
-    /// The pool that holds the tree's volumes.
+    /// The pool that holds the snapshot tree's volumes.
     pub pool: PoolId,
-    /// The revision of the last change.
+    /// The cluster map revision at which the snapshot tree last changed.
     pub changed: Revision,
-    /// Its layers.
+    /// The snapshot tree's copy-on-write layers.
     pub layers: Arc<Tree>,
-    /// The move of volumes out of this tree, if one is in progress.
+    /// The move of volumes out of this snapshot tree, if one is in progress.
     pub moving: Option<Move>,
 }
 
-/// A volume's position in its tree. The default describes a volume that never had a snapshot.
+/// A volume's position in its snapshot tree. The default describes a volume that never had a snapshot.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct VolumeLayers {
-    /// The layer written once any open snapshot barrier ends; for a frozen volume, the layer that it exposes.
+    /// The snapshot layer that takes the volume's writes once any snapshot in progress is complete; for a read-only
+    /// volume, the layer that it exposes.
     pub head: LayerId,
-    /// The open snapshot barrier that includes the volume, if any.
+    /// The snapshot barrier that includes the volume, while a snapshot of it is being taken.
     pub barrier: Option<pb::OpenCut>,
     /// The volume is read-only.
     pub frozen: bool,
     /// The source volume of a snapshot; it may have been deleted.
     pub snapshot_of: Option<VolumeId>,
-    /// The record that devices keep for an MDM restore (L13); `None` for a writable volume at layer 0.
+    /// The volume's metadata, which devices store so that MDMs restored from an older backup can recover it (L13);
+    /// `None` for a writable volume at layer 0.
     pub record: Option<Box<pb::Volume>>,
 }
 
-/// `pb::Volume` has no floating-point field.
+/// Equality is total, because `pb::Volume` has no floating-point field.
 impl Eq for VolumeLayers {}
 
 impl VolumeLayers {
-    /// Whether layer 0 is all that its tree has ever had.
+    /// Whether the volume's snapshot tree has only ever had its initial layer 0.
     pub const fn is_plain(&self) -> bool {
         self.record.is_none()
     }
@@ -81,15 +83,15 @@ impl TryFrom<pb::Tree> for TreeInfo {
 }
 
 impl ClusterMap {
-    /// Returns the moves in progress, each with its source tree.
+    /// Returns the volume moves in progress, each with its source snapshot tree.
     pub fn moves(&self) -> impl Iterator<Item = (&TreeInfo, &Move)> {
         self.trees.values().filter_map(|tree| Some((tree.as_ref(), tree.moving.as_ref()?)))
     }
 
-    /// Returns whether a tree was emptied by deleting or moving its volumes, or by cancelling the move into it. As with
-    /// [`Self::is_deleted`], absence from the map is not proof.
+    /// Returns whether a snapshot tree was emptied by deleting or moving its volumes, or by cancelling the move into
+    /// it. As with [`Self::is_deleted`], absence from the cluster map is not proof.
     pub fn is_tree_deleted(&self, tree: VtreeId) -> bool {
-        // Trees and volumes share one id space.
+        // Snapshot trees and volumes share one id space.
         let first = VolumeId(tree.0);
         let left = self.is_deleted(first) || self.volumes.get(&first).is_some_and(|volume| volume.vtree != tree);
         left && !self.trees.contains_key(&tree) && self.moves().all(|(_, moving)| moving.to_tree != tree)

@@ -7,7 +7,7 @@ use super::{
 };
 
 impl ClusterMap {
-    /// The whole map; [`Self::from_full`] reads it.
+    /// Converts the whole cluster map to its protobuf message, which [`Self::from_full`] reads.
     pub fn to_full(&self) -> pb::ClusterMap {
         let pb::MapUpdate { revision, domains, pools, sds, devices, pgs, sdcs, volumes, trees, .. } =
             self.update_since(&Self::default());
@@ -60,7 +60,8 @@ impl ClusterMap {
     }
 }
 
-/// The messages of the new and changed rows, and the keys of the removed ones; both in key order.
+/// Returns the protobuf messages of a table's new and changed rows, and the keys of its removed rows; both in key
+/// order.
 fn changes<K: TableKey, V: Clone + PartialEq, M>(
     now: &Table<K, V>,
     before: &Table<K, V>,
@@ -145,7 +146,7 @@ impl From<&VolumeInfo> for pb::Volume {
     }
 }
 
-/// A volume without its layers and mappings.
+/// Converts a volume to its protobuf message, without its snapshot layers and mappings.
 pub(super) fn plain_volume(volume: &VolumeInfo) -> pb::Volume {
     let token_mode = match volume.token_mode {
         TokenMode::Lease => pb::TokenMode::Lease,

@@ -1,4 +1,4 @@
-//! Keeps a map fresh from whichever MDM member answers.
+//! Keeps this process's copy of the cluster map up to date, from whichever MDM answers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,19 +18,19 @@ use crate::{mdm::MdmClient, shutdown::Shutdown};
 
 /// Stream idle timeout. MDMs send a message every second, so a silent one is stuck and the next is tried.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Initial timeout for opening a stream, short so that an unreachable member costs little. It doubles with each
-/// consecutive timeout, so a slow member eventually succeeds.
+/// Initial timeout for opening a map stream, short so that an unreachable MDM costs little. It doubles with each
+/// consecutive timeout, so a slow MDM eventually succeeds.
 const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Minimum delay before trying the next member.
+/// Minimum delay before trying the next MDM.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
-/// Between two searches for host names that are not cached yet.
+/// Interval between searches of the cluster map for host names that are not in the DNS cache yet.
 const PREFETCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Receives each new map; holds `None` until the first arrives.
+/// Receives each new version of the cluster map; holds `None` until the first arrives.
 pub type Watcher = watch::Receiver<Option<Arc<ClusterMap>>>;
 
-/// Why one member's stream ended.
+/// Why the stream of map updates from one MDM ended.
 #[derive(Debug, thiserror::Error)]
 enum StreamError {
     #[error("{}", .0.message())]
@@ -39,7 +39,7 @@ enum StreamError {
     IdleTimeout(Duration),
     #[error("ended")]
     Ended,
-    #[error("malformed map")]
+    #[error("the MDM sent a malformed cluster map")]
     Malformed(#[from] MalformedMessage),
     #[error("the MDM is behind: it has revision {theirs}, this process has {ours}")]
     Behind { theirs: Revision, ours: Revision },
@@ -55,9 +55,9 @@ impl StreamError {
     /// Returns whether the current map cannot be updated incrementally.
     fn needs_full_map(&self) -> bool {
         match self {
-            // This member has compacted the missing updates. Another may have them, but a full map is always correct.
+            // This MDM has compacted the missing map updates. Another may have them, but a full map is always correct.
             Self::Status(status) if status::reason(status) == Some(Reason::Compacted) => true,
-            // There is no telling which updates are missing.
+            // There is no telling which map updates are missing, so a full map is needed.
             Self::Malformed(_) | Self::OutOfOrder { .. } => true,
             Self::Status(_)
             | Self::IdleTimeout(_)
@@ -73,27 +73,27 @@ impl StreamError {
             Self::Status(status) => status::retry_after_ms(status).map_or(Duration::ZERO, Duration::from_millis),
             _ => Duration::ZERO,
         };
-        // Jitter avoids a thundering herd on the next member.
+        // Jitter avoids a thundering herd on the next MDM.
         asked.max(MIN_BACKOFF).min(MAX_BACKOFF).mul_f64(rand::rng().random_range(0.5..1.5))
     }
 }
 
-/// How a stream begins.
+/// How a stream of cluster map updates begins.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StartMode {
     /// Resume from the current map's revision, or fetch a full map if there is none.
     Resume,
-    /// Fetch a full map. Stays in effect across failed members until one arrives.
+    /// Fetch a full cluster map. Stays in effect across failed MDMs until one arrives.
     FullMap,
 }
 
-/// Watches the map until `shutdown`, failing over between members. A member that is behind the map already seen is
+/// Watches the cluster map until `shutdown`, failing over between MDMs. An MDM that is behind the map already seen is
 /// rejected (S18).
 pub fn watch(client: MdmClient, kind: ComponentKind, id: u32, shutdown: Shutdown) -> Watcher {
     watch_from(None, client, kind, id, shutdown)
 }
 
-/// Like [`watch()`], starting from a cached map at revision 0, which is used until a member sends a full map.
+/// Like [`watch()`], starting from a cached cluster map at revision 0, which is used until an MDM sends a full map.
 pub fn watch_from(
     known: Option<ClusterMap>,
     client: MdmClient,
@@ -109,7 +109,7 @@ pub fn watch_from(
                 let (endpoint, connection) = client.any_member();
                 let stream = Stream { mdms: &client, component: (kind, id), sender: &sender };
                 let Err(error) = stream.follow(MapClient::new(connection), &mut begin, &mut open_timeout).await;
-                tracing::debug!(%endpoint, %error, "map stream ended; trying the next MDM");
+                tracing::debug!(%endpoint, %error, "the stream of cluster map updates ended; trying the next MDM");
                 if let StreamError::Status(status) = &error {
                     client.report_refusal(&endpoint, status);
                 }
@@ -144,7 +144,7 @@ async fn prefetch_names(client: &MdmClient, map: &watch::Sender<Option<Arc<Clust
     }
 }
 
-/// One stream from one member.
+/// One stream of cluster map updates from one MDM.
 struct Stream<'a> {
     mdms: &'a MdmClient,
     component: (ComponentKind, u32),
@@ -192,7 +192,7 @@ impl Stream<'_> {
         match event {
             Some(Event::Full(full)) => {
                 let map = ClusterMap::from_full(full)?;
-                // S19: never accept a map from before a restore, even if this process has no map yet.
+                // Never accept a map from before a restore from backup, even if this process has no map yet (S19).
                 let ours = self.mdms.generation();
                 if map.generation < ours {
                     return Err(StreamError::OlderGeneration { theirs: map.generation, ours });
@@ -223,7 +223,7 @@ impl Stream<'_> {
         if updates.is_empty() {
             return Ok(());
         }
-        // The stream starts with a full map if this side has none; an update before it is a server's mistake.
+        // The MDM must send a full map first if this process has none; an update before that is a protocol error.
         let known = self.sender.borrow().clone().ok_or(MalformedMessage::Missing("full"))?;
         self.sender.send_replace(Some(Arc::new(with_updates(&known, updates)?)));
         Ok(())
@@ -302,7 +302,7 @@ mod tests {
             members.push(Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port()));
             listeners.push(listener);
         }
-        // The other two keep their ports and never answer.
+        // The other two MDMs keep their ports and never answer.
         let server = tonic::transport::Server::builder().add_service(pb::map_server::MapServer::new(Restarted));
         let serving =
             tokio::spawn(server.serve_with_incoming(net::incoming(listeners.remove(0), &net::TlsContext::plaintext())));

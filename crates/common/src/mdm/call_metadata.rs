@@ -20,14 +20,15 @@ use crate::telemetry::rpc::InstrumentedChannel;
 /// An instrumented channel that adds the client's cluster id to every call.
 pub type Connection = InterceptedService<InstrumentedChannel<SecretGuard>, CallMetadata>;
 
-/// Adds the metadata that lets an MDM reject clients of another cluster, a newer generation (S19) or a later history
-/// point (S18). Also sets the request timeout, so that the MDM does not propose expired requests.
+/// Adds the metadata that lets an MDM reject a caller of another cluster, or one that has seen a later restore (S19) or
+/// revision (S18) than the MDM has. Also sets the request timeout, so that the MDM does not propose expired requests.
 #[derive(Clone, Debug)]
 pub struct CallMetadata {
     pub(super) cluster: Option<ClusterId>,
     pub(super) generation: ClusterGeneration,
     pub(super) timeout: Option<Duration>,
-    /// The newest history point that the client has seen, and the client's name.
+    /// The newest cluster revision that the caller has seen, by which a rolled-back MDM is detected, and the caller's
+    /// name.
     pub(super) followed: Option<(HistoryPosition, Arc<str>)>,
     /// The caller's credential: a login token or an API key.
     pub(super) token: Option<MetadataValue<Ascii>>,
@@ -51,7 +52,7 @@ impl Interceptor for CallMetadata {
         if let Some((followed, name)) = &self.followed {
             let value = MetadataValue::try_from(followed.to_string()).expect("numbers and dots are ASCII");
             request.metadata_mut().insert(status::FOLLOWED, value);
-            // The name is only diagnostic, so an invalid header value is omitted.
+            // The caller's name is only diagnostic, so it is omitted if it is not a valid header value.
             if let Ok(name) = MetadataValue::try_from(&**name) {
                 request.metadata_mut().insert(status::CALLER, name);
             }

@@ -7,14 +7,14 @@ use tonic::Status;
 
 use crate::{display::format_duration, net::CertificateProblem};
 
-/// Why a call has no answer.
+/// Why a call to the MDMs failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MdmError {
     /// No member answered as leader in time, possibly for a [certificate problem](Self::certificate_problem). Nothing
     /// was executed.
     #[error("{}", no_leader(members, *waited, last.as_deref()))]
     NoLeader {
-        /// The members that were tried.
+        /// The addresses of the MDMs that were tried.
         members: String,
         /// The time spent trying.
         waited: Duration,
@@ -34,7 +34,7 @@ pub enum MdmError {
         #[source]
         last: Box<Status>,
     },
-    /// The leader's definite answer.
+    /// The MDM leader refused the request; the outcome is certain.
     #[error("{}", .0.message())]
     Refused(Box<Status>),
 }
@@ -48,7 +48,7 @@ impl MdmError {
         }
     }
 
-    /// The machine-readable reason of a definite answer.
+    /// Returns the machine-readable reason, if the MDM leader refused the request.
     pub fn reason(&self) -> Option<Reason> {
         match self {
             Self::Refused(status) => status::reason(status),
@@ -56,7 +56,7 @@ impl MdmError {
         }
     }
 
-    /// The gRPC code of a definite answer.
+    /// Returns the gRPC code, if the MDM leader refused the request.
     pub fn code(&self) -> Option<tonic::Code> {
         match self {
             Self::Refused(status) => Some(status.code()),

@@ -1,4 +1,4 @@
-//! Classifies failed calls to decide whether and where to retry.
+//! Classifies failed MDM calls to decide whether and where to retry.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(5);
 pub(super) enum FailureKind {
     /// A definite error: return it to the caller.
     Final,
-    /// Not executed: try another member.
+    /// The request was not executed: try another MDM.
     NotExecuted,
-    /// Not executed, and the server asks for a pause.
+    /// The request was not executed, and the overloaded MDM asks for this pause.
     Overloaded(Duration),
-    /// It may have been executed.
+    /// The request may have been executed.
     Ambiguous,
 }
 
@@ -27,7 +27,7 @@ pub(super) fn classify(error: &Status, pause: Duration) -> FailureKind {
             let asked = status::retry_after_ms(error).map_or(pause, Duration::from_millis);
             FailureKind::Overloaded(asked.min(MAX_RETRY_AFTER))
         }
-        // A member from before a restore may still be running alongside the restored ones.
+        // Try another MDM: one from before a restore from backup may still be running alongside the restored ones.
         Some(
             Reason::NotLeader
             | Reason::Removed

@@ -23,15 +23,15 @@ use tonic::Status;
 
 use crate::{durable_file, net::Endpoint};
 
-/// The version this code writes, and the only one there is.
+/// The file format version; no other version exists.
 const VERSION: &str = "1";
 /// Minimum interval between file writes; a busy cluster changes revision constantly.
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The newest history point seen, and the file that persists it.
+/// The newest cluster revision seen, and the file that persists it, for detecting MDMs that were rolled back.
 #[derive(Debug)]
 pub(super) struct History {
-    /// `None` disables tracking, as for CLI commands.
+    /// The file of the newest revision seen. `None` disables rollback detection, as for CLI commands.
     path: Option<PathBuf>,
     state: Mutex<State>,
     advanced: Notify,
@@ -46,7 +46,7 @@ struct State {
 }
 
 impl History {
-    /// Loads the stored point. An unreadable file is logged and treated as absent.
+    /// Loads the stored cluster revision. An unreadable file is logged and treated as absent.
     pub(super) fn open(path: Option<PathBuf>) -> Self {
         let stored = path.as_deref().and_then(|path| match load(path) {
             Ok(stored) => stored,
@@ -63,7 +63,7 @@ impl History {
         Self { path, state: Mutex::new(State { cluster, newest, refusal: String::new() }), advanced: Notify::new() }
     }
 
-    /// Sets the cluster id, discarding a point that belongs to another cluster.
+    /// Sets the cluster id, discarding a stored revision that belongs to another cluster.
     pub(super) fn set_cluster(&self, cluster: ClusterId) {
         let mut state = self.state();
         if state.cluster.replace(cluster).is_some_and(|before| before != cluster) {
@@ -71,15 +71,15 @@ impl History {
         }
     }
 
-    /// Returns the newest point seen.
+    /// Returns the newest cluster revision seen, with its generation and leadership.
     pub(super) fn newest(&self) -> Option<HistoryPosition> {
         self.state().newest
     }
 
-    /// Advances the point. An older one comes from a lagging member and is ignored.
+    /// Records a newer cluster revision. An older one comes from a lagging MDM and is ignored.
     pub(super) fn advance(&self, to: HistoryPosition) {
         let mut state = self.state();
-        // CLI commands track nothing: they must reach any MDM, including to recover from a rollback.
+        // CLI commands track no revision: they must reach any MDM, including to recover from a rollback.
         if self.path.is_some() && state.newest.is_none_or(|newest| to.is_after(&newest)) {
             state.newest = Some(to);
             drop(state);
@@ -87,7 +87,7 @@ impl History {
         }
     }
 
-    /// Logs a refusal by an MDM whose history is older than this component's.
+    /// Logs a refusal by an MDM that was rolled back to before the revision that this process has seen.
     pub(super) fn log_refusal(&self, endpoint: &Endpoint, error: &Status) {
         if status::reason(error) != Some(Reason::OlderHistory) {
             return;
@@ -100,7 +100,7 @@ impl History {
         }
     }
 
-    /// Writes the file whenever the point has moved.
+    /// Writes the file whenever the newest cluster revision seen has advanced.
     pub(super) async fn persist(&self) {
         let Some(path) = &self.path else { return std::future::pending().await };
         loop {
@@ -112,7 +112,7 @@ impl History {
             if let Some((cluster, followed)) = stored {
                 let (path, line) = (path.clone(), format!("{VERSION} {cluster} {followed}\n"));
                 let written = tokio::task::spawn_blocking(move || durable_file::replace(&path, line.as_bytes())).await;
-                // The write is retried when the point next advances.
+                // A failed write of the file is retried when the cluster revision next advances.
                 if let Ok(Err(error)) = written {
                     tracing::warn!("cannot save the last seen cluster revision: {error}: {}", error.io());
                 }
@@ -130,7 +130,9 @@ fn load(path: &Path) -> Result<Option<(ClusterId, HistoryPosition)>, String> {
     let Some(content) = durable_file::read_if_exists(path).map_err(|error| error.to_string())? else { return Ok(None) };
     let text = String::from_utf8(content).map_err(|error| error.to_string())?;
     let parts: Vec<&str> = text.split_whitespace().collect();
-    let [version, cluster, followed] = parts[..] else { return Err("the file is damaged".to_owned()) };
+    let [version, cluster, followed] = parts[..] else {
+        return Err("the file of the last seen cluster revision is damaged".to_owned());
+    };
     if version != VERSION {
         return Err(format!("the file has format version {version}, but this release supports only {VERSION}"));
     }

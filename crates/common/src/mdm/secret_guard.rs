@@ -20,18 +20,19 @@ use tonic::{
 
 use crate::net::{Endpoint, TlsContext, tls_context::TlsMode};
 
-/// Every release answers this method without a login, on leaders and followers alike.
+/// The call that tests whether an MDM accepts plain text. Every release answers it without a login, on leaders and
+/// followers alike.
 const PROBE: &str = "/pflex.v1.Cluster/Identify";
 /// An uncompressed gRPC message of length 0.
 const EMPTY_MESSAGE: &str = "\0\0\0\0\0";
-/// Requests of these have passwords, refresh tokens, login codes or join tokens in their bodies.
+/// The gRPC services whose request bodies contain passwords, refresh tokens, login codes or join tokens.
 const SECRET_BODIES: [&str; 2] = ["/pflex.v1.Users/", "/pflex.v1.Joining/Join"];
 
 /// A channel to an MDM that sends secrets in plain text only if that MDM accepts plain text.
 #[derive(Clone, Debug)]
 pub struct SecretGuard {
     channel: Channel,
-    /// The channel's context; `None` for a local MDM, whose requests never cross the network.
+    /// The channel's TLS context; `None` for a local MDM, whose requests never cross the network.
     remote: Option<TlsContext>,
 }
 
@@ -62,13 +63,15 @@ impl Service<http::Request<Body>> for SecretGuard {
         let (probed, mut channel) = (self.channel.call(probe()), self.channel.clone());
         Box::pin(async move {
             let answer = probed.await?;
-            // A refusal has its status in the headers. It becomes the answer, since it says what the caller must do.
+            // A refusal of the plain-text probe has its gRPC status in the headers. It is returned to the caller, since
+            // it says what to do.
             if answer.status() != http::StatusCode::OK || answer.headers().contains_key(Status::GRPC_STATUS) {
                 return Ok(answer);
             }
             poll_fn(|context| channel.poll_ready(context)).await?;
             let reply = channel.call(request).await;
-            // Dropped earlier, the unread answer would reset its stream, and servers limit the rate of resets.
+            // Dropped earlier, the probe's unread response would reset its HTTP/2 stream, and servers limit the rate of
+            // resets.
             drop(answer);
             reply
         })

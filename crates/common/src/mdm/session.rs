@@ -1,4 +1,5 @@
-//! The client's half of exactly-once: hands out sequences and knows the low-water mark (S17). Pure.
+//! The client's half of exactly-once MDM writes: numbers the requests, and tracks the oldest unanswered one (the
+//! low-water mark), below which the MDM may drop its stored replies (S17). Pure.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +8,7 @@ use pflex_proto::{
     pb::RequestId,
 };
 
-/// An open session.
+/// An open session with the MDM, within which retried writes are deduplicated.
 #[derive(Debug)]
 pub(super) struct Session {
     client: ClientId,
@@ -33,7 +34,7 @@ impl Session {
         RequestId { client_id: self.client.0, sequence: sequence.0, low_water: low_water.0 }
     }
 
-    /// Marks the request as complete, so that the low-water mark can pass it.
+    /// Marks the request as answered, so that the MDM can be told to drop its stored reply.
     pub(super) fn complete(&mut self, request: RequestId) {
         if request.client_id == self.client.0 {
             self.unanswered.remove(&ClientSequence(request.sequence));

@@ -77,9 +77,9 @@ pub struct Incoming {
     cluster_only: bool,
     is_secured: Option<IsSecured>,
     on_handshake_failure: Option<HandshakeFailureHook>,
-    /// Set for a web server.
+    /// The TLS settings for browsers; set only on a web server's port.
     https: Option<Https>,
-    /// Connections awaiting protocol detection or being served a page. Each holds a slot.
+    /// Connections awaiting protocol detection or being served an HTTP page. Each counts towards the connection limit.
     handshakes: JoinSet<Option<AcceptedConnection>>,
 }
 
@@ -182,7 +182,7 @@ impl Incoming {
             tracing::warn!(%peer, "this port is at its connection limit; unauthenticated connections are closed first, then new ones");
         }
         let slot = self.slots.acquire(peer.ip().to_canonical())?;
-        // Only latency suffers without it.
+        // A failure to set `TCP_NODELAY` only costs latency.
         drop(stream.set_nodelay(true));
         let due = Box::pin(tokio::time::sleep(self.limits.handshake_timeout));
         let registration = self.tls.register_plaintext(Some(peer), Traffic::Requests);
@@ -222,7 +222,8 @@ impl tokio_stream::Stream for Incoming {
                         tracing::warn!(%peer, "connection refused: the peer is another user of this host");
                         continue;
                     }
-                    // These servers do not authenticate single requests, so the connection itself counts.
+                    // Cluster-only ports do not authenticate single requests, so a trusted local user's connection
+                    // counts as authenticated.
                     if self.cluster_only && connection.peer.is_trusted_local_user() {
                         connection.peer.mark_authenticated();
                     }
@@ -297,7 +298,7 @@ async fn detect_protocol(
     }
 }
 
-/// Returns an HTTP/2 connection; serves a page on any other.
+/// Returns the connection if it is HTTP/2; on any other, serves an HTTP/1 page such as `/metrics`.
 async fn serve_page_unless_http2(mut connection: AcceptedConnection, pages: Pages) -> Option<AcceptedConnection> {
     let mut prefix = Vec::with_capacity(PREFACE_BYTES);
     while HTTP2_PREFIX.starts_with(&prefix) && prefix.len() < HTTP2_PREFIX.len() {
@@ -317,7 +318,7 @@ async fn serve_page_unless_http2(mut connection: AcceptedConnection, pages: Page
     None
 }
 
-/// An accepted connection, which holds a listener slot.
+/// An accepted connection, which counts towards its listener's connection limit.
 #[derive(Debug)]
 pub struct AcceptedConnection {
     stream: Stream,

@@ -3,7 +3,7 @@
 
 use super::endpoint::Endpoint;
 
-/// A port of a process.
+/// The listen and advertised addresses of one port of a process.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Port {
     /// The listen address.

@@ -20,7 +20,8 @@ use tonic::codegen::{BoxFuture, Service, http::Uri};
 use super::endpoint::Endpoint;
 use crate::clock::{rfc3339, wall_ms};
 
-/// Addresses whose problem is kept. A few explain an outage; the oldest entry goes first.
+/// Maximum number of peers whose certificate problem is remembered. A few explain an outage; the oldest is dropped
+/// first.
 const MAX_PROBLEMS: usize = 256;
 const RENEWAL_HINT: &str =
     "a running process renews a certificate from the cluster's CA by itself; one from your own CA must be replaced";
@@ -71,7 +72,7 @@ fn explain_peer_certificate(error: &CertificateError) -> (String, String) {
                 .to_owned(),
         ),
         other => (
-            format!("was rejected: {other}"),
+            format!("was rejected by this process: {other}"),
             "check that the right process runs at this address, and that its certificate was issued for it".to_owned(),
         ),
     }
@@ -80,7 +81,7 @@ fn explain_peer_certificate(error: &CertificateError) -> (String, String) {
 /// Why the peer rejected this process's certificate, and the remedy.
 fn explain_own_certificate(alert: AlertDescription, now_ms: u64) -> Option<(String, String)> {
     match alert {
-        // The alert is the same for a certificate that is not valid yet.
+        // The TLS alert "expired" is also sent for a certificate that is not valid yet.
         AlertDescription::CertificateExpired => Some((
             "it is expired or not valid yet by that host's clock".to_owned(),
             format!("check the clocks of both hosts (this one shows {}); {RENEWAL_HINT}", format_minute(now_ms)),
@@ -97,18 +98,18 @@ fn explain_own_certificate(alert: AlertDescription, now_ms: u64) -> Option<(Stri
     }
 }
 
-/// Without seconds, so that a lasting problem is logged once a minute at most.
+/// Formats a time without seconds, so that the text of a lasting problem changes, and is logged, once a minute at most.
 fn format_minute(ms: u64) -> String {
     let time = rfc3339(ms);
     format!("{} UTC", time.rsplit_once(':').map_or(&*time, |(minute, _)| minute).replace('T', " "))
 }
 
-/// The latest problem with each address. Clones share the list.
+/// The latest certificate problem with each peer address. Clones share the list.
 #[derive(Clone, Default)]
 pub(super) struct ProblemLog(Arc<Mutex<Vec<CertificateProblem>>>);
 
 impl ProblemLog {
-    /// Returns the problem of the first of `addresses` that has one.
+    /// Returns the certificate problem of the first of `addresses` that has one.
     pub(super) fn find(&self, addresses: &[Endpoint]) -> Option<CertificateProblem> {
         let problems = self.lock();
         addresses.iter().find_map(|address| problems.iter().find(|problem| problem.address == *address)).cloned()
@@ -185,7 +186,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for ObservedStream<S> {
             match read.as_ref().map_err(|error| CertificateProblem::from_error(&address, error, wall_ms())) {
                 Ok(()) => problems.record(&address, None),
                 Err(Some(problem)) => problems.record(&address, Some(problem)),
-                // A reset can overtake the peer's alert, so it proves nothing.
+                // A TCP reset can overtake the peer's TLS alert, so it does not show whether the certificate was
+                // accepted.
                 Err(None) => {}
             }
         }

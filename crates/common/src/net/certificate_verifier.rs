@@ -39,15 +39,15 @@ pub struct ExpectedPeer {
 }
 
 impl ExpectedPeer {
-    /// Any process of the cluster.
+    /// Accepts any process of the cluster as the peer.
     pub const ANYONE: Self = Self { role: None, id: None };
 
-    /// Any process with this role.
+    /// Accepts any process with this role as the peer.
     pub const fn role(part: ProcessRole) -> Self {
         Self { role: Some(part), id: None }
     }
 
-    /// Only the process with this role and id.
+    /// Accepts only the process with this role and id as the peer.
     pub const fn exactly(part: ProcessRole, id: u64) -> Self {
         Self { role: Some(part), id: Some(id) }
     }
@@ -84,7 +84,7 @@ impl fmt::Debug for UnexpectedPeer {
 
 #[derive(Clone, Debug)]
 struct KeyMaterial {
-    /// `None` for a client without a certificate, such as the CLI.
+    /// This process's certificate and key; `None` for a client without a certificate, such as the CLI.
     key: Option<Arc<CertifiedKey>>,
     /// The identity in this process's certificate.
     identity: Option<ProcessIdentity>,
@@ -177,7 +177,7 @@ impl TrustStore {
         let clients = Arc::new(ClientVerifier { trust: Arc::clone(self), mandatory });
         let shown = Arc::new(CertificateResolver(Arc::clone(self)));
         let mut config = builder.with_client_cert_verifier(clients).with_cert_resolver(shown);
-        // Disable resumption, which would let a client outlive its certificate.
+        // Disable TLS session resumption, which would let a client reconnect after its certificate has expired.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(config)
@@ -290,7 +290,8 @@ impl ClientCertVerifier for ClientVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // Hints would go stale when the CAs change, and clients have only one certificate anyway.
+        // Send no CA hints to TLS clients: they would go stale when the CAs change, and clients have only one
+        // certificate anyway.
         &[]
     }
 

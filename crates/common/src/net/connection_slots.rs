@@ -25,11 +25,11 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 /// listeners, and its stores need the rest.
 const DESCRIPTOR_SHARE: u64 = 4;
 
-/// The slots of one listener. Clones share them.
+/// The connection slots of one listener, which enforce its connection limit. Clones share them.
 #[derive(Clone)]
 pub struct ConnectionSlots(Arc<Mutex<Table>>);
 
-/// One connection's slot, released on drop.
+/// One connection's share of its listener's connection limit, released on drop.
 #[derive(Debug)]
 pub struct ConnectionSlot {
     ticket: SlotHandle,
@@ -54,17 +54,17 @@ struct Table {
     open: usize,
     unauthenticated: usize,
     next_number: u64,
-    /// Unauthenticated connections, oldest first.
+    /// The unauthenticated connections of each source address, oldest first.
     by_source: HashMap<IpAddr, BTreeMap<u64, CancellationToken>>,
-    /// One entry for each source. The last one is evicted next.
+    /// The source addresses, by their number of unauthenticated connections. The last one loses a connection next.
     ranking: BTreeSet<Rank>,
 }
 
-/// A source's number of unauthenticated connections, the oldest of them, and the source.
+/// A source address's eviction rank: its number of unauthenticated connections, the oldest of them, and the address.
 type Rank = (usize, Reverse<u64>, IpAddr);
 
 impl ConnectionSlots {
-    /// For at most `max_open` connections.
+    /// Creates the slots of a listener that allows at most `max_open` connections.
     pub fn new(max_open: usize) -> Self {
         let share = getrlimit(Resource::Nofile).current.and_then(|max| usize::try_from(max / DESCRIPTOR_SHARE).ok());
         Self::with_limits(max_open, share.unwrap_or(usize::MAX))
@@ -79,7 +79,8 @@ impl ConnectionSlots {
         self.table().is_full()
     }
 
-    /// Takes a slot, by eviction if necessary. `None` if authenticated connections hold all of them.
+    /// Takes a slot for a new connection, evicting an unauthenticated one if necessary. `None` if authenticated
+    /// connections hold all slots.
     pub fn acquire(&self, source: IpAddr) -> Option<ConnectionSlot> {
         let mut table = self.table();
         if table.is_full() {
@@ -115,7 +116,7 @@ impl ConnectionSlot {
         self.ticket.ended.clone().cancelled_owned()
     }
 
-    /// Whether the slot was evicted. If not, the task is woken when it is.
+    /// Whether the connection was evicted to make room for another. If not, the task is woken when it is.
     pub(super) fn poll_evicted(&mut self, context: &mut Context<'_>) -> bool {
         !self.ticket.authenticated.load(Ordering::Relaxed) && self.eviction.as_mut().poll(context).is_ready()
     }
@@ -138,7 +139,7 @@ impl Drop for ConnectionSlot {
 }
 
 impl SlotHandle {
-    /// Has no effect on a slot that was evicted already.
+    /// Protects the connection from eviction. Has no effect if it was evicted already.
     pub(super) fn mark_authenticated(&self) {
         // Servers call this for every request, so the usual case takes no lock.
         if !self.authenticated.load(Ordering::Relaxed)

@@ -39,7 +39,7 @@ const SEND_BUFFER_BYTES: usize = (1 << 20) + (64 << 10);
 /// Socket read buffer size. Unbuffered, rustls reads 4 KiB at a time, which is 256 system calls per chunk.
 const READ_BUFFER_BYTES: usize = 128 << 10;
 
-/// One end of a connection.
+/// One end of a data-plane connection, plaintext or TLS.
 pub type DataStream = Either<PlaintextStream<TcpStream>, EncryptedStream>;
 /// A connection with TLS.
 pub type EncryptedStream = Box<TlsStream<Socket>>;
@@ -159,12 +159,13 @@ pub fn split(stream: DataStream) -> (DataReader, DataWriter) {
     }
 }
 
-/// A connection in transit between reactors, registered with neither.
+/// A connection in transit between the IO reactors of two threads, registered with neither.
 #[derive(Debug)]
 pub struct DetachedStream {
     socket: std::net::TcpStream,
     tls: Option<EncryptedStream>,
-    /// A plaintext connection stays in its context's registry while it moves.
+    /// Keeps a plaintext connection tracked while it moves between threads, so that it still closes once TLS is
+    /// required.
     registration: Option<Registration>,
 }
 

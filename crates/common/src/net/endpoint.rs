@@ -26,7 +26,7 @@ const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
 /// What `/etc/hosts` calls the loopback addresses.
 const LOCAL_NAMES: [&str; 4] = ["localhost", "localhost.localdomain", "ip6-localhost", "ip6-loopback"];
 
-/// `host:port`, checked when parsed.
+/// A network address, `host:port`, validated when parsed.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Endpoint {
@@ -84,24 +84,25 @@ pub struct ConnectError {
 }
 
 impl ConnectError {
-    /// Returns whether the connection was refused, which is half of a proof of death (S8).
+    /// Returns whether the connection was refused. Unlike a timeout, that is evidence that the peer process has exited
+    /// (S8).
     pub fn is_refused(&self) -> bool {
         self.source.kind() == io::ErrorKind::ConnectionRefused
     }
 }
 
 impl Endpoint {
-    /// From its parts, as configured.
+    /// Creates an address from a host and a port, without validating them.
     pub fn new(host: impl Into<String>, port: u16) -> Self {
         Self { host: host.into(), port }
     }
 
-    /// The port.
+    /// Returns the port number.
     pub const fn port(&self) -> u16 {
         self.port
     }
 
-    /// The host, an address in brackets if IPv6.
+    /// Returns the host name or IP address; an IPv6 address is in brackets.
     pub fn host(&self) -> &str {
         &self.host
     }
@@ -144,7 +145,8 @@ impl Endpoint {
         let Resolved { mut addresses, is_stale } = resolver.resolve(&self.host).await?;
         addresses.iter_mut().for_each(|address| address.set_port(self.port));
         connect_any(addresses.into_iter()).await.map_err(|error| {
-            // A refusal counts towards a proof of death (S8), but the process may have moved to another address.
+            // A refused connection counts as evidence that the peer has exited (S8), but with a stale DNS result it may
+            // only have moved to another address.
             if is_stale {
                 io::Error::other(format!("{error}, at the last known address of {}", self.host))
             } else {

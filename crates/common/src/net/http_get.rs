@@ -14,9 +14,9 @@ use super::{
     tls_context::TlsContext,
 };
 
-/// The metrics of a process with thousands of volumes fit.
+/// The response size limit, enough for the metrics of a process with thousands of volumes.
 const MAX_BYTES: u64 = 16 << 20;
-/// Our own pages send four.
+/// The limit on response headers; pflex's own pages send four.
 const MAX_HEADERS: usize = 32;
 
 /// Returns the HTTP status and the body. The caller limits the time.

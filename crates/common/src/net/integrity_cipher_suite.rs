@@ -63,7 +63,7 @@ impl Tls13AeadAlgorithm for Integrity {
     }
 }
 
-/// One direction of a connection.
+/// Authenticates the TLS records of one direction of a connection.
 struct RecordProtection {
     key: LessSafeKey,
     iv: Iv,
@@ -75,7 +75,7 @@ impl RecordProtection {
         Self { key: LessSafeKey::new(key), iv }
     }
 
-    /// Records are numbered, so no key of Poly1305 is used twice.
+    /// Derives the nonce from the TLS record's sequence number, so no Poly1305 key is used twice.
     fn nonce(&self, record: u64) -> Nonce {
         Nonce::assume_unique_for_key(cipher::Nonce::new(&self.iv, record).0)
     }

@@ -58,7 +58,7 @@ pub struct Peer {
     member: Option<ProcessIdentity>,
     /// The peer uses plaintext although TLS is required.
     is_forbidden_plaintext: bool,
-    /// The connection's slot at its listener.
+    /// The connection's slot in its listener's connection limit.
     ticket: Option<SlotHandle>,
 }
 
@@ -133,7 +133,7 @@ impl Peer {
             && self.member.is_none_or(|member| matches!(member.role, ProcessRole::Mdm | ProcessRole::Mgmt))
     }
 
-    /// The caller's end and ours.
+    /// Returns the remote and the local address of the connection.
     pub fn socket_addresses(&self) -> Option<(SocketAddr, SocketAddr)> {
         self.remote.zip(self.local)
     }
@@ -196,7 +196,7 @@ fn request(of: SocketAddr, to: SocketAddr) -> Vec<u8> {
     bytes.extend(NLM_F_REQUEST.to_ne_bytes());
     bytes.extend([0; 8]);
     bytes.extend([u8::try_from(family.as_raw()).unwrap_or_default(), IPPROTO_TCP, 0, 0]);
-    // In any state.
+    // Match sockets in any TCP state.
     bytes.extend(u32::MAX.to_ne_bytes());
     bytes.extend(of.port().to_be_bytes());
     bytes.extend(to.port().to_be_bytes());
@@ -206,7 +206,7 @@ fn request(of: SocketAddr, to: SocketAddr) -> Vec<u8> {
             IpAddr::V6(v6) => bytes.extend(v6.octets()),
         }
     }
-    // Any interface, no cookie.
+    // Match any network interface, without a socket cookie.
     bytes.extend(0_u32.to_ne_bytes());
     bytes.extend([0xFF; 8]);
     bytes
@@ -217,7 +217,7 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 }
 
 fn owner_from_procfs(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
-    // A kernel without IPv6 lacks the second table.
+    // A kernel without IPv6 lacks `/proc/net/tcp6`.
     let ipv6 = || parse_owner(&fs::read_to_string("/proc/net/tcp6").ok()?, of, to);
     Ok(parse_owner(&fs::read_to_string("/proc/net/tcp")?, of, to).or_else(ipv6))
 }

@@ -100,7 +100,8 @@ pub(super) struct Registration {
 }
 
 impl Registration {
-    /// Fails if the connection must close; otherwise registers the reader to be woken when it must.
+    /// Fails if this plaintext connection must close because TLS is now required; otherwise registers the reader to be
+    /// woken then.
     pub(super) fn check(&self, context: &Context<'_>) -> io::Result<()> {
         self.signal.reader.register(context.waker());
         self.check_open()

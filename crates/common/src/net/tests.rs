@@ -104,7 +104,7 @@ async fn read_byte(connection: &mut (PlaintextStream<TcpStream>, TcpStream)) -> 
     connection.0.read_u8().await.map_err(|error| error.kind())
 }
 
-/// Only the last migration step closes existing plaintext connections.
+/// Runs all steps of the migration to TLS. Only the last one closes existing plaintext connections.
 async fn migrate_to_tls(tls: &TlsContext, own: &Path) {
     let ended = Err(io::ErrorKind::ConnectionAborted);
     let mut open = [
@@ -119,7 +119,7 @@ async fn migrate_to_tls(tls: &TlsContext, own: &Path) {
             assert_eq!(read_byte(connection).await, Ok(b'x'), "{encryption:?}");
         }
     }
-    // A blocked reader is woken by the closure too.
+    // Closing a plaintext connection also wakes a reader that is blocked on it.
     let (mut waiting, _peer) = plaintext_pair(tls, "192.0.2.1:1", Traffic::Requests).await;
     let waits = tokio::spawn(async move { waiting.read_u8().await.map_err(|error| error.kind()) });
     tokio::task::yield_now().await;
@@ -197,7 +197,7 @@ async fn a_port_accepts_only_its_own_ca_and_local_plaintext() {
 #[tokio::test]
 async fn two_contexts_in_one_process_each_reach_only_their_own_cluster() {
     let cas = [TestCa::new(), TestCa::new()];
-    // The same cluster id in both, so that only the CA tells them apart.
+    // Both CAs issue certificates with the same cluster id, so that only the CA tells them apart.
     let dirs = |part| cas.each_ref().map(|ca| ca.issue(member(1, part, 1)));
     let (servers, clients) = (
         dirs(ProcessRole::Sds).each_ref().map(tls_only_context),

@@ -97,15 +97,16 @@ impl FromStr for TlsMode {
 /// Whether blocks are encrypted on their way between hosts.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum DataPlaneMode {
-    /// TLS if the process has a certificate from the built-in CA, which builds without data-plane TLS never have.
+    /// Use TLS for data if the certificate is from the built-in CA. Older releases without data-plane TLS never have
+    /// such a certificate, so they stay compatible.
     #[default]
     Auto,
-    /// TLS, with externally issued certificates too.
+    /// Use TLS for data, with externally issued certificates too.
     Tls,
     /// Like [`Tls`](Self::Tls), but authenticated without encryption: see `integrity_cipher_suite`. Peers without that
     /// suite get full TLS.
     Integrity,
-    /// No TLS. Each request is still signed.
+    /// No TLS for data. Each request is still signed.
     Plain,
 }
 
@@ -127,7 +128,7 @@ impl FromStr for DataPlaneMode {
 struct Identity {
     encryption: TlsMode,
     trust: Arc<TrustStore>,
-    /// `None` for a process that does not listen, such as the CLI.
+    /// Accepts TLS connections; `None` for a process that does not listen, such as the CLI.
     acceptor: Option<TlsAcceptor>,
     /// Uses TLS inside the host, too.
     uses_tls_locally: bool,
@@ -147,7 +148,8 @@ enum ClientAuth {
 struct Shared {
     data_plane: DataPlaneMode,
     trusts_loopback: bool,
-    /// `None` without certificates. Read when a connection opens, never for IO.
+    /// This process's certificates and TLS mode; `None` without certificates. Read when a connection opens, never for
+    /// IO.
     identity: RwLock<Option<Identity>>,
     plaintext: Registry,
     problems: ProblemLog,
@@ -397,8 +399,8 @@ impl TlsContext {
 
 fn build_acceptor(trust: &Arc<TrustStore>) -> Result<TlsAcceptor, rustls::Error> {
     let mut server = trust.server_config(false)?;
-    // gRPC, and the pages of metrics, health and the console. The pages are served by HTTP/1.1 only, so a client that
-    // offers both (curl, Prometheus, a kubelet) must get that; gRPC clients offer h2 alone.
+    // The port serves gRPC, and the pages of metrics, health and the console. The pages are served by HTTP/1.1 only, so
+    // ALPN prefers it for a client that offers both (curl, Prometheus, a kubelet); gRPC clients offer h2 alone.
     server.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(server)))
 }

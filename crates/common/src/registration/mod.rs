@@ -27,7 +27,7 @@ use crate::{
     net::{Endpoint, Port},
 };
 
-/// Timeout for one attempt.
+/// Timeout for one attempt to register with the MDM.
 const ATTEMPT_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
 /// Delay between attempts. Up to half as much is added as jitter, because all components of a cluster may start
 /// together.
@@ -41,7 +41,7 @@ pub enum RegistrationError {
     /// The MDMs belong to another cluster than the component's files.
     #[error("this process belongs to cluster {ours}, but the MDMs belong to {theirs}")]
     OtherCluster {
-        /// The component's cluster.
+        /// The cluster id in this process's files.
         ours: ClusterId,
         /// The MDMs' cluster id, or their error message.
         theirs: String,
@@ -52,13 +52,13 @@ pub enum RegistrationError {
         /// The MDM's reason.
         why: String,
     },
-    /// The cluster was restored from a backup, and the SDS must first report its earlier state (S19).
+    /// The MDMs were restored from a backup, and the SDS must report what it stores before it may register (S19).
     #[error("the cluster was restored, and this server must report its data before it registers: {why}")]
     ReportFirst {
         /// The MDM's reason.
         why: String,
     },
-    /// Another process of the same component has registered since.
+    /// Another process has since registered under the same server or client name.
     #[error("another process has registered under the same name: {why}")]
     Superseded {
         /// The MDM's reason.
@@ -109,7 +109,7 @@ pub async fn register(
                 error.to_string()
             }
         };
-        // Log each reason once, not at every attempt.
+        // Log each reason for a failed registration once, not at every attempt.
         if why != told {
             warn!(error = why, "cannot register with the MDM yet; retrying");
             told = why;
@@ -148,11 +148,11 @@ fn permanent_error(cluster: Option<ClusterId>, error: &MdmError) -> Option<Regis
         }
         Reason::Invalid | Reason::NotAllowed | Reason::NotLoggedIn => Some(RegistrationError::Refused { why }),
         Reason::ReportFirst => Some(RegistrationError::ReportFirst { why }),
-        // Decided by a committed command: another process has since opened a device or registered the component (S2,
-        // S9).
+        // The refusal went through the Raft log, so it is final: another process has since opened one of the devices or
+        // registered under this name (S2, S9).
         Reason::StaleEpoch => Some(RegistrationError::Superseded { why }),
-        // Transient: the component is not created yet, a device is still to be removed elsewhere, an election, a
-        // restart.
+        // Worth retrying: the server or client is not added yet, a device is still to be removed elsewhere, or the MDMs
+        // are electing a leader or restarting.
         Reason::NotLeader
         | Reason::UnknownOutcome
         | Reason::NoQuorum

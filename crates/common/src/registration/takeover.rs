@@ -9,7 +9,8 @@ use std::sync::{Arc, OnceLock};
 
 use tokio_util::sync::CancellationToken;
 
-/// A signal that this process was superseded. Clones share their state.
+/// A signal that another process has registered as this server or client, so this one must exit. Clones share their
+/// state.
 #[derive(Clone, Debug, Default)]
 pub struct Takeover(Arc<Shared>);
 
@@ -26,12 +27,12 @@ impl Takeover {
         self.0.declared.cancel();
     }
 
-    /// Returns the MDM's reason; `None` if no takeover was declared.
+    /// Returns the MDM's reason why another process has superseded this one; `None` if none has.
     pub fn why(&self) -> Option<&str> {
         self.0.why.get().map(String::as_str)
     }
 
-    /// Waits until a takeover is declared. Cancel-safe.
+    /// Waits until another process has superseded this one. Cancel-safe.
     pub async fn declared(&self) {
         self.0.declared.cancelled().await;
     }

@@ -12,7 +12,7 @@ use super::{resource, trace::Sampler};
 const TIMEOUT_MS: u64 = 10_000;
 /// Default interval between metric exports.
 const METRICS_INTERVAL_MS: u64 = 60_000;
-/// Default duration from which a span is exported even if it was not sampled.
+/// Default duration from which a trace span is exported even if it was not sampled.
 const SLOW_MS: u64 = 1_000;
 
 /// A kind of telemetry. Each can have its own collector.
@@ -46,7 +46,7 @@ impl Signal {
 /// The connection settings for one signal's collector.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Collector {
-    /// The URL, including its scheme.
+    /// The OTLP collector's URL, including its scheme.
     pub(super) endpoint: String,
     pub(super) headers: resource::Attributes,
     pub(super) timeout: Duration,
@@ -112,7 +112,7 @@ impl Settings {
     }
 }
 
-/// Whether each volume has series of its own, however many volumes there are.
+/// Whether each volume has metric series of its own, however many volumes there are.
 pub(super) fn every_volume() -> bool {
     std::env::var("PFLEX_METRICS_EVERY_VOLUME").is_ok_and(|value| is_true(&value))
 }
@@ -132,7 +132,8 @@ impl Reader<'_> {
         (self.variable)(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
     }
 
-    /// Returns the signal-specific variable, or else the one for all signals.
+    /// Returns the OTLP environment variable for this signal (traces, metrics or logs), or else the one for all
+    /// signals.
     fn get_for_signal(&self, signal: Signal, name: &str) -> Option<String> {
         let own = self.get(&format!("OTEL_EXPORTER_OTLP_{}_{name}", signal.variable()));
         own.or_else(|| self.get(&format!("OTEL_EXPORTER_OTLP_{name}")))

@@ -5,7 +5,7 @@ use rand::{Rng, RngExt as _};
 
 const PAGE: usize = 4096;
 
-/// What a lost page contains instead of the written data.
+/// What a page that a simulated power loss destroyed contains instead of the written data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LostPage {
     /// Zeros: the file's size was journaled before its data.

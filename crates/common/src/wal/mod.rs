@@ -41,15 +41,15 @@ pub enum WalError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// Creating the sync mark failed.
+    /// Creating the sync mark, the file that records how far the database was synced, failed.
     #[error(transparent)]
     Mark(#[from] DurableError),
     /// Data is missing or unreadable in a way that a power loss cannot explain.
     #[error("{} is damaged: {what}", path.display())]
     Damaged {
-        /// The database.
+        /// The directory of the database.
         path: PathBuf,
-        /// What is wrong.
+        /// A description of the damage.
         what: String,
     },
 }
@@ -103,12 +103,13 @@ pub fn repair<E: From<WalError>>(database: &Path, last_write: impl FnOnce(&Path)
     if scan::find_torn_logs(database)?.is_empty() {
         return Ok(());
     }
-    // If the database is in use, its active log only looks torn. Leave it; RocksDB's open reports the held lock.
+    // If the database is in use, its active write-ahead log only looks torn. Leave it; RocksDB's open reports the held
+    // lock.
     let Some(_claim) = lock_database(database).map_err(WalError::io("lock", database))? else { return Ok(()) };
     let torn = scan::find_torn_logs(database)?;
     let Some(synced) = sync_mark::read(database)? else {
-        // The database predates sync marks. A short tail is just an interrupted write, but any other damage may have
-        // hit synced data.
+        // The database is from a release that did not record how far it was synced. A short tail is just an interrupted
+        // write, but any other damage may have hit synced data.
         return match torn.iter().find(|torn| torn.why != TailDamage::Short) {
             Some(torn) => Err(WalError::damaged(database, torn.to_string()).into()),
             None => Ok(()),
@@ -124,8 +125,8 @@ pub fn repair<E: From<WalError>>(database: &Path, last_write: impl FnOnce(&Path)
     Ok(torn.iter().try_for_each(truncate_log)?)
 }
 
-/// Takes both locks that a user of the database holds: the mark's `flock`, which also excludes this process, and
-/// RocksDB's own, which every build takes. Returns `None` if the database is in use.
+/// Takes both locks that a user of the database holds: the `flock` on the sync mark file, which also excludes this
+/// process, and RocksDB's own, which every release takes. Returns `None` if the database is in use.
 fn lock_database(database: &Path) -> io::Result<Option<[Option<File>; 2]>> {
     let mark = File::open(database.join(sync_mark::NAME)).ok();
     let taken = |taken: rustix::io::Result<()>| match taken {
@@ -133,8 +134,8 @@ fn lock_database(database: &Path) -> io::Result<Option<[Option<File>; 2]>> {
         Err(Errno::AGAIN | Errno::ACCESS) => Ok(false),
         Err(error) => Err(io::Error::from(error)),
     };
-    // Check the mark first: if this process has the database open, closing `LOCK` here would release RocksDB's POSIX
-    // lock.
+    // Try the sync mark file's lock first: if this process has the database open, closing `LOCK` here would release
+    // RocksDB's POSIX lock.
     if let Some(mark) = &mark
         && !taken(flock(mark, FlockOperation::NonBlockingLockExclusive))?
     {

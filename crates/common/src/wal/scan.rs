@@ -25,23 +25,23 @@ const FULL: u8 = 1;
 const FIRST: u8 = 2;
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
-/// Full, first, middle, last record of a recycled log.
+/// The record types of a recycled RocksDB write-ahead log: full, first, middle and last.
 const RECYCLED: RangeInclusive<u8> = 5..=8;
-/// The other record types of recycled logs: timestamp sizes, and information on the preceding log.
+/// The other record types of a recycled write-ahead log: timestamp sizes, and information on the preceding log.
 const ALSO_RECYCLED: [u8; 2] = [11, 131];
 
-/// Why a log's valid part ends early.
+/// Why the valid part of a RocksDB write-ahead log ends early.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum TailDamage {
     /// The file ends in the middle of a write.
     Short,
     /// The bytes are not a valid write.
     Damaged,
-    /// A record has a type on which RocksDB would loop forever.
+    /// A write-ahead log record has a type on which RocksDB would loop forever.
     Endless,
 }
 
-/// A log with an invalid tail.
+/// A RocksDB write-ahead log with an invalid tail.
 #[derive(Debug)]
 pub(super) struct TornLog {
     pub(super) path: PathBuf,

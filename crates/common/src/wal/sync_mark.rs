@@ -28,7 +28,7 @@ pub(super) const NAME: &str = "synced-up-to";
 const MAGIC: [u8; 4] = *b"PFSY";
 const LENGTH: usize = 16;
 
-/// The open mark file, locked for as long as the database is open.
+/// The open file that records how far a RocksDB was synced; locked for as long as the database is open.
 pub struct SyncMark(File);
 
 impl SyncMark {
@@ -51,7 +51,7 @@ impl SyncMark {
                 return Err(WalError::damaged(database, missing_writes_message(sequence, synced)));
             }
             Some(_) => {}
-            // The database predates sync marks.
+            // The database is from a release without a sync mark file, so create one.
             None => Self::create(database)?,
         }
         let path = path_in(database);
@@ -71,7 +71,7 @@ impl SyncMark {
     }
 }
 
-/// Returns the synced sequence number, or `None` if the database has no mark.
+/// Returns the sequence number up to which the database was synced, or `None` if it has no sync mark file.
 pub(super) fn read(database: &Path) -> Result<Option<u64>, WalError> {
     let path = path_in(database);
     let unknown = || WalError::damaged(database, format!("its sync mark file {NAME} is corrupt"));

@@ -9,11 +9,11 @@ use std::{
 
 use super::{WalError, scan::TornLog};
 
-/// The directory of a trial copy, which is deleted on drop.
+/// A temporary copy of a database on which log truncation is tried first. Its directory is deleted on drop.
 pub(super) struct TrialCopy(PathBuf);
 
 impl TrialCopy {
-    /// Creates the copy next to the database.
+    /// Creates a temporary copy next to the database, with its torn write-ahead logs truncated.
     pub(super) fn create(database: &Path, torn: &[TornLog]) -> Result<Self, WalError> {
         let mut path = database.as_os_str().to_owned();
         path.push(".trial");
@@ -27,7 +27,7 @@ impl TrialCopy {
     }
 
     fn populate(&self, database: &Path, torn: &[TornLog]) -> io::Result<()> {
-        // Remove a copy left by a crash.
+        // Remove a trial copy of the database that a crash left behind.
         if self.0.exists() {
             fs::remove_dir_all(&self.0)?;
         }
@@ -49,7 +49,7 @@ impl TrialCopy {
 impl Drop for TrialCopy {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            // The next trial removes it.
+            // Not fatal: the next repair of the database removes the leftover copy.
             tracing::warn!(path = %self.0.display(), "cannot remove the trial copy of a database: {error}");
         }
     }

@@ -15,7 +15,7 @@ use crate::{
     state::{DeviceReports, Operation, State},
 };
 
-/// How long a new leader waits for the first heartbeats. Below the time that a client gives one attempt.
+/// How long a new MDM leader waits for the servers' first heartbeats. Below a caller's timeout per attempt.
 const HEARTBEAT_WAIT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(50);
 
@@ -38,7 +38,7 @@ impl Api {
         }
     }
 
-    /// Refuses an operation after which the data would not fit.
+    /// Refuses an administrative operation after which the stored data would no longer fit into its pools.
     pub(in crate::api) async fn check_fit(&self, operation: Operation<'_>) -> Result<(), Status> {
         let deadline = Instant::now() + HEARTBEAT_WAIT;
         let facts = loop {

@@ -1,4 +1,4 @@
-//! Lists, linearizable unless the caller says `stale`.
+//! The API's list calls. They read linearizably unless the caller sets `stale`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

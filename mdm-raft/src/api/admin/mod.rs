@@ -47,7 +47,8 @@ impl Admin for Api {
         let body = Body::CreateDomain(proto::CreateDomain { name: name.clone(), if_not_exists });
         // The cast is lossless: domain ids are allocated as 32 bits.
         let id = self.create(request, body).await? as u32;
-        // On a late retry the domain may already be deleted; then only its id and name are returned.
+        // On a late retry of the request the protection domain may already be deleted; then only its id and name are
+        // returned.
         let row = self.read_local(|state| state.domain(id.into()).map(convert::domain));
         Ok(Response::new(row.unwrap_or(pb::Domain { id, name })))
     }
@@ -148,7 +149,8 @@ impl Admin for Api {
 
     async fn rename_volume(&self, request: Request<pb::RenameRequest>) -> Result<Response<pb::Volume>, Status> {
         let pb::RenameRequest { request, name, new_name } = request.into_inner();
-        // A new name takes a snapshot out of its schedule.
+        // Renaming a snapshot takes it out of its schedule, so keep the scheduler from choosing snapshots to delete
+        // meanwhile.
         let _exclusive = self.schedules().lock().await;
         let kind = proto::Object::Volume.into();
         let body = Body::Rename(proto::Rename { kind, name, new_name });

@@ -76,7 +76,7 @@ impl properties_server::Properties for Api {
     }
 }
 
-/// None if the object has only reserved labels.
+/// Converts an object's labels and limits for the API. `None` if it has only the scheduler's reserved labels.
 fn row(state: &State, properties: &Properties) -> Option<pb::PropertiesRow> {
     let labels = properties.labels.clone().into_iter();
     let row = pb::PropertiesRow {

@@ -1,4 +1,4 @@
-//! Waits until no SDS accepts a volume's revoked tokens (S20).
+//! Waits until no SDS accepts a volume's revoked IO tokens (S20).
 //!
 //! An SDS confirms through the map revision in its heartbeats: it reports a revision once it has applied it and IO
 //! admitted earlier has drained. The wait for a silent SDS is bounded, because the tokens expire anyway.
@@ -9,15 +9,16 @@ use pflex_proto::ids::{ProcessId, Revision, SdsId, VolumeId};
 
 use crate::api::Api;
 
-/// Just over one heartbeat interval, and below the client's timeout per attempt, whose retry would only repeat the
-/// wait.
+/// How long to wait for servers to confirm that IO tokens are revoked. Just over one heartbeat interval, and below the
+/// caller's timeout per attempt, whose retry would only repeat the wait.
 const REVOCATION_TIMEOUT: Duration = Duration::from_millis(1_200);
 
 impl Api {
     /// Waits up to `REVOCATION_TIMEOUT` for every SDS that may serve the volume to apply `revision`. Returns the names
     /// of those that have not.
     pub(super) async fn await_revocation(&self, revision: Revision, volume: VolumeId) -> Vec<String> {
-        // Servers receive only revisions that change the map, and a repeated command changes nothing.
+        // Wait for the last revision that changed the cluster map: servers receive no others, and a repeated command
+        // changes nothing.
         let revision = revision.min(self.group().map_revision());
         let mut heartbeats = self.liveness().subscribe_heartbeats();
         let deadline = tokio::time::Instant::now() + REVOCATION_TIMEOUT;

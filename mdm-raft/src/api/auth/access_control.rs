@@ -1,8 +1,8 @@
 //! Authenticates and authorizes each request, using the table in `pflex_proto::auth::roles`.
 //!
-//! An open cluster treats every caller as an administrator. A closed cluster authenticates a caller by a token in the
-//! request metadata, by a certificate from the cluster CA, or as the local user who runs this MDM. A token also applies
-//! in an open cluster: the caller is limited to the token's role.
+//! An open cluster (one that requires no authentication) treats every caller as an administrator. A closed cluster
+//! authenticates a caller by a bearer token in the request metadata, by a certificate from the cluster CA, or as the
+//! local user who runs this MDM. A token also applies in an open cluster: the caller is limited to the token's role.
 
 use pflex_common::{
     certificate::{ProcessIdentity, ProcessRole},
@@ -47,7 +47,7 @@ pub(crate) struct Caller {
 /// How a caller was authenticated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum CallerIdentity {
-    /// Any caller of an open cluster; treated as an administrator.
+    /// Any caller of a cluster that requires no authentication; treated as an administrator.
     OpenAccess,
     /// Root or the user who runs this MDM, on this host; or a process with a CA-signed certificate that names no
     /// component.
@@ -58,7 +58,7 @@ pub(crate) enum CallerIdentity {
         member: ProcessIdentity,
         /// The component's name in the audit log.
         name: String,
-        /// The role granted in addition to the component's own methods.
+        /// The user role (such as monitor) that the component has, in addition to the API methods meant for its kind.
         role: Role,
     },
     /// Authenticated by a bearer token.
@@ -170,14 +170,16 @@ impl Api {
                 Err(_) if need == RequiredAccess::Public => CallerIdentity::Unauthenticated,
                 Err(refusal) => return Err(self.audit_denial(&address, refusal)),
             },
-            // Even an open cluster does not automatically readmit an MDM that an administrator removed.
+            // Even a cluster without authentication does not automatically readmit an MDM that an administrator
+            // removed.
             None if self.read_local(|state| !state.requires_authentication() && !was_removed(state, peer)) => {
                 CallerIdentity::OpenAccess
             }
             None => match peer.and_then(Peer::member) {
                 Some(member) => match self.identify_process(member, path) {
                     Some(process) => process,
-                    // This MDM's state may lag, and the process may have only just joined.
+                    // The certificate may belong to a process that has only just joined, so only a caught-up leader may
+                    // reject it as unknown.
                     None if self.require_caught_up_leader().is_err() => return Err(self.not_leader()),
                     None => CallerIdentity::Unauthenticated,
                 },
@@ -194,7 +196,8 @@ impl Api {
                 Ok(caller)
             }
             (RequiredAccess::Role(needed), Some(role)) if role >= needed => Ok(caller),
-            // A retryable error, because a final one would stop the process, and a catalog may still restore its
+            // The cluster is being restored and does not know this certificate yet. Return a retryable error: a final
+            // one would stop the caller, and a server's copy of the metadata (its catalog) may still restore the
             // registration.
             (_, None) if peer.and_then(Peer::member).is_some() && self.read_local(State::is_recovering) => {
                 let what = "the restored cluster does not know this certificate yet; it is waiting for its servers";
@@ -232,13 +235,14 @@ impl Api {
     /// Resolves a certificate's identity to a component. Returns `None` if the component was removed, which revokes the
     /// certificate.
     fn identify_process(&self, member: &ProcessIdentity, path: &str) -> Option<CallerIdentity> {
-        // S19: a server that was added after the backup may only report its catalog.
+        // After a restore, a server that was added after the backup may only send its copy of the metadata, its catalog
+        // (S19).
         let newer_server =
             |state: &State| state.name_of_newer_server(member).filter(|_| path.ends_with("Recovery/ReportCatalog"));
         let name = self.read_local(|state| state.part_name(member.role, member.id).or_else(|| newer_server(state)))?;
         let is_member = || self.group().status().members.contains_key(&MdmId(member.id));
         let role = match member.role {
-            // An MDM that joined with a token has the admin role only for `AddNode` until it is a Raft member.
+            // An MDM that joined with a join token has the admin role only for `AddNode` until it is a Raft member.
             ProcessRole::Mdm if path.ends_with("Cluster/AddNode") || is_member() => Role::Admin,
             ProcessRole::Mdm | ProcessRole::Sds | ProcessRole::Sdc | ProcessRole::Mgmt => Role::Monitor,
         };
@@ -251,16 +255,17 @@ impl Api {
         let (id, hash, now) = (CredentialId(bearer.id()), TokenHash(bearer.hash()), self.log_time());
         match self.read_local(|state| state.authenticate(id, hash, now)) {
             Ok(known) if !self.has_expired_by_wall_clock(&bearer) => Ok(known),
-            // Only the leader's wall clock decides expiry, because the leader dated the token.
+            // Only the leader may reject a bearer token as expired, because the leader's wall clock dated it.
             Ok(_) if self.require_leader().is_err() => Err(self.not_leader()),
             Ok(_) => Err(wrong(credential_error_text(BearerRejection::Expired))),
-            // This MDM's state may lag.
+            // This MDM may not have applied the login yet, so only a caught-up leader may reject a bearer token as
+            // unknown.
             Err(BearerRejection::Unknown) if self.require_caught_up_leader().is_err() => Err(self.not_leader()),
             Err(flaw) => Err(wrong(credential_error_text(flaw))),
         }
     }
 
-    /// Returns whether the token has expired by the wall clock. The caller must have verified its hash.
+    /// Returns whether the bearer token has expired by the wall clock. The caller must have verified its hash.
     pub(in crate::api) fn has_expired_by_wall_clock(&self, bearer: &Bearer) -> bool {
         is_past(self.read_local(|state| state.credential_wall_expiry(CredentialId(bearer.id()), bearer.lifetime_ms())))
     }
@@ -278,7 +283,7 @@ impl Api {
         refusal
     }
 
-    /// Refuses a request in another user's session, which would be audited under that user's name.
+    /// Refuses a request in another user's exactly-once session, which would be audited under that user's name.
     pub(in crate::api) fn check_session_owner(&self, request: Option<RequestId>) -> Result<(), Status> {
         let Some(id) = request.filter(|id| id.client_id != 0) else { return Ok(()) };
         let caller = Caller::current();

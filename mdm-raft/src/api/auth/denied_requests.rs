@@ -17,7 +17,7 @@ use crate::{
 
 /// The interval between audit events about refused requests.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
-/// A caller's name and a reason are each truncated to this many bytes.
+/// In the audit log of denied requests, the caller's name and the reason are each truncated to this many bytes.
 const MAX_TEXT_BYTES: usize = 256;
 const OTHERS: &str = "others";
 

@@ -1,4 +1,5 @@
-//! IO tokens: the command records them, this file signs them. An SDC gets tokens and their keys, never the secret (I7).
+//! Issues IO tokens: a Raft command records them, and this file signs them. A client (SDC) gets tokens and their keys,
+//! never the cluster's signing secret (I7).
 
 use pflex_common::certificate::ProcessRole;
 use pflex_proto::{
@@ -25,9 +26,9 @@ use crate::{
     },
 };
 
-/// The maximum number of rows per list reply; filter by volume to see others.
+/// The maximum number of IO tokens per list reply; filter by volume to see others.
 const MAX_ROWS: usize = 10_000;
-/// The default number of rows per list reply.
+/// The default number of IO tokens per list reply.
 const DEFAULT_ROWS: usize = 1_000;
 const SECRET_BYTES: usize = 32;
 
@@ -50,7 +51,7 @@ impl Tokens for Api {
             let signed = |id: u64| state.token(TokenId(id)).and_then(|record| sign(state, cluster, record));
             let tokens = issued.token_ids.iter().filter_map(|id| signed(*id)).collect();
             let planned = issued.planned.iter().map(|planned| {
-                // The record may already have been evicted; the client then requests a new token.
+                // The IO token's record may already have been evicted; the client then requests a new token.
                 let token = signed(planned.token_id).map(|issued| issued.token).unwrap_or_default();
                 PlannedToken { token, why: planned.why.clone() }
             });
@@ -82,7 +83,7 @@ impl Tokens for Api {
         Ok(Response::new(AckTokensReply {}))
     }
 
-    /// Returns the token signing secrets, but only to the registered process of an SDS.
+    /// Returns the IO token signing secrets, but only to the registered process of an SDS.
     async fn keys(&self, request: Request<KeysRequest>) -> Result<Response<KeysReply>, Status> {
         let request = request.into_inner();
         self.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
@@ -137,7 +138,7 @@ impl Tokens for Api {
             anchor: hexadecimal(chain.anchor),
             head: hexadecimal(chain.head),
         };
-        // Up to a quarter of a million hashes, so keep them off the async workers.
+        // The audit computes up to a quarter of a million hashes, so keep it off the async workers.
         let audited = tokio::task::spawn_blocking(audit).await;
         audited.map(Response::new).map_err(|error| status::status(Reason::Internal, error.to_string()))
     }
@@ -148,7 +149,7 @@ fn hexadecimal(link: Link) -> String {
 }
 
 impl Api {
-    /// Creates a new generation of the token signing secret. The leader's reconciler completes the rotation.
+    /// Creates a new generation of the IO token signing secret. The leader's reconciler completes the rotation.
     pub(in crate::api) async fn make_secret(&self, request: RotateSecretRequest) -> Result<RotateSecretReply, Status> {
         self.require_leader()?;
         let mut secret = vec![0; SECRET_BYTES];
@@ -163,7 +164,7 @@ impl Api {
         }
     }
 
-    /// Returns the rotation state of each generation of the secret, oldest first.
+    /// Returns the rotation state of each generation of the IO token signing secret, oldest first.
     pub(in crate::api) fn key_states(&self, state: &State) -> Vec<SecretKeyState> {
         let (signing, next, retiring) =
             (state.cluster().map(|cluster| cluster.newest_key), state.next_key(), state.retiring_key());
@@ -187,7 +188,8 @@ impl Api {
         self.read_local(|state| {
             let is_encrypted =
                 |id: u64| state.volume(VolumeId(id)).is_some_and(|volume| !volume.wrapped_key.is_empty());
-            // Results are matched to plans by position, so keep these plans but clear their volume id.
+            // The client matches results to its planned operations by position, so keep those on encrypted volumes but
+            // clear their volume id.
             request.plans.iter_mut().filter(|plan| is_encrypted(plan.volume_id)).for_each(|plan| plan.volume_id = 0);
             let refused = request.volume_ids.extract_if(.., |id| is_encrypted(*id));
             refused.map(|volume_id| TokenRefusal { volume_id, why: why.to_owned() }).collect()
@@ -200,7 +202,7 @@ fn plan(plan: IoPlan) -> proto::IoPlan {
     proto::IoPlan { volume_id, device_id, operation_id, write, from_byte, to_byte }
 }
 
-/// Signs the token of a record. Deterministic given the secret, so a retry returns the same bytes.
+/// Signs a recorded IO token. Deterministic given the secret, so a retry returns the same bytes.
 fn sign(state: &State, cluster: ClusterId, record: &IoToken) -> Option<IssuedToken> {
     let secret = Secret::new(record.key, &state.secret(record.key)?.0);
     let token = Token {

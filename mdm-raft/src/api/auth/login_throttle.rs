@@ -9,14 +9,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The number of failures at which delays begin, so that a typo costs nothing.
+/// The number of failed logins at which delays begin, so that a typo costs nothing.
 const FREE_ATTEMPTS: u32 = 4;
 const INITIAL_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY_BY_ADDRESS: Duration = Duration::from_secs(60);
 const MAX_DELAY_BY_NAME: Duration = Duration::from_secs(4);
-/// A failure count is reset after this long without a failure.
+/// A count of failed logins is reset after this long without a failure.
 const RESET_AFTER: Duration = Duration::from_secs(15 * 60);
-/// The maximum number of tracked names and addresses. The entry with the oldest last failure is evicted.
+/// The maximum number of user names and addresses whose failed logins are tracked. The entry with the oldest last
+/// failure is evicted.
 const MAX_TRACKED: usize = 4_096;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]

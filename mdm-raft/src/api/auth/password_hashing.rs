@@ -13,9 +13,9 @@ use tonic::Status;
 
 use crate::state::model::{Setting, Settings};
 
-/// The maximum number of concurrent hashes; each occupies a core.
+/// The maximum number of concurrent password hashes; each occupies a core.
 const MAX_CONCURRENT: usize = 2;
-/// The maximum number of hashes running or queued. Further requests are refused as overloaded.
+/// The maximum number of password hashes running or queued. Further requests are refused as overloaded.
 const MAX_QUEUED: usize = 32;
 const MAX_PASSWORD_BYTES: usize = 1_024;
 
@@ -59,7 +59,7 @@ async fn run_blocking<T: Send + 'static>(task: impl FnOnce() -> T + Send + 'stat
         return Err(status::overloaded("too many logins are in progress; try again", 1_000));
     };
     let turn = WORKER_SLOTS.acquire().await.map_err(|_| hashing_failed())?;
-    // The task holds the permits, so that a caller cannot free them early by disconnecting.
+    // The hashing task itself holds the concurrency permits, so that a caller cannot free them early by disconnecting.
     let work = move || {
         let _held = (place, turn);
         task()

@@ -86,14 +86,14 @@ impl Secured {
         self.apply_backdated(0, body).await;
     }
 
-    /// Applies a command as if the cluster had been off for `ago_ms` since; returns its revision.
+    /// Applies a command dated `ago_ms` in the past, as if the cluster had been off since then; returns its revision.
     async fn apply_backdated(&self, ago_ms: u64, body: Body) -> u64 {
         let outcome = self.api.group().propose(Command::internal(wall_ms() - ago_ms, body)).await.unwrap();
         assert_eq!(outcome.error(), None);
         outcome.revision
     }
 
-    /// A request to join as `sdc1` with a one-hour token that was created `ago_ms` ago.
+    /// A request to join as `sdc1` with a one-hour join token that was created `ago_ms` ago.
     async fn join_request(&self, ago_ms: u64, secret: [u8; 32], public_key: &[u8]) -> JoinRequest {
         let (part, hash) = (proto::Part::Sdc.into(), bearer::hash(&secret).to_vec());
         let create =
@@ -324,7 +324,7 @@ async fn an_expired_certificate_is_reissued_only_for_the_current_key_of_a_curren
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn join_tokens_expire_while_the_cluster_is_off() {
     let cluster = Secured::start().await;
-    // A token in the format of release 0.3.0, and one with an embedded lifetime.
+    // A bearer token in the format of release 0.3.0, and one with an embedded lifetime.
     for secret in [[1; 32], bearer::with_lifetime([2; 32], HOUR_MS)] {
         let late = cluster.join_request(2 * HOUR_MS, secret, &public_key()).await;
         let refusal = cluster.api.join(Request::new(late)).await.unwrap_err();

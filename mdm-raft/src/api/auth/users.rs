@@ -47,7 +47,7 @@ impl Users for Api {
             });
             let (found, stored) = found.unzip();
             let right = password_hashing::verify(password, stored).await?;
-            // Check again: concurrent attempts all passed the first check.
+            // Check the login throttle again: concurrent attempts all passed the first check.
             self.check_login_throttle(&user, address)?;
             let Some(found) = found.filter(|found| right && !found.disabled) else {
                 self.login_throttle().record_failure(&user, address, Instant::now());
@@ -87,7 +87,7 @@ impl Users for Api {
         let token = request.into_inner().refresh_token;
         let known =
             self.authenticate_secret(&token, |state, id, hash, now| state.authenticate_refresh_token(id, hash, now))?;
-        // A token's lifetime counts from the creation of its credential, which here is the login.
+        // A bearer token's lifetime counts from the creation of its credential, which here is the login.
         let age_ms = wall_ms().saturating_sub(known.created_at_ms);
         let (id, access) = (known.credential.0, bearer::with_lifetime(rand::random(), age_ms + ACCESS_TOKEN_MS));
         let body = proto::RefreshLogin { id, access_hash: bearer::hash(&access).to_vec() };
@@ -151,7 +151,8 @@ impl Users for Api {
         _: Request<pb::CreateLoginCodeRequest>,
     ) -> Result<Response<pb::CreateLoginCodeReply>, Status> {
         let caller = Caller::current();
-        // An API key may have a lower role than its user, but a login with the code would get the user's full role.
+        // An API key may have a lower role than its user, but a login with a code that it creates would get the user's
+        // full role.
         if let CallerIdentity::Bearer(known) = &caller.identity
             && self.read_local(|state| state.is_api_key(known.credential))
         {
@@ -256,8 +257,8 @@ impl Users for Api {
             caller.credential_owner().map_err(|refusal| self.audit_denial(&caller.name(String::new()), refusal))?;
         let secret = self.derive_secret(request, "key")?;
         let secret = if valid_ms == 0 { secret } else { bearer::with_lifetime(secret, valid_ms) };
-        // The state machine knows only log time, and would keep the name of a key that expired by the wall clock
-        // reserved.
+        // The state machine knows only log time (the Raft log's clock, which stops during an outage). An API key that
+        // has expired by the wall clock alone would keep its name reserved.
         let now = self.log_time();
         if self.read_local(|state| is_expired_key(state, &name, now)) {
             self.propose(None, Body::DeleteKey(proto::DeleteKey { name: name.clone() })).await?;
@@ -324,7 +325,7 @@ impl Api {
         Err(status::overloaded(what, u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)))
     }
 
-    /// Authenticates a token that came in the request body rather than in the metadata.
+    /// Authenticates a bearer token that came in the request body rather than in the metadata.
     fn authenticate_secret(
         &self,
         token: &str,
@@ -355,8 +356,9 @@ impl Api {
         self.read_local(|state| state.user_by_name(name).cloned()).ok_or_else(|| error::not_found("user", name))
     }
 
-    /// Derives 32 unpredictable bytes that are the same on a retry, so that the reply matches what the first attempt
-    /// stored. Another MDM derives different bytes, and the state machine then rejects the request id as already used.
+    /// Derives a secret of 32 unpredictable bytes that are the same on a retry, so that the reply matches what the
+    /// first attempt stored. Another MDM derives different bytes, and the state machine then rejects the request id as
+    /// already used.
     pub(in crate::api) fn derive_secret(&self, request: Option<RequestId>, what: &str) -> Result<[u8; 32], Status> {
         let id = request.unwrap_or_default();
         let mut context = hmac::Context::with_key(self.salt());
@@ -383,7 +385,8 @@ const fn remaining_ms(until: LogTime, now: LogTime) -> u64 {
     until.get().saturating_sub(now.get())
 }
 
-/// Milliseconds until the earlier of a log-time and a wall-clock deadline.
+/// Milliseconds until a credential expires: the earlier of its deadlines in log time (the Raft log's clock) and by the
+/// wall clock.
 pub(crate) fn remaining_ms_by_both_clocks(until: LogTime, now: LogTime, wall_expiry_ms: Option<u64>) -> u64 {
     remaining_ms(until, now).min(wall_expiry_ms.unwrap_or(u64::MAX).saturating_sub(wall_ms()))
 }
@@ -396,7 +399,7 @@ fn unexpired(state: &State, now: LogTime) -> impl Iterator<Item = &Credential> {
     state.unexpired_credentials(now).filter(|one| !is_past(state.credential_wall_expiry(one.id, None)))
 }
 
-/// Whether the key of this name has expired by the wall clock only.
+/// Whether the API key of this name has expired by the wall clock but not yet by log time (the Raft log's clock).
 fn is_expired_key(state: &State, name: &str, now: LogTime) -> bool {
     let is_named = |one: &&Credential| matches!(&one.kind, CredentialKind::Key { name: key, .. } if key == name);
     state

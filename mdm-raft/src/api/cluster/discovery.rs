@@ -52,7 +52,8 @@ impl Discovery for Api {
             return Err(status::status(Reason::Precondition, what));
         }
         let follows_layers = request.follows_layers && self.all_members_support_layers().await;
-        // Both enums use the same numbers; the state machine rejects an invalid kind.
+        // The API's and the Raft command's component kinds use the same numbers; the state machine rejects an invalid
+        // kind.
         let body = Body::RegisterComponent(proto::RegisterComponent {
             kind: request.kind,
             name: request.name,
@@ -155,17 +156,18 @@ impl Api {
         let find = |state: &State| {
             let cluster = state.cluster()?;
             let generation = (cluster.generation.get(), cluster.recovering);
-            // A backup does not know devices that were added after it was taken.
+            // A backup does not know devices that were added after it was taken, so tell the server which device ids
+            // those may have.
             let unknown = state.device_ids_after_the_backup().map_or((u32::MAX, 0), RangeInclusive::into_inner);
             let count = |registration: &Option<Registration>| registration.as_ref().map_or(0, |r| r.count);
             let known = match kind {
                 ComponentKind::Sds => state.sds_registering_as(name).map(|sds| {
-                    // A server that the backup does not know may hold the newest replicas.
+                    // After a restore, a server that the backup does not know may hold the newest replicas.
                     let awaited =
                         cluster.recovering || sds.awaited || state.devices_of(sds.id).any(|device| device.awaited);
                     let devices = state.devices_of(sds.id).map(|device| {
-                        // Use the heartbeat value, newer than the last logged sample, if it is from the registered
-                        // incarnation.
+                        // Take the device's journal position from its last heartbeat, which is newer than the one in
+                        // the Raft log, if the heartbeat is from the registered incarnation.
                         let heard = journals.get(&device.id).filter(|(life, _)| *life == device.incarnation);
                         KnownDevice {
                             uuid: device.uuid.as_bytes().to_vec(),

@@ -35,17 +35,20 @@ use crate::{
     command::{Body, proto},
 };
 
-/// Shorter than the timeout of a client's second attempt, so that the client learns which process hangs.
+/// The timeout for forwarding a log filter request to another process. Shorter than that of the caller's second
+/// attempt, so that the caller learns which process hangs.
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// The maximum length of a filter, and of a requester's name. Both fit into an event's text at four bytes per
+/// The maximum length of a log filter, and of a requester's name. Both fit into an event's text at four bytes per
 /// character.
 const MAX_CHARS: usize = 120;
 const EVENT_KIND: &str = "log.filter";
-/// What applying `NoteRefusals` puts before the text.
+/// The prefix that the `NoteRefusals` command adds to an audit event's text. Log filter changes are stored with that
+/// command.
 const STORED_PREFIX: &str = "was refused: ";
-/// No real refusal begins with this.
+/// Marks an audit event as a log filter change. These are stored like denied requests, none of which begins with this
+/// text.
 const CHANGE_PREFIX: &str = "log filter set to ";
-/// Separates the filter from the requester. [`shortened`] removes it from both.
+/// Separates the log filter from the requester's name in an audit event. [`shortened`] removes it from both.
 const SEPARATOR: char = '\t';
 
 #[tonic::async_trait]
@@ -145,7 +148,8 @@ impl Api {
     }
 }
 
-/// Gives a stored filter change its own kind and requester. Other events pass unchanged.
+/// Turns a log filter change, which is stored as a denied request, into an event of its own kind with its requester.
+/// Other events pass unchanged.
 pub(crate) fn decode_event(event: pb::Event) -> pb::Event {
     let text = event.what.strip_prefix(STORED_PREFIX).filter(|text| text.starts_with(CHANGE_PREFIX));
     let Some((what, who)) = text.and_then(|text| text.split_once(SEPARATOR)) else { return event };

@@ -32,24 +32,25 @@ use crate::{
 
 /// Each voter adds replication work to every write, and seven already tolerate three failures.
 const MAX_VOTERS: usize = 7;
-/// A learner within this many entries of the leader counts as caught up; under load the lag never reaches zero.
+/// A learner within this many Raft log entries of the leader counts as caught up; under load the lag never reaches
+/// zero.
 const CAUGHT_UP_LAG: u64 = 64;
-/// The longest wait for a learner per call; below the clients' 1.5 s timeout per attempt.
+/// The longest wait per call for a new MDM (a Raft learner) to catch up; below the clients' 1.5 s timeout per attempt.
 const STEP_TIMEOUT: Duration = Duration::from_millis(700);
 /// The timeout of an `Identify` call.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The connect timeout when probing a member's Raft port.
+/// The connect timeout when probing an MDM's Raft port.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns whether the member has the API address given in the request.
+/// Returns whether the MDM has the API address given in the request.
 fn has_address(member: &MdmNode, request: &AddNodeRequest) -> bool {
     let endpoint = |address: &str| address.parse::<Endpoint>().ok();
     endpoint(&member.api_address) == endpoint(&request.api_address)
 }
 
 impl Api {
-    /// Makes a node a voter, or takes the next step towards it.
+    /// Makes an MDM a Raft voter, or takes the next step towards it.
     pub(in crate::api) async fn add_member(&self, request: AddNodeRequest) -> Result<ChangeMembersReply, Status> {
         let _one = self.begin_change().await?;
         let id = new_id(request.id)?;
@@ -72,7 +73,7 @@ impl Api {
         Ok(done_reply(&self.group().status(), format!("MDM {id} is a voting member")))
     }
 
-    /// Removes a member, or takes the next step towards that. Succeeds if the id is not a member.
+    /// Removes an MDM from the Raft group, or takes the next step towards that. Succeeds if the id is not a member.
     pub(in crate::api) async fn remove_member(
         &self,
         request: pb::RemoveNodeRequest,
@@ -107,8 +108,7 @@ impl Api {
         Ok(done_reply(&self.group().status(), format!("MDM {id} was removed")))
     }
 
-    /// Replaces a member with a new node in a single joint-consensus change, so that the number of voters stays the
-    /// same.
+    /// Replaces an MDM with a new one in a single joint-consensus change, so that the number of voters stays the same.
     pub(in crate::api) async fn replace_member(
         &self,
         request: pb::ReplaceNodeRequest,
@@ -148,7 +148,7 @@ impl Api {
             return Err(self.step_down(&group, &stay).await);
         }
         if goal != voters(&group) {
-            // `group` may be from before the new member was added.
+            // Read the Raft status again: `group` may be from before the new MDM was added.
             check_majority_reachable(&self.group().status(), &goal, &format!("cannot replace MDM {old}")).await?;
             self.change_voters(goal).await?;
             self.record_members(&group, None, Some(old), format!("MDM {id} replaced MDM {old}")).await?;
@@ -174,8 +174,8 @@ impl Api {
         self.group().change_voters(voters).await.map_err(cluster::status::membership_error)
     }
 
-    /// Adds the node as a learner and waits briefly for it to catch up. Returns the progress, or `None` once it has
-    /// caught up.
+    /// Adds the new MDM as a Raft learner and waits briefly for it to catch up. Returns the progress, or `None` once it
+    /// has caught up.
     async fn catch_up_learner(
         &self,
         group: &GroupStatus,
@@ -207,7 +207,7 @@ impl Api {
         Ok((lag > CAUGHT_UP_LAG).then(|| progress_reply(&self.group().status(), what, lag)))
     }
 
-    /// Queries the node's identity, and refuses a wrong cluster, a wrong id or an unreachable address.
+    /// Queries the new MDM's identity, and refuses a wrong cluster, a wrong id or an unreachable address.
     async fn identify_node(&self, request: &AddNodeRequest) -> Result<MdmNode, Status> {
         let id = MdmId(request.id);
         let endpoint: Endpoint = request
@@ -255,11 +255,11 @@ impl Api {
         Ok(MdmNode { raft_address, api_address: endpoint.to_string(), store })
     }
 
-    /// Fails if a member runs an older build that would halt on a command of `version`. An unreachable member is
-    /// assessed by the release that it last registered with.
+    /// Fails if an MDM runs an older build that would halt on a command of `version`. An unreachable MDM is assessed by
+    /// the release that it last registered with.
     pub(in crate::api) async fn require_command_version(&self, version: u32) -> Result<(), Status> {
-        // The log already has a command of this version. Checking again would cost each change a connection to every
-        // member, and a timeout for any that hangs.
+        // The Raft log already has a command of this version, so all MDMs support it. Checking again would cost each
+        // change a connection to every MDM, and a timeout for any that hangs.
         if version <= self.read_local(|state| state.position().command_version_used) {
             return Ok(());
         }
@@ -278,17 +278,18 @@ impl Api {
         }
     }
 
-    /// Returns whether all members can record a server's layer support. An unreachable member counts as too old, so
-    /// that it cannot halt on the entry; the support is then recorded later, when a snapshot needs it.
+    /// Returns whether all MDMs are new enough to record that a server supports snapshot layers. An unreachable MDM
+    /// counts as too old, because an old one would halt on that Raft command. The support is then recorded later, when
+    /// a snapshot needs it.
     pub(in crate::api) async fn all_members_support_layers(&self) -> bool {
         let knows = |(_, version): (MdmId, Option<u32>)| version.is_some_and(|version| version >= LAYERS_VERSION);
-        // On a follower the answer is irrelevant, because the proposal fails anyway.
+        // On a follower the MDMs' versions are irrelevant, because the proposal fails anyway.
         self.require_leader().is_err()
             || self.read_local(State::has_layers)
             || self.member_versions().await.into_iter().all(knows)
     }
 
-    /// Returns the highest command version that each other member supports, or `None` for one that does not answer.
+    /// Returns the highest command version that each other MDM supports, or `None` for one that does not answer.
     async fn member_versions(&self) -> Vec<(MdmId, Option<u32>)> {
         let group = self.group().status();
         let asked = group.members.iter().filter(|(id, _)| **id != group.id).map(|(id, node)| async {
@@ -306,9 +307,9 @@ impl Api {
         futures::future::join_all(asked).await
     }
 
-    /// Checks that the node at the requested address is the existing member with that id (S18). A member that is
-    /// unreachable at its own address passes: its store was verified when it was added, and its peers keep verifying
-    /// it.
+    /// Checks that the MDM at the requested address is the existing member with that id (S18). A member that is
+    /// unreachable at its own address passes: its store uuid was verified when it was added, and its peers keep
+    /// verifying it.
     async fn check_same_node(&self, group: &GroupStatus, request: &AddNodeRequest) -> Result<(), Status> {
         let Some(member) = group.members.get(&MdmId(request.id)) else { return Ok(()) };
         let found = match self.identify_node(request).await {
@@ -329,7 +330,7 @@ impl Api {
         Ok(())
     }
 
-    /// Transfers leadership to a member of `stay`, and returns the error that redirects the caller.
+    /// Transfers leadership to an MDM in `stay`, and returns the error that redirects the caller.
     async fn step_down(&self, group: &GroupStatus, stay: &BTreeSet<MdmId>) -> Status {
         let mut best: Vec<_> = stay.iter().map(|id| (group.matched.get(id).copied().flatten(), *id)).collect();
         best.sort_unstable();
@@ -352,8 +353,8 @@ impl Api {
         precondition_error(format!("MDM {} is the leader, and no other MDM is reachable to take over", group.id))
     }
 
-    /// Records a removal that an earlier leader committed in Raft but did not record, which left the removed MDM's
-    /// certificate valid.
+    /// Records in the replicated state that an MDM was removed, if an earlier leader changed only the Raft membership.
+    /// Until then the removed MDM's certificate stays valid.
     async fn record_missed_removal(&self, group: &GroupStatus, id: MdmId) -> Result<(), Status> {
         if self.read_local(|state| state.may_rejoin(id)) {
             self.record_members(group, None, Some(id), format!("MDM {id} was removed")).await?;
@@ -361,8 +362,8 @@ impl Api {
         Ok(())
     }
 
-    /// Records which store each MDM id belongs to, including `new`, and marks `removed` as removed. Fails if the new id
-    /// ever belonged to another store.
+    /// Records which store (data directory uuid) each MDM id belongs to, including `new`, and marks `removed` as
+    /// removed. Fails if the new id ever belonged to another store.
     async fn record_members(
         &self,
         group: &GroupStatus,
@@ -409,7 +410,7 @@ async fn check_majority_reachable(group: &GroupStatus, voters: &BTreeSet<MdmId>,
     Err(precondition_error(format!("{what}: {why}; restart or replace {} first", down.join(", "))))
 }
 
-/// Probes whether each member's Raft port accepts a connection. `own` counts as reachable.
+/// Probes whether each MDM's Raft port accepts a connection. `own` counts as reachable.
 pub(crate) async fn probe_members<'a>(
     members: impl Iterator<Item = (&'a MdmId, &'a MdmNode)>,
     own: MdmId,
@@ -431,7 +432,7 @@ fn precondition_error(what: String) -> Status {
     status::status(Reason::Precondition, what)
 }
 
-/// Returns the error for a member whose data directory was lost and recreated (S18).
+/// Returns the error for an MDM whose data directory was lost and recreated (S18).
 fn store_lost(id: MdmId) -> Status {
     let what = format!("MDM id {id} belongs to another store; an MDM that lost its store must rejoin under a");
     status::status(Reason::AlreadyExists, format!("{what} new id: run `pflex cluster replace-node {id} NEW`"))

@@ -115,8 +115,8 @@ impl Cluster for Api {
             }
             id => return Err(status::status(Reason::NotFound, format!("MDM {id} is not a member of this cluster"))),
         };
-        // After starting a transfer to an unreachable member, the leader would accept no writes until the next
-        // election.
+        // Probe the target first: after starting a leadership transfer to an unreachable MDM, the leader would accept
+        // no writes until the next election.
         if !membership::probe_members(group.members.iter().filter(|(id, _)| **id == to), group.id).await[&to] {
             let what = format!("cannot transfer leadership to MDM {to}: it is unreachable; see `pflex cluster status`");
             return Err(status::status(Reason::Precondition, what));
@@ -363,7 +363,8 @@ fn totals(state: &State, facts: &DeviceReports, soft_state: &convert::SoftState<
                 });
                 let why = format!("{why}{}", kept_out.unwrap_or_default());
                 answer.reasons.push(match sds.maintenance {
-                    // Any loss of redundancy is reported for the affected placement groups.
+                    // Maintenance is only a notice here: any loss of redundancy is reported for the affected placement
+                    // groups.
                     Some(_) => notice(object, format!("in maintenance: {why}")),
                     None => warning(object, why),
                 });
@@ -475,7 +476,8 @@ fn totals(state: &State, facts: &DeviceReports, soft_state: &convert::SoftState<
 /// The maximum number of PGs or devices listed in one health reason.
 const MAX_LISTED: usize = 8;
 
-/// S19: adds the servers that a restored cluster waits for, and the devices and PGs that it does not know.
+/// After a restore from backup, adds to the status the servers that the cluster waits for, and the devices and PGs that
+/// it does not know (S19).
 fn add_recovery_reasons(state: &State, answer: &mut ClusterStatus) {
     let awaited = state.awaited_sds();
     let names = awaited.iter().filter_map(|sds| Some(state.sds(*sds)?.name.clone()));

@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-/// The maximum number of events per reply; the default follows.
+/// The maximum number of events per reply.
 const MAX_EVENTS_PER_REPLY: usize = 4_096;
 const DEFAULT_EVENTS: usize = 256;
 /// The maximum length of an object reference in bytes: a kind and the longest name, plus a margin.
@@ -125,7 +125,7 @@ impl Insight for Api {
     }
 }
 
-/// Converts an event, using the part specific to `object` if the event has one.
+/// Converts an audit event for the API. If it covers several objects, uses the part about `object`.
 fn event_message(event: &Event, object: &str) -> pb::Event {
     let part = event.parts.iter().find(|part| part.object == object);
     let (kind, object, what) = match part {

@@ -27,7 +27,8 @@ use crate::{
     },
 };
 
-/// The maximum number of replies queued for one SDS. It sends one heartbeat per second and needs only the newest reply.
+/// The maximum number of heartbeat replies queued for one SDS. It sends one heartbeat per second and needs only the
+/// newest reply.
 const MAX_QUEUED_REPLIES: usize = 4;
 /// The maximum number of out-of-space replicas accepted per device and heartbeat. The rest follow once these are
 /// handled.
@@ -37,9 +38,9 @@ const MAX_NO_SPACE_PER_DEVICE: usize = 64;
 const MIN_REPORT_MS: u64 = 1_000;
 /// The maximum length of a metric name in bytes. Metrics with longer names are dropped.
 const MAX_METRIC_NAME: usize = 128;
-/// A reported cause is truncated to this many characters.
+/// An error cause in a health report is truncated to this many characters.
 const MAX_CAUSE_CHARS: usize = 256;
-/// Bytes of a heartbeat's padding that are echoed.
+/// The most bytes of a heartbeat's padding that the reply echoes. Padding reveals links that drop large packets.
 const MAX_PADDING: usize = 16 << 10;
 
 #[tonic::async_trait]
@@ -131,7 +132,8 @@ impl LivenessService for Api {
         let process = ProcessId::from_slice(&process_id).map_err(|why| {
             status::status(Reason::Invalid, format!("server #{sds_id} sent an invalid process id: {why}"))
         })?;
-        // Before proposing: otherwise a heartbeat that arrives after the command would mark the server up again.
+        // Record the shutdown before proposing it, or a heartbeat that arrives after the Raft command would mark the
+        // server active again.
         self.liveness().record_shutdown(SdsId(sds_id), process);
         let why = STOPPED.to_owned();
         let lost =
@@ -210,9 +212,10 @@ async fn serve_heartbeats(
         }
         *heard_from = Some(heard.sds);
         api.liveness().record_heartbeat(stream, &heard);
-        // Advance log time to the SDS's before replying, so that later commands are not stamped earlier.
+        // Advance this MDM's log time (the Raft log's clock) to the value that the server reports before replying, so
+        // that later commands are not stamped earlier.
         if let Err(error) = api.group().catch_up(counted) {
-            warn!(sds = %heard.sds, %error, "ignoring the implausible log time reported by a server");
+            warn!(sds = %heard.sds, %error, "ignoring a server's implausible value of the cluster clock (log time)");
         }
         let (log_time_ms, revision) = (api.stamp(term)?.get(), revision.get());
         let newest_key_id = key_ids.last().copied().unwrap_or(0);

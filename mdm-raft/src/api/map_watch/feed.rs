@@ -29,14 +29,16 @@ use crate::{
     watch_channel::Watched,
 };
 
-/// The ring's capacity in updates. A reconnect takes seconds, in which a busy cluster produces a few hundred.
+/// How many cluster map updates are kept for watchers that reconnect. A reconnect takes seconds, in which a busy
+/// cluster produces a few hundred.
 const RING_CAPACITY: usize = 4_096;
-/// The ring's capacity in bytes. Losing a server with thousands of PGs produces an update of several hundred KiB.
+/// How many bytes of cluster map updates are kept for watchers that reconnect. Losing a server with thousands of PGs
+/// produces an update of several hundred KiB.
 const RING_BYTES: usize = 64 << 20;
-/// The maximum number of watchers per MDM: four times the maximum of SDSs and SDCs, divided over three MDMs, plus a
-/// second stream for those that reconnect before their old stream is seen to be dead.
+/// The maximum number of cluster map watchers per MDM: four times the maximum of SDSs and SDCs, divided over three
+/// MDMs, plus a second stream for those that reconnect before their old stream is seen to be dead.
 const MAX_WATCHERS: usize = 16_384;
-/// The maximum number of full maps in flight. Each stream holds its own copy, of up to tens of MiB.
+/// The maximum number of full cluster maps being sent at once. Each stream holds its own copy, of up to tens of MiB.
 const MAX_FULL_MAPS: usize = 16;
 /// The pause after draining the commit queue, so that a burst of commands does not cause one wake-up each.
 const PAUSE: Duration = Duration::from_millis(1);
@@ -55,19 +57,20 @@ pub struct MapFeed(Arc<Feed>);
 
 struct Feed {
     ring: Mutex<Ring>,
-    /// Incremented whenever the ring changes.
+    /// Incremented whenever the ring buffer of cluster map updates changes.
     changes: watch::Sender<u64>,
-    /// The revision of the newest volume tree change, which IO or a snapshot may be waiting for.
+    /// The revision of the newest change to a snapshot tree. It is sent to servers at once, because IO or a snapshot
+    /// may be waiting for it.
     urgent: watch::Sender<Revision>,
-    /// The cached full map, valid while the ring holds all later updates.
+    /// The cached full cluster map, valid while the ring buffer holds all later updates.
     full: tokio::sync::Mutex<Option<Encoded>>,
     watcher_slots: Arc<Semaphore>,
     full_map_permits: Semaphore,
 }
 
-/// The most recent updates, without gaps.
+/// The most recent cluster map updates, without gaps.
 struct Ring {
-    /// Everything after this revision is in `updates`.
+    /// Every cluster map update after this revision is in `updates`.
     complete_after: Revision,
     updates: VecDeque<Encoded>,
     bytes: usize,
@@ -173,13 +176,14 @@ impl MapFeed {
         self.0.changes.send_modify(|turn| *turn += 1);
     }
 
-    /// Empties the ring. Watchers behind `revision` must fetch the full map again.
+    /// Empties the ring buffer of cluster map updates. Watchers behind `revision` must fetch the full map again.
     fn restart(&self, revision: Revision) {
         *self.ring() = Ring::new(revision);
         self.0.changes.send_modify(|turn| *turn += 1);
     }
 
-    /// Returns updates after `revision`, oldest first: up to `max_bytes` bytes, but at least one if any exists.
+    /// Returns cluster map updates after `revision`, oldest first: up to `max_bytes` bytes, but at least one if any
+    /// exists.
     ///
     /// # Errors
     ///
@@ -194,24 +198,24 @@ impl MapFeed {
         })
     }
 
-    /// Returns a receiver that is notified of every update.
+    /// Returns a receiver that is notified of every cluster map update.
     pub(in crate::api) fn subscribe(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
 
-    /// Waits for a volume tree change after `revision`. A snapshot barrier waits until the servers have that change
-    /// (L2), and so may IO (L15).
+    /// Waits for a change to a snapshot tree after `revision`. Such a change is urgent: taking a snapshot waits until
+    /// the servers have it (L2), and so may IO (L15).
     pub(super) async fn urgent_after(&self, revision: Revision) {
-        // The sender lives as long as this feed.
+        // The sender lives as long as this feed, so the wait cannot fail.
         drop(Watched::from(self.0.urgent.subscribe()).wait_for(|urgent| *urgent > revision).await);
     }
 
-    /// Returns the number of watchers on this MDM.
+    /// Returns the number of cluster map watchers on this MDM.
     pub(super) fn watchers(&self) -> u32 {
         u32::try_from(MAX_WATCHERS.saturating_sub(self.0.watcher_slots.available_permits())).unwrap_or(u32::MAX)
     }
 
-    /// Reserves a watcher slot. Returns `None` at the limit.
+    /// Reserves a slot for a cluster map watcher. Returns `None` at the limit.
     pub(super) fn reserve_watcher_slot(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0.watcher_slots).try_acquire_owned().ok()
     }
@@ -221,13 +225,13 @@ impl MapFeed {
         self.0.full_map_permits.acquire().await.ok()
     }
 
-    /// Returns a full map that the ring can continue from. Concurrent clients share one encoding.
+    /// Returns a full cluster map after which all updates are still buffered. Concurrent clients share one encoding.
     pub(super) async fn full_map(&self, group: &RaftGroup) -> Encoded {
         let mut kept = self.0.full.lock().await;
         let good = |full: &Encoded| {
             let ring = self.ring();
             let since = ring.after(full.revision, usize::MAX)?;
-            // The updates since the cached map must not be larger than the map itself.
+            // Reuse the cached full map only while the updates since then are no larger than the map itself.
             (since.iter().map(|update| update.bytes.len()).sum::<usize>() <= full.bytes.len()).then_some(())
         };
         if let Some(full) = kept.as_ref().filter(|full| good(full).is_some()) {
@@ -239,7 +243,7 @@ impl MapFeed {
         full
     }
 
-    /// Returns the revision of the newest update in the ring, or 0 if the ring is empty.
+    /// Returns the revision of the newest buffered cluster map update, or 0 if there is none.
     pub(in crate::api) fn newest(&self) -> Revision {
         self.ring().updates.back().map_or(Revision(0), |update| update.revision)
     }

@@ -21,14 +21,14 @@ use tonic_prost::{ProstCodec, ProstDecoder};
 
 use crate::api::Api;
 
-/// The maximum number of replies queued for one client. Small, because updates still in the ring are batched and queued
-/// ones are not.
+/// The maximum number of replies queued for one cluster map watcher. Small, because updates still in the shared ring
+/// buffer are batched and queued ones are not.
 pub(super) const MAX_QUEUED_REPLIES: usize = 4;
 /// The request size limit; a request holds only a few numbers.
 const REQUEST_BYTES: usize = 4 << 10;
 const WATCH: &str = "/pflex.v1.Map/Watch";
 
-/// One message: a concatenation of pre-encoded parts that all recipients share.
+/// One message to a cluster map watcher: a concatenation of pre-encoded parts that all recipients share.
 #[derive(Debug)]
 pub(super) struct Reply(pub(super) Vec<Bytes>);
 
@@ -106,7 +106,7 @@ impl Encoder for PassthroughEncoder {
     }
 }
 
-/// `pflex.v1.Map`.
+/// The gRPC service `pflex.v1.Map`, through which components watch the cluster map.
 #[derive(Clone)]
 pub(in crate::api) struct MapService(pub(in crate::api) Api);
 

@@ -26,7 +26,7 @@ use watcher::Watcher;
 /// An MDM without contact to a quorum for this long may miss changes, so it sends its watchers to another MDM. Longer
 /// than an election, which takes about 1 s.
 const MAX_SILENCE: std::time::Duration = std::time::Duration::from_millis(2_500);
-/// The retry delay for a watcher that was refused or disconnected.
+/// The retry delay for a cluster map watcher that was refused or disconnected.
 const RETRY_MS: u64 = 100;
 
 impl Api {
@@ -35,7 +35,8 @@ impl Api {
         let WatchRequest { from_revision, cluster_generation, .. } = request.into_inner();
         self.check_generation(cluster_generation)?;
         let ours = self.read_local(|state| state.cluster().map_or(0, |cluster| cluster.generation.get()));
-        // Revisions of different cluster generations are not comparable.
+        // Each restore from backup starts a new cluster generation, and revisions of different generations are not
+        // comparable.
         let other = cluster_generation != 0 && cluster_generation != ours;
         let from = Revision(if other { 0 } else { from_revision });
         if self.read_local(|state| state.cluster().is_none()) {
@@ -44,7 +45,7 @@ impl Api {
         self.check_map_is_current()?;
         let (at, ()) = self.group().read_stale(|_| ());
         if from > at {
-            // S18: a client's map never goes back to an older revision.
+            // Refuse a watcher that is ahead of this MDM, so that its map never goes back to an older revision (S18).
             let what =
                 format!("this MDM is behind: it is at revision {at} and the watcher has seen {from}; try another MDM");
             return Err(status::status(Reason::Behind, what));

@@ -31,15 +31,15 @@ const BATCH_INTERVAL_PER_WATCHER: Duration = Duration::from_micros(250);
 /// The size limit of a batch, well below the 4 MiB default limit of gRPC clients. A single update may exceed it.
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// One client's stream.
+/// One client's stream of cluster map updates.
 pub(super) struct Watcher {
     sender: Sender,
     api: Api,
-    /// The client has everything up to this revision.
+    /// The client has been sent all cluster map updates up to this revision.
     sent: Revision,
-    /// The earliest time for the next batch.
+    /// The earliest time for the next batch of cluster map updates.
     next_batch_at: Instant,
-    /// Whether the client is an SDS, which gets volume tree changes without the batching delay.
+    /// Whether the client is an SDS, which gets snapshot tree changes without the batching delay.
     is_server: bool,
     _slot: OwnedSemaphorePermit,
 }
@@ -81,7 +81,7 @@ impl Watcher {
                     self.send_members(&mut members).await?;
                     self.api.check_map_is_current().map_err(Some)?;
                 }
-                // Forward at once: if this MDM was removed, it will receive nothing further.
+                // Forward the changed list of MDMs at once: if this MDM was removed, it will receive nothing further.
                 changed = members.changed() => {
                     if changed.is_err() {
                         return Ok(());
@@ -89,7 +89,7 @@ impl Watcher {
                     self.send_members(&mut members).await?;
                 }
                 () = shutdown.cancelled() => {
-                    // Send the member list last, so that the client knows which MDMs remain.
+                    // Send the list of MDMs last, so that the client knows which MDMs remain.
                     drop(self.sender.queue.try_send(self.progress(&members.get_and_update())));
                     let what = "this MDM is shutting down; resume the watch on another MDM";
                     return Err(Some(Status::unavailable(what)));
@@ -106,9 +106,10 @@ impl Watcher {
     }
 
     async fn send_full_map(&mut self, members: &Watched<Members>) -> Result<(), End> {
-        // Taken by reference from a clone: the permit outlives the borrow of `self` below.
+        // Clone the feed handle, so that the permit borrows the clone and `self` stays free for the calls below.
         let feed = self.api.feed().clone();
-        // Send progress while queued. Otherwise thousands of clients would time out and queue again at another MDM.
+        // Send progress messages while the client waits its turn for a full map. Otherwise thousands of clients would
+        // time out and queue again at another MDM.
         let tell = || self.send(self.progress(&members.get()));
         let listing = wait_with_progress(PROGRESS_EVERY, feed.acquire_full_map_permit(), tell).await?;
         let _listing = listing.ok_or(None)?;
@@ -120,7 +121,7 @@ impl Watcher {
         self.unless_stalled(queue.reserve_many(MAX_QUEUED_REPLIES)).await.map(drop)
     }
 
-    /// Sends the ring's updates after `sent`. Updates that arrive meanwhile go into the next batch.
+    /// Sends the buffered cluster map updates after `sent`. Updates that arrive meanwhile go into the next batch.
     async fn catch_up(&mut self) -> Result<(), End> {
         let queue = self.sender.queue.clone();
         let known = self.api.feed().newest_known();
@@ -169,7 +170,7 @@ impl Watcher {
     }
 }
 
-/// Awaits `turn`, calling `tell` at intervals of `every` in the meantime.
+/// Awaits `turn`, calling `tell` every `every` meanwhile to send the waiting client a progress message.
 async fn wait_with_progress<T, Sent>(
     every: Duration,
     turn: impl Future<Output = T>,

@@ -17,12 +17,12 @@ use crate::state::{State, limits::REVOKED_WITHIN_MS, model::Freeze};
 
 const TOKEN_EXPIRY_WAIT: Duration = Duration::from_millis(REVOKED_WITHIN_MS);
 
-/// When this MDM first saw each current PG freeze.
+/// When this MDM first saw each current PG freeze, the wait for IO tokens to expire before a replica is force-promoted.
 #[derive(Debug, Default)]
 pub(crate) struct Freezes(Mutex<BTreeMap<(PgId, Revision), Instant>>);
 
 impl Freezes {
-    /// Starts the timer of each new freeze, and drops those that have ended.
+    /// Starts the timer of each PG newly frozen for a forced promotion, and drops those of freezes that have ended.
     pub(crate) fn observe(&self, state: &State) {
         let frozen: Vec<(PgId, Revision)> = state
             .all_pools()
@@ -39,8 +39,8 @@ impl Freezes {
         }
     }
 
-    /// Returns why the promotion is safe now, or as the error the time left to wait. `dead` means that all old replicas
-    /// are proven dead.
+    /// Returns why the forced promotion of a replica is safe now, or as the error the time left to wait. `dead` means
+    /// that all old replicas are proven dead.
     pub(crate) fn check_safe(&self, pg: PgId, freeze: Freeze, dead: bool) -> Result<String, Duration> {
         let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = seen.get(&(pg, freeze.at)).map_or(Duration::ZERO, Instant::elapsed);

@@ -13,7 +13,7 @@ use crate::api::{Api, error};
 
 /// The maximum number of backup parts queued for one client.
 const MAX_QUEUED_PARTS: usize = 4;
-/// Bytes of one part.
+/// The size of one message of a streamed metadata backup.
 const PART_BYTES: usize = 256 << 10;
 
 pub(crate) type Parts = ReceiverStream<Result<BackupPart, Status>>;

@@ -21,32 +21,33 @@ use crate::{
     state::{State, model::HistoryMatch},
 };
 
-/// The maximum number of tracked callers.
+/// The maximum number of tracked callers that have seen newer metadata than this MDM.
 const MAX_TRACKED: usize = 64;
-/// The maximum number of callers listed in the status.
+/// The maximum number of callers that the status lists as evidence of an MDM rollback.
 const MAX_LISTED: usize = 4;
-/// How long a refused caller is remembered. It retries within seconds unless it has found the right MDMs or exited.
+/// How long a caller that was refused for having seen newer metadata is remembered. It retries within seconds unless it
+/// has found the right MDMs or exited.
 const RETENTION: Duration = Duration::from_secs(10);
 
 /// No other leader can have been elected if a majority has responded within this time.
 const MIN_ELECTION_TIME: Duration = Duration::from_millis(300);
 
-/// Whether this MDM's history contains the point that a caller has seen.
+/// Whether this MDM's metadata history contains the revision that a caller has seen.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum HistoryCheck {
     Present,
-    /// The point is definitely missing: this MDM's files are older than the cluster.
+    /// The revision that the caller has seen is definitely missing: this MDM's files are older than the cluster.
     Missing,
-    /// Undecided; the caller should retry, here or at another MDM.
+    /// This MDM cannot tell yet whether it has the caller's revision; the caller should retry, here or at another MDM.
     Undecided,
 }
 
-/// The callers recently refused because they have seen history that this MDM lacks.
+/// The callers recently refused because they have seen metadata revisions that this MDM lacks.
 #[derive(Default)]
 pub(crate) struct RollbackDetector {
     refused: Mutex<BTreeMap<String, (HistoryPosition, Instant)>>,
-    /// The newest point verified so far. Points up to it from the same leadership are accepted without locking the
-    /// state, which may be busy applying.
+    /// The newest caller's revision that was found in this MDM's history. Revisions up to it from the same leadership
+    /// are accepted without locking the state, which may be busy applying.
     verified: Mutex<HistoryPosition>,
 }
 
@@ -72,7 +73,7 @@ impl RollbackDetector {
         }
     }
 
-    /// Returns the recently refused callers and the history point of each.
+    /// Returns the recently refused callers and the metadata revision that each has seen.
     fn recent_refusals(&self, now: Instant) -> Vec<(String, HistoryPosition)> {
         let refused = self.refused();
         let fresh = refused.iter().filter(|(_, (_, at))| now.duration_since(*at) < RETENTION);
@@ -81,7 +82,8 @@ impl RollbackDetector {
 }
 
 impl Api {
-    /// Refuses a caller that has seen history that this MDM lacks.
+    /// Refuses a caller that has seen metadata revisions that this MDM lacks, a sign that the MDM's files were rolled
+    /// back.
     pub(crate) fn check_caller_history(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let text = |key| metadata.get(key).and_then(|value| value.to_str().ok());
         let Some(point) = text(status::FOLLOWED).and_then(|text| text.parse::<HistoryPosition>().ok()) else {
@@ -133,9 +135,9 @@ impl Api {
             HistoryMatch::Behind => {
                 let last_log = self.group().status().last_log;
                 if last_log.is_some_and(|last| point.revision.get() <= last) {
-                    // The log has an unapplied entry at that index. It is the caller's entry if the same leadership
-                    // wrote both. But a leadership that began before this process started may have continued elsewhere
-                    // while the files here were rolled back.
+                    // The Raft log has an unapplied entry at the revision that the caller has seen. It is the caller's
+                    // entry if the same leadership wrote both. But a leadership that began before this process started
+                    // may have continued elsewhere while the files here were rolled back.
                     let began_since = newest.is_some_and(|newest| {
                         newest.mark == point.leadership && newest.from.get() > self.group().log_at_start()
                     });
@@ -150,7 +152,8 @@ impl Api {
         }
     }
 
-    /// Returns a health reason if the MDMs' files are older than the history that others have seen.
+    /// Returns a health reason if the MDMs' files are older than the metadata revisions that servers or clients have
+    /// seen.
     pub(crate) fn missing_history(&self) -> Option<String> {
         if let Some(committed) = self.group().missing_committed_index() {
             return Some(format!(

@@ -57,7 +57,8 @@ impl Recovery for Api {
             cluster.map_or((0, 0), |cluster| (cluster.generation.get(), cluster.revision_of_backup.get()))
         };
         let (_, (cluster_generation, known_revision)) = self.read(false, known).await?;
-        // A cluster that accepts no catalogs must not log this command, which would prevent a downgrade to 0.3.0.
+        // Propose the server's catalog (its copy of the metadata) only if the cluster is recovering from catalogs: the
+        // command would otherwise needlessly prevent a downgrade to 0.3.0.
         if let Some(part) = part.filter(|part| cluster_generation != 0 && part.revision > known_revision) {
             let CatalogPart { cluster_generation: generation, revision, index, last, bytes } = part;
             let part = proto::ReportCatalog { sds, process_id, generation, revision, index, last, bytes };
@@ -83,7 +84,7 @@ impl Recovery for Api {
                 volumes: volumes.map(|volume| volume.name.clone()).collect(),
             })
         });
-        // Start the timer here, when the freeze is certain to be in effect.
+        // Start the wait for old IO tokens to expire here, when the PG's freeze is certain to be in effect.
         self.read_local(|state| self.freezes().observe(state));
         frozen.map(Response::new).ok_or_else(error::unexpected_result)
     }
@@ -91,7 +92,7 @@ impl Recovery for Api {
     async fn promote_pg(&self, request: Request<PromotePgRequest>) -> Result<Response<PromotePgReply>, Status> {
         let PromotePgRequest { request, pool, index, device_id } = request.into_inner();
         self.require_leader()?;
-        // Linearizable: a newly elected leader may not have applied the freeze yet.
+        // Linearizable: a newly elected leader may not have applied the PG's freeze yet.
         let (_, judged) = self
             .read(false, |state| {
                 self.freezes().observe(state);
@@ -142,7 +143,8 @@ impl Recovery for Api {
         let RefuseDeviceRequest { request, sds_id, process_id, device_uuid: uuid, path, why, asks, incomplete, closed } =
             request.into_inner();
         self.check_caller_identity(ProcessRole::Sds, sds_id)?;
-        // The SDS repeats this call every few seconds while the problem lasts, so propose only if something changed.
+        // The SDS repeats this call every few seconds while it cannot open the device, so propose only if something
+        // changed.
         let (_, known) = self
             .read(false, |state| {
                 let Some(device) = state.device_refused_by(SdsId(sds_id), &uuid, &path) else {

@@ -26,7 +26,8 @@ use crate::{
     },
 };
 
-/// How long one call waits for a barrier. Below the client's timeout per attempt; a retry continues the wait.
+/// How long one call waits for a snapshot barrier to finish. Below the client's timeout per attempt; a retry continues
+/// the wait.
 const BARRIER_WAIT: Duration = Duration::from_secs(1);
 /// The maximum number of snapshots per reply, far below the 4 MiB limit of gRPC clients.
 const PAGE_SIZE: usize = 1_000;

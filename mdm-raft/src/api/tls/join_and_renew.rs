@@ -48,7 +48,8 @@ impl Joining for Api {
             self.read(false, check_console_support).await?.1?;
         }
         let secret = bearer::with_lifetime(self.derive_secret(request.request, "join token")?, request.valid_ms);
-        // Both enums use the same numbers; the state machine rejects a kind that cannot join.
+        // The API's and the Raft command's component kinds use the same numbers; the state machine rejects a kind that
+        // cannot join.
         let body = Body::CreateJoinToken(proto::CreateJoinToken {
             part: request.kind,
             name: request.name,
@@ -58,7 +59,8 @@ impl Joining for Api {
             valid_ms: request.valid_ms,
         });
         let id = created_id(self.propose_once(request.request, body).await?)?;
-        // Pin a CA in the chain that the MDMs present, which may be older than the signing CA.
+        // The join token must carry the fingerprint of a CA in the chain that the MDMs present, which may be older than
+        // the signing CA.
         let shown = self.group().tls().issuer_fingerprints();
         let ca_fingerprint = self.read_local(|state| {
             let mut known = state.trusted_cas().filter_map(|ca| fingerprint(&ca.certificate));
@@ -124,13 +126,13 @@ impl Joining for Api {
             if is_past(expiry) { Err(JoinRejection::Expired) } else { Ok(()) }
         };
         self.read_local(check).map_err(|flaw| match flaw {
-            // These messages already include the remedy.
+            // These join token errors already include the remedy.
             JoinRejection::Unknown | JoinRejection::Expired => refused(flaw.to_string()),
             JoinRejection::Used { .. } | JoinRejection::WrongComponentType { .. } => {
                 refused(format!("{flaw}; create a new one with `pflex cluster join-token create --role {role}`"))
             }
         })?;
-        // Load the CA first: nothing may fail once the token is consumed.
+        // Load the CA first: nothing may fail once the join token is consumed.
         let signer = self.signer()?;
         let mut join = proto::Join {
             token: secret.id(),
@@ -200,7 +202,8 @@ impl Joining for Api {
     async fn reissue(&self, request: Request<pb::ReissueRequest>) -> Result<Response<pb::Certificates>, Status> {
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let pb::ReissueRequest { certificate, hosts } = request.into_inner();
-        // Linearizable, so that a removal or a dropped CA counts from the moment that it was acknowledged.
+        // Linearizable, so that the removal of a process or of a CA takes effect from the moment that it was
+        // acknowledged.
         self.read(false, |_| ()).await?;
         let refused = |why: String| {
             let what = format!("the certificate cannot be reissued: {why}");
@@ -213,7 +216,8 @@ impl Joining for Api {
         });
         let untrusted = || refused(format!("it is not from a CA that the cluster trusts; {certify}"));
         let (member, key, raw_key) = verified.ok_or_else(untrusted)?;
-        // S19: a server that the backup lacks needs a valid certificate to send its catalog.
+        // After a restore, a server that the backup lacks needs a valid certificate to send its copy of the metadata,
+        // its catalog (S19).
         let name =
             |state: &State| state.part_name(member.role, member.id).or_else(|| state.name_of_newer_server(&member));
         let Some(name) = self.read_local(name) else {
@@ -351,7 +355,7 @@ impl Api {
         Signer::load(self.cluster(), newest.generation.0, certificates, &key).map_err(|error| signing_error(&error))
     }
 
-    /// Issues a certificate for the requested `hosts`, the member's registered hosts and the caller's `address`.
+    /// Issues a certificate for the requested `hosts`, the process's registered hosts and the caller's `address`.
     pub(in crate::api) fn issue_certificates(
         &self,
         signer: &Signer,
@@ -362,7 +366,8 @@ impl Api {
     ) -> Result<pb::Certificates, Status> {
         hosts.extend(self.read_local(|state| state.registered_hosts(member)));
         if member.role == ProcessRole::Mgmt {
-            // Where a console listens by default, and where a reverse proxy reaches it.
+            // Add the loopback names to a web console's certificate: it listens there by default, and a reverse proxy
+            // reaches it there.
             hosts.extend(["localhost", "127.0.0.1"].map(str::to_owned));
         }
         hosts.extend(address.map(|address| address.to_string()));
@@ -392,8 +397,8 @@ impl Api {
     }
 }
 
-/// Fails if a server runs an older build, which cannot read the role in a console's certificate and would accept the
-/// console as a server. That role came in the same release as layers.
+/// Fails if a server runs an older build, which cannot read the role in a web console's certificate and would accept
+/// the console as a server. That role came in the same release as snapshot layers.
 fn check_console_support(state: &State) -> Result<(), Status> {
     let older = state.all_sds().find(|sds| sds.registration.as_ref().is_some_and(|known| !known.supports_layers));
     older.map_or(Ok(()), |sds| {

@@ -30,13 +30,15 @@ use crate::{
     state::State,
 };
 
-/// The poll interval of processes during a migration.
+/// The poll interval of processes during a TLS migration.
 const MIGRATING_POLL_MS: u64 = 500;
-/// Added to the poll interval for every thousand processes.
+/// Added to the TLS migration's poll interval for every thousand processes.
 const MIGRATING_POLL_MS_PER_THOUSAND: u64 = 500;
-/// The poll interval in an open cluster, where a migration may start at any time. Shorter than the silence timeout.
+/// The processes' poll interval in a cluster without authentication, where a TLS migration may start at any time.
+/// Shorter than the time after which a process that does not poll counts as down.
 const IDLE_POLL_MS: u64 = 5_000;
-/// The poll interval in a closed cluster, where only processes that were offline still migrate.
+/// The TLS migration's poll interval in a cluster that requires authentication, where only processes that were offline
+/// still migrate.
 const CLOSED_POLL_MS: u64 = 60_000;
 
 impl Api {
@@ -55,7 +57,8 @@ impl Api {
             // Fail early without a CA: every process will need a certificate.
             self.signer()?;
         }
-        // In a closed cluster only processes that were offline can lag, and they catch up automatically.
+        // In a cluster that requires authentication, only processes that were offline can lag in the TLS migration, and
+        // they catch up automatically.
         let is_apart = |state: &State| !state.requires_authentication() && !state.remote_components().is_empty();
         let registered = |state: &State| (self.migration_participants(state), is_apart(state));
         let (_, (mut all, is_apart)) = self.read(false, registered).await?;
@@ -74,10 +77,12 @@ impl Api {
             all.iter().map(|(name, process)| (name, process, migration.latest_report(process, now))).collect();
         let stays_behind =
             |heard: super::migration_state::StageReport| !heard.is_pinned && heard.lowest < Some(TlsMode::Require);
-        // This MDM requires TLS only once all others use it. From then on silent processes do not matter.
+        // This MDM requires TLS only once all others use it. From then on the migration no longer waits for processes
+        // that do not poll.
         let needed = is_apart
             && (!self.group().tls().is_required() || heard.iter().filter_map(|(_, _, heard)| *heard).any(stays_behind));
-        // A process may already have taken a step that it was sent, so a rollback reports the higher stage.
+        // A process may already have taken a TLS migration step that it was sent, so a rollback to plain text reports
+        // the higher stage.
         let stage = |heard: super::migration_state::StageReport| {
             if direction == Some(Direction::Off) { heard.highest } else { heard.lowest }
         };
@@ -115,7 +120,8 @@ impl Api {
             (migration.report_stage(process.clone(), own, request.configured, &leader, now), migration.is_running(now))
         };
         let certificates = match next_stage {
-            // Issued only to a process without a certificate, and therefore only while a migration is requested.
+            // A certificate is issued only to a process without one, and therefore only while a TLS migration is
+            // requested.
             Some(_) if is_open && own.is_none() && !request.public_key.is_empty() => {
                 let invalid = || status::status(Reason::Invalid, "the public key is not a valid P-256 key");
                 let key = PublicKey::from_bytes(&request.public_key).ok_or_else(invalid)?;
@@ -124,7 +130,7 @@ impl Api {
                         let member = ProcessIdentity { cluster: self.cluster(), role, id };
                         self.issue_certificates(&self.signer()?, &key, member, Vec::new(), address)?
                     }
-                    // A console serves only browsers and presents no certificate to the cluster.
+                    // A web console serves only browsers and presents no certificate to the cluster.
                     Process::Console(_) => pb::Certificates { authorities: self.trusted_cas(), ..Default::default() },
                 })
             }
@@ -141,7 +147,7 @@ impl Api {
         Ok(pb::FollowReply { encryption: TlsMode::to_message(next_stage).into(), certificates, again_ms })
     }
 
-    /// Lists every MDM, SDS and SDC that takes part in the migration, with its display name.
+    /// Lists every MDM, SDS and SDC that takes part in the TLS migration, with its display name.
     fn migration_participants(&self, state: &State) -> Vec<(String, Process)> {
         let members = self.group().status().members;
         let mdms = members.keys().map(|id| (format!("mdm{id}"), Process::Member(ProcessRole::Mdm, id.get())));

@@ -16,51 +16,51 @@ use std::{
 
 use pflex_common::{certificate::ProcessRole, net::tls_context::TlsMode};
 
-/// A process that has not polled for this long counts as down.
+/// A process that has not polled the leader for its TLS stage for this long counts as down.
 const POLL_TIMEOUT: Duration = Duration::from_secs(15);
-/// A migration request expires unless it is repeated within this time.
+/// The operator's request for a TLS migration expires unless it is repeated within this time.
 const REQUEST_TTL: Duration = Duration::from_secs(10);
-/// The maximum number of tracked consoles; a cluster usually has one or two.
+/// The maximum number of web consoles tracked for the TLS migration; a cluster usually has one or two.
 const MAX_CONSOLES: usize = 64;
 
 /// A process's TLS stage. `None` is plain text.
 pub(crate) type Stage = Option<TlsMode>;
 
-/// A process that takes part in the migration.
+/// A process that takes part in the TLS migration.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Process {
     /// A registered component, by kind and id.
     Member(ProcessRole, u64),
-    /// A console, by name. Consoles only read, and may come and go at any time.
+    /// A web console, by name. Consoles only read, and may come and go at any time.
     Console(String),
 }
 
-/// The requested direction of the migration.
+/// The requested direction of the TLS migration: to TLS, or back to plain text.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Direction {
     On,
     Off,
 }
 
-/// The range between a process's reported stage and the stage that it was sent. It may be at either, because the reply
-/// may be in flight.
+/// The range between a process's reported TLS stage and the stage that it was sent. It may be at either, because the
+/// leader's reply may be in flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StageReport {
     pub(crate) lowest: Stage,
     pub(crate) highest: Stage,
-    /// The stage is pinned by the process's configuration.
+    /// The process's configuration fixes its TLS stage, so the migration cannot change it.
     pub(crate) is_pinned: bool,
     at: Instant,
 }
 
-/// The stage to which processes should advance or roll back.
+/// The TLS stage to which processes should advance or roll back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum TargetStage {
     Up(Stage),
     Down(Stage),
 }
 
-/// The migration state of one leader term.
+/// The TLS migration state of one leader term.
 #[derive(Debug, Default)]
 pub(crate) struct TlsMigration {
     term: u64,
@@ -69,7 +69,7 @@ pub(crate) struct TlsMigration {
 }
 
 impl TlsMigration {
-    /// Resets the state if the term changed, because another leader may have sent the processes other stages since.
+    /// Resets the state if the term changed, because another leader may have sent the processes other TLS stages since.
     pub(crate) fn in_term(&mut self, term: u64) -> &mut Self {
         if self.term != term {
             *self = Self { term, ..Self::default() };
@@ -77,7 +77,7 @@ impl TlsMigration {
         self
     }
 
-    /// Records a process's reported stage and returns the stage that it should adopt. `leader` is this MDM.
+    /// Records a process's reported TLS stage and returns the stage that it should adopt. `leader` is this MDM.
     pub(crate) fn report_stage(
         &mut self,
         who: Process,
@@ -103,8 +103,8 @@ impl TlsMigration {
         match self.current_target(now) {
             Some(TargetStage::Up(to)) => max(stage, to),
             Some(TargetStage::Down(to)) => min(stage, to),
-            // With no migration running, a process that was offline catches up to the leader's stage. That stage was
-            // safe for the leader, so it is safe for all.
+            // With no TLS migration running, a process that was offline catches up to the leader's stage. That stage
+            // was safe for the leader, so it is safe for all.
             None => match self.reports.get(leader).filter(|leader| !leader.is_pinned) {
                 Some(leader) => max(stage, leader.lowest),
                 None => stage,
@@ -112,7 +112,8 @@ impl TlsMigration {
         }
     }
 
-    /// Sets the next target stage, one step beyond the slowest of `all`. A silent or pinned process blocks the others.
+    /// Sets the next target TLS stage, one step beyond the slowest of `all`. A process that does not poll, or whose
+    /// configuration fixes its stage, blocks the others.
     pub(crate) fn request<'a>(&mut self, direction: Direction, all: impl Iterator<Item = &'a Process>, now: Instant) {
         let heard: Option<Vec<StageReport>> = all.map(|process| self.latest_report(process, now)).collect();
         let aim = heard.and_then(|heard| match direction {
@@ -126,18 +127,18 @@ impl TlsMigration {
         self.target = aim.map(|aim| (aim, now));
     }
 
-    /// Returns a process's latest report, or `None` if there is no recent one.
+    /// Returns a process's latest report of its TLS stage, or `None` if there is no recent one.
     pub(crate) fn latest_report(&self, process: &Process, now: Instant) -> Option<StageReport> {
         self.reports.get(process).copied().filter(|heard| !heard.is_expired(now))
     }
 
-    /// Returns the consoles that have polled recently.
+    /// Returns the web consoles that have polled for their TLS stage recently.
     pub(crate) fn consoles(&self, now: Instant) -> impl Iterator<Item = &Process> {
         let here = self.reports.iter().filter(move |(_, heard)| !heard.is_expired(now));
         here.map(|(process, _)| process).filter(|process| matches!(process, Process::Console(_)))
     }
 
-    /// Returns whether a migration is running, during which processes poll more often.
+    /// Returns whether a TLS migration is running, during which processes poll more often.
     pub(crate) fn is_running(&self, now: Instant) -> bool {
         self.current_target(now).is_some()
     }
@@ -191,15 +192,15 @@ mod tests {
     /// A simulated cluster with changing leaders and random migration requests.
     struct Cluster {
         now: Instant,
-        /// The persisted stages, which survive a restart.
+        /// The processes' persisted TLS stages, which survive a restart.
         stages: [Stage; PROCESSES],
         down: [bool; PROCESSES],
-        /// Each process's state as leader.
+        /// The TLS migration state that each process uses while it is the leader.
         migrations: [TlsMigration; PROCESSES],
         leader: usize,
         term: u64,
         direction: Option<Direction>,
-        /// A planted bug: a restarted process loses its stage.
+        /// A planted bug: a restarted process loses its TLS stage.
         loses_stage: bool,
     }
 
@@ -217,7 +218,7 @@ mod tests {
             match rng.random_range(0..100) {
                 0..70 if !self.down[who] => {
                     let next_stage = known.report_stage(process(who), self.stages[who], false, &leader, self.now);
-                    // An answer may be lost.
+                    // The leader's reply with the next TLS stage may be lost.
                     if rng.random_bool(0.8) {
                         self.stages[who] = next_stage;
                     }
@@ -244,7 +245,7 @@ mod tests {
             }
         }
 
-        /// Finds two stages in use such that a process at the first cannot connect to one at the second.
+        /// Finds two TLS stages in use such that a process at the first cannot connect to one at the second.
         fn incompatible_stages(&self) -> Option<(Stage, Stage)> {
             let fails = |from: Stage, to: Stage| match from {
                 None | Some(TlsMode::Accept) => to == Some(TlsMode::Require),

@@ -15,7 +15,7 @@ use crate::{
     state::{State, model::Component},
 };
 
-/// The kind of finding for a client that lacks a key.
+/// The kind of warning for a client that lacks the key of an encrypted volume.
 pub(crate) const FINDING: &str = "volume key";
 /// The maximum number of volume ids kept per report.
 const MAX_LOCKED: usize = 64;
@@ -46,7 +46,8 @@ impl VolumeKeys for Api {
 }
 
 impl Api {
-    /// The findings from the latest reports, so that `status` agrees with a `volume map --wait` that has just failed.
+    /// Warnings about missing encryption keys, from the clients' latest health reports, so that `status` agrees with a
+    /// `volume map --wait` that has just failed.
     pub(in crate::api) fn missing_keys(&self) -> Vec<Stall> {
         if self.require_leader().is_err() {
             return Vec::new();
@@ -65,7 +66,7 @@ pub(crate) fn bounded(mut report: pb::VolumeKeyReport) -> pb::VolumeKeyReport {
     report
 }
 
-/// One finding for a client with mapped volumes that it has no key for.
+/// One warning for a client with mapped encrypted volumes that it has no key for.
 pub(crate) fn locked_volumes(state: &State, client: Component, report: &pb::VolumeKeyReport) -> Option<Stall> {
     let ids = report.locked_volume_ids.iter().map(|id| VolumeId(*id));
     let mapped = ids.filter(|id| state.mapping(*id, SdcId(client.id)).is_some()).filter_map(|id| state.volume(id));

@@ -34,12 +34,13 @@ const REOPENS_WITHIN: Duration = Duration::from_secs(30);
 pub(crate) struct Thresholds {
     /// Heartbeat timeout after which an SDS is declared down. Also the grace period of a new leader.
     pub(super) heartbeat_timeout: Duration,
-    /// Delay before a broken stream plus a refused connection count as death, so that a process has time to reconnect.
+    /// Delay before a server's broken heartbeat stream plus a refused connection count as death, so that a process has
+    /// time to reconnect.
     pub(super) refused_delay: Duration,
     /// A device with pending IO and no completion for this long is declared down (S23). The default is generous,
     /// because a wrong verdict on a busy disk costs a resync.
     pub(super) stall_timeout: Duration,
-    /// Whether a broken stream plus a refused connection count as proof of death (S8).
+    /// Whether a server's broken heartbeat stream plus a refused connection count as proof of death (S8).
     pub(super) refused_is_proof: bool,
 }
 
@@ -64,7 +65,7 @@ pub(crate) struct ParsedHeartbeat {
     pub(crate) sds: SdsId,
     pub(crate) process: ProcessId,
     pub(crate) applied: Revision,
-    /// The SDS can verify tokens with every generation of the secret up to this one.
+    /// The SDS can verify IO tokens with every generation of the signing secret up to this one.
     pub(crate) newest_key: KeyId,
     pub(crate) devices: Vec<DeviceHeartbeat>,
     /// How long the SDS has had no reply from the leader; zero if replies arrive.
@@ -101,22 +102,23 @@ pub(crate) enum LivenessVerdict {
 /// Whether a registered process is alive, as far as this leader knows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ProcessStatus {
-    /// The stream is open; the value is the time since the last heartbeat.
+    /// The heartbeat stream is open; the value is the time since the last heartbeat.
     Alive(Duration),
     /// This leader has not been in office long enough to have received a heartbeat.
     Unknown,
-    /// The stream broke or heartbeats timed out.
+    /// The heartbeat stream broke or heartbeats timed out.
     Dead,
 }
 
 /// The result of one scan of all SDSs.
 #[derive(Debug, Default)]
 pub(crate) struct ScanResult {
-    /// Verdicts to propose now.
+    /// The server and device state changes (down or back) to propose to Raft now.
     pub(crate) verdicts: Vec<LivenessVerdict>,
-    /// Set while the mass-failure guard holds back timeout verdicts.
+    /// Set while the mass-failure guard delays declaring timed-out servers down.
     pub(crate) held: Option<MassFailure>,
-    /// The hold started with this scan, so leadership should be transferred.
+    /// The mass-failure guard tripped in this scan, so leadership should be transferred for another MDM to check the
+    /// servers.
     pub(crate) should_transfer: bool,
 }
 
@@ -124,16 +126,16 @@ pub(crate) struct ScanResult {
 #[derive(Debug)]
 struct Entry {
     process: ProcessId,
-    /// When the link was last known to work in both directions.
+    /// When the link between the server and this MDM was last known to work in both directions.
     last_contact: Instant,
     /// A heartbeat arrived during this leadership.
     has_heartbeat: bool,
     stream: Option<StreamId>,
-    /// When the SDS first and last opened a stream since its last heartbeat.
+    /// When the SDS first and last opened a heartbeat stream since its last heartbeat.
     opened: Option<(Instant, Instant)>,
-    /// When the stream broke.
+    /// When the server's heartbeat stream broke.
     broken: Option<Instant>,
-    /// The control port refused a connection after the stream broke.
+    /// The server's control port refused a connection after its heartbeat stream broke.
     refused: bool,
     /// The process announced its shutdown, so heartbeats still in flight are ignored.
     has_shut_down: bool,
@@ -180,7 +182,7 @@ impl Tracker {
         }
     }
 
-    /// Records that a server opened a stream. Only a heartbeat on the stream is a sign of health.
+    /// Records that a server opened a heartbeat stream. Only a heartbeat on the stream is a sign of health.
     pub(super) fn stream_opened(&mut self, now: Instant, sds: SdsId) {
         if let Some(entry) = self.entries.get_mut(&sds) {
             entry.opened.get_or_insert((now, now)).1 = now;
@@ -197,7 +199,7 @@ impl Tracker {
         self.entries.iter().filter(|(_, entry)| entry.opened.is_some_and(reopens)).map(|(sds, _)| *sds).collect()
     }
 
-    /// Records the end of a stream. Ignores a stream that a newer one has replaced.
+    /// Records the end of a server's heartbeat stream. Ignores a stream that a newer one has replaced.
     pub(super) fn stream_ended(&mut self, now: Instant, sds: SdsId, stream: StreamId) {
         if let Some(entry) = self.entries.get_mut(&sds).filter(|entry| entry.stream == Some(stream)) {
             entry.stream = None;
@@ -214,13 +216,13 @@ impl Tracker {
         }
     }
 
-    /// Returns the processes whose stream is broken and whose control port should be probed.
+    /// Returns the server processes whose heartbeat stream is broken and whose control port should be probed.
     pub(super) fn to_probe(&self) -> Vec<(SdsId, ProcessId)> {
         let broken = self.entries.iter().filter(|(_, entry)| entry.broken.is_some() && !entry.refused);
         broken.map(|(sds, entry)| (*sds, entry.process)).collect()
     }
 
-    /// Records that the control port refused a connection.
+    /// Records that a server's control port refused a connection.
     pub(super) fn record_connection_refused(&mut self, sds: SdsId, process: ProcessId) {
         if let Some(entry) = self.entries.get_mut(&sds).filter(|e| e.process == process && e.broken.is_some()) {
             entry.refused = true;
@@ -253,7 +255,7 @@ impl Tracker {
         }
     }
 
-    /// Returns the entries with a recent heartbeat.
+    /// Returns the state of the servers with a recent heartbeat.
     fn recent_entries(&self, now: Instant) -> impl Iterator<Item = &Entry> {
         self.entries.values().filter(move |entry| now.saturating_duration_since(entry.last_contact) < STATS_VALID_FOR)
     }
@@ -305,7 +307,8 @@ impl Tracker {
             .map(|entry| entry.applied)
     }
 
-    /// Returns the newest generation of the secret that an SDS process has reported during this leadership.
+    /// Returns the newest generation of the IO token signing secret that an SDS process has reported during this
+    /// leadership.
     pub(super) fn newest_key(&self, sds: SdsId, process: ProcessId) -> Option<KeyId> {
         self.entries
             .get(&sds)
@@ -339,7 +342,8 @@ impl Tracker {
                 entry.devices.values_mut().for_each(|device| device.reset_stall_timer(now));
             }
             if row.is_awaited && !entry.has_heartbeat && entry.has_timed_out(now, thresholds) {
-                // The process ended before this leadership began, so there is no stream that could break.
+                // The server process ended before this leadership began, so there is no heartbeat stream that could
+                // break. Treat it as broken.
                 entry.broken.get_or_insert(now);
             }
             if row.alive && !entry.is_proven_dead(now, thresholds) {
@@ -434,7 +438,8 @@ impl Entry {
         quiet >= thresholds.heartbeat_timeout.saturating_sub(HEARTBEAT_INTERVAL).max(thresholds.heartbeat_timeout / 2)
     }
 
-    /// Returns whether the stream broke and the control port refuses connections (S8).
+    /// Returns whether the server's heartbeat stream broke and its control port refuses connections, which proves that
+    /// the process has exited (S8).
     fn is_proven_dead(&self, now: Instant, thresholds: &Thresholds) -> bool {
         let broken = self.broken.filter(|_| self.refused && thresholds.refused_is_proof);
         broken.is_some_and(|since| now.saturating_duration_since(since) >= thresholds.refused_delay)

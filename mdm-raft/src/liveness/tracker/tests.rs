@@ -369,7 +369,7 @@ fn a_stalled_device_goes_down_and_returns_with_progress() {
     let mut tracker = Tracker::default();
     let found = first_verdict(&mut tracker, start, 10_000, &registered_sds(true), |tracker, ms| {
         if ms % 1_000 == 0 {
-            // Busy until 2 s, then stuck.
+            // The device completes IO until 2 s, then hangs.
             tracker.record_heartbeat(start + Duration::from_millis(ms), ONE, &parsed_heartbeat(ms.min(2_000), true));
         }
     });

@@ -7,7 +7,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use super::Group;
 use crate::raft::error::StoreError;
 
-/// Timeout for building a snapshot. The largest cluster takes seconds, but the disk may be busy.
+/// Timeout for building a Raft snapshot. The largest cluster takes seconds, but the disk may be busy.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Group {

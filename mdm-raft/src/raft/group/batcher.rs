@@ -21,7 +21,8 @@ use crate::raft::{
     types::{Proposal, TypeConfig},
 };
 
-/// The longest wait for the previous round. Slower rounds overlap, as with slow disks or distant members.
+/// The longest wait for the previous Raft replication round before the next batch of proposals is sent. Slower rounds
+/// overlap, as with slow disks or distant members.
 const MAX_WAIT: Duration = Duration::from_millis(5);
 
 type Queued = (Proposal, oneshot::Sender<WriteResult<TypeConfig>>);
@@ -48,7 +49,7 @@ async fn run(raft: Raft<TypeConfig, StateStore>, mut queue: mpsc::Receiver<Queue
     let mut round: Option<JoinHandle<()>> = None;
     while let Some(first) = queue.recv().await {
         if let Some(round) = round.take() {
-            // After a timeout the previous round keeps running and still answers its callers.
+            // After a timeout the previous replication round keeps running and still answers its callers.
             drop(tokio::time::timeout(MAX_WAIT, round).await);
         }
         let others = std::iter::from_fn(|| queue.try_recv().ok());

@@ -13,10 +13,10 @@ use crate::{
     watch_channel::pick,
 };
 
-/// This member's leadership state, taking quorum acknowledgements into account.
+/// This MDM's leadership state, taking quorum acknowledgements into account.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum QuorumState {
-    /// This member is not the leader.
+    /// This MDM is not the leader.
     NotLeader,
     /// Elected, but not yet acknowledged by a quorum. Lasts a few milliseconds unless the member is already
     /// partitioned.
@@ -51,7 +51,7 @@ impl QuorumState {
 }
 
 impl Group {
-    /// Returns the current term if this member is the leader and a quorum acknowledges it.
+    /// Returns the current term if this MDM is the leader and a quorum acknowledges it.
     pub fn leader_term(&self) -> Option<u64> {
         match QuorumState::from_raft(&self.0.raft) {
             QuorumState::Acknowledged { term, .. } => Some(term),
@@ -65,7 +65,7 @@ impl Group {
         applied.is_some_and(|applied| applied.committed_leader_id().term >= term)
     }
 
-    /// Returns the term if this member is a leader that has lost its quorum. Requests should then fail fast: they would
+    /// Returns the term if this MDM is a leader that has lost its quorum. Requests should then fail fast: they would
     /// only time out, and another leader may already exist.
     pub(super) fn quorum_lost_term(&self) -> Option<u64> {
         match QuorumState::from_raft(&self.0.raft) {

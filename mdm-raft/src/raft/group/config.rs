@@ -19,10 +19,10 @@ const ELECTION_MAX_MS: u64 = 500;
 /// twice the longest election timeout.
 const QUORUM_LOSS_PROBE_MS: u64 = 2_000;
 const INSTALL_SNAPSHOT_MS: u64 = 10 * 60 * 1_000;
-/// A snapshot flushes every table, which a busy cluster should not do every second. The price is a longer log: startup
-/// verifies all of it, but applies only what `state.db` lacks.
+/// Raft log entries between two Raft snapshots. A snapshot flushes every RocksDB table, which a busy cluster should not
+/// do every second. The price is a longer log: startup verifies all of it, but applies only what `state.db` lacks.
 const SNAPSHOT_AFTER_ENTRIES: u64 = 50_000;
-/// Maximum number of entries kept in the log although a snapshot covers them.
+/// Maximum number of entries kept in the log although a Raft snapshot covers them.
 const KEPT_ENTRIES: u64 = 5_000;
 /// Capacity of openraft's request queue. `MAX_PROPOSALS` is the tighter limit.
 const API_QUEUE: u64 = 8_192;
@@ -30,15 +30,15 @@ const API_QUEUE: u64 = 8_192;
 /// The configuration of one Raft member.
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
-    /// The cluster the store must belong to.
+    /// The cluster id that the MDM's store must have, or it is not opened.
     pub cluster: ClusterId,
-    /// The member the store must belong to.
+    /// The MDM id that the store must have, or it is not opened.
     pub node: MdmId,
     /// The Raft port.
     pub listen: SocketAddr,
     /// The TLS context of the Raft port and of connections to peers.
     pub tls: TlsContext,
-    /// Entries between two snapshots. Up to half as many stay in the log for members that lag a little.
+    /// Raft log entries between two Raft snapshots. Up to half as many stay in the log for members that lag a little.
     pub snapshot_after: u64,
     /// Maximum number of proposals in flight.
     pub proposals: usize,
@@ -81,17 +81,19 @@ impl GroupConfig {
             election_timeout_max: ELECTION_MAX_MS + self.extra_election_ms,
             enable_pre_vote: Some(true),
             quorum_loss_probe_interval: Some(QUORUM_LOSS_PROBE_MS + 2 * self.extra_election_ms),
-            // A restarted leader must win a new election, because it may have lost its unsynced `committed`.
+            // A restarted leader must win a new election, because it may have lost its commit index, which is not
+            // synced to disk.
             enable_leader_restore: Some(false),
             install_snapshot_timeout: INSTALL_SNAPSHOT_MS,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_after),
             max_in_snapshot_log_to_keep: kept,
             purge_batch_size: (kept / 4).max(1),
-            // Above the snapshot threshold, or a snapshot sent would be behind by the time it arrives.
+            // The lag at which a follower gets a Raft snapshot in place of log entries. It must exceed the snapshot
+            // interval, or the follower would still lag too far after installing one.
             replication_lag_threshold: self.snapshot_after * 2,
             api_channel_size: Some(API_QUEUE),
             // A follower's host may be rolled back to an earlier disk image while the leader runs. The leader then
-            // resends the log.
+            // resends the Raft log.
             allow_log_reversion: Some(true),
             // A returning member should catch up soon, while a dead one need not be retried often.
             backoff: "50ms ..500ms".into(),

@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 use super::Group;
 use crate::raft::DiskSpace;
 
-/// Interval between adjustments of the reserve.
+/// Interval between adjustments of the reserve file, which the MDM releases when its disk is full.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 impl Group {
@@ -18,12 +18,12 @@ impl Group {
     }
 }
 
-/// Adjusts the reserve until `stop`.
+/// Allocates or releases the MDM's reserve file as free disk space changes, until `stop`.
 pub(super) async fn keep_reserve(dir: PathBuf, stop: CancellationToken) {
     while stop.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
         let dir = dir.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || DiskSpace::adjust_reserve(&dir)).await {
-            tracing::warn!(%error, "cannot check the free space of the store");
+            tracing::warn!(%error, "cannot check the free disk space of the MDM's data directory");
         }
     }
 }

@@ -20,14 +20,14 @@ use crate::{
     watch_channel::pick,
 };
 
-/// Poll interval during the rollback check.
+/// Poll interval while a restarted MDM checks whether its Raft log was rolled back.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between queries for the other voters' last log index.
+/// Interval between queries for the other voters' last Raft log index.
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout of each such query.
+/// Timeout of a query for another voter's last Raft log index.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The task that enables and disables this member's elections.
+/// The task that enables and disables this MDM's elections.
 pub(super) struct Elections {
     raft: Raft<TypeConfig, StateStore>,
     shared: SharedState,
@@ -82,7 +82,7 @@ impl Elections {
         }
     }
 
-    /// Whether elections must wait because this member's log may have been rolled back. Ends the rollback check once
+    /// Whether elections must wait because this MDM's Raft log may have been rolled back. Ends the rollback check once
     /// that is settled.
     async fn must_wait(&mut self) -> bool {
         if self.rollback_check.is_over() {

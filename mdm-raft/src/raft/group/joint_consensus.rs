@@ -24,15 +24,15 @@ use crate::{
     watch_channel::pick,
 };
 
-/// Poll interval.
+/// How often the leader checks for a membership change that was abandoned in joint consensus.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Grace period for the original caller to finish the change, or to retry it after the leader died.
+/// Grace period for the original caller to finish the membership change, or to retry it after the leader died.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The log id of a joint membership, and when this leader first saw it.
 type JointSince = Option<(Option<LogId>, Instant)>;
 
-/// Polls until `stop`, or until the member is dropped.
+/// Finishes abandoned Raft membership changes until `stop`, or until the member is dropped.
 pub(super) async fn run(group: Weak<Inner>, raft: Raft<TypeConfig, StateStore>, stop: CancellationToken) {
     let mut polls = tokio::time::interval(POLL_INTERVAL);
     polls.set_missed_tick_behavior(MissedTickBehavior::Delay);

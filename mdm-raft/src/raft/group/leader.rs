@@ -17,9 +17,9 @@ type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeCon
 /// A leader's id and client address.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeaderInfo {
-    /// The member.
+    /// The leader's MDM id.
     pub id: MdmId,
-    /// Its client API, `host:port`.
+    /// The address of the leader's client API, `host:port`.
     pub api_address: String,
 }
 
@@ -28,9 +28,9 @@ pub struct LeaderInfo {
 pub struct LeaderView {
     /// The highest term seen.
     pub term: u64,
-    /// That term's leader, once known. This member is named only while a quorum acknowledges it.
+    /// That term's leader, once known. This MDM is named only while a quorum acknowledges it.
     pub leader: Option<LeaderInfo>,
-    /// Whether this member is the leader and a quorum acknowledges it.
+    /// Whether this MDM is the leader and a quorum acknowledges it.
     pub is_leader: bool,
     /// Number of terms in which this process has seen a leader.
     pub leaderships: u64,

@@ -9,14 +9,14 @@ use crate::watch_channel::pick;
 /// not have reached the entry that adds it. Leaders send ten heartbeats a second.
 const CATCHING_UP: Duration = Duration::from_secs(3);
 
-/// This member's membership status.
+/// This MDM's membership status.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MemberStatus {
-    /// Its store is new, or has not yet received the entry that adds it.
+    /// The MDM's store is new, or has not yet received the Raft log entry that adds it.
     Waiting,
-    /// It is in the membership, as a voter or a learner.
+    /// The MDM is in the Raft membership, as a voter or a learner.
     Member,
-    /// It was removed from the membership.
+    /// The MDM was removed from the Raft membership.
     Removed,
 }
 
@@ -32,7 +32,7 @@ impl MemberStatus {
 }
 
 impl Group {
-    /// Whether this member belongs to the group, as far as it knows.
+    /// Whether this MDM belongs to the group, as far as it knows.
     pub fn member_status(&self) -> MemberStatus {
         let seen = pick(&self.0.raft.metrics(), Clone::clone);
         let membership = seen.membership_config;

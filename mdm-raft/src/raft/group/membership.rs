@@ -21,13 +21,14 @@ use crate::{
     watch_channel::pick,
 };
 
-/// A change commits two entries. Without a quorum the caller should get an error soon.
+/// Timeout of a Raft membership change, which commits two entries. Without a quorum the caller should get an error
+/// soon.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the membership was not changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MembershipError {
-    /// This member is not the leader; retry at the leader.
+    /// This MDM is not the leader; retry at the leader.
     #[error("this MDM is not the leader (term {term})")]
     NotLeader {
         /// The leader, if known.
@@ -35,27 +36,27 @@ pub enum MembershipError {
         /// The highest term seen.
         term: u64,
     },
-    /// An earlier change, possibly of an earlier leader, is not committed yet; retry shortly.
+    /// An earlier membership change, possibly of an earlier leader, is not committed yet; retry shortly.
     #[error("an earlier membership change is not committed yet")]
     Busy,
-    /// The change is invalid, at least in the current state.
+    /// The membership change is invalid, at least in the current state.
     #[error("the membership was not changed: {reason}")]
     Refused {
         /// Why it was refused.
         reason: String,
     },
-    /// The change may or may not have taken effect.
-    #[error("the outcome is unknown: {reason}")]
+    /// The membership change may or may not have taken effect.
+    #[error("the membership change may or may not have taken effect: {reason}")]
     Unknown {
         /// What happened.
         reason: String,
     },
 }
 
-/// A member's Raft role.
+/// An MDM's Raft role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// Gets the log, does not vote.
+    /// Gets the Raft log, does not vote.
     Learner,
     /// Votes and follows.
     Follower,
@@ -70,29 +71,29 @@ pub enum Role {
 /// The status of a member, and its view of the Raft group.
 #[derive(Clone, Debug)]
 pub struct GroupStatus {
-    /// This member.
+    /// This MDM's id.
     pub id: MdmId,
-    /// Its current role.
+    /// This MDM's current Raft role.
     pub role: Role,
-    /// The highest term it has seen.
+    /// The highest Raft term that this MDM has seen.
     pub term: u64,
     /// The leader, if known.
     pub leader: Option<MdmId>,
-    /// Index of its last log entry.
+    /// Index of this MDM's last Raft log entry.
     pub last_log: Option<u64>,
-    /// The last entry it knows committed.
+    /// The last Raft log entry that this MDM knows to be committed.
     pub committed: Option<LogId>,
-    /// The last entry it applied.
+    /// The last Raft log entry that this MDM has applied.
     pub applied: Option<LogId>,
-    /// The last entry its snapshot covers.
+    /// The last log entry that this MDM's Raft snapshot covers.
     pub snapshot: Option<LogId>,
-    /// The last entry purged from its log.
+    /// The last entry purged from this MDM's Raft log.
     pub purged: Option<LogId>,
     /// The voters; two sets during joint consensus.
     pub voters: Vec<BTreeSet<MdmId>>,
     /// All members, voting or not.
     pub members: BTreeMap<MdmId, MdmNode>,
-    /// On the leader: the last entry replicated to each member.
+    /// On the leader: the last entry replicated to each MDM.
     pub matched: BTreeMap<MdmId, Option<LogId>>,
     /// The fatal error, if Raft has stopped.
     pub failed: Option<String>,
@@ -128,8 +129,8 @@ impl Group {
         known.await.ok().flatten()
     }
 
-    /// Adds a learner. With `catch_up`, waits until the learner has almost all of the log. If that times out the result
-    /// is `Unknown`, and the learner remains and keeps catching up.
+    /// Adds a learner. With `catch_up`, waits until the learner has almost all of the Raft log. If that times out the
+    /// result is `Unknown`, and the learner remains and keeps catching up.
     ///
     /// # Errors
     /// See [`MembershipError`].
@@ -164,7 +165,7 @@ impl Group {
         changed.map(drop).map_err(|error| self.unchanged(error))
     }
 
-    /// Whether a `change_voters` call is in progress on this member.
+    /// Whether a `change_voters` call is in progress on this MDM.
     pub(super) fn is_changing(&self) -> bool {
         self.0.changes.load(Ordering::Relaxed) > 0
     }
@@ -181,8 +182,8 @@ impl Group {
         }
     }
 
-    /// Waits up to `most` until member `id` is within `lag` entries of the log's current end, and returns how many it
-    /// still lacks. Later entries do not count, because under load every member is a batch or two behind.
+    /// Waits up to `most` until member `id` is within `lag` entries of the Raft log's current end, and returns how many
+    /// it still lacks. Later entries do not count, because under load every MDM is a batch or two behind.
     pub async fn wait_for_log(&self, id: MdmId, lag: u64, most: Duration) -> u64 {
         let mut metrics = self.0.raft.metrics();
         let goal = self.status().last_log.unwrap_or(0);
@@ -218,7 +219,7 @@ impl Group {
         self.0.raft.trigger().snapshot().await.map_err(|fatal| raft_stopped(&fatal))
     }
 
-    /// Returns this member's status.
+    /// Returns this MDM's status.
     pub fn status(&self) -> GroupStatus {
         let seen = pick(&self.0.raft.metrics(), Clone::clone);
         let membership = seen.membership_config.membership();

@@ -82,12 +82,13 @@ struct Inner {
     timings: StageTimings,
     proposals: Semaphore,
     batcher: batcher::Batcher,
-    /// The last term in which this member, as leader, committed its leadership marker (S18).
+    /// The last term in which this MDM, as leader, committed the random marker that tells its history from those of
+    /// MDMs with rolled-back files (S18).
     marked_term: AtomicU64,
     /// Held while the leadership marker is being proposed.
     marker_lock: tokio::sync::Mutex<()>,
     log_at_start: u64,
-    /// Number of voter changes in progress on this member.
+    /// Number of voter changes in progress on this MDM.
     changes: AtomicUsize,
     server: Mutex<Option<JoinHandle<()>>>,
     stop: CancellationToken,
@@ -137,17 +138,17 @@ impl Group {
     /// Opens the store in `dir`, replays the entries that the state lacks, and starts the member.
     ///
     /// # Errors
-    /// When the store is missing, belongs to another member, is damaged or in use, or the Raft port is taken.
+    /// When the store is missing, belongs to another MDM, is damaged or in use, or the Raft port is taken.
     pub async fn open(dir: &Path, config: GroupConfig) -> Result<Self, OpenError> {
         open::open(dir, config).await
     }
 
-    /// Returns this member's cluster, id and store uuid.
+    /// Returns this MDM's cluster, id and store uuid.
     pub fn identity(&self) -> StoreIdentity {
         self.0.identity
     }
 
-    /// Returns this member's TLS context.
+    /// Returns this MDM's TLS context.
     pub fn tls(&self) -> &TlsContext {
         &self.0.config.tls
     }
@@ -157,12 +158,12 @@ impl Group {
         self.0.listen_address
     }
 
-    /// Returns a watch on the current leader, as this member knows it.
+    /// Returns a watch on the current leader, as this MDM knows it.
     pub fn leader(&self) -> Watched<LeaderView> {
         self.0.leader.clone()
     }
 
-    /// Returns a watch on the voters' client addresses, as this member knows them.
+    /// Returns a watch on the voters' client addresses, as this MDM knows them.
     pub fn members(&self) -> Watched<Members> {
         self.0.members.clone()
     }
@@ -173,7 +174,7 @@ impl Group {
         self.0.shared.subscribe()
     }
 
-    /// Returns a revision after which no command answered by this member has changed the cluster map.
+    /// Returns a revision at or after the last cluster map change by any command that this MDM has answered.
     pub fn map_revision(&self) -> Revision {
         self.0.shared.map_revision()
     }
@@ -183,12 +184,12 @@ impl Group {
         self.0.shared.read(f)
     }
 
-    /// Returns the current log time, as this member would stamp it.
+    /// Returns the current log time (the Raft log's clock), as this MDM would stamp it on a command.
     pub fn log_time(&self) -> LogTime {
         self.0.shared.log_time()
     }
 
-    /// Advances log time to at least `heard`, the value reported by an SDS.
+    /// Advances log time (the Raft log's clock) to at least `heard`, the value reported by an SDS.
     ///
     /// # Errors
     /// When `heard` is further ahead than an outage can explain.
@@ -196,7 +197,8 @@ impl Group {
         self.0.shared.catch_up(heard)
     }
 
-    /// The generation of the cluster as applied here (S19), without waiting for an apply; 0 before the first command.
+    /// The cluster generation, which each restore from backup raises, as applied here (S19), without waiting for an
+    /// apply; 0 before the first command.
     pub fn generation(&self) -> ClusterGeneration {
         self.0.shared.generation()
     }
@@ -208,18 +210,19 @@ impl Group {
         !self.0.rollback_check.is_over()
     }
 
-    /// Records that `caller` has seen revision `followed` of the current cluster generation.
+    /// Records that `caller` has seen revision `followed` of the current cluster generation, as evidence for the
+    /// startup check that this MDM's files were not rolled back.
     pub fn record_seen_revision(&self, caller: &str, followed: Revision) {
         self.0.rollback_check.record_seen_index(caller, followed.get());
     }
 
-    /// Returns the index of this member's last log entry at startup.
+    /// Returns the index of this MDM's last Raft log entry at startup.
     pub fn log_at_start(&self) -> u64 {
         self.0.log_at_start
     }
 
-    /// During the rollback check, returns the index of a committed entry that this member lacks and another member may
-    /// have.
+    /// During the startup check for rolled-back files, returns the index of a committed entry that this MDM lacks and
+    /// another MDM may have.
     pub fn missing_committed_index(&self) -> Option<u64> {
         self.0.rollback_check.missing_index(self.status().last_log)
     }

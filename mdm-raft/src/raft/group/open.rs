@@ -31,7 +31,7 @@ use crate::raft::{
     store_identity::{self, Phase, StoreIdentity},
 };
 
-/// One thread suffices: the flush thread does the disk waits, and long work uses `block_in_place`
+/// One Raft thread suffices: the flush thread does the disk waits, and long work uses `block_in_place`
 /// (`state_store::state_machine`). With two threads, the steps of a write wake each other across threads, which costs
 /// 50 % more context switches and a sixth more CPU for a single write. `network::append_stream` relies on there being
 /// one thread.
@@ -61,7 +61,7 @@ pub enum OpenError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// Settings that contradict one another.
+    /// The Raft settings contradict one another.
     #[error("the Raft settings are inconsistent")]
     Config(#[from] openraft::ConfigError),
     /// The Raft runtime could not be created.
@@ -112,8 +112,8 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     let (log, state) = joined(runtime.handle().spawn_blocking({
         let (dir, fatal, links) = (dir.to_path_buf(), config.fatal.clone(), config.links.clone());
         move || -> Result<_, StoreError> {
-            // Opening writes, so release the reserve first if the file system is full. A real fault shows up in the
-            // open below.
+            // Opening the store writes to disk, so release the reserve file first if the file system is full. A real
+            // fault shows up in the open below.
             if DiskSpace::measure(&dir).is_ok_and(|space| space.level() == SpaceLevel::Full) {
                 drop(DiskSpace::adjust_reserve(&dir));
             }
@@ -171,8 +171,8 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         }
     });
     let (leader, members) = leader::watch(&raft, runtime.handle(), stop.clone(), config.fatal.clone());
-    // These probes omit this member's last log id, so a peer that has not applied this member's addition may report it
-    // as removed. A separate `RemovalNotice` discards such reports.
+    // These probes omit this MDM's last log id, so a peer that has not applied this MDM's addition may report it as
+    // removed. A separate `RemovalNotice` discards such reports.
     let peers = PeerFactory::new(identity, config.links.clone(), RemovalNotice::default(), &config.tls);
     let elections = Elections::new(raft.clone(), shared.clone(), (removal.clone(), rollback_check.clone()), peers);
     runtime.handle().spawn(elections.run(stop.clone()));

@@ -26,7 +26,7 @@ pub const MAX_PROPOSALS: usize = 4_096;
 /// Why a proposal has no outcome. Only `Unknown` may still take effect.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// Not appended: this member is not the leader.
+    /// Not appended: this MDM is not the leader.
     #[error("this MDM is not the leader (term {term})")]
     NotLeader {
         /// The leader, if known.
@@ -43,7 +43,7 @@ pub enum ProposeError {
         /// The command's encoded size.
         bytes: usize,
     },
-    /// May have been appended and may yet be applied: retry under the same client sequence only.
+    /// The command may be in the Raft log and may yet be applied: retry only with the same session and sequence number.
     #[error("the outcome is unknown: {reason}")]
     Unknown {
         /// What happened.
@@ -71,7 +71,7 @@ impl Group {
             QuorumState::NotLeader => return Err(self.not_leader_error()),
         };
         let span = Context::current().map(|request| ActiveSpan::child_of(request, Kind::Internal));
-        // The bootstrap command is the only one that may precede the leadership marker.
+        // The bootstrap command is the only one that may precede the random marker that each new leader commits first.
         let bootstraps = matches!(command.body, Some(Body::BootstrapCluster(_)));
         let begun = if bootstraps { Ok(()) } else { self.begin_leadership(term).await };
         let (index, outcome) = match begun {
@@ -98,16 +98,18 @@ impl Group {
             return Ok(());
         }
         let command = Command::internal(wall_ms(), Body::begin_leadership());
-        // Whatever happened to the marker, the caller's command is not in the log, so report `NotLeader`.
+        // Whatever happened to the new leader's marker command, the caller's command is not in the Raft log, so report
+        // `NotLeader`.
         let outcome = self.write(command.into()).await.1.map_err(|_error| self.not_leader_error())?;
-        // Before the cluster is bootstrapped the marker is refused like any command, and must be proposed again later.
+        // Before the cluster is bootstrapped the new leader's marker command is refused like any command, and must be
+        // proposed again later.
         if outcome.error().is_none() {
             self.0.marked_term.store(term, Ordering::Release);
         }
         Ok(())
     }
 
-    /// Returns a `NotLeader` error that names the leader if another member is known to be it.
+    /// Returns a `NotLeader` error that names the leader if another MDM is known to be it.
     fn not_leader_error(&self) -> ProposeError {
         let view = self.0.leader.get();
         let leader = view.leader.filter(|leader| leader.id != self.0.identity.node);

@@ -15,7 +15,7 @@ use crate::state::State;
 /// Why a linearizable read was not served.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReadError {
-    /// This member is not the leader; retry at the leader.
+    /// This MDM is not the leader; retry at the leader.
     #[error("this MDM is not the leader (term {term})")]
     NotLeader {
         /// The leader, if known.
@@ -23,7 +23,7 @@ pub enum ReadError {
         /// The highest term seen.
         term: u64,
     },
-    /// No quorum confirmed this member's leadership in time, the state did not catch up, or Raft stopped.
+    /// No quorum confirmed this MDM's leadership in time, the state did not catch up, or Raft stopped.
     #[error("no quorum of MDMs confirmed the read: {reason}")]
     Unconfirmed {
         /// What happened.
@@ -35,7 +35,7 @@ impl Group {
     /// Waits until the state here holds everything that was acknowledged before the call.
     ///
     /// # Errors
-    /// When this member does not lead or cannot prove that it does.
+    /// When this MDM does not lead or cannot prove that it does.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
         if let Some(term) = self.quorum_lost_term() {
             return Err(ReadError::NotLeader { leader: None, term });

@@ -21,8 +21,8 @@ pub(super) const THREAD_NAME: &str = "raft";
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Group {
-    /// Transfers leadership if this member is the leader, then stops the member and closes its stores. Other clones of
-    /// the handle only get errors afterwards.
+    /// Transfers leadership if this MDM is the leader, then stops the member and closes its stores. Other clones of the
+    /// handle only get errors afterwards.
     pub async fn shutdown(&self) {
         self.hand_over().await;
         self.stop().await;
@@ -41,12 +41,12 @@ impl Group {
             Err(_) => tracing::error!("Raft did not shut down within {} s", RUNTIME_SHUTDOWN_TIMEOUT.as_secs()),
         }
         if let Some(runtime) = take(&self.0.runtime) {
-            // Waits, so that the databases are closed when this returns.
+            // Wait for the Raft runtime to end, so that the databases are closed when this returns.
             drop(tokio::task::spawn_blocking(move || runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT)).await);
         }
     }
 
-    /// Transfers leadership if this member is the leader.
+    /// Transfers leadership if this MDM is the leader.
     pub async fn hand_over(&self) {
         let mut leader = self.leader();
         if !leader.get().is_leader {

@@ -10,14 +10,14 @@ use openraft::EntryPayload;
 
 use crate::raft::types::Entry;
 
-/// Maximum cached entries: several replication batches.
+/// Maximum cached Raft log entries: several replication batches.
 const MAX_ENTRIES: usize = 2_048;
-/// Maximum cached bytes.
+/// Maximum bytes of cached Raft log entries.
 const MAX_BYTES: usize = 8 << 20;
-/// Estimated size of an entry without its command.
+/// Estimated size of a Raft log entry without its command.
 const ENVELOPE: usize = 64;
 
-/// The newest entries, oldest first.
+/// A cache of the newest Raft log entries, oldest first.
 pub(super) struct EntryCache {
     entries: VecDeque<Entry>,
     bytes: usize,
@@ -48,7 +48,7 @@ impl EntryCache {
         }
     }
 
-    /// Drops the entries after `last`.
+    /// Drops the cached Raft log entries after `last`.
     pub(super) fn truncate_after(&mut self, last: Option<u64>) {
         while self.entries.back().is_some_and(|entry| Some(entry.log_id.index) > last) {
             let entry = self.entries.pop_back();
@@ -56,14 +56,15 @@ impl EntryCache {
         }
     }
 
-    /// Drops the entries up to and including `upto`.
+    /// Drops the cached Raft log entries up to and including `upto`.
     pub(super) fn purge(&mut self, upto: u64) {
         while self.entries.front().is_some_and(|entry| entry.log_id.index <= upto) {
             self.pop_front();
         }
     }
 
-    /// The entries of `start..end`, up to `limit_bytes` but at least one; `None` if some may be in the database only.
+    /// The cached Raft log entries of `start..end`, up to `limit_bytes` but at least one; `None` if some may be in the
+    /// database only.
     pub(super) fn read(&self, start: u64, end: u64, limit_bytes: usize) -> Option<Vec<Entry>> {
         let first = self.entries.front()?.log_id.index;
         let from = usize::try_from(start.checked_sub(first)?).ok()?;

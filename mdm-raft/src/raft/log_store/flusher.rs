@@ -39,9 +39,9 @@ pub trait WalSync: Send {
 /// Counters that show how well group commit batches writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SyncCount {
-    /// Appends, votes and truncations made durable.
+    /// Raft log appends, votes and truncations made durable.
     pub writes: u64,
-    /// Syncs performed for them.
+    /// Disk syncs performed for the Raft log's writes; one sync can cover many.
     pub syncs: u64,
 }
 
@@ -90,7 +90,8 @@ impl Waiter {
 
 #[derive(Default)]
 struct Queue {
-    // Not bounded here: openraft bounds what it has in flight (`api_channel_size`, `max_append_entries`).
+    // The writes that wait for a sync. Not bounded here: openraft bounds what it has in flight (`api_channel_size`,
+    // `max_append_entries`).
     waiters: Vec<Waiter>,
     closed: bool,
     poison: Option<String>,
@@ -148,7 +149,7 @@ impl Flusher {
         self.shared.arrived.notify_one();
     }
 
-    /// Makes all future waiters fail, as after a failed sync.
+    /// Makes all future waits for a sync of the Raft log fail, as after a failed sync.
     pub(super) fn poison(&self, reason: &str) {
         self.shared.queue().poison.get_or_insert_with(|| reason.to_owned());
     }

@@ -65,7 +65,7 @@ struct Cached {
     purged: Option<LogId>,
     last: Option<LogId>,
     committed: Option<LogId>,
-    /// `committed` is newer than the value in the database.
+    /// The Raft commit index in memory is newer than the value in the database.
     committed_is_unwritten: bool,
     recent: entry_cache::EntryCache,
 }
@@ -79,7 +79,8 @@ impl LogStore {
         open::create(&dir.join(open::NAME), identity)
     }
 
-    /// Like [`create`](Self::create), for a log whose entries up to `purged` count as purged and covered by a snapshot.
+    /// Like [`create`](Self::create), for a log whose entries up to `purged` count as purged and covered by a Raft
+    /// snapshot.
     ///
     /// # Errors
     /// When the directory cannot be written.

@@ -26,10 +26,10 @@ pub(super) const VOTE: &[u8] = b"vote";
 pub(super) const COMMITTED: &[u8] = b"committed";
 pub(super) const PURGED: &[u8] = b"purged";
 
-/// A log between two snapshots is some megabytes; it should stay in the memtable and this cache.
+/// A log between two Raft snapshots is some megabytes; it should stay in the memtable and this cache.
 const BLOCK_CACHE_BYTES: usize = 8 << 20;
 const MEMTABLE_BYTES: usize = 16 << 20;
-/// RocksDB's own text logs, not the Raft log.
+/// How many of RocksDB's own text log files are kept.
 const INFO_LOGS: usize = 4;
 const INFO_LOG_BYTES: usize = 4 << 20;
 
@@ -38,9 +38,10 @@ fn options(create: bool) -> Options {
     let mut options = Options::default();
     options.create_if_missing(create);
     options.create_missing_column_families(create);
-    // A torn tail was never acknowledged. The sync mark detects whether synced data is missing too.
+    // A torn tail of RocksDB's write-ahead log was never acknowledged, so it may be dropped. The sync mark (a file with
+    // the last synced position) detects whether synced data is missing too.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-    // In a recycled file old records follow the tail and could be taken for new ones.
+    // In a recycled write-ahead log file, old records follow the tail and could be taken for new ones.
     options.set_recycle_log_file_num(0);
     // Writes only go to memory; the flusher thread passes them to the kernel and syncs. Writes run on the Raft thread,
     // and a write system call can wait 100 ms or more for the file system's journal commit of an unrelated fsync.
@@ -58,7 +59,8 @@ fn options(create: bool) -> Options {
 fn column_options() -> Options {
     let mut options = Options::default();
     options.set_write_buffer_size(MEMTABLE_BYTES);
-    // Some builds of 0.1.0 have no LZ4, which is the default, and must be able to read this.
+    // Disable compression: some builds of release 0.1.0 lack LZ4, RocksDB's default, and must be able to read this
+    // database.
     options.set_compression_type(rocksdb::DBCompressionType::None);
     let mut blocks = BlockBasedOptions::default();
     blocks.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));
@@ -100,7 +102,7 @@ pub(super) fn create(path: &Path, identity: StoreIdentity) -> Result<(), StoreEr
     db.put_cf_opt(&meta, HEADER, codec::seal(HEADER, &header), &synced).map_err(StoreError::database("write", path))
 }
 
-/// Durably initialises an empty log to start after `purged`, with `vote`.
+/// Durably initialises an empty Raft log to start after `purged`, with `vote`.
 pub(super) fn init_after(path: &Path, purged: LogId, vote: Vote) -> Result<(), StoreError> {
     let db = database(path, false)?;
     let meta = db.cf_handle(META).expect("opened with this column family");
@@ -151,7 +153,7 @@ pub(super) fn read_all(db: &Database, path: &Path) -> Result<Cached, StoreError>
         ..Cached::default()
     };
     let log = db.cf_handle(LOG).expect("opened with this column family");
-    // If nothing was purged, accept any first index: it is 0, or 1 if another member bootstrapped the Raft group.
+    // If nothing was purged, accept any first index: it is 0, or 1 if another MDM bootstrapped the Raft group.
     let mut expected = purged.map(|id| id.index + 1);
     for item in db.iterator_cf(&log, IteratorMode::Start) {
         let (key, value) = item.map_err(StoreError::database("read", path))?;

@@ -11,7 +11,7 @@ use crate::raft::{
 };
 
 impl LogStore {
-    /// The newest membership that the log has, committed or not.
+    /// The newest membership that the Raft log has, committed or not.
     pub(in crate::raft) fn last_membership(&self) -> Result<Option<Membership>, StoreError> {
         Ok(self.memberships()?.pop().map(|(_, membership)| membership))
     }

@@ -15,7 +15,8 @@ use std::{
 
 use super::{Database, LOG, META};
 
-/// Bytes appended between two rounds. A round rewrites at most what is left of the log, some megabytes.
+/// Bytes appended to the Raft log between two rounds of compaction that free the space of purged entries. A round
+/// rewrites at most what is left of the log, some megabytes.
 const EVERY_BYTES: u64 = 16 << 20;
 
 /// Counts appended bytes and starts a reclaim round when one is due.
@@ -28,8 +29,8 @@ pub(super) struct Reclaimer {
 
 #[derive(Default)]
 struct Rounds {
-    /// The log's first index after the latest purge that requested a round. A request made during a round, as on a slow
-    /// disk, runs right after it, because the next purge may be hours away.
+    /// The Raft log's first index after the latest purge that requested a compaction round. A request made during a
+    /// round, as on a slow disk, runs right after it, because the next purge may be hours away.
     wanted: Option<u64>,
     running: bool,
 }
@@ -40,13 +41,13 @@ impl Reclaimer {
         self.appended.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Called after the entries below `end` were purged. Starts a round if one is due.
+    /// Called after the entries below `end` were purged. Starts a compaction round if one is due.
     pub(super) fn purged(&self, db: &Arc<Database>, end: u64) {
         let db = Arc::clone(db);
         self.purged_with(end, move |end| {
             // Only warn: if the disk is failing, the next append fails too and stops the process.
             if let Err(error) = reclaim(&db, end) {
-                tracing::warn!("cannot reclaim the disk space of purged log entries: {error}");
+                tracing::warn!("cannot reclaim the disk space of purged Raft log entries: {error}");
             }
         });
     }
@@ -67,13 +68,16 @@ impl Reclaimer {
                 reclaim(end);
             }
         });
-        let thread = thread.inspect_err(|error| tracing::warn!("cannot start the reclaim thread: {error}")).ok();
+        let thread = thread
+            .inspect_err(|error| tracing::warn!("cannot start the thread that compacts the Raft log: {error}"))
+            .ok();
         rounds.running = thread.is_some();
         *lock(&self.thread) = thread;
     }
 }
 
-/// Takes the next requested round. If there is none, clears `running` under the same lock, so that no request is lost.
+/// Takes the next requested compaction round. If there is none, clears `running` under the same lock, so that no
+/// request is lost.
 fn next(rounds: &Mutex<Rounds>) -> Option<u64> {
     let mut rounds = lock(rounds);
     let end = rounds.wanted.take();
@@ -86,7 +90,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Drop for Reclaimer {
-    /// Waits for the running round, so that the database closes together with its store.
+    /// Waits for the running compaction, so that the database closes together with its store.
     fn drop(&mut self) {
         lock(&self.rounds).wanted = None;
         let thread = lock(&self.thread).take();
@@ -98,7 +102,8 @@ impl Drop for Reclaimer {
 
 fn reclaim(db: &Database, end: u64) -> Result<(), rocksdb::Error> {
     let column = |name| db.cf_handle(name).expect("opened with this column family");
-    // Flush the log first, which is mostly purged, then `meta`, which would keep the write-ahead logs alive.
+    // Flush the `log` column family first, which is mostly purged, then `meta`, which would keep the write-ahead logs
+    // alive.
     for name in [LOG, META] {
         db.flush_cf(&column(name))?;
     }

@@ -41,8 +41,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.0.synced().await
     }
 
-    /// Persists `committed` lazily, with the next write or at close. It only saves a restarted member the wait for the
-    /// leader, so a stale value is safe.
+    /// Persists the Raft commit index lazily, with the next write or at close. It only saves a restarted member the
+    /// wait for the leader, so a stale value is safe.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         self.0.flusher.check()?;
         let mut cached = self.0.cached();
@@ -51,8 +51,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// Clamps `committed` to the last entry. A crash may have dropped the unsynced tail, and openraft would try to
-    /// apply entries that do not exist.
+    /// Clamps the Raft commit index to the last entry. A crash may have dropped the unsynced tail, and openraft would
+    /// try to apply entries that do not exist.
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let cached = self.0.cached();
         Ok(cached.committed.min(cached.last))
@@ -87,7 +87,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// Truncates the log and waits for the sync. A snapshot may be installed next, and a truncated entry that
+    /// Truncates the log and waits for the sync. A Raft snapshot may be installed next, and a truncated entry that
     /// reappeared after a power loss would contradict it.
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let keep_until = last.map_or(0, |id| id.index + 1);
@@ -107,7 +107,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         let mut batch = WriteBatch::default();
         batch.put_cf(&self.0.column(META), PURGED, codec::seal(PURGED, &codec::log_id_to_pb(&upto)));
-        // Delete in the same batch as `purged`, so that the log never starts later than `purged` says.
+        // Delete in the same batch as `purged`, so that the Raft log never starts later than `purged` says.
         batch.delete_range_cf(&self.0.column(LOG), 0_u64.to_be_bytes(), (upto.index + 1).to_be_bytes());
         self.0.write(batch)?;
         let mut cached = self.0.cached();
@@ -127,7 +127,7 @@ impl Inner {
     async fn synced(&self) -> io::Result<()> {
         let (sender, synced) = oneshot::channel();
         self.flusher.push(Waiter::Call(sender));
-        synced.await.map_err(|_| io::Error::other("the flush thread ended"))?
+        synced.await.map_err(|_| io::Error::other("the thread that syncs the Raft log has ended"))?
     }
 
     /// Writes a batch without syncing. A failed write poisons the store like a failed sync, because its effect on disk
@@ -159,7 +159,7 @@ impl Drop for Inner {
         let mut batch = WriteBatch::default();
         self.add_committed(&mut batch);
         if !batch.is_empty() && self.flusher.check().is_ok() {
-            // Only a hint is lost if this fails.
+            // Ignore a failure: the stored commit index only speeds up a restart.
             drop(self.db.write(batch));
         }
     }

@@ -15,7 +15,7 @@ pub(super) struct RocksSync {
 
 impl WalSync for RocksSync {
     fn sync(&mut self) -> io::Result<()> {
-        // Read the number first, because the sync may not cover concurrent writes.
+        // Read RocksDB's sequence number before the sync, because the sync may not cover concurrent writes.
         let sequence = self.db.latest_sequence_number();
         self.db.flush_wal(true).map_err(io::Error::other)?;
         self.mark.advance(sequence)

@@ -48,16 +48,16 @@ use crate::{
 const MAX_IN_FLIGHT: usize = 4;
 /// Timeout checks per deadline period. A timer for each request would cost more than the request.
 const CHECKS_PER_DEADLINE: u32 = 4;
-/// How long a notice is delayed: enough for a client's next write. Followers apply the last write of a burst that much
-/// later.
+/// How long a commit notice (an append without entries) is delayed, so that a client's next write can carry the commit
+/// index instead. Followers apply the last write of a burst that much later.
 const NOTICE_WAIT: Duration = Duration::from_millis(1);
 
 type Answer = RpcResult<StreamAppendResult<TypeConfig>>;
 
-/// A request in flight, counted from when it was taken from openraft.
+/// A Raft append request in flight, counted from when it was taken from openraft.
 struct Sent {
     at: Instant,
-    /// The request is a notice, or replaces one.
+    /// The request is a commit notice (an append that only carries the commit index), or replaces one.
     has_notice: bool,
 }
 
@@ -149,8 +149,8 @@ where
                 in_flight.acquire_slot().await;
                 let rpc = input.next().await?;
                 in_flight.sent(rpc.entries.is_empty());
-                // Do not delay the first request, which is a heartbeat or probe, nor a notice that follows uncommitted
-                // entries, whose response is withheld until the notice is answered.
+                // Do not delay the first request, which is a heartbeat or probe, nor a commit notice that follows
+                // uncommitted entries, whose response is withheld until the notice is answered.
                 let may_wait = rpc.entries.is_empty() && ends.is_none() && rpc.leader_commit >= rpc.prev_log_id;
                 if may_wait && let Ok(Some(later)) = tokio::time::timeout(NOTICE_WAIT, input.next()).await {
                     return Some(later);
@@ -167,7 +167,7 @@ where
 }
 
 /// Converts a request to protobuf. `ends` is set only on the first request of a call. One message holds all entries,
-/// because the log reader already limits their size.
+/// because the Raft log reader already limits their size.
 pub(super) fn request(ends: Option<pb::Ends>, rpc: &AppendEntriesRequest<TypeConfig>) -> pb::AppendRequest {
     pb::AppendRequest {
         ends,
@@ -198,8 +198,8 @@ impl Responses<'_> {
             match answer {
                 Ok(Ok(matched)) if self.in_flight.next_has_notice() => {
                     self.withheld = matched;
-                    // Release the previously withheld id, or a peer whose responses are always withheld would never
-                    // appear to advance.
+                    // Release the previously withheld acknowledgement, or a peer whose responses are always withheld
+                    // would never appear to advance.
                     if earlier.is_some() && earlier < matched {
                         return Some(Ok(Ok(earlier)));
                     }
@@ -384,7 +384,7 @@ mod tests {
         assert!(let_go.await.is_err());
     }
 
-    /// Builds a notice with commit index `committed` that follows entry `last`.
+    /// Builds an append without entries, with commit index `committed` that follows entry `last`.
     fn notice(last: u64, committed: u64) -> AppendEntriesRequest<TypeConfig> {
         AppendEntriesRequest { entries: Vec::new(), leader_commit: Some(log_id(1, committed)), ..appending(last + 1) }
     }

@@ -40,10 +40,10 @@ use crate::{
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotHandle>;
 pub(super) type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
-/// Parts of a snapshot read ahead of the network.
+/// Parts of a Raft snapshot read ahead of the network.
 const SNAPSHOT_READ_AHEAD: usize = 2;
 
-/// The kind of traffic. Each kind has its own connection.
+/// The kind of Raft traffic. Each kind has its own connection.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Purpose {
     Replication,
@@ -197,7 +197,7 @@ impl Peer {
     /// errors are retried at once.
     pub(super) fn failed(&self, status: &Status) -> RPCError<TypeConfig> {
         if status.code() == Code::FailedPrecondition {
-            tracing::warn!(peer = %self.target, "refused by a peer: {}", status.message());
+            tracing::warn!(peer = %self.target, "another MDM refused a Raft request: {}", status.message());
         }
         match status.code() {
             Code::Unavailable | Code::FailedPrecondition | Code::ResourceExhausted => {
@@ -346,8 +346,8 @@ impl Peer {
     }
 }
 
-/// Reads the snapshot's files on a blocking thread, slightly ahead of the network. An unreadable file ends the stream
-/// early, which the receiver detects.
+/// Reads the Raft snapshot's files on a blocking thread, slightly ahead of the network. An unreadable file ends the
+/// stream early, which the receiver detects.
 fn send_parts(head: pb::SnapshotHead, snapshot: SnapshotHandle) -> mpsc::Receiver<pb::SnapshotPart> {
     let (sender, receiver) = mpsc::channel(SNAPSHOT_READ_AHEAD);
     tokio::task::spawn_blocking(move || {
@@ -358,7 +358,7 @@ fn send_parts(head: pb::SnapshotHead, snapshot: SnapshotHandle) -> mpsc::Receive
         for (number, name) in (0..).zip(snapshot.file_names()) {
             let path = snapshot.path().join(name);
             if let Err(error) = send_file(&path, number, &sender) {
-                tracing::error!(path = %path.display(), "cannot send a snapshot: {error}");
+                tracing::error!(path = %path.display(), "cannot send a Raft snapshot: {error}");
                 return;
             }
         }

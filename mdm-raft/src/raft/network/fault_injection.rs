@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-/// Number of steps of a snapshot installation after which a failure can be injected.
+/// Number of steps of a Raft snapshot installation after which a failure can be injected.
 pub const INSTALL_STEPS: u32 = 4;
 
 /// The injected faults of one member. Clones share them.
@@ -24,7 +24,7 @@ struct Faults {
 }
 
 impl FaultInjector {
-    /// Partitions this member: blocks its Raft traffic in both directions.
+    /// Partitions this MDM: blocks its Raft traffic in both directions.
     pub fn partition(&self) {
         self.0.partitioned.store(true, Ordering::Relaxed);
     }

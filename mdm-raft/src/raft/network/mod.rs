@@ -20,18 +20,18 @@ pub(super) use server::PeerService;
 
 /// Maximum entry bytes in one append. A larger entry is sent alone.
 pub(super) const APPEND_PAYLOAD_BYTES: usize = 1 << 20;
-/// The largest command: with its envelope it must pass `MESSAGE_BYTES`.
+/// The largest Raft command: with its envelope it must pass `MESSAGE_BYTES`.
 pub(super) const COMMAND_BYTES: usize = 4 << 20;
 /// The largest message either side decodes; tonic's own limit of 4 MiB is too near to the largest command.
 const MESSAGE_BYTES: usize = 8 << 20;
-/// Bytes of a snapshot in one message.
+/// Bytes of a Raft snapshot in one message.
 const SNAPSHOT_PART_BYTES: usize = 1 << 20;
 
 /// Deadline of an append with entries. It is longer than openraft's (one heartbeat interval) because the response waits
 /// for the follower's sync, and a slow disk should not make the leader resend everything.
 const APPEND_DEADLINE: Duration = Duration::from_secs(1);
 const CONNECT_DEADLINE: Duration = Duration::from_millis(300);
-/// Longest wait between two messages of a snapshot.
+/// Longest wait between two messages of a Raft snapshot.
 const SNAPSHOT_IDLE: Duration = Duration::from_secs(10);
 /// Server-side deadline of a request, in case its client has gone away.
 const SERVE_DEADLINE: Duration = Duration::from_secs(10);

@@ -16,7 +16,7 @@ impl QuorumContact {
         Self(Arc::new(Mutex::new(now)))
     }
 
-    /// Records that at `at` this member accepted a leader's message, or a quorum accepted one of its own.
+    /// Records that at `at` this MDM accepted a leader's message, or a quorum accepted one of its own.
     pub(in crate::raft) fn record(&self, at: Instant) {
         let mut last = self.last();
         *last = at.max(*last);

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use crate::{raft::types::LogId, watch_channel::Watched};
 
-/// The log id of the membership that removed this member, as reported by a peer. Clones share it.
+/// The log id of the membership that removed this MDM, as reported by a peer. Clones share it.
 #[derive(Clone, Debug)]
 pub(in crate::raft) struct RemovalNotice(Arc<watch::Sender<Option<LogId>>>);
 
@@ -19,17 +19,17 @@ impl Default for RemovalNotice {
 }
 
 impl RemovalNotice {
-    /// Records that a peer has applied a membership without this member, at a log id beyond this member's log.
+    /// Records that a peer has applied a membership without this MDM, at a log id beyond this MDM's Raft log.
     pub(in crate::raft) fn record(&self, at: LogId) {
         self.0.send_if_modified(|told| told.replace(at).is_none());
     }
 
-    /// Clears the report: a leader replicates to this member, so it is a member.
+    /// Clears a peer's report that this MDM was removed: a leader replicates to it, so it is a Raft member.
     pub(in crate::raft) fn clear(&self) {
         self.0.send_if_modified(|told| told.take().is_some());
     }
 
-    /// Returns the log id of the membership that excludes this member, if one was reported.
+    /// Returns the log id of the membership that excludes this MDM, if one was reported.
     pub(in crate::raft) fn removed_at(&self) -> Option<LogId> {
         self.watch().get()
     }

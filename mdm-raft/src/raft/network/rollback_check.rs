@@ -18,22 +18,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The longest wait for reports from SDSs. Those that start with the MDMs call within a second or two; others may stay
-/// down, and the cluster needs a leader without them.
+/// How long a restarted MDM waits, before voting, for servers to report the newest revision that they have seen. Those
+/// that start with the MDMs call within a second or two; others may stay down, and the cluster needs a leader without
+/// them.
 const REPORT_WAIT: Duration = Duration::from_secs(3);
-/// The wait if the state has no SDSs. It may just not have caught up with the log yet, which takes milliseconds.
+/// How long a restarted MDM waits for servers' revisions before voting if its state lists no servers. The state may
+/// just not have caught up with the Raft log yet, which takes milliseconds.
 const REPORT_WAIT_WITHOUT_SERVERS: Duration = Duration::from_millis(500);
 
-/// Maximum number of distinct SDSs that are tracked, and so the most that are waited for during [`REPORT_WAIT`].
+/// Maximum number of servers whose reported revisions a restarted MDM tracks, and so the most that are waited for
+/// during [`REPORT_WAIT`].
 const MAX_TRACKED_SERVERS: usize = 256;
 
-/// The state of the rollback check. Clones share it.
+/// The state of a restarted MDM's check that its Raft log was not rolled back. Clones share it.
 #[derive(Clone, Debug)]
 pub(in crate::raft) struct RollbackCheck(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    /// The check has ended. Atomic because every client call reads it, for the life of the process.
+    /// The startup check for a rolled-back Raft log has ended. Atomic because every client call reads it, for the life
+    /// of the process.
     over: AtomicBool,
     evidence: Mutex<Evidence>,
 }
@@ -41,7 +45,7 @@ struct Shared {
 #[derive(Debug)]
 struct Evidence {
     since: Instant,
-    /// Reports are still being collected, so no vote may be granted.
+    /// The restarted MDM is still collecting the revisions that servers have seen, so no vote may be granted.
     is_collecting: bool,
     servers: BTreeSet<String>,
     /// The highest log index that a caller has reported.
@@ -54,7 +58,7 @@ struct Evidence {
 }
 
 impl RollbackCheck {
-    /// Starts the check.
+    /// Starts the check that a restarted MDM's Raft log was not rolled back.
     pub(in crate::raft) fn new(now: Instant) -> Self {
         let evidence = Evidence {
             since: now,
@@ -67,7 +71,8 @@ impl RollbackCheck {
         Self(Arc::new(Shared { over: AtomicBool::new(false), evidence: Mutex::new(evidence) }))
     }
 
-    /// Ends the check, because the log is complete or no member has the missing entries.
+    /// Ends the startup check for a rolled-back Raft log, because the log is complete or no member has the missing
+    /// entries.
     pub(in crate::raft) fn end(&self) {
         self.0.over.store(true, Ordering::Relaxed);
     }
@@ -80,7 +85,8 @@ impl RollbackCheck {
     pub(in crate::raft) fn record_seen_index(&self, caller: &str, followed: u64) {
         let mut evidence = self.evidence();
         evidence.seen_index = evidence.seen_index.max(followed);
-        // Only SDSs count towards the majority, because their number is known. A client's index is used all the same.
+        // Only SDSs count towards the majority of reports that a restarted MDM waits for, because their number is
+        // known. A client's index is used all the same.
         if caller.starts_with("sds ")
             && evidence.servers.len() < MAX_TRACKED_SERVERS
             && !evidence.servers.contains(caller)
@@ -107,8 +113,9 @@ impl RollbackCheck {
         evidence.complete_at.is_some_and(|entry| applied.unwrap_or(0) >= entry.max(evidence.seen_index))
     }
 
-    /// Whether this member must keep waiting for reports before it takes part in elections. The wait ends on timeout,
-    /// or once a majority of the `servers` SDSs has reported, since most SDSs have seen any committed entry.
+    /// Whether this MDM must keep waiting for servers to report their newest revision before it takes part in
+    /// elections. The wait ends on timeout, or once a majority of the `servers` SDSs has reported, since most SDSs have
+    /// seen any committed entry.
     pub(in crate::raft) fn is_collecting(&self, now: Instant, servers: usize) -> bool {
         let mut evidence = self.evidence();
         let timeout = if servers == 0 { REPORT_WAIT_WITHOUT_SERVERS } else { REPORT_WAIT };
@@ -117,13 +124,14 @@ impl RollbackCheck {
         evidence.is_collecting
     }
 
-    /// Whether this member, whose log ends at `last`, must refuse its vote to a candidate whose log ends at `theirs`.
+    /// Whether this MDM, whose log ends at `last`, must refuse its vote to a candidate whose log ends at `theirs`.
     pub(in crate::raft) fn must_refuse_vote(&self, last: Option<u64>, theirs: Option<u64>) -> bool {
         let listens = self.evidence().is_collecting;
         !self.is_over() && (listens || self.missing_index(last).is_some_and(|entry| theirs.unwrap_or(0) < entry))
     }
 
-    /// Returns the highest index known to be committed, if the check is running and a log that ends at `last` lacks it.
+    /// Returns the highest index known to be committed, if the startup rollback check is running and a Raft log that
+    /// ends at `last` lacks it.
     pub(in crate::raft) fn missing_index(&self, last: Option<u64>) -> Option<u64> {
         let evidence = self.evidence();
         let committed = evidence.seen_index.max(evidence.committed);

@@ -65,7 +65,7 @@ pub(in crate::raft) struct PeerService {
     validator: PeerValidator,
     raft: Raft<TypeConfig, StateStore>,
     snapshots: Arc<SnapshotStore>,
-    // Receive one snapshot at a time; two would only compete for the disk.
+    // Receive one Raft snapshot at a time; two would only compete for the disk.
     receiving: tokio::sync::Mutex<()>,
 }
 
@@ -121,7 +121,7 @@ impl PeerValidator {
     }
 
     /// Refuses a removed member as long as the Raft group has another leader. Without one, the caller may have been
-    /// re-added by an entry that this member lacks and can get only from the caller.
+    /// re-added by an entry that this MDM lacks and can get only from the caller.
     fn refuse_removed_leader(&self, ends: Option<&pb::Ends>) -> Result<(), Status> {
         let Some(caller) = ends.map(|ends| MdmId(ends.from)) else { return Ok(()) };
         let (membership, leader) =
@@ -149,7 +149,8 @@ impl PeerValidator {
         self.removal.clear();
     }
 
-    /// Passes the leader's commit index to the rollback check. The index is valid even if the append fails.
+    /// Passes the leader's commit index to the startup check for a rolled-back Raft log. The index is valid even if the
+    /// append fails.
     fn record_committed(&self, append: &AppendEntriesRequest<TypeConfig>) {
         if let Some(committed) = &append.leader_commit {
             let own = committed.committed_leader_id().term == append.vote.leader_id().term;
@@ -233,8 +234,9 @@ impl PeerService {
         Some(pb::VoteReply { vote, granted: false, last_log: None, excluded_by: Some(excluded_by) })
     }
 
-    /// During the rollback check, refuses the vote while reports are still being collected, or if both this member and
-    /// the candidate lack a committed entry. Raft alone would only see that the candidate's log is as long as its own.
+    /// During the startup check for a rolled-back Raft log, refuses the vote while servers' revisions are still being
+    /// collected, or if both this MDM and the candidate lack a committed entry. Raft alone would only see that the
+    /// candidate's log is as long as its own.
     async fn refuse_during_rollback_check(&self, request: &pb::VoteRequest) -> Result<Option<pb::VoteReply>, Status> {
         let last = pick(&self.raft.metrics(), |seen| seen.last_log_index);
         let theirs = request.last_log.map(|last| last.index);
@@ -242,7 +244,7 @@ impl PeerService {
         if request.leadership_transfer || !self.validator.rollback_check.must_refuse_vote(last, theirs) {
             return Ok(None);
         }
-        // Build the reply from a pre-vote, which changes no state and reports this member's last log id.
+        // Build the reply from a pre-vote, which changes no state and reports this MDM's last log id.
         let would = within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request.clone())?)).await?;
         Ok(Some(pb::VoteReply { granted: false, ..vote_reply(would) }))
     }

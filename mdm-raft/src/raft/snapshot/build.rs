@@ -14,7 +14,7 @@ use crate::{
 type CheckpointFn = Arc<dyn Fn(&Path) -> Result<(), StoreError> + Send + Sync>;
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotHandle>;
 
-/// Builds one snapshot of the state as of the moment of its RocksDB checkpoint.
+/// Builds one Raft snapshot of the state as of the moment of its RocksDB checkpoint.
 pub struct SnapshotBuilder {
     store: Arc<SnapshotStore>,
     checkpoint: CheckpointFn,
@@ -61,7 +61,7 @@ pub(in crate::raft) fn build(
     let handle = SnapshotHandle::seal(path, manifest)?;
     store.adopt(&handle)?;
     tracing::info!(last_log = ?handle.last_log(), bytes, took = ?started.elapsed(), "built a Raft snapshot");
-    // A newer one may have been installed meanwhile.
+    // A newer Raft snapshot may have been installed while this one was built.
     Ok(store.current().unwrap_or(handle))
 }
 

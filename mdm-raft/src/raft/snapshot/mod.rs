@@ -42,19 +42,19 @@ const INCOMING_PREFIX: &str = "incoming-";
 const FORMAT: u32 = 1;
 const READ_BYTES: usize = 1 << 20;
 
-/// The snapshots of one store.
+/// The Raft snapshots of one store.
 pub struct SnapshotStore {
     root: PathBuf,
     cluster: ClusterId,
     current: Mutex<Option<SnapshotHandle>>,
 }
 
-/// A complete snapshot on disk. Clones share it; the directory stays as long as one is held.
+/// A complete Raft snapshot on disk. Clones share it; the directory stays as long as one is held.
 #[derive(Clone)]
 pub struct SnapshotHandle(Arc<Directory>);
 
 struct Directory {
-    // Changes once, when `persist` renames the directory.
+    // The Raft snapshot's directory. Changes once, when `persist` renames it.
     path: Mutex<PathBuf>,
     manifest: pb::SnapshotManifest,
     meta: SnapshotMeta,
@@ -68,7 +68,7 @@ impl SnapshotStore {
         durable_fs::make_dir(&root).map_err(StoreError::io("create", root))
     }
 
-    /// Finds the newest complete snapshot and deletes all other directories.
+    /// Finds the newest complete Raft snapshot and deletes all other directories.
     pub(super) fn open(dir: &Path, cluster: ClusterId) -> Result<Self, StoreError> {
         let root = dir.join(DIRECTORY);
         durable_fs::make_dir(&root).map_err(StoreError::io("create", root.clone()))?;
@@ -77,7 +77,7 @@ impl SnapshotStore {
             let path = root.join(&name);
             let found = if name.starts_with(COMPLETE_PREFIX) { SnapshotHandle::open(&path, cluster)? } else { None };
             match found {
-                // The older of two snapshots is deleted when its handle is dropped here.
+                // The older of two Raft snapshots is deleted when its handle is dropped here.
                 Some(found) if current.as_ref().is_none_or(|current| current.last_log() < found.last_log()) => {
                     if let Some(older) = current.replace(found) {
                         older.mark_for_deletion();
@@ -90,12 +90,12 @@ impl SnapshotStore {
         Ok(Self { root, cluster, current: Mutex::new(current) })
     }
 
-    /// The newest complete snapshot.
+    /// The newest complete Raft snapshot.
     pub fn current(&self) -> Option<SnapshotHandle> {
         self.lock().clone()
     }
 
-    /// Durably makes `handle` the current snapshot, unless the current one is newer.
+    /// Durably makes `handle` the current Raft snapshot, unless the current one is newer.
     pub(super) fn adopt(&self, handle: &SnapshotHandle) -> Result<(), StoreError> {
         let mut current = self.lock();
         match &*current {
@@ -121,14 +121,14 @@ impl SnapshotStore {
 }
 
 impl SnapshotHandle {
-    /// Completes a snapshot by writing the manifest into a directory whose files are already synced.
+    /// Completes a Raft snapshot by writing the manifest into a directory whose files are already synced.
     fn seal(path: PathBuf, manifest: pb::SnapshotManifest) -> Result<Self, StoreError> {
         let record = codec::seal(MANIFEST.as_bytes(), &manifest);
         durable_fs::write_file(&path.join(MANIFEST), &record).map_err(StoreError::io("write", path.join(MANIFEST)))?;
         Self::new(path, manifest, false)
     }
 
-    /// Opens a snapshot directory. Returns `None` if it has no manifest and so is incomplete.
+    /// Opens a Raft snapshot directory. Returns `None` if it has no manifest and so is incomplete.
     fn open(path: &Path, cluster: ClusterId) -> Result<Option<Self>, StoreError> {
         let file = path.join(MANIFEST);
         let record = match fs::read(&file) {
@@ -157,17 +157,17 @@ impl SnapshotHandle {
         Ok(Self(Arc::new(Directory { path: Mutex::new(path), manifest, meta, kept: AtomicBool::new(kept) })))
     }
 
-    /// Returns the snapshot's last log id and membership.
+    /// Returns the Raft snapshot's last log id and membership.
     pub fn meta(&self) -> SnapshotMeta {
         self.0.meta.clone()
     }
 
-    /// The last entry it covers.
+    /// The last log entry that this Raft snapshot covers.
     pub fn last_log(&self) -> Option<LogId> {
         self.0.meta.last_log_id
     }
 
-    /// Returns the snapshot's directory.
+    /// Returns the Raft snapshot's directory.
     pub fn path(&self) -> PathBuf {
         self.0.path.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -211,7 +211,7 @@ impl Drop for Directory {
         if !self.kept.load(Ordering::Relaxed)
             && let Err(error) = durable_fs::remove_dir(path)
         {
-            // The next open removes it.
+            // Only warn: the leftover directory is removed at the next start.
             tracing::warn!(path = %path.display(), "cannot remove a Raft snapshot: {error}");
         }
     }

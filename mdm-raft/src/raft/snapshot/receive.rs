@@ -13,16 +13,16 @@ use crate::{
     raft::{durable_fs, error::StoreError},
 };
 
-/// Why a received snapshot was rejected.
+/// Why a received Raft snapshot was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::raft) enum ReceiveError {
     #[error("the Raft snapshot's manifest is invalid: {0}")]
     Manifest(&'static str),
-    #[error("data of file {file} at offset {offset} arrived out of order")]
+    #[error("data of Raft snapshot file {file} at offset {offset} arrived out of order")]
     Order { file: u32, offset: u64 },
-    #[error("file {0} does not match the size or checksum in the manifest")]
+    #[error("file {0} does not match the size or checksum in the Raft snapshot's manifest")]
     File(String),
-    #[error("the stream ended {0} files early")]
+    #[error("the Raft snapshot transfer ended with {0} files missing")]
     Short(usize),
     #[error("cannot write the Raft snapshot")]
     Io(#[from] io::Error),
@@ -30,7 +30,7 @@ pub(in crate::raft) enum ReceiveError {
     Store(#[from] StoreError),
 }
 
-/// A snapshot that is being received. Its directory is deleted if this is dropped before `finish`.
+/// A Raft snapshot that is being received. Its directory is deleted if this is dropped before `finish`.
 pub(in crate::raft) struct Incoming {
     path: PathBuf,
     manifest: pb::SnapshotManifest,
@@ -55,7 +55,7 @@ impl Incoming {
         Ok(incoming)
     }
 
-    /// Writes the next part. Blocks on the disk.
+    /// Writes the next part of an incoming Raft snapshot. Blocks on the disk.
     pub(in crate::raft) fn write(&mut self, part: &pb::FileBytes) -> Result<(), ReceiveError> {
         let out_of_order = ReceiveError::Order { file: part.file, offset: part.offset };
         let Some(expected) = self.manifest.files.get(self.file_index) else { return Err(out_of_order) };
@@ -100,7 +100,7 @@ impl Incoming {
         }
         durable_fs::sync_files(&self.path)?;
         let handle = SnapshotHandle::seal(self.path.clone(), std::mem::take(&mut self.manifest))?;
-        // From here the handle owns the directory.
+        // From here the Raft snapshot handle owns the directory, so dropping `self` must not delete it.
         self.finished = true;
         Ok(handle)
     }

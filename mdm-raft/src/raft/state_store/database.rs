@@ -36,10 +36,10 @@ const APPLIED: &[u8] = b"applied";
 /// corruption. A state without such rows is written as [`FORMAT_WITHOUT_LAYERS`], so that older builds can still read
 /// it.
 const FORMAT: u32 = 2;
-/// The format of a state without those rows.
+/// The format version of a metadata database without rows of snapshot trees or barriers, which older builds can read.
 const FORMAT_WITHOUT_LAYERS: u32 = 1;
 
-/// The applied position of a state, with its membership.
+/// How far a metadata state has applied the Raft log, and the membership at that point.
 #[derive(Clone, Debug, Default)]
 pub(in crate::raft) struct AppliedPosition {
     pub(in crate::raft) last_applied: Option<LogId>,
@@ -47,7 +47,7 @@ pub(in crate::raft) struct AppliedPosition {
     pub(in crate::raft) revision: Revision,
     pub(in crate::raft) log_time: LogTime,
     pub(in crate::raft) membership: StoredMembership,
-    /// The state has rows that require format 2.
+    /// The state has rows of snapshot trees or barriers, which require format 2.
     pub(in crate::raft) layered: bool,
 }
 
@@ -208,15 +208,18 @@ impl Drop for StateDatabase {
     fn drop(&mut self) {
         if let Err(error) = self.write_pending() {
             tracing::warn!(
-                "cannot write the applied state at shutdown; the next start replays it from the log: {error}"
+                "cannot write the applied state at shutdown; the next start replays it from the Raft log: {error}"
             );
         }
         drop(self.db.take());
         if self.replaced.load(Ordering::Relaxed)
             && let Err(error) = durable_fs::remove_dir(&self.path)
         {
-            // The next open removes it.
-            tracing::warn!(path = %self.path.display(), "cannot remove a replaced state: {error}");
+            // Only warn: the leftover directory is removed at the next start.
+            tracing::warn!(
+                path = %self.path.display(),
+                "cannot remove the old state database that a Raft snapshot replaced: {error}"
+            );
         }
     }
 }
@@ -254,7 +257,8 @@ fn columns() -> Vec<ColumnFamilyDescriptor> {
 fn table_options() -> Options {
     let mut options = Options::default();
     options.set_write_buffer_size(4 << 20);
-    // Some builds of 0.1.0 have no LZ4, which is the default, and must be able to read this.
+    // Disable compression: some builds of release 0.1.0 lack LZ4, RocksDB's default, and must be able to read this
+    // database.
     options.set_compression_type(rocksdb::DBCompressionType::None);
     options
 }

@@ -112,7 +112,7 @@ impl StateStore {
         self.shared.clone()
     }
 
-    /// Returns the snapshot store, where received snapshots are staged.
+    /// Returns the Raft snapshot store, where received snapshots are staged.
     pub fn snapshots(&self) -> Arc<SnapshotStore> {
         self.snapshots.clone()
     }

@@ -10,18 +10,18 @@ use crate::raft::{
 };
 
 impl StateStore {
-    /// The membership as applied.
+    /// The Raft membership in the applied state.
     pub(in crate::raft) fn membership(&self) -> &Membership {
         self.position.membership.membership()
     }
 
-    /// Durably replaces the membership with the result of `change`, in both the state and the snapshot.
+    /// Durably replaces the membership with the result of `change`, in both the state and the Raft snapshot.
     pub(in crate::raft) fn readdress(
         &mut self,
         change: &dyn Fn(&Membership) -> Option<Membership>,
     ) -> Result<(), StoreError> {
-        // A crash may have left the state older than the snapshot. Install it now, or the next start would, with the
-        // old addresses.
+        // A crash may have left the state older than the Raft snapshot. Install it now, or the next start would, with
+        // the old addresses.
         if let Some(newer) = self.snapshots.current().filter(|kept| kept.last_log() > self.position.last_applied) {
             self.install(&newer.meta(), &newer)?;
         }
@@ -30,7 +30,7 @@ impl StateStore {
             self.position.membership = StoredMembership::new(*stored.log_id(), changed);
             self.database.save(&self.position)?;
         }
-        // A lagging member gets its membership from the snapshot, so replace an outdated snapshot too.
+        // A lagging member gets its membership from the Raft snapshot, so replace an outdated snapshot too.
         let outdated =
             self.snapshots.current().is_some_and(|kept| change(kept.meta().last_membership.membership()).is_some());
         if outdated {

@@ -20,8 +20,8 @@ use crate::{
     state::{MapEvent, State},
 };
 
-/// How many event batches a subscriber may lag before it must relist. Each command makes one batch, and one replication
-/// round may have this many commands.
+/// How many batches of cluster map changes a subscriber may lag before it must read the full state again. Each command
+/// makes one batch, and one replication round may have this many commands.
 const EVENT_BATCHES: usize = MAX_PROPOSALS;
 
 /// A notification of applied changes, sent to subscribers in log order.
@@ -34,7 +34,7 @@ pub enum Committed {
         /// What it changed.
         events: Arc<[MapEvent]>,
     },
-    /// A snapshot replaced the state, so subscribers must relist.
+    /// A Raft snapshot replaced the state, so subscribers must read the full state again.
     Replaced {
         /// The revision of the new state.
         revision: Revision,
@@ -88,7 +88,7 @@ impl SharedState {
         self.0.events.subscribe()
     }
 
-    /// Returns the current log time, as this member would stamp a command.
+    /// Returns the current log time, as this MDM would stamp a command.
     pub fn log_time(&self) -> LogTime {
         self.clock().now(Instant::now())
     }
@@ -108,12 +108,12 @@ impl SharedState {
         done
     }
 
-    /// The generation of the cluster (S19); 0 before its first command.
+    /// The cluster generation, which each restore from backup raises (S19); 0 before its first command.
     pub fn generation(&self) -> ClusterGeneration {
         ClusterGeneration(self.0.generation.load(Ordering::Acquire))
     }
 
-    /// Returns a revision after which no command answered by this member has changed the cluster map.
+    /// Returns a revision at or after the last cluster map change by any command that this MDM has answered.
     pub fn map_revision(&self) -> Revision {
         Revision(self.0.map_revision.load(Ordering::Acquire))
     }

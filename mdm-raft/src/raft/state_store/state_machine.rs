@@ -29,7 +29,7 @@ use crate::{
 
 /// Maximum entries applied under one write lock, which bounds how long readers wait.
 const BATCH_ENTRIES: usize = 256;
-/// Larger batches could delay heartbeats, so they are applied with `block_in_place`.
+/// Larger batches of Raft log entries could delay heartbeats, so they are applied with `block_in_place`.
 const LONG_BATCH: usize = 32;
 
 type Responder = Option<ApplyResponder<TypeConfig>>;
@@ -47,7 +47,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
     {
-        // All entries come from one read of the log, so waiting for a full batch does not delay the first.
+        // All entries come from one read of the Raft log, so waiting for a full batch does not delay the first.
         let mut batches = entries.chunks(BATCH_ENTRIES);
         while let Some(batch) = batches.next().await {
             let batch: Vec<EntryResponder<TypeConfig>> = batch.into_iter().collect::<Result<_, _>>()?;
@@ -119,11 +119,12 @@ impl StateStore {
         // The state machine panics rather than diverge (a command of a newer version, a broken invariant). A panic
         // would only kill openraft's worker, so stop the whole process.
         let effects = catch_unwind(AssertUnwindSafe(effects)).inspect_err(|panic| {
-            self.fatal.call(&format!("cannot apply the log: {}", panic_text(&**panic)));
+            self.fatal.call(&format!("cannot apply the Raft log: {}", panic_text(&**panic)));
         });
         let effects = effects.map_err(|panic| io::Error::other(panic_text(&*panic)))?;
         if self.position.membership.membership().get_joint_config().len() > 1 {
-            // No reply was sent yet, so the final membership cannot have been proposed.
+            // Tests may partition this MDM here: the joint membership is applied but not yet answered, so the final
+            // membership cannot have been proposed.
             self.links.on_joint_membership();
         }
         let mark = &self.position;
@@ -153,7 +154,7 @@ impl StateStore {
     }
 
     pub(super) fn install(&mut self, meta: &SnapshotMeta, handle: &SnapshotHandle) -> Result<(), StoreError> {
-        // Persist the snapshot first: after a crash from here on, startup finds and installs it.
+        // Persist the Raft snapshot first: after a crash from here on, startup finds and installs it.
         let step =
             |number| self.links.on_install_step(number).map_err(StoreError::io("install into", self.dir.clone()));
         self.snapshots.adopt(handle)?;
@@ -206,7 +207,7 @@ fn apply_entry(
         }
         EntryPayload::Normal(proposal) => {
             let revision = Revision(entry.log_id.index);
-            // Proposals may reach the log out of stamp order, and log time must never go back.
+            // Proposals may reach the Raft log out of stamp order, and log time must never go back.
             mark.log_time = mark.log_time.max(proposal.log_time);
             mark.revision = revision;
             let applied = state.apply(revision, mark.log_time, &proposal.command);
@@ -220,8 +221,8 @@ fn apply_entry(
     effects.replies.push((responder, reply));
 }
 
-/// Creates a state directory from a snapshot. Immutable table files are hard-linked; the others are copied, because
-/// RocksDB modifies them.
+/// Creates a state directory from a Raft snapshot. Immutable table files are hard-linked; the others are copied,
+/// because RocksDB modifies them.
 fn stage(handle: &SnapshotHandle, to: &Path) -> Result<(), StoreError> {
     durable_fs::remove_dir(to).map_err(StoreError::io("clear", to))?;
     durable_fs::make_dir(to).map_err(StoreError::io("create", to))?;

@@ -160,9 +160,9 @@ async fn the_space_of_a_purged_log_is_reclaimed() {
         Some(status.last_log? - status.purged?.index).filter(|kept| *kept <= 200)
     };
     let kept = until("the log to be purged", kept).await;
-    // Reclaiming and RocksDB's file deletion run in the background, which takes longer on a busy disk. What remains is
-    // the kept entries (13 MB) and the appends since the last round began (16 MiB), each at most once in a WAL and once
-    // in a table.
+    // Reclaiming the Raft log's space and RocksDB's file deletion run in the background, which takes longer on a busy
+    // disk. What remains is the kept entries (13 MB) and the appends since the last round began (16 MiB), each at most
+    // once in a WAL and once in a table.
     let left = until("its space", || Some(disk_bytes(&log)).filter(|left| *left < written / 2)).await;
     println!("{written} bytes written; raft.db had {most} at most and has {left} with {kept} entries");
     cluster.stop().await;

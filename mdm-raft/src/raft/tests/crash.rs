@@ -81,7 +81,8 @@ fn killed_while_appending_it_has_all_it_acknowledged() {
 struct DurableData {
     /// How long each write-ahead log was before the last sync.
     lengths: HashMap<String, u64>,
-    /// The sync mark at that time. It describes the previous sync, which those lengths cover.
+    /// The sync mark (the file that records the synced position) before the last sync. It describes the previous sync,
+    /// which those lengths cover.
     mark: Vec<u8>,
 }
 
@@ -147,7 +148,7 @@ async fn run_power_loss(seed: u64, skips_sync: bool) -> Result<(), String> {
     let mut rng = testing::rng(seed);
     let (dir, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     LogStore::create(dir.path(), identity(1)).unwrap();
-    // What the creation synced counts too.
+    // What was synced while the store was created counts as durable too.
     let database = dir.path().join("raft.db");
     let synced = Arc::new(Mutex::new(now(&database)));
     let wrap = |real| {

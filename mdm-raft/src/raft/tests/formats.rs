@@ -60,7 +60,7 @@ async fn the_state_has_another_format_only_while_it_has_rows_that_older_builds_d
         leader.wait_for(|view| view.is_leader).await.unwrap();
         let outcome = group.propose(command::Command::internal(1, body)).await.unwrap();
         assert!(outcome.error().is_none(), "{outcome:?}");
-        // Flushes the state, too.
+        // Building a Raft snapshot also flushes the state to disk.
         group.snapshot_now().await.unwrap();
         group.stop().await;
         // The group holds the database open.

@@ -30,7 +30,7 @@ pub(in crate::raft) fn identity(node: u64) -> StoreIdentity {
     StoreIdentity { cluster: CLUSTER, node: MdmId(node), store: StoreUuid(Uuid::from_u128(u128::from(node))) }
 }
 
-/// A hook for tests that must not fail a store.
+/// A fatal-error handler for tests in which no store may fail.
 pub(super) fn no_failure() -> FatalHook {
     FatalHook::new(|reason| panic!("the store failed: {reason}"))
 }
@@ -213,7 +213,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until every running member has the domain.
+    /// Waits until every running member has the protection domain `name` in its state.
     pub(super) async fn wait_for_domain(&self, name: &str) {
         let all = || self.running().all(|group| has_domain(group, name)).then_some(());
         until(&format!("{name} everywhere"), all).await;

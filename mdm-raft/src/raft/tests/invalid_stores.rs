@@ -97,7 +97,7 @@ async fn a_foreign_store_is_reported_and_untouched() {
     assert!(said.contains("point the MDM at its own data directory"), "{said}");
     let said = refusal(dir.path(), config(CLUSTER, 2)).await;
     assert!(said.contains("belongs to MDM 1") && said.contains("its own data directory"), "{said}");
-    // Refusing changed nothing.
+    // The refused starts changed nothing: the store still opens.
     RaftGroup::open(dir.path(), config(CLUSTER, 1)).await.unwrap().stop().await;
 }
 
@@ -111,7 +111,7 @@ async fn a_newer_format_asks_for_the_newer_version() {
     assert!(said.contains("format 2") && said.contains("start the version that wrote it"), "{said}");
     std::fs::write(&file, text).unwrap();
 
-    // A table that this version does not know.
+    // Add a RocksDB table that this version does not know, as a newer release would.
     let state = state_dir(dir.path());
     let columns = DB::list_cf(&Options::default(), &state).unwrap();
     let mut db = DB::open_cf(&Options::default(), &state, columns).unwrap();

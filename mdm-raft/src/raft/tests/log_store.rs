@@ -47,7 +47,7 @@ async fn all_waiters_share_one_sync() {
     let mut waiting = Vec::new();
     for index in 0..100 {
         waiting.push(append(&mut store, [entry(1, index)]).await.unwrap());
-        // Readable at once, though nothing is synced yet.
+        // The appended entry is readable at once, though nothing is synced yet.
         assert_eq!(store.try_get_log_entries(index..=index).await.unwrap().len(), 1);
     }
     assert_eq!(store.counter().get().writes, 0);

@@ -31,8 +31,8 @@ struct Context {
     /// The revision of the previous command. Raft's internal entries may lie in between.
     previous: Revision,
     log_time: LogTime,
-    /// The proposer's wall clock, for display. It affects only the end of a snapshot's protection, together with log
-    /// time.
+    /// The proposer's wall clock, for display. It affects only the end of a snapshot's deletion protection, together
+    /// with log time.
     wall_time_ms: u64,
 }
 
@@ -71,11 +71,11 @@ fn created(id: impl Into<u64>, existed: bool) -> Effect {
 }
 
 impl State {
-    /// Executes a command. `revision` is its log index and `log_time` its time in the log (S17).
+    /// Executes a command. `revision` is its Raft log index and `log_time` its time in that log (S17).
     ///
     /// # Panics
     /// If the command is newer than this binary supports, or out of order. Skipping or misapplying it would make the
-    /// members' states diverge, so this member halts instead (I8). In debug builds, also if an invariant is broken.
+    /// MDMs' states diverge, so this MDM halts instead (I8). In debug builds, also if an invariant is broken.
     pub fn apply(&mut self, revision: Revision, log_time: LogTime, command: &Command) -> Applied {
         assert!(
             command.version <= COMMAND_VERSION,
@@ -115,7 +115,7 @@ impl State {
         self.update_jobs(Moment { revision, at: log_time, wall_ms: wall_time_ms });
     }
 
-    /// Executes the command's body, without session deduplication.
+    /// Executes the command's body, without checking whether it is a retry.
     fn execute(&mut self, context: Context, command: &Command) -> Outcome {
         let command = &*self.with_names(command);
         let answer = match self.dispatch(context, command) {

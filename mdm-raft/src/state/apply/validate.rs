@@ -37,8 +37,8 @@ pub(super) fn limit(object: impl Into<String>, limit: usize, of: &str) -> Comman
     CommandRejection::new(ErrorCode::Limit, object, format!("the limit of {limit} {of} is reached; see `pflex limits`"))
 }
 
-/// Letters, digits, `.`, `_` and `-`, beginning with a letter or digit: safe in a URI, a file name, a metric label and
-/// beside the `@` of a snapshot.
+/// Validates an object's name: letters, digits, `.`, `_` and `-`, beginning with a letter or digit: safe in a URI, a
+/// file name, a metric label and beside the `@` of a snapshot.
 pub(super) fn name(kind: &str, name: &str) -> Result<String, CommandRejection> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     let good = name.len() <= MAX_NAME_BYTES

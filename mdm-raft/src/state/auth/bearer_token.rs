@@ -12,10 +12,10 @@ use crate::state::{
     model::{Credential, CredentialId, CredentialKind, Event, Kind, TokenHash, User, UserId},
 };
 
-/// The user name shown for the owner of an MDM's host.
+/// The user name shown for a caller who has no account and is trusted as the owner of an MDM's host.
 const OWNER: &str = "owner";
 
-/// An authenticated caller.
+/// An authenticated API caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AuthenticatedCaller {
     /// The caller's name in audit events.
@@ -26,7 +26,7 @@ pub struct AuthenticatedCaller {
     pub user: Option<UserId>,
     /// The credential that the caller presented.
     pub credential: CredentialId,
-    /// When the token expires; `None` if it is valid until deleted.
+    /// When the caller's bearer token expires; `None` if it is valid until deleted.
     pub until: Option<LogTime>,
     /// When the login or API key was created, by the wall clock.
     pub created_at_ms: u64,
@@ -35,11 +35,11 @@ pub struct AuthenticatedCaller {
 /// Why a bearer token was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BearerRejection {
-    /// This MDM does not know the token. A lagging MDM may not have applied its creation yet.
+    /// This MDM does not know the bearer token. A lagging MDM may not have applied its creation yet.
     Unknown,
-    /// The token has expired.
+    /// The bearer token has expired.
     Expired,
-    /// The token's user is disabled.
+    /// The bearer token's user is disabled.
     Disabled,
 }
 
@@ -210,7 +210,7 @@ impl State {
     }
 
     /// Converts a log-time deadline that was set at `revision` to wall-clock time. Rows do not store the log time of
-    /// their creation, so it is estimated from the surrounding events. Once those are trimmed, outages before the
+    /// their creation, so it is estimated from the surrounding audit events. Once those are trimmed, outages before the
     /// oldest event go uncounted.
     pub(in crate::state) fn wall_expiry(&self, revision: u64, made_at_ms: u64, until: LogTime) -> Option<u64> {
         let next = self.events.range(Revision(revision)..).next();

@@ -15,27 +15,27 @@ use crate::state::{
 /// Why a join token was rejected. The messages are for the operator who entered the token.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum JoinRejection {
-    /// This MDM does not know the token.
+    /// This MDM does not know the join token.
     #[error(
         "the cluster does not know this token: it was deleted or expired long ago; create a new one with `pflex \
          cluster join-token create`"
     )]
     Unknown,
-    /// Another process has used the token.
+    /// Another process has used the join token.
     #[error("this token was already used by {by}; each process needs its own")]
     Used {
-        /// The component that used the token.
+        /// The component that used the join token.
         by: String,
     },
-    /// The token is for another component type.
+    /// The join token is for another component type.
     #[error("this token is for an {wanted}, not for an {found}")]
     WrongComponentType {
-        /// The type that the token admits.
+        /// The component type that the join token admits.
         wanted: ProcessRole,
-        /// The type that presented the token.
+        /// The component type of the process that presented the join token.
         found: ProcessRole,
     },
-    /// The token has expired.
+    /// The join token has expired.
     #[error("this token has expired; create a new one with `pflex cluster join-token create`")]
     Expired,
 }
@@ -43,7 +43,7 @@ pub enum JoinRejection {
 /// A process that presents a join token.
 #[derive(Clone, Copy, Debug)]
 pub struct JoinApplicant<'a> {
-    /// The token's id and hash.
+    /// The join token's id and hash.
     pub token: (JoinTokenId, TokenHash),
     /// The process's component type.
     pub part: ProcessRole,
@@ -52,7 +52,7 @@ pub struct JoinApplicant<'a> {
 }
 
 impl State {
-    /// Returns the token if it admits this process or already has.
+    /// Returns the join token if it admits this process, or has already admitted it.
     ///
     /// # Errors
     /// See [`JoinRejection`].
@@ -77,14 +77,15 @@ impl State {
         exact.or_else(|| self.wall_expiry(token.id.0, token.created_at_ms, token.until))
     }
 
-    /// Returns whether a member's most recent join used a different key. Only retained join tokens are considered.
+    /// Returns whether a process last joined the cluster with a key other than `public_key`. Only retained join tokens
+    /// are considered.
     pub fn is_replaced_key(&self, member: ProcessIdentity, public_key: &[u8]) -> bool {
         let mut uses =
             self.join_tokens.values().filter(|token| token.part == member.role).flat_map(|token| &token.used);
         uses.rfind(|used| used.id == member.id).is_some_and(|used| used.public_key != public_key)
     }
 
-    /// The hosts in the addresses that a member registered.
+    /// Returns the hosts in the addresses that a cluster process registered.
     pub fn registered_hosts(&self, member: ProcessIdentity) -> Vec<String> {
         let registration = || {
             let node = |kind| {

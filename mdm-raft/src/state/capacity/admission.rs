@@ -22,7 +22,7 @@ use crate::state::{
 #[derive(Clone, Copy, Debug)]
 #[allow(missing_docs, reason = "the fields are those of the requests")]
 pub enum Operation<'a> {
-    /// Changes the number of copies.
+    /// Changes a pool's number of copies.
     SetCopies { pool: &'a str, copies: u32 },
     /// Changes the spare space of a pool, or of all pools if the name is empty.
     SetSpare { pool: &'a str, percent: u32 },
@@ -32,13 +32,13 @@ pub enum Operation<'a> {
     Move { volume: &'a str, pool: &'a str, copied: &'a BTreeMap<VtreeId, u64> },
 }
 
-/// A refusal, with both figures and the remedy.
+/// Why a pool's data would not fit after an operation, with the space needed, the space available and the remedy.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct DoesNotFit(String);
 
 impl State {
-    /// The pools whose figures decide about an operation.
+    /// Returns the pools whose capacity decides whether an operation is admitted.
     pub fn pools_affected(&self, operation: Operation<'_>) -> Vec<&Pool> {
         match operation {
             Operation::SetSpare { pool: "", .. } => self.all_pools().collect(),
@@ -53,7 +53,7 @@ impl State {
         }
     }
 
-    /// Checks that the data fits.
+    /// Checks that the affected pools' data still fits after the operation.
     ///
     /// # Errors
     /// If it does not.
@@ -93,7 +93,8 @@ impl State {
         })
     }
 
-    /// A capacity of 0 means too few fault domains, for which the command has its own refusal.
+    /// Checks that a pool's data fits into `capacity`. A capacity of 0 means too few fault domains, for which the
+    /// command has its own refusal.
     fn check_data_fits(
         &self,
         pool: &Pool,
@@ -141,7 +142,7 @@ impl State {
         )))
     }
 
-    /// The volume and its target pool, if the request would start copying.
+    /// Returns the volume and target pool of a volume move request, if it would start a new move.
     fn new_move(&self, volume: &str, pool: &str) -> Option<(&Volume, &Pool)> {
         let volume = self.volume_by_name(&self.resolve(EntityKind::Volume, volume))?;
         if volume.frozen || volume.name.contains('@') || self.move_of(volume).is_some() {
@@ -156,7 +157,8 @@ impl State {
         Some((volume, target?))
     }
 
-    /// The devices that the request takes out of use. Lost ones are not among them: their space is gone already.
+    /// The devices that a drain or protected maintenance takes out of use. Those that are down are not among them:
+    /// their space is gone already.
     fn evacuated(&self, sds: &str, device: DeviceId) -> impl Iterator<Item = &Device> {
         let server = self.sds_by_name(&self.resolve(EntityKind::Sds, sds)).map(|sds| sds.id);
         let device = Some(device).filter(|_| sds.is_empty());

@@ -1,4 +1,4 @@
-//! The fullness stages of a pool, and their messages. `capacity` computes how full a pool is.
+//! The fullness stages of a pool, and their messages. `pool` computes how full a pool is.
 
 use pflex_common::display::size::format_size;
 
@@ -31,7 +31,7 @@ impl State {
 }
 
 impl FullnessWarning {
-    /// Returns the message for operators.
+    /// Returns the warning about the pool's fullness, as a sentence for operators.
     pub fn describe(&self) -> String {
         let Self { stage, percent, device, writable } = self;
         let help = "add devices, delete volumes or snapshots, or run fstrim on the clients";

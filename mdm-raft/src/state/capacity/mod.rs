@@ -1,10 +1,10 @@
 //! The one model of capacity. Lists, the status, metrics, events and admission all take their figures from here.
 //!
-//! Pure: the inputs are the replicated state and the [`DeviceReports`] that devices report to the leader. Only the leader has
-//! those, so applying a command never uses this module. All figures are bytes of one copy.
+//! Pure: the inputs are the replicated state and the [`DeviceReports`] that devices report to the leader. Only the
+//! leader has those, so applying a command never uses this module. All figures are bytes of one copy.
 //!
-//! Reading order: `pool` (CAPACITY, USED, LEFT), `first_full` (when the first device fills up), `volumes` (who takes the
-//! space), `admission` (whether the data still fits after an operation).
+//! Reading order: `pool` (CAPACITY, USED, LEFT), `writable_estimate` (when the first device fills up), `fullness`
+//! (warning levels), `volumes` (who takes the space), `admission` (whether the data still fits after an operation).
 
 mod admission;
 pub(super) mod fullness;
@@ -26,23 +26,24 @@ pub use self::{
     volumes::{Allocation, VolumeUsage},
 };
 
-/// What the devices have reported to the leader. Empty on other members.
+/// The space figures that devices have reported to the MDM leader. Empty on other MDMs.
 #[derive(Clone, Debug, Default)]
 pub struct DeviceReports {
-    /// From recent heartbeats.
+    /// Each device's space, from recent heartbeats.
     pub spaces: BTreeMap<DeviceId, DeviceSpace>,
-    /// The last usage count of each device, also of lost ones. Counting takes about a minute for each TiB.
+    /// Each device's last count of the space that its replicas and volumes use, also for devices that are down.
+    /// Counting takes about a minute for each TiB.
     pub counts: BTreeMap<DeviceId, Arc<DeviceCensus>>,
 }
 
 /// The space of one device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DeviceSpace {
-    /// What clients may still allocate.
+    /// Bytes of the device that clients may still allocate.
     pub free: ByteCount,
-    /// What clients may allocate when it is empty: all but the spare space.
+    /// Bytes that clients may allocate when the device is empty: all but the spare space.
     pub usable: ByteCount,
-    /// What is allocated. It exceeds `usable` when the spare space is in use.
+    /// Bytes allocated on the device. It exceeds `usable` when the spare space is in use.
     pub used: ByteCount,
 }
 

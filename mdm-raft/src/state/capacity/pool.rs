@@ -27,16 +27,16 @@ use crate::{
     },
 };
 
-/// The figures of one pool.
+/// The capacity, used space and writable space of one pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PoolSpace {
-    /// CAPACITY.
+    /// What the pool holds once it is balanced, in bytes of one copy and without the spare space (CAPACITY).
     pub capacity: ByteCount,
-    /// USED; an estimate unless `is_measured`.
+    /// What one copy of the pool's data allocates (USED); an estimate unless `is_measured`.
     pub used: ByteCount,
-    /// Every device in service that has replicas has reported.
+    /// Every device in service that has replicas has reported its space.
     pub is_measured: bool,
-    /// None if no device has reported, or the pool is not placed yet.
+    /// What can still be written to the pool; `None` if no device has reported its space, or the pool has no PGs yet.
     pub left: Option<PoolHeadroom>,
     /// The fullness stage: by `left`, or else as last recorded. None while the pool has enough free space.
     pub fullness: Option<FullnessWarning>,
@@ -49,7 +49,7 @@ pub struct PoolHeadroom {
     pub device: DeviceId,
     /// How full the fullest device is now.
     pub percent: u32,
-    /// LEFT.
+    /// Bytes that can be written to the pool before its first device is full (LEFT).
     pub writable: ByteCount,
 }
 
@@ -60,18 +60,18 @@ struct Load {
     in_sync: BTreeSet<u32>,
 }
 
-/// A device in service that has replicas and has reported.
+/// A device in service that has replicas and has reported its space.
 #[derive(Debug)]
 struct Reporter<'a> {
     id: DeviceId,
     space: DeviceSpace,
     load: &'a Load,
-    /// It stores its in-sync replicas and nothing else, so its used space is a measure of them.
+    /// The device stores its in-sync replicas and nothing else, so its used space measures their size.
     is_settled: bool,
 }
 
 impl State {
-    /// All figures of a pool.
+    /// Returns a pool's capacity, used space and writable space.
     pub fn pool_space(&self, pool: &Pool, facts: &DeviceReports) -> PoolSpace {
         let loads = self.loads(pool);
         let in_service = || loads.iter().filter(|(id, _)| self.device(**id).is_some_and(|device| device.alive));
@@ -102,8 +102,8 @@ impl State {
         }
     }
 
-    /// A lost or draining device counts until its replicas are assigned elsewhere, as it does for LEFT. So a restart of a server
-    /// changes neither figure.
+    /// Returns a pool's capacity. A device that is down or draining counts until its replicas are assigned elsewhere,
+    /// as it does for the writable space. So a restart of a server changes neither figure.
     pub(super) fn capacity_of(&self, pool: &Pool) -> ByteCount {
         let assigned: BTreeSet<DeviceId> = self.pgs_of(pool.id).flat_map(Pg::final_replicas).collect();
         self.capacity_on(pool, |device| device.alive && device.draining.is_none() || assigned.contains(&device.id))
@@ -118,7 +118,8 @@ impl State {
         }
         let mut sizes: Vec<u64> = domains.into_values().collect();
         sizes.sort_unstable_by_key(|size| Reverse(*size));
-        // A domain holds one copy at most. If it is larger than that, the other domains share the remaining copies.
+        // A fault domain holds at most one copy of the data. If it has more space than that, the other domains share
+        // the remaining copies.
         let mut total = sum(sizes.iter().copied());
         for (size, copies) in sizes.into_iter().zip((1..=u64::from(pool.copies)).rev()) {
             if size <= total / copies {
@@ -142,10 +143,10 @@ impl State {
         loads
     }
 
-    /// The size of each placement group, by the newest count of an in-sync replica. None if one has no count.
+    /// The size of each placement group, by the newest usage count of an in-sync replica. None if one has no count.
     ///
-    /// The primary's count is preferred, because volumes are counted there. Replicas may differ: a backfill packs blocks that an
-    /// older replica keeps in a whole chunk.
+    /// The primary's count is preferred, because volumes are counted there. Replicas may differ: a backfill packs
+    /// blocks that an older replica keeps in a whole chunk.
     fn counted_pg_bytes(&self, pool: &Pool, facts: &DeviceReports) -> Option<BTreeMap<u32, u64>> {
         let size = |pg: &Pg| {
             let index = pg.id.index.get();
@@ -161,7 +162,8 @@ impl State {
 }
 
 impl Load {
-    /// Without a count, as from a server of release 0.3.0, stale replicas go unnoticed.
+    /// Whether a device stores only its in-sync replicas. Without a usage count, as from a server of release 0.3.0,
+    /// stale replicas go unnoticed.
     fn is_settled(&self, count: Option<&DeviceCensus>) -> bool {
         let agrees = |count: &DeviceCensus| {
             count.other_blocks == 0
@@ -173,7 +175,7 @@ impl Load {
 }
 
 impl Reporter<'_> {
-    /// Less than a chunk is of no use to a write that needs a new one.
+    /// The device's free space. Less than a chunk is of no use to a write that needs a new one.
     fn free_now(&self) -> u64 {
         Some(self.space.free.get()).filter(|free| *free >= CHUNK_SIZE.into()).unwrap_or(0)
     }
@@ -183,7 +185,8 @@ impl Reporter<'_> {
         scaled(of.saturating_sub(self.free_now()), 100, of).map_or(100, |percent| percent as u32)
     }
 
-    /// Counts backfills as finished and stale replicas as deleted: a device drops those when it needs their space.
+    /// The device's free space and share of new writes. Counts resyncs as finished and stale replicas as deleted: a
+    /// device drops those when it needs their space.
     fn target(&self, pg_bytes: impl Fn(u32) -> u64) -> Target {
         let mut free_bytes = self.free_now();
         if !self.is_settled && free_bytes > 0 {
@@ -195,12 +198,13 @@ impl Reporter<'_> {
     }
 }
 
-/// The count of a device, if it has the sizes of replicas and no PG split has outdated them.
+/// A device's usage count, if it includes the sizes of the replicas and no PG split has outdated them.
 fn replica_count<'a>(pool: &Pool, facts: &'a DeviceReports, device: DeviceId) -> Option<&'a DeviceCensus> {
     facts.counts.get(&device).map(AsRef::as_ref).filter(|count: &&DeviceCensus| count.pool_pg_count == pool.pg_count)
 }
 
-/// Brings a count, which may be minutes old, up to date with the heartbeats. Only for devices that are all settled.
+/// Brings a pool's usage count, which may be minutes old, up to date with the used space in heartbeats. Valid only if
+/// every device stores just its in-sync replicas.
 fn with_changes_since_count(counted: u64, pool: &Pool, reporters: &[Reporter<'_>], facts: &DeviceReports) -> u64 {
     let (mut then, mut now, mut replicas) = (0_u64, 0_u64, 0);
     for reporter in reporters {
@@ -232,7 +236,7 @@ fn headroom(pool: &Pool, reporters: &[Reporter<'_>], pg_bytes: impl Fn(u32) -> u
     })
 }
 
-/// A device keeps whole chunks spare, rounded down.
+/// A device's capacity without its spare space, which is a whole number of chunks, rounded down.
 fn without_spare(capacity: ByteCount, spare_percent: u32) -> u64 {
     let chunk = u64::from(CHUNK_SIZE);
     capacity.get() - capacity.get() / chunk * u64::from(spare_percent.min(100)) / 100 * chunk

@@ -13,32 +13,33 @@ use pflex_proto::{
 use super::{DeviceReports, bytes_of, scaled, sum};
 use crate::state::{State, model::Volume};
 
-/// The data of a volume and of its tree, in bytes of one copy.
+/// The data of a volume and of its volume tree (the snapshots and clones that share data with it), in bytes of one
+/// copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct VolumeUsage {
-    /// The data that the volume shows.
+    /// The written data that a reader of the volume sees.
     pub written_bytes: u64,
-    /// All data of its tree.
+    /// All data of the volume's tree, including snapshots and clones.
     pub tree_bytes: u64,
-    /// What no writable volume of its tree shows: deleting all snapshots frees it.
+    /// Data of the volume's tree that no writable volume sees: deleting all snapshots frees it.
     pub snapshot_bytes: u64,
-    /// Chunks of its tree, in all copies, that have layers left to merge.
+    /// Chunks of the volume's tree, in all copies, in which unreferenced layers are still to be merged.
     pub merge_left_chunks: u64,
-    /// Every placement group was counted once, by the tree as it is now.
+    /// The figures cover every placement group once, and were counted with the volume tree as it is now.
     pub complete: bool,
 }
 
-/// What a volume or snapshot takes of its pool.
+/// The pool space that a volume or snapshot takes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Allocation {
-    /// With its snapshots. None for a snapshot that counts with its volume.
+    /// The space of the volume and its snapshots. `None` for a snapshot that counts with its volume.
     pub allocated: Option<ByteCount>,
     /// What deleting only this volume or snapshot would free.
     pub reclaimable: ByteCount,
 }
 
 impl State {
-    /// The data of a volume and of its tree.
+    /// Returns how much data a volume and its volume tree hold.
     pub fn volume_usage(&self, volume: &Volume, facts: &DeviceReports) -> VolumeUsage {
         let counts = self.counts_by_pool(facts).remove(&volume.pool).unwrap_or_default();
         let written = |count: &DeviceCensus| count.volumes.get(&volume.id.get()).copied().unwrap_or(0);
@@ -83,8 +84,8 @@ impl State {
         allocations
     }
 
-    /// What a volume and its snapshots need in a tree of their own. Servers of release 0.3.0 count only written blocks, which
-    /// gives a lower bound.
+    /// The space that a volume and its snapshots need after a volume move. Servers of release 0.3.0 count only written
+    /// blocks, which gives a lower bound.
     pub(super) fn bytes_to_move(&self, volume: &Volume, facts: &DeviceReports) -> u64 {
         let counts = self.counts_by_pool(facts).remove(&volume.pool).unwrap_or_default();
         let family = self.family_of(volume);
@@ -104,14 +105,14 @@ impl State {
         scaled(bytes_of(sum(counts.iter().map(blocks))), pg_count.into(), counted_pgs(&counts)).unwrap_or(0)
     }
 
-    /// The volume whose figure includes this one: for a snapshot its volume, unless that is deleted.
+    /// The volume whose allocated space includes this one: for a snapshot its volume, unless that is deleted.
     fn owner_of<'a>(&'a self, volume: &'a Volume) -> &'a Volume {
         let origin =
             |snapshot: &&Volume| self.volume(snapshot.snapshot_of?).filter(|origin| origin.vtree == snapshot.vtree);
         std::iter::successors(Some(volume), origin).last().unwrap_or(volume)
     }
 
-    /// The counts of the devices in service.
+    /// The usage counts of the devices in service, by pool.
     fn counts_by_pool<'a>(&self, facts: &'a DeviceReports) -> BTreeMap<PoolId, Vec<&'a DeviceCensus>> {
         let mut pools: BTreeMap<PoolId, Vec<&DeviceCensus>> = BTreeMap::new();
         for (id, count) in &facts.counts {
@@ -133,7 +134,7 @@ fn counted_pgs(counts: &[&DeviceCensus]) -> u64 {
     sum(counts.iter().map(|count| count.pgs.into()))
 }
 
-/// A count leaves out the allocation of a volume if it equals the written blocks.
+/// A device's usage figures for one volume. The device omits the allocated blocks if they equal the written ones.
 fn figures(count: &DeviceCensus, volume: u64) -> VolumeCensus {
     count.allocations.get(&volume).copied().unwrap_or_else(|| {
         let blocks = count.volumes.get(&volume).copied().unwrap_or(0);
@@ -141,7 +142,7 @@ fn figures(count: &DeviceCensus, volume: u64) -> VolumeCensus {
     })
 }
 
-/// The sums over all counts, by volume id.
+/// Sums the devices' usage counts by volume id.
 fn totals<'a>(
     volumes: impl Iterator<Item = &'a Volume>,
     counts: impl Iterator<Item = &'a DeviceCensus>,
@@ -154,7 +155,7 @@ fn totals<'a>(
             total.allocated_blocks = total.allocated_blocks.saturating_add(more.allocated_blocks);
             total.reclaimable_blocks = total.reclaimable_blocks.saturating_add(more.reclaimable_blocks);
         };
-        // Either list may have half a million entries.
+        // Iterate over the shorter of the two volume lists: either may have half a million entries.
         if wanted.len() < count.volumes.len() {
             wanted.iter().for_each(&mut add);
         } else {

@@ -10,7 +10,7 @@ use super::scaled;
 
 /// Scales the logistic function to within 0.01 of the normal distribution function, which `std` lacks.
 const LOGISTIC_SCALE: f64 = 1.702;
-/// Of the bisection: the result is exact to a millionth.
+/// Bisection steps for the estimate of writable space, which make it exact to a millionth.
 const STEPS: u32 = 20;
 const CHUNK: f64 = CHUNK_SIZE as f64;
 
@@ -18,17 +18,18 @@ const CHUNK: f64 = CHUNK_SIZE as f64;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Target {
     pub(super) free_bytes: u64,
-    /// Placement groups with a replica on it.
+    /// Number of placement groups with a replica on the device.
     pub(super) pgs: u64,
 }
 
 impl Target {
-    /// What the pool takes until this device is full, if writes spread perfectly.
+    /// Bytes that can be written to the pool until this device is full, if writes spread perfectly.
     pub(super) fn even_limit(self, pg_count: u32) -> u64 {
         scaled(self.free_bytes, pg_count.into(), self.pgs).unwrap_or(u64::MAX)
     }
 
-    /// The probability that `chunks` new chunks in the pool overflow this device. `chunks` is at most the even limit.
+    /// The probability that `chunks` new chunks in the pool overflow this device. `chunks` must not exceed
+    /// `even_limit`.
     fn overflow_probability(self, pg_count: u32, chunks: f64) -> f64 {
         let share = self.pgs as f64 / f64::from(pg_count);
         let deviation = (chunks * share * (1.0 - share)).sqrt();

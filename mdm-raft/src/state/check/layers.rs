@@ -15,7 +15,7 @@ use crate::state::{
 };
 
 impl State {
-    /// Checks that no volume writes a layer that another one reads, and that no tree keeps unreferenced layers.
+    /// Checks that no volume writes a layer that another one reads, and that no volume tree keeps unreferenced layers.
     pub(super) fn check_layers(&self) -> Result<(), String> {
         let mut heads: BTreeMap<(VtreeId, LayerId), u32> = BTreeMap::new();
         let mut snapshots: BTreeMap<VolumeId, usize> = BTreeMap::new();
@@ -31,7 +31,7 @@ impl State {
             hold!(heads[&(volume.vtree, head)] == 1, "volume {name} writes layer {head}, which another volume uses");
         }
         let most = snapshots.values().max().copied().unwrap_or_default();
-        hold!(most <= MAX_SNAPSHOTS_PER_VOLUME, "a volume has {most} snapshots");
+        hold!(most <= MAX_SNAPSHOTS_PER_VOLUME, "a volume has {most} snapshots, more than the limit");
         self.trees.values().try_for_each(|tree| self.check_tree(tree))?;
         self.check_barriers()
     }
@@ -61,7 +61,7 @@ impl State {
         tree.layers.check().map_err(|(what, layer)| format!("tree {id} is invalid: {what} of layer {layer}"))?;
         let volumes = self.volumes_of_tree(id).count();
         hold!(volumes > 0, "tree {id} has no volume");
-        hold!(volumes <= MAX_TREE_VOLUMES, "tree {id} has {volumes} volumes");
+        hold!(volumes <= MAX_TREE_VOLUMES, "volume tree {id} has {volumes} volumes, more than the limit");
         hold!(self.without_unreferenced_layers(tree) == tree.layers, "tree {id} has unreferenced layers");
         if let Some(moving) = &tree.moving {
             let is_here = |volume: &VolumeId| self.volumes.get(*volume).is_some_and(|volume| volume.vtree == id);
@@ -81,11 +81,15 @@ impl State {
     }
 
     fn check_barriers(&self) -> Result<(), String> {
-        hold!(self.barriers.len() <= MAX_BARRIERS, "{} barriers are open", self.barriers.len());
+        hold!(
+            self.barriers.len() <= MAX_BARRIERS,
+            "{} snapshot barriers are open, more than the limit",
+            self.barriers.len()
+        );
         let mut names = BTreeSet::new();
         for barrier in self.barriers.values() {
             let id = barrier.id;
-            hold!(id <= self.counters().barrier, "barrier {id} has an id that was never allocated");
+            hold!(id <= self.counters().barrier, "snapshot barrier {id} has an id that was never allocated");
             for one in &barrier.volumes {
                 let Some(volume) = self.volumes.get(one.volume).filter(|volume| volume.barrier == Some(id)) else {
                     return Err(format!("volume {} is not marked as part of barrier {id}", one.volume));
@@ -94,7 +98,11 @@ impl State {
                 let stands = tree.and_then(|tree| tree.live.iter().find(|node| node.layer == volume.head));
                 let stands = stands.is_some_and(|node| node.below == Some(one.from));
                 hold!(stands, "the head of volume {} is not on the layer that barrier {id} closes", volume.name);
-                hold!(one.name.is_empty() || names.insert(&one.name), "two barriers create volume {}", one.name);
+                hold!(
+                    one.name.is_empty() || names.insert(&one.name),
+                    "two snapshot barriers create volume {}",
+                    one.name
+                );
                 hold!(
                     self.volume_by_name(&one.name).is_none(),
                     "barrier {id} creates volume {}, which exists",
@@ -118,23 +126,26 @@ impl State {
         for (id, before, now) in self.trees.changes() {
             let Some(now) = now else { continue };
             let first = Tree::new();
-            // The target tree of a migration is compared with the source tree.
+            // The target tree of a volume move is compared with the source tree.
             let fills = |tree: &&VolumeTree| tree.moving.as_ref().is_some_and(|moving| moving.to_tree == id);
             let before = before.or_else(|| self.trees.changes().filter_map(|(_, before, _)| before).find(fills));
             let before = before.map_or(&first, |before| &before.layers);
             let gone = before.gone.iter().flat_map(|gone| [gone.first, gone.last]);
             let known: Vec<LayerId> = before.live.iter().map(|node| node.layer).chain(gone).collect();
-            // Trees that a recovery adopts from devices (L13) include the rollbacks and migrations since the backup.
+            // Volume trees that devices report after a restore (L13) include the snapshot restores and volume moves
+            // since the backup.
             let is_reported =
                 self.reported_trees.contains(id) || self.reported_trees.changes().any(|(known, ..)| known == id);
-            // A late report lacks the head layers that were raised in a dormant pool, which were never written.
+            // A volume tree that a server reports after the recovery lacks the head layers that the MDM added
+            // meanwhile. They were never written.
             let is_replaced = |layer: &&LayerId| is_reported && layer.get() / RUN_LENGTH >= before.since;
             let was_recovering =
                 self.config.changes().any(|(_, row, _)| matches!(row, Some(ConfigRow::Cluster(it)) if it.recovering));
             for layer in known.iter().filter(|layer| !is_replaced(layer)) {
                 let (was, is) = (before.resolve(*layer), now.layers.resolve(*layer));
                 hold!(is != LayerResolution::Newer, "tree {id} has forgotten layer {layer}");
-                // A late report also brings back layers that were deleted in the meantime.
+                // A volume tree that a server reports after the recovery may also bring back layers that were deleted
+                // in the meantime.
                 let is_late = is_reported && !was_recovering;
                 hold!(
                     was != LayerResolution::Unreferenced || is == was || is_late,
@@ -173,7 +184,8 @@ impl State {
             .filter(|_| self.volumes.values().any(|safety| safety.created_by_barrier == Some(barrier.id)))
     }
 
-    /// Checks L4: a change of primary voids a barrier attempt, and a void attempt creates no volume.
+    /// Checks that a change of primary invalidates a snapshot barrier attempt, and that an invalid attempt creates no
+    /// volume (L4).
     fn check_attempts(&self) -> Result<(), String> {
         for (id, before, now) in self.pgs.changes().filter(|_| !self.barriers.is_empty()) {
             let leads = |pg: &crate::state::model::Pg| {

@@ -54,22 +54,30 @@ impl State {
         Ok(())
     }
 
-    /// Checks S21: one generation of the secret signs, and at most one other is pending or retiring.
+    /// Checks that one generation of the IO token secret signs, and that at most one other is pending or retiring
+    /// (S21).
     fn check_secrets(&self) -> Result<(), String> {
         let Some(cluster) = self.cluster() else { return Ok(()) };
         let signing = self.secrets.get(cluster.newest_key);
-        hold!(signing.is_some_and(|row| row.last_expiry.is_none()), "the generation that signs is missing or retired");
+        hold!(
+            signing.is_some_and(|row| row.last_expiry.is_none()),
+            "the signing generation of the IO token secret is missing or retired"
+        );
         hold!(self.secrets.len() <= 2, "{} generations of the secret are valid", self.secrets.len());
         for row in self.secrets.values() {
             let retiring = row.key < cluster.newest_key;
-            hold!(retiring == row.last_expiry.is_some(), "generation {} of the secret is in an invalid state", row.key);
+            hold!(
+                retiring == row.last_expiry.is_some(),
+                "generation {} of the IO token secret is in an invalid state",
+                row.key
+            );
         }
         let retiring = self.retiring_key();
         let orphan = self
             .tokens
             .values()
             .find(|token| retiring.is_some_and(|(key, until)| token.key == key && token.expires > until));
-        hold!(orphan.is_none(), "token {} outlives its secret", orphan.map_or(0, |token| token.id.get()));
+        hold!(orphan.is_none(), "IO token {} outlives its secret", orphan.map_or(0, |token| token.id.get()));
         Ok(())
     }
 
@@ -78,12 +86,12 @@ impl State {
         let names: BTreeSet<&str> = self.users.values().map(|user| user.name.as_str()).collect();
         hold!(names.len() == self.users.len(), "{} users share {} names", self.users.len(), names.len());
         let orphan = self.passwords.keys().find(|user| !self.users.contains(*user));
-        hold!(orphan.is_none(), "a password is left of user {orphan:?}");
+        hold!(orphan.is_none(), "a password remains for the deleted user {orphan:?}");
         let orphan = self.credentials.values().find(|one| one.user.is_some_and(|user| !self.users.contains(user)));
         hold!(orphan.is_none(), "a credential remains for a deleted user: {orphan:?}");
-        hold!(self.credentials.len() <= MAX_CREDENTIALS, "{} credentials", self.credentials.len());
-        hold!(self.join_tokens.len() <= MAX_JOIN_TOKENS, "{} join tokens", self.join_tokens.len());
-        hold!(self.authorities.len() <= MAX_TRUSTED_CAS, "{} authorities", self.authorities.len());
+        hold!(self.credentials.len() <= MAX_CREDENTIALS, "too many credentials: {}", self.credentials.len());
+        hold!(self.join_tokens.len() <= MAX_JOIN_TOKENS, "too many join tokens: {}", self.join_tokens.len());
+        hold!(self.authorities.len() <= MAX_TRUSTED_CAS, "too many trusted CAs: {}", self.authorities.len());
         let newest = self.authorities.values().next_back().map(|authority| authority.generation);
         hold!(self.authority_keys.keys().all(|key| Some(key) == newest), "a CA that does not sign has a key");
         Ok(())
@@ -108,7 +116,7 @@ impl State {
     fn check_topology(&self) -> Result<(), String> {
         for pool in self.pools.values() {
             hold!(self.domains.contains(pool.domain), "pool {} is in no domain", pool.name);
-            // S25: the placement group (PG) count can only double.
+            // A pool's placement group (PG) count can only double (S25).
             let (first, now) = (pool.first_pg_count, pool.pg_count);
             let came_so = first.is_power_of_two() && now.is_power_of_two() && first <= now && now <= MAX_PGS_PER_POOL;
             hold!(came_so, "pool {} was created with {first} PGs and has {now}", pool.name);
@@ -127,7 +135,7 @@ impl State {
                 let set = self.fault_sets.get(set);
                 hold!(set.is_some_and(|set| set.domain == sds.domain), "sds {} is in an invalid fault set", sds.name);
             }
-            hold!(!sds.alive || sds.registration.is_some(), "sds {} is alive and was never seen", sds.name);
+            hold!(!sds.alive || sds.registration.is_some(), "sds {} is active but has never registered", sds.name);
         }
         for sdc in self.sdcs.values() {
             let free = !former_sdcs.contains(sdc.name.as_str());
@@ -137,8 +145,12 @@ impl State {
             let Some(sds) = self.sds.get(device.sds) else {
                 return Err(format!("device {} is on no SDS", device.id));
             };
-            hold!(!device.alive || sds.alive, "device {} is alive on a lost SDS", device.id);
-            hold!(!device.alive || device.down_since.is_none(), "device {} is alive and lost", device.id);
+            hold!(!device.alive || sds.alive, "device {} is in service on a server that is down", device.id);
+            hold!(
+                !device.alive || device.down_since.is_none(),
+                "device {} is in service but marked as down",
+                device.id
+            );
             let lent = sds.protected.is_some() && device.draining.is_some();
             hold!(
                 !device.drain_is_temporary || lent,
@@ -159,12 +171,12 @@ impl State {
             let id = pg.id;
             let Some(pool) = self.pools.get(id.pool) else { return Err(format!("pg {id} is in no pool")) };
             *placed.entry(id.pool).or_default() += 1;
-            hold!(id.index.get() < pool.pg_count, "pg {id} is beyond its pool");
+            hold!(id.index.get() < pool.pg_count, "pg {id} has an index beyond its pool's PG count");
             hold!(pg.replica_count() == pool.copies as usize, "pg {id} has {} replicas", pg.replicas.len());
             hold!(pg.config.in_sync.len() <= pg.replica_count(), "pg {id} has too many in-sync replicas");
             self.check_move(pg)?;
 
-            // I5: no two replicas share an SDS or fault set, except for the source of a move.
+            // No two replicas of a PG share an SDS or fault set, except for the source of a replica move (I5).
             let mut domains: BTreeSet<FaultDomain> = BTreeSet::new();
             let mut servers = BTreeSet::new();
             for replica in &pg.replicas {
@@ -186,7 +198,7 @@ impl State {
             let mut members: BTreeSet<DeviceId> = BTreeSet::new();
             for member in &config.in_sync {
                 hold!(members.insert(member.device), "pg {id} has device {} in sync twice", member.device);
-                hold!(pg.replicas.contains(&member.device), "pg {id}: {member} is in sync and no replica");
+                hold!(pg.replicas.contains(&member.device), "pg {id}: {member} is in sync but not assigned a replica");
                 let device = self.devices.get(member.device);
                 hold!(
                     device.is_some_and(|d| d.sds == member.sds && d.incarnation >= member.incarnation),
@@ -194,7 +206,10 @@ impl State {
                 );
             }
             for holder in &pg.holders {
-                hold!(pg.replicas.contains(&holder.device), "pg {id}: {holder} is a holder and no replica");
+                hold!(
+                    pg.replicas.contains(&holder.device),
+                    "pg {id}: {holder} can become primary but is not assigned a replica"
+                );
                 let device = self.devices.get(holder.device);
                 hold!(
                     device.is_some_and(|d| d.sds == holder.sds && d.incarnation >= holder.incarnation),
@@ -203,7 +218,7 @@ impl State {
             }
             hold!(
                 pg.is_activated() || config.in_sync.iter().all(|member| pg.holders.contains(member)),
-                "pg {id} has an in-sync replica that is not a holder"
+                "pg {id} has an in-sync replica that is not recorded as having all writes"
             );
             hold!(
                 pg.is_activated() || pg.holders.len() > config.in_sync.len(),
@@ -215,7 +230,7 @@ impl State {
             let serves =
                 |pg: &Pg, member: &Member| self.is_alive(member) && !pg.lost_unflushed.contains(&member.device);
             match config.primary {
-                // I3 and S2: the primary is an in-sync replica in its current incarnation.
+                // The primary must be an in-sync replica whose device is in its current incarnation (I3, S2).
                 Some(primary) => hold!(
                     config.member(primary).is_some_and(|member| self.is_alive(member)),
                     "pg {id}: primary {primary} is not a live in-sync replica"
@@ -225,7 +240,8 @@ impl State {
                     "pg {id} is unavailable although an in-sync replica is alive"
                 ),
             }
-            // S14: only complete replicas are marked as having lost unflushed writes, and no marked replica serves.
+            // Only replicas that otherwise have all writes are marked as having lost unflushed ones, and no marked
+            // replica serves (S14).
             hold!(
                 pg.lost_unflushed.iter().all(|device| pg.is_complete_on(*device)),
                 "pg {id}: an incomplete replica is marked as having lost unflushed writes"
@@ -260,7 +276,8 @@ impl State {
         Ok(())
     }
 
-    /// Checks S19: during a recovery no PG has a primary, and each has its baseline configuration from the backup.
+    /// Checks that during the recovery from a backup no PG has a primary, and that each has its baseline configuration
+    /// from the backup (S19).
     fn check_recovery(&self) -> Result<(), String> {
         if self.is_recovering() {
             for pg in self.pgs.values() {
@@ -287,12 +304,12 @@ impl State {
             let Some(pool) = self.pools.get(volume.pool) else {
                 return Err(format!("volume {} is in no pool", volume.name));
             };
-            hold!(pool.used, "pool {} has a volume and may still be placed anew", pool.name);
+            hold!(pool.used, "pool {} has a volume but is not marked as used", pool.name);
             hold!(volume.size.get() > 0 && volume.size.get() % 4096 == 0, "volume {} has a bad size", volume.name);
         }
         for mapping in self.mappings.values() {
-            hold!(self.volumes.contains(mapping.volume), "volume {} is mapped and not there", mapping.volume);
-            hold!(self.sdcs.contains(mapping.sdc), "sdc {} has a volume and is not there", mapping.sdc);
+            hold!(self.volumes.contains(mapping.volume), "volume {} is mapped but does not exist", mapping.volume);
+            hold!(self.sdcs.contains(mapping.sdc), "sdc {} has a mapping but does not exist", mapping.sdc);
         }
         self.check_layers()
     }
@@ -306,22 +323,36 @@ impl State {
         };
         for health in self.health.values() {
             let (component, losses) = (health.component, health.failures.times());
-            hold!(known(component), "health of {} {} is kept, which is gone", component.kind, component.id);
-            hold!(losses.len() <= MAX_FAILURES_KEPT, "{} {} has {} losses", component.kind, component.id, losses.len());
-            hold!(losses.is_sorted(), "losses of {} {} are out of order", component.kind, component.id);
+            hold!(known(component), "a health record remains for the deleted {} {}", component.kind, component.id);
+            hold!(
+                losses.len() <= MAX_FAILURES_KEPT,
+                "{} {} has {} recorded failures, more than the limit",
+                component.kind,
+                component.id,
+                losses.len()
+            );
+            hold!(losses.is_sorted(), "the recorded failures of {} {} are out of order", component.kind, component.id);
         }
         for metadata in self.metadata.values() {
             let component = metadata.component;
-            hold!(known(component), "the machine of {} {} is kept, which is gone", component.kind, component.id);
+            hold!(known(component), "host metadata remains for the deleted {} {}", component.kind, component.id);
         }
         let mut kept: BTreeMap<Component, usize> = BTreeMap::new();
         for row in self.history.values() {
-            hold!(known(row.component), "history of {} {} is kept", row.component.kind, row.component.id);
+            hold!(
+                known(row.component),
+                "registration history remains for the deleted {} {}",
+                row.component.kind,
+                row.component.id
+            );
             *kept.entry(row.component).or_default() += 1;
         }
-        hold!(kept.values().all(|count| *count <= MAX_REGISTRATIONS_KEPT), "too much history is kept: {kept:?}");
-        hold!(self.heartbeats.len() <= MAX_HEARTBEAT_SAMPLES, "{} samples of heartbeats", self.heartbeats.len());
-        hold!(self.metrics.len() <= MAX_METRIC_SAMPLES, "{} samples of metrics", self.metrics.len());
+        hold!(
+            kept.values().all(|count| *count <= MAX_REGISTRATIONS_KEPT),
+            "too much registration history is kept: {kept:?}"
+        );
+        hold!(self.heartbeats.len() <= MAX_HEARTBEAT_SAMPLES, "too many heartbeat samples: {}", self.heartbeats.len());
+        hold!(self.metrics.len() <= MAX_METRIC_SAMPLES, "too many metric samples: {}", self.metrics.len());
         Ok(())
     }
 
@@ -331,7 +362,11 @@ impl State {
             let Some(session) = self.sessions.get(outcome.client) else {
                 return Err(format!("an outcome is kept for client {}, who has no session", outcome.client));
             };
-            hold!(outcome.sequence >= session.low_water, "client {} has forgotten outcomes kept", session.client);
+            hold!(
+                outcome.sequence >= session.low_water,
+                "session {} still stores outcomes that its client has acknowledged",
+                session.client
+            );
             let (sum, heaviest) = kept.entry(outcome.client).or_default();
             *sum += outcome.weight();
             *heaviest = outcome.weight().max(*heaviest);
@@ -344,22 +379,22 @@ impl State {
                 session.client,
                 session.stored_weight
             );
-            // The last outcome may take the total over the limit, which is checked before a command runs.
-            hold!(sum - heaviest < MAX_OUTCOMES_PER_SESSION, "client {} has {sum} outcomes kept", session.client);
+            // A session's newest stored outcome may take it over its limit, which is checked before a command runs.
+            hold!(sum - heaviest < MAX_OUTCOMES_PER_SESSION, "session {} has too many outcomes: {sum}", session.client);
         }
         Ok(())
     }
 
-    /// Checks only the newest link of the token hash chain. The token audit verifies the whole chain.
+    /// Checks only the newest link of the hash chain over IO token records. The token audit verifies the whole chain.
     fn check_tokens(&self) -> Result<(), String> {
         let mut newest = self.tokens.values().rev();
         let chain = self.token_chain();
         if let Some(last) = newest.next() {
             let before = newest.next().map_or(chain.anchor, |token| token.link);
-            hold!(last.link == last.link_after(before), "token {} breaks the hash chain", last.id);
-            hold!(last.link == chain.head, "the hash chain does not end at token {}", last.id);
+            hold!(last.link == last.link_after(before), "IO token {} breaks the hash chain", last.id);
+            hold!(last.link == chain.head, "the hash chain does not end at IO token {}", last.id);
         }
-        // One extra row aggregates the sources that did not fit.
+        // One extra row aggregates the senders of rejected IO tokens that did not fit.
         let sources = self.bad_tokens.len();
         hold!(sources <= MAX_BAD_SOURCES + 1, "{sources} sources of refused tokens are kept");
         let untold = self.bad_tokens.values().find(|row| row.reported_at.is_none());
@@ -369,13 +404,15 @@ impl State {
 
     /// Checks the transition made by the current command: counters only grow, and no in-sync data is dropped.
     pub(super) fn check_step(&self) -> Result<(), String> {
-        // S19: a catalog replaces rows as a restore does, so the result is not a normal transition.
+        // Adopting a server's stored cluster map replaces rows as a restore does, so the result is not a normal
+        // transition (S19).
         if self.has_adopted_catalog() {
             return Ok(());
         }
         // The end of a recovery chooses new in-sync sets (S19), and a pool without volumes has no data to lose.
         let chosen = self.config.changes().any(|(key, ..)| key == super::rows::cluster::ConfigKey::Cluster);
-        // The return of servers that were declared lost also chooses new sets, for PGs that have had no primary since.
+        // The return of servers that were declared lost also chooses new in-sync sets, for PGs that have had no primary
+        // since the restore.
         let had_base = self.pg_reports.changes().filter(|(_, before, _)| before.is_some_and(|it| it.base.is_some()));
         let is_released = self
             .devices
@@ -398,7 +435,7 @@ impl State {
                     !holds_data(id) || surplus || given_up.count() <= come.count(),
                     "pg {id} reassigned an in-sync replica"
                 );
-                // The source of a move leaves only if that does not reduce redundancy.
+                // The source of a replica move leaves only if that does not reduce redundancy.
                 let gone = before.leaving.filter(|device| !now.replicas.contains(device));
                 hold!(
                     gone.is_none()
@@ -408,7 +445,8 @@ impl State {
                     "pg {id} has fewer replicas after a move"
                 );
                 let (old, new) = (&before.config, &now.config);
-                // S11: without a new epoch, a configuration can only be activated or have its holders restart.
+                // Without a new epoch, a PG may change only by activation of its configuration or by a restart of its
+                // fallback replicas (S11).
                 let same = Pg {
                     holders: before.holders.clone(),
                     lost_unflushed: before.lost_unflushed.clone(),
@@ -418,15 +456,17 @@ impl State {
                 if same && (now.is_activated() || devices(now) == devices(before)) {
                     continue;
                 }
-                // New in-sync replicas must be holders, or be proposed by an activated primary.
+                // A replica enters the in-sync set only if it already had all acknowledged writes, or a serving primary
+                // resynced it.
                 let known = |member: &Member| before.is_complete_on(member.device);
                 hold!(
                     !holds_data(id) || now.forced || before.is_activated() || new.in_sync.iter().all(known),
                     "pg {id} adds a replica while its configuration is not activated"
                 );
                 hold!(new.epoch > old.epoch, "pg {id} changed from epoch {} to {}", old.epoch, new.epoch);
-                hold!(new.volatility >= old.volatility, "pg {id} went back in volatility");
-                // S14: either an in-sync replica kept its unflushed writes, or the volatility id changes.
+                hold!(new.volatility >= old.volatility, "the volatility id of pg {id} decreased");
+                // Either an in-sync replica kept its unflushed writes, or the volatility id changes to tell clients of
+                // their loss (S14).
                 let kept =
                     |member: &Member| old.in_sync.contains(member) && !before.lost_unflushed.contains(&member.device);
                 let policy = self.pools.get(id.pool).map(|pool| pool.write_policy);
@@ -491,7 +531,8 @@ impl State {
         self.check_layers_step()
     }
 
-    /// Checks S25: all PGs of a pool split at once, in a new epoch, and each child has the configuration of its parent.
+    /// Checks that all PGs of a pool split at once, in a new epoch, and each child has the configuration of its parent
+    /// (S25).
     fn check_pg_split(&self) -> Result<(), String> {
         for (id, before, now) in self.pools.changes() {
             let (Some(before), Some(now)) = (before, now) else { continue };
@@ -515,7 +556,7 @@ impl State {
         Ok(())
     }
 
-    /// Returns whether the current command changed anything other than sessions and the log position.
+    /// Returns whether the current command changed anything other than exactly-once sessions and the Raft log position.
     pub(super) fn has_effects(&self) -> bool {
         let config = self.config.changes().any(|(key, ..)| key != super::rows::cluster::ConfigKey::Position);
         config

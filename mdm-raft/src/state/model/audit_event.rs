@@ -28,11 +28,11 @@ impl fmt::Display for Severity {
 /// The audit record of a command that changed the state. There is at most one per revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
-    /// The command's revision.
+    /// The revision of the command that caused the event.
     pub revision: Revision,
     /// The command's log time, by which events are ordered and aged.
     pub at: LogTime,
-    /// The proposer's wall clock time, for display.
+    /// The wall clock time of the MDM that proposed the command, for display.
     pub at_wall_ms: u64,
     /// The severity.
     pub severity: Severity,
@@ -40,7 +40,7 @@ pub struct Event {
     pub kind: String,
     /// The affected object, as `noun name`.
     pub object: String,
-    /// A one-sentence description.
+    /// A one-sentence description of what happened.
     pub what: String,
     /// The user or component that caused the event.
     pub who: String,
@@ -55,7 +55,7 @@ pub struct EventPart {
     pub kind: String,
     /// The affected object, as `noun name`.
     pub object: String,
-    /// A one-sentence description.
+    /// A one-sentence description of what happened.
     pub what: String,
 }
 
@@ -66,7 +66,7 @@ pub struct ObjectEvent<'a> {
     pub revision: Revision,
     /// The event type, as `noun.verb`.
     pub kind: &'a str,
-    /// A one-sentence description.
+    /// A one-sentence description of what happened.
     pub what: &'a str,
     /// The user or component that caused the event.
     pub who: &'a str,

@@ -88,7 +88,7 @@ pub struct Job {
     pub state: JobState,
     /// Number of PGs that lack a replica or have one that must move.
     pub pgs_left: u32,
-    /// For a rebalance: number of PGs whose moves have not started.
+    /// For a rebalance: number of PGs whose replica moves have not started.
     pub planned: u32,
     /// Number of PGs completed since the job was opened. Never decreases.
     pub pgs_done: u64,
@@ -98,7 +98,7 @@ pub struct Job {
     pub finished: Option<Moment>,
     /// When the current `state` began.
     pub since: LogTime,
-    /// The value of `pgs_done` at `since`.
+    /// The value of `pgs_done` when the job's current state began, from which its pace is computed.
     pub done_before: u64,
     /// Human-readable reason for the job.
     pub why: String,
@@ -115,8 +115,8 @@ impl Job {
         self.finished.map_or(now, |finished| finished.at).get().saturating_sub(self.opened.at.get())
     }
 
-    /// Estimates the remaining time from the PGs completed since `since`. Returns `None` if none was, or the job is not
-    /// running.
+    /// Estimates the job's remaining time from the PGs completed in its current state. Returns `None` if none was, or
+    /// the job is not running.
     pub fn eta_ms(&self, now: LogTime) -> Option<u64> {
         let done = self.pgs_done.checked_sub(self.done_before).filter(|done| *done > 0)?;
         let took = now.get().saturating_sub(self.since.get());

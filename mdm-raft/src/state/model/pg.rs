@@ -8,13 +8,14 @@ use pflex_proto::ids::{DeviceId, Epoch, Member, PgId, Revision, VolatilityId};
 /// epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ServingSet {
-    /// Grows by one with every change.
+    /// The PG's epoch, which grows by one with every configuration change.
     pub epoch: Epoch,
     /// The replica that serves IO; `None` while the PG is unavailable.
     pub primary: Option<DeviceId>,
     /// The replicas that have all acknowledged writes, by incarnation (S2). Never empty.
     pub in_sync: Vec<Member>,
-    /// Changes when an epoch opens in which no member kept its unflushed writes (S14).
+    /// The volatility id, which tells clients that unflushed writes were lost: it changes when an epoch opens in which
+    /// no replica kept them (S14).
     pub volatility: VolatilityId,
 }
 
@@ -31,19 +32,21 @@ impl ServingSet {
 pub struct Pg {
     /// The PG's id.
     pub id: PgId,
-    /// The devices assigned to hold replicas, with one extra during a move.
+    /// The devices assigned to hold replicas, with one extra during a replica move.
     pub replicas: Vec<DeviceId>,
     /// The current configuration.
     pub config: ServingSet,
-    /// Revision that opened this configuration; its audit event gives the reason. 0 in rows written before events
-    /// existed.
+    /// Revision that opened the PG's current configuration; its audit event gives the reason. 0 in rows written before
+    /// events existed.
     pub since: Revision,
-    /// This configuration is a forced promotion (S12).
+    /// The PG's configuration results from the forced promotion of an out-of-sync replica (S12).
     pub forced: bool,
-    /// The source of a replica move. It leaves once the target, the last of `replicas`, is in sync (`state::moving`).
+    /// The source of a replica move. It leaves once the target, the last of `replicas`, is in sync
+    /// (`state::rebuild::replica_moves`).
     pub leaving: Option<DeviceId>,
-    /// The replicas that have every acknowledged write until this configuration is activated; a superset of the in-sync
-    /// set. Empty if the configuration is activated or needs no activation (`state::activation`).
+    /// The replicas that have every acknowledged write until this configuration is activated, which its primary
+    /// requests before it serves; a superset of the in-sync set. Empty if the configuration is activated or needs no
+    /// activation (`state::pg_activation`).
     pub holders: Vec<Member>,
     /// In a writeback pool: in-sync replicas or holders that restarted and lost their unflushed writes. They do not
     /// serve while another replica may still have those writes (S2, S14). While there is a primary, this contains only

@@ -61,7 +61,7 @@ pub struct Pool {
     pub write_policy: WritePolicy,
     /// The pool has had a volume. Until then its PGs are empty and are placed again whenever a device is added.
     pub used: bool,
-    /// PGs with a pending forced promotion. No tokens are issued for the pool meanwhile (S12).
+    /// PGs with a pending forced promotion. No IO tokens are issued for the pool meanwhile (S12).
     pub frozen: BTreeMap<PgIndex, Freeze>,
     /// Resync rate limits and spare space.
     pub rebuild: RebuildPolicy,
@@ -143,8 +143,8 @@ impl Fullness {
 }
 
 impl Pool {
-    /// Returns whether the pool's PGs have been split (S25). A process without split support would then use the wrong
-    /// PGs.
+    /// Returns whether the pool's PGs have been split (S25). A process without PG split support would then use the
+    /// wrong PGs.
     pub const fn is_split(&self) -> bool {
         self.pg_count > self.first_pg_count
     }
@@ -159,7 +159,7 @@ pub struct Freeze {
     pub at: Revision,
 }
 
-/// `host:port` of each plane; empty where there is none.
+/// A process's `host:port` for each kind of traffic; empty for those that it does not serve.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[allow(missing_docs, reason = "the names of the planes")]
 pub struct Addresses {
@@ -188,13 +188,13 @@ pub struct Registration {
     pub host_name: String,
     /// The build supports PG splits (S25).
     pub supports_pg_split: bool,
-    /// The build supports volume layers (snapshots).
+    /// The process's build supports volume layers (snapshots).
     pub supports_layers: bool,
 }
 
 impl Registration {
-    /// Returns whether a restore voided this registration. The process must register again before any other request
-    /// (S19).
+    /// Returns whether a restore from backup invalidated this registration. The process must register again before any
+    /// other request (S19).
     pub fn is_void(&self) -> bool {
         self.process == ProcessId::default()
     }
@@ -204,7 +204,8 @@ impl Registration {
         !self.supports_pg_split && !self.is_void()
     }
 
-    /// Returns whether the process is registered and lacks layer support, so that it would overwrite snapshots.
+    /// Returns whether the process is registered and lacks support for volume layers, so that it would overwrite
+    /// snapshots.
     pub fn lacks_layer_support(&self) -> bool {
         !self.supports_layers && !self.is_void()
     }
@@ -239,7 +240,7 @@ pub struct Sds {
     pub former_name: Option<String>,
     /// The SDS has not registered since the cluster was restored from a backup (S19).
     pub awaited: bool,
-    /// The leader has proof that the registered process has ended (S8), so its leases need not be waited for.
+    /// The leader has proof that the registered process has ended (S8), so its read leases need not be waited for.
     pub proven_dead: bool,
     /// When the SDS entered maintenance mode; `None` if it is not in maintenance.
     pub maintenance: Option<Moment>,
@@ -288,7 +289,8 @@ pub struct Device {
     pub failures: FailureHistory,
     /// The device has not registered since the cluster was restored from a backup (S19).
     pub awaited: bool,
-    /// The process that completed this device's recovery report. Cleared when the device registers.
+    /// The server process that finished reporting this device's PGs after a restore from backup. Cleared when the
+    /// device registers.
     pub reported_by: Option<ProcessId>,
     /// When the device went out of service; `None` while it is in service.
     pub down_since: Option<LogTime>,
@@ -304,7 +306,8 @@ pub struct Device {
     /// The device was drained for a protected maintenance that has ended. Once it is in service, a rebalance refills it
     /// regardless of `rebalance.auto` and clears this flag.
     pub needs_refill: bool,
-    /// Number of durable journal groups at the last sample; 0 if unknown. Files with fewer have been rolled back (S26).
+    /// Number of group commits that were durable in the device's journal at the last sample; 0 if unknown. Files with
+    /// fewer have been rolled back (S26).
     pub journal_groups: u64,
     /// The backoff after the device had no space for a resync, if any.
     pub out_of_space: Option<OutOfSpaceBackoff>,
@@ -386,7 +389,7 @@ pub struct Sdc {
     pub name: String,
     /// The latest registration; `None` before the first.
     pub registration: Option<Registration>,
-    /// The client may receive tokens.
+    /// The client may receive IO tokens.
     pub approved: bool,
     /// The reserved name from before a rename; see [`Sds::former_name`].
     pub former_name: Option<String>,

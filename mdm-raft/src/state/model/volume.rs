@@ -7,9 +7,9 @@ use super::{BarrierId, PolicyId, Tick};
 /// How IO on a volume is authorised (S20, S21).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TokenMode {
-    /// A token is valid for any IO until it expires.
+    /// An IO token is valid for any IO until it expires.
     Lease,
-    /// A token is valid for one IO.
+    /// An IO token is valid for a single request.
     PerIo,
 }
 
@@ -25,14 +25,14 @@ pub enum Access {
 /// both clocks must have passed the deadline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Protection {
-    /// The deadline in log time.
+    /// The end of the snapshot's deletion protection, in log time.
     pub until: LogTime,
-    /// The deadline by the wall clock of the leader that proposes the deletion.
+    /// The end of the snapshot's deletion protection, by the wall clock of the leader that proposes the deletion.
     pub until_wall_ms: u64,
 }
 
 impl Protection {
-    /// Returns whether the protection is still in effect.
+    /// Returns whether the snapshot's deletion protection is still in effect.
     pub const fn is_in_effect(&self, now: LogTime, wall_ms: u64) -> bool {
         now.get() < self.until.get() || wall_ms < self.until_wall_ms
     }
@@ -47,21 +47,21 @@ pub struct Volume {
     pub name: String,
     /// The pool that stores the volume's chunks.
     pub pool: PoolId,
-    /// A multiple of 4 KiB.
+    /// The volume's size, a multiple of 4 KiB.
     pub size: ByteCount,
-    /// The volume tree, whose id placement hashes.
+    /// The volume tree (a volume with its snapshots and clones). Its id is hashed to place chunks.
     pub vtree: VtreeId,
     /// The layer that the volume was created with. Client requests name this layer; clients never see head layers.
     pub layer: LayerId,
     /// The layer that the volume writes, or reads if it is read-only. It never decreases (L5).
     pub head: LayerId,
-    /// Raised to revoke every token issued before (S20).
+    /// The volume's epoch, raised to revoke every IO token issued before (S20).
     pub epoch: VolumeEpoch,
     /// How IO to the volume is authorised.
     pub token_mode: TokenMode,
     /// Creation time by the proposer's wall clock, for display.
     pub created_wall_ms: u64,
-    /// Whether the volume's data was found after a restore.
+    /// Whether the volume's data was found after a restore from backup.
     pub data: VolumeData,
     /// The data encryption key, wrapped with a key that only clients have; empty if the volume is not encrypted.
     pub wrapped_key: Vec<u8>,
@@ -73,9 +73,9 @@ pub struct Volume {
     pub barrier: Option<BarrierId>,
     /// The snapshot barrier that created this volume. All volumes from one barrier are mutually consistent.
     pub created_by_barrier: Option<BarrierId>,
-    /// The snapshot policy attached to this volume.
+    /// The snapshot schedule that this volume is assigned to.
     pub policy: Option<PolicyId>,
-    /// For a scheduled snapshot: the policy run that took it.
+    /// For a scheduled snapshot: the run of the schedule that took it.
     pub tick: Option<Tick>,
     /// Deletion protection, if any.
     pub protected: Option<Protection>,
@@ -100,9 +100,9 @@ pub enum VolumeData {
     /// There is no indication that data is missing.
     #[default]
     Presumed,
-    /// The recovery is in progress, and no device has reported data for the volume yet.
+    /// The recovery from a backup is in progress, and no device has reported data for the volume yet.
     Sought,
-    /// No reporting device had data for the volume, and it has not been mapped since.
+    /// After the restore from backup, no reporting device had data for the volume, and it has not been mapped since.
     Missing,
 }
 

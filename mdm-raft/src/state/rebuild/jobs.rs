@@ -18,13 +18,13 @@ use crate::state::{
     rows::cluster::ConfigRow,
 };
 
-/// Maximum number of items listed individually in an event.
+/// Maximum number of items listed individually in an audit event.
 const MAX_LISTED: usize = 4;
-/// Maximum number of job parts in an event, so that a command that affects a thousand pools does not create a 100 KB
-/// row.
+/// Maximum number of jobs that one audit event describes individually, so that a command that affects a thousand pools
+/// does not create a 100 KB row.
 const MAX_PARTS: usize = 64;
 
-/// The progress that the current command made in one pool.
+/// The rebuild, drain and rebalance progress that the current command made in one pool.
 #[derive(Clone, Copy, Default)]
 struct Progress {
     /// PGs that became fully redundant.
@@ -46,7 +46,7 @@ impl Progress {
 }
 
 impl State {
-    /// Returns all retained jobs, ordered by pool and then oldest first.
+    /// Returns all retained rebuild, drain and rebalance jobs, ordered by pool and then oldest first.
     pub fn all_jobs(&self) -> impl ExactSizeIterator<Item = &Job> {
         self.jobs.values()
     }
@@ -270,7 +270,8 @@ impl State {
         }
     }
 
-    /// Clears `owed` on the pool's devices that match `which`, because their refill is complete or cancelled.
+    /// Clears `needs_refill` on the pool's devices that match `which`, because their refill after a protected
+    /// maintenance is complete or cancelled.
     pub(in crate::state) fn clear_refill(&mut self, pool: PoolId, which: impl Fn(&Device) -> bool) {
         let owed =
             self.devices.values().filter(|device| device.needs_refill && device.pool == Some(pool) && which(device));
@@ -411,7 +412,7 @@ impl State {
                 return wrong("there is no such pool");
             }
             if id > self.counters().job {
-                return wrong("its id was never allocated");
+                return wrong("the job's id was never allocated");
             }
             if job.is_finished() != job.finished.is_some() || (job.is_finished() && job.pgs_left > 0) {
                 return wrong("it is half finished");
@@ -463,7 +464,7 @@ fn describe_wait(who: &str, outlooks: &BTreeMap<RebuildOutlook, u32>) -> String 
     for (outlook, copies) in outlooks {
         match outlook {
             RebuildOutlook::Delayed(_) if Some(outlook) != longest => {}
-            // Already stated in `who`.
+            // The description of the device or server (`who`) already gives this reason.
             RebuildOutlook::Maintenance | RebuildOutlook::NoSpace => {}
             RebuildOutlook::NoFaultDomain | RebuildOutlook::NoSpaceElsewhere if *copies == 1 => {
                 said.push(format!("{outlook} for 1 replica"))

@@ -1,7 +1,7 @@
 //! Missing replicas: assigned replicas that are not in sync. Derived from the placement groups (PGs), never stored.
 //!
-//! A PG is fully redundant ("whole") when all its replicas are in sync, alive or not: a sole replica that is down has
-//! no source to resync from. The counts depend only on PG rows, so an apply costs time in proportion to its changes.
+//! A PG is fully redundant when all its replicas are in sync, alive or not: a sole replica that is down has no source
+//! to resync from. The counts depend only on PG rows, so an apply costs time in proportion to its changes.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub struct MissingReplicas {
 pub struct MissingOnDevice {
     /// All missing replicas.
     pub all: u32,
-    /// Those whose PG has a primary that could resync them.
+    /// Missing replicas whose PG has a primary that could resync them.
     pub served: u32,
 }
 
@@ -35,8 +35,8 @@ impl MissingOnDevice {
 }
 
 impl Pg {
-    /// Returns the replicas that are not in sync. During a move only the target counts, and only once the source is out
-    /// of sync.
+    /// Returns the replicas that are not in sync. During a replica move only the target counts, and only once the
+    /// source is out of sync.
     pub(in crate::state) fn missing_replicas(&self) -> impl Iterator<Item = DeviceId> {
         let has = |device: DeviceId| self.config.member(device).is_some();
         let stands_in = self.move_target().filter(|_| self.leaving.is_some_and(has));

@@ -1,10 +1,10 @@
 //! Replica moves between live devices, and draining devices.
 //!
 //! During a move a placement group (PG) has one extra replica: `leaving` is the source and the last of `replicas` is
-//! the target (the "newcomer"). The target is resynced and proposed like any joining replica (S3). The command that
-//! accepts it also removes the source, so the PG never has fewer in-sync replicas than before. Until then the source is
-//! a full member, alive or not: if it fails the resync continues, and if it returns first nothing is lost. If the
-//! target fails, the move is cancelled at once.
+//! the target. The target is resynced and proposed like any joining replica (S3). The command that accepts it also
+//! removes the source, so the PG never has fewer in-sync replicas than before. Until then the source is a full member,
+//! alive or not: if it fails the resync continues, and if it returns first nothing is lost. If the target fails, the
+//! move is cancelled at once.
 
 use std::fmt;
 
@@ -22,7 +22,7 @@ pub(crate) struct ReplicaAssignment {
     pub(crate) leaving: Option<DeviceId>,
 }
 
-/// An assignment without a move.
+/// A PG's replica devices, with no replica move in progress.
 impl From<Vec<DeviceId>> for ReplicaAssignment {
     fn from(replicas: Vec<DeviceId>) -> Self {
         Self { replicas, leaving: None }
@@ -35,12 +35,12 @@ impl Pg {
         self.replicas.len() - usize::from(self.leaving.is_some())
     }
 
-    /// Returns the target device of the move in progress, if any.
+    /// Returns the target device of the PG's replica move in progress, if any.
     pub fn move_target(&self) -> Option<DeviceId> {
         self.leaving.and(self.replicas.last().copied())
     }
 
-    /// Returns the replica devices as they will be after the move.
+    /// Returns a PG's replica devices as they will be after its replica move.
     pub fn final_replicas(&self) -> impl Iterator<Item = DeviceId> {
         self.replicas.iter().copied().filter(|device| Some(*device) != self.leaving)
     }
@@ -49,8 +49,8 @@ impl Pg {
         ReplicaAssignment { replicas: self.replicas.clone(), leaving: self.leaving }
     }
 
-    /// Returns the assignment with the move cancelled. A target that has all acknowledged writes is kept, because it
-    /// can still be chosen as primary even if it is down (S11).
+    /// Returns a PG's replica devices with its replica move cancelled. A target that has all acknowledged writes is
+    /// kept, because it can still be chosen as primary even if it is down (S11).
     pub(in crate::state) fn assignment_after_cancel(&self) -> ReplicaAssignment {
         let Some(move_target) = self.move_target() else { return self.assignment() };
         if self.is_complete_on(move_target) {
@@ -63,11 +63,13 @@ impl Pg {
         self.replicas.iter().copied().filter(|device| *device != move_target).collect::<Vec<_>>().into()
     }
 
-    /// Returns the assignment after the move if `in_sync` is complete without the source, and `None` otherwise.
+    /// Returns a PG's replica devices after its replica move if `in_sync` is complete without the source, and `None`
+    /// otherwise.
     pub(in crate::state) fn assignment_if_move_complete(&self, in_sync: &[Member]) -> Option<ReplicaAssignment> {
         let (leaving, move_target) = (self.leaving?, self.move_target()?);
         let has = |device| in_sync.iter().any(|member| member.device == device);
-        // The source's own state is irrelevant: it stays assigned while any other replica is missing.
+        // Whether the source of the replica move is in sync is irrelevant: it stays assigned while any other replica is
+        // missing.
         let others = in_sync.iter().filter(|member| member.device != leaving).count();
         let over = has(move_target) && others >= self.replica_count();
         over.then(|| self.final_replicas().collect::<Vec<_>>().into())
@@ -77,7 +79,7 @@ impl Pg {
 /// Why a replica on a draining device cannot move now.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum DrainBlocker {
-    /// All moves are suspended.
+    /// All replica moves are suspended.
     Suspended(MoveSuspension),
     /// The PG has no primary.
     NoPrimary,

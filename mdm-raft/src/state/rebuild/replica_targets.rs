@@ -1,5 +1,5 @@
 //! Decides which lost replicas get a new target device, when, and what prevents it. Shared by the planner
-//! (`upkeep::homes`) and by `pflex why` and `pflex rebuild list`.
+//! (`reconciler::rebuild`) and by `pflex why` and `pflex rebuild list`.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -17,11 +17,11 @@ use crate::{
 /// What will happen to a missing replica whose device is out of service or full.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum RebuildOutlook {
-    /// The leader assigns a new target at its next scan.
+    /// The MDM leader assigns the replica to another device at its next scan.
     Due,
-    /// A new target is due, but all moves are suspended.
+    /// The replica is due for another device, but all replica moves are suspended.
     Suspended(MoveSuspension),
-    /// A new target is assigned in this many milliseconds, unless the device returns first.
+    /// The replica is assigned to another device in this many milliseconds, unless its own returns first.
     Delayed(u64),
     /// The replica stays assigned because its SDS is in maintenance.
     Maintenance,
@@ -39,9 +39,9 @@ pub enum RebuildOutlook {
 /// Why all replica moves are suspended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum MoveSuspension {
-    /// A recovery is in progress, and replica locations are known only when it ends (S19).
+    /// A recovery from a backup is in progress, and replica locations are known only when it ends (S19).
     Recovery,
-    /// The mass-failure guard triggered recently (S23): the silent servers may all be alive.
+    /// The mass-failure guard triggered recently (S23): the servers that stopped sending heartbeats may all be alive.
     MassFailureGuard,
 }
 
@@ -130,7 +130,7 @@ impl State {
                 && !self.has_spare_fault_domain(pg, device, replica_targets);
             return full.then_some(RebuildOutlook::NoSpace);
         }
-        // The source of a move already has a target that is being resynced.
+        // The source of a replica move already has a target that is being resynced.
         if pg.config.member(device).is_some() || pg.leaving == Some(device) {
             return None;
         }
@@ -146,7 +146,8 @@ impl State {
         } else {
             match (replica_targets.wait_ms(lost), replica_targets.suspension) {
                 (0, Some(hold)) => RebuildOutlook::Suspended(hold),
-                // S11: a holder stays assigned until activation, and the primary serves nothing before that.
+                // A replica with all acknowledged writes stays assigned until the PG's configuration is activated, and
+                // the primary serves nothing before that (S11).
                 (0, None) if pg.is_complete_on(device) => RebuildOutlook::NoPrimary,
                 (0, None) => RebuildOutlook::Due,
                 (wait, _) => RebuildOutlook::Delayed(wait),
@@ -232,7 +233,7 @@ impl ReplicaTargets {
         self.candidates.iter().filter(has_room).copied().collect()
     }
 
-    /// Returns why moves are suspended, if they are.
+    /// Returns why replica moves are suspended, if they are.
     pub const fn suspension(&self) -> Option<MoveSuspension> {
         self.suspension
     }

@@ -1,4 +1,4 @@
-//! Maintains and queries the log's history (`model::lineage`).
+//! Maintains and queries the Raft log's leadership history, or lineage (`model::recovery::log_lineage`).
 //!
 //! An MDM of an older build applies the same commands without maintaining the lineage, and writes its position without
 //! `keeps_lineage`. After an upgrade, or after installing such an MDM's snapshot, an MDM reports no lineage until the
@@ -18,7 +18,7 @@ use crate::state::{
     rows::cluster::ConfigRow,
 };
 
-/// Leaderships retained: six weeks' worth at one per hour. Earlier log positions cannot be verified.
+/// Raft leaderships retained: six weeks' worth at one per hour. Earlier log positions cannot be verified.
 const MAX_LEADERSHIPS: usize = 1_024;
 
 impl State {
@@ -26,43 +26,43 @@ impl State {
         self.cluster().filter(|_| self.position().keeps_lineage).map(|cluster| &cluster.lineage)
     }
 
-    /// Returns the current log position, as sent to watchers.
+    /// Returns the current Raft log position, as sent to watchers of the cluster map.
     pub fn log_point(&self) -> HistoryPosition {
         let leadership = self.leadership().unwrap_or_default();
         let generation = self.cluster().map(|cluster| cluster.generation).unwrap_or_default();
         HistoryPosition { generation, revision: self.revision(), leadership }
     }
 
-    /// Returns the mark of the current leadership, once it is recorded.
+    /// Returns the random id of the current Raft leadership, once it is recorded.
     pub fn leadership(&self) -> Option<LeadershipMark> {
         Some(self.newest_leadership()?.mark)
     }
 
-    /// Returns the mark of the leadership that wrote `revision`, if known.
+    /// Returns the random id of the Raft leadership that wrote `revision`, if known.
     pub fn leadership_at(&self, revision: Revision) -> Option<LeadershipMark> {
         self.lineage()?.leadership_at(revision)
     }
 
-    /// Compares a caller's log position with this MDM's history.
+    /// Compares a caller's Raft log position with this MDM's history.
     pub fn compare_history(&self, point: &HistoryPosition) -> HistoryMatch {
-        // A member that has just started may not have applied anything yet.
+        // An MDM that has just started may not have applied anything yet.
         let Some(cluster) = self.cluster() else { return HistoryMatch::Behind };
         let nothing = Lineage::default();
         self.lineage().unwrap_or(&nothing).compare(cluster.generation, self.revision(), point)
     }
 
-    /// Returns the current leadership, once it is recorded.
+    /// Returns the current Raft leadership, once it is recorded.
     pub fn newest_leadership(&self) -> Option<Leadership> {
         self.lineage()?.leaderships.last().copied()
     }
 
     /// Returns the last allocated volume id and the id ranges that are neither live nor known to be deleted, or `None`
-    /// without a lineage.
+    /// if this MDM does not track deletions yet.
     pub fn volume_id_accounting(&self) -> Option<(VolumeId, &[(VolumeId, VolumeId)])> {
         Some((self.counters().volume, &self.lineage()?.unaccounted))
     }
 
-    /// Records a new leadership. Idempotent.
+    /// Records a new Raft leadership. Idempotent.
     pub(in crate::state) fn record_leadership(&mut self, from: Revision, mark: LeadershipMark) {
         let Some(cluster) = self.cluster().cloned() else { return };
         let mut lineage = match self.position().keeps_lineage {
@@ -78,8 +78,8 @@ impl State {
         self.config.put(ConfigRow::Position(Position { keeps_lineage: true, ..self.position() }));
     }
 
-    /// Returns the lineage of a restored cluster, in which all volume ids after the backup's `last` are unaccounted
-    /// for.
+    /// Returns the log history for a restored cluster. Volume ids above the backup's `last` count as neither live nor
+    /// deleted.
     pub(in crate::state) fn lineage_after_restore(&self, last: VolumeId) -> Lineage {
         let unaccounted = match self.lineage() {
             Some(lineage) => {
@@ -91,13 +91,14 @@ impl State {
         Lineage { leaderships: Vec::new(), unaccounted }
     }
 
-    /// Marks trees as known again after a restore, so that servers may free their chunks once they are deleted.
+    /// Marks volume trees as known again after a restore, so that servers may free their chunks once they are deleted.
     pub(in crate::state) fn account_for(&mut self, trees: &BTreeSet<VtreeId>) {
         let ids = trees.iter().map(|tree| (VolumeId(tree.get()), VolumeId(tree.get())));
         self.update_unaccounted(ids.collect(), Vec::new());
     }
 
-    /// Marks the ids in `accounted` as live or deleted, and those in `unknown` as unaccounted for.
+    /// Marks the volume ids in `accounted` as live or deleted, and those in `unknown` as neither, so that servers keep
+    /// their data.
     pub(in crate::state) fn update_unaccounted(&mut self, mut accounted: Vec<IdRange>, mut unknown: Vec<IdRange>) {
         let Some(mut cluster) = self.cluster().cloned() else { return };
         unknown.retain(|(first, last)| first <= last);

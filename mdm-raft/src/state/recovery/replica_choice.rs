@@ -18,22 +18,22 @@ use pflex_proto::ids::{DeviceId, Member};
 
 use crate::state::model::{KnownConfig, PgReports};
 
-/// The result of evaluating a PG's reports.
+/// Which replicas of a PG are in sync after a restore from backup, according to the devices' reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaChoice {
     /// The newest known configuration.
     pub newest: KnownConfig,
     /// Devices that reported and hold every acknowledged write, in the order of the newest configuration.
     pub valid: Vec<DeviceId>,
-    /// Members of the newest configuration that have not reported. If they still exist, they hold every acknowledged
-    /// write.
+    /// In-sync replicas of the newest configuration whose devices have not reported since the restore. If they still
+    /// exist, they hold every acknowledged write.
     pub unreported: Vec<Member>,
-    /// Members of the newest configuration that reported and have lost their replica.
+    /// In-sync replicas of the newest configuration whose devices reported that they no longer have the data.
     pub emptied: Vec<Member>,
 }
 
-/// Evaluates a PG's reports. `reported` says which devices have finished reporting. Returns `None` if no configuration
-/// is known.
+/// Chooses a PG's in-sync replicas from what its devices reported after a restore. `reported` says which devices have
+/// finished reporting. Returns `None` if no configuration is known.
 pub fn choose(reports: &PgReports, reported: impl Fn(DeviceId) -> bool) -> Option<ReplicaChoice> {
     let newest = reports.base.iter().chain(reports.by.values()).max_by_key(|known| known.order())?;
     let says = |device: DeviceId| reports.by.get(&device).filter(|_| reported(device));
@@ -61,7 +61,7 @@ pub fn choose(reports: &PgReports, reported: impl Fn(DeviceId) -> bool) -> Optio
 pub fn is_still_valid(reports: Option<&PgReports>, device: DeviceId) -> bool {
     let Some(reports) = reports else { return false };
     let Some(own) = reports.by.get(&device) else { return false };
-    // If the device's configuration is older than the chosen one, the newer one named it and takes precedence.
+    // If the device's PG configuration is older than the chosen one, the newer one named it and takes precedence.
     own.has_in_sync(device) || reports.base.as_ref().is_some_and(|chosen| own.order() < chosen.order())
 }
 

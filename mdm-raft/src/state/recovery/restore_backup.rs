@@ -22,20 +22,23 @@ use crate::{
     },
 };
 
-/// The skip for 64-bit counters. It exceeds any cluster's lifetime count: a million per second for twelve days.
+/// How far a restore advances 64-bit counters, so that no value is reused. It exceeds any cluster's lifetime count: a
+/// million per second for twelve days.
 const SKIP: u64 = 1 << 40;
-/// Exceeds any cluster's command rate, so wall-clock seconds times this value are ahead of every earlier restore.
+/// Exceeds any cluster's command rate, so wall-clock seconds times this value give a revision above those of every
+/// earlier restore.
 const COMMANDS_PER_SECOND: u64 = 1 << 20;
-/// The skip for 32-bit ids. 16 million is far above every limit and leaves room for 255 restores.
+/// How far a restore advances 32-bit ids, so that none is reused. 16 million is far above every limit and leaves room
+/// for 255 restores.
 const SKIP_SHORT: u32 = 1 << 24;
 
 /// Why a backup cannot be restored.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// A row is not readable.
+    /// A row of the backup is not readable.
     #[error("{0}: {source}", source = .0.source)]
     Load(#[from] LoadError),
-    /// The state contradicts itself.
+    /// The backup's state contradicts itself.
     #[error("its contents are inconsistent: {0}")]
     Inconsistent(String),
     /// The backup has no bootstrap record.
@@ -60,9 +63,9 @@ pub struct RestoredState {
 }
 
 impl State {
-    /// The skip for 64-bit counters. The caller advances the Raft term and index by the same amount.
+    /// How far a restore advances 64-bit counters. The caller advances the Raft term and index by the same amount.
     pub const RESTORE_SKIP: u64 = SKIP;
-    /// The skip for 32-bit ids.
+    /// How far a restore advances 32-bit ids.
     pub(in crate::state) const RESTORE_SKIP_SHORT: u32 = SKIP_SHORT;
 
     /// Builds the initial state of a new cluster generation from a backup's rows. `wall_seconds` makes the generations
@@ -107,11 +110,11 @@ impl State {
         // Two restores of the same backup must get different generations.
         let generation = ClusterGeneration(wall_seconds.max(cluster.generation.get() + 1));
         let before = state.position();
-        // An earlier restore, from this backup or without one, may have exceeded the backup's counters by more than one
-        // skip.
+        // An earlier restore, from this backup or without one, may have advanced the counters by more than `SKIP`, so
+        // the wall clock sets a lower bound.
         let floor = wall_seconds.saturating_mul(COMMANDS_PER_SECOND);
-        // A backup taken after such a restore is already clock-based. Another skip would put it ahead of the next
-        // restore.
+        // A backup that was taken after an earlier restore already has clock-based counters. Advancing them by `SKIP`
+        // again would put them ahead of the next restore's.
         let follows_clock = cluster.catalogs.is_some() && before.revision.get() < floor;
         let revision = Revision(if follows_clock { floor } else { floor.max(before.revision.get() + SKIP) });
         let position =
@@ -203,8 +206,8 @@ impl State {
         Ok(())
     }
 
-    /// Drops all open snapshot barriers and migrations, for which servers keep no state. Their closed layers merge into
-    /// the next ones.
+    /// Drops all open snapshot barriers and volume moves, for which servers keep no state. Their closed layers merge
+    /// into the next ones.
     fn drop_barriers(&mut self) {
         let moving: Vec<_> = self.all_moves().map(|(tree, _)| tree.id).collect();
         moving.into_iter().for_each(|tree| self.drop_move(tree));
@@ -233,7 +236,7 @@ impl State {
                 sds.registration.iter_mut().for_each(|registration| registration.process = ProcessId::default());
             });
         }
-        // A running SDC must register again too, and no process gets its tokens until then.
+        // A running SDC must register again too, and no process gets its IO tokens until then.
         let sdcs: Vec<_> = self.sdcs.values().map(|sdc| sdc.id).collect();
         for id in sdcs {
             self.sdcs.update(id, |sdc| {
@@ -251,7 +254,7 @@ impl State {
         }
     }
 
-    /// Saves the backup's configurations as the baseline for device reports. Must run before epochs skip ahead.
+    /// Saves the backup's PG configurations as the baseline for device reports. Must run before epochs skip ahead.
     fn save_baseline_configs(&mut self, generation: ClusterGeneration) {
         let before: Vec<_> = self.pg_reports.values().map(|row| row.pg).collect();
         before.into_iter().for_each(|pg| drop(self.pg_reports.remove(pg)));
@@ -272,8 +275,8 @@ impl State {
         }
     }
 
-    /// Drops client sessions, whose later outcomes are lost (S17), and the old MDMs, which are not in the new Raft
-    /// group.
+    /// Drops exactly-once sessions, whose later outcomes are lost (S17), and the old MDMs, which are not in the new
+    /// Raft group.
     fn drop_sessions_and_mdms(&mut self) {
         let sessions: Vec<_> = self.sessions.values().map(|session| session.client).collect();
         sessions.into_iter().for_each(|client| drop(self.sessions.remove(client)));

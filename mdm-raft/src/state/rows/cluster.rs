@@ -33,7 +33,7 @@ pub enum ConfigRow {
     Counters(Counters),
     /// The last command applied.
     Position(Position),
-    /// Ends of the token hash chain.
+    /// Ends of the hash chain over IO token records.
     TokenChain(TokenChain),
     /// Settings changed by an operator.
     Settings(Settings),
@@ -41,7 +41,7 @@ pub enum ConfigRow {
     EvictionHold(EvictionHold),
     /// The store UUID of each MDM id.
     MdmStores(MdmStores),
-    /// Members that were removed and not added again.
+    /// MDMs that were removed and not added again.
     RemovedMdms(BTreeSet<MdmId>),
 }
 
@@ -264,7 +264,7 @@ const fn volumes_row((first, last): &(VolumeId, VolumeId)) -> proto::VolumeIds {
     proto::VolumeIds { first: first.get(), last: last.get() }
 }
 
-/// Decodes a 32-byte hash chain link.
+/// Decodes a 32-byte link of the hash chain over IO token records.
 pub(super) fn link(bytes: &[u8]) -> Result<Link, RowError> {
     bytes.try_into().map(Link).map_err(|_| invalid_field("link", format_args!("{} bytes long", bytes.len())))
 }

@@ -1,4 +1,4 @@
-//! Rows of events.
+//! Rows of audit events.
 
 use pflex_proto::ids::{LogTime, Revision};
 

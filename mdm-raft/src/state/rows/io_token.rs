@@ -1,4 +1,4 @@
-//! Rows of issued tokens.
+//! Rows of issued IO tokens.
 
 use pflex_proto::{
     auth::io_token::Plan,

@@ -1,4 +1,4 @@
-//! Rows of jobs.
+//! Rows of rebuild, drain and rebalance jobs.
 
 use pflex_proto::ids::{LogTime, PoolId, Revision};
 

@@ -1,4 +1,4 @@
-//! Keys: fixed-width big-endian integers, one after the other.
+//! Row keys of the state database: fixed-width big-endian integers, one after the other.
 
 use super::RowError;
 

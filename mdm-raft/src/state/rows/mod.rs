@@ -51,16 +51,16 @@ pub trait Row: Clone + PartialEq {
 /// Why a stored row failed to decode.
 #[derive(Debug, thiserror::Error)]
 pub enum RowError {
-    /// The key has the wrong length or number.
+    /// The row's key has the wrong length or an invalid value.
     #[error("key {key:02x?} is invalid for this table")]
     Key {
         /// The key.
         key: Vec<u8>,
     },
-    /// The value is empty or from a newer version.
+    /// The row's value is empty or from a newer version.
     #[error("unsupported row format {found:?}; this binary reads format {FORMAT}")]
     Format {
-        /// The first byte, if any.
+        /// The value's format byte, if any.
         found: Option<u8>,
     },
     /// The value is not a valid protobuf message of this table.

@@ -1,4 +1,4 @@
-//! Rows of refused tokens.
+//! Rows of rejected IO tokens.
 
 use std::net::{IpAddr, Ipv6Addr};
 

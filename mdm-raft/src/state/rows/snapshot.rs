@@ -1,6 +1,6 @@
 //! The row formats of volume trees, snapshot barriers, schedules and catalog parts. They share the table `snapshots`,
-//! which older releases have but never wrote to. A new table would keep older members from reading a Raft snapshot,
-//! even in a cluster without volume snapshots.
+//! which older releases have but never wrote to. A new table would keep older MDMs from reading a Raft snapshot, even
+//! in a cluster without volume snapshots.
 
 use pflex_proto::{
     ids::{ByteCount, ClientId, ClientSequence, LayerId, LogTime, PoolId, ProcessId, Revision, VolumeId, VtreeId},

@@ -81,7 +81,7 @@ impl Row for Pool {
             },
             used: self.used,
             frozen: self.frozen.iter().map(|(index, freeze)| (index.get(), freeze_row(*freeze))).collect(),
-            // The default policy is not stored, so a new default applies to all pools that never set one.
+            // The default rebuild policy is not stored, so a new default applies to all pools that never set one.
             rebuild: Some(self.rebuild).filter(|policy| *policy != RebuildPolicy::default()).map(policy_row),
             scrub: self.scrub.map(scrub_row),
             left_alone: self.rebalance_cancelled,

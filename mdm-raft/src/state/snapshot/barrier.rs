@@ -10,17 +10,17 @@ use crate::state::{
 };
 
 impl State {
-    /// Looks up an open barrier.
+    /// Looks up an open snapshot barrier.
     pub fn barrier(&self, id: BarrierId) -> Option<&Barrier> {
         self.barriers.get(id)
     }
 
-    /// Returns all open barriers, oldest first.
+    /// Returns all open snapshot barriers, oldest first.
     pub fn all_barriers(&self) -> impl ExactSizeIterator<Item = &Barrier> {
         self.barriers.values()
     }
 
-    /// Returns the state of the barrier that a volume is part of, if any.
+    /// Returns the state of the snapshot barrier that a volume is part of, if any.
     pub fn open_barrier_of(&self, volume: &Volume) -> Option<OpenBarrier> {
         let barrier = self.barriers.get(volume.barrier?)?;
         Some(OpenBarrier {
@@ -32,22 +32,23 @@ impl State {
         })
     }
 
-    /// Returns whether a barrier attempt is running that a primary change in this pool would void. Primaries may move
-    /// between attempts and while an attempt is void.
+    /// Returns whether a snapshot barrier attempt is running that a primary change in this pool would void. Primaries
+    /// may move between attempts and while an attempt is void.
     pub fn has_running_barrier(&self, pool: PoolId) -> bool {
         let attempts = self.barriers.values().filter(|barrier| barrier.void.is_none());
         attempts.flat_map(|barrier| &barrier.volumes).any(|one| self.pool_of(one.volume) == Some(pool))
     }
 
-    /// Updates barriers, migrations and volume trees to match the changes of the current command.
+    /// Updates snapshot barriers, volume moves and volume trees to match the changes of the current command.
     pub(in crate::state) fn update_barriers(&mut self, revision: Revision) {
         self.drop_damaged_moves();
         self.void_attempts();
         self.release_unreferenced_layers(revision);
     }
 
-    /// Voids attempts whose pools had a primary change (L4). A new or restarted primary has not paused writes. It
-    /// learns of its role from the same command that voids the attempt, so none of its writes can reach the snapshot.
+    /// Voids the snapshot barrier attempts whose pools had a primary change (L4). A new or restarted primary has not
+    /// paused writes. It learns of its role from the same command that voids the attempt, so none of its writes can
+    /// reach the snapshot.
     fn void_attempts(&mut self) {
         if self.barriers.is_empty() {
             return;

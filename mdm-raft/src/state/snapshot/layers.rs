@@ -15,42 +15,42 @@ use crate::state::{
     model::{Barrier, BarrierId, Volume, VolumeTree},
 };
 
-/// Runs of layer numbers that a tree skips after a restore, because the lost cluster may have allocated some (S19). No
-/// tree uses this many between two backups.
+/// Blocks (runs) of layer numbers that a volume tree skips after a restore from backup, because the lost cluster may
+/// have allocated some (S19). No tree uses this many between two backups.
 const RUNS_SKIPPED: u32 = 1_000;
 
 impl State {
-    /// Looks up a tree. Only trees that have or had more than one layer are stored.
+    /// Looks up a volume tree. Only trees that have or had more than one layer are stored.
     pub fn tree(&self, id: VtreeId) -> Option<&VolumeTree> {
         self.trees.get(id)
     }
 
-    /// Returns all stored trees.
+    /// Returns all stored volume trees.
     pub fn all_trees(&self) -> impl ExactSizeIterator<Item = &VolumeTree> {
         self.trees.values()
     }
 
-    /// Returns whether there are rows of trees, snapshot barriers or policies, which older builds cannot read. If so,
-    /// all MDMs support layers.
+    /// Returns whether there are rows of volume trees, snapshot barriers or schedules, which older builds cannot read.
+    /// If so, all MDMs support layers.
     pub fn has_layers(&self) -> bool {
-        // An open barrier implies a tree.
+        // Snapshot barriers need no check: an open one implies a stored volume tree.
         !self.trees.is_empty() || !self.policies.is_empty() || !self.reported_trees.is_empty()
     }
 
-    /// Returns whether a pool has a volume with layers or is the target of a migration.
+    /// Returns whether a pool has a volume with layers or is the target of a volume move.
     pub(in crate::state) fn is_layered(&self, pool: PoolId) -> bool {
         self.totals.trees.contains_key(&pool) || self.all_moves().any(|(_, moving)| moving.to_pool == pool)
     }
 
-    /// Returns the volumes of a tree, excluding those that the current command creates.
+    /// Returns the volumes of a volume tree, excluding those that the current command creates.
     pub fn volumes_of_tree(&self, id: VtreeId) -> impl Iterator<Item = &Volume> {
-        // Trees and volumes share one id space: a tree's first volume has the tree's id.
+        // Volume trees and volumes share one id space: a tree's first volume has the tree's id.
         let others = self.names.trees.range((id, VolumeId(0))..=(id, VolumeId(u64::MAX)));
         let all = std::iter::once(VolumeId(id.get())).chain(others.map(|(_, volume)| *volume));
         all.filter_map(|volume| self.volumes.get(volume)).filter(move |volume| volume.vtree == id)
     }
 
-    /// Returns the referenced layers: volume heads, layers that open barriers close, and layers that a migration
+    /// Returns the referenced layers: volume heads, layers that open barriers close, and layers that a volume move
     /// copies. The barrier `over` is ignored.
     fn referenced_layers(&self, id: VtreeId, over: Option<BarrierId>) -> BTreeSet<LayerId> {
         let barriers: BTreeSet<BarrierId> = self.volumes_of_tree(id).filter_map(|volume| volume.barrier).collect();
@@ -65,7 +65,7 @@ impl State {
         self.volumes_of_tree(id).map(|volume| volume.head).chain(closed).chain(copied.copied()).collect()
     }
 
-    /// Returns a tree's layers with the unreferenced ones released.
+    /// Returns a volume tree's layers with the unreferenced ones released.
     pub(in crate::state) fn without_unreferenced_layers(&self, tree: &VolumeTree) -> Tree {
         let mut layers = tree.layers.clone();
         layers.retire_unused(&self.referenced_layers(tree.id, None));
@@ -81,7 +81,8 @@ impl State {
             return tree;
         }
         let mut layers = Tree::new();
-        // Only a restore advances the counter this far, so the quotient is the number of restores.
+        // Only a restore from backup advances the barrier id counter this far, so the quotient is the number of
+        // restores.
         let restores = u32::try_from(self.counters().barrier.0 / Self::RESTORE_SKIP).unwrap_or(u32::MAX);
         skip_runs(&mut layers, RUNS_SKIPPED.saturating_mul(restores));
         VolumeTree { id: volume.vtree, pool: volume.pool, changed: Revision(0), layers, moving: None }
@@ -117,7 +118,7 @@ impl State {
         }
     }
 
-    /// Skips layer numbers in all trees after a restore, so that none is allocated twice.
+    /// Skips layer numbers in all volume trees after a restore from backup, so that none is allocated twice.
     pub(in crate::state) fn skip_layers(&mut self) {
         let trees: Vec<VtreeId> = self.trees.keys().collect();
         for id in trees {
@@ -135,7 +136,7 @@ pub(crate) fn add_top_layer(tree: &mut Tree, head: LayerId) -> Option<LayerId> {
     Some(layer)
 }
 
-/// Advances a tree's layer numbers beyond any that the lost MDMs could have allocated.
+/// Advances a volume tree's layer numbers beyond any that the lost MDMs could have allocated.
 pub(crate) fn skip_after_restore(tree: &mut Tree) {
     skip_runs(tree, RUNS_SKIPPED);
 }

@@ -70,7 +70,7 @@ fn assert_detected(plant: impl FnOnce(&mut State), words: &str) {
     state.refresh_names();
     state.refresh_totals();
     let verdict = state.check();
-    assert!(verdict.as_ref().is_err_and(|why| why.contains(words)), "planted {words:?}, found {verdict:?}");
+    assert!(verdict.as_ref().is_err_and(|why| why.contains(words)), "injected {words:?}, found {verdict:?}");
 }
 
 #[test]
@@ -107,15 +107,18 @@ fn check_finds_bad_pgs() {
         "waits for unflushed writes",
     );
     assert_detected(|s| s.pgs.update(PG, |pg| pg.config.in_sync[0].incarnation.0 = 9), "never had");
-    assert_detected(|s| s.pgs.update(PG, |pg| pg.config.in_sync.push(member(77, 1))), "no replica");
+    assert_detected(|s| s.pgs.update(PG, |pg| pg.config.in_sync.push(member(77, 1))), "not assigned a replica");
     assert_detected(|s| drop(s.pgs.remove(PG)), "of 8 PGs placed");
     assert_detected(|s| s.pools.update(POOL, |pool| pool.pg_count = 16), "8 of 16 PGs placed");
     assert_detected(|s| s.pools.update(POOL, |pool| pool.first_pg_count = 16), "was created with 16 PGs and has 8");
     assert_detected(|s| s.pools.update(POOL, |pool| pool.first_pg_count = 3), "was created with 3 PGs");
     assert_detected(|s| drop(s.devices.remove(DeviceId(1))), "does not exist");
     assert_detected(|s| s.devices.update(DeviceId(1), |d| d.alive = false), "not a live in-sync replica");
-    assert_detected(|s| s.devices.update(DeviceId(1), |d| d.down_since = Some(LogTime(7))), "alive and lost");
-    // Moves without a target, onto another replica and from a non-replica; then one replica too many.
+    assert_detected(
+        |s| s.devices.update(DeviceId(1), |d| d.down_since = Some(LogTime(7))),
+        "in service but marked as down",
+    );
+    // Replica moves without a target, onto another replica and from a non-replica; then one replica too many.
     assert_detected(|s| s.pgs.update(PG, |pg| pg.leaving = Some(pg.replicas[0])), "replicas");
     assert_detected(
         |s| {
@@ -137,7 +140,7 @@ fn check_finds_bad_pgs() {
     );
     assert_detected(|s| s.pgs.update(PG, |pg| pg.replicas.push(DeviceId(3))), "replicas");
     assert_detected(|s| s.totals.moving.entry(POOL).or_default().extend([(DeviceId(1), 1)]), "not an open rebalance");
-    // A move that ignores the in-sync set.
+    // A replica move that ignores the in-sync set.
     assert_detected(
         |s| {
             s.pgs.update(PG, |pg| {
@@ -146,7 +149,7 @@ fn check_finds_bad_pgs() {
                 pg.replicas.iter_mut().filter(|device| Some(**device) == primary).for_each(|device| *device = to);
             });
         },
-        "in sync and no replica",
+        "in sync but not assigned a replica",
     );
     assert_detected(
         |s| {
@@ -170,12 +173,12 @@ fn check_finds_bad_names_volumes_sessions_and_tokens() {
     assert_detected(|s| s.volumes.update(VolumeId(1), |v| v.size = ByteCount(1)), "bad size");
     assert_detected(|s| s.totals.provisioned.clear(), "bytes of pools");
     assert_detected(|s| s.totals.capacity.clear(), "bytes of pools");
-    assert_detected(|s| drop(s.volumes.remove(VolumeId(1))), "mapped and not there");
-    assert_detected(|s| drop(s.sdcs.remove(SdcId(1))), "not there");
+    assert_detected(|s| drop(s.volumes.remove(VolumeId(1))), "is mapped but does not exist");
+    assert_detected(|s| drop(s.sdcs.remove(SdcId(1))), "has a mapping but does not exist");
     assert_detected(|s| s.sessions.update(ClientId(1), |session| session.stored_weight = 7), "counts 7 outcomes");
     assert_detected(|s| drop(s.sessions.remove(ClientId(1))), "no session");
     assert_detected(|s| s.tokens.update(TokenId(1), |token| token.link = Link([1; 32])), "hash chain");
-    assert_detected(|s| s.pools.update(POOL, |pool| pool.used = false), "placed anew");
+    assert_detected(|s| s.pools.update(POOL, |pool| pool.used = false), "is not marked as used");
 }
 
 /// Rebuild jobs are derived from the placement groups (PGs), so any difference must be found.
@@ -284,12 +287,13 @@ fn check_finds_overwritten_snapshots_and_missing_trees() {
     assert_detected(|s| s.barriers.update(OPEN, |barrier| barrier.volumes[0].name = "v".into()), "which exists");
 }
 
-/// Covers L4, L5 and L12, and that the data visible to a volume never changes.
+/// Covers the snapshot barrier and volume layer rules (L4, L5, L12), and that the data visible to a volume never
+/// changes.
 #[test]
 fn check_step_finds_invalid_barriers_and_lost_layers() {
     const TREE: VtreeId = VtreeId(1);
     let another_primary = |s: &mut State| {
-        let pg = s.pgs.values().find(|pg| pg.config.in_sync.len() == 2).expect("some are whole").clone();
+        let pg = s.pgs.values().find(|pg| pg.config.in_sync.len() == 2).expect("some PGs are fully redundant").clone();
         let other = pg.config.in_sync.iter().find(|member| Some(member.device) != pg.config.primary).copied();
         s.pgs.update(pg.id, |pg| {
             pg.config.epoch = pg.config.epoch.next();
@@ -319,7 +323,7 @@ fn check_step_finds_invalid_barriers_and_lost_layers() {
         let mut state = good();
         plant(&mut state);
         let verdict = state.check_step();
-        assert!(verdict.as_ref().is_err_and(|why| why.contains(words)), "planted {words:?}, found {verdict:?}");
+        assert!(verdict.as_ref().is_err_and(|why| why.contains(words)), "injected {words:?}, found {verdict:?}");
     }
 }
 
@@ -328,7 +332,7 @@ fn check_finds_secrets_that_do_not_fit_their_tokens() {
     let forget = |s: &mut State| {
         s.secrets.remove(KeyId(1));
     };
-    assert_detected(forget, "generation that signs is missing");
+    assert_detected(forget, "signing generation of the IO token secret is missing");
     assert_detected(|s| s.secrets.update(KeyId(1), |row| row.last_expiry = Some(LogTime(5))), "missing or retired");
     let mut rotated = World { state: good(), revision: 1_000, now: 2_000, ..World::default() };
     rotated.ok(rotate());
@@ -382,7 +386,7 @@ fn check_step_finds_counters_that_do_not_grow() {
     ];
     for (plant, words) in steps {
         let verdict = step(plant);
-        assert!(verdict.as_ref().is_err_and(|why| why.contains(words)), "planted {words:?}, found {verdict:?}");
+        assert!(verdict.as_ref().is_err_and(|why| why.contains(words)), "injected {words:?}, found {verdict:?}");
     }
 }
 
@@ -404,7 +408,7 @@ fn split_and_corrupt(state: &mut State, plant: impl FnOnce(&mut Pg)) {
 /// Reassigns an in-sync replica, whose writes might exist nowhere else.
 fn reassign_in_sync_replica(state: &mut State) {
     let in_sync = |pg: &&Pg| pg.config.in_sync.len() == 2;
-    let pg = state.pgs.values().find(in_sync).expect("some are whole").clone();
+    let pg = state.pgs.values().find(in_sync).expect("some PGs are fully redundant").clone();
     let from = pg.config.in_sync[1].device;
     let to = state.devices.keys().find(|id| !pg.replicas.contains(id)).expect("three devices");
     state.pgs.update(pg.id, |pg| {

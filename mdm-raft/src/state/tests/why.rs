@@ -12,7 +12,7 @@ fn explain(world: &World, words: &str) -> Explanation {
 #[track_caller]
 fn cause_revision(explanation: &Explanation, words: &str) -> u64 {
     let cause = explanation.causes.iter().find(|cause| cause.what.contains(words));
-    let cause = cause.unwrap_or_else(|| panic!("nothing says {words:?}: {explanation:#?}"));
+    let cause = cause.unwrap_or_else(|| panic!("no cause contains {words:?}: {explanation:#?}"));
     cause.revision.map_or(0, |revision| revision.get())
 }
 
@@ -28,7 +28,7 @@ fn a_down_server_explains_its_devices_pgs_pools_volumes_and_the_cluster() {
     let sds = explain(&world, "sds s1");
     assert_eq!((sds.state.as_str(), cause_revision(&sds, "server s1 is down")), ("lost", verdict));
     assert_eq!(cause_revision(&explain(&world, "device 1"), "is down"), verdict);
-    let degraded = world.state.all_pgs().find(|pg| pg.config.in_sync.len() == 1).expect("some lost a copy").id;
+    let degraded = world.state.all_pgs().find(|pg| pg.config.in_sync.len() == 1).expect("some PGs lost a replica").id;
     let pg = explain(&world, &format!("pg {degraded}"));
     assert_eq!((pg.state.as_str(), cause_revision(&pg, "server s1")), ("degraded", verdict));
     cause_revision(&pg, "out of sync: it lacks writes");

@@ -14,7 +14,7 @@ use pflex_proto::ids::{DeviceId, LogTime, PgId, PgIndex, PoolId, Revision};
 
 use super::{State, model::ObjectEvent};
 
-/// One reason.
+/// One reason for an object's state, as `pflex why` shows it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cause {
     /// The cause, as a sentence.

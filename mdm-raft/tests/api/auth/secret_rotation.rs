@@ -63,7 +63,8 @@ async fn a_new_generation_signs_once_every_live_sds_has_it_and_the_old_one_goes_
     assert_eq!(cluster.keys_of(&one).await, [1, 2], "both verify");
     assert_eq!(cluster.rotate_secret().await.unwrap_err().reason(), Some(Reason::Precondition));
 
-    // Confirmations are soft state: the new leader must not take the one from s1 as covering s2.
+    // Servers' confirmations of the new signing secret are not replicated: the new leader must not take the one from s1
+    // as covering s2.
     let at = cluster.stop_leader().await;
     cluster.restart(at);
     let deadline = Instant::now() + Duration::from_secs(20);
@@ -78,7 +79,7 @@ async fn a_new_generation_signs_once_every_live_sds_has_it_and_the_old_one_goes_
     assert!(until > status.log_time_ms, "its last token is still good");
     assert_eq!(cluster.rotate_secret().await.unwrap_err().reason(), Some(Reason::Precondition));
 
-    // Advance log time past the expiry of the last token.
+    // Advance log time past the expiry of the last IO token.
     one.behavior.send_modify(|says| says.log_time_ms = until + 1);
     cluster.until_keys(&[(2, "signing")]).await;
     assert_eq!(cluster.keys_of(&two).await, [2]);

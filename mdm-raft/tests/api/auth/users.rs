@@ -100,7 +100,7 @@ async fn a_role_allows_what_the_table_says_on_every_member() {
     cluster.stop().await;
 }
 
-/// A watch is a single response that may last for months.
+/// A cluster map watch is a single response that may last for months, so it must end when its user is disabled.
 #[tokio::test(flavor = "multi_thread")]
 async fn disabling_a_user_ends_their_watches() {
     let cluster = Cluster::start(1).await;

@@ -76,8 +76,8 @@ async fn events_explanations_limits_and_settings_can_be_queried() {
     cluster.stop().await;
 }
 
-/// S23: a leader that gets heartbeats from only one of three servers may itself be partitioned. Another leader confirms
-/// the failure and then acts.
+/// The mass-failure guard (S23): a leader that gets heartbeats from only one of three servers may itself be
+/// partitioned. Another leader confirms the failure and then acts.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mass_failure_is_acted_on_only_after_another_leader_confirms_it() {
     let cluster = Cluster::start(3).await;
@@ -102,7 +102,8 @@ async fn a_mass_failure_is_acted_on_only_after_another_leader_confirms_it() {
     }
     three.wait_for_map(|map| map.sds.values().all(|sds| sds.alive)).await;
 
-    // A second mass failure right after the first also trips the guard.
+    // A second mass failure right after the first also trips the mass-failure guard, which delays declaring the servers
+    // down.
     let before = cluster.status().await;
     for sds in [one, two] {
         sds.behavior.send_modify(|says| says.silent = true);
@@ -113,7 +114,7 @@ async fn a_mass_failure_is_acted_on_only_after_another_leader_confirms_it() {
     cluster.stop().await;
 }
 
-/// With no MDM to transfer leadership to, the leader acts on its own findings after a delay.
+/// With no MDM to transfer leadership to, the leader declares the timed-out servers down itself after a delay.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_mdm_acts_on_a_mass_failure_after_a_delay() {
     let cluster = Cluster::start(1).await;

@@ -102,7 +102,7 @@ async fn a_silent_component_becomes_stale_and_returns_with_its_next_report() {
     let back = until(&cluster, "ACTIVE").await;
     assert!(back.heard_ms_ago.is_some_and(|ms| ms < STALE_MS) && back.since_log_ms > stale.since_log_ms);
 
-    // The first sample is taken at once, the next a minute later.
+    // The first metrics sample is taken at once, the next a minute later.
     let samples = cluster.client.read(TIMEOUT, |connection| async move {
         let message = SamplesRequest { kind: ComponentKind::Mdm.into(), name: "mdm1".into(), ..Default::default() };
         VitalsClient::new(connection).samples(message).await

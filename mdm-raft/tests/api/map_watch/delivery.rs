@@ -135,7 +135,7 @@ async fn all_watchers_get_the_same_updates_once_and_in_order_across_leader_chang
     for writer in writers {
         made.extend(writer.await.unwrap());
     }
-    // A freshly started member has few updates in its ring, so a lagging watcher restarts from a full map.
+    // A freshly started MDM has few cluster map updates buffered, so a lagging watcher restarts from a full map.
     for n in 0.. {
         if can_be_mutated(&so_far(), &made) {
             break;

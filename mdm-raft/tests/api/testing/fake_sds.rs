@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use crate::testing::mdm_cluster::{Cluster, GIB, TIMEOUT};
 
-/// Shorter than the real second, to keep tests short.
+/// Shorter than the real heartbeat interval of one second, to keep tests short.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One process of a fake SDS.
@@ -43,10 +43,10 @@ pub(crate) struct FakeSds {
 pub(crate) struct Behavior {
     /// Stays connected but sends no heartbeats.
     pub(crate) silent: bool,
-    /// Does not apply new map revisions.
+    /// The fake server does not apply new cluster map revisions.
     pub(crate) stuck: bool,
     pub(crate) device_failed: bool,
-    /// Does not fetch new token keys.
+    /// The fake server does not fetch new IO token signing keys.
     pub(crate) no_keys: bool,
     /// The log time that the server reports.
     pub(crate) log_time_ms: u64,
@@ -154,7 +154,8 @@ impl FakeSds {
         self.heartbeats.abort();
     }
 
-    /// Activates every PG for which this server is primary (S11).
+    /// Confirms to the MDM the configuration of every PG for which this server is primary, as a primary must before it
+    /// serves IO (S11).
     pub(crate) async fn activate(&self, cluster: &Cluster, map: &ClusterMap) {
         let leads = |pg: &PgConfig| pg.primary.is_some_and(|device| map.devices[&device].sds.get() == self.id);
         let activation = |pg: &PgConfig| PgProposal {

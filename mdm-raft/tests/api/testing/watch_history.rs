@@ -22,7 +22,7 @@ pub(crate) enum WatchEvent {
 #[derive(Clone, Default, Debug)]
 pub(crate) struct History {
     pub(crate) events: Vec<WatchEvent>,
-    /// The newest revision received.
+    /// The newest cluster map revision that the watcher received.
     pub(crate) newest: u64,
     /// The number of messages that carried updates.
     pub(crate) messages: usize,
@@ -55,7 +55,7 @@ impl History {
         self.events.iter().filter_map(|told| if let WatchEvent::Update(update) = told { Some(&**update) } else { None })
     }
 
-    /// Splits the history into runs, one per full map.
+    /// Splits a watcher's recorded events into runs, one per full map.
     fn runs(&self) -> Result<Vec<Run<'_>>, String> {
         let mut runs: Vec<Run<'_>> = Vec::new();
         for told in &self.events {
@@ -128,8 +128,8 @@ pub(crate) fn check(histories: &[History], acknowledged: &[String]) -> Result<()
     Ok(())
 }
 
-/// Returns whether every watcher has enough updates since its last full map to mutate. One that relisted late has few,
-/// so tests keep making changes until this holds.
+/// Returns whether every watcher has enough updates since its last full map for a test of the checker to corrupt. One
+/// that fetched a full map late has few, so tests keep making changes until this holds.
 pub(crate) fn can_be_mutated(histories: &[History], acknowledged: &[String]) -> bool {
     (0..histories.len()).all(|victim| !mutation_points(histories, acknowledged, victim).is_empty())
 }

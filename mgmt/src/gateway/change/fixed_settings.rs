@@ -1,5 +1,5 @@
-//! Settings that this API cannot change. Requesting the current value succeeds; any other is refused, naming the
-//! setting.
+//! PowerFlex settings that the gateway cannot change. Requesting the current value succeeds; any other value is
+//! refused, naming the setting.
 
 use pflex_common::registration::quoted;
 use serde_json::{Value, json};
@@ -12,7 +12,8 @@ use crate::gateway::{
     params::{Field as _, Params, missing},
 };
 
-/// Actions without parameters: kind, action, the field that it sets, and the value.
+/// PowerFlex actions without parameters that set a field which is fixed in pflex: object kind, action, field, and the
+/// value that it sets.
 const SWITCHES: &[(Kind, &str, &str, &str)] = &[
     (Volume, "lockAutoSnapshot", "lockedAutoSnapshot", "true"),
     (Volume, "unlockAutoSnapshot", "lockedAutoSnapshot", "false"),
@@ -36,7 +37,7 @@ const SWITCHES: &[(Kind, &str, &str, &str)] = &[
     (SnapshotPolicy, "resumeSnapshotPolicy", "snapshotPolicyState", "Active"),
 ];
 
-/// Kind, action, one of its parameters, and the field that the parameter sets.
+/// PowerFlex actions whose parameters set fields which are fixed in pflex: object kind, action, parameter, and field.
 const SETTERS: &[(Kind, &str, &str, &str)] = &[
     (Volume, "setVolumeUseRmcache", "useRmcache", "useRmcache"),
     (Volume, "migrateVTree", "destSPId", "storagePoolId"),
@@ -83,13 +84,15 @@ const SETTERS: &[(Kind, &str, &str, &str)] = &[
     (System, "setRestrictedSdcMode", "restrictedSdcMode", "restrictedSdcMode"),
 ];
 
-/// Stands for all IO priority policies (rebuild, rebalance, migration): pflex has a single one.
+/// This PowerFlex action stands for those of all IO priority policies (rebuild, rebalance, migration), because pflex
+/// has a single policy.
 const IO_PRIORITY: &str = "setRebuildIoPriorityPolicy";
 const UNCOMPRESSED: &[&str] = &["None", "Invalid"];
 
-/// Options of new objects: kind, parameter, and the values that pflex can honour.
+/// PowerFlex options for creating objects: object kind, parameter, and the values that pflex can honor.
 const OPTIONS: &[(Kind, &str, &[&str])] = &[
-    // PowerFlex and many scripts default to thick. The volume is created thin and reported as thin.
+    // PowerFlex and many scripts default to thick provisioning, so it is accepted. The volume is still created thin and
+    // reported as thin.
     (Volume, "volumeType", &["ThinProvisioned", "ThickProvisioned"]),
     (Volume, "useRmcache", &["false"]),
     (Volume, "compressionMethod", UNCOMPRESSED),
@@ -115,7 +118,7 @@ pub(super) fn check_new(kind: Kind, params: &Params) -> Result<()> {
     OPTIONS.iter().filter(|row| row.0 == kind).try_for_each(|(_, key, values)| params.one_of(key, values).map(drop))
 }
 
-/// Succeeds if the action would leave the object as it is.
+/// Checks a PowerFlex action on a setting that pflex cannot change. Succeeds only if it requests the current value.
 pub(super) fn check(kind: Kind, action: &str, object: &Value, params: &Params) -> Result<()> {
     let action = if action.starts_with("set") && action.ends_with("IoPriorityPolicy") { IO_PRIORITY } else { action };
     if let Some((.., field, value)) = SWITCHES.iter().find(|row| (row.0, row.1) == (kind, action)) {
@@ -133,7 +136,7 @@ pub(super) fn check(kind: Kind, action: &str, object: &Value, params: &Params) -
     outcome
 }
 
-/// Checks the setters whose parameters do not map to a single field.
+/// Checks that a PowerFlex action requests no change, for actions whose parameters do not map to a single field.
 fn check_special(kind: Kind, action: &str, object: &Value, params: &Params) -> Result<()> {
     let text = |key| params.require::<String>(key);
     let is_listed = |ip, role| as_array(&object["ipList"]).contains(&json!({ "ip": ip, "role": role }));

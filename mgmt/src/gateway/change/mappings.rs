@@ -61,9 +61,10 @@ impl RequestContext {
             .map_err(|error| self.with_mapping_code(error))
     }
 
-    /// Unmaps a volume. Succeeds only once no server accepts IO for the mapping.
+    /// Unmaps a volume from one or all clients. Succeeds only once no storage server accepts IO for the removed
+    /// mappings.
     pub(super) async fn unmap(&self, id: Id, params: &Params) -> Result<()> {
-        // An explicit client takes precedence over an empty `allSdcs`.
+        // A client named in the request takes precedence over `allSdcs`, whose empty value would mean all clients.
         let is_named = params.get::<String>("sdcId")?.or(params.get("guid")?).is_some();
         let only = if params.is_set("allSdcs") && !is_named { None } else { Some(self.requested_sdc(params).await?) };
         let is_meant = |mapping: &pb::Mapping| only.is_none_or(|sdc| sdc.has_number(mapping.sdc_id));
@@ -89,7 +90,8 @@ impl RequestContext {
         revocations.wait(id).await
     }
 
-    /// Waits for pending revocations of the volume, and makes a policy's snapshot writable if requested and allowed.
+    /// Builds the MDM request that maps a volume. First waits until its old mappings are revoked, and makes a snapshot
+    /// policy's snapshot writable if requested and allowed.
     async fn prepare_mapping(
         &self,
         id: Id,

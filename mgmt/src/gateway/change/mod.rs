@@ -1,4 +1,4 @@
-//! Dispatches mutating requests. Each validates all its parameters before its first change.
+//! Dispatches the PowerFlex gateway's mutating requests. Each validates all its parameters before its first change.
 
 mod fixed_settings;
 mod mappings;
@@ -21,7 +21,7 @@ use super::{
 
 impl RequestContext {
     pub(super) async fn change(&self, change: Change, params: &Params) -> Result<Value> {
-        // The MDM checks the role too, but a no-op change never reaches the MDM.
+        // The MDM checks the user's role too, but a request that changes nothing never reaches the MDM.
         if self.role < UserRole::Operator {
             return Err(Error::new(StatusCode::FORBIDDEN, "Changes require the role operator or admin"));
         }
@@ -42,7 +42,7 @@ impl RequestContext {
         let given = params.name("name")?;
         let name = given.clone().unwrap_or_else(name_encoding::provisional);
         let created = match kind {
-            // A server's process registers by this name.
+            // A server needs an explicit name, because its process registers with the MDM by that name.
             Kind::Sds if given.is_none() => Err(missing("name")),
             Kind::Sds => self.create_sds(name, params).await,
             Kind::ProtectionDomain => self.create_domain(name).await,
@@ -103,7 +103,8 @@ impl RequestContext {
         self.rename(id, format!("{}-{id}", id.kind.entity().label())).await
     }
 
-    /// Removes an object that was just created if the rest of its settings failed, so that the call can be repeated.
+    /// Removes a newly created object if applying its remaining settings failed, so that the client can repeat the
+    /// call.
     async fn roll_back_on_error(&self, id: Id, completed: Result<()>) -> Result<Id> {
         if completed.is_err()
             && let Err(error) = self.remove(id).await

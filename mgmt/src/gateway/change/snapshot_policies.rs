@@ -1,4 +1,5 @@
-//! Snapshot policies, which are pflex's schedules: both keep a number of snapshots on each level.
+//! PowerFlex snapshot policies, implemented as pflex snapshot schedules: both keep a number of snapshots on each
+//! retention level.
 
 use pflex_proto::pb::{self, snapshots_client::SnapshotsClient};
 use serde_json::json;
@@ -40,7 +41,8 @@ impl RequestContext {
         if self.object(volume).await?["snplIdOfSourceVolume"] != json!(policy) {
             return Err(Error::refused("The volume is not a source of this snapshot policy"));
         }
-        // Snapshots first: if one is mapped, the call changes nothing and can be repeated.
+        // Delete the snapshots before detaching the volume from the policy: if one is mapped, the call changes nothing
+        // and can be repeated.
         if action == Some("Remove") {
             let mut taken = self.volumes().await?;
             taken.retain(|snapshot| volume.has_number(snapshot.snapshot_of) && policy.has_number(snapshot.policy_id));
@@ -59,7 +61,7 @@ impl RequestContext {
         let keep = params.require("numOfRetainedSnapshotsPerLevel")?;
         let request = pb::SetScheduleRequest { schedule, every_minutes, keep, must_be_new, ..Default::default() };
         match mdm_read!(self.caller, SnapshotsClient.preview_schedule(request.clone())) {
-            // An MDM of release 0.3.0 has no preview.
+            // An MDM of release 0.3.0 cannot preview which snapshots the change deletes; continue without a warning.
             Err(error) if error.code() == Some(tonic::Code::Unimplemented) => {}
             preview => drop(self.warning.set(deletion_warning(&preview?))),
         }
@@ -74,14 +76,15 @@ impl RequestContext {
     }
 }
 
-/// Builds the warning for a policy change that deletes snapshots; the protocol has no confirmation step.
+/// Builds the warning for a snapshot policy change that deletes snapshots; the PowerFlex API has no confirmation step.
 fn deletion_warning(preview: &pb::SchedulePreview) -> Option<String> {
-    /// Clients limit the size of headers.
+    /// Maximum snapshot names in the `Warning` header, because HTTP clients limit the size of headers.
     const MAX_NAMES: usize = 10;
     let names = &preview.deleted_snapshots[..preview.deleted_snapshots.len().min(MAX_NAMES)];
     let (count, more) =
         (preview.deleted_count, if preview.deleted_count > names.len() as u64 { " and more" } else { "" });
-    (count > 0).then(|| format!("{count} snapshots will be deleted with the next one: {}{more}", names.join(", ")))
+    (count > 0)
+        .then(|| format!("{count} snapshots will be deleted after the policy's next run: {}{more}", names.join(", ")))
 }
 
 #[cfg(test)]

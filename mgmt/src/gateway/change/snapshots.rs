@@ -1,6 +1,6 @@
-//! Takes and restores snapshots. In PowerFlex any volume or snapshot can be the source of either. pflex snapshots only
-//! writable volumes and restores only from read-only snapshots, so the other two cases use a clone and a temporary
-//! snapshot.
+//! Takes and restores snapshots for the PowerFlex API, in which any volume or snapshot can be the source of either
+//! operation. pflex snapshots only writable volumes and restores only from read-only snapshots. So a snapshot of a
+//! read-only snapshot is made as a clone, and a restore from a writable volume uses a temporary snapshot.
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
@@ -117,7 +117,8 @@ impl RequestContext {
         self.roll_back_on_error(id, rest.await).await
     }
 
-    /// Restores a volume, then removes the safety snapshot, which the client does not know of and would leak.
+    /// Restores a volume from a snapshot. Then removes the safety snapshot that pflex takes of the old content, because
+    /// a PowerFlex client does not know of it and would never delete it.
     async fn restore(&self, id: Id, snapshot: Id) -> Result<()> {
         let (volume, snapshot) = (id.reference(), snapshot.reference());
         let request = pb::RestoreVolumeRequest { snapshot, volume, while_mapped: true, ..Default::default() };

@@ -1,4 +1,5 @@
-//! Changes of domains, pools, fault sets, servers, devices and clients, and renaming and removing objects of any kind.
+//! PowerFlex API requests that change domains, pools, fault sets, servers, devices and clients, or rename or remove an
+//! object of any kind.
 
 use std::net::IpAddr;
 
@@ -55,12 +56,13 @@ impl RequestContext {
         Ok(Kind::FaultSet.id(mdm_write!(self.caller, TopologyClient.create_fault_set(request))?.id))
     }
 
-    /// Admits a server. The given addresses are shown until its process registers its own.
+    /// Adds a storage server to the cluster. The addresses in the request are shown until its process registers its
+    /// own.
     pub(super) async fn create_sds(&self, name: String, params: &Params) -> Result<Id> {
         for key in ["deviceInfoList", "accelerationDeviceInfoList", "sdsRfcacheDeviceInfoList"] {
             if params.get::<Vec<Params>>(key)?.is_some_and(|devices| !devices.is_empty()) {
                 return Err(Error::unsupported(format_args!(
-                    "{key}: a server registers the devices of its configuration"
+                    "{key}; list the devices in the server's configuration file instead"
                 )));
             }
         }

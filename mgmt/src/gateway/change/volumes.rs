@@ -1,4 +1,4 @@
-//! Creating, growing and removing volumes, and their access limit.
+//! PowerFlex API requests that create, grow and remove volumes, or limit them to read-only access.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use crate::{
 
 const KIB: u64 = 1 << 10;
 const GIB: u64 = 1 << 30;
-/// PowerFlex rounds sizes up to this, and Cinder and the CSI driver count on it.
+/// PowerFlex rounds volume sizes up to a multiple of this, and Cinder and the CSI driver rely on it.
 const GRANULARITY: u64 = 8 * GIB;
 
 impl RequestContext {
@@ -35,7 +35,8 @@ impl RequestContext {
         let size_bytes = round_up_size(params.require("sizeInGB")?, GIB)?;
         let volume = self.volume(id).await?;
         if volume.frozen && size_bytes > volume.size_bytes {
-            // Only a writable snapshot can grow. The access limit keeps it read-only for clients.
+            // Only a writable snapshot can grow, so this one is made writable. The access limit keeps it read-only for
+            // clients.
             self.limit_access(id, true).await?;
             self.make_writable(id).await?;
         }
@@ -67,7 +68,7 @@ impl RequestContext {
         let (root, mut doomed, properties) =
             tokio::try_join!(self.volume(id), self.volumes(), self.properties(Kind::Volume, None))?;
         doomed.retain(|volume| volume.vtree_id == root.vtree_id);
-        // The list is in the order of ids, so an ancestor comes before its snapshots.
+        // Volumes are listed in id order, so an ancestor comes before its snapshots and one pass finds all descendants.
         let mut family = BTreeSet::from([id]);
         for volume in &doomed {
             if mode == "WHOLE_VTREE" || properties.ancestor(volume).is_some_and(|ancestor| family.contains(&ancestor)) {
@@ -80,9 +81,12 @@ impl RequestContext {
         if let Some(kept) =
             doomed.iter().find(|it| !it.mappings.is_empty() || it.protected_until_ms > formatting::now_ms())
         {
-            return Err(Error::refused(format!("Volume {} is mapped or secure; nothing was removed", kept.name)));
+            return Err(Error::refused(format!(
+                "Volume {} is mapped or is a secure snapshot; nothing was removed",
+                kept.name
+            )));
         }
-        // Descendants first and the named volume last, so that a call that fails half-way can be repeated.
+        // Remove descendants first and the named volume last, so that a call that fails halfway can be repeated.
         doomed.sort_by_key(|volume| (id.has_number(volume.id), std::cmp::Reverse(volume.id)));
         for volume in doomed {
             self.remove(Kind::Volume.id(volume.id)).await.or_else(Error::ignore_missing_volume)?;

@@ -1,5 +1,5 @@
-//! How objects are related. goscaleio follows `links` instead of building paths, so links and relationships come from
-//! one table.
+//! Relationships between PowerFlex objects. Dell's Go client goscaleio follows an object's `links` instead of building
+//! paths, so links and relationships come from one table.
 
 use serde_json::{Value, json};
 
@@ -8,19 +8,20 @@ use crate::gateway::object_id::Kind::{
     self, Device, FaultSet, ProtectionDomain, Sdc, Sds, SnapshotPolicy, StoragePool, System, VTree, Volume,
 };
 
-/// Which objects belong to the owner of a relationship.
+/// How the members of a PowerFlex relationship, such as a pool's volumes, are selected for its owner.
 #[derive(Clone, Copy)]
 pub(super) enum Membership {
     All,
-    /// Objects that have the owner's id in this field.
+    /// The objects whose JSON field of this name holds the id of the relationship's owner.
     Field(&'static str),
-    /// The volumes mapped to the owner, an SDC.
+    /// The volumes mapped to the client (SDC) that owns the relationship.
     Mapping,
-    /// The servers with a device in the owner, a pool.
+    /// The servers with a device in the pool that owns the relationship.
     Device,
 }
 
-/// Owner kind, relationship name, member kind, and how members are selected.
+/// The relationships between PowerFlex objects: owner kind, relationship name, member kind, and how members are
+/// selected.
 const RELATIONSHIPS: &[(Kind, &str, Kind, Membership)] = &[
     (System, "ProtectionDomain", ProtectionDomain, Membership::All),
     (System, "Sdc", Sdc, Membership::All),
@@ -54,7 +55,7 @@ pub(super) fn relationship(owner: Kind, name: &str) -> Option<(Kind, Membership)
     RELATIONSHIPS.iter().find(|row| (row.0, row.1) == (owner, name)).map(|&(.., kind, tie)| (kind, tie))
 }
 
-/// Adds `links` to an object.
+/// Adds the `links` field, with the URLs of the object and its related objects, to a PowerFlex object.
 pub(super) fn with_links(kind: Kind, mut object: Value) -> Value {
     let own = format!("/api/instances/{kind}::{}", text(&object["id"]));
     let mut links = vec![("self".to_owned(), own.clone())];

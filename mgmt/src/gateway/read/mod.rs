@@ -1,5 +1,6 @@
-//! Read-only requests. Objects are built in [`system`], [`topology`] and [`volumes`]; lookups and relationships work on
-//! their JSON, so they agree with the lists.
+//! The PowerFlex gateway's read-only requests. Objects are built in [`system`], [`topology`] and [`volumes`]; lookups
+//! and relationships work on their JSON, so they agree with the lists. [`links`] defines the relationships, and
+//! [`statistics`] computes capacity and IO rates.
 
 mod links;
 mod statistics;
@@ -71,7 +72,7 @@ impl RequestContext {
         found.ok_or_else(|| Error::not_found(id.kind))
     }
 
-    /// The one SDC that has this `sdcIp` or `sdcGuid`.
+    /// Returns the id of the only client (SDC) whose `sdcIp` or `sdcGuid` field has this value.
     pub(super) async fn sdc_by(&self, field: &str, value: &str) -> Result<Id> {
         self.find_unique(Kind::Sdc, &|sdc| text(&sdc[field]).eq_ignore_ascii_case(value)).await
     }
@@ -99,7 +100,7 @@ impl RequestContext {
         }
     }
 
-    /// The objects of `ids`, all of which must exist.
+    /// Returns the objects named in the request's `ids` field, all of which must exist.
     async fn selected(&self, kind: Kind, params: &Params) -> Result<Vec<Value>> {
         let ids = params.require::<Vec<String>>("ids")?;
         let ids: HashSet<String> = ids.iter().map(|id| Ok(kind.parse(id)?.to_string())).collect::<Result<_>>()?;
@@ -125,7 +126,8 @@ impl RequestContext {
                 let here = devices.filter(|device| id.has_number(device.pool_id));
                 let servers: HashSet<String> = here.map(|device| Kind::Sds.id(device.sds_id).to_string()).collect();
                 objects.retain(|sds| servers.contains(text(&sds["id"])));
-                // PyPowerFlex reads `sdsId` of each entry, and goscaleio reads it as an Sds.
+                // Two PowerFlex client libraries read this list differently: PyPowerFlex needs `sdsId` in each entry,
+                // and goscaleio a whole Sds object.
                 objects.iter_mut().for_each(|sds| sds["sdsId"] = sds["id"].clone());
             }
         }

@@ -1,5 +1,6 @@
-//! Statistics. Capacity is read from the leader for each request, because schedulers use it to place volumes. Rates
-//! come from the console's last poll of the clients. Properties that pflex does not measure are zero.
+//! Statistics of PowerFlex objects. Capacity is read from the MDM leader for each request, because schedulers use it to
+//! place volumes. IO rates come from the console's last poll of the storage clients. Properties that pflex does not
+//! measure are zero.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,15 +21,16 @@ use crate::{
     },
 };
 
-/// The window over which clients measure rates.
+/// The window over which storage clients measure IO rates.
 const RATE_SECONDS: u32 = 10;
-/// A new leader gets a report for every device within two seconds, or declares the device down after three.
+/// How often to ask the MDM for complete capacity figures. A new leader gets a report for every device within two
+/// seconds, or declares the device down after three.
 const CAPACITY_ATTEMPTS: usize = 50;
 const CAPACITY_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Maximum properties in a query, each returned for every object. PyPowerFlex requests 216 for a pool.
+/// Maximum properties in a statistics query, each returned for every object. PyPowerFlex requests 216 for a pool.
 const MAX_PROPERTIES: usize = 1_024;
 
-/// Everything that statistics are computed from.
+/// The cluster state from which PowerFlex statistics are computed.
 struct StatisticsSource {
     pools: Vec<PoolRow>,
     servers: Vec<pb::SdsRow>,
@@ -96,7 +98,8 @@ impl RequestContext {
         })
     }
 
-    /// Lists the pools once every device has reported to the leader. Until then a full pool would look empty.
+    /// Lists the pools once every device has reported its usage to the MDM leader. Until then a full pool would look
+    /// empty.
     async fn measured_pools(&self) -> Result<Vec<PoolRow>> {
         for _ in 0..CAPACITY_ATTEMPTS {
             let pools = self.pools().await?;
@@ -127,7 +130,7 @@ impl StatisticsSource {
             Kind::Volume => {
                 let mappings = volumes.iter().flat_map(|volume| &volume.mappings);
                 let clients: Vec<Id> = mappings.map(|mapping| Kind::Sdc.id(mapping.sdc_id)).collect();
-                // For a snapshot, what deleting it would free.
+                // The used capacity of a snapshot is the space that deleting it would free.
                 let bytes =
                     |it: &&pb::Volume| if it.snapshot_of == 0 { it.allocated_bytes() } else { it.reclaimable_bytes() };
                 let kib = volumes.iter().map(bytes).sum::<u64>() / 1_024;
@@ -152,7 +155,7 @@ impl StatisticsSource {
         };
         let pools: Vec<&PoolRow> = self.pools.iter().filter(|row| row.pool.as_ref().is_some_and(is_inside)).collect();
         let kib = |bytes: fn(&PoolRow) -> u64| pools.iter().map(|row| bytes(row) / 1_024).sum::<u64>();
-        // Writable snapshots are provisioned like any volume.
+        // Only read-only snapshots count as snapshot capacity; writable ones count as provisioned, like any volume.
         let frozen_kib: u64 = volumes.iter().filter(|it| it.frozen).map(|it| it.size_bytes / 1_024).sum();
         json!({
             "numOfStoragePools": pools.len(),

@@ -1,4 +1,5 @@
-//! The System and its MDM cluster. The leader is the master, other voters are slaves, and learners are standby MDMs.
+//! The PowerFlex System object and its MDM cluster. In PowerFlex terms the Raft leader is the master, other voters are
+//! slaves, and learners are standby MDMs.
 
 use pflex_proto::pb::ClusterMember;
 use serde_json::{Value, json};
@@ -58,7 +59,7 @@ impl RequestContext {
         Ok(json!({ "mdmAddresses": hosts, "systemId": self.system_id().await? }))
     }
 
-    /// The API's version in the form that clients parse, like `R3_6.0.0`.
+    /// Returns the emulated PowerFlex version in the form that clients parse, like `R3_6.0.0`.
     pub(super) fn release(&self) -> String {
         format!("R{}.0.0", self.app.gateway.version.replace('.', "_"))
     }

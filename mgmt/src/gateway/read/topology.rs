@@ -55,7 +55,8 @@ fn domain(domain: &pb::Domain, system: Id) -> Value {
         "systemId": system,
         "protectionDomainState": "Active",
         "genType": "Mirroring",
-        // This only permits a read cache, which every pool has disabled. Terraform tries to enable it if it is false.
+        // This domain setting only permits a read cache, which every pool has disabled. It is reported as true because
+        // Terraform would otherwise try to enable it.
         "rfcacheEnabled": true,
         "rfcachePageSizeKb": null,
         "rfcacheMaxIoSizeKb": null,
@@ -101,7 +102,8 @@ fn pool(pool: &pb::Pool, labels: &Properties, settings: &HashMap<String, u64>) -
         RebuildMode::Limit => "limitNumOfConcurrentIos",
         RebuildMode::FavorAppIo | RebuildMode::Unspecified => "favorAppIos",
     };
-    // A pool has a single IO priority policy for all background data movement.
+    // PowerFlex has an IO priority policy for each kind of background data movement; a pflex pool has one, which is
+    // reported for all.
     for work in ["rebuild", "rebalance", "vtreeMigration", "protectedMaintenanceMode"] {
         object[format!("{work}IoPriorityPolicy")] = json!(policy);
         object[format!("{work}IoPriorityNumOfConcurrentIosPerDevice")] = json!(rebuild.concurrency);

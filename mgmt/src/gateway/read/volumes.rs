@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-/// The data needed to build a volume object, besides the volume's own row.
+/// The data needed to build a PowerFlex volume object, besides the MDM's record of the volume.
 #[derive(Default)]
 struct Context {
     properties: Properties,
@@ -105,7 +105,7 @@ impl Context {
     fn volume(&self, volume: &pb::Volume) -> Value {
         let ancestor = self.properties.ancestor(volume);
         let mappings: Vec<Value> = volume.mappings.iter().map(|mapping| self.mapping(mapping)).collect();
-        // A schedule's snapshot becomes writable when it is first mapped read-write.
+        // If its schedule has this label, a snapshot becomes writable when it is first mapped read-write.
         let on_demand = self.policy_labels.label(volume.policy_id, label::WRITABLE_LABEL).is_some();
         json!({
             "id": Kind::Volume.id(volume.id),

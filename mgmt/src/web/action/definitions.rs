@@ -1,10 +1,10 @@
-//! The table of actions.
+//! The table of actions that users can perform through the console, such as creating a volume.
 
 use pflex_proto::pb::UserRole::{self, Admin, Operator};
 
 use crate::web::lists::List;
 
-/// Identifies an action.
+/// Identifies an action that a user can perform through the console.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verb {
     CreateVolume,
@@ -75,43 +75,43 @@ pub(crate) enum AccountVerb {
     DeleteKey,
 }
 
-/// Where an action's form is shown.
+/// Where in the console an action's form is shown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FormLocation {
-    /// Above the list.
+    /// The form is shown above this list of objects.
     List(List),
-    /// On the page of one object, which the first field names.
+    /// The form is shown on an object's detail page; the action's first field is that object's name.
     Object(List),
-    /// Beside each open alert.
+    /// The form is shown beside each open alert.
     Alert,
 }
 
-/// The input type of a field.
+/// The input type of a field in an action's form.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FieldKind {
-    /// The name of the page's object.
+    /// A hidden form field with the name of the object whose page shows the form.
     Object,
     /// The object's name, retyped to confirm a destructive action.
     ConfirmName,
     Text,
-    /// Text that may be left out.
+    /// An optional text field.
     Optional,
-    /// Not shown, and not kept by the browser.
+    /// A required password, which is masked and not autofilled by the browser.
     Password,
     /// An optional password.
     Secret,
-    /// `10GiB`.
+    /// A size with a unit, like `10GiB`.
     Size,
     Number,
     Pool,
     Client,
-    /// A snapshot of the page's volume. The form is omitted if there is none.
+    /// A choice among the snapshots of the volume whose page shows the form. The form is omitted if there are none.
     Snapshot,
-    /// Value and label.
+    /// A drop-down list; each choice is a submitted value and its label.
     Choice(&'static [(&'static str, &'static str)]),
 }
 
-/// One value that an action needs.
+/// One input field of a console action, in its form and its JSON body.
 #[derive(Debug)]
 pub(crate) struct Field {
     pub(crate) name: &'static str,
@@ -129,11 +129,11 @@ const fn optional(name: &'static str, label: &'static str, kind: FieldKind) -> F
     Field { name, label, kind, is_optional: true }
 }
 
-/// An action's route, description, required role and fields.
+/// A console action's route, description, required role and fields.
 #[derive(Debug)]
 pub(crate) struct Action {
     pub(crate) verb: Verb,
-    /// Under `/do/` for forms and `/api/v1/` for programs.
+    /// The action's URL path, under `/do/` for forms and under `/api/v1/` for API clients.
     pub(crate) path: &'static str,
     pub(crate) title: &'static str,
     /// Describes the action's effect to the user.
@@ -171,7 +171,7 @@ const ROLE: Field = field(
     "role",
     "Role",
     FieldKind::Choice(&[
-        ("monitor", "monitor: looks"),
+        ("monitor", "monitor: read-only access"),
         ("operator", "operator: manages storage"),
         ("admin", "admin: everything"),
     ]),
@@ -187,7 +187,7 @@ const MOVES: FieldKind =
 macro_rules! actions {
     ($($verb:ident $(($which:expr))? $path:literal $role:ident $location:expr,
         $title:literal, $description:literal, [$($field:expr),*];)*) => {
-        /// All actions, in display order.
+        /// All console actions, in display order.
         pub(crate) const ACTIONS: &[Action] = &[$(Action {
             verb: Verb::$verb $(($which))?, path: $path, title: $title, description: $description,
             role: $role, location: $location, fields: &[$($field),*],

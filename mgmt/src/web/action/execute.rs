@@ -1,4 +1,4 @@
-//! Executes actions with the user's own token, so that the console cannot exceed the user's permissions.
+//! Executes console actions with the user's own login token, so that the console cannot exceed the user's permissions.
 
 use pflex_common::input::{NewSize, VolumeSize};
 use pflex_proto::pb::{
@@ -18,7 +18,7 @@ use crate::{
     web::App,
 };
 
-/// Executes an action and returns the confirmation text.
+/// Executes a console action and returns the success message for the user.
 pub(super) async fn perform(
     action: &Action,
     app: &App,
@@ -127,7 +127,8 @@ pub(super) async fn perform(
             Ok(format!("MDM {} is now the leader.", reply.leader))
         }
         Verb::Acknowledge => {
-            // Skip the role check while the cluster is unresponsive: that alert must be acknowledgeable too.
+            // The role check needs the cluster, so skip it while the cluster is unresponsive: the alert about that
+            // outage must be acknowledgeable too.
             if app.monitor.view().unresponsive.is_none() {
                 recheck_role(action, viewer).await?;
             }
@@ -164,12 +165,13 @@ async fn drain(viewer: &Viewer, request: DrainRequest) -> Result<String, ActionE
     })
 }
 
-/// A note as a further sentence of a reply.
+/// Formats an optional note as a sentence to append to an action's success message.
 fn sentence(note: Option<String>) -> String {
     note.map(|note| format!(" {note}.")).unwrap_or_default()
 }
 
-/// Describes a revocation that some servers have not confirmed; empty if there is none.
+/// Warns that some storage servers have not confirmed a mapping's revocation and may still accept its IO; empty if none
+/// is pending.
 fn pending_revocation_note(reply: &MappingReply) -> String {
     if reply.pending_until_log_ms <= reply.log_time_ms {
         return String::new();

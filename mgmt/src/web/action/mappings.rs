@@ -29,7 +29,7 @@ pub(super) async fn limit(viewer: &Viewer, params: &ActionParams) -> Result<Stri
     Ok(said)
 }
 
-/// The request of a mapping, the volume as it is now, and the id of the client.
+/// Builds the MDM request that maps a volume to a client. Also returns the volume's current state and the client's id.
 pub(super) async fn request(
     viewer: &Viewer,
     params: &ActionParams,

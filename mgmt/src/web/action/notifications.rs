@@ -1,4 +1,5 @@
-//! Actions on notification channels. These settings are local to the console.
+//! Console actions that configure and test alert notifications by webhook and e-mail. The settings are stored in the
+//! console, not the cluster.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use crate::{
     web::App,
 };
 
-/// Executes a notification action and returns the confirmation text.
+/// Configures or tests a notification channel and returns the success message for the user.
 pub(super) async fn perform(verb: Verb, app: &App, params: &ActionParams) -> Result<String, ActionError> {
     let notifier = &app.notifier;
     match verb {
@@ -35,7 +36,7 @@ pub(super) async fn perform(verb: Verb, app: &App, params: &ActionParams) -> Res
     }
 }
 
-/// Values to prefill, by action path and field name.
+/// Values to prefill in the console's forms, by action path and field name.
 pub(crate) type FormValues = BTreeMap<(&'static str, &'static str), String>;
 
 /// Returns the current notification settings for prefilling forms, without the password.
@@ -47,7 +48,7 @@ pub(crate) async fn form_values(notifier: &Notifier) -> FormValues {
         .collect()
 }
 
-/// A request that names only the format keeps the URL that is set.
+/// Returns the webhook URL to store. A request that gives only the format keeps the current URL, `set`.
 fn webhook_url<'a>(params: &'a ActionParams, set: &'a str) -> &'a str {
     let is_named = |field| params.pairs().any(|(name, _)| name == field);
     if is_named("format") && !is_named("url") { set } else { params.raw("url").trim() }
@@ -70,7 +71,8 @@ fn with_current_values(params: &ActionParams, set: Option<&Mail>) -> ActionParam
 /// Parses the e-mail form; returns `None` if it is empty. `set` holds the current settings.
 fn mail(params: &ActionParams, set: Option<&Mail>) -> Result<Option<Mail>, ActionError> {
     if params.raw("server").trim().is_empty() {
-        // A partly filled form is a mistake and must not disable e-mail.
+        // E-mail settings without a mail server but with other fields are a mistake, and must not disable e-mail
+        // alerts.
         let other = ["from", "to", "user", "password"].into_iter().find(|name| !params.raw(name).trim().is_empty());
         return other.map_or(Ok(None), |other| {
             let why = format!("`server` is missing, but `{other}` is set; leave all fields empty to disable e-mail");
@@ -88,7 +90,7 @@ fn mail(params: &ActionParams, set: Option<&Mail>) -> Result<Option<Mail>, Actio
         }
     };
     let (server, user) = (params.text("server")?, params.raw("user").trim());
-    // Passwords may begin and end with blanks.
+    // The SMTP password is not trimmed, because it may begin or end with spaces.
     let password = match params.raw("password") {
         "" => set.and_then(|set| set.password_for(&server, encryption, user)).unwrap_or_default(),
         password => password,

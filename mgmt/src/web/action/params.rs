@@ -1,4 +1,4 @@
-//! An action's parameters, from a form or JSON, and their validation.
+//! A console action's parameters, from an HTML form or JSON, and their validation.
 
 use std::collections::BTreeMap;
 
@@ -7,17 +7,17 @@ use serde_json::Value;
 
 use crate::notify::TestError;
 
-/// Maximum length of one value; sized for webhook URLs.
+/// Maximum length of an action parameter's value; sized for webhook URLs.
 const MAX_VALUE_BYTES: usize = 2_048;
 
-/// Why an action was not done.
+/// Why a console action was refused or failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ActionError {
     /// A parameter is invalid.
     #[error("{0}")]
     InvalidValue(String),
-    /// The viewer's role is too low.
-    #[error("your role does not allow this; an administrator can give you another one")]
+    /// The user's role does not allow the action.
+    #[error("your role does not allow this; an administrator can change your role")]
     InsufficientRole,
     /// The CSRF check failed: the page is stale, or another site sent the request.
     #[error("the form is outdated or came from another site (CSRF check); reload the page and try again")]
@@ -25,7 +25,7 @@ pub(crate) enum ActionError {
     /// The MDM call failed.
     #[error("{}", crate::cluster::explain(.0))]
     Cluster(#[from] MdmError),
-    /// A precondition is not met.
+    /// The action cannot be performed yet, for example because it needs confirmation or an upgrade.
     #[error("{0}")]
     Precondition(String),
     /// The action failed in the console itself.
@@ -74,17 +74,18 @@ impl ActionParams {
         self.0.get(name).map_or("", String::as_str)
     }
 
-    /// Every name with its value.
+    /// Returns each parameter's name and value.
     pub(crate) fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
-    /// Removes a value that is not meant for the action; empty if it was not given.
+    /// Removes and returns a form field that is not a parameter of the action, such as the CSRF token; empty if it was
+    /// not given.
     pub(crate) fn take(&mut self, name: &str) -> String {
         self.0.remove(name).unwrap_or_default()
     }
 
-    /// None if the value is absent or empty.
+    /// Parses an optional parameter with `read`; `None` if it is absent or empty.
     pub(crate) fn optional<T>(
         &self,
         name: &str,
@@ -102,12 +103,13 @@ impl ActionParams {
         }
     }
 
-    /// A [`VolumeSize`](pflex_common::input::VolumeSize) or a [`NewSize`](pflex_common::input::NewSize).
+    /// Parses a parameter as a [`VolumeSize`](pflex_common::input::VolumeSize) or a
+    /// [`NewSize`](pflex_common::input::NewSize).
     pub(crate) fn size<S: std::str::FromStr<Err = String>>(&self, name: &str) -> Result<S, ActionError> {
         self.parsed(name, str::parse)
     }
 
-    /// In bytes per second.
+    /// Parses a parameter as a bandwidth, in bytes per second.
     pub(crate) fn rate(&self, name: &str) -> Result<u64, ActionError> {
         self.parsed(name, parse_rate)
     }
@@ -124,7 +126,7 @@ impl ActionParams {
         })
     }
 
-    /// Parses a two-way choice; returns `true` for the word `yes`.
+    /// Parses a parameter that must be one of two words; returns `true` for the word passed as `yes`.
     pub(crate) fn choice(&self, name: &str, yes: &str, no: &str) -> Result<bool, ActionError> {
         match self.text(name)? {
             text if text == yes => Ok(true),

@@ -26,11 +26,13 @@ use crate::{
 /// Timeout for a client to report its connections. An unresponsive client has none that could fail.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Protections that the command line has as flags. An action refuses an unknown field that begins with one of these.
+/// Names of safety options that the command line offers as flags. A console action refuses an unknown field that begins
+/// with one, because ignoring it would silently drop the protection.
 const PROTECTIONS: [&str; 8] =
     ["access", "bandwidth", "exclusive", "iops", "protect", "read_only", "retention", "token_mode"];
 
-/// Performs an action. `query` has the parameters of the URL, which no action takes.
+/// Performs a console action with its safety checks. `query` has the URL's query parameters; no action takes any, so
+/// they count as unknown fields.
 pub(crate) async fn run(
     action: &Action,
     app: &App,
@@ -44,7 +46,7 @@ pub(crate) async fn run(
     let unknown = unknown_fields(action, params, query)?;
     let before = if action.verb == Verb::UnmapVolume { open_connections_warning(viewer, params).await } else { None };
     let text = perform(action, app, viewer, params).await.map_err(|refusal| match refusal {
-        // A missing field is often a misspelt one.
+        // A missing field is often a misspelled one, so the error also names the unknown fields.
         ActionError::InvalidValue(why) if !unknown.is_empty() => ActionError::InvalidValue(format!(
             "{why}; unknown fields: {}",
             unknown_fields::format_names(unknown.iter().copied())
@@ -56,7 +58,7 @@ pub(crate) async fn run(
     Ok(Notice { text, warnings: warnings.into_iter().flatten().collect() })
 }
 
-/// What a person must confirm before the action is performed, if anything.
+/// Returns the risk that a browser user must confirm before the action is performed, if any.
 pub(crate) async fn risk(action: &Action, viewer: &Viewer, params: &ActionParams) -> Option<String> {
     match action.verb {
         _ if !viewer.has_role(action.role) => None,
@@ -66,7 +68,7 @@ pub(crate) async fn risk(action: &Action, viewer: &Viewer, params: &ActionParams
     }
 }
 
-/// The names of the fields that will be ignored.
+/// Returns the names of the request's unknown fields, which will be ignored. Fails if ignoring one is unsafe.
 fn unknown_fields<'a>(
     action: &Action,
     params: &'a ActionParams,
@@ -93,7 +95,8 @@ fn unknown_fields<'a>(
             return Err(refuse(&[name]));
         }
     }
-    // With its only field misspelt, an action would remove the setting that it was to change.
+    // Refuse a request with only unknown fields: if its one field is misspelled, the action would see an empty value
+    // and clear the setting.
     if !names.is_empty() && !action.fields.is_empty() && !params.pairs().any(|(name, _)| is_known(name)) {
         return Err(refuse(&names));
     }
@@ -122,7 +125,8 @@ async fn open_connections_warning(viewer: &Viewer, params: &ActionParams) -> Opt
     safety_warnings::open_connections(&volume.name, &sdc.name, served.connections)
 }
 
-/// The change is done, so a failed lookup is no error.
+/// Returns a warning about the state after an action, such as an overcommitted pool. The action has succeeded, so a
+/// failed lookup only omits the warning.
 async fn warning_after(verb: Verb, viewer: &Viewer, params: &ActionParams) -> Option<String> {
     let name = |field| params.raw(field).trim();
     match verb {

@@ -94,7 +94,7 @@ async fn preview(viewer: &Viewer, request: &SetScheduleRequest) -> Result<Schedu
     }
 }
 
-/// `old` with the fields that are not empty.
+/// Builds the MDM request for a snapshot schedule: the settings of `old`, overridden by the non-empty form fields.
 fn request(name: &str, old: Schedule, params: &ActionParams) -> Result<SetScheduleRequest, ActionError> {
     let field = |name| Some(params.raw(name).trim()).filter(|text| !text.is_empty());
     let (at, on, time_zone) = (field("at"), field("on"), field("time_zone"));

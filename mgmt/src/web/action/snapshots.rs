@@ -10,7 +10,7 @@ use pflex_proto::pb::{
 use super::{ActionError, ActionParams, definitions::SnapshotVerb as Verb};
 use crate::{cluster::mdm_write, login::Viewer};
 
-/// Longer than the MDM's own snapshot timeout, so that the user sees the MDM's error.
+/// Deadline of snapshot calls. Longer than the MDM's own snapshot timeout, so that the user sees the MDM's error.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(50);
 
 pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) -> Result<String, ActionError> {
@@ -51,7 +51,7 @@ pub(super) async fn undelete(viewer: &Viewer, params: &ActionParams) -> Result<S
     Ok(format!("Volume {} was restored, with a new id and without its mappings, labels and schedule.", volume.name))
 }
 
-/// The chosen snapshot, once the name of the volume was typed.
+/// Returns the snapshot chosen in the form, if the user confirmed by retyping the volume's name.
 fn confirmed_snapshot(params: &ActionParams, volume: &str) -> Result<String, ActionError> {
     if params.text("again")? != volume {
         return Err(ActionError::InvalidValue(format!(

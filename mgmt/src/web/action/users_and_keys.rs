@@ -10,7 +10,7 @@ use crate::{cluster::mdm_write, login::Viewer};
 
 const DAY_MS: u64 = 86_400_000;
 
-/// Executes a user or API key action and returns the confirmation text.
+/// Executes an action on a user or API key and returns the success message.
 pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) -> Result<String, ActionError> {
     let (caller, name) = (&viewer.caller, params.text("name")?);
     let change = ChangeUserRequest { name: name.clone(), ..Default::default() };

@@ -1,4 +1,5 @@
-//! The console's lists: their titles, paths and rows, which are fetched as the logged-in user.
+//! The console's object lists (volumes, pools, servers and so on): their titles, URL paths and rows, which are fetched
+//! as the logged-in user.
 
 pub(super) mod rows;
 pub(super) mod snapshot_schedules;
@@ -21,12 +22,12 @@ use rows::{
 };
 use table::{Column, Table};
 
-/// Row limits for unbounded lists.
+/// Row limits for the console's lists that grow without bound, such as events.
 const MAX_EVENTS: u32 = 4_096;
 const MAX_ALERTS: u32 = 5_000;
 const MAX_TOKENS: u32 = 1_000;
 
-/// Identifies a list by the kind of its objects.
+/// Identifies one of the console's object lists, such as volumes or pools.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum List {
     Volumes,
@@ -136,7 +137,7 @@ impl List {
         }
     }
 
-    /// Whether the menu shows this list; the others are linked from related lists.
+    /// Whether the console's menu shows this list; the others are linked from related lists.
     pub(crate) const fn is_in_menu(self) -> bool {
         !matches!(
             self,
@@ -150,7 +151,7 @@ impl List {
         )
     }
 
-    /// Returns the related lists that this one links to.
+    /// Returns the related lists that this list's console page links to.
     pub(crate) const fn related(self) -> &'static [Self] {
         match self {
             Self::Pools => &[Self::PlacementGroups, Self::Rebuilds],
@@ -331,7 +332,8 @@ impl List {
         }
     }
 
-    /// Fetches all rows, or the row of `name`. An unknown name yields the cluster's error.
+    /// Fetches all rows of this console list, or only the row of the object `name`. An unknown name yields the
+    /// cluster's error.
     pub(crate) async fn table(self, app: &App, viewer: &Viewer, name: &str) -> Result<Table, MdmError> {
         let (caller, list) = (&viewer.caller, ListRequest { stale: false, name: name.to_owned() });
         let view = app.monitor.view();
@@ -340,7 +342,8 @@ impl List {
         let rows = match self {
             Self::Volumes => {
                 let mut volumes = mdm_read!(caller, AdminClient.list_volumes(list))?.volumes;
-                // Snapshots are listed on their volume's page while that volume exists.
+                // The volume list omits snapshots whose source volume still exists, because that volume's page lists
+                // them.
                 let ids: std::collections::HashSet<u64> = volumes.iter().map(|volume| volume.id).collect();
                 volumes.retain(|volume| !ids.contains(&volume.snapshot_of));
                 let empty = volumes.iter().filter(|volume| volume.without_data).map(|volume| volume.name.as_str());

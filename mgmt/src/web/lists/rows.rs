@@ -1,4 +1,4 @@
-//! Converts cluster objects to table rows, in the order of each list's columns.
+//! Converts cluster objects to rows of the console's tables, in the order of each table's columns.
 
 use std::collections::HashMap;
 
@@ -48,7 +48,7 @@ fn pool_name(id: u32, reading: &ClusterPoll) -> Cell {
     )
 }
 
-/// Maps client ids to names. Built once per list, because mappings are many.
+/// Maps client ids to names. Built once per table rather than searched per row, because there may be many mappings.
 pub(crate) fn names_of_clients(reading: &ClusterPoll) -> HashMap<u32, &str> {
     reading.clients.iter().filter_map(|row| row.sdc.as_ref()).map(|sdc| (sdc.id, sdc.name.as_str())).collect()
 }
@@ -254,7 +254,8 @@ pub(crate) fn key_row(key: &KeyRow) -> Vec<Cell> {
     ]
 }
 
-/// Maps device ids to server names. Built once per list, because placement groups are many.
+/// Maps device ids to server names. Built once per table rather than searched per row, because there are many placement
+/// groups.
 pub(crate) fn servers_of_devices(reading: &ClusterPoll) -> HashMap<u32, &str> {
     let servers = reading.servers.iter().filter_map(|row| Some((row.sds.as_ref()?.name.as_str(), &row.devices)));
     servers.flat_map(|(name, devices)| devices.iter().map(move |device| (device.id, name))).collect()
@@ -288,7 +289,8 @@ pub(crate) fn limit_row(limit: &Limit) -> Vec<Cell> {
     vec![Cell::Text(limit.name.clone()), used, most, Cell::Text(limit.object.clone())]
 }
 
-/// Builds a token's row. Expiry is in Raft log time, not wall-clock time, so the remaining lifetime is shown.
+/// Builds an IO token's table row. Its expiry is in Raft log time, not wall-clock time, so the remaining lifetime is
+/// shown.
 pub(crate) fn token_row(token: &TokenRow, now_log_ms: u64, reading: &ClusterPoll) -> Vec<Cell> {
     let used = token.r#use.unwrap_or_default();
     vec![
@@ -306,7 +308,7 @@ pub(crate) fn token_row(token: &TokenRow, now_log_ms: u64, reading: &ClusterPoll
 
 pub(crate) fn refused_token_row(row: &BadTokensRow, now_log_ms: u64, reading: &ClusterPoll) -> Vec<Cell> {
     let refused = row.refused.clone().unwrap_or_default();
-    // The aggregate row of unattributed refusals has neither client nor address.
+    // The row that sums the rejected IO tokens of unknown senders has neither client nor address.
     let client = if refused.address.is_empty() { String::new() } else { client_name(refused.sdc_id, reading) };
     vec![
         Cell::Text(client),

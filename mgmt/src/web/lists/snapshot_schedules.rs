@@ -1,4 +1,4 @@
-//! The list of snapshot schedules.
+//! The columns and rows of the console's list of snapshot schedules.
 
 use pflex_proto::pb::Schedule;
 

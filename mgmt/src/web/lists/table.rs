@@ -1,5 +1,5 @@
-//! Tables: one definition renders HTML, JSON and CSV, so that all have the same content. Query parameters control
-//! filtering, sorting and paging. Pure.
+//! The web console's tables: one definition renders HTML, JSON and CSV, so that all have the same content. Query
+//! parameters control filtering, sorting and paging. Pure.
 
 use std::cmp::Ordering;
 
@@ -14,25 +14,25 @@ const ROWS_PER_PAGE: usize = 100;
 /// Maximum names shown in an HTML cell. A volume may be mapped to a thousand clients.
 const MAX_NAMES: usize = 5;
 
-/// A table cell. JSON and CSV get the raw value, HTML a formatted one.
+/// A cell of a console table. JSON and CSV get the raw value, HTML a formatted one.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Cell {
     Text(String),
-    /// A name and the URL of its page.
+    /// An object's name and the URL of its console page.
     Link(String, String),
-    /// A state and its severity.
+    /// An object's state, and the severity that colors it.
     State(String, Tone),
     /// A list of names. HTML shows the first few, JSON and CSV all.
     Names(Vec<String>),
     Number(u64),
     Bytes(u64),
-    /// A limit and its display text; 0 is unlimited.
+    /// An IOPS or bandwidth limit and its display text; 0 is unlimited.
     Limit(u64, String),
     /// Used and total bytes.
     Usage(u64, u64),
-    /// Milliseconds since 1970; 0 is never.
+    /// A timestamp in milliseconds since 1970; 0 is shown as "never".
     Time(u64),
-    /// Milliseconds; none is unknown, or without an end.
+    /// A duration in milliseconds; `None` if it is unknown or unlimited.
     Duration(Option<u64>),
 }
 
@@ -57,7 +57,7 @@ impl Tone {
         }
     }
 
-    /// Classifies a state reported by the cluster.
+    /// Returns the severity, and so the display color, of a state reported by the cluster.
     pub(crate) fn from_state(word: &str) -> Self {
         match word {
             "ok" | "up" | "alive" | "in use" | "ACTIVE" | "leader" | "follower" | "done" | "resolved"
@@ -70,7 +70,7 @@ impl Tone {
     }
 }
 
-/// A table's query parameters: filter, sort order, page and format.
+/// The URL query parameters of a console table: filter, sort order, page and format.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Query {
@@ -95,15 +95,15 @@ impl Query {
     }
 }
 
-/// A column's key (in JSON, CSV and URLs) and its title.
+/// A console table column's key (in JSON, CSV and URLs) and its title.
 pub(crate) type Column = (&'static str, &'static str);
 
-/// The columns and rows of a list.
+/// The columns and rows of one of the console's object lists.
 #[derive(Clone, Debug)]
 pub(crate) struct Table {
     pub(crate) columns: &'static [Column],
     pub(crate) rows: Vec<Vec<Cell>>,
-    /// Shown above the rows.
+    /// A warning that the console shows above the table's rows.
     pub(crate) warning: Option<String>,
 }
 
@@ -178,7 +178,8 @@ impl Table {
 }
 
 impl Cell {
-    /// Whether the cell matches a lower-case filter. A state matches by its API value and by its label.
+    /// Whether the table cell matches a lower-case search filter. A state matches by its API value and by its displayed
+    /// label.
     fn contains(&self, filter: &str) -> bool {
         self.text().to_lowercase().contains(filter)
             || matches!(self, Self::State(word, _) if formatting::state(word).contains(filter))

@@ -1,4 +1,4 @@
-//! The common page frame: navigation, cluster health and the logged-in user.
+//! The frame common to all console pages: navigation, cluster health and the logged-in user.
 
 use axum::{
     http::StatusCode,
@@ -52,7 +52,7 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
                 button.plain { "Log out" }
             }
         }
-        // The overview has its own, larger health display.
+        // The overview page omits this health line, because it has its own, larger health display.
         @if page.menu_path != "/" { section #verdict .verdict-line data-live aria-label="Cluster health" { (health_line(&view)) } }
         p #unheard .notice.bad role="alert" hidden { "The console is not responding; this page may be out of date." }
         main #main tabindex="-1" {
@@ -66,7 +66,7 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
     Html(shell(page.title, true, &body).into_string()).into_response()
 }
 
-/// The state of the cluster in one line, on every page.
+/// Renders the one-line cluster health summary at the top of console pages.
 fn health_line(view: &ClusterView) -> Markup {
     let health = view.reading.as_ref().map_or("", |reading| reading.health());
     html! {

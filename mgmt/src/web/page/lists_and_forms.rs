@@ -1,4 +1,4 @@
-//! List pages and form submission.
+//! The console's object list pages, and the handler for submitted action forms.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ use crate::{
 /// The form field by which a person accepts the risk of an action.
 const CONFIRMED: &str = "confirmed";
 
-/// The page of a list.
+/// Serves the console page that lists objects of one kind.
 pub(crate) async fn list(
     list: List,
     State(app): State<Arc<App>>,
@@ -77,7 +77,8 @@ pub(crate) async fn list(
     layout::page(&app, &viewer, Page { title: list.title(), menu_path: list.path(), body })
 }
 
-/// Renders the integrity check of the token audit log. It verifies the whole log, so automatic refreshes skip it.
+/// Renders the integrity check of the IO token audit log. It verifies the whole log, so automatic page refreshes skip
+/// it.
 async fn audit(viewer: &Viewer) -> Markup {
     let reply = match mdm_read!(viewer.caller, TokensClient.audit(AuditTokensRequest::default())) {
         Ok(reply) => reply,
@@ -93,7 +94,7 @@ async fn audit(viewer: &Viewer) -> Markup {
     }
 }
 
-/// Executes a submitted form.
+/// Executes the console action of a submitted HTML form.
 pub(crate) async fn perform(
     State(app): State<Arc<App>>,
     viewer: Viewer,
@@ -145,7 +146,7 @@ pub(crate) async fn perform(
     }
 }
 
-/// Names the risk of an action, with a button that submits its form again.
+/// Renders the confirmation page of a risky action: the risk, and a button that resubmits the form as confirmed.
 fn confirmation(action: &Action, viewer: &Viewer, given: &ActionParams, risk: &str, back: &str) -> Markup {
     html! {
         h1 { (action.title) }

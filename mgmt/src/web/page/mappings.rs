@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// Maximum mappings on an object's page; the volume list has them all.
+/// Maximum mappings shown on a volume's or client's page; the volume list has them all.
 const MAX_ROWS: usize = 500;
 
 /// Renders the mappings of a volume or client; `None` for other kinds of object.

@@ -71,7 +71,7 @@ pub(crate) async fn object(
     layout::page(&app, &viewer, Page { title: &name, menu_path: list.path(), body })
 }
 
-/// Renders a failed section as its error, so that the rest of the page still shows.
+/// Renders a page section whose MDM call failed as an error message, so that the rest of the page still shows.
 fn or_error(part: Result<Markup, MdmError>) -> Markup {
     part.unwrap_or_else(|error| html! { p.notice.bad { (explain(&error)) } })
 }

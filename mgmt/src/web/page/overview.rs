@@ -1,5 +1,5 @@
-//! The overview page: data safety, activity and open alerts. It is rendered from the monitor's latest view, without
-//! calls to the cluster.
+//! The console's overview page: data safety, activity and open alerts. It is rendered from the last cluster poll,
+//! without calls to the cluster.
 
 use std::sync::Arc;
 
@@ -34,12 +34,12 @@ use crate::{
     },
 };
 
-/// Selectable chart ranges: seconds and label.
+/// Selectable time ranges of the overview's charts: seconds and label.
 const RANGES: [(u64, &str); 5] =
     [(900, "15 min"), (3_600, "hour"), (86_400, "day"), (7 * 86_400, "week"), (30 * 86_400, "month")];
 /// Raft log lag from which a follower is shown as behind; less is normal replication delay.
 const LAG_THRESHOLD: u64 = 100;
-/// Window of the capacity forecast.
+/// How much usage history the forecast of when the cluster will be full is based on.
 const TREND_S: u64 = 7 * 86_400;
 
 #[derive(Deserialize, Default)]
@@ -79,7 +79,7 @@ pub(crate) async fn overview(State(app): State<Arc<App>>, viewer: Viewer, Query(
     layout::page(&app, &viewer, Page { title: "Overview", menu_path: "/", body })
 }
 
-/// Renders the health summary, with the reasons that the alerts below it do not cover.
+/// Renders the cluster health summary, with the MDM's health reasons that no open alert covers.
 fn health_summary(reading: &ClusterPoll, view: &ClusterView) -> Markup {
     let (tone, said) = match (view.unresponsive.is_some(), reading.health()) {
         (true, _) => (Tone::Bad, "The cluster is not responding. This is its last known state."),
@@ -165,7 +165,7 @@ fn summary_cards(reading: &ClusterPoll, view: &ClusterView, trend: &[Point]) -> 
     }
 }
 
-/// Open alerts, with what can be done about each.
+/// Renders the open alerts, with an Acknowledge button where the user may acknowledge one.
 pub(crate) fn alert_cards(alerts: &[Alert], viewer: &Viewer) -> Markup {
     html! {
         @for alert in alerts.iter().take(50) {

@@ -1,4 +1,4 @@
-//! The snapshots of a volume, as a part of its page. Each is a volume with a page of its own.
+//! The snapshots section of a volume's console page. Each snapshot is itself a volume with its own page.
 
 use maud::{Markup, html};
 use pflex_common::{clock::rfc3339, mdm::MdmError};
@@ -7,7 +7,7 @@ use pflex_proto::pb::{SnapshotsRequest, Volume, snapshots_client::SnapshotsClien
 use super::mappings::link;
 use crate::{cluster::mdm_read, formatting, login::Viewer, web::lists::List};
 
-/// Lists a volume's snapshots, newest first. They always fit into one reply.
+/// Lists a volume's snapshots, newest first. They always fit into one MDM reply, so there is no paging.
 pub(crate) async fn fetch(volume: &str, viewer: &Viewer) -> Result<Vec<Volume>, MdmError> {
     let request = SnapshotsRequest { volume: volume.to_owned(), ..Default::default() };
     Ok(mdm_read!(viewer.caller, SnapshotsClient.list(request))?.snapshots.into_iter().rev().collect())

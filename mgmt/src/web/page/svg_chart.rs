@@ -8,13 +8,13 @@ use crate::metric_history::Point;
 
 const WIDTH: f64 = 600.0;
 const HEIGHT: f64 = 120.0;
-/// Number of spans without a sample after which the line is broken rather than interpolated.
+/// Number of sampling intervals without a sample after which a chart's line is broken rather than interpolated.
 const MAX_GAP_SPANS: u64 = 3;
 
 /// One line of a chart.
 pub(crate) struct Line {
     pub(crate) name: &'static str,
-    /// Oldest first.
+    /// The chart line's metric samples, oldest first.
     pub(crate) points: Vec<Point>,
 }
 
@@ -23,7 +23,7 @@ pub(crate) struct Chart {
     pub(crate) title: &'static str,
     pub(crate) lines: Vec<Line>,
     pub(crate) unit: fn(f64) -> String,
-    /// Seconds since 1970.
+    /// The chart's time axis, in seconds since 1970.
     pub(crate) range_s: std::ops::Range<u64>,
     /// Interval between samples.
     pub(crate) span_s: u64,
@@ -80,7 +80,8 @@ impl Chart {
     }
 }
 
-/// Rounds up to 1, 2 or 5 times a power of ten, so that the scale does not move with each sample.
+/// Returns the top of a chart's y axis: `peak` rounded up to 1, 2 or 5 times a power of ten, so that the scale does not
+/// change with each sample.
 fn ceiling(peak: f64) -> f64 {
     if peak <= 0.0 {
         return 1.0;

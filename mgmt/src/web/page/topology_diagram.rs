@@ -18,12 +18,13 @@ use crate::{
     },
 };
 
-/// Servers and devices that are drawn: half of a page of 300 KiB, whose charts of a day take another third.
+/// Maximum servers plus devices in the topology diagram. They take half of the overview page's size budget of 300 KiB;
+/// the charts of a day take another third.
 const MAX_DRAWN: usize = 600;
 
 type Servers<'a> = Vec<(&'a SdsRow, &'a Sds)>;
 
-/// Renders the diagram. For a large cluster only unhealthy servers are drawn.
+/// Renders the topology diagram. For a large cluster only unhealthy servers are drawn.
 pub(crate) fn diagram(reading: &ClusterPoll, fill: &DeviceUsage) -> Markup {
     let (domains, left_out) = servers_to_draw(reading);
     let domain_name = |id| name_by_id(id, reading.domains.iter().map(|domain| (domain.id, &domain.name)));
@@ -84,7 +85,8 @@ fn device(device: &Device, percent: Option<u64>) -> Markup {
     html! {
         a class={ "device " (Tone::from_state(device_state(device)).class()) } href={ "/devices/" (device.id) } title=(description) aria-label=(description) {
             (device.id)
-            // Hidden from screen readers: the link's name has the same value.
+            // The usage bar is hidden from screen readers, because the device link's label already states the
+            // percentage.
             @if let Some(percent) = percent { svg aria-hidden="true" { rect width={ (percent) "%" } {} } }
         }
     }

@@ -1,4 +1,4 @@
-//! The charts of the overview, from the samples that the console keeps.
+//! The IO charts of the console's overview page, drawn from the stored metric samples.
 
 use maud::{Markup, html};
 

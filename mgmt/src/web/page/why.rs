@@ -23,19 +23,20 @@ use crate::{
     },
 };
 
-/// Maximum causes shown: a cluster that has lost a data centre has one for each server.
+/// Maximum causes shown in an explanation of an object's state: after a data center outage there is one for each
+/// server.
 const MAX_CAUSES: usize = 500;
-/// The object kinds that the cluster can explain.
+/// The object kinds whose state the MDM can explain on the "Why" page.
 const KINDS: [&str; 10] = ["volume", "pool", "sds", "sdc", "domain", "fault-set", "device", "pg", "mdm", "mgmt"];
 
-/// Returns the URL of an object's explanation; `None` for kinds without one, such as a user.
+/// Returns the URL of the "Why" page that explains an object's state; `None` for kinds without one, such as a user.
 pub(crate) fn address(object: &str) -> Option<String> {
     let (kind, name) = object.split_once(' ').unwrap_or((object, ""));
     let asked = match kind {
         "cluster" if name.is_empty() => object,
         // A device is displayed with its server but looked up by id alone.
         "device" => object.split(" of ").next()?,
-        // A numeric MDM name is a Raft member id, which has no explanation.
+        // A numeric MDM name is a Raft member id, for which there is no "Why" page.
         "mdm" if name.parse::<u64>().is_ok() => return None,
         _ if KINDS.contains(&kind) && !name.is_empty() => object,
         _ => return None,
@@ -43,7 +44,7 @@ pub(crate) fn address(object: &str) -> Option<String> {
     Some(format!("/why?object={}", percent_encode(asked)))
 }
 
-/// Renders an object's name, linked to its explanation.
+/// Renders an object's name, linked to the "Why" page that explains its state.
 pub(crate) fn object_link(object: &str) -> Markup {
     html! { @match address(object) { Some(address) => a href=(address) { (object) }, None => (object) } }
 }
@@ -54,7 +55,7 @@ pub(crate) struct Object {
     pub(crate) object: String,
 }
 
-/// Serves the "Why" page.
+/// Serves the "Why" page, which explains an object's state.
 pub(crate) async fn page(State(app): State<Arc<App>>, viewer: Viewer, Query(asked): Query<Object>) -> Response {
     let object = if asked.object.trim().is_empty() { "cluster" } else { asked.object.trim() };
     let answer = render_explanation(&viewer, object).await;
@@ -70,7 +71,7 @@ pub(crate) async fn page(State(app): State<Arc<App>>, viewer: Viewer, Query(aske
     layout::page(&app, &viewer, Page { title: "Why", menu_path: "/why", body })
 }
 
-/// Fetches and renders the cluster's explanation of an object.
+/// Fetches and renders the MDM's explanation of an object's state.
 pub(crate) async fn render_explanation(viewer: &Viewer, object: &str) -> Result<Markup, MdmError> {
     let request = WhyRequest { stale: false, object: object.to_owned() };
     let explanations = mdm_read!(viewer.caller, InsightClient.why(request))?.explanations;

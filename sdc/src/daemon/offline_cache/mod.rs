@@ -45,15 +45,15 @@ const VERSION: u32 = 1;
 const HEADER: usize = 20;
 const MAP: &str = "kept-map";
 const TOKENS: &str = "kept-tokens";
-/// Token lifetime (S21); older tokens are not used.
+/// The lifetime of an IO token (S21); older cached tokens are not used.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(60);
-/// Between two writes of the files.
+/// Minimum interval between writes of the cache files.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Why the cache cannot be used.
+/// Why the cached cluster map and IO tokens cannot be used to start without the MDMs.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CacheError {
-    #[error("there is no cache")]
+    #[error("there is no offline-start cache")]
     Missing,
     #[error(transparent)]
     File(#[from] DurableError),
@@ -67,9 +67,9 @@ pub(super) enum CacheError {
     OtherBoot,
     #[error("the cache was copied from another directory")]
     Copied,
-    #[error("the cache belongs to cluster {0}")]
+    #[error("the offline-start cache belongs to another cluster, {0}")]
     OtherCluster(ClusterId),
-    #[error("the cache has cluster generation {theirs}, but this client has seen generation {ours}")]
+    #[error("the offline-start cache has cluster generation {theirs}, but this client has seen generation {ours}")]
     OtherGeneration { theirs: ClusterGeneration, ours: ClusterGeneration },
     #[error("the cached map and tokens were written by different processes")]
     MixedProcesses,
@@ -79,14 +79,14 @@ pub(super) enum CacheError {
     BootNumbersExhausted,
 }
 
-/// Identifies the process that wrote the cache.
+/// Identifies the SDC process that wrote the cached cluster map and IO tokens.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Owner {
     pub(super) cluster: ClusterId,
     pub(super) generation: ClusterGeneration,
     pub(super) sdc: u32,
     pub(super) process: ProcessId,
-    /// The registration whose boot numbers this process may use.
+    /// The number of the MDM registration, which reserves the range of boot counter values that this process may use.
     registration: u64,
     lock: LockId,
     boot_id: String,
@@ -101,13 +101,13 @@ impl Owner {
     }
 }
 
-/// A cached token. Must never be logged.
+/// A cached IO token. Must never be logged.
 #[derive(Clone, Serialize, Deserialize)]
 struct CachedToken {
     volume: u64,
     token: Vec<u8>,
     key: [u8; KEY_SIZE],
-    /// CLOCK_BOOTTIME when it was asked for.
+    /// When the IO token was requested, by CLOCK_BOOTTIME.
     asked_ms: u64,
 }
 
@@ -122,7 +122,7 @@ struct MapFile {
     owner: Owner,
 }
 
-/// The loaded cache.
+/// The cached cluster map and IO tokens with which an SDC starts while no MDM answers.
 pub(super) struct OfflineCache {
     pub(super) owner: Owner,
     pub(super) map: ClusterMap,
@@ -181,14 +181,14 @@ impl OfflineCache {
     }
 }
 
-/// Removes the cache, so that the next start waits for an MDM.
+/// Removes the cached cluster map and IO tokens, so that the next start waits for an MDM.
 pub(super) fn remove(dir: &Path) {
     for name in [TOKENS, MAP] {
         let _ = std::fs::remove_file(dir.join(name));
     }
 }
 
-/// Writes the cache of a running process.
+/// Saves the cluster map and IO tokens of a running SDC, for a restart without the MDMs.
 pub(super) struct CacheWriter {
     dir: PathBuf,
     owner: Mutex<Owner>,
@@ -203,7 +203,7 @@ impl std::fmt::Debug for CacheWriter {
 }
 
 impl CacheWriter {
-    /// Creates the writer, seeded with any previously cached tokens.
+    /// Creates the cache writer, seeded with any previously cached IO tokens.
     pub(super) fn new(dir: PathBuf, owner: Owner, cache: Option<&OfflineCache>) -> Arc<Self> {
         let tokens = cache.map(|cache| cache.tokens.clone()).unwrap_or_default();
         let tokens = Mutex::new(tokens.into_iter().map(|token| (VolumeId(token.volume), token)).collect());
@@ -219,7 +219,7 @@ impl CacheWriter {
         self.changed.notify_one();
     }
 
-    /// Caches tokens that were requested at `asked`.
+    /// Caches IO tokens that were requested at `asked`.
     pub(super) fn record_tokens(&self, issued: &[VolumeToken], asked: MonotonicTime) {
         let asked_ms = asked.since_boot().as_millis() as u64;
         let mut tokens = self.tokens();
@@ -231,7 +231,7 @@ impl CacheWriter {
         self.changed.notify_one();
     }
 
-    /// Writes what changes until `shutdown`.
+    /// Saves each change of the cluster map or the IO tokens until `shutdown`.
     pub(super) async fn run(self: Arc<Self>, mut watcher: Watcher, shutdown: Shutdown) {
         let work = async {
             let (mut map, mut tokens) = (Vec::new(), Vec::new());
@@ -258,7 +258,7 @@ impl CacheWriter {
         }
     }
 
-    /// Writes what differs from what was written last.
+    /// Writes the cache files whose content differs from what was written last.
     fn write(&self, map: Option<&ClusterMap>, last_map: &mut Vec<u8>, last_tokens: &mut Vec<u8>) {
         let Some(map) = map else { return };
         let owner = self.owner.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -280,7 +280,7 @@ impl CacheWriter {
             }
             match durable_file::replace_private(&self.dir.join(name), &content) {
                 Ok(()) => *last = content,
-                // This only prevents a start without MDMs; the next change retries.
+                // A failed cache write only prevents a start without MDMs; the next change retries.
                 Err(error) => warn!(
                     error = &error as &dyn std::error::Error,
                     "cannot write the offline-start cache; a restart will have to wait for an MDM"

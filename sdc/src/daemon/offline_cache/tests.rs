@@ -32,7 +32,7 @@ fn issued(volume: u64) -> VolumeToken {
     VolumeToken { volume: VolumeId(volume), signed: vec![9, 9], key: TokenKey::from_bytes([4; KEY_SIZE]) }
 }
 
-/// A directory whose process registered, kept a token at 100 s, and was killed.
+/// Returns the data directory of an SDC that registered, cached an IO token at 100 s, and was killed.
 fn killed_process() -> (tempfile::TempDir, ProcessId) {
     let dir = tempfile::tempdir().unwrap();
     let mut state = State::open(dir.path()).unwrap();
@@ -73,7 +73,7 @@ fn a_copied_directory_is_refused_and_the_original_resumes() {
     assert!(start(dir.path(), at(101)).is_ok());
 }
 
-/// Replaces text in the JSON of both files, with valid checksums.
+/// Replaces text in the JSON of both cache files, with valid checksums.
 fn forge(dir: &Path, was: &str, is: &str) {
     for name in [MAP, TOKENS] {
         let path = dir.join(name);
@@ -172,7 +172,7 @@ fn a_resumed_process_that_registers_uses_the_new_boot_numbers() {
         let cache = OfflineCache::load(&state, at(101)).unwrap_or_else(|why| panic!("{why}"));
         let owner = Owner::new(&state, CLUSTER, SDC, process);
         let cache_writer = CacheWriter::new(state.dir(), owner, Some(&cache));
-        // Another process of the client had registered as the second, and this one is the third.
+        // Another process of this client made the second registration with the MDM, so this one is the third.
         state.raise_boot(3).unwrap();
         cache_writer.record_registration(&state);
         cache_writer.write(Some(&map()), &mut Vec::new(), &mut Vec::new());

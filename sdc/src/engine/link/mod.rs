@@ -17,17 +17,18 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{Generations, IoTimeouts, chunk_layout::Part, io_stalls::IoStalls, routes::Routes, tokens::VolumeAuth};
 
-/// Capacity of the channel to the link's task. The task drains it at every wake-up, so this only bounds a burst.
+/// Capacity of the request channel to the task that owns a device's connection. The task drains it at every wake-up, so
+/// this only bounds a burst.
 const CHANNEL_CAPACITY: usize = 1024;
 
 /// The identities sent in `Hello`, the first frame of every connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Greeting {
-    /// The cluster.
+    /// The id of the cluster that this client belongs to.
     pub cluster: ClusterId,
-    /// This client.
+    /// The id of this client.
     pub sdc: SdcId,
-    /// This process.
+    /// The id of this run of the client process.
     pub process: ProcessId,
     /// The device the connection is for.
     pub device: DeviceId,
@@ -36,28 +37,30 @@ pub struct Greeting {
 /// The operation that a request asks a device to perform.
 #[derive(Debug)]
 pub enum Operation {
-    /// Read the part.
+    /// Read the request's byte range within one chunk.
     Read,
-    /// Report which blocks of the part hold data.
+    /// Report which blocks of the request's range hold data.
     Allocation,
-    /// Report which blocks of the part differ between the volume and this snapshot.
+    /// Report which blocks of the request's range differ between the volume and this snapshot.
     Changes(VolumeId),
-    /// Report which of this many chunks, starting at the part's chunk, are all zeros.
+    /// Report which of this many chunks, starting at the request's chunk, are all zeros.
     Zeros(u32),
-    /// Write the part.
+    /// Write the request's byte range within one chunk.
     Write(Write),
-    /// Make durable the writes that the PG acknowledged under this volatility id (S14). Only the part's PG is used.
+    /// Make the PG's acknowledged writes durable. The id is the one they were acknowledged under; it changes if the PG
+    /// loses its write cache (S14). Only the request's PG is used.
     Flush(VolatilityId),
-    /// Open a newer session, so that no earlier request can execute unless it is already ordered (S9).
+    /// Open a newer IO session at the device, so that no earlier request can execute unless the primary has already
+    /// ordered it (S9).
     Fence,
 }
 
-/// A write of one part.
+/// A write within one chunk.
 #[derive(Clone, Debug)]
 pub struct Write {
-    /// The operation id, which stays the same across retries (S7).
+    /// The operation id, which stays the same across retries so that servers can deduplicate the write (S7).
     pub operation: OperationId,
-    /// Every operation of the volume with a lower id is finished.
+    /// Every write of the volume with a lower operation id is finished, so servers may drop its deduplication record.
     pub low_water: OperationId,
     /// Whether to write data, write zeros or trim.
     pub kind: WriteKind,
@@ -72,7 +75,7 @@ pub struct Write {
 /// A request to a device.
 #[derive(Debug)]
 pub struct Request {
-    /// The volume and its access token.
+    /// The volume and its IO token.
     pub auth: Arc<VolumeAuth>,
     /// The PG, chunk and byte range. A fence uses only the PG.
     pub part: Part,
@@ -80,7 +83,7 @@ pub struct Request {
     pub epoch: Epoch,
     /// The operation to perform.
     pub operation: Operation,
-    /// In per-io mode, the single-use token for this attempt (S21).
+    /// The single-use IO token for this attempt, if the volume needs one for each operation (S21).
     pub operation_token: Option<Vec<u8>>,
 }
 
@@ -93,11 +96,12 @@ pub enum DeviceReply {
     Allocation(AllocationReply),
     /// The chunks that are all zeros; empty if the server's protocol version lacks the query.
     Zeros(ZerosReply),
-    /// The write was acknowledged, under this volatility id in a writeback pool.
+    /// The write was acknowledged. In a writeback pool, the id identifies the PG's write cache, and changes if that is
+    /// lost.
     Written(VolatilityId),
-    /// The writes acknowledged under this volatility id are durable.
+    /// The writes acknowledged from the write cache with this id are durable.
     Flushed(VolatilityId),
-    /// The fence is in effect.
+    /// The fence is in effect: no earlier request of this client can start executing any more.
     Done,
 }
 
@@ -110,22 +114,22 @@ pub enum AttemptError {
     /// The connection broke after sending.
     #[error("the connection to the primary was lost")]
     ConnectionLost,
-    /// The request timed out, or a newer session superseded the one that it was sent in.
+    /// The request timed out, or a newer IO session superseded the one that it was sent in.
     #[error("the primary did not answer in time")]
     Retired,
     /// The placement group's primary has changed.
-    #[error("the primary moved")]
+    #[error("the placement group's primary moved to another device")]
     PrimaryMoved,
-    /// The volume has no token with which to open a session.
+    /// The volume has no IO token with which to open a session at the device.
     #[error("the client has no IO token for the volume")]
     NoToken,
-    /// In per-io mode, no token could be obtained for the operation.
+    /// The volume needs an IO token for each operation, and none could be obtained.
     #[error("no token for the operation: {0}")]
     NoOperationToken(String),
     /// The device refused the request.
     #[error("refused: {}", .0.why)]
     Refused(Refusal),
-    /// The reply does not match the request.
+    /// The device's reply does not match the request.
     #[error("invalid reply: {0}")]
     BadReply(&'static str),
 }
@@ -167,7 +171,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// Starts the task of a link.
+    /// Starts the task that owns the connection to one device.
     pub fn start(
         runtime: &tokio::runtime::Handle,
         greeting: Greeting,
@@ -198,9 +202,9 @@ impl Link {
 
     async fn attempt(&self, request: Request, trace: Option<Context>) -> Result<DeviceReply, AttemptError> {
         let (outcome, answered) = oneshot::channel();
-        let gone = || AttemptError::Unreachable("the link is closed".to_owned());
+        let gone = || AttemptError::Unreachable("the connection to the device is closed".to_owned());
         self.submissions.send(Submission { request, trace, outcome }).await.map_err(|_closed| gone())?;
-        // If the task ends, it drops its submissions, and it is unknown whether this one was sent.
+        // If the link's task ends, it drops its requests, and it is unknown whether this one was sent.
         answered.await.unwrap_or(Err(AttemptError::ConnectionLost))
     }
 }

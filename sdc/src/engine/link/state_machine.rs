@@ -33,8 +33,8 @@ use crate::{
     socket_buffers::Output,
 };
 
-/// Delay before retrying a token renewal that was temporarily refused. Devices reach a new MDM leader within a few
-/// seconds, and the old token is valid for another 45 s.
+/// Delay before offering a device a renewed IO token again after a temporary refusal. Devices reach a new MDM leader
+/// within a few seconds, and the old token is valid for another 45 s.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A request without a reply for this long is reported as stalled. Shorter than the request timeout.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
@@ -53,13 +53,14 @@ struct PendingOpen {
     request_id: u64,
     at: Instant,
     generation: Generation,
-    /// Whether this is a renewal, which keeps the open session's generation and so fences nothing.
+    /// Whether this only renews the IO token of an open session. A renewal keeps the session's generation, and so
+    /// fences no earlier request.
     renews: bool,
     key: TokenKey,
     token_version: u64,
 }
 
-/// A session that is open.
+/// A volume's open IO session at the device.
 #[derive(Debug)]
 struct ActiveSession {
     id: SessionId,
@@ -69,20 +70,20 @@ struct ActiveSession {
     token_version: u64,
 }
 
-/// The session state of one volume, created by its first request.
+/// The state of one volume's IO session at the device, created by its first request.
 #[derive(Debug, Default)]
 struct Session {
     opened: Option<ActiveSession>,
     opening: Option<PendingOpen>,
-    /// Requests that wait for `opening` to complete.
+    /// Requests that wait for the volume's IO session to be opened or renewed.
     waiting: Vec<Submission>,
-    /// The earliest time to retry a renewal that the device temporarily refused.
+    /// The earliest time to retry an IO token renewal that the device temporarily refused.
     renew_after: Option<Instant>,
 }
 
 impl Session {
-    /// Whether requests can be sent immediately: the session is open, and either uses the newest token or its renewal
-    /// is postponed.
+    /// Whether requests can be sent immediately: the IO session is open, and either uses the newest IO token or its
+    /// renewal is postponed.
     fn is_ready(&self, newest_token: u64, now: Instant) -> bool {
         let held_off = self.renew_after.is_some_and(|after| now < after);
         self.opened.as_ref().is_some_and(|opened| opened.token_version == newest_token || held_off)
@@ -98,12 +99,12 @@ pub(super) enum ConnectionFault {
     /// A frame that an SDS never sends to a client.
     #[error("unexpected {0:?} frame")]
     Unexpected(FrameKind),
-    /// A session was not opened in time.
-    #[error("the device did not open a session in time")]
+    /// The device did not open an IO session in time.
+    #[error("the device did not open an IO session in time")]
     OpenTimeout,
 }
 
-/// The sessions and outstanding requests of one connection.
+/// The IO sessions and outstanding requests of one connection to a device.
 #[derive(Debug)]
 pub(super) struct LinkState {
     device: DeviceId,
@@ -146,7 +147,7 @@ impl LinkState {
         }
     }
 
-    /// Whether no request or session open is in flight.
+    /// Whether neither an IO request nor an `OpenSession` is in flight.
     pub(super) fn is_idle(&self) -> bool {
         self.sent.is_empty() && self.sessions.values().all(|session| session.opening.is_none())
     }
@@ -176,7 +177,7 @@ impl LinkState {
         }
     }
 
-    /// Sends the frame that opens a new session, or renews one.
+    /// Sends the frame that opens a volume's IO session at the device, or renews its IO token.
     fn open(&mut self, volume: VolumeId, renews: Option<(SessionId, Generation)>, now: Instant) {
         let session = self.sessions.get_mut(&volume).expect("the caller created the session");
         let Some(token) = session.waiting.first().and_then(|submission| submission.request.auth.token()) else {
@@ -195,7 +196,7 @@ impl LinkState {
         self.output.put(&self.scratch);
     }
 
-    /// Drops a volume's session and fails its queued requests with `error`. The next request opens a new session.
+    /// Drops a volume's IO session and fails its queued requests with `error`. The next request opens a new session.
     fn abandon(&mut self, volume: VolumeId, error: &AttemptError) {
         if let Some(session) = self.sessions.remove(&volume) {
             session.waiting.into_iter().for_each(|submission| submission.complete(Err(error.clone())));
@@ -211,7 +212,7 @@ impl LinkState {
         if !renews || !can_wait || session.opened.is_none() {
             return self.abandon(volume, &AttemptError::Refused(refusal));
         }
-        debug!(%volume, why = refusal.why, "the newer token cannot be used yet");
+        debug!(%volume, why = refusal.why, "the device does not accept the renewed IO token yet");
         (session.opening, session.renew_after) = (None, Some(now + RENEWAL_RETRY_DELAY));
         for submission in std::mem::take(&mut session.waiting) {
             self.send(submission, now);
@@ -220,7 +221,8 @@ impl LinkState {
 
     /// Sends a request in the open session of its volume.
     fn send(&mut self, submission: Submission, now: Instant) {
-        // The caller was cancelled. Its write must not be sent: the fence for it may be queued right behind.
+        // The caller was cancelled. Its write must not be sent: the request that fences the abandoned write may be
+        // queued right behind.
         if submission.outcome.is_closed() {
             return;
         }
@@ -374,7 +376,7 @@ impl LinkState {
             | FrameKind::Replication
             | FrameKind::Lease => return Err(ConnectionFault::Unexpected(header.kind)),
         };
-        // A late reply to a retired request matches no entry and is ignored: the retry gets its own reply.
+        // A late reply to a request that was already given up is ignored: the retry gets its own reply.
         if let Some(SentRequest { submission, session, .. }) = self.sent.remove(&header.request_id) {
             if let Err(AttemptError::Refused(refusal)) = &outcome {
                 self.after_refusal(submission.request.auth.volume(), session, refusal.code);
@@ -393,8 +395,8 @@ impl LinkState {
         Ok(())
     }
 
-    /// Marks the session as closed if the refusal invalidates it, unless it was already replaced. The next request
-    /// opens a new one.
+    /// Marks the IO session as closed if the device's refusal invalidates it, unless it was already replaced. The next
+    /// request opens a new one.
     fn after_refusal(&mut self, volume: VolumeId, refused: SessionId, code: RefusalCode) {
         let spoiled = matches!(
             code,
@@ -418,7 +420,7 @@ impl LinkState {
     }
 
     fn session_opened(&mut self, request_id: u64, message: &SessionOpened, now: Instant) {
-        // An abandoned `OpenSession` is not in the table; the session that it opened stays unused.
+        // Ignore the reply to an abandoned `OpenSession`; the IO session that it opened stays unused.
         let Some(volume) = self.opening_of(request_id) else { return };
         let session = self.sessions.get_mut(&volume).expect("`opening_of` found this session");
         let opening = session.opening.take().expect("`opening_of` found this pending open");
@@ -434,7 +436,8 @@ impl LinkState {
         session.renew_after = None;
         let waiting = std::mem::take(&mut session.waiting);
         if !opening.renews {
-            // The device has ordered or discarded every earlier request, and may never answer the discarded ones.
+            // On opening the new session, the device has ordered or discarded every earlier request. It may never
+            // answer the discarded ones, so have them all retried.
             self.retire(volume);
         }
         for submission in waiting {
@@ -483,7 +486,7 @@ impl LinkState {
         volumes.dedup();
         for volume in volumes {
             self.retire(volume);
-            // Makes the next request open a new session, which fences the old requests before any is resent.
+            // Makes the next request open a new IO session, which fences the old requests before any is resent.
             if let Some(session) = self.sessions.get_mut(&volume) {
                 session.opened = None;
             }

@@ -1,4 +1,5 @@
-//! The task of a link: connects on demand, and moves bytes between the socket and the protocol state machine.
+//! The task that owns the connection to one device: connects on demand, and moves bytes between the socket and the
+//! protocol state machine.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -36,10 +37,11 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 const BATCH: usize = 256;
 /// Maximum body size of the reply to `Hello`.
 const MAX_GREETING_BODY: u32 = 64 << 10;
-/// Payload size of a probe's `Hello`. Larger than a jumbo frame, so that full-size packets are sent.
+/// Payload size of the `Hello` that probes for MTU problems. Larger than a jumbo frame, so that full-size packets are
+/// sent.
 const PROBE_PADDING: u32 = 16 << 10;
 
-/// Runs until all handles are dropped.
+/// Serves the requests for one device until all handles to its link are dropped.
 pub(super) async fn run(
     mut submissions: mpsc::Receiver<Submission>,
     greeting: Greeting,
@@ -140,7 +142,7 @@ async fn connect(greeting: Greeting, routes: &Routes, padding: u32) -> Result<(D
     stream.flush().await?;
 
     let (mut header, mut body) = read_greeting_frame(&mut stream, padding).await?;
-    // A server echoes a padded `Hello` before it replies. Release 0.3.0 only replies.
+    // A server echoes a padded `Hello` before it replies, so skip the echo. Release 0.3.0 only replies.
     if padding > 0 && header.kind == FrameKind::Hello {
         (header, body) = read_greeting_frame(&mut stream, 0).await?;
     }
@@ -187,7 +189,8 @@ async fn park_while<T>(
                 for submission in std::mem::take(parked) {
                     if has_moved(&submission, greeting.device, routes) {
                         // Not `PrimaryMoved`: the request was never sent, so it cannot have executed.
-                        submission.complete(Err(AttemptError::Unreachable("it has moved".to_owned())));
+                        let why = "another device has become the primary".to_owned();
+                        submission.complete(Err(AttemptError::Unreachable(why)));
                     } else {
                         parked.push_back(submission);
                     }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use self::queue::{Cost, Lane, Queue, QueuePosition};
 
-/// The rate limiter of one mapping.
+/// The IOPS and bandwidth limiter of one mapped volume.
 #[derive(Debug)]
 pub struct Throttle {
     state: Mutex<State>,
@@ -144,7 +144,7 @@ impl Throttle {
                 let mut state = self.state();
                 let now = self.now();
                 while let Some(passed) = state.queue.pop_due(now) {
-                    // Fails only if the request is being cancelled concurrently.
+                    // Waking the throttled request fails only if it is being cancelled concurrently.
                     let _ = passed.send(());
                 }
                 match state.queue.next_at() {

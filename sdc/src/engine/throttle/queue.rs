@@ -17,7 +17,7 @@ use pflex_common::map::Limits;
 /// The burst credit that an idle mapping accumulates: enough to absorb timer delays, too short for a person to notice.
 pub const BURST: Duration = Duration::from_millis(100);
 
-/// The amounts that a request is charged.
+/// The amounts that a request is charged against the IOPS and bandwidth limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cost {
     /// Charged against the IOPS limit.
@@ -30,7 +30,8 @@ pub struct Cost {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Lane(pub u64);
 
-/// The position of a queued request: its start tag, then its arrival number to break ties.
+/// The position of a throttled request in the fair queue: its virtual start time, then its arrival number to break
+/// ties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueuePosition(Duration, u64);
 
@@ -40,12 +41,12 @@ struct QueuedRequest<T> {
     waiter: T,
 }
 
-/// The token bucket of one limit.
+/// The token bucket of one rate limit, IOPS or bandwidth.
 #[derive(Clone, Copy, Debug, Default)]
 struct Bucket {
     /// Units per second; 0 is unlimited.
     rate: u64,
-    /// The instant at which the bucket's debt is paid off.
+    /// The instant from which the rate limit admits the next request.
     free_at: Duration,
 }
 
@@ -84,9 +85,10 @@ pub struct Queue<T> {
     operations: Bucket,
     bytes: Bucket,
     waiting: BTreeMap<QueuePosition, QueuedRequest<T>>,
-    /// The start tag for each lane's next request. A value below `clock` counts as `clock`.
+    /// The virtual start time of each connection's next request, for fair queueing. A value below `clock` counts as
+    /// `clock`.
     lanes: HashMap<Lane, Duration>,
-    /// Virtual time: the tag of the last admitted request.
+    /// The virtual time of fair queueing: the start tag of the last admitted request.
     clock: Duration,
     next: u64,
 }
@@ -116,7 +118,8 @@ impl<T> Queue<T> {
         Limits { iops: self.operations.rate, bandwidth: self.bytes.rate }
     }
 
-    /// Admits and charges a request if no bucket is in debt and the queue is empty. Returns whether it was admitted.
+    /// Admits and charges a request if both rate limits allow it and the queue is empty. Returns whether it was
+    /// admitted.
     pub fn try_admit(&mut self, lane: Lane, cost: Cost, now: Duration) -> bool {
         let passes = self.waiting.is_empty() && self.free_at() <= now;
         if passes {
@@ -155,7 +158,7 @@ impl<T> Queue<T> {
         self.waiting.remove(&ticket);
     }
 
-    /// Drops the state of a lane.
+    /// Drops the fair-queueing state of a closed connection.
     pub fn close_lane(&mut self, lane: Lane) {
         self.lanes.remove(&lane);
     }
@@ -179,7 +182,8 @@ impl<T> Queue<T> {
         self.bytes.charge(cost.bytes, now);
     }
 
-    /// Returns the start tag for a lane's next request, and advances the lane by the request's cost.
+    /// Returns the virtual start time of a connection's next request, and advances the connection's time by the
+    /// request's cost.
     fn tag(&mut self, lane: Lane, cost: Cost) -> Duration {
         let takes = self.operations.time_for(cost.operations).max(self.bytes.time_for(cost.bytes));
         let next = self.lanes.entry(lane).or_default();

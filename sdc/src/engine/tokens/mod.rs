@@ -23,23 +23,23 @@ use tracing::{debug, info, warn};
 use self::renewal_schedule::Schedule;
 use per_io::{PerIoTokenQueue, Plan, TokenResult};
 
-/// Minimum interval between token requests to the MDM, whatever triggers them.
+/// Minimum interval between IO token requests to the MDM, whatever triggers them.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum backoff after failed requests: well below the 45 s for which a token remains valid.
+/// Maximum backoff after failed IO token requests: well below the 45 s for which the current token remains valid.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// A token as the MDM issued it.
+/// An IO token, which authorises access to a volume, as the MDM issued it.
 #[derive(Clone, Debug)]
 pub struct HeldToken {
-    /// Increases with each new token of the volume, so that two tokens can be compared by age.
+    /// Increases with each new IO token of the volume, so that two tokens can be compared by age.
     pub version: u64,
-    /// Token and signature.
+    /// The encoded IO token and the MDM's signature.
     pub signed: Vec<u8>,
-    /// The key from which session keys are derived.
+    /// The IO token's secret key, from which the MAC keys of IO sessions are derived.
     pub key: TokenKey,
 }
 
-/// Holds the current token of one volume.
+/// Holds the current IO token of one volume.
 #[derive(Debug)]
 pub struct VolumeAuth {
     volume: VolumeId,
@@ -49,7 +49,7 @@ pub struct VolumeAuth {
     plans: Arc<PerIoTokenQueue>,
 }
 
-/// Volumes whose token was refused or missing since [`TokenKeeper`] last checked. Bounded by the mapped volumes.
+/// Volumes whose IO token was refused or missing since [`TokenKeeper`] last checked. Bounded by the mapped volumes.
 #[derive(Debug, Default)]
 pub struct RenewalRequests {
     volumes: Mutex<HashSet<VolumeId>>,
@@ -69,13 +69,13 @@ impl RenewalRequests {
 }
 
 impl VolumeAuth {
-    /// Creates the holder without a token. A missing or refused token is reported to `wanted`; per-io tokens come from
-    /// `plans`.
+    /// Creates the holder without an IO token. A missing or refused token is reported to `wanted`; single-operation
+    /// tokens come from `plans`.
     pub fn new(volume: VolumeId, wanted: Arc<RenewalRequests>, plans: Arc<PerIoTokenQueue>) -> Arc<Self> {
         Arc::new(Self { volume, held: RwLock::default(), versions: watch::Sender::new(0), wanted, plans })
     }
 
-    /// Returns the volume that the token is for.
+    /// Returns the volume that the IO token is for.
     pub const fn volume(&self) -> VolumeId {
         self.volume
     }
@@ -88,17 +88,17 @@ impl VolumeAuth {
         self.plans.token(plan).await
     }
 
-    /// Returns the current token, or `None` before the first one arrives.
+    /// Returns the current IO token, or `None` before the first one arrives.
     pub fn token(&self) -> Option<Arc<HeldToken>> {
         self.held.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the version of the current token, or 0 if there is none.
+    /// Returns the version of the current IO token, or 0 if there is none.
     pub fn version(&self) -> u64 {
         *self.versions.borrow()
     }
 
-    /// Replaces the current token with a newly issued one.
+    /// Replaces the current IO token with a newly issued one.
     pub fn set_token(&self, signed: Vec<u8>, key: TokenKey) {
         let version = self.version() + 1;
         *self.held.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(HeldToken { version, signed, key }));
@@ -118,27 +118,27 @@ impl VolumeAuth {
     }
 }
 
-/// A token fresh from the MDM.
+/// A volume's IO token, fresh from the MDM.
 #[derive(Debug)]
 pub struct VolumeToken {
-    /// The volume that the token is for.
+    /// The volume that the IO token is for.
     pub volume: VolumeId,
-    /// Token and signature.
+    /// The encoded IO token and the MDM's signature.
     pub signed: Vec<u8>,
-    /// The key from which session keys are derived.
+    /// The IO token's secret key, from which the MAC keys of IO sessions are derived.
     pub key: TokenKey,
 }
 
-/// Where tokens come from: the MDM leader, or a test.
+/// Where IO tokens come from: the MDM leader, or a test.
 pub trait TokenSource: Send + Sync + 'static {
-    /// Requests tokens for all `volumes` in one call. The result omits volumes that are refused.
+    /// Requests IO tokens for all `volumes` in one call. The result omits volumes that are refused.
     fn issue(&self, volumes: &[VolumeId]) -> impl Future<Output = anyhow::Result<Vec<VolumeToken>>> + Send;
 
-    /// Requests per-io tokens. The results are in the order of `plans`.
+    /// Requests one single-use IO token for each planned operation. The results are in the order of `plans`.
     fn issue_for(&self, plans: &[Plan]) -> impl Future<Output = anyhow::Result<Vec<TokenResult>>> + Send;
 }
 
-/// Holds and renews the tokens of all mapped volumes.
+/// Holds and renews the IO tokens of all mapped volumes.
 #[derive(Debug, Default)]
 pub struct TokenKeeper {
     state: Mutex<KeeperState>,
@@ -153,7 +153,7 @@ struct KeeperState {
 }
 
 impl TokenKeeper {
-    /// Returns the token holder of a volume. The first call creates it and triggers a token request.
+    /// Returns the IO token holder of a volume. The first call creates it and triggers a token request.
     pub fn auth(&self, volume: VolumeId) -> Arc<VolumeAuth> {
         let mut held = self.state();
         let KeeperState { auths, schedule } = &mut *held;
@@ -165,19 +165,19 @@ impl TokenKeeper {
         Arc::clone(auth)
     }
 
-    /// Installs a token that the SDC obtained before it restarted, for use until a newer one is issued.
+    /// Installs an IO token that the SDC obtained before it restarted, for use until a newer one is issued.
     pub fn resume(&self, token: VolumeToken) {
         self.auth(token.volume).set_token(token.signed, token.key);
     }
 
-    /// Stops renewing for a volume that is no longer mapped.
+    /// Stops renewing the IO token of a volume that is no longer mapped.
     pub fn remove_volume(&self, volume: VolumeId) {
         let mut held = self.state();
         held.auths.remove(&volume);
         held.schedule.remove(volume);
     }
 
-    /// Renews tokens and serves requests for per-io tokens until `shutdown` is cancelled.
+    /// Renews IO tokens and serves requests for single-operation tokens until `shutdown` is cancelled.
     pub async fn run(&self, source: impl TokenSource, shutdown: CancellationToken) {
         let work = async {
             let mut failures = 0_u32;
@@ -192,7 +192,7 @@ impl TokenKeeper {
                 not_before = asked + MIN_INTERVAL;
                 match source.issue(&volumes).await {
                     Ok(issued) => {
-                        debug!(asked = volumes.len(), issued = issued.len(), "tokens renewed");
+                        debug!(asked = volumes.len(), issued = issued.len(), "IO tokens renewed");
                         self.install(&volumes, issued, Instant::now());
                         if failures > 0 {
                             info!(failures, "IO token renewal works again");
@@ -220,7 +220,7 @@ impl TokenKeeper {
         }
     }
 
-    /// Sleeps until `not_before`, and then until a renewal is due or requested.
+    /// Sleeps until `not_before`, and then until an IO token renewal is due or requested.
     async fn wait(&self, not_before: Instant) {
         tokio::time::sleep_until(not_before).await;
         let due = self.state().schedule.next_due();
@@ -337,7 +337,7 @@ mod tests {
         let stop = shutdown.clone();
         let task = tokio::spawn(async move { running.run(source, stop).await });
         good.request_newer(0).changed().await.unwrap();
-        // Ten concurrent IOs report each token of `bad` as refused as soon as it arrives.
+        // Ten concurrent IOs report each new IO token of the volume `bad` as refused as soon as it arrives.
         let end = Instant::now() + Duration::from_secs(8);
         while Instant::now() < end {
             let refused = bad.version();

@@ -13,14 +13,14 @@ use tracing::debug;
 
 use super::TokenSource;
 
-/// Maximum operations per request to the MDM, which makes a Raft command of about 20 KiB.
+/// Maximum operations per IO token request to the MDM, which makes a Raft command of about 20 KiB.
 const BATCH: usize = 512;
-/// Delay after a batch in which every token was refused: a refusal also costs a Raft command.
+/// Delay after a batch in which the MDM refused every IO token: a refusal also costs a Raft command.
 const REFUSAL_DELAY: Duration = Duration::from_millis(50);
-/// Capacity of the queue of token requests; further callers block.
+/// Capacity of the queue of IO token requests; further callers block.
 const QUEUE_CAPACITY: usize = 4096;
 
-/// The operation that a per-io token is requested for.
+/// The operation that a single-use IO token is requested for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Plan {
     /// The volume to access.
@@ -37,7 +37,7 @@ pub struct Plan {
     pub to: ByteOffset,
 }
 
-/// A signed token, or the reason why none was issued.
+/// A signed IO token, or the reason why the MDM issued none.
 pub type TokenResult = Result<Vec<u8>, String>;
 
 #[derive(Debug)]
@@ -46,7 +46,7 @@ struct TokenRequest {
     answer: oneshot::Sender<TokenResult>,
 }
 
-/// The queue of requests for per-io tokens, served by [`crate::engine::TokenKeeper::run`].
+/// The queue of requests for single-use IO tokens, served by [`crate::engine::TokenKeeper::run`].
 #[derive(Debug)]
 pub struct PerIoTokenQueue {
     sender: mpsc::Sender<TokenRequest>,
@@ -72,7 +72,7 @@ impl PerIoTokenQueue {
         answered.await.unwrap_or_else(|_dropped| Err(ended()))
     }
 
-    /// Forwards queued token requests to `source` in batches. Never returns.
+    /// Forwards queued IO token requests to `source` in batches. Never returns.
     pub(in crate::engine) async fn serve(&self, source: &impl TokenSource) {
         let mut waiting = self.receiver.lock().await;
         let mut batch = Vec::new();
@@ -88,7 +88,7 @@ impl PerIoTokenQueue {
             match planned {
                 Ok(planned) => {
                     let is_vain = planned.iter().all(Result::is_err);
-                    // A request that the reply omits is dropped, and its caller retries.
+                    // A token request that the MDM's reply omits is dropped, and its caller retries.
                     for (asked, planned) in batch.drain(..).zip(planned) {
                         let _ = asked.answer.send(planned);
                     }

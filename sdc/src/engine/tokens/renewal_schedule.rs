@@ -12,30 +12,31 @@ use std::time::Duration;
 use pflex_proto::ids::VolumeId;
 use tokio::time::Instant;
 
-/// Tokens are renewed at this age, plus or minus [`JITTER`]. They are valid for 60 s.
+/// IO tokens are renewed at this age, plus or minus [`JITTER`]. They are valid for 60 s.
 pub(super) const RENEW_AFTER: Duration = Duration::from_secs(15);
-/// Keeps the clients of a cluster from all renewing at once.
+/// Keeps the clients of a cluster from all renewing their IO tokens at once.
 const JITTER: Duration = Duration::from_secs(2);
-/// Volumes that are due within this time join the current request, which realigns their schedules.
+/// Volumes whose IO token is due for renewal within this time join the current request, which realigns their schedules.
 const COALESCE_WINDOW: Duration = Duration::from_secs(5);
-/// Initial backoff before replacing a token that was refused soon after it was issued. Doubles each time.
+/// Initial backoff before replacing an IO token that a server refused soon after it was issued. Doubles each time.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
-/// Maximum backoff. Bounds how long IO keeps waiting after the cause of the refusals is gone.
+/// Maximum backoff before replacing a refused IO token. Bounds how long IO keeps waiting after the cause of the
+/// refusals is gone.
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// A token that is refused at this age or later is replaced immediately, and the backoff is reset.
+/// An IO token that a server refuses at this age or later is replaced immediately, and the backoff is reset.
 const HEALTHY_AFTER: Duration = Duration::from_secs(10);
-/// Maximum volumes per request. The MDM accepts 16,384 per command, but such a batch would take too long.
+/// Maximum volumes per IO token request. The MDM accepts 16,384 per command, but such a batch would take too long.
 pub(super) const MAX_BATCH: usize = 1024;
 
-/// The renewal state of one volume.
+/// The IO token renewal state of one volume.
 #[derive(Debug)]
 struct Entry {
     due: Instant,
-    /// The last backoff; zero while the volume is healthy.
+    /// The last renewal backoff; zero while servers accept the volume's IO token.
     backoff: Duration,
-    /// When the current token was issued. `None` before the first token, or if the last request yielded none.
+    /// When the current IO token was issued. `None` before the first token, or if the last request yielded none.
     issued: Option<Instant>,
-    /// Whether a replacement is already scheduled because the token was refused or is missing.
+    /// Whether a replacement is already scheduled because the IO token was refused or is missing.
     wanted: bool,
 }
 
@@ -47,14 +48,14 @@ impl Entry {
     }
 }
 
-/// The token renewal schedule of all mapped volumes.
+/// The IO token renewal schedule of all mapped volumes.
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     entries: HashMap<VolumeId, Entry>,
 }
 
 impl Schedule {
-    /// Adds a volume without a token, due immediately.
+    /// Adds a volume that has no IO token yet, so its request is due immediately.
     pub(super) fn add(&mut self, volume: VolumeId, now: Instant) {
         self.entries.entry(volume).or_insert(Entry { due: now, backoff: Duration::ZERO, issued: None, wanted: true });
     }
@@ -64,8 +65,8 @@ impl Schedule {
         self.entries.remove(&volume);
     }
 
-    /// Schedules the replacement of a refused token. Every affected IO reports the refusal; only the first report
-    /// counts.
+    /// Schedules the replacement of an IO token that a server refused. Every affected IO reports the refusal; only the
+    /// first report counts.
     pub(super) fn schedule_replacement(&mut self, volume: VolumeId, now: Instant, random: f64) {
         let Some(entry) = self.entries.get_mut(&volume).filter(|entry| !entry.wanted) else { return };
         entry.wanted = true;
@@ -77,7 +78,7 @@ impl Schedule {
         }
     }
 
-    /// Returns when the next renewal is due, or `None` if there are no volumes.
+    /// Returns when the next IO token renewal is due, or `None` if there are no volumes.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.entries.values().map(|entry| entry.due).min()
     }
@@ -96,7 +97,7 @@ impl Schedule {
         due.into_iter().map(|(_, volume)| volume).collect()
     }
 
-    /// Records a newly issued token. `random` is the same for a whole batch, so that its volumes stay aligned.
+    /// Records a newly issued IO token. `random` is the same for a whole batch, so that its volumes stay due together.
     pub(super) fn record_issued(&mut self, volume: VolumeId, now: Instant, random: f64) {
         if let Some(entry) = self.entries.get_mut(&volume) {
             if entry.issued.is_none() {
@@ -107,7 +108,7 @@ impl Schedule {
         }
     }
 
-    /// Records that the MDM issued no token for the volume, and schedules a retry with backoff.
+    /// Records that the MDM issued no IO token for the volume, and schedules a retry with backoff.
     pub(super) fn record_missing(&mut self, volume: VolumeId, now: Instant, random: f64) {
         if let Some(entry) = self.entries.get_mut(&volume) {
             (entry.issued, entry.wanted) = (None, true);

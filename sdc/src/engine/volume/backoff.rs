@@ -14,7 +14,7 @@ use crate::{
     engine::routes::{Route, Routes},
 };
 
-/// Initial backoff.
+/// Initial backoff between the attempts of an IO.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
 /// Maximum backoff: short compared with a failover, but long enough not to burden a recovering SDS.
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
@@ -29,7 +29,8 @@ pub(super) struct Backoff {
     allowed: Duration,
     /// The time of the first failure. Set lazily, so that an IO that succeeds at once never reads the clock.
     started: Option<Instant>,
-    /// The time and token version of the first refusal that may stem from a stale map (`RetryDecision::Grace`).
+    /// The time and IO token version of the first refusal that may stem from a server's stale cluster map
+    /// (`RetryDecision::Grace`).
     grace_start: Option<(Instant, u64)>,
     /// The time of the first refusal for lack of space.
     full_since: Option<Instant>,
@@ -54,7 +55,7 @@ impl Backoff {
         self.started.is_some()
     }
 
-    /// Time since the first failure.
+    /// Returns the time since this IO first failed, if it has.
     pub(super) fn stalled(&self) -> Option<Duration> {
         self.started.map(|started| started.elapsed())
     }
@@ -74,8 +75,8 @@ impl Backoff {
         self.allowed.saturating_sub(self.stalled().unwrap_or_default())
     }
 
-    /// Deducts time spent before the first attempt. A no-op after a failure, when the deadline clock is already
-    /// running.
+    /// Deducts time spent before the first attempt from the IO deadline. A no-op after a failure, when the deadline
+    /// clock is already running.
     pub(super) fn deduct(&mut self, waited: Duration) {
         if self.started.is_none() {
             self.allowed = self.allowed.saturating_sub(waited);

@@ -18,7 +18,7 @@ use crate::{
 
 /// Maximum chunk queries in flight per request.
 pub(super) const MAX_CONCURRENT_QUERIES: usize = 32;
-/// Maximum chunks that one request covers (1 GiB). The client gets the rest with further requests.
+/// Maximum chunks that one block status request covers (1 GiB). The client gets the rest with further requests.
 pub(super) const MAX_CHUNKS: usize = 1024;
 
 /// Returns up to `max` extents from the start of `range`. They may not cover the whole range.
@@ -38,7 +38,10 @@ pub(super) async fn extents(volume: &Volume, range: ByteRange, max: usize) -> Re
             }
             Ok(None) => break,
             Err(_elapsed) => {
-                debug!(volume = %volume.id(), covered, length, "block status timed out; reporting the rest as data");
+                debug!(
+                    volume = %volume.id(), covered, length,
+                    "block status query timed out; reporting the rest of the range as allocated"
+                );
                 extents.push(ExtentState::Data, length - covered);
                 break;
             }
@@ -50,7 +53,7 @@ pub(super) async fn extents(volume: &Volume, range: ByteRange, max: usize) -> Re
     Ok(extents.into_list())
 }
 
-/// Queries the primary for the allocation of one part. The reply is `None` if the query fails.
+/// Asks the primary which blocks of a range within one chunk are allocated. The reply is `None` if the query fails.
 async fn query_part(
     volume: &Volume,
     part: Part,
@@ -68,13 +71,17 @@ async fn query_part(
             | DeviceReply::Flushed(_),
         ) => Ok((part, None)),
         Err(error) => {
-            debug!(volume = %volume.id(), chunk = %part.chunk, %error, "block status failed; reporting it as data");
+            debug!(
+                volume = %volume.id(), chunk = %part.chunk, %error,
+                "block status query failed; reporting the range as allocated"
+            );
             Ok((part, None))
         }
     }
 }
 
-/// Appends the extents of a part, clipping the first and last block to the part. Without a reply, the part is all data.
+/// Appends the extents of a range within one chunk, clipping the first and last block to it. Without the primary's
+/// reply, the whole range is reported as data.
 pub(super) fn append_extents(extents: &mut Extents, part: Part, reply: Option<&AllocationReply>) {
     let end = part.offset + part.length;
     let Some(reply) = reply else { return extents.push(ExtentState::Data, part.length.into()) };

@@ -50,7 +50,7 @@ impl Volume {
     }
 }
 
-/// The attempts of a changed-block query against this snapshot. The query is idempotent.
+/// The retry hooks of a query for the blocks changed since this snapshot. The query is idempotent.
 struct ChangesAttempts(VolumeId);
 
 impl Attempts for ChangesAttempts {

@@ -41,14 +41,14 @@ use super::{
 };
 use crate::block::{BlockBackend, ByteRange, Durability, Extent, IoError, Payload, Piece, ZeroOptions};
 
-/// Maximum parts of one request in flight. Covers the largest read or write (33 parts), but keeps a 4 GiB TRIM from
-/// flooding the cluster with 4,096 requests.
+/// Maximum per-chunk parts of one request in flight. Covers the largest read or write (33 parts), but keeps a 4 GiB
+/// TRIM from flooding the cluster with 4,096 requests.
 const MAX_CONCURRENT_PARTS: usize = 33;
 
 /// How long an SDS's map may lag this client's: after 3 s without the MDM leader an SDS is declared down.
 const STALE_MAP_GRACE: Duration = Duration::from_secs(3);
 
-/// A part that has been retried for this long is reported to the MDM. Its failures are recorded from half this time on.
+/// IO that has been retried for this long is reported to the MDM. Its failures are recorded from half this time on.
 const LONG_WAIT: Duration = Duration::from_secs(4);
 /// The reason reported while IO waits for a placement group that has no primary.
 const NO_PRIMARY: &str = "the placement group has no primary (no in-sync replica is available)";
@@ -64,7 +64,7 @@ pub struct VolumeSpec {
     pub layout: Layout,
     /// Whether the pool acknowledges writes before they are durable (S14).
     pub writeback: bool,
-    /// Whether each operation needs its own token (S21).
+    /// Whether each operation needs its own IO token from the MDM (S21).
     pub per_io: bool,
 }
 
@@ -79,7 +79,7 @@ pub struct Statistics {
     pub writes: AtomicU64,
     /// Bytes written, excluding ranges that became holes.
     pub written_bytes: AtomicU64,
-    /// Attempts beyond the first of each part.
+    /// Retried attempts, counted for each chunk of a request.
     pub retries: AtomicU64,
     /// Requests that failed permanently.
     pub errors: AtomicU64,
@@ -87,9 +87,10 @@ pub struct Statistics {
     pub longest_stall_us: AtomicU64,
     /// Requests in flight, timed from their arrival and including throttling delay.
     pub(super) requests: InFlight,
-    /// Parts being retried, timed from their first failure. Excludes requests that are merely large, throttled or slow.
+    /// The per-chunk parts of requests that are being retried, timed from their first failure. Excludes requests that
+    /// are merely large, throttled or slow.
     retried_parts: InFlight,
-    /// The latest error of a part that has been retried for at least half of `LONG_WAIT`.
+    /// The latest error of an IO that has been retried for at least half of `LONG_WAIT`.
     last_failure: Mutex<String>,
 }
 
@@ -100,7 +101,7 @@ impl Statistics {
         waiting.max(Duration::from_micros(self.longest_stall_us.load(Ordering::Relaxed)))
     }
 
-    /// Returns how long the oldest part has been retried and the latest error, or `None` below `LONG_WAIT`.
+    /// Returns how long the oldest failing IO has been retried and the latest error, or `None` below `LONG_WAIT`.
     pub fn long_wait(&self) -> Option<(Duration, String)> {
         let waited = self.retried_parts.oldest(Instant::now());
         (waited >= LONG_WAIT)
@@ -128,13 +129,13 @@ struct Target {
     epoch: Epoch,
 }
 
-/// The operation-specific hooks of the retry loop for one part.
+/// The operation-specific hooks of the loop that retries a request to one chunk.
 trait Attempts: Send {
     /// Returns the operation to send to `target` in the next attempt.
     fn next(&mut self, target: Target) -> Operation;
 
-    /// Returns the operation id and rights that a per-io token must name, or `None` if the operation needs no such
-    /// token.
+    /// Returns the operation id and rights that a single-use IO token must name, or `None` if the operation needs no
+    /// such token.
     fn plan(&self) -> Option<(OperationId, Rights)> {
         Some((OperationId(0), Rights::Read))
     }
@@ -142,14 +143,14 @@ trait Attempts: Send {
     /// Records the outcome of an attempt.
     fn record_outcome(&mut self, _outcome: &Result<DeviceReply, AttemptError>) {}
 
-    /// Called when the pool is full, before the part waits for space.
+    /// Called when the pool is full, before the write waits for space.
     fn defer(&mut self) {}
 
     /// Called after waiting for space, before the next attempt.
     fn resume(&mut self) {}
 }
 
-/// The attempts of a read. Stateless, because reads are idempotent.
+/// The retry hooks of a read. Stateless, because reads are idempotent.
 struct ReadAttempts;
 
 impl Attempts for ReadAttempts {
@@ -158,7 +159,7 @@ impl Attempts for ReadAttempts {
     }
 }
 
-/// The attempts of a block allocation query. Stateless, because the query is idempotent.
+/// The retry hooks of a block allocation query. Stateless, because the query is idempotent.
 struct AllocationAttempts;
 
 impl Attempts for AllocationAttempts {
@@ -172,7 +173,8 @@ impl Attempts for AllocationAttempts {
 pub struct Volume {
     engine: Arc<Engine>,
     id: VolumeId,
-    /// The spec from the latest cluster map. A request keeps the layout that it started with until it retries.
+    /// The volume's properties from the latest cluster map. A request keeps the layout that it started with until it
+    /// retries.
     spec: RwLock<Arc<VolumeSpec>>,
     auth: Arc<VolumeAuth>,
     write_tracker: WriteTracker,
@@ -232,7 +234,8 @@ impl Volume {
         self.closed.store(true, Ordering::Release);
     }
 
-    /// Sends a part, retrying until it succeeds, fails permanently or exceeds `allowed`.
+    /// Sends a request for one chunk to its primary, retrying until it succeeds, fails permanently or exceeds
+    /// `allowed`.
     async fn attempt(
         &self,
         mut part: Part,
@@ -265,7 +268,8 @@ impl Volume {
             let token = self.auth.version();
             let outcome = match self.operation_token(part, device, attempts, &mut backoff).await {
                 Err(why) => Err(AttemptError::NoOperationToken(why)),
-                // The route changed while the token was fetched, and the token is valid for that device only.
+                // The primary changed while the single-use IO token was fetched, and the token is valid only at the old
+                // one.
                 Ok(Some(_)) if self.primary_of(part.pg) != Some((epoch, device)) => Err(AttemptError::PrimaryMoved),
                 Ok(operation_token) => {
                     let operation = attempts.next(Target { vtree: part.chunk.vtree, pg: part.pg, device, epoch });
@@ -322,7 +326,8 @@ impl Volume {
         Some((route.epoch, route.primary?))
     }
 
-    /// Fetches the token for this attempt in per-io mode, else returns `None`. The wait counts towards the IO deadline.
+    /// Fetches a single-use IO token for this attempt if the volume needs one, else returns `None`. The wait counts
+    /// towards the IO deadline.
     async fn operation_token(
         &self,
         part: Part,
@@ -339,7 +344,7 @@ impl Volume {
         let asked = tokio::time::Instant::now();
         let plan = Plan { volume: self.id, device, operation, rights, from, to };
         let planned = tokio::time::timeout(backoff.time_left(), self.auth.operation_token(plan)).await;
-        let planned = planned.unwrap_or_else(|_elapsed| Err("no MDM issued a token for the operation".to_owned()));
+        let planned = planned.unwrap_or_else(|_elapsed| Err("no MDM issued an IO token for the operation".to_owned()));
         match &planned {
             Ok(_token) => backoff.deduct(asked.elapsed()),
             Err(_why) => backoff.start_clock(asked),
@@ -347,7 +352,7 @@ impl Volume {
         planned.map(Some)
     }
 
-    /// Reads one part and verifies its checksums.
+    /// Reads a range within one chunk and verifies its checksums.
     async fn read_part(&self, part: Part) -> Result<Piece, IoError> {
         let allowed = self.engine.timeouts.io_deadline;
         let deadline = Instant::now() + allowed;
@@ -430,7 +435,7 @@ impl<G> VolumeBackend<G> {
         Self { volume, session, gate }
     }
 
-    /// The volume.
+    /// Returns the volume behind this handle.
     pub const fn volume(&self) -> &Arc<Volume> {
         &self.volume
     }
@@ -475,7 +480,7 @@ impl<G: AdmissionControl> VolumeBackend<G> {
         volume.count(outcome, &volume.statistics.writes, &volume.statistics.written_bytes, range.length)
     }
 
-    /// Returns the number of parts of a range, and the parts.
+    /// Splits a range into parts of one chunk each, and returns their number and the parts.
     fn parts(&self, range: ByteRange) -> (usize, impl Iterator<Item = Part> + use<G>) {
         let parts = self.volume.spec().layout.parts(range);
         (parts.len(), parts)

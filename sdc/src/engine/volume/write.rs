@@ -26,7 +26,7 @@ use crate::{
     engine::chunk_layout::Part,
 };
 
-/// Pause between attempts to fence.
+/// Pause between attempts to fence an abandoned write.
 const FENCE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A write's range lock in the write tracker of its volume. Released when the last part has finished.
@@ -35,11 +35,12 @@ pub(super) struct RangeLock {
     volume: Arc<Volume>,
     /// The key of the write tracker entry: the first id assigned on entry.
     key: OperationId,
-    /// The operation id of the first part; the other parts are numbered consecutively.
+    /// The operation id of the write's first per-chunk part; the other parts are numbered consecutively.
     first: OperationId,
-    /// The number of parts that may still be sent under these ids.
+    /// The number of the write's per-chunk parts that may still be sent under their original operation ids.
     parts: AtomicUsize,
-    /// Whether a part has waited for space. If so, the ids are released as soon as the other parts have finished.
+    /// Whether a part of the write has waited for space in a full pool. If so, the operation ids are released as soon
+    /// as the other parts have finished.
     was_deferred: AtomicBool,
 }
 
@@ -72,14 +73,14 @@ impl RangeLock {
         Ok((Arc::new(ticket), allowed.saturating_sub(started.elapsed())))
     }
 
-    /// Records that a part has stopped using its id.
+    /// Records that one per-chunk part of the write has stopped using its operation id.
     fn finish_part(&self) {
         if self.parts.fetch_sub(1, Ordering::AcqRel) == 1 && self.was_deferred.load(Ordering::Acquire) {
             self.volume.write_tracker.release_ids(self.first);
         }
     }
 
-    /// Records that a part waits for space. The part will resume under a new operation id.
+    /// Records that a part of the write waits for space in a full pool. It will resume under a new operation id.
     fn defer_part(&self) {
         self.was_deferred.store(true, Ordering::Release);
         self.finish_part();
@@ -95,12 +96,12 @@ impl Drop for RangeLock {
     }
 }
 
-/// The state of a part that was refused for lack of space. Each retry uses a new operation id.
+/// The state of a write to one chunk that was refused because the pool is full. Each retry uses a new operation id.
 #[derive(Debug)]
 struct DeferredPart {
     volume: Arc<Volume>,
     bytes: usize,
-    /// The id of the current attempt; `None` between attempts.
+    /// The operation id of the current attempt; `None` between attempts.
     operation: Option<OperationId>,
 }
 
@@ -129,15 +130,16 @@ impl Drop for DeferredPart {
     }
 }
 
-/// One part of a write and the state of its attempts. If dropped with an unknown outcome, it spawns a fence.
+/// The part of a write within one chunk, and the state of its attempts. If dropped with an unknown outcome, it spawns a
+/// task that keeps it from executing later.
 #[derive(Debug)]
 pub(super) struct WritePart {
     ticket: Arc<RangeLock>,
     part: Part,
     write: Write,
-    /// The target of the attempt in flight.
+    /// The device and PG epoch of the attempt in flight.
     current: Option<Target>,
-    /// The target of the latest earlier attempt that may have executed.
+    /// The device and PG epoch of the latest earlier attempt that may have executed.
     unresolved: Option<Target>,
     deferred: Option<DeferredPart>,
 }
@@ -158,17 +160,20 @@ impl WritePart {
         Self { ticket: Arc::clone(ticket), part, write, current: None, unresolved: None, deferred: None }
     }
 
-    /// Sends the part, retrying until it succeeds, fails permanently or exceeds `allowed`.
+    /// Sends this part of the write, retrying until it succeeds, fails permanently or exceeds `allowed`.
     pub(super) async fn run(mut self, allowed: Duration) -> Result<(), IoError> {
         let volume = Arc::clone(&self.ticket.volume);
         let answer = volume.attempt(self.part, allowed, &mut self).await?;
         let (chunk, fua, spec) = (self.part.chunk, self.write.fua, volume.spec());
         match answer {
-            // The volume has since moved to another tree, which made the write durable.
+            // The volume has since been moved to another snapshot tree. The move made the write durable, so it needs no
+            // flush.
             DeviceReply::Written(_) if chunk.vtree != spec.layout.vtree => Ok(()),
-            // S14: the write is only in memory, so record its PG as dirty before the application gets the reply.
+            // The write is only in the replicas' memory, so record that its PG needs a flush before the application
+            // gets the reply (S14).
             DeviceReply::Written(memory) if spec.writeback && !fua => {
-                // After a PG split both halves have the same volatility id, so it does not matter which one answered.
+                // After a PG split both halves have the same write cache id (volatility id), so it does not matter
+                // which one answered.
                 volume.record_unflushed(spec.layout.pg_for(chunk), memory).await
             }
             DeviceReply::Written(_) => Ok(()),
@@ -203,7 +208,7 @@ impl Attempts for WritePart {
     }
 
     fn defer(&mut self) {
-        // A part that may have executed keeps its id, so that the SDSs can deduplicate the retry.
+        // A write that may have executed keeps its operation id, so that the SDSs can deduplicate the retry.
         if self.unresolved.is_some() {
             return;
         }
@@ -234,7 +239,8 @@ impl Drop for WritePart {
     }
 }
 
-/// Waits until an abandoned write can no longer execute at its target. Holds the range lock and the ids until then.
+/// Waits until an abandoned write can no longer execute at its device. Holds the range lock and the operation ids until
+/// then.
 async fn fence(
     ticket: Arc<RangeLock>,
     part: Part,
@@ -242,9 +248,13 @@ async fn fence(
     _own_operation: Option<DeferredPart>,
 ) {
     let (volume, part) = (&ticket.volume, Part { pg, ..part });
-    info!(volume = volume.spec().name, pg = %part.pg, %device, %epoch, "a write was abandoned; fencing it");
+    info!(
+        volume = volume.spec().name, pg = %part.pg, %device, %epoch,
+        "a write with an unknown outcome was abandoned; fencing it so that it cannot execute later"
+    );
     loop {
-        // A newer epoch fences the write. So does an unmap, after which the SDSs refuse every request (S20).
+        // A newer PG epoch fences the abandoned write. So does an unmap, after which the SDSs refuse every request
+        // (S20).
         let is_over = volume.engine.routes.route(part.pg).is_none_or(|route| route.epoch > epoch);
         if is_over || volume.closed.load(Ordering::Acquire) {
             break;

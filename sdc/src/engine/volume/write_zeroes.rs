@@ -78,11 +78,11 @@ impl ZeroChunks {
         parts: impl Iterator<Item = Part>,
         allowed: Duration,
     ) -> Self {
-        // In per-io mode each chunk would need a token of its own, which costs more than the write.
+        // Skip the query if each operation needs its own IO token: a token per chunk costs more than the write.
         if volume.spec().per_io {
             return Self { first, found: Vec::new() };
         }
-        // For each device, the first part for which it is the primary.
+        // For each device, the first chunk of the range for which it is the primary.
         let mut asked: BTreeMap<DeviceId, Part> = BTreeMap::new();
         for part in parts {
             if let Some((_, device)) = volume.primary_of(part.pg) {
@@ -99,7 +99,7 @@ impl ZeroChunks {
                 Ok(DeviceReply::Zeros(reply)) => {
                     reply.iter().for_each(|nth| zeros.insert(ChunkIndex(from.0 + u64::from(nth))));
                 }
-                // Ignore the failure: these chunks are written, and the writes report any lasting error.
+                // Ignore a failed query: these chunks are zeroed by writes, which report any lasting error.
                 other => debug!(volume = %volume.id, ?other, "cannot query which chunks are already zeros"),
             }
         }
@@ -121,7 +121,7 @@ impl ZeroChunks {
     }
 }
 
-/// The attempts of a zeros query for this many chunks. The query is idempotent.
+/// The retry hooks of a query that asks which of this many chunks are all zeros. The query is idempotent.
 struct ZerosAttempts(u32);
 
 impl Attempts for ZerosAttempts {

@@ -26,7 +26,7 @@ use crate::{
     },
 };
 
-/// The volatility id and latest acknowledgement of a PG with unflushed writes.
+/// The write cache id (volatility id) and latest acknowledgement of a PG with unflushed writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct DirtyPg {
     volatility: VolatilityId,
@@ -48,7 +48,8 @@ impl DirtyPgs {
         Self { pgs, acknowledged: 0 }
     }
 
-    /// Records an acknowledged write. Returns `false` if the PG has unflushed writes under a different volatility id.
+    /// Records an acknowledged write. Returns `false` if the PG has unflushed writes under a different write cache id,
+    /// which means that they may be lost.
     fn acknowledge(&mut self, pg: PgId, volatility: VolatilityId) -> bool {
         self.acknowledged += 1;
         let last = self.acknowledged;
@@ -80,14 +81,15 @@ impl DirtyPgs {
 #[derive(Debug)]
 pub(super) struct Unflushed {
     dirty: Mutex<DirtyPgs>,
-    /// The marks (PG and volatility id) that are on disk.
+    /// The PGs that are recorded on disk as having unflushed writes, with their write cache ids.
     marked: Mutex<VolatilityIds>,
-    /// The marks to persist. The next holder of `saving` writes them for all waiters.
+    /// The PGs to record on disk as having unflushed writes. The next holder of `saving` writes them for all waiters.
     wanted: Mutex<VolatilityIds>,
     saving: tokio::sync::Mutex<()>,
     /// The cancellation token that the export's open connections share; `None` before the first connection.
     session: Mutex<Option<CancellationToken>>,
-    /// Set to the error if the previous process's marks could not be loaded, so the dirty PGs are unknown.
+    /// Set to the error if the previous process's record of unflushed writes could not be loaded, so the dirty PGs are
+    /// unknown.
     load_error: Mutex<Option<String>>,
 }
 
@@ -112,7 +114,7 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The attempts of a FLUSH of one PG under this volatility id. A FLUSH is idempotent.
+/// The retry hooks of a FLUSH of one PG's write cache with this id. A FLUSH is idempotent.
 struct FlushAttempts(VolatilityId);
 
 impl Attempts for FlushAttempts {
@@ -144,7 +146,7 @@ impl Volume {
     /// Records a write that the primary acknowledged from memory. Must complete before the application gets the reply.
     ///
     /// # Errors
-    /// If the mark cannot be persisted.
+    /// If the record of unflushed writes cannot be saved.
     pub(super) async fn record_unflushed(self: &Arc<Self>, pg: PgId, volatility: VolatilityId) -> Result<(), IoError> {
         if lock(&self.unflushed.marked).get(&pg) != Some(&volatility) {
             self.mark(pg, volatility).await?;
@@ -184,7 +186,7 @@ impl Volume {
         Ok(())
     }
 
-    /// Flushes at a graceful shutdown, and deletes the volume's marks if that succeeds.
+    /// Flushes at a graceful shutdown, and deletes the volume's on-disk record of unflushed writes if that succeeds.
     pub(in crate::engine) async fn flush_at_shutdown(self: &Arc<Self>) {
         let session = self.session(&CancellationToken::new());
         match self.flush(&session).await {
@@ -197,7 +199,7 @@ impl Volume {
 
     async fn flush_pg(self: &Arc<Self>, pg: PgId, dirty_pg: DirtyPg) -> Result<(), IoError> {
         if pg.pool != self.spec().layout.pool && self.engine.routes.route(pg).is_none() {
-            // The volume has moved, which made its writes durable, and its old pool was deleted.
+            // The volume has moved to another pool, which made its writes durable, and its old pool was deleted.
             lock(&self.unflushed.dirty).mark_clean(pg, dirty_pg);
             return Ok(());
         }
@@ -228,7 +230,7 @@ impl Volume {
         *lock(&self.unflushed.load_error) = None;
     }
 
-    /// Persists the mark for a PG's volatility id, batched with those of concurrent callers.
+    /// Records on disk that a PG has unflushed writes under this write cache id, batched with concurrent callers.
     async fn mark(&self, pg: PgId, volatility: VolatilityId) -> Result<(), IoError> {
         lock(&self.unflushed.wanted).insert(pg, volatility);
         let _one_at_a_time = self.unflushed.saving.lock().await;
@@ -238,7 +240,8 @@ impl Volume {
         self.save_marks().await
     }
 
-    /// Removes the outdated marks of clean PGs, which a restart would otherwise mistake for lost writes.
+    /// Removes flushed PGs with an outdated write cache id from the on-disk record; a restart would mistake them for
+    /// lost writes.
     async fn prune_marks(&self) {
         let pool = self.spec().layout.pool;
         let stale = |pg: &PgId, volatility: &VolatilityId| {
@@ -252,20 +255,23 @@ impl Volume {
         let _one_at_a_time = self.unflushed.saving.lock().await;
         lock(&self.unflushed.wanted).retain(|pg, volatility| !stale(pg, volatility));
         if let Err(error) = self.save_marks().await {
-            warn!(volume = self.spec().name, %error, "cannot remove outdated unflushed-write marks");
+            warn!(
+                volume = self.spec().name, %error,
+                "cannot remove outdated entries from the record of unflushed writes"
+            );
         }
     }
 
-    /// Writes the `wanted` marks to disk. The caller must hold `saving`.
+    /// Saves the record of PGs with unflushed writes (`wanted`). The caller must hold `saving`.
     async fn save_marks(&self) -> Result<(), IoError> {
         let wanted = lock(&self.unflushed.wanted).clone();
-        // Treat dropped marks as gone from disk from here on, whether or not the write succeeds.
+        // Treat the PGs dropped from the record as gone from disk from here on, whether or not the file write succeeds.
         lock(&self.unflushed.marked).retain(|pg, volatility| wanted.get(pg) == Some(volatility));
         let (marks, volume, groups) = (self.engine.marks.clone(), self.id, wanted.clone());
         let saved = tokio::task::spawn_blocking(move || marks.save(volume, &groups)).await;
         saved
             .map_err(|_ended| IoError::ShuttingDown)?
-            .map_err(|why| IoError::Failed(format!("cannot save the unflushed-write marks: {why}")))?;
+            .map_err(|why| IoError::Failed(format!("cannot save the record of unflushed writes: {why}")))?;
         *lock(&self.unflushed.marked) = wanted;
         Ok(())
     }

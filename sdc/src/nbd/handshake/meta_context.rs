@@ -9,7 +9,7 @@ use crate::nbd::wire::{BASE_ALLOCATION, SINCE, option};
 /// The namespace of `base:allocation`.
 const BASE: &str = "base:";
 
-/// A request to list or select the metadata contexts of an export.
+/// An NBD request to list or select the metadata contexts (kinds of block status) of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetaRequest {
     /// The export; empty means the default one.
@@ -18,9 +18,9 @@ pub struct MetaRequest {
     pub(super) is_set: bool,
     /// Whether the queries match `base:allocation`.
     pub(super) matches_allocation: bool,
-    /// The snapshot that the first query for `pflex:since:` names.
+    /// The base snapshot for changed-block queries, named by the first query for `pflex:since:`.
     pub since: Option<String>,
-    /// The id of that snapshot, once the driver has looked it up.
+    /// The id of the base snapshot for changed-block queries, once it has been looked up.
     pub base: Option<VolumeId>,
 }
 

@@ -17,19 +17,19 @@ use super::wire::{
 };
 use crate::block::{ExportInfo, ExportSummary, OpenError};
 
-/// Magic, option, length.
+/// The size of an NBD option's header: magic, option and length.
 const OPTION_HEADER: usize = 16;
 
-/// What the driver must do next.
+/// What the code that drives the NBD handshake must do next.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Event {
     /// Read more input.
     NeedInput,
     /// Call [`Handshake::reply_list`] for each batch of exports, then [`Handshake::finish_list`].
     List,
-    /// Answer with [`Handshake::reply_meta`].
+    /// The client asks for metadata contexts: look up the export and call [`Handshake::reply_meta`].
     Meta(MetaRequest),
-    /// Answer with [`Handshake::reply_open`].
+    /// The client asks for an export: open it and call [`Handshake::reply_open`].
     Open(OpenRequest),
     /// Send the output, upgrade the stream to TLS, and continue the handshake.
     StartTls,
@@ -79,7 +79,7 @@ pub struct NegotiatedOptions {
     pub mode: Mode,
     /// Whether BLOCK_STATUS reports `base:allocation`.
     pub allocation: bool,
-    /// The base snapshot, if BLOCK_STATUS reports `pflex:since:`.
+    /// The base snapshot, if BLOCK_STATUS reports the blocks changed since one (`pflex:since:`).
     pub since: Option<VolumeId>,
 }
 
@@ -148,7 +148,7 @@ impl Handshake {
         }
     }
 
-    /// Handles one option. Returns `None` if the reply is already written and the driver need not act.
+    /// Handles one NBD option. Returns `None` if the reply is already written and the caller need not act.
     fn option(&mut self, kind: u32, data: &mut BytesMut, output: &mut BytesMut) -> Option<Event> {
         match kind {
             option::STARTTLS if data.is_empty() => return self.start_tls(output),
@@ -164,7 +164,7 @@ impl Handshake {
                 Some(name) => {
                     Some(Event::Open(OpenRequest { name, option: OpenOption::ExportName, requests: Vec::new() }))
                 }
-                // There is no error reply to this option.
+                // NBD has no error reply to EXPORT_NAME, so close the connection.
                 None => Some(Event::Close),
             },
             // Any data sent with ABORT must be ignored.

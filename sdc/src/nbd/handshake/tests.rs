@@ -238,7 +238,7 @@ fn an_option_that_is_too_long_is_skipped_and_the_next_one_is_parsed() {
     let (_, answer) = dialogue.send(&[&long[..], &option_bytes(option::LIST, &[])].concat()).unwrap();
     assert_eq!(kinds(&replies(option::GO, &answer[..20 + 22])), [rep::ERR_TOO_BIG]);
     assert_eq!(kinds(&replies(option::LIST, &answer[20 + 22..])), [rep::SERVER, rep::ACK]);
-    // Also when the option arrives in pieces. An oversized EXPORT_NAME has no error reply.
+    // An oversized option is also skipped when it arrives in pieces. An oversized EXPORT_NAME has no error reply.
     dialogue.send(&long[..1000]).unwrap();
     dialogue.send(&long[1000..]).unwrap();
     assert_eq!(kinds(&dialogue.ask(option::LIST, &[])), [rep::SERVER, rep::ACK]);

@@ -102,7 +102,7 @@ pub enum Parsed {
     Incomplete(usize),
 }
 
-/// The fields of a header in either form.
+/// The fields of an NBD request header, compact or extended.
 #[derive(Clone, Copy)]
 struct Header {
     flags: u16,
@@ -170,7 +170,7 @@ const fn check_magic(magic: u32, mode: Mode) -> Result<(), Violation> {
 /// Returns the flags allowed for a command, or `None` if the command is unknown.
 const fn allowed_flags(kind: u16, agreed: NegotiatedOptions) -> Option<u16> {
     let own = match kind {
-        // DF is valid only in modes that can fragment a reply.
+        // The DF (don't fragment) flag is valid only in modes that can fragment a reply.
         command::READ if !matches!(agreed.mode, Mode::Simple) => command_flag::DF,
         command::WRITE if matches!(agreed.mode, Mode::Extended) => command_flag::PAYLOAD_LEN,
         command::WRITE_ZEROES => command_flag::NO_HOLE | command_flag::FAST_ZERO,
@@ -211,7 +211,7 @@ fn check(
         return Err(beyond_end);
     }
     if kind == command::READ && length > u64::from(MAXIMUM_PAYLOAD) {
-        // EOVERFLOW is only for clients that negotiated structured replies, and so know DF.
+        // EOVERFLOW is only for clients that negotiated structured replies; others do not know it and get EINVAL.
         return Err(if agreed.mode == Mode::Simple { ErrorCode::Einval } else { ErrorCode::Eoverflow });
     }
     if length == 0 {

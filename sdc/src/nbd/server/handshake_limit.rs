@@ -21,7 +21,7 @@ struct InProgress {
     queue: VecDeque<(u64, CancellationToken)>,
 }
 
-/// The slot of one handshake in progress. Released on drop.
+/// One NBD handshake's share of the limit on concurrent handshakes. Released on drop.
 #[derive(Debug)]
 pub(super) struct HandshakeSlot {
     all: Handshakes,
@@ -59,7 +59,7 @@ impl Handshakes {
 }
 
 impl HandshakeSlot {
-    /// Returns a token that is cancelled when this handshake is evicted.
+    /// Returns a cancellation token that fires when this handshake is evicted to make room for a newer one.
     pub(super) fn evicted(&self) -> CancellationToken {
         self.evicted.clone()
     }
@@ -67,7 +67,7 @@ impl HandshakeSlot {
     /// Releases the slot. Idempotent.
     pub(super) fn leave(&self) {
         let mut open = self.all.open();
-        // The queue is sorted by number.
+        // The queue of handshakes is sorted by arrival number.
         if let Ok(at) = open.queue.binary_search_by_key(&self.number, |(number, _)| *number) {
             open.queue.remove(at);
         }

@@ -53,7 +53,7 @@ pub(crate) enum Form {
     Extended,
 }
 
-/// A chunk of a reply.
+/// A chunk of a structured NBD reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Chunk {
     Data(u64, Vec<u8>),
@@ -61,7 +61,7 @@ pub(crate) enum Chunk {
     Status(u32, Vec<(u64, u64)>),
 }
 
-/// A complete reply.
+/// A complete NBD reply, with all its chunks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Answer {
     pub(crate) error: u32,

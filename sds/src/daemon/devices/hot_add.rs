@@ -69,21 +69,23 @@ pub(crate) struct HotAdd<'a> {
     pub(crate) meta: Option<Arc<dyn MetaStore>>,
     pub(crate) registration: Registration<'a>,
     pub(crate) identity: &'a mut Identity,
-    /// The devices as last registered, and the first map revision that has that registration.
+    /// The server's devices as last registered with the MDM. `registered` is the first cluster map revision that has
+    /// that registration.
     pub(crate) rows: Vec<RegisteredDevice>,
     pub(crate) registered: Revision,
     pub(crate) reports: mpsc::Sender<Report>,
-    /// Never marked as seen, so each clone starts with the current map.
+    /// The cluster map watcher that is cloned for each added device. Never marked as seen, so each clone starts with
+    /// the current map.
     pub(crate) watcher: map::Watcher,
-    /// The device entries in service, kept for when the process reopens its devices.
+    /// The configuration entries of the devices in service, kept for when the process reopens its devices.
     pub(crate) entries: &'a mut Vec<DeviceFile>,
-    /// Devices to reinitialise if they are incomplete, kept for when the process reopens its devices.
+    /// Devices to reinitialise as empty if they lack acknowledged data, kept for when the process reopens its devices.
     pub(crate) to_reinitialize: &'a mut BTreeSet<DeviceUuid>,
 }
 
 impl HotAdd<'_> {
-    /// Handles reloads and polls refused devices. Returns, with the reason, only if no device is open and all should be
-    /// reopened.
+    /// Handles configuration reloads and polls the devices that could not be opened. Returns, with the reason, only if
+    /// no device is open and all should be reopened.
     pub(crate) async fn run(mut self, reload: &mut Reload) -> String {
         let mut feeds = JoinSet::new();
         feeds.spawn(track_map_revision(Arc::clone(self.server), self.watcher.clone()));
@@ -157,8 +159,8 @@ impl HotAdd<'_> {
     }
 
     async fn close_removed(&mut self) {
-        // A restored cluster may not know a device added after the backup. That device must be reported, not closed
-        // (S19).
+        // A cluster restored from a backup may not know a device added after that backup. The device was not removed:
+        // it must be reported to the MDM, not closed (S19).
         let is_newer =
             |map: &Arc<ClusterMap>| map.generation == self.server.generation && map.revision >= self.registered;
         let Some(map) = self.watcher.borrow().clone().filter(is_newer) else { return };
@@ -182,8 +184,8 @@ impl HotAdd<'_> {
         }
     }
 
-    /// Forgets missing or busy disks whose entry was deleted. Otherwise a disk that appears under that path would be
-    /// opened, or formatted.
+    /// Stops waiting for missing or busy disks whose configuration entry was deleted. Otherwise a disk that appears
+    /// under that path would be opened, or formatted.
     fn stop_waiting_for_unconfigured(&mut self, fresh: &SdsConfig) {
         for device in self.server.refused().iter().filter(|device| device.missing || device.busy) {
             let path = &device.file.path;
@@ -227,7 +229,7 @@ impl HotAdd<'_> {
                 .to_owned();
             return Err(SdsError::Device { path: file.path, source: OpenError::NotReady { what } });
         };
-        // Fetch the MDM's records again, to include what has registered since this process started.
+        // Fetch the MDM's device records again, to include devices that have registered since this process started.
         let context = OpenContext {
             to_reinitialize: self.to_reinitialize.clone(),
             ..self.registration.introduce(self.identity).await?
@@ -258,7 +260,7 @@ impl HotAdd<'_> {
         self.to_reinitialize.remove(&opened_uuid);
         self.entries.retain(|entry| entry.path != path);
         self.entries.push(file);
-        info!(sds = %self.server.name, device = %id, path = %path.display(), "added device in service");
+        info!(sds = %self.server.name, device = %id, path = %path.display(), "a newly added device is in service");
         Ok(())
     }
 }

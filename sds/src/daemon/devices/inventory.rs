@@ -1,4 +1,4 @@
-//! The devices of this process: those that serve, and those that were refused.
+//! The devices of this server process: those that serve, and those that could not be opened (refused).
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -15,7 +15,7 @@ pub(crate) struct DeviceInventory(RwLock<InventoryState>);
 struct InventoryState {
     open: Arc<[DeviceHandle]>,
     refused: Vec<RefusedDevice>,
-    /// The revision of the newest map that the process has received.
+    /// The revision of the newest cluster map that the process has received.
     map_revision: Revision,
 }
 
@@ -42,8 +42,9 @@ impl DeviceInventory {
         self.read(|rows| rows.refused.clone())
     }
 
-    /// Returns the newest revision that every data thread has confirmed. Without data threads the newest map counts as
-    /// confirmed (S20): no request was admitted, and a thread that starts later begins with that map.
+    /// Returns the newest cluster map revision that every data thread has confirmed as enforced. Without data threads
+    /// the newest map counts as confirmed (S20): no request was admitted, and a thread that starts later begins with
+    /// that map.
     pub(in crate::daemon) fn confirmed_revision(&self) -> Revision {
         self.read(|rows| rows.open.iter().map(|device| device.counters.confirmed()).min().unwrap_or(rows.map_revision))
     }

@@ -29,37 +29,37 @@ use crate::{
     device::FileConfig,
 };
 
-/// Interval between polls.
+/// Interval between checks whether a device that could not be opened has become usable.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// How long to wait before asking to reinitialise: a file system may be mounted a little late, and a full resync takes
-/// hours.
+/// How long to wait before asking the MDM whether a device with missing data may be reinitialised as empty: a file
+/// system may be mounted a little late, and a full resync takes hours.
 const REINITIALIZE_DELAY: Duration = Duration::from_secs(60);
 /// Timeout for one request to the MDM.
 const REQUEST_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
-/// Maximum length in bytes of a reason that the MDM stores.
+/// Maximum length in bytes of the text that tells the MDM why a device could not be opened.
 const MAX_REASON_BYTES: usize = 1_000;
 
 /// A file's fingerprint (device, inode, mtime), which reveals a replaced file and most modifications. `None` if it is
 /// missing.
 type Fingerprint = Option<(u64, u64, i64, i64)>;
 
-/// The polling state of the refused devices.
+/// The state for polling the devices that could not be opened (refused devices).
 #[derive(Debug)]
 pub(crate) struct RefusedDeviceWatch {
     since: MonotonicTime,
     files: Vec<Fingerprint>,
-    /// The (path, reason) pairs already reported to the MDM. They are not reported again, except for incomplete
-    /// devices.
+    /// The (path, reason) pairs of refused devices already reported to the MDM. They are not reported again, unless the
+    /// device lacks acknowledged data.
     reported: BTreeSet<(PathBuf, String)>,
 }
 
-/// The result of one poll.
+/// The result of one check of the devices that could not be opened.
 #[derive(Debug, Default)]
 pub(crate) struct PollResult {
     /// Files of refused devices have changed, or an operator has accepted the stale ones: opening them is worth
     /// retrying.
     pub(crate) changed: bool,
-    /// Devices that may be reinitialised.
+    /// Devices that the MDM allows to be reinitialised as empty.
     pub(crate) to_reinitialize: BTreeSet<DeviceUuid>,
 }
 
@@ -116,8 +116,8 @@ async fn report_refusal(server: &Server, device: &RefusedDevice, asks: bool) -> 
         why,
         asks: asks && device.incomplete.is_some(),
         incomplete: device.incomplete.is_some(),
-        // No other process has the device open: this one could lock it, or holds the server's other devices and so has
-        // succeeded the previous one.
+        // `closed` tells the MDM that no other process has the device open: this process could lock it, or holds the
+        // server's other devices and so has succeeded the previous process.
         closed: device.incomplete.is_some() || (!device.busy && !server.devices().is_empty()),
     };
     let call = |connection, id| {

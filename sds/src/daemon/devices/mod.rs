@@ -46,9 +46,9 @@ pub(crate) struct RefusedDevice {
     pub(crate) why: String,
     /// Set if the device lacks acknowledged data. It may serve again once the data is back, or be reinitialised.
     pub(super) incomplete: Option<DeviceUuid>,
-    /// Another process has it open.
+    /// Another process has the device open.
     pub(super) busy: bool,
-    /// Its disk is not attached.
+    /// The device's disk is not attached.
     pub(super) missing: bool,
 }
 
@@ -75,11 +75,11 @@ const fn is_missing(error: &SdsError) -> bool {
 /// The MDM's record of a device. Device files that are behind this record are stale (S26).
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct MdmDeviceRecord {
-    /// The newest incarnation that has registered.
+    /// The device's newest incarnation (raised at each open) that has registered with the MDM.
     pub(super) incarnation: Incarnation,
-    /// The number of journal batches that were reported as durable.
+    /// The number of journal writes (group commits) that the device has reported to the MDM as durable.
     pub(super) journal_groups: u64,
-    /// An operator has chosen to continue with the stale files.
+    /// An operator has chosen to use the device although its files are outdated and lack acknowledged writes.
     pub(super) accept_stale: bool,
 }
 
@@ -90,12 +90,13 @@ pub(super) struct OpenContext {
     pub(super) sds: SdsId,
     /// The MDM's record of each device.
     pub(super) mdm_records: BTreeMap<DeviceUuid, MdmDeviceRecord>,
-    /// A device that has a lower id and no record was removed from the cluster.
+    /// A device with an id below this that the MDM has no record of was removed from the cluster.
     pub(super) removed_below: DeviceId,
-    /// In a restored cluster, so was a device with a higher id than this. The backup does not know the ids in between
-    /// (S19).
+    /// In a cluster restored from a backup, a device with an id above this that the MDM has no record of was removed
+    /// too. Ids between the two bounds may have been assigned after the backup (S19).
     pub(super) removed_above: Option<DeviceId>,
-    /// Devices to reinitialise if they are incomplete, because their data was given up or is not needed.
+    /// Devices to reinitialise as empty if they lack acknowledged data, because that data was given up or is not
+    /// needed.
     pub(super) to_reinitialize: BTreeSet<DeviceUuid>,
 }
 
@@ -162,7 +163,8 @@ pub(super) async fn open_all(config: &SdsConfig, context: &OpenContext) -> Resul
                 let path = refused.file.path.display();
                 tracing::error!(%path, why = refused.why, "device refused and left untouched");
                 devices.refused.push(refused);
-                // A missing disk takes precedence: its exit status makes systemd restart the server.
+                // Among the devices' errors, report a missing disk first: its exit status makes systemd restart the
+                // server.
                 if first.is_none() || is_missing(&error) {
                     first = Some(error);
                 }
@@ -171,7 +173,8 @@ pub(super) async fn open_all(config: &SdsConfig, context: &OpenContext) -> Resul
     }
     match first {
         Some(_) if devices.open.is_empty() && devices.refused.iter().any(|device| device.incomplete.is_some()) => {
-            // Close the metadata store, so that the correct one can be put in its place.
+            // Close the metadata database, which may be the wrong one, so that an operator can put the correct one in
+            // its place.
             devices.meta = None;
             Ok(devices)
         }
@@ -353,8 +356,8 @@ fn create_file_device(
         remove_if_exists(path).map_err(file("remove the unfinished", path))?;
     }
     if let Some(journal) = wanted.journal_path.as_ref().filter(|journal| journal.exists()) {
-        // A journal without a device id was renamed just before a crash and never registered, so it can go. Otherwise
-        // its data file is missing, and creating a new one would hide that.
+        // A journal file without a device id is left over from a crash during creation and was never registered, so it
+        // can be deleted. With an id, the device's data file is missing, and creating a new one would hide that.
         match store::inspect(&FileConfig { path: journal.clone(), journal_path: None, sparse: false }) {
             Ok(superblock) if superblock.device != DeviceId(0) => {
                 let reason = format!(
@@ -498,7 +501,8 @@ mod tests {
             "devices whose data is not needed are reinitialized"
         );
 
-        // Another server's directory: its database must be closed again, so that the correct one can replace it.
+        // Simulates another server's data directory: the database in it must be closed again, so that the correct one
+        // can replace it.
         std::fs::create_dir(&config.data_dir).unwrap();
         let others = SdsConfig { devices: devices[1..].to_vec(), ..config.clone() };
         drop(open_all(&others, &open_context(1)).await.unwrap());

@@ -26,7 +26,7 @@ struct Disk {
 }
 
 impl Disk {
-    /// `None` without root.
+    /// Creates a loop device; `None` if the test does not run as root.
     fn new(bytes: u64, sector_bytes: u32) -> Option<Self> {
         if std::fs::metadata("/proc/self").unwrap().uid() != 0 {
             println!("SKIPPED: a loop device needs root");
@@ -64,7 +64,7 @@ impl Disk {
         stdout(command, &self.entry.path)
     }
 
-    /// Formats as release 0.3 does: every whole MiB is used, and there is no label.
+    /// Formats the disk as release 0.3 does: every whole MiB is used, and there is no GPT label.
     fn format_without_label(&self, bytes: u64) {
         let geometry = Geometry::for_size(bytes, 0).unwrap();
         let memory = crate::device::MemoryDevice::new(geometry.total_bytes());
@@ -194,7 +194,7 @@ fn a_stopped_disk_is_recognised_by_blkid_and_wipefs() {
     for sector_bytes in [512, 4096] {
         let Some(disk) = Disk::new(DISK_BYTES, sector_bytes) else { return };
         let (mut store, report) = disk.open().unwrap();
-        // Rewrites the block that the superblock shares with the label.
+        // Registering rewrites the disk's first block, which the superblock shares with the GPT label.
         store.mark_registered(DeviceId(3)).unwrap();
         drop(store);
         let found = disk.tool("blkid --probe");

@@ -10,11 +10,12 @@ use pflex_common::clock::MonotonicTime;
 
 use crate::daemon::Server;
 
-/// Minimum time in service before the first attempt: a freshly opened device needs this long to start serving.
+/// Minimum time in service before failed devices are first reopened: a freshly opened device needs this long to start
+/// serving.
 const MIN_BACKOFF: Duration = Duration::from_secs(5);
-/// Maximum backoff between attempts.
+/// Maximum backoff between attempts to recover by reopening the devices.
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
-/// Interval between checks for stuck PGs.
+/// Interval between checks for PGs that are unavailable until their device is reopened.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The current backoff: the minimum time in service before the devices are reopened.
@@ -28,7 +29,7 @@ impl Default for ReopenBackoff {
 }
 
 impl ReopenBackoff {
-    /// Updates the backoff for an attempt made after `served` in service.
+    /// Updates the backoff when the devices are reopened after `served` in service.
     fn record_attempt(&mut self, served: Duration) {
         // After so long in service this is a new failure, so reset the backoff.
         self.0 = if served > MAX_BACKOFF { MIN_BACKOFF } else { (self.0 * 2).min(MAX_BACKOFF) };

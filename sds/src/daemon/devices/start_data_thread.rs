@@ -17,7 +17,7 @@ pub(crate) struct DataThreadSettings {
     pub(crate) cluster: ClusterId,
     pub(crate) sds: SdsId,
     pub(crate) opened_at: MonotonicTime,
-    /// The revision of the map that has their registration.
+    /// The revision of the first cluster map that has these devices' registration.
     pub(crate) registered: Revision,
     pub(crate) busy_poll: Duration,
     pub(crate) tls: TlsContext,
@@ -51,14 +51,16 @@ pub(crate) async fn feed_maps(server: Arc<Server>, device: DeviceHandle, mut wat
     while watcher.changed().await.is_ok() {
         let Some(map) = watcher.borrow_and_update().clone() else { continue };
         if map.generation != server.generation {
-            // S19: the cluster was restored. No device may act on its map before this server has reported its state.
+            // The cluster was restored from a backup. No device may act on the restored map before this server has
+            // reported its newer state to the MDM, so restart (S19).
             return server.restored.cancel();
         }
         device.send(Command::Map(map)).await;
     }
 }
 
-/// Lets a server whose devices are all refused confirm maps, so that unmaps do not wait for it.
+/// Tracks the cluster map revision, so that a server without any open device still confirms new maps. Unmapping a
+/// volume waits for every server's confirmation.
 pub(crate) async fn track_map_revision(server: Arc<Server>, mut watcher: map::Watcher) {
     while watcher.changed().await.is_ok() {
         let map = watcher.borrow_and_update().clone();

@@ -18,9 +18,9 @@ use tracing::{error, info};
 
 use crate::daemon::Server;
 
-/// A thread without a loop iteration for this long, a hundred ticks, is hung.
+/// A data thread without an event loop iteration for this long, a hundred timer ticks, is hung.
 const HANG_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval between checks.
+/// Interval between the watchdog's checks for hung data threads.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// A gap this long between checks means that the watchdog was paused too.
 const MAX_CHECK_GAP: Duration = Duration::from_secs(2);
@@ -83,7 +83,7 @@ mod tests {
     fn a_slow_loop_is_not_hung_and_one_that_stopped_is() {
         let mut watchdog = Watchdog::new(at(0));
         for ms in (500..60_000).step_by(500) {
-            // One iteration every 4.5 s.
+            // The data thread is slow but not hung: one loop iteration every 4.5 s.
             assert_eq!(watchdog.check(at(ms), ms / 4_500), None, "{ms}");
         }
         let iterations = 60_000 / 4_500;

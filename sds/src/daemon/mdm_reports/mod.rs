@@ -1,5 +1,5 @@
-//! Handles the data threads' reports: configuration proposals for the MDM, token usage, refused tokens and unknown
-//! signing keys.
+//! Handles the data threads' reports: PG configuration proposals for the MDM, IO token usage, refused tokens and
+//! unknown signing keys.
 
 pub(super) mod pg_proposal_queue;
 pub(super) mod rejected_tokens;
@@ -26,26 +26,30 @@ use crate::{
 };
 use pg_proposal_queue::{ProposalQueue, ProposalRequest};
 
-/// Maximum number of reports processed at once. The proposals among them go to the MDM in one call.
+/// Maximum number of data thread reports processed at once. The PG configuration proposals among them go to the MDM in
+/// one call.
 const BATCH: usize = 1024;
-/// Timeout for one exactly-once request. Proposals are retried until decided, however long the MDM is unavailable.
+/// Timeout for one exactly-once request with PG configuration proposals. They are retried until decided, however long
+/// the MDM is unavailable.
 const PROPOSAL_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(3600));
-/// A server's joins are batched for this long after the first (S25): after an outage there are thousands, and each Raft
-/// command reaches every map watcher. Any other proposal may be blocking IO, so it is sent at once, with the queued
-/// joins.
+/// Proposals that add a resynced replica to its PG (joins) are batched for this long after the first (S25): after an
+/// outage there are thousands, and each Raft command reaches every map watcher. Any other proposal may be blocking IO,
+/// so it is sent at once, with the queued joins.
 const JOIN_WINDOW: Duration = Duration::from_millis(200);
-/// Initial delay between attempts. It doubles, so that a server that the MDM keeps refusing does not flood the log.
+/// Initial delay between attempts to send PG proposals. It doubles, so that a server that the MDM keeps refusing does
+/// not retry and log a warning in a tight loop.
 const MIN_PROPOSAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_PROPOSAL_BACKOFF: Duration = Duration::from_secs(5);
 /// Minimum interval between key fetches, so that forged key ids cannot make this server flood the MDM. A client whose
 /// token has a key newer than the last fetch retries.
 const MIN_KEY_FETCH_INTERVAL: Duration = Duration::from_millis(250);
-/// Tokens per ACK, a quarter of what a command may carry. In per-io mode every operation has its own token.
+/// IO tokens per usage report (ACK) to the MDM, a quarter of what a Raft command may carry. In per-io mode every
+/// operation has its own token.
 const ACK_BATCH: usize = 4096;
-/// Timeout for an ACK. Usage records are dropped rather than delivered late.
+/// Timeout for reporting IO token usage to the MDM. Usage records are dropped rather than delivered late.
 const ACK_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
 
-/// Processes reports until all data threads have ended.
+/// Forwards the data threads' reports to the MDM until all those threads have ended.
 pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>) {
     let mut batch = Vec::new();
     let mut acking: Option<JoinHandle<()>> = None;
@@ -67,7 +71,8 @@ pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>
                 }
                 Report::UnknownKey => unknown_key = true,
                 Report::TokenUses(more) => uses.extend(more),
-                // Never block on these counts: proposals, which IO waits for, pass through the same loop.
+                // Never block on the counts of rejected tokens: PG proposals, which IO waits for, pass through the same
+                // loop.
                 Report::BadTokens(more) => {
                     if bad_tokens.try_send(more).is_err() {
                         warn!("cannot report refused tokens to the MDM: the report queue is full");
@@ -82,7 +87,8 @@ pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>
                 tokio::time::sleep(MIN_KEY_FETCH_INTERVAL).await;
             }));
         }
-        // Only one ACK is in flight at a time. Usage that arrives meanwhile is dropped rather than queued.
+        // Only one token usage report (ACK) to the MDM is in flight at a time. Usage that arrives meanwhile is dropped
+        // rather than queued.
         if !uses.is_empty() && acking.as_ref().is_none_or(JoinHandle::is_finished) {
             acking = Some(tokio::spawn(ack(Arc::clone(&server), uses)));
         }
@@ -98,7 +104,8 @@ async fn ack(server: Arc<Server>, uses: Vec<TokenUse>) {
             async move { TokensClient::new(connection).ack(request).await }
         };
         if let Err(error) = server.client.write(ACK_TIMEOUT, call).await {
-            // Drop the remaining batches, which would time out too. Later usage goes into the next ACK.
+            // Drop the remaining batches of token usage, which would time out too. Later usage goes into the next
+            // report.
             return warn!(%error, "cannot report token usage to the MDM");
         }
     }
@@ -143,7 +150,8 @@ async fn propose_all(server: Arc<Server>, mut queue: mpsc::Receiver<ProposalRequ
                     deliver_decision(&server, *device, proposal, &result);
                 }
             }
-            // The refusal came from a committed Raft command, so it is final: another process has replaced this one.
+            // The MDM's refusal came from a committed Raft command, so it is final: another process has registered as
+            // this server.
             Err(error) if error.reason() == Some(Reason::StaleEpoch) => {
                 return server.takeover.declare(error.to_string());
             }
@@ -169,8 +177,8 @@ fn deliver_decision(server: &Server, device: DeviceId, proposal: &Proposal, resu
             ProposalReason::Activation => {
                 send_command(server, device, Command::Activated { pg, epoch: expected_epoch })
             }
-            // The joiner must answer in the new epoch, and learns of it only from the map. Until then the old epoch
-            // continues.
+            // Do not announce the new epoch early: the resynced replica must answer in it, and learns of it only from
+            // the cluster map. Until then the old epoch continues.
             ProposalReason::JoinerSynced(_) => {}
             ProposalReason::SecondaryTimedOut(_)
             | ProposalReason::SecondaryCannotApply(_)
@@ -212,8 +220,8 @@ async fn propose(server: &Server, asked: &[(DeviceId, Proposal)]) -> Result<Reco
     server.client.write(PROPOSAL_TIMEOUT, call).await
 }
 
-/// Builds the protobuf form of a proposal. The proposer stays primary, unless it proposes its own removal or another
-/// primary.
+/// Builds the protobuf form of a PG configuration proposal. The proposing device stays primary, unless it proposes its
+/// own removal or another primary.
 fn to_proto(device: DeviceId, proposal: &Proposal) -> PgProposal {
     let stays = proposal.in_sync.iter().find(|member| member.device == device);
     let primary = stays.or(proposal.in_sync.first()).map_or(0, |member| member.device.0);

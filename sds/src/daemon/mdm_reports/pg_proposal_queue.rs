@@ -11,12 +11,12 @@ use pflex_proto::ids::{DeviceId, Epoch, Member, PgId};
 
 use crate::replication::{Proposal, ProposalReason};
 
-/// A request from a data thread.
+/// A data thread's request to the queue of PG configuration proposals for the MDM.
 #[derive(Debug)]
 pub(crate) enum ProposalRequest {
-    /// Queues a proposal.
+    /// Queues a device's proposal to change a PG's configuration.
     Submit(DeviceId, Proposal),
-    /// Withdraws the unsent proposals that would add this joiner to an in-sync set.
+    /// Withdraws the unsent proposals that would add this resynced replica to a PG's in-sync set.
     Withdraw(DeviceId, Member),
 }
 
@@ -27,7 +27,7 @@ struct QueuedProposal {
     sent: bool,
 }
 
-/// The undecided proposal of each PG.
+/// For each PG, the proposed configuration change that the MDM has not decided yet.
 #[derive(Debug, Default)]
 pub(crate) struct ProposalQueue(HashMap<PgId, QueuedProposal>);
 
@@ -36,7 +36,8 @@ impl ProposalQueue {
         self.0.is_empty()
     }
 
-    /// Handles a request. Returns the PG and expected epoch of each proposal that it withdrew.
+    /// Queues or withdraws PG configuration proposals. Returns the PG and expected epoch of each proposal that it
+    /// withdrew.
     pub(crate) fn handle(&mut self, asked: ProposalRequest) -> Vec<(PgId, Epoch)> {
         match asked {
             ProposalRequest::Submit(device, proposal) => {
@@ -57,12 +58,12 @@ impl ProposalQueue {
         }
     }
 
-    /// Returns whether all queued proposals are joins.
+    /// Returns whether all queued proposals only add a resynced replica to a PG's in-sync set.
     pub(crate) fn has_only_joins(&self) -> bool {
         self.0.values().all(|waiting| matches!(waiting.proposal.reason, ProposalReason::JoinerSynced(_)))
     }
 
-    /// Marks all proposals as sent and returns them.
+    /// Marks all queued PG proposals as sent to the MDM, and returns them.
     pub(crate) fn mark_sent(&mut self) -> Vec<(DeviceId, Proposal)> {
         self.0.values_mut().for_each(|waiting| waiting.sent = true);
         self.0.values().map(|waiting| (waiting.device, waiting.proposal.clone())).collect()
@@ -111,7 +112,7 @@ mod tests {
         gone.sort();
         assert_eq!(gone, [(pg(1), Epoch(5)), (pg(3), Epoch(5))]);
         assert_eq!(proposals.mark_sent().len(), 2);
-        // No answer came.
+        // The MDM has not answered the sent proposal, so it may have committed and cannot be withdrawn.
         assert_eq!(
             proposals.handle(ProposalRequest::Withdraw(DeviceId(1), member(3))),
             [],

@@ -14,15 +14,15 @@ use crate::daemon::Server;
 
 /// Queue capacity: enough for a minute of reports from 64 devices, one every 5 s.
 pub(crate) const QUEUE_CAPACITY: usize = 1_024;
-/// Maximum number of sources tracked while no MDM answers, the same as the MDM's limit. Further sources are counted as
-/// one.
+/// Maximum number of senders of rejected IO tokens tracked while no MDM answers, the same as the MDM's limit. Further
+/// senders are counted as one.
 const MAX_SOURCES: usize = 4_096;
-/// Timeout for one report. The retry includes the counts that arrived meanwhile.
+/// Timeout for one report of rejected IO tokens to the MDM. The retry includes the counts that arrived meanwhile.
 const REPORT_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
-/// Delay after a failed report.
+/// Delay before a failed report of rejected IO tokens is sent to the MDM again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Reports the counts from `queue` until all data threads have ended.
+/// Reports the counts of rejected IO tokens from `queue` to the MDM until all data threads have ended.
 pub(crate) async fn run(server: Arc<Server>, mut queue: mpsc::Receiver<Vec<BadTokens>>) {
     let mut waiting = UnreportedCounts::default();
     loop {
@@ -54,7 +54,7 @@ async fn report(server: &Server, sources: Vec<BadTokens>) -> Result<(), MdmError
     server.client.write(REPORT_TIMEOUT, call).await.map(drop)
 }
 
-/// The unreported counts, by SDC and address.
+/// The counts of rejected IO tokens that the MDM has not received yet, by client id and address.
 #[derive(Debug, Default)]
 struct UnreportedCounts(BTreeMap<(u32, String), BadTokens>);
 
@@ -63,7 +63,7 @@ impl UnreportedCounts {
         for more in more {
             let own = (more.sdc_id, more.address.clone());
             let fits = self.0.len() < MAX_SOURCES || self.0.contains_key(&own);
-            // The key without an address collects the sources beyond the limit.
+            // Senders beyond the table's limit share the default key, which has no address.
             let key = if fits { own } else { Default::default() };
             let (sdc_id, address) = key.clone();
             let sum = self.0.entry(key).or_insert_with(|| BadTokens { sdc_id, address, ..Default::default() });

@@ -15,14 +15,15 @@ use crate::{daemon::devices::OpenDevice, store::PersistedConfig};
 
 /// PGs per message: 100 KiB. A device with 65,536 PGs sends 64 messages.
 const PGS_PER_PART: usize = 1_024;
-/// Tree ids per message: typically 50 KiB.
+/// Volume tree ids per message to a restored MDM: typically 50 KiB.
 const TREE_IDS_PER_PART: usize = 16_384;
-/// Bytes of layer trees per message, about the size of the largest tree.
+/// Bytes of snapshot layer trees per message to a restored MDM, about the size of the largest tree.
 const TREE_BYTES: usize = 512 << 10;
-/// Timeout for one part.
+/// Timeout for sending one part of a device's PG configurations to a restored MDM.
 const PART_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
 
-/// The reporting server, and the cluster generation that it reports to.
+/// The server that reports its PG configurations after a restore from backup, and the cluster generation that it
+/// reports to.
 pub(crate) struct Reporter<'a> {
     pub(crate) client: &'a MdmClient,
     pub(crate) name: &'a str,
@@ -31,7 +32,7 @@ pub(crate) struct Reporter<'a> {
 }
 
 impl Reporter<'_> {
-    /// Reports a device's PG configurations and trees.
+    /// Reports a device's PG configurations and snapshot layer trees to the restored MDM.
     ///
     /// # Errors
     /// If a call to the MDM fails; the caller then starts over.
@@ -75,7 +76,7 @@ impl Reporter<'_> {
     }
 }
 
-/// Splits the layer trees (L13) into parts that each fit into a message.
+/// Splits the snapshot layer trees (L13) into parts that each fit into a message to the MDM.
 fn split_into_parts(trees: &[KnownTree]) -> Vec<Vec<KnownTree>> {
     let (mut parts, mut room): (Vec<Vec<KnownTree>>, usize) = (Vec::new(), 0);
     for tree in trees {

@@ -20,7 +20,7 @@ pub enum FaultEffect {
 /// A fault: the `after`-th operation of `kind` from now (0 is the next) that touches `within`.
 #[derive(Clone, Debug)]
 pub struct Fault {
-    /// Which kind of operation.
+    /// The kind of device operation that the fault hits.
     pub kind: OpKind,
     /// The number of matching operations to let through first.
     pub after: u32,

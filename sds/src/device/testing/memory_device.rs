@@ -28,7 +28,7 @@ pub struct UnsyncedPage {
     pub total: usize,
 }
 
-/// How often a slow operation has to be chosen in a row to run.
+/// How often in a row the simulation's random choice must hit an operation of the slow kind before it runs.
 const SLOW_TRIES: usize = 4;
 
 type Page = Box<[u8; ALIGNMENT]>;
@@ -52,7 +52,7 @@ pub enum DurabilityBug {
 struct State {
     lie: Option<DurabilityBug>,
     durable: BTreeMap<u64, Page>,
-    /// What reads see; pages not here are as in `durable`.
+    /// The page contents that reads see; pages not here are as in `durable`.
     visible: BTreeMap<u64, Page>,
     /// Page images since the last sync, oldest first, each with the number of the write that made it.
     unsynced: Vec<(u64, u64, Page)>,
@@ -61,7 +61,7 @@ struct State {
     manual: bool,
     slow: Option<OpKind>,
     dead: bool,
-    /// Submitted and not run; a sync remembers which writes it covers.
+    /// Operations that were submitted and have not run yet; a sync remembers which writes it covers.
     queue: Vec<(Op, u64, Completion)>,
 }
 
@@ -160,7 +160,8 @@ impl MemoryDevice {
         })
     }
 
-    /// Returns a counter of submissions and completions. If it is unchanged, there is no new crash point.
+    /// Returns a counter of IO submissions and completions. If it is unchanged, there is no new point at which to
+    /// simulate a crash.
     pub fn boundary(&self) -> u64 {
         self.state().boundary
     }
@@ -226,7 +227,7 @@ impl State {
                 }
             }
             Op::Sync => self.make_durable(covers),
-            // All space is available from the start.
+            // Allocation does nothing: the in-memory device has all its space from the start.
             Op::Allocate { .. } => {}
             other @ (Op::Write { .. } | Op::WriteMany { .. } | Op::Discard { .. }) => self.execute_as_unsynced(&other),
         }
@@ -259,7 +260,7 @@ impl State {
         at >= offset && at < offset + length
     }
 
-    /// Makes durable every page image with a number below `covers`.
+    /// Makes durable every unsynced page write with a sequence number below `covers`.
     fn make_durable(&mut self, covers: u64) {
         for (number, page, content) in std::mem::take(&mut self.unsynced) {
             if number < covers {

@@ -34,10 +34,12 @@ pub(super) struct UringDevice {
 }
 
 impl UringDevice {
-    /// Starts the task on this thread. It ends when the handle is dropped and all reads are done.
+    /// Starts the task that drives the `io_uring` on this thread. It ends when the handle is dropped and all reads are
+    /// done.
     pub(super) fn start(threads: Arc<FileDevice>) -> io::Result<Self> {
         let (reads, waiting) = mpsc::channel(MAX_WAITING);
-        // Weak, so that the file lock is released with the device's last handle, not when the task ends.
+        // The task holds only a weak reference to the device, so that the file lock is released with the device's last
+        // handle, not when the task ends.
         tokio::task::spawn_local(drive(Queue::new(threads.data_file()?)?, waiting, Arc::downgrade(&threads)));
         Ok(Self { threads, reads })
     }
@@ -106,7 +108,8 @@ fn finish(Read { offset, buffer, done, .. }: Read, result: io::Result<usize>, th
         Err(error) if !is_uring_error(&error) => {
             done(Err(DeviceError::io(OpKind::Read, offset, length as u64, &error)))
         }
-        // Retry with a plain system call, which either succeeds or returns the real error.
+        // The `io_uring` read was short or failed. Retry with a plain system call, which either succeeds or returns the
+        // real error.
         Ok(_) | Err(_) => match threads.upgrade() {
             Some(threads) => threads.submit(Op::Read { offset, length }, done),
             None => done(Err(DeviceError::Closed)),

@@ -26,7 +26,7 @@ pub(super) struct Queue {
 
 /// A pending read and its buffer.
 pub(super) struct Read {
-    /// From the start of the device.
+    /// The read's offset from the start of the device.
     pub(super) offset: u64,
     pub(super) file_offset: u64,
     pub(super) buffer: BytesMut,
@@ -36,9 +36,9 @@ pub(super) struct Read {
 impl Queue {
     /// Creates the ring. Fails on kernels before Linux 6.0, which reject the setup flags.
     pub(super) fn new(file: File) -> io::Result<Self> {
-        // Completions wait for this thread's next system call, and do not interrupt it.
+        // With these `io_uring` flags, completions wait for this thread's next system call and do not interrupt it.
         let ring = IoUring::builder().setup_coop_taskrun().setup_single_issuer().build(DEPTH as u32)?;
-        // A seccomp filter may allow a ring and forbid its use.
+        // Try an empty submission: a seccomp filter may allow creating an `io_uring` and forbid its use.
         ring.submit()?;
         // SAFETY: the ring owns its descriptor until it is dropped, and nothing replaces it inside the `AsyncFd`.
         let ring = unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) }?;

@@ -59,7 +59,7 @@ async fn a_flood_of_uncached_reads_overflows_to_the_threads_and_outlives_the_han
     run(&*threads, Op::Write { offset: FRONT, data: (0..count).map(|number| sector(number).into()).collect() })
         .unwrap();
     threads.evict_after_sync(FRONT, 4 << 20);
-    // The eviction has finished once the second sync completes.
+    // Sync twice: page cache eviction follows the first sync, so it has finished once the second completes.
     (0..2).for_each(|_| drop(run(&*threads, Op::Sync).unwrap()));
 
     let device = threads.with_uring().unwrap();
@@ -110,7 +110,7 @@ async fn a_dropped_queue_waits_for_the_kernel_to_finish_with_its_buffers() {
     queue.push(first_byte(done));
     assert!(queue.submit());
     let slow_disk = thread::spawn(move || {
-        // The pause gives a drop that wrongly does not wait time to finish.
+        // Pause, so that a drop of the queue that wrongly does not wait for this read would finish first.
         thread::sleep(Duration::from_millis(100));
         let is_kept = matches!(outcome.try_recv(), Err(oneshot::error::TryRecvError::Empty));
         writer.write_all(b"x").unwrap();

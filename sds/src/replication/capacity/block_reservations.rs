@@ -42,15 +42,15 @@ struct Reservation {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ReservationState {
-    /// The store's reply is pending.
+    /// The local store has not yet granted or refused the space reservation.
     Requested,
     Granted,
-    /// The store's reply is pending, but the reservation is not needed any more.
+    /// The local store has not yet answered the space reservation, which is not needed any more.
     Cancelled,
 }
 
 impl ReservedBlocks {
-    /// Registers a request. Returns `true` if it is new and must go to the store; a duplicate changes nothing.
+    /// Registers a reservation request. Returns `true` if it is new and must go to the store; a duplicate is ignored.
     fn register(&mut self, reservation: ReservationId, blocks: u32) -> bool {
         let is_new = !self.by_id.contains_key(&reservation);
         self.by_id.entry(reservation).or_insert(Reservation { blocks, stage: ReservationState::Requested });
@@ -61,7 +61,8 @@ impl ReservedBlocks {
         self.by_id.get(&reservation).is_some_and(|entry| entry.stage == ReservationState::Granted)
     }
 
-    /// Records the store's reply. Returns whether a requester still waits for it, and the blocks to release, if any.
+    /// Records whether the store granted a reservation. Returns whether a requester still waits for that result, and
+    /// the blocks to release, if any.
     fn on_reply(&mut self, reservation: ReservationId, granted: bool) -> (bool, Option<u32>) {
         let Some(entry) = self.by_id.get_mut(&reservation) else { return (false, None) };
         let Reservation { blocks, stage } = *entry;
@@ -108,7 +109,7 @@ impl<D: Clone> ReplicaState<D> {
         self.reserved_blocks.is_granted(reservation)
     }
 
-    /// Handles the local store's reply. Returns whether a requester still waits for it.
+    /// Handles the local store's reply to a block reservation. Returns whether a requester still waits for it.
     pub(crate) fn blocks_reserved(&mut self, cx: &mut Cx<'_, D>, reservation: ReservationId, granted: bool) -> bool {
         let (wanted, free) = self.reserved_blocks.on_reply(reservation, granted);
         if free.is_some() {
@@ -140,14 +141,14 @@ pub(crate) struct BlockReservations<D> {
     waiting: BTreeMap<ReservationId, WaitingWrite<D>>,
     /// Reservations that were requested and neither consumed by an ordered write nor released.
     outstanding: BTreeSet<ReservationId>,
-    /// Whether any reservation was requested in this epoch.
+    /// Whether any block reservation was requested in this PG epoch.
     any_requested: bool,
 }
 
 #[derive(Debug)]
 struct WaitingWrite<D> {
     write: ClientWrite<D>,
-    /// The replicas that have not replied.
+    /// The replicas that have not yet answered this write's space reservation.
     missing: Vec<Member>,
 }
 
@@ -158,7 +159,7 @@ impl<D> Default for BlockReservations<D> {
 }
 
 impl<D> BlockReservations<D> {
-    /// Removes a waiting write, and returns whether it was found (S9, S20).
+    /// Removes a cancelled write that waits for its space reservation, and returns whether it was found (S9, S20).
     pub(crate) fn cancel(&mut self, request: RequestId) -> bool {
         let found = self
             .waiting
@@ -253,7 +254,8 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Resends `KeepBlocks` and the pending requests after a reconnect, because they may have been lost.
+    /// Resends `KeepBlocks` and the unanswered reservation requests to a secondary that has reconnected, because they
+    /// may have been lost.
     pub(crate) fn resend_block_reservations(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
         let Some(secondary) = self.secondaries.iter().find(|secondary| secondary.member == member) else { return };
         let round = secondary.round;

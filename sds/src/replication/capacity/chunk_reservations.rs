@@ -18,8 +18,8 @@ use crate::replication::{
 /// The chunks with outstanding reservations.
 #[derive(Debug, Default)]
 pub(crate) struct ChunkReservations {
-    /// The secondaries whose reply is outstanding, once per request. `Unreserve` must wait for these replies, or it
-    /// would release a reservation that an in-flight reply reports as granted.
+    /// The secondaries that have not answered a chunk's space reservation, once per request. `Unreserve` must wait for
+    /// these replies, or it would release a reservation that an in-flight reply reports as granted.
     pending: BTreeMap<ChunkId, Vec<Member>>,
 }
 
@@ -36,7 +36,7 @@ impl ChunkReservations {
         }
     }
 
-    /// Stops waiting for replies from a disconnected secondary.
+    /// Stops waiting for a disconnected secondary's replies to space reservations.
     pub(crate) fn disconnected(&mut self, member: Member) {
         self.pending.values_mut().for_each(|owing| owing.retain(|owes| *owes != member));
     }
@@ -48,7 +48,8 @@ impl ChunkReservations {
 }
 
 impl<D: Clone> Primary<D> {
-    /// Releases the reservations of unlocked chunks. Every unordered write waits in a chunk lock, so none needs them.
+    /// Releases the space reserved for chunks that are not locked. A write that needs a reservation waits in its
+    /// chunk's lock until it is ordered, so an unlocked chunk has no such write.
     pub(crate) fn release_unused(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
         // An `Unreserve` for a disconnected secondary would be lost and never resent.
         let all_hear = self.secondaries.iter().all(|secondary| base.is_connected(secondary.member));

@@ -24,7 +24,7 @@ pub(crate) enum LockReason<D> {
     Merging(ClientWrite<D>),
     /// This write would create the chunk, and these secondaries have not yet granted the space.
     Reserving(ClientWrite<D>, Vec<Member>),
-    /// Ordering this write could make the replicas differ by too much (L9).
+    /// Ordering this write could make the replicas differ by more than one atomic repair can fix (L9).
     DivergenceLimit(ClientWrite<D>),
     /// Unreadable blocks are being repaired, for this unaligned write if there is one.
     Repairing(Option<ClientWrite<D>>),
@@ -62,7 +62,7 @@ impl<D> ChunkLock<D> {
 pub(crate) struct ChunkLocks<D> {
     chunks: HashMap<ChunkId, ChunkLock<D>>,
     merging: HashMap<RequestId, ChunkId>,
-    /// The chunks locked because of the L9 limit.
+    /// The chunks locked because more in-flight writes would let their replicas differ too much (L9).
     throttled: BTreeSet<ChunkId>,
     queued: usize,
 }
@@ -90,7 +90,7 @@ impl<D: Clone> ChunkLocks<D> {
             chunk,
             ChunkLock { reason, waiting: VecDeque::new(), cancelled: false, repaired: RepairResult::NotTried },
         );
-        debug_assert!(before.is_none(), "a chunk has one lock at a time");
+        debug_assert!(before.is_none(), "a chunk is never locked twice");
     }
 
     /// Queues a write behind its chunk's lock. Fails with the request id if the queue is full.
@@ -130,7 +130,7 @@ impl<D: Clone> ChunkLocks<D> {
         self.chunks.get_mut(&chunk)
     }
 
-    /// Returns the chunks whose reservation `member` has not answered, each with its `spare` flag.
+    /// Returns the chunks whose space reservation secondary `member` has not answered, each with its `spare` flag.
     pub(crate) fn reserving(&self, member: Member) -> Vec<(ChunkId, bool)> {
         let missing = |(chunk, hold): (&ChunkId, &ChunkLock<D>)| match &hold.reason {
             LockReason::Reserving(write, missing) if missing.contains(&member) => Some((*chunk, write.spare)),
@@ -155,7 +155,7 @@ impl<D: Clone> ChunkLocks<D> {
         })
     }
 
-    /// Returns a chunk locked by the L9 limit whose write `bars` does not block any more.
+    /// Returns a chunk that was locked to limit replica divergence (L9) and whose write `bars` no longer blocks.
     pub(crate) fn next_unthrottled(&self, bars: impl Fn(&ClientWrite<D>) -> bool) -> Option<ChunkId> {
         let goes_on = |chunk: &&ChunkId| match self.chunks.get(chunk).map(|hold| &hold.reason) {
             Some(LockReason::DivergenceLimit(write)) => !bars(write),

@@ -19,7 +19,7 @@ pub(crate) struct InFlight<D> {
     pub(crate) write: OrderedWrite<D>,
     /// The write is durable on the primary once the store reports this ticket.
     pub(crate) ticket: EffectTicket,
-    /// The original request and its resends.
+    /// The client requests that wait for this write: the original and its resends.
     pub(crate) waiting: Vec<RequestId>,
     /// The reply waits until the write is durable on all replicas (S14).
     pub(crate) fua: bool,
@@ -30,7 +30,7 @@ pub(crate) struct InFlight<D> {
 pub(crate) struct WriteWindow<D> {
     window: VecDeque<InFlight<D>>,
     per_chunk: HashMap<ChunkId, StackWrites>,
-    /// Emptied waiter lists, so that a steady stream of writes allocates none.
+    /// Emptied lists of waiting requests, kept for reuse so that a steady stream of writes allocates none.
     spare: Vec<Vec<RequestId>>,
 }
 
@@ -52,7 +52,7 @@ impl<D> WriteWindow<D> {
     pub(crate) fn push(&mut self, write: OrderedWrite<D>, ticket: EffectTicket, request: RequestId, fua: bool) {
         debug_assert!(
             self.window.back().is_none_or(|last| last.write.version.sequence.next() == write.version.sequence),
-            "S4: the order has no gaps"
+            "in-flight writes have consecutive sequence numbers (S4)"
         );
         self.per_chunk.entry(write.chunk).or_insert_with(|| StackWrites::new(write.layer)).add(&write);
         let mut waiting = self.spare.pop().unwrap_or_default();
@@ -88,7 +88,7 @@ impl<D> WriteWindow<D> {
         self.window.get_mut(usize::try_from(sequence.0.checked_sub(first.0)?).ok()?)
     }
 
-    /// Returns the entries after `sequence`, in order.
+    /// Returns the in-flight writes after `sequence`, in order.
     pub(crate) fn after(&self, sequence: Sequence) -> impl Iterator<Item = &InFlight<D>> {
         self.window.iter().skip_while(move |entry| entry.write.version.sequence <= sequence)
     }

@@ -14,19 +14,19 @@ use crate::replication::{
     types::{Proposal, ProposalReason, ResyncStall, Time},
 };
 
-/// A primary's pending proposal and its candidates for resync.
+/// A primary's pending PG configuration proposal to the MDM, and the replicas that it may resync.
 #[derive(Debug)]
 pub(crate) struct Membership {
     joiners: Vec<Member>,
     pending: Option<Proposal>,
-    /// Joiners that were dropped in this epoch.
+    /// Replicas whose resync was aborted in this epoch.
     dropped: Vec<DroppedJoiner>,
-    /// No proposal is made before this time.
+    /// No PG configuration change is proposed to the MDM before this time.
     retry_at: Time,
     backoff: Backoff,
 }
 
-/// A dropped joiner, and when to retry it.
+/// A replica whose resync was aborted, and when to retry it.
 #[derive(Clone, Copy, Debug)]
 struct DroppedJoiner {
     member: Member,
@@ -110,12 +110,13 @@ impl Membership {
         self.remove(base, cx, secondary, ProposalReason::SecondaryCannotApply(secondary));
     }
 
-    /// Proposes the activation that must commit before this primary serves (S11).
+    /// Asks the MDM to record that this epoch is in use (its activation), which must precede serving IO (S11).
     pub(crate) fn activate<D: Clone>(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
         self.propose(base, cx, in_sync(base), ProposalReason::Activation);
     }
 
-    /// Clears the committed activation, which left the configuration unchanged, so that other proposals can follow.
+    /// Clears the pending activation proposal once the MDM has committed it, so that other proposals can follow. An
+    /// activation starts no new epoch, which would otherwise clear it.
     pub(crate) fn activated(&mut self) {
         if self.pending.as_ref().is_some_and(|open| open.reason == ProposalReason::Activation) {
             self.pending = None;

@@ -46,7 +46,8 @@ pub(super) struct Primary<D> {
     pub(super) resync: Option<Resync>,
     pub(super) membership: Membership,
     pub(super) window: WriteWindow<D>,
-    /// Writeback pools: writes that are not yet durable everywhere, and the requests waiting for them (S14).
+    /// Writeback pools: writes that are not yet durable everywhere, and the FLUSHes and FUA writes waiting for them
+    /// (S14).
     pub(super) durability: Durability,
     pub(super) reads: Reads<D>,
     pub(super) locks: ChunkLocks<D>,
@@ -59,9 +60,9 @@ pub(super) struct Primary<D> {
 /// The primary's phase within its epoch.
 #[derive(Debug)]
 pub(super) enum Phase {
-    /// Reconciling and waiting for old leases; requests are rejected (S1, S6).
+    /// Reconciling replicas and waiting for the old primary's read leases to end; requests are rejected (S1, S6).
     Opening(Reconcile),
-    /// Requests are answered.
+    /// The primary serves client requests.
     Serving,
 }
 
@@ -337,13 +338,14 @@ impl<D: Clone> Primary<D> {
             return;
         }
         let Some(opened) = reconcile.opened() else { return };
-        // `last` becomes the other replicas' watermark (S25), so this replica must persist it first.
+        // The highest write sequence, `last`, becomes the other replicas' watermark, so this replica must persist it
+        // first: reusing lower numbers after a restart would hide writes below that watermark (S25).
         if base.last > base.floor {
             let operations = base.operations.snapshot();
             return base.replace_operations(cx, operations);
         }
-        // S11: activate last. Until then the MDM may still choose a replica that has left, so a late activation means
-        // that fewer failures make such replicas stale needlessly.
+        // Activate the epoch last (S11). Until then the MDM may still promote a replica that has left the in-sync set,
+        // so activating late keeps such replicas usable if this primary fails first.
         if base.needs_activation() {
             return self.membership.activate(base, cx);
         }
@@ -468,7 +470,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Handles a change of the joiner list within the epoch.
+    /// Handles a change, within the epoch, of the list of out-of-sync replicas that may be resynced.
     pub(super) fn on_joiners(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, joiners: Vec<Member>) {
         self.membership.set_joiners(joiners);
         let lost = self.resync.as_ref().is_some_and(|resync| !self.membership.may_join(resync.member()));
@@ -484,7 +486,8 @@ impl<D: Clone> Primary<D> {
         self.try_serve(base, cx);
     }
 
-    /// Handles a rejected proposal. A joiner that it proposed stops counting and is dropped (S3).
+    /// Handles the MDM's rejection of a proposed configuration. If that would have added a resynced replica, writes
+    /// stop waiting for the replica and its resync is aborted (S3).
     pub(super) fn on_rejected(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let proposed = self.resync.as_ref().is_some_and(|resync| self.membership.proposes(resync.member()));
         self.membership.rejected(base, cx.now);

@@ -131,7 +131,7 @@ impl<D: Clone> Primary<D> {
             };
             return cx.refuse(request, refusal);
         };
-        // S5: the data may include an uncommitted write.
+        // The data read may include a write that can still be rolled back, so wait for it to commit (S5).
         let only = base.injected.is(Bug::ReadByLayer).then_some(reading.head.layer);
         match self.window.last_overlapping(chunk, extent, only) {
             Some(until) if !base.injected.is(Bug::DirtyRead) => self.reads.park(request, until, data),

@@ -23,9 +23,9 @@ struct Peer {
     member: Member,
     round: Round,
     stage: PeerStage,
-    /// The highest sequence that the secondary has ever had.
+    /// The highest write sequence number that the secondary has ever had.
     highest: Sequence,
-    /// Since when a reply has been outstanding or the connection has been down.
+    /// Since when the secondary's reply has been outstanding or the connection to it has been down.
     awaiting_since: Time,
     watermark: Sequence,
     versions: HashMap<ChunkId, Option<Version>>,
@@ -105,7 +105,7 @@ impl Reconcile {
         self.peers.iter().filter(owes).find(late).map(|peer| peer.member)
     }
 
-    /// Returns whether all secondaries have sent their lists and the comparison has not begun.
+    /// Returns whether all secondaries have sent their lists of chunk versions and the comparison has not begun.
     fn is_collected(&self) -> bool {
         self.own == OwnListing::Waiting && self.peers.iter().all(|peer| peer.stage == PeerStage::Collected)
     }
@@ -117,7 +117,7 @@ impl Reconcile {
             return None;
         }
         let committed = self.peers.iter().map(|peer| peer.watermark).fold(base.committed, Sequence::max);
-        // Use `floor`: `last` may include sequences learned from other replicas.
+        // Use the highest sequence in the local store (`floor`): `last` may include sequences learned from peers.
         let own = std::iter::once((base.own, base.floor));
         let mut had = own.chain(self.peers.iter().map(|peer| (peer.member, peer.highest)));
         had.find(|(_, highest)| *highest < committed).map(|(member, _)| member)
@@ -140,7 +140,7 @@ impl Reconcile {
         self.peers.iter().find(|peer| peer.has_diverged).map(|peer| peer.member)
     }
 
-    /// Returns each secondary with its round once reconciliation is complete.
+    /// Returns each secondary with the id of its reconciliation attempt, once reconciliation is complete.
     pub(crate) fn opened(&self) -> Option<Vec<(Member, Round)>> {
         let all = self.own == OwnListing::Listed && self.peers.iter().all(|peer| peer.stage == PeerStage::Opened);
         all.then(|| self.peers.iter().map(|peer| (peer.member, peer.round)).collect())
@@ -223,7 +223,7 @@ impl Reconcile {
             if !base.config.as_ref().is_some_and(|config| config.forced) {
                 return false;
             }
-            // S12: accept each partly copied chunk as it is, under a fresh version.
+            // After a forced promotion, accept each partly resynced chunk as it is, under a fresh version (S12).
             for entry in unsynced() {
                 base.last = base.last.next();
                 let version = Some(Version { epoch: base.epoch(), sequence: base.last });
@@ -295,7 +295,7 @@ impl Peer {
     fn compare(&mut self, own: &HashMap<ChunkId, Option<Version>>) {
         let theirs = std::mem::take(&mut self.versions);
         for (chunk, version) in &theirs {
-            // If the primary did not list it, it is absent or at or below every watermark, so the versions differ.
+            // A chunk that only the secondary listed is absent or older on the primary, so the versions differ.
             if version.is_none() || own.get(chunk).copied().flatten() != *version {
                 self.to_fix.push(*chunk);
             }

@@ -27,7 +27,7 @@ impl<D: Clone> Primary<D> {
         if let Some(refusal) = self.not_ready(base) {
             return cx.refuse(write.request, refusal);
         }
-        // S7: a resend is answered like the first send, and never ordered again.
+        // A resent write gets the reply of the original, and is never executed again (S7).
         match base.operations.lookup(write.client, write.operation) {
             _ if base.injected.is(Bug::ForgetOperations) => {}
             Lookup::New => {}
@@ -65,8 +65,8 @@ impl<D: Clone> Primary<D> {
         self.order(base, cx, write);
     }
 
-    /// Discards a write that is not yet ordered (S9, S20). Ordered writes continue, and reads are checked when they are
-    /// answered.
+    /// Discards a cancelled write that has no sequence number yet (S9, S20). Ordered writes continue, and reads are
+    /// checked when they are answered.
     pub(crate) fn on_cancel(&mut self, cx: &mut Cx<'_, D>, request: RequestId) {
         if self.locks.cancel(request) || self.block_reservations.cancel(request) {
             cx.refuse(request, PgRejection::Cancelled);
@@ -285,7 +285,8 @@ impl<D: Clone> Primary<D> {
         for mut write in writes {
             match write.kind {
                 WriteKind::Zeroes => emptied = true,
-                // L14: the check for existing blocks is stale after waiting. A reservation it holds stays valid.
+                // Blocks that existed when the write arrived may have been freed while it waited, so it must reserve
+                // space (L14). A reservation that it already holds stays valid.
                 WriteKind::Data(_) if write.head.is_upper_layer() => {
                     write.creates_chunk = write.head.reservation.is_none() && !base.injected.is(Bug::SkipReservation);
                 }
@@ -327,7 +328,7 @@ impl<D: Clone> Primary<D> {
         self.start_repairs(base, cx);
     }
 
-    /// Returns a chunk stack whose write was blocked by the L9 limit and can proceed.
+    /// Returns a chunk stack whose write was held back to limit replica divergence (L9) and can now proceed.
     fn next_unthrottled(&self, base: &ReplicaState<D>) -> Option<ChunkId> {
         let limit = base.divergence_limit();
         self.locks
@@ -346,7 +347,8 @@ impl<D: Clone> Primary<D> {
         self.window.recycle(entry.waiting);
     }
 
-    /// Advances a writeback pool's watermark, which means durable on all replicas as in a `sync` pool (S14).
+    /// Advances a writeback pool's watermark to the writes that are durable on all replicas; being acknowledged from
+    /// memory is not enough (S14).
     fn advance_watermark(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         if !base.is_writeback() {
             return;

@@ -14,21 +14,21 @@ use crate::replication::{
 #[derive(Debug)]
 pub(crate) struct WriteStream {
     pub(crate) member: Member,
-    /// The round in which the replica was reconciled or began its resync; its messages carry it.
+    /// The attempt in which the replica was reconciled or began its resync. Its messages carry this id.
     pub(crate) round: Round,
-    /// The last sequence sent. The replica uses it to detect gaps (S4).
+    /// The sequence number of the last write sent. The replica uses it to detect gaps (S4).
     sent: Sequence,
     /// Sent but unacknowledged writes. A joiner's have gaps, because writes to unsynced chunks are not forwarded.
     outstanding: VecDeque<Sequence>,
     /// Writeback pools only: sent writes that the replica has not reported durable (S14).
     volatile: VecDeque<Sequence>,
-    /// Since when `volatile` has been waiting without progress.
+    /// Since when the replica has had writes only in memory (`volatile`) without reporting any as durable.
     volatile_since: Option<Time>,
-    /// Since when a reply has been outstanding.
+    /// Since when a reply from the replica has been outstanding.
     awaiting_since: Option<Time>,
-    /// Since when the connection has been down.
+    /// Since when the connection to the replica has been down.
     down_since: Option<Time>,
-    /// The last watermark sent.
+    /// The last watermark (highest committed write sequence) sent to the replica.
     sent_watermark: Sequence,
 }
 
@@ -61,7 +61,7 @@ impl WriteStream {
         base.send(cx, self.member, Body::Write { round, previous, committed, write: write.clone() });
     }
 
-    /// Forgets what was sent after `acknowledged`, to send it again.
+    /// Forgets the writes sent after `acknowledged`, so that they are sent again.
     pub(crate) fn rewind(&mut self, acknowledged: Sequence) {
         self.sent = acknowledged;
         self.outstanding.retain(|sequence| *sequence <= acknowledged);
@@ -90,12 +90,12 @@ impl WriteStream {
         self.acknowledge(now, through);
     }
 
-    /// Starts the reply timer for a request other than a write.
+    /// Starts the timeout for the replica's reply to a request other than a write.
     pub(crate) fn await_reply(&mut self, now: Time) {
         self.awaiting_since.get_or_insert(now);
     }
 
-    /// Records a reply: restarts the reply timer, or stops it if no write is outstanding.
+    /// Records a reply from the replica: restarts its timeout, or stops it if no write is outstanding.
     pub(crate) fn on_reply(&mut self, now: Time) {
         self.awaiting_since = (!self.outstanding.is_empty()).then_some(now);
     }

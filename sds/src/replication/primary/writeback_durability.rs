@@ -14,7 +14,7 @@ use crate::replication::{
     types::{EffectTicket, RequestId},
 };
 
-/// A request that waits for the watermark.
+/// A client request that waits until writes are durable on all replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Waiter {
     /// A FLUSH.
@@ -50,7 +50,8 @@ impl Durability {
         reached
     }
 
-    /// Queues a request until the watermark reaches `through`. Returns `false` if the queue is full.
+    /// Queues a FLUSH or FUA write until writes up to `through` are durable everywhere. Returns `false` if the queue is
+    /// full.
     pub(crate) fn wait(&mut self, through: Sequence, request: RequestId, waiter: Waiter) -> bool {
         let has_capacity = self.waiting.len() < MAX_FLUSHES;
         if has_capacity {
@@ -59,7 +60,7 @@ impl Durability {
         has_capacity
     }
 
-    /// Removes and returns the next request that the watermark `through` satisfies.
+    /// Removes and returns the next FLUSH or FUA write that can complete now that writes up to `through` are durable.
     pub(crate) fn release(&mut self, through: Sequence) -> Option<(RequestId, Waiter)> {
         let (&(sequence, request), _) = self.waiting.first_key_value()?;
         if sequence > through {

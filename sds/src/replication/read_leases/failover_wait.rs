@@ -24,7 +24,7 @@ impl LeaseWaits {
         Self { restart_wait_until, holders: Vec::new() }
     }
 
-    /// Skips the restart wait: there was no earlier primary, and no earlier incarnation granted a lease for this PG.
+    /// Skips the wait for leases granted before a restart: this PG had no earlier primary, so none were granted.
     pub(crate) fn skip_restart_wait(&mut self) {
         self.restart_wait_until = Time(0);
     }
@@ -37,7 +37,7 @@ impl LeaseWaits {
         }
     }
 
-    /// Ends the wait for `holder`, which has left all earlier epochs and rejected its pending requests.
+    /// Stops waiting for the lease of former primary `holder`, which has left all earlier epochs and serves no reads.
     pub(crate) fn on_returned(&mut self, holder: Member) {
         self.holders.retain(|(known, _)| *known != holder);
     }

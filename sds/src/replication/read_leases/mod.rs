@@ -31,7 +31,7 @@ pub struct LeaseGrant {
     pub from: Member,
     /// The holder, with its incarnation.
     pub to: Member,
-    /// From the request.
+    /// The requester's clock at the time of its request, echoed; the lease counts from then.
     pub requested_at: Time,
     /// The granter's epoch for each shared PG.
     pub epochs: Vec<(PgId, Epoch)>,
@@ -41,7 +41,8 @@ pub struct LeaseGrant {
 #[derive(Debug)]
 pub struct Leases {
     own: Member,
-    /// A restarted granter forgot what it granted, so it waits as if it had granted everything just before.
+    /// When the device was opened. It has forgotten the leases that it granted before, so it waits as if it had granted
+    /// them all at that moment.
     opened_at: Time,
     held: HashMap<Member, HeldLease>,
     granted: HashMap<Member, Time>,
@@ -73,7 +74,8 @@ impl Leases {
             return None;
         }
         if self.is_dead(request.from) {
-            // The proof of death was wrong, or this request is late. Retract it, so that the new grant is waited for.
+            // A lease request from a peer marked dead: the mark was wrong, or the request is late. Retract the mark, so
+            // that a new primary waits for the lease granted now.
             let earlier = Incarnation(request.from.incarnation.0.saturating_sub(1));
             self.dead.insert(request.from.device, earlier);
         }
@@ -111,7 +113,7 @@ impl Leases {
         news
     }
 
-    /// Returns whether this incarnation is proven dead.
+    /// Returns whether this incarnation of a peer device is proven dead.
     pub(super) fn is_dead(&self, member: Member) -> bool {
         self.dead.get(&member.device).is_some_and(|ended| member.incarnation <= *ended)
     }

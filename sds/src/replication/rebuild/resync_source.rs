@@ -34,7 +34,7 @@ use crate::replication::{
     types::{ChunkDelta, ChunkEntry, EffectTicket, ResyncStall, Round, Time},
 };
 
-/// Whether a write must be forwarded to the joiner.
+/// Whether a client write must be forwarded to the replica under resync (the joiner).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Forward {
     /// The chunk will be copied later, including this write.
@@ -50,9 +50,9 @@ struct ChunkCopy {
     /// The chunk stack is being pre-copied. With layers it may hold 64 MiB or more, so it is copied while writes
     /// continue, and locked only to copy what they changed.
     precopy: bool,
-    /// More blocks differ than the last part contained.
+    /// More blocks of the chunk differ than the last resync message contained.
     more: bool,
-    /// Parts sent.
+    /// The number of resync messages sent for this chunk.
     parts: u32,
 }
 
@@ -68,31 +68,31 @@ enum WaitingFor {
 
 #[derive(Debug)]
 enum ResyncStage {
-    /// The joiner's list is coming in.
+    /// The replica under resync is sending its list of chunk versions.
     Listing,
     /// The primary is listing its own chunks; `dirty` has those written since.
     OwnList { dirty: HashSet<ChunkId> },
-    /// Chunks are copied.
+    /// The differing chunks are being copied to the replica under resync.
     Syncing { needs: BTreeSet<ChunkId>, syncing: HashMap<ChunkId, ChunkCopy>, deferred: BTreeMap<ChunkId, ResyncStall> },
     /// All chunks are copied, and their writes must become durable locally: an operation whose write could still fail
     /// here must not enter the joiner's table (S7).
     Settling { through: EffectTicket },
-    /// The joiner flushes.
+    /// All chunks are copied, and the replica under resync is making them durable.
     Ending,
-    /// The joiner has everything durable.
+    /// The resynced replica has everything durable and can be added to the in-sync set.
     Ready,
 }
 
-/// A resync's demand for `Event::SyncPermit`.
+/// Whether a resync needs a permit from the rebuild throttle (`Event::SyncPermit`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ResyncDemand {
     /// Chunks being copied.
     pub syncing: usize,
-    /// Another chunk could start if there were a permit.
+    /// Another chunk could be copied if the rebuild throttle gave a permit.
     pub wants_permit: bool,
 }
 
-/// The resync of one joiner.
+/// The primary's state for the resync of one out-of-sync replica (the joiner).
 #[derive(Debug)]
 pub(crate) struct Resync {
     pub(crate) stream: WriteStream,
@@ -101,7 +101,7 @@ pub(crate) struct Resync {
     /// Since when a reply other than a write acknowledgement has been outstanding.
     awaiting_since: Option<Time>,
     own_round: Round,
-    /// When to retry the deferred chunks.
+    /// When to retry the chunks that could not be copied (unreadable here, or no space on the target).
     retry_at: Option<Time>,
     backoff: Backoff,
     /// Chunks that the joiner has rejected for lack of space. Its next rejection defers these too.
@@ -110,7 +110,7 @@ pub(crate) struct Resync {
     repaired: BTreeSet<ChunkId>,
     /// Pre-copied chunk stacks, of which only recent writes remain to be copied.
     precopied: BTreeSet<ChunkId>,
-    /// The number of chunks that may be started.
+    /// The number of further chunks that the rebuild throttle allows to be copied.
     permits: usize,
 }
 
@@ -252,7 +252,7 @@ impl Resync {
                 if precopy {
                     needs.insert(*chunk);
                     self.precopied.insert(*chunk);
-                    // The locked pass reuses the pre-copy's permit.
+                    // The final copy of this chunk, under its lock, reuses the throttle permit of the pre-copy.
                     self.permits += 1;
                 }
                 self.repaired.remove(chunk);
@@ -300,7 +300,7 @@ impl Resync {
         let mut needs: BTreeSet<ChunkId> = dirty.drain().collect();
         let mut theirs = std::mem::take(&mut self.joiner_versions);
         for entry in entries {
-            // An unsynced chunk never matches, not even another unsynced one.
+            // A partly copied (unsynced) chunk has no version and never matches, not even another such chunk.
             let equal = theirs.remove(&entry.chunk).flatten().is_some_and(|version| Some(version) == entry.version);
             if !equal {
                 needs.insert(entry.chunk);

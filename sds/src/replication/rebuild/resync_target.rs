@@ -22,29 +22,29 @@ use crate::replication::{
     types::{ChunkDelta, ChunkEntry, EffectTicket, OrderedWrite, ReservationId, Round, RunContent},
 };
 
-/// The state of a joiner in one epoch.
+/// The state of a replica under resync (a joiner) in one epoch.
 #[derive(Debug)]
 pub(crate) struct Joiner<D> {
     primary: Option<Member>,
     round: Round,
-    /// The sequence received last on this attempt's stream; zero before the first.
+    /// The sequence number of the last write received in this resync attempt; zero before the first.
     received: Sequence,
     /// Chunks waiting for a local space reservation.
     unreserved: BTreeMap<ChunkId, ChunkDelta<D>>,
-    /// The reservations for their blocks in layers above 0 (L14).
+    /// The space reservations for the waiting chunks' blocks in snapshot layers above 0 (L14).
     block_reservations: BTreeMap<ChunkId, ReservationId>,
     reserved: bool,
     /// Chunk stacks whose checksums were sent to the primary, until their last delta is applied.
     compared: BTreeSet<ChunkId>,
-    /// Chunks whose next step waits for a ticket, in ticket order.
+    /// Chunks whose next resync step waits for a store change to become durable, in ticket order.
     steps: VecDeque<(EffectTicket, Step<D>)>,
 }
 
 #[derive(Debug)]
 enum Step<D> {
-    /// Marked; the blocks come next.
+    /// The chunk is marked unsynced; its blocks are written next.
     Marked(ChunkId, ChunkDelta<D>),
-    /// Blocks written; the version comes last.
+    /// The chunk's blocks are written; its version is set last.
     Written(ChunkId, ChunkDelta<D>),
 }
 
@@ -101,13 +101,13 @@ impl<D: Clone> Joiner<D> {
             }
             Body::JoinEnd { round, last, watermark, operations } if round == self.round => {
                 base.last = base.last.max(last);
-                // Assign instead of raising: a watermark from an earlier membership is meaningless in this one.
+                // Assign instead of raising: the watermark from this replica's earlier time in sync no longer applies.
                 base.committed = watermark;
                 base.mark_caught_up();
                 base.replace_operations(cx, operations);
                 base.send_when_durable(cx, primary, Body::JoinReady { round });
             }
-            // From another round, or meant for a primary or secondary.
+            // Ignore messages of another resync attempt, and those meant for a primary or secondary.
             Body::JoinStart { .. }
             | Body::SumsRequest { .. }
             | Body::SyncChunk { .. }
@@ -186,7 +186,7 @@ impl<D: Clone> Joiner<D> {
         write: OrderedWrite<D>,
     ) {
         let round = self.round;
-        // S4. Nothing is resent to a joiner: after a gap the primary starts another attempt.
+        // A missing write is never skipped (S4). Nor is it resent during a resync: the primary starts over.
         if previous != self.received && !base.injected.is(Bug::AcceptGap) {
             return base.send(cx, primary, Body::Gap { round, after: self.received });
         }
@@ -297,7 +297,8 @@ impl<D: Clone> Joiner<D> {
         }
     }
 
-    /// Acknowledges a part. The last part sets the version; until then the chunk stays unsynced (S10).
+    /// Acknowledges one part of a chunk's resync data. The last part sets the version; until then the chunk stays
+    /// unsynced (S10).
     fn end_part(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: &ChunkDelta<D>) {
         if !image.more {
             self.compared.remove(&chunk);

@@ -32,23 +32,23 @@ pub(crate) struct Repairs {
     chunks: BTreeMap<ChunkId, Repair>,
 }
 
-/// The requester of a repair.
+/// The operation that hit unreadable blocks and waits for their repair.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Requester {
-    /// A client read. It stays in `Reads`, whose limit also bounds these.
+    /// A client read. It stays in `Reads` during the repair, so the limit on reads also bounds these waiters.
     Read(RequestId),
     /// An unaligned write that needs its edge blocks and waits in the chunk lock.
     Merge,
     /// The scrub of the chunk.
     Scrub,
-    /// The resync of a joiner, in this round.
+    /// The resync of an out-of-sync replica, in this attempt.
     Joiner(Round),
 }
 
 /// Whether another replica can supply blocks that the primary cannot read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RepairSource {
-    /// A secondary can be asked.
+    /// A secondary can be asked for the unreadable blocks.
     Available,
     /// Secondaries may have the blocks, but cannot be asked at the moment.
     Unreachable,
@@ -100,18 +100,18 @@ enum RepairStage {
 #[derive(Debug)]
 struct BlockFetch {
     version: Version,
-    /// Blocks left to repair; the first is being fetched.
+    /// Blocks left to repair; the first is being fetched from a secondary.
     blocks: VecDeque<LayerBlock>,
     /// The layer tree that all replicas use for these blocks.
     tree: Option<Arc<Tree>>,
     pending: Option<(Member, Time)>,
     /// Secondaries not yet asked for the first block.
     untried: Vec<Member>,
-    /// Secondaries that may be asked. One that times out is removed.
+    /// Secondaries that may be asked for blocks. One that times out is removed from this list.
     candidates: Vec<Member>,
     /// A secondary was unreachable or did not reply.
     had_no_reply: bool,
-    /// The result for the blocks tried so far.
+    /// The result of the repair for the blocks tried so far.
     repaired: RepairResult,
 }
 
@@ -127,7 +127,7 @@ impl Repairs {
         }
     }
 
-    /// Returns the chunks whose outstanding fetch matches `owes`, which gets the secondary and the request time.
+    /// Returns the chunks whose unanswered block request matches `owes`, which gets the secondary and the request time.
     fn pending_fetches(&self, owes: impl Fn(Member, Time) -> bool) -> Vec<ChunkId> {
         let owed = |repair: &Repair| match &repair.stage {
             RepairStage::Fetching(fetch) => fetch.pending.is_some_and(|(member, since)| owes(member, since)),
@@ -304,14 +304,14 @@ impl<D: Clone> Primary<D> {
         self.fetch_block(base, cx, chunk);
     }
 
-    /// Moves on from secondaries that timed out; they are not asked again in this repair.
+    /// Stops waiting for repair data from secondaries that timed out; they are not asked again in this repair.
     pub(crate) fn repairs_on_tick(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let now = cx.now;
         let late = self.repairs.pending_fetches(|_, since| now.since(since) > SECONDARY_TIMEOUT);
         self.fetch_from_others(base, cx, late);
     }
 
-    /// Moves on from a secondary whose connection broke.
+    /// Stops waiting for repair data from a secondary whose connection broke, and asks the next one.
     pub(crate) fn repairs_on_disconnect(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
         let owed = self.repairs.pending_fetches(|asked, _| asked == member);
         self.fetch_from_others(base, cx, owed);

@@ -30,13 +30,13 @@ impl Sums {
     }
 }
 
-/// The layers without the zeros that change nothing, and without the layers that are empty then.
+/// Returns the layers' checksums for comparison: without zeros that hide no data, and without layers left empty.
 fn normalized(tree: &Tree, index: ChunkIndex, layers: &[LayerSums]) -> Vec<(LayerId, Blocks)> {
     let zero = crc32c::crc32c(&[0; BLOCK_SIZE as usize]);
     let mut kept: Vec<(LayerId, Blocks)> = Vec::new();
     for sums in layers {
         let mut blocks = expand(sums, zero);
-        // Without the layer in the tree it is unknown what its zeros hide, so all of them count.
+        // If the tree lacks this layer, it is unknown what its zeros hide, so all of them count in the comparison.
         if tree.resolve(sums.layer) == LayerResolution::Live(sums.layer) {
             let view = tree.view(sums.layer);
             let below: Vec<_> =
@@ -55,7 +55,7 @@ fn normalized(tree: &Tree, index: ChunkIndex, layers: &[LayerSums]) -> Vec<(Laye
     kept
 }
 
-/// A zero marker gets `zero`, the checksum of a block of zeros.
+/// Returns the checksum of each block of a layer. A zero marker gets `zero`, the checksum of a block of zeros.
 fn expand(layer: &LayerSums, zero: u32) -> Blocks {
     let has = |words: &[u64; BLOCK_WORDS], block: usize| words[block / 64] >> (block % 64) & 1 == 1;
     let mut sums = layer.sums.iter().copied();

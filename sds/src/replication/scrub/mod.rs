@@ -49,7 +49,7 @@ pub(super) struct Scrub {
     bad: Vec<(Member, LayerBlock)>,
     /// Secondaries that differ and have not been fixed yet.
     differing: Vec<Member>,
-    /// The last delta was partial, so its receiver still differs.
+    /// The last corrective delta sent to a secondary was partial, so that secondary still differs.
     more: bool,
     version: Option<Version>,
     stage: ScrubStage,
@@ -158,7 +158,8 @@ impl<D: Clone> Primary<D> {
             let given = others.iter().flat_map(|(member, _)| own.bad.iter().map(|block| (*member, *block)));
             scrub.bad = given.collect();
         }
-        // L11: the mismatch may come from merges under a newer tree. Replicas merge only by trees the primary knows.
+        // Replicas may seem to differ only because one merged snapshot layers under a newer tree than the scrub used.
+        // That tree is always known to the primary (L11).
         if !scrub.differing.is_empty() && base.tree_of(scrub.chunk) != scrub.tree {
             return self.end_scrub(base, cx, ScrubOutcome::Busy);
         }

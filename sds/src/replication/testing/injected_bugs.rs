@@ -7,11 +7,11 @@ pub(crate) enum Bug {
     SkipReconcile,
     /// S26: a replica that restarted from older files is trusted to be up to date.
     TrustOldFiles,
-    /// S2: membership ignores the incarnation.
+    /// S2: a restarted device is mistaken for its earlier incarnation in the in-sync set.
     AcceptOldIncarnation,
-    /// S3: acknowledgements do not wait for a joiner.
+    /// S3: writes are acknowledged without waiting for the replica that is being resynced.
     JoinerNotAwaited,
-    /// S10: an unresponsive joiner is never dropped.
+    /// S10: the resync of an unresponsive replica is never aborted.
     KeepUnresponsiveJoiner,
     /// S4: a secondary applies writes after a gap.
     AcceptGap,
@@ -32,7 +32,7 @@ pub(crate) enum Bug {
     /// S8: a timeout counts as proof of death.
     #[cfg(test)]
     TimeoutIsProof,
-    /// S11: a primary serves before its activation is committed.
+    /// S11: a primary serves IO before the MDM has recorded that its epoch is in use.
     AnswerUnactivated,
     /// A replica that is being moved is deleted before its replacement is in sync.
     #[cfg(test)]
@@ -43,12 +43,12 @@ pub(crate) enum Bug {
     /// A partly deleted replica takes part in its PG.
     #[cfg(test)]
     UsePartlyDeleted,
-    /// S25: a deleted replica keeps its watermark.
+    /// S25: a deleted replica keeps its watermark, so a later resync skips chunks that it no longer has.
     #[cfg(test)]
     KeepWatermarkOfDeleted,
     /// S25: a joiner adopts the primary's watermark before its resync is complete.
     WatermarkDuringResync,
-    /// S25: a watermark is trusted regardless of its volatility id.
+    /// S25: a resync trusts a replica's watermark although the PG may have lost writes since (new volatility id).
     IgnoreWatermarkVolatility,
     /// S13: an unreadable block is repaired from a different chunk version.
     RepairFromOtherVersion,
@@ -64,7 +64,7 @@ pub(crate) enum Bug {
     ForgetOperations,
     /// S7: rolling back a chunk's writes keeps their operation ids.
     KeepUndoneOperations,
-    /// S10: blocks change under the old version.
+    /// S10: a resync changes a chunk's blocks under its old version, without marking it unsynced first.
     SkipUnsyncedMark,
     /// S10: chunks written while the version lists are being read are considered synced.
     ForgetDirtyDuringList,
@@ -80,7 +80,7 @@ pub(crate) enum Bug {
     MergeBeforeMap,
     /// L14: a queued write is ordered without rechecking whether it needs a reservation.
     SkipReservation,
-    /// S14: a FLUSH with an old volatility id succeeds.
+    /// S14: a FLUSH succeeds although unflushed writes may have been lost (its volatility id is old).
     FlushWithOldVolatility,
     /// S14: a FLUSH does not wait for the secondaries' disks.
     FlushPrimaryOnly,
@@ -88,7 +88,8 @@ pub(crate) enum Bug {
     AckFuaFromMemory,
     /// S14: the persisted watermark covers writes that are only in memory.
     WatermarkOfMemory,
-    /// S14: the MDM keeps the volatility id after every replica has restarted.
+    /// S14: the MDM keeps the volatility id after every replica has restarted, which hides the loss of unflushed
+    /// writes.
     #[cfg(test)]
     KeepVolatility,
     /// S2: the MDM assumes that a restarted replica of a writeback pool kept its memory.
@@ -109,7 +110,7 @@ pub(crate) enum Bug {
 pub(crate) struct InjectedBug(pub(crate) Option<Bug>);
 
 impl InjectedBug {
-    /// Always false outside tests, known at compile time.
+    /// Returns whether `bug` is the injected one. Always false outside tests, which is known at compile time.
     pub(crate) fn is(self, bug: Bug) -> bool {
         cfg!(test) && self.0 == Some(bug)
     }

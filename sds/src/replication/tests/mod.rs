@@ -269,7 +269,7 @@ fn replies_to_an_earlier_scrub_are_ignored() {
     let (own, (round_again, second)) = asked(&harness.handle(Event::Scrub { chunk: chunk(0), confirmed: true }));
     assert!(round == round_again && first != second);
     let answer = |scrub, verified| Body::Verified { round, scrub, chunk: chunk(0), verified };
-    // First the late reply to the earlier scrub, then the current one.
+    // Deliver the secondary's late reply to the earlier scrub first, then its reply to the current one.
     harness.receive(member(2), answer(first, sound(1, 7)));
     let out = harness.handle(Event::Verified { round: own, chunk: chunk(0), verified: sound(2, 8) });
     assert_eq!(outcome(&out), None, "the secondary has not answered yet");
@@ -356,7 +356,7 @@ fn sent_messages(out: &Out) -> Vec<Body<u64>> {
 }
 
 impl Harness {
-    /// Returns a sole primary that is resyncing chunks 0 and 1 to device 2, the round, and the first requests.
+    /// Returns a sole primary that is resyncing chunks 0 and 1 to device 2, the attempt's id, and the first requests.
     fn with_a_joiner() -> (Self, Round, Out) {
         let mut harness = Self::primary(&[]);
         harness.handle(Event::PeerConnected(member(2)));

@@ -7,7 +7,7 @@ use pflex_proto::tree::Tree;
 
 use super::*;
 
-/// Returns the tree and head of a volume with one snapshot.
+/// Returns the layer tree and the writable layer of a volume with one snapshot.
 fn volume() -> (Arc<Tree>, Head) {
     let mut tree = Tree::new();
     let head = tree.add_layer(LayerId(0)).unwrap();
@@ -169,7 +169,7 @@ fn a_large_chunk_stack_is_precopied_in_acknowledged_parts_before_it_is_locked() 
     assert_eq!(sent_messages(&out), std::slice::from_ref(&asks));
     let synced = Body::ChunkSynced { round, chunk: chunk(0) };
     for operation in 1..=70 {
-        // Together, the parts take longer than the joiner timeout.
+        // Together, the parts of the chunk take longer than the resync timeout.
         harness.now = harness.now.plus(limits::JOINER_TIMEOUT / 2);
         assert!(sent_messages(&harness.handle(Event::Tick { jitter: 0 })).is_empty());
         let sent = harness.part(round, &tree, operation < 70);

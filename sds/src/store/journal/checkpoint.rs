@@ -39,11 +39,13 @@ use crate::{
     },
 };
 
-/// Data limit of one round. A round has one flush and one commit.
+/// Maximum data that one checkpoint round writes back. A round has one flush and one metadata commit.
 const ROUND_BYTES: usize = 8 << 20;
-/// Row limit of one round. Bounds the batch (1.1 KiB per row) and the capture time on the data thread.
+/// Maximum metadata rows of one checkpoint round. Bounds the database batch (1.1 KiB per row) and the time that the
+/// data thread spends collecting them.
 const ROUND_KEYS: usize = 2048;
-/// Blocks of one slice while the ring has room: about a millisecond of a solid-state disk's time.
+/// Blocks that a checkpoint submits at a time (one slice) while the journal has room: about a millisecond of a
+/// solid-state disk's time.
 const SLICE_BLOCKS: usize = 64;
 
 /// Checkpoint scheduling state and the round in progress.
@@ -52,28 +54,31 @@ pub(crate) struct Checkpoint {
     started: u64,
     completed: u64,
     active: Option<ActiveRound>,
-    /// While set, a round starts only if a change is waiting for ring space, which only a checkpoint can free.
+    /// While set, a checkpoint round starts only if a change is waiting for journal space, which only a checkpoint can
+    /// free.
     paused: bool,
-    /// A change is waiting for ring space.
+    /// A checkpoint is needed because a change is waiting for journal space.
     requested: bool,
     /// The store is closing: write back everything, however little.
     forced: bool,
-    /// The device is idle: run rounds until the ring is nearly empty.
+    /// The device is idle: run checkpoint rounds until the journal is nearly empty.
     idle: bool,
-    /// The next record number at the last idle check (`housekeeping`).
+    /// The next journal record number at the last idle check (`housekeeping`). If it is unchanged at the next check,
+    /// the device is idle.
     seen: u64,
 }
 
 struct ActiveRound {
     writes: VecDeque<BlockWrite>,
-    /// All blocks that this round writes; kept until the round ends.
+    /// All blocks that this checkpoint round writes back; kept until the round ends.
     writing: BTreeMap<UnitId, BlockSet>,
-    /// A slice of writes is in flight.
+    /// A batch (slice) of the checkpoint's block writes is in flight.
     in_flight: bool,
     stage: RoundStage,
     rows: Batch,
     captured: Vec<(ChunkId, Vec<(u16, u64)>)>,
-    /// Like `captured`, for layers above 0: each slot written, with the number of the record that supplied its data.
+    /// Like `captured`, for snapshot layers above 0: each 4 KiB slot that the checkpoint writes, with the number of the
+    /// journal record that supplied its data.
     slots: Vec<(ChunkId, Vec<(BlockSlot, u64)>)>,
     tail: Position,
 }
@@ -86,7 +91,7 @@ enum RoundStage {
     Committing,
 }
 
-/// A write of contiguous blocks in one unit.
+/// A checkpoint's write of contiguous blocks in one unit (1 MiB extent).
 struct BlockWrite {
     unit: UnitId,
     first: u16,
@@ -110,18 +115,18 @@ impl Checkpoint {
         self.active.is_some()
     }
 
-    /// Whether a round's metadata commit is in flight.
+    /// Whether a checkpoint round's metadata commit is in flight.
     #[cfg(test)]
     pub(crate) fn is_committing(&self) -> bool {
         self.active.as_ref().is_some_and(|active| active.stage == RoundStage::Committing)
     }
 
-    /// Returns the number of completed rounds.
+    /// Returns the number of completed checkpoint rounds.
     pub(crate) const fn completed(&self) -> u64 {
         self.completed
     }
 
-    /// Returns the value that `completed` has once the round in progress, if any, has finished.
+    /// Returns the number of completed checkpoint rounds once the round in progress, if any, has finished.
     pub(crate) const fn current_round(&self) -> u64 {
         self.started
     }
@@ -150,8 +155,8 @@ impl Checkpoint {
         self.requested || self.forced || self.idle
     }
 
-    /// Returns the slice size, which grows as the ring fills. Client writes block at 13/16 of the ring, counting the
-    /// space kept for one maximum-size journal group.
+    /// Returns how many blocks a checkpoint submits at a time, which grows as the journal fills. Client writes block at
+    /// 13/16 of the journal, counting the space kept for one maximum-size journal group.
     const fn slice_blocks(&self, used: u64, ring_bytes: u64) -> usize {
         match (used + MAX_GROUP_BYTES as u64) * 16 / ring_bytes {
             _ if self.is_urgent() => 16 * SLICE_BLOCKS,
@@ -178,7 +183,7 @@ impl Store {
         self.advance();
     }
 
-    /// Starts a round if one is due, and advances the round in progress.
+    /// Starts a checkpoint round if one is due, and advances the round in progress.
     pub(in crate::store) fn advance_checkpoint(&mut self) {
         if self.checkpoint.active.is_none() {
             self.start_checkpoint();
@@ -198,8 +203,8 @@ impl Store {
                 let mut blocks = BlockSet::default();
                 (write.first..).take(write.data.len()).for_each(|block| blocks.insert(block));
                 if self.readers.is_pinned(write.unit, Some(&blocks), &self.awaits_readers) {
-                    // A read that started before these blocks were overwritten is still in flight. Retry on its
-                    // completion event.
+                    // The checkpoint must not overwrite these blocks yet: an earlier read of them is still in flight.
+                    // Retry on its completion event.
                     active.writes.push_back(write);
                     continue;
                 }
@@ -268,11 +273,13 @@ impl Store {
         self.checkpoint.active = Some(active);
     }
 
-    /// Commits the round's rows and the new journal tail. All captured blocks must be durable in the data area.
+    /// Commits the checkpoint round's metadata rows and the new journal tail. All of the round's blocks must be durable
+    /// in the data area.
     pub(in crate::store) fn commit_checkpoint(&mut self) {
         let Some(active) = &mut self.checkpoint.active else { return };
         active.stage = RoundStage::Committing;
-        // Keep the journal groups of rows that were not captured or have changed since.
+        // Advance the journal tail only to the oldest group that is still needed: by a chunk or PG that this checkpoint
+        // did not include, or that has changed since.
         active.tail = self.dirty.oldest().map_or(self.pipeline.folded, |oldest| oldest.min(self.pipeline.folded));
         let mut rows = mem::take(&mut active.rows);
         let row = device_row(self.superblock.generation, active.tail, &self.splits);
@@ -287,7 +294,8 @@ impl Store {
         for (id, blocks) in active.captured {
             let Some(chunk) = self.chunks.get_mut(&id) else { continue };
             for (block, record) in blocks {
-                // Keep a block that was rewritten after the capture: its newer bytes are not in the unit yet.
+                // Keep a block in memory if it was rewritten after the checkpoint collected it: its newer bytes are not
+                // in the data area yet.
                 if chunk.stable.overlay.get(&block).is_some_and(|dirty| dirty.record == record) {
                     chunk.stable.overlay.remove(&block);
                 }
@@ -311,7 +319,7 @@ impl Store {
 }
 
 impl ActiveRound {
-    /// Adds a chunk's journaled layer 0 blocks to the round. Returns their size in bytes.
+    /// Adds a chunk's journaled base layer blocks to the checkpoint round. Returns their size in bytes.
     fn capture(&mut self, id: ChunkId, stable: &Stable) -> usize {
         let Some(unit) = stable.unit else { return 0 };
         if stable.overlay.is_empty() {
@@ -336,7 +344,8 @@ impl ActiveRound {
         stable.overlay.len() * BLOCK_SIZE as usize
     }
 
-    /// Like `capture`, for layers above 0. The returned size includes the layers' part of the row, which may be large.
+    /// Adds the journaled blocks of a chunk's snapshot layers to the checkpoint round. The returned size includes the
+    /// layers' part of the chunk's metadata row, which may be large.
     fn capture_layers(&mut self, id: ChunkId, stable: &Stable) -> usize {
         let Some(layers) = &stable.layers else { return 0 };
         #[cfg(test)]

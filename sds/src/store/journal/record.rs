@@ -31,27 +31,28 @@ pub(crate) struct UnitId(pub(crate) u32);
 /// For smaller runs, one sequential journal write beats a random write and a flush.
 pub(crate) const LARGE_BLOCKS: usize = 16;
 const NO_UNIT: u32 = u32::MAX;
-/// Flag in the kind byte of a record that has [`UpperChanges`].
+/// Flag in the kind byte of a journal record that changes snapshot layers above 0 ([`UpperChanges`]).
 const HAS_UPPER_LAYERS: u8 = 0x40;
-/// Maximum operation ids in one record: 2,048 clients with 32 in flight each.
+/// Maximum client operation ids in one journal record: 2,048 clients with 32 in flight each.
 pub(crate) const MAX_OPERATIONS: usize = 1 << 16;
 
-/// What a record does.
+/// What a journal record does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
-    /// An ordered write: runs, version and operation id (S4, S7).
+    /// A client write that the primary has ordered: its blocks, chunk version and operation id (S4, S7).
     Write = 1,
-    /// Reconciliation of a chunk: runs, version and all of its operation ids (S1).
+    /// Makes a chunk equal to the primary's: its differing blocks, version and all of its operation ids (S1).
     Fix = 2,
-    /// Changes blocks but not the version: resync, repair, merge or compaction.
+    /// Changes a chunk's blocks but not its version: resync, repair, layer merge or compaction.
     Blocks = 3,
-    /// The chunk matches no version until `SetVersion` (S10).
+    /// Starts a chunk's resync: it matches no version until `SetVersion` (S10).
     MarkUnsynced = 4,
-    /// The chunk is synced, at this version.
+    /// Ends a chunk's resync: it is in sync, at the record's version.
     SetVersion = 5,
     /// Removes the chunk and its operation ids, without a tombstone.
     Remove = 6,
-    /// Replaces the operation table and the watermark. The record's version holds the highest sequence assigned (S25).
+    /// Replaces a PG's table of executed operations and its commit watermark. The record's version holds the highest
+    /// write sequence assigned (S25).
     ReplaceOperations = 7,
     /// Removes the PG's remaining state after its chunks were removed.
     DropPg = 8,
@@ -69,7 +70,7 @@ impl Kind {
         Self::DropPg,
     ];
 
-    /// Whether it changes one chunk; the others change a placement group.
+    /// Whether this kind of journal record changes one chunk; the others change a placement group.
     pub(crate) const fn is_chunk_change(self) -> bool {
         !matches!(self, Self::ReplaceOperations | Self::DropPg)
     }
@@ -82,26 +83,26 @@ pub(crate) struct Record {
     pub(crate) pg: PgId,
     pub(crate) chunk: ChunkId,
     pub(crate) version: Version,
-    /// The unit the chunk gets if it has none when this is applied.
+    /// The unit (1 MiB extent) that the chunk gets if it has none when this journal record is applied.
     pub(crate) unit: Option<UnitId>,
     pub(crate) watermark: Sequence,
     pub(crate) volatility: VolatilityId,
     pub(crate) runs: Vec<Run>,
     pub(crate) operations: OperationSnapshot,
-    /// Changes to layers above 0. Boxed because few records have any.
+    /// Changes to snapshot layers above 0. Boxed because few journal records have any.
     pub(crate) upper: Option<Box<UpperChanges>>,
 }
 
-/// What a record changes in layers above 0.
+/// What a journal record changes in a chunk's snapshot layers above the base layer 0.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(crate) struct UpperChanges {
     pub(crate) runs: Vec<LayerRun>,
-    /// The slot of each data block in `runs`, in order.
+    /// The 4 KiB slot on the device for each data block in `runs`, in order.
     pub(crate) slots: Vec<BlockSlot>,
-    /// Applied before `runs`.
+    /// Merges of snapshot layers, which are applied before the block writes in `runs`.
     pub(crate) merges: Vec<Merge>,
-    /// The slots are newly allocated and contiguous, which allows a direct write. Not journaled, because replay does
-    /// not need it.
+    /// The blocks' slots are newly allocated and contiguous, so the data can bypass the journal. Not journaled, because
+    /// replay does not need it.
     pub(crate) is_contiguous: bool,
 }
 
@@ -163,7 +164,8 @@ impl UpperChanges {
     }
 }
 
-/// Content tag of a run in [`UpperChanges`] that has data. Tag 1 means zero markers, and tag 0 unmaps the blocks.
+/// Content tag of an encoded run of blocks in [`UpperChanges`]: the run has data. Tag 1 means zero markers, and tag 0
+/// unmaps the blocks.
 const DATA: u8 = 2;
 const NO_LAYER: u32 = u32::MAX;
 /// Decoding limit for each list in `UpperChanges`; more entries than fit into a journal group.
@@ -175,7 +177,7 @@ fn range(first: u16, count: u16) -> Result<BlockRange, CodecError> {
 }
 
 impl Record {
-    /// Creates an empty record for the caller to fill in.
+    /// Creates an empty journal record for the caller to fill in.
     pub(crate) fn new(kind: Kind, pg: PgId, chunk: ChunkId) -> Self {
         Self {
             kind,
@@ -191,12 +193,13 @@ impl Record {
         }
     }
 
-    /// Whether it makes the whole chunk zeros and so frees its unit.
+    /// Whether the record zeroes the whole chunk and so frees its unit (1 MiB extent).
     pub(crate) fn empties_chunk(&self) -> bool {
         self.kind == Kind::Remove || self.runs.iter().any(|run| run.blocks.is_whole() && run.data.is_none())
     }
 
-    /// Returns the record's run if it is the only one and large enough for a direct write to the data area.
+    /// Returns the journal record's run of blocks if it is the only one and large enough to be written directly to the
+    /// data area.
     pub(crate) fn large_run(&self) -> Option<&Run> {
         let run = match (self.runs.as_slice(), &self.upper) {
             ([run], None) => run,
@@ -206,17 +209,19 @@ impl Record {
         (run.data.is_some() && usize::from(run.blocks.count()) >= LARGE_BLOCKS).then_some(run)
     }
 
-    /// Whether the record merges layer 0 away, which turns its unit into a packed unit.
+    /// Whether the journal record merges the base layer into a snapshot layer, which turns its 1 MiB unit into a shared
+    /// (packed) one.
     pub(crate) fn merges_base_layer(&self) -> bool {
         self.upper.as_ref().is_some_and(|above| above.merges.iter().any(|merge| merge.from == LayerId(0)))
     }
 
-    /// Whether the record writes data to layer 0, which then needs a unit.
+    /// Whether the journal record writes data to the chunk's base layer, which then needs a unit (1 MiB extent).
     pub(crate) fn has_data(&self) -> bool {
         self.runs.iter().any(|run| run.data.is_some())
     }
 
-    /// Returns the encoded size, which includes the runs' data unless `placed`.
+    /// Returns the journal record's encoded size. It includes the block data unless that was written directly to the
+    /// data area (`placed`).
     pub(crate) fn encoded_bytes(&self, placed: bool) -> usize {
         let data: usize = if placed { 0 } else { self.data().map(Bytes::len).sum() };
         let runs: usize = self.runs.iter().map(|run| 2 + 2 + 1 + 4 + 4 * run.checksums.len()).sum();
@@ -228,7 +233,8 @@ impl Record {
             + self.upper.as_ref().map_or(0, |above| above.encoded_bytes())
     }
 
-    /// Appends everything but the runs' bytes; the caller appends those unless `placed`.
+    /// Encodes the journal record without its block data. The caller appends the data, unless it was written directly
+    /// to the data area (`placed`).
     pub(crate) fn encode_head(&self, placed: Option<UnitId>, out: &mut Vec<u8>) {
         let start = out.len();
         0_u32.encode(out);
@@ -262,7 +268,7 @@ impl Record {
         out[start..start + 4].copy_from_slice(&length.to_le_bytes());
     }
 
-    /// The bytes of all runs that have any.
+    /// Iterates over the block data that the journal record carries.
     pub(crate) fn data(&self) -> impl Iterator<Item = &Bytes> {
         let above = self.upper.iter().flat_map(|above| &above.runs).map(|change| &change.run);
         self.runs.iter().chain(above).filter_map(|run| run.data.as_ref())
@@ -313,8 +319,8 @@ impl Record {
             if !has_data {
                 continue;
             }
-            // A directly written run has only its checksums here. Empty `data`, as opposed to `None`, distinguishes it
-            // from zeros.
+            // Blocks that bypassed the journal have only their checksums in the record. Empty `data`, as opposed to
+            // `None`, distinguishes them from zeros.
             let length = if placed == 1 { 0 } else { run.blocks.bytes() };
             if body.len() - at < length {
                 return Err(CodecError::Truncated { at, missing: length - (body.len() - at) });

@@ -49,7 +49,8 @@ impl Recovered {
             Identity { uuid: superblock.uuid, generation: superblock.generation, incarnation: superblock.incarnation };
         let mut replay = Replay::new(device, superblock.geometry, &identity, tail)?;
         let note = load_progress(meta, superblock)?;
-        // Check before replay: the tail in a stale database may point at journal space that has been overwritten.
+        // Check before replay that the metadata database is not outdated: its journal tail could point at space that
+        // has been overwritten.
         let incomplete = |what| OpenError::Incomplete { superblock: Box::new(*superblock), what };
         note.check_batches(replay.maxima.batches).map_err(incomplete)?;
         let mut recovered = Self::load_rows(meta, superblock.uuid, tail, sorted, note)?;
@@ -71,7 +72,7 @@ impl Recovered {
         recovered.head = replay.next;
         for (id, (_, stable)) in &recovered.chunks {
             if stable.unit.is_none() && !stable.written.is_empty() {
-                return Err(inconsistent(format!("chunk {id} has data and no unit")));
+                return Err(inconsistent(format!("chunk {id} has data but no space allocated on the device")));
             }
         }
         Ok(recovered)
@@ -102,7 +103,8 @@ impl Recovered {
         Ok(Self { chunks, pgs, splits, dirty, tail, head: tail, next_record: last + 1, groups: 0, progress })
     }
 
-    /// Replays a record as the pipeline applies a durable one, but skips rows that already include it.
+    /// Replays a journal record as the write pipeline applies a durable one, but skips chunks and PGs whose
+    /// checkpointed state already includes it.
     fn replay(&mut self, record: &Record, placed: Option<UnitId>, number: u64, at: Position) {
         self.next_record = self.next_record.max(number + 1);
         let mut id = record.pg;
@@ -133,7 +135,8 @@ impl Recovered {
     }
 }
 
-/// Loads the progress record. Without one of this generation it returns zero counts.
+/// Loads the record of how far the journal and the metadata database had advanced, for rollback detection. Returns zero
+/// counts if this store generation has none.
 fn load_progress(meta: &dyn MetaStore, superblock: &Superblock) -> Result<ProgressRecord, OpenError> {
     let row = meta.rows(superblock.uuid, MetaTable::Notes)?.into_iter().find(|(key, _)| key.is_empty());
     let note = row.map(|(_, row)| ProgressRecord::decode_row(&row)).transpose().map_err(codec("progress record"))?;

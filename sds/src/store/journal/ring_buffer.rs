@@ -23,10 +23,11 @@ use crate::{
 
 /// Starts every journal group's header.
 const MAGIC: [u8; 8] = *b"pflexJNL";
-/// Bytes of a group's header.
+/// Bytes of a journal group's header.
 pub(crate) const HEADER_BYTES: usize = 128;
 const CRC_AT: usize = 8;
-/// The largest group: bounds both the latency of one durable write and what the end of a lap may waste.
+/// The largest journal group (one group commit): bounds both the latency of one durable write and the space wasted
+/// where the ring wraps around.
 pub(crate) const MAX_GROUP_BYTES: usize = 4 << 20;
 
 /// A journal position: the group with this sequence starts at `lsn`, or at the start of the next lap.
@@ -41,7 +42,7 @@ impl Position {
     pub(crate) const START: Self = Self { lsn: 0, sequence: 1 };
 }
 
-/// The device, generation and incarnation that are stamped into every group header.
+/// The device uuid, store generation and incarnation that are stamped into the header of every journal group.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Identity {
     pub(crate) uuid: DeviceUuid,
@@ -49,8 +50,8 @@ pub(crate) struct Identity {
     pub(crate) incarnation: Incarnation,
 }
 
-/// Space accounting of the ring. The bytes between tail and head are live; `reserved` bytes are held for admitted
-/// changes.
+/// Space accounting of the journal ring. The bytes between tail and head are live; `reserved` bytes are held for
+/// admitted changes.
 #[derive(Debug)]
 pub(crate) struct Ring {
     offset: u64,
@@ -73,9 +74,10 @@ impl Ring {
         self.head.lsn - self.tail.lsn
     }
 
-    /// Reserves `bytes` for a change. Returns `false` if fewer than `keep` bytes would stay free (S24).
+    /// Reserves `bytes` of journal space for a change. Returns `false` if fewer than `keep` bytes would stay free
+    /// (S24).
     pub(crate) const fn reserve(&mut self, bytes: u64, keep: u64) -> bool {
-        // Up to one maximum-size group may be wasted at the end of the lap.
+        // A journal group never wraps around, so up to one maximum-size group may be wasted at the end of the ring.
         if self.used() + self.reserved + bytes + keep + MAX_GROUP_BYTES as u64 > self.bytes {
             return false;
         }
@@ -83,18 +85,19 @@ impl Ring {
         true
     }
 
-    /// Releases the excess of a reservation.
+    /// Releases reserved journal space that a change turned out not to need.
     pub(crate) const fn unreserve(&mut self, bytes: u64) {
         self.reserved -= bytes;
     }
 
-    /// Returns the most ring space that a record of this encoded size can take, which is when it is alone in a group.
+    /// Returns the most journal space that a record of this encoded size can take, which is when it is alone in a group
+    /// commit.
     pub(crate) const fn cost(record_bytes: usize) -> u64 {
         (HEADER_BYTES + record_bytes).next_multiple_of(ALIGNMENT) as u64
     }
 
-    /// Allocates a group at the head and releases its `promised` reserved bytes. Returns the group's position and
-    /// device offset.
+    /// Allocates space for a journal group at the ring's head and releases the `promised` bytes reserved for it.
+    /// Returns the group's position and device offset.
     pub(crate) fn allocate(&mut self, group_bytes: u64, promised: u64) -> (Position, u64) {
         let at = Position { lsn: start_of(self.head.lsn, group_bytes, self.bytes), sequence: self.head.sequence };
         self.reserved -= promised;
@@ -108,7 +111,7 @@ const fn start_of(lsn: u64, group_bytes: u64, ring_bytes: u64) -> u64 {
     if lsn % ring_bytes + group_bytes > ring_bytes { lsn.next_multiple_of(ring_bytes) } else { lsn }
 }
 
-/// Pads a group whose records are already in `buffer`, and fills in its header.
+/// Pads a journal group whose records are already in `buffer`, and fills in its header.
 pub(crate) fn seal(
     buffer: &mut AlignedBuffer,
     identity: &Identity,
@@ -167,7 +170,8 @@ impl Header {
         out
     }
 
-    /// Returns `None` unless `block` starts with a valid header of this device and generation.
+    /// Decodes a journal group header. Returns `None` unless `block` starts with a valid one of this device and store
+    /// generation.
     fn decode(block: &[u8], uuid: DeviceUuid, generation: u64) -> Option<Self> {
         if block[..8] != MAGIC {
             return None;
@@ -193,38 +197,38 @@ impl Header {
     }
 }
 
-/// The maxima over all group headers in the ring, including those before the tail.
+/// The highest counters found in any group header of the journal ring, including headers before the tail.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct HeaderMaxima {
-    /// The highest group sequence, even if that group is torn; 0 if there is none.
+    /// The highest sequence number of a journal group, even if that group is torn; 0 if there is none.
     pub(crate) group: u64,
     /// The highest count of durable `sds_local.db` batches.
     pub(crate) batches: u64,
 }
 
-/// A group as replay found it.
+/// A journal group (the records of one group commit) as read during replay.
 pub(crate) struct JournalGroup {
     /// The group's position in the journal.
     pub(crate) at: Position,
-    /// Its records, encoded.
+    /// The group's journal records, encoded.
     pub(crate) payload: Bytes,
     pub(crate) records: u32,
     pub(crate) first_record: u64,
 }
 
-/// Reads groups from a position on.
+/// Reads journal groups in order, starting at a given position.
 pub(crate) struct Replay<'a> {
     device: &'a dyn Device,
     geometry: Geometry,
     uuid: DeviceUuid,
     generation: u64,
     pub(crate) maxima: HeaderMaxima,
-    /// Where the next group should be.
+    /// Where the next journal group should be.
     pub(crate) next: Position,
 }
 
 impl<'a> Replay<'a> {
-    /// Scans the whole ring for headers and prepares to replay from `tail`.
+    /// Scans the whole journal ring for group headers and prepares to replay from `tail`.
     pub(crate) fn new(
         device: &'a dyn Device,
         geometry: Geometry,
@@ -288,7 +292,7 @@ impl<'a> Replay<'a> {
             for (at, block) in (offset - start..).step_by(ALIGNMENT).zip(bytes.chunks_exact(ALIGNMENT)) {
                 let Some(header) = Header::decode(block, self.uuid, self.generation) else { continue };
                 if header.at.lsn % self.geometry.journal_bytes != at {
-                    // User data that looks like a header.
+                    // Not a real journal group header, but user data that looks like one.
                     continue;
                 }
                 seen.group = seen.group.max(header.at.sequence);
@@ -307,7 +311,7 @@ const _: () =
 mod tests {
     use super::*;
 
-    /// A header as written by commit 15f8ebe, without its trailing zeros.
+    /// A journal group header as written by commit 15f8ebe, without its trailing zeros.
     const EARLIER: [&str; 2] = [
         "70666c65784a4e4c17b6897944332211020202020202020202020202020202020100000000000000",
         "0300000000000000070000000000000000200000000000002c010000020000000900000000000000",

@@ -28,14 +28,15 @@ use crate::store::{
 
 const ROW_FORMAT: u8 = 1;
 
-/// The progress record that is stored with each metadata batch.
+/// How far the journal and the metadata database have advanced. Stored with each metadata batch, to detect that one of
+/// them was rolled back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ProgressRecord {
     /// The store's generation, as in the device row. A record of another generation is ignored.
     pub(crate) generation: u64,
-    /// Batches committed, this one included.
+    /// The number of batches committed to the metadata database, this one included.
     pub(crate) batches: u64,
-    /// The newest journal group that was durable.
+    /// The newest journal group that was durable when the metadata batch was committed.
     pub(crate) group: u64,
 }
 
@@ -82,7 +83,7 @@ impl ProgressRecord {
     }
 }
 
-/// Counters from which the next progress record is built.
+/// Counters of journal and metadata progress, from which the next record for rollback detection is built.
 #[derive(Debug)]
 pub(crate) struct ProgressCounters {
     submitted: AtomicU64,
@@ -91,13 +92,13 @@ pub(crate) struct ProgressCounters {
 }
 
 impl ProgressCounters {
-    /// Continues from the progress record that was found at open.
+    /// Continues counting from the journal and metadata progress that was recorded before the device was opened.
     pub(crate) fn resume(note: ProgressRecord) -> Self {
         let ProgressRecord { batches, group, .. } = note;
         Self { submitted: batches.into(), committed: Arc::new(batches.into()), recorded_group: group.into() }
     }
 
-    /// Returns the number of durable batches.
+    /// Returns the number of batches that are durable in the metadata database.
     pub(crate) fn committed(&self) -> u64 {
         self.committed.load(Ordering::Acquire)
     }
@@ -122,7 +123,8 @@ impl Store {
         self.meta.commit(self.superblock.uuid, batch, Box::new(done));
     }
 
-    /// Commits a progress record if the journal has advanced. Runs about once a second, from [`Self::housekeeping`].
+    /// Records the journal's position in the metadata database if it has advanced, for rollback detection. Runs about
+    /// once a second, from [`Self::housekeeping`].
     pub(in crate::store) fn record_journal_progress(&self) {
         if self.poison.is_none() && self.durable_group() > self.progress.recorded_group.load(Ordering::Relaxed) {
             let sender = self.sender.clone();

@@ -24,15 +24,18 @@ use crate::{
     },
 };
 
-/// While clients have at most 1/n of the units left, units that are at least a quarter free are emptied.
+/// While at most 1/n of the device's 1 MiB units are left for client writes, compaction empties units that are at least
+/// a quarter free.
 const LOW_SPACE_DIVISOR: usize = 8;
-/// While clients have at most 1/n of the units left, every hole is reclaimed, and sweeps are faster.
+/// While at most 1/n of the device's 1 MiB units are left for client writes, compaction reclaims every hole and scans
+/// faster.
 const URGENT_DIVISOR: usize = 32;
-/// An urgent sweep scans this many times more chunk stacks per call, because writes may be waiting for it to finish.
+/// When space is very low, compaction scans this many times more chunks per call, because writes may be waiting for it
+/// to finish.
 const URGENT_SPEEDUP: usize = 16;
-/// Maximum number of units emptied in one sweep over all chunk stacks.
+/// Maximum number of units (1 MiB extents) that one compaction pass over all chunks empties.
 const MAX_UNITS_PER_SWEEP: usize = 1024;
-/// Limit on block relocations in flight: 1 MiB of reads on top of other IO.
+/// Limit on the blocks that compaction relocates at a time: 1 MiB of reads on top of other IO.
 const MAX_MOVING: usize = 256;
 
 /// A block that compaction has read in order to relocate it.
@@ -45,8 +48,8 @@ pub(crate) struct Relocation {
 }
 
 impl Store {
-    /// Sets the number of spare units, which client writes may not use. Compaction must begin before only those are
-    /// left.
+    /// Sets the number of spare units (1 MiB extents kept for rebuilds), which client writes may not use. Compaction
+    /// must begin before only those are left.
     pub const fn set_spare_units(&mut self, spare: usize) {
         self.space.spare = spare;
     }
@@ -131,7 +134,7 @@ impl Store {
             return;
         }
         let mut record = Record::new(Kind::Blocks, entry.pg, stack);
-        // Do not use reserved slots or a new unit. Without a free slot the block stays where it is.
+        // Compaction may not use reserved slots or a new unit. Without a free 4 KiB slot the block stays where it is.
         let Some(slot) = self.packed.allocate_unreserved() else { return };
         record.upper = Some(Box::new(UpperChanges {
             runs: vec![LayerRun { layer, run, is_zero_marker: true }],
@@ -139,7 +142,8 @@ impl Store {
             ..UpperChanges::default()
         }));
         if self.submit(record, Lane::Replication).is_err() {
-            // The PG is being dropped, or the device is out of service.
+            // The block cannot be moved because the PG is being dropped or the device is out of service, so free its
+            // new slot.
             self.free_slots(vec![slot]);
         }
     }

@@ -28,7 +28,7 @@ use super::{
     journal::record::{UnitId, UpperChanges},
 };
 
-/// A block slot: a 4 KiB position in a packed unit.
+/// A block slot: a 4 KiB position in a packed unit, a 1 MiB extent that holds snapshot layer blocks of many chunks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct BlockSlot {
     pub(super) unit: UnitId,
@@ -36,7 +36,7 @@ pub(super) struct BlockSlot {
 }
 
 impl BlockSlot {
-    /// Returns a set that contains only this slot's position.
+    /// Returns a block bitmap that contains only this slot's position in its unit.
     pub(super) fn as_set(self) -> BlockSet {
         let mut slots = BlockSet::EMPTY;
         slots.insert(self.at.into());
@@ -44,7 +44,7 @@ impl BlockSlot {
     }
 }
 
-/// Maps a block of a layer to its slot and checksum.
+/// Maps a block of a snapshot layer to its slot on the device and its checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct BlockMapping {
     pub(super) unit: UnitId,
@@ -61,11 +61,11 @@ impl BlockMapping {
     }
 }
 
-/// One layer of a chunk stack.
+/// One snapshot layer of a chunk: the blocks that were written or zeroed in it.
 #[derive(Clone, Debug)]
 pub(super) struct Layer {
     pub(super) number: LayerId,
-    /// Zero markers, which hide data of lower layers.
+    /// The blocks that were zeroed in this snapshot layer (zero markers), which hide the data of lower layers.
     pub(super) zeroed: BlockSet,
     /// The blocks with data, sorted by block index.
     mappings: Vec<BlockMapping>,
@@ -78,12 +78,13 @@ const fn filter_bit(block: u16) -> u32 {
     1 << (block % 32)
 }
 
-/// All layers above 0 of one chunk stack.
+/// All snapshot layers of one chunk above its base layer 0.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Layers {
-    /// Sorted by layer number.
+    /// The chunk's snapshot layers, sorted by layer number.
     pub(super) all: Vec<Layer>,
-    /// Blocks whose newest bytes are in the journal and in memory, but not in their slot yet.
+    /// Blocks whose newest bytes are in the journal and in memory, but not yet checkpointed to their slot on the
+    /// device.
     pub(super) overlay: BTreeMap<BlockSlot, DirtyBlock>,
 }
 
@@ -109,7 +110,7 @@ impl Layer {
         written
     }
 
-    /// Whether this layer has data or a zero marker for the block.
+    /// Whether this snapshot layer has data for the block or marks it as zeroed.
     pub(super) fn has_entry(&self, block: u16) -> bool {
         self.zeroed.contains(block) || self.find(block).is_some()
     }
@@ -146,7 +147,8 @@ impl Layers {
         &mut self.all[at]
     }
 
-    /// Writes, zeroes or unmaps blocks according to a record. `placed` means that the data is already in its slots.
+    /// Writes, zeroes or unmaps blocks of snapshot layers as a journal record says. `placed` means that the data
+    /// bypassed the journal and is already in its slots.
     pub(super) fn write(&mut self, above: &UpperChanges, placed: bool, record: u64, freed: &mut Vec<Freed>) {
         let mut slots = above.slots.iter();
         for change in &above.runs {
@@ -205,7 +207,8 @@ impl Layers {
         superseded.into_iter().for_each(|mapping| self.release(Some(mapping), freed));
     }
 
-    /// Inserts layer 0, whose unit becomes a packed unit, into the list so that it can be merged.
+    /// Inserts the base layer 0 into the list of snapshot layers so that it can be merged. Its 1 MiB unit becomes a
+    /// shared (packed) one.
     pub(super) fn adopt_base(&mut self, mappings: Vec<BlockMapping>, overlay: BTreeMap<u16, DirtyBlock>, unit: UnitId) {
         debug_assert!(self.find(LayerId(0)).is_none(), "layer 0 is in the list only during a merge");
         self.all.insert(0, Layer { mappings, filter: u32::MAX, ..Layer::new(LayerId(0)) });
@@ -213,7 +216,8 @@ impl Layers {
         self.overlay.extend(overlay.into_iter().map(|(block, dirty)| (slot(block), dirty)));
     }
 
-    /// Drops zero markers that hide no data, and empty layers. `below` is the set of written blocks of layer 0.
+    /// Drops empty snapshot layers, and zero markers that hide no data of a lower layer. `below` is the set of written
+    /// blocks of layer 0.
     pub(super) fn prune(&mut self, below: &BlockSet) {
         let mut below = *below;
         for layer in &mut self.all {
@@ -284,7 +288,8 @@ impl Layers {
     }
 }
 
-/// Adds a slot to `freed`. Slots of the same unit share one entry, so that they are quarantined together.
+/// Adds a 4 KiB slot to `freed`. Slots of the same 1 MiB unit share one entry, so that they wait together until reuse
+/// is safe.
 pub(super) fn free_slot(slot: BlockSlot, freed: &mut Vec<Freed>) {
     let same = freed.iter_mut().rev().find(|freed| freed.unit == slot.unit);
     match same.and_then(|freed| freed.slots.as_mut()) {

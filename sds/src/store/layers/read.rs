@@ -33,7 +33,8 @@ const BLOCK: usize = BLOCK_SIZE as usize;
 const INLINE_PIECES: usize = 4;
 
 impl Store {
-    /// Reads whole blocks of a chunk stack through `view`, including all changes submitted before this call.
+    /// Reads whole blocks of a chunk as a volume sees them through its snapshot layers (`view`), including all changes
+    /// submitted before this call.
     pub fn read_through(&mut self, view: &View, stack: ChunkId, range: BlockRange) -> Read {
         let Some(entry) = self.chunks.get(&stack).filter(|entry| !is_plain(entry, view, stack, range)) else {
             return self.read(stack, range);
@@ -76,7 +77,8 @@ impl Store {
         Read::waiting(stack, receiver)
     }
 
-    /// Like [`Self::written`], for the blocks that have data in `view`.
+    /// Returns a bitmap of the blocks in `range` that have data in a volume's `view` of the snapshot layers; see
+    /// [`Self::written`].
     pub fn written_through(&self, view: &View, stack: ChunkId, range: BlockRange) -> [u64; BLOCK_WORDS] {
         let Some(entry) = self.chunks.get(&stack).filter(|entry| !is_plain(entry, view, stack, range)) else {
             return self.written(stack, range);
@@ -92,12 +94,14 @@ impl Store {
     }
 }
 
-/// Whether the chunk stack has only layer 0 and `view` shows all of `range` from it.
+/// Whether the read can ignore snapshot layers: the chunk has only its base layer, and `view` shows all of `range` from
+/// it.
 fn is_plain(entry: &Chunk, view: &View, stack: ChunkId, range: BlockRange) -> bool {
     entry.visible().layers.is_none() && view.blocks(LayerId(0), stack.index) >= range.blocks().end
 }
 
-/// Returns the source of each block in `view`, and the slot of each block that is on disk.
+/// Returns where each block that a volume sees in `view` is (memory, disk or hole), and the slot of each block that is
+/// on disk.
 fn visible_sources(
     entry: &Chunk,
     view: &View,

@@ -12,19 +12,21 @@ use crate::store::{block_bitmap::BlockSet, journal::record::UnitId};
 
 pub(crate) const UNIT_BLOCKS: usize = BLOCKS_PER_CHUNK as usize;
 
-/// Number of units searched for contiguous slots. The search covers the highest-numbered units, which are usually the
-/// newest and emptiest.
+/// Number of packed units (shared 1 MiB extents) searched for contiguous free slots. The search covers the
+/// highest-numbered units, which are usually the newest and emptiest.
 const SEARCH_UNITS: usize = 8;
 
-/// The free and reserved slots of packed units. Full units are not tracked.
+/// The free and reserved 4 KiB slots of packed units, the 1 MiB extents that hold snapshot layer blocks. Full units are
+/// not tracked.
 #[derive(Debug, Default)]
 pub(crate) struct SlotAllocator {
     free: BTreeMap<UnitId, BlockSet>,
-    /// Free slots of units that are being compacted. They are not allocated.
+    /// Free slots of the units that compaction is emptying. No new block is put there.
     emptying: BTreeMap<UnitId, BlockSet>,
-    /// Number of slots in `free`.
+    /// Number of allocatable 4 KiB slots, which are those in `free`.
     count: usize,
-    /// Slots reserved for writes that are not ordered yet, per PG (S4).
+    /// Per PG, the 4 KiB slots reserved for writes that the primary has not ordered yet, so that an ordered write never
+    /// lacks space (S4).
     reserved: BTreeMap<PgId, usize>,
     total_reserved: usize,
 }
@@ -63,7 +65,7 @@ impl SlotAllocator {
         self.count.saturating_sub(self.total_reserved)
     }
 
-    /// Returns how many free units are needed to honour all reservations plus `more` slots.
+    /// Returns how many free 1 MiB units are needed to honour all reservations of 4 KiB slots plus `more` slots.
     pub(crate) const fn units_needed(&self, more: usize) -> usize {
         (self.total_reserved + more).saturating_sub(self.count).div_ceil(UNIT_BLOCKS)
     }
@@ -84,7 +86,7 @@ impl SlotAllocator {
         }
     }
 
-    /// Turns a free unit into a packed unit. The caller must allocate from it at once.
+    /// Divides a free 1 MiB unit into 4 KiB slots (a packed unit). The caller must allocate from it at once.
     pub(crate) fn add(&mut self, unit: UnitId) {
         self.count += UNIT_BLOCKS;
         self.free.insert(unit, BlockSet::EMPTY.complement());
@@ -166,8 +168,8 @@ impl SlotAllocator {
         units.sort_unstable_by(|a, b| b.cmp(a));
         let mut room = self.unreserved();
         for (free, unit) in units.into_iter().take(limit) {
-            // Each unit costs a whole unit of slots: its free slots become unusable, and its blocks need slots
-            // elsewhere.
+            // Emptying a unit costs a whole unit's worth of free slots: its own become unusable, and its blocks need
+            // slots elsewhere.
             if room < UNIT_BLOCKS {
                 break;
             }

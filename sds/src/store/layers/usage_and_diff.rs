@@ -18,14 +18,14 @@ use crate::store::{Store, block_bitmap::BlockSet, chunk_state::Stable, types::Bl
 /// A chunk stack: all layers of one 1 MiB range of a snapshot tree.
 #[derive(Clone, Copy, Debug)]
 pub struct ChunkStack<'a> {
-    /// The chunk of layer 0.
+    /// The id of the chunk stack, which is that of its base layer (layer 0) chunk.
     pub id: ChunkId,
-    /// Its placement group.
+    /// The placement group that holds the chunk stack.
     pub pg: PgId,
     stable: &'a Stable,
 }
 
-/// Per-volume accumulator for [`ChunkStack::add_usage`].
+/// Accumulates one volume's space usage over the chunks passed to [`ChunkStack::add_usage`].
 #[derive(Clone, Debug)]
 pub struct VolumeAccumulator {
     view: View,
@@ -38,16 +38,16 @@ pub struct VolumeAccumulator {
     pub space: VolumeCensus,
 }
 
-/// What [`Tree::retire_unused`] would do to the living layers if one volume were deleted.
+/// What [`Tree::retire_unused`] would do to the live snapshot layers if one volume were deleted.
 #[derive(Clone, Debug, Default)]
 struct Deletion {
-    /// The layer that no volume would reference.
+    /// The snapshot layer that no volume would reference after the deletion.
     dropped: Option<LayerId>,
-    /// The lower layer would merge into the upper one, whose view this is.
+    /// The two snapshot layers that would merge after the deletion, lower into upper, and the upper one's view.
     merged: Option<([LayerId; 2], View)>,
 }
 
-/// The written and zeroed blocks of one layer.
+/// The written and zeroed blocks of one snapshot layer of a chunk.
 struct LayerBitmaps {
     layer: LayerId,
     written: BlockSet,
@@ -55,7 +55,8 @@ struct LayerBitmaps {
 }
 
 impl VolumeAccumulator {
-    /// Creates an accumulator for each volume of a tree, given as (head layer, frozen).
+    /// Creates a space usage accumulator for each volume of a snapshot tree, given as (head layer, whether it is
+    /// read-only).
     pub fn all(tree: &Tree, volumes: &[(LayerId, bool)]) -> Vec<Self> {
         let mut users: HashMap<LayerId, usize> = HashMap::new();
         volumes.iter().for_each(|(head, _)| *users.entry(*head).or_default() += 1);
@@ -66,7 +67,7 @@ impl VolumeAccumulator {
         let deletion = |head: LayerId| match above(head) {
             _ if users.get(&head) != Some(&1) => Deletion::default(),
             [] => {
-                // A fork that no volume has as its head exists only for its two branches.
+                // A snapshot layer with two children that is no volume's head exists only for those two branches.
                 let fork = tree.parent(head).filter(|below| !users.contains_key(below) && above(*below).len() == 2);
                 let merged =
                     fork.and_then(|fork| Some(merge(fork, *above(fork).iter().find(|other| **other != head)?)));
@@ -106,13 +107,14 @@ impl Store {
 }
 
 impl ChunkStack<'_> {
-    /// Blocks with data, in all layers.
+    /// Returns the number of blocks with data in all snapshot layers of this chunk.
     pub fn blocks(&self) -> u64 {
         let above = self.stable.layers.iter().flat_map(|layers| &layers.all);
         (self.stable.written.len() + above.map(|layer| layer.mappings().len()).sum::<usize>()) as u64
     }
 
-    /// Returns the device blocks allocated. Layer 0 occupies a whole unit, however little of it is written.
+    /// Returns the device blocks allocated to this chunk and its snapshot layers. The base layer occupies a whole MiB,
+    /// however little of it is written.
     pub fn allocated_blocks(&self) -> u64 {
         self.blocks() + self.unwritten_blocks()
     }
@@ -123,7 +125,7 @@ impl ChunkStack<'_> {
         base.into_iter().chain(self.stable.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number))
     }
 
-    /// Returns whether `tree` calls for a layer merge in this chunk stack.
+    /// Returns whether this chunk still has separate snapshot layers that `tree` allows to be merged.
     pub fn is_unmerged(&self, tree: &Tree) -> bool {
         !tree.gone.is_empty() && tree.next_merge(&self.layers().collect::<Vec<_>>(), self.id.index).is_some()
     }
@@ -154,8 +156,8 @@ impl ChunkStack<'_> {
             space.reclaimable_blocks += self.freed_by(deletion, &said, &living);
         }
         let total = |sets: &[BlockSet]| sets.iter().map(|blocks| blocks.len() as u64).sum::<u64>();
-        // Charge blocks that no volume sees: the unwritten part of the unit, and blocks overwritten in every branch of
-        // a fork.
+        // Charge blocks that no volume sees to one volume anyway: the unwritten part of the base layer's MiB, and
+        // blocks overwritten in every branch of the snapshot tree.
         if let Some(viewer) = viewers.get_mut(first_of_base.or(first).unwrap_or(0)) {
             viewer.space.allocated_blocks += self.allocated_blocks() - total(&charged);
         }
@@ -169,7 +171,7 @@ impl ChunkStack<'_> {
         data.filter_map(|seen| seen.iter().find(|block| *block >= from)).min()
     }
 
-    /// Returns a bitmap of the blocks that the two views read from different layers.
+    /// Returns a bitmap of the blocks that two volumes, given by their views, read from different snapshot layers.
     pub fn differences(&self, one: &View, other: &View) -> [u64; BLOCK_WORDS] {
         let said = self.bitmaps();
         let both = self.visible(&said, one).zip(self.visible(&said, other));
@@ -181,8 +183,8 @@ impl ChunkStack<'_> {
         if has_unit { u64::from(BLOCKS_PER_CHUNK) - self.stable.written.len() as u64 } else { 0 }
     }
 
-    /// Returns the blocks that merging would free after a deletion. `living` maps each layer of `said` to its live
-    /// layer.
+    /// Returns the number of blocks that merging snapshot layers would free after a volume's deletion. `living` maps
+    /// each layer of `said` to its live layer.
     fn freed_by(&self, deletion: &Deletion, said: &[LayerBitmaps], living: &[LayerResolution]) -> u64 {
         let (mut freed, mut covered) = (0, BlockSet::EMPTY);
         for (said, living) in said.iter().zip(living) {
@@ -203,7 +205,8 @@ impl ChunkStack<'_> {
                 }
                 Some(_) | None => continue,
             };
-            // A merge turns the unit of layer 0 into a packed one, whose unwritten part is free.
+            // Merging the base layer also frees the unwritten part of its 1 MiB unit, which becomes a shared (packed)
+            // one.
             if said.layer == LayerId(0) && !kept.complement().is_empty() {
                 freed += self.unwritten_blocks();
             }
@@ -213,7 +216,7 @@ impl ChunkStack<'_> {
         freed
     }
 
-    /// Returns the block sets of each layer, newest first.
+    /// Returns the written and zeroed blocks of each snapshot layer of this chunk, newest first.
     fn bitmaps(&self) -> Vec<LayerBitmaps> {
         let above = self.stable.layers.iter().flat_map(|layers| layers.all.iter().rev());
         let above =
@@ -223,7 +226,7 @@ impl ChunkStack<'_> {
             .collect()
     }
 
-    /// For each layer, the blocks whose data a volume takes from it.
+    /// For each snapshot layer, the blocks that a volume with this `view` reads from it.
     fn visible(&self, said: &[LayerBitmaps], view: &View) -> impl Iterator<Item = BlockSet> {
         let mut uncovered = BlockSet::EMPTY.complement();
         said.iter().map(move |said| {
@@ -231,7 +234,7 @@ impl ChunkStack<'_> {
                 return BlockSet::EMPTY;
             };
             if !range.is_whole() {
-                // A size limit that hides part of this layer hides the same part of all lower layers.
+                // A volume size limit that hides part of this snapshot layer hides the same part of all lower layers.
                 uncovered.intersect(&BlockSet::from_range(range));
             }
             let mut seen = said.written;
@@ -257,7 +260,8 @@ mod tests {
         types::{LayerRun, Run},
     };
 
-    /// One chunk stack, its tree, and each volume's (head layer, frozen).
+    /// A test fixture: one chunk with snapshot layers, its snapshot tree, and each volume's (head layer, whether it is
+    /// read-only).
     #[derive(Clone, Default)]
     struct Fixture {
         stable: Stable,

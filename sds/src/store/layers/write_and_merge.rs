@@ -22,14 +22,16 @@ use crate::store::{
     types::{BlockRange, ChunkState, Fix, Lane, LayerRun, OrderedWrite, Run, Ticket},
 };
 
-/// A large run gets a free unit instead of scattered holes while clients have more than 1/n of the units left.
+/// A large write to a snapshot layer gets a free 1 MiB unit instead of scattered slots while more than 1/n of the units
+/// are left for client writes.
 const CONTIGUOUS_ABOVE: usize = 16;
 
-/// Digest of one live layer of a chunk stack. Replicas with equal content have equal digests, however far each has
-/// merged.
+/// Digest of one live snapshot layer of a chunk. Replicas with equal content have equal digests, however far each has
+/// got with merging layers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LayerSums {
-    /// The live layer. A layer that the tree does not know yet keeps its own number.
+    /// The live snapshot layer that the digest describes. A layer that the snapshot tree does not know yet keeps its
+    /// own number.
     pub layer: LayerId,
     /// Bitmap of the blocks with data.
     pub written: [u64; BLOCK_WORDS],
@@ -45,7 +47,7 @@ pub(crate) const fn stack_of(chunk: ChunkId) -> ChunkId {
 }
 
 impl Record {
-    /// Adds a run for any layer to the record.
+    /// Adds a run of blocks, for any snapshot layer, to the journal record.
     pub(crate) fn put(&mut self, change: LayerRun) {
         if change.layer == LayerId(0) {
             self.runs.push(change.run);
@@ -54,8 +56,8 @@ impl Record {
         }
     }
 
-    /// Adds a run for `chunk`'s layer. Zeros become zero markers only over blocks in `below`; other blocks are just
-    /// unmapped.
+    /// Adds a run of blocks for `chunk`'s snapshot layer to the journal record. Zeros become zero markers only over
+    /// lower-layer data (`below`); other blocks are just unmapped.
     pub(crate) fn write(&mut self, chunk: ChunkId, run: Run, below: &BlockSet) {
         let layer = chunk.layer;
         if layer == LayerId(0) {
@@ -111,7 +113,7 @@ impl Store {
         self.submit(record, Lane::Replication)
     }
 
-    /// Like [`Self::write_blocks`], for any layers of an unsynced chunk stack.
+    /// Writes resync data to any snapshot layers of an unsynced chunk; see [`Self::write_blocks`].
     ///
     /// # Errors
     /// The store is unchanged on error.
@@ -152,7 +154,8 @@ impl Store {
         self.update_reserved_units();
     }
 
-    /// Recomputes how many free units are needed for reserved slots that do not fit into existing packed units.
+    /// Recomputes how many free 1 MiB units are held back for reserved 4 KiB slots that do not fit into the existing
+    /// packed units.
     pub(in crate::store) const fn update_reserved_units(&mut self) {
         self.space.for_slots = self.packed.units_needed(0);
     }
@@ -175,14 +178,15 @@ impl Store {
             let from = last.map_or(Bound::Unbounded, Bound::Excluded);
             let Some((id, entry)) = self.chunks.range((from, Bound::Unbounded)).next() else { return Ok(None) };
             let Some(tree) = trees(id.vtree).filter(|tree| !tree.gone.is_empty()) else {
-                // Skip the whole tree, which may have a million chunk stacks.
+                // Skip the whole volume tree, which may have a million chunks.
                 last = Some(ChunkId { vtree: id.vtree, layer: LayerId(u32::MAX), index: ChunkIndex(u64::MAX) });
                 continue;
             };
             (last, looked) = (Some(*id), looked + 1);
             let dropping = self.pgs.get(&entry.pg).is_some_and(|pg| pg.dropping);
             let merges = merges(tree, entry.visible(), id.index);
-            // A pending layer 0 write may still move the chunk to another unit.
+            // Postpone merging the base layer while changes are pending: a write may still move the chunk to another
+            // unit (1 MiB extent).
             let moves = merges.iter().any(|merge| merge.from == LayerId(0)) && !entry.pending.is_empty();
             if merges.is_empty()
                 || moves
@@ -199,7 +203,7 @@ impl Store {
         Ok(last)
     }
 
-    /// Returns the digests of a chunk stack's live layers, including pending changes.
+    /// Returns the digests of a chunk's live snapshot layers, including pending changes.
     pub fn sums(&self, stack: ChunkId, tree: &Tree) -> Vec<LayerSums> {
         let Some(entry) = self.chunks.get(&stack) else { return Vec::new() };
         let mut all = entry.with_pending();
@@ -244,8 +248,8 @@ impl Store {
         base.into_iter().chain(all.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number)).collect()
     }
 
-    /// Returns the layer that supplies a block in `view` and the block's checksum, or `None` if the block reads as
-    /// zeros.
+    /// Returns the snapshot layer from which a volume with `view` reads a block, and the block's checksum; `None` if
+    /// the block reads as zeros.
     pub fn source_layer(&self, view: &View, stack: ChunkId, block: u16) -> Option<(LayerId, u32)> {
         let all = self.chunks.get(&stack)?.with_pending();
         let sees = |layer| block < view.blocks(layer, stack.index);
@@ -257,8 +261,8 @@ impl Store {
         Some((LayerId(0), all.checksums.filter(|_| here)?[usize::from(block)]))
     }
 
-    /// Assigns a slot to each block that the record writes above layer 0: its existing slot, or a free one. Returns the
-    /// newly allocated slots (S4).
+    /// Assigns a 4 KiB slot on the device to each block that the journal record writes to a snapshot layer: its
+    /// existing slot, or a free one. Returns the newly allocated slots (S4).
     pub(in crate::store) fn assign_slots(&mut self, record: &mut Record) -> Result<Vec<BlockSlot>, ApplyError> {
         let Some(above) = record.upper.as_mut().filter(|above| above.slots.is_empty()) else { return Ok(Vec::new()) };
         let no_space = ApplyError::NoSpace { device: self.superblock.uuid };
@@ -280,7 +284,7 @@ impl Store {
         // still fit.
         self.space.for_slots = 0;
         while self.packed.count() < missing {
-            // Use an id that has no reservation, so that a unit reserved for layer 0 is not consumed.
+            // Allocate under a dummy chunk id, so that a unit reserved for the chunk's base layer is not consumed.
             let chunk = ChunkId { layer: LayerId(u32::MAX), ..record.chunk };
             let Some(unit) = self.space.allocate(record.pg, chunk) else {
                 self.update_reserved_units();
@@ -329,7 +333,7 @@ impl Store {
 }
 
 impl Chunk {
-    /// Returns a copy of the state with all pending changes applied.
+    /// Returns a copy of the chunk's state with all pending changes applied.
     fn with_pending(&self) -> Stable {
         let mut all = self.visible().clone();
         if !self.has_visible_copy() {
@@ -357,7 +361,7 @@ impl Stable {
     }
 }
 
-/// Returns all merges that `tree` allows in this chunk stack, in order.
+/// Returns all merges of snapshot layers that `tree` allows in this chunk, in order.
 fn merges(tree: &Tree, stable: &Stable, index: ChunkIndex) -> Vec<Merge> {
     let base = (!stable.written.is_empty()).then_some(LayerId(0));
     let above = stable.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number);

@@ -16,7 +16,7 @@ pub use super::testing::memory_meta_store::MemoryMeta;
 /// A metadata table. Each device has its own key space in it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Table {
-    /// One row for each device: generation and journal tail.
+    /// One row for each device: its store generation and journal tail.
     Devices,
     /// One row for each placement group.
     Pgs,
@@ -30,7 +30,7 @@ pub enum Table {
 }
 
 impl Table {
-    /// All tables.
+    /// All tables of the metadata database.
     pub const ALL: [Self; 5] = [Self::Devices, Self::Pgs, Self::Chunks, Self::Configs, Self::Notes];
 
     /// Returns the name of the table's column family.
@@ -47,17 +47,17 @@ impl Table {
     }
 }
 
-/// An atomic set of row updates. A value of `None` deletes the row.
+/// An atomic set of updates to the metadata database. A value of `None` deletes the row.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
-    /// Table, key without the device prefix, and value.
+    /// The rows to update: table, key without the device prefix, and value.
     pub rows: Vec<(Table, Vec<u8>, Option<Vec<u8>>)>,
 }
 
-/// Keys without the device prefix, and their values.
+/// Rows of a metadata table: keys without the device prefix, and their values.
 pub type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Called once, on any thread, when a batch is durable or failed.
+/// The callback of a metadata commit. Called once, on any thread, when the batch is durable or has failed.
 pub type Committed = Box<dyn FnOnce(Result<(), MetaError>) + Send>;
 
 /// Durable storage for the metadata rows of devices.
@@ -72,7 +72,7 @@ pub trait MetaStore: Send + Sync + 'static {
     fn commit(&self, device: DeviceUuid, batch: Batch, done: Committed);
 }
 
-/// Commits and waits; for open and format.
+/// Commits a metadata batch and waits for it; only for opening and formatting a device.
 pub(super) fn commit_blocking(meta: &dyn MetaStore, device: DeviceUuid, batch: Batch) -> Result<(), MetaError> {
     let (sender, receiver) = std::sync::mpsc::channel();
     meta.commit(device, batch, Box::new(move |result| drop(sender.send(result))));

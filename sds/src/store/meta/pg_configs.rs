@@ -21,17 +21,19 @@ const ROW_FORMAT: u8 = 1;
 /// A PG configuration as this device persists it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PersistedConfig {
-    /// The cluster generation in which it was made. Takes precedence over the epoch when configurations are compared.
+    /// The cluster generation (raised by each restore from backup) in which the PG configuration was made. Takes
+    /// precedence over the epoch when configurations are compared.
     pub generation: ClusterGeneration,
-    /// The PG's epoch within that generation.
+    /// The epoch of the PG configuration within its cluster generation.
     pub epoch: Epoch,
-    /// The primary, if there is one.
+    /// The device of the PG's primary replica, if there is one.
     pub primary: Option<DeviceId>,
     /// The replicas that have every acknowledged write.
     pub in_sync: Vec<Member>,
     /// The devices assigned to hold replicas.
     pub replicas: Vec<DeviceId>,
-    /// The volatility id, which is sent with write acknowledgements (S14).
+    /// The PG's volatility id, which changes when unflushed writes may have been lost. Sent with write
+    /// acknowledgements, so that clients notice (S14).
     pub volatility: VolatilityId,
     /// This device is the primary and may have served IO in this epoch (S11).
     pub served: bool,
@@ -64,7 +66,7 @@ impl PersistedConfig {
 }
 
 impl Store {
-    /// Persists configurations atomically and calls `done` with the result. Calls complete in order.
+    /// Persists PG configurations atomically and calls `done` with the result. Calls complete in order.
     pub fn persist_configs(&self, configs: &[(PgId, PersistedConfig)], done: Committed) {
         self.persist_configs_and_trees(configs, &[], done);
     }

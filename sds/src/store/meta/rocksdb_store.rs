@@ -20,7 +20,7 @@ use crate::store::error::MetaError;
 
 /// Capacity of the commit queue. Each device runs only one checkpoint at a time.
 const QUEUE_BATCHES: usize = 256;
-/// Rows are rewritten by each checkpoint: a small buffer, compacted away, is enough.
+/// Size of RocksDB's write buffer. Each checkpoint rewrites the same rows, so a small one is enough.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
 
 type Job = (DeviceUuid, Batch, Committed);
@@ -28,7 +28,7 @@ type Job = (DeviceUuid, Batch, Committed);
 /// The RocksDB implementation of `MetaStore`.
 pub struct LocalDb {
     db: Arc<DB>,
-    /// `None` only during `drop`.
+    /// The queue to the thread that commits metadata batches; `None` only during `drop`.
     queue: Option<mpsc::SyncSender<Job>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -44,12 +44,13 @@ impl LocalDb {
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
-        // Some builds of 0.1.0 have no LZ4, which is the default, and must be able to read this.
+        // No compression: some builds of 0.1.0 lack LZ4, RocksDB's default, and must be able to read this database.
         options.set_compression_type(rocksdb::DBCompressionType::None);
         options.set_keep_log_file_num(4);
-        // An unsynced tail may be torn. The sync mark detects whether synced data is missing too.
+        // Tolerate a torn, unsynced tail of RocksDB's WAL. The separately recorded sync position detects whether synced
+        // data is missing too.
         options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-        // In a recycled file old records follow the tail and could be taken for new ones.
+        // Do not recycle WAL files: their old records would follow the tail and could be taken for new ones.
         options.set_recycle_log_file_num(0);
         let names = Table::ALL.map(Table::name).into_iter().chain(extra.iter().copied());
         let names: Vec<_> = names.collect();
@@ -125,8 +126,8 @@ fn write(db: &DB, mark: &SyncMark, device: DeviceUuid, batch: Batch) -> Result<(
     }
     let mut options = WriteOptions::default();
     options.set_sync(true);
-    // Each row takes one sequence number. With concurrent writers the synced sequence is higher, so this is a safe
-    // lower bound.
+    // The RocksDB sequence number that is durable after this batch; each row takes one. With concurrent writers the
+    // real one is higher, so this is a safe lower bound.
     let sequence = db.latest_sequence_number() + writes.len() as u64;
     db.write_opt(writes, &options).map_err(to_meta_error)?;
     mark.advance(sequence)
@@ -141,5 +142,5 @@ fn family(db: &DB, table: Table) -> Result<&rocksdb::ColumnFamily, MetaError> {
 fn to_meta_error(error: rocksdb::Error) -> MetaError {
     let said = error.into_string();
     let is_locked = said.contains("lock file") || said.contains("lock hold");
-    MetaError { message: if is_locked { format!("another process is using it ({said})") } else { said } }
+    MetaError { message: if is_locked { format!("another process is using the database ({said})") } else { said } }
 }

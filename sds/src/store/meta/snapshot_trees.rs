@@ -25,7 +25,9 @@ pub(crate) fn load(meta: &dyn MetaStore, uuid: DeviceUuid) -> Result<Vec<KnownTr
     let decode = |(key, value): (Vec<u8>, Vec<u8>)| {
         let known = value.strip_prefix(&[ROW_FORMAT]).and_then(|message| KnownTree::decode(message).ok());
         let known = known.filter(|known| known.tree.as_ref().is_some_and(|tree| key == tree.id.to_be_bytes()));
-        known.ok_or_else(|| inconsistent(format!("the row of tree {key:02x?} is damaged or of a newer format")))
+        known.ok_or_else(|| {
+            inconsistent(format!("the metadata row of volume tree {key:02x?} is damaged or of a newer format"))
+        })
     };
     meta.rows(uuid, Table::Notes)?.into_iter().filter(|(key, _)| !key.is_empty()).map(decode).collect()
 }

@@ -10,12 +10,12 @@ use pflex_proto::ids::{PgId, Sequence, VolatilityId};
 use super::Batch;
 use crate::store::{DirtyKey, MetaTable, Store, journal::checkpoint::persisted, pg_state, write_pipeline::Event};
 
-/// Row limit of one commit; the same as for a checkpoint round.
+/// Maximum PG rows in one commit of watermarks to the metadata database; the same as for a checkpoint round.
 const MAX_ROWS: usize = 2048;
 
 impl Store {
-    /// Records a newer committed watermark. It is a hint, persisted with the next write or checkpoint, or when the
-    /// device is idle.
+    /// Records a PG's newer commit watermark, the write sequence up to which its in-sync replicas are identical. It is
+    /// a hint, persisted with the next write or checkpoint, or when the device is idle.
     pub fn set_watermark(&mut self, pg: PgId, watermark: Sequence, volatility: VolatilityId) {
         if let Some(entry) = self.pgs.get_mut(&pg)
             && watermark > entry.visible.watermark().0
@@ -27,7 +27,7 @@ impl Store {
         }
     }
 
-    /// Commits the rows of PGs whose watermark is only in memory. Called when the device is idle.
+    /// Persists the metadata rows of PGs whose commit watermark is only in memory. Called when the device is idle.
     pub(in crate::store) fn persist_watermarks(&mut self) {
         if self.dirty_watermarks.is_empty() || self.poison.is_some() {
             return;

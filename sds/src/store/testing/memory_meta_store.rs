@@ -31,17 +31,17 @@ impl MemoryMeta {
         Arc::default()
     }
 
-    /// Sets whether batches are queued until [`Self::step`] instead of committing at once.
+    /// Sets whether metadata batches are queued until [`Self::step`] instead of committing at once.
     pub fn set_manual(&self, manual: bool) {
         self.state().manual = manual;
     }
 
-    /// Returns the number of queued batches.
+    /// Returns the number of metadata batches waiting to be committed.
     pub fn queued(&self) -> usize {
         self.state().queue.len()
     }
 
-    /// Commits the oldest waiting batch; false if none waits.
+    /// Commits the oldest waiting metadata batch; false if none waits.
     pub fn step(&self) -> bool {
         let mut state = self.state();
         if state.queue.is_empty() {

@@ -392,7 +392,7 @@ fn drop_with_crashes(row_last: bool) -> Result<usize, String> {
             assert_eq!((left, row), (0, false));
             return Ok(points);
         }
-        // The next incarnation finishes the removal.
+        // After the restart, the store finishes removing the replica.
         store.delete_config(pg(0), Box::new(|result| result.unwrap()));
         while store.drop_some(pg(0), 2).unwrap() != DropProgress::All {
             settle(&mut store);
@@ -414,12 +414,13 @@ fn a_partly_dropped_replica_never_has_a_config_row() {
     assert!(broken.starts_with("after 1 steps 3 of 5"), "deleting data before the row is detected: {broken}");
 }
 
-/// S25: the list exchanged after a short absence covers only the chunks written meanwhile, however large the PG is.
+/// After a replica's short absence, the chunk version list for its resync covers only the chunks written meanwhile,
+/// however large the PG is (S25).
 #[test]
 fn after_a_short_absence_lists_are_as_long_as_what_was_written_meanwhile() {
     const CHUNKS: u64 = 10_000;
     let (_, mut store) = opened(4);
-    // Write zeros, which need no space: only the lists matter here.
+    // Write zeros, which need no space: only the chunk version lists matter here.
     for index in 0..CHUNKS {
         store.apply(write(pg(0), chunk(index), index + 1, run(0, 256, 0))).unwrap();
         if index % 512 == 0 {

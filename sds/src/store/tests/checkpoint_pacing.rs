@@ -1,11 +1,12 @@
-//! The store's IO pattern: checkpoints are written in slices, and some writes are evicted from the page cache.
+//! The store's IO pattern: checkpoints are written in small batches (slices), and some writes are evicted from the page
+//! cache.
 
 use std::{collections::VecDeque, sync::Mutex};
 
 use super::*;
 use crate::device::{Completion, Op};
 
-/// A device that completes all IO at once, except checkpoint slices.
+/// A test device that completes all IO at once, except the batched writes of checkpoints.
 struct Watched {
     memory: Arc<MemoryDevice>,
     slices: Mutex<VecDeque<(Op, Completion)>>,
@@ -39,7 +40,7 @@ fn watched() -> (Arc<Watched>, Store) {
 fn a_checkpoint_has_one_slice_at_the_device_and_larger_ones_as_the_ring_fills() {
     let (device, mut store) = watched();
     let mut sequence = 0;
-    // The ring has 24 MiB.
+    // Three fill levels of the 24 MiB journal.
     let blocks = [12_400, 13_000, 15_000].map(|used_kib| {
         while store.stats().journal_used_bytes < used_kib << 10 {
             sequence += 1;

@@ -18,7 +18,7 @@ const CHUNKS: u64 = 9;
 const INCARNATIONS: usize = 4;
 const STEPS: usize = 350;
 
-/// A chunk as it should be after some change.
+/// The test model's expected state of a chunk after some change.
 #[derive(Clone, PartialEq, Debug)]
 struct Image {
     state: ChunkState,
@@ -45,7 +45,7 @@ fn state_of(store: &Store, chunk: ChunkId) -> ChunkState {
     }
 }
 
-/// All images a chunk went through, each with the ticket of the change; the last is what reads must see.
+/// All expected states that a chunk went through, each with the ticket of the change; the last is what reads must see.
 struct History(Vec<(Ticket, Image)>);
 
 impl History {
@@ -68,7 +68,7 @@ pub(super) struct World {
     lie: Option<DurabilityBug>,
     refused: u64,
     pub(super) checkpoints: u64,
-    /// The PG count, which grows in occasional splits.
+    /// The pool's PG count, which grows in occasional PG splits.
     pg_count: u32,
     /// Power is to fail in the middle of a PG split.
     crash_in_split: bool,
@@ -119,7 +119,8 @@ impl World {
     fn live(&mut self) {
         let kinds = [None, Some(OpKind::WriteDurable), Some(OpKind::Write), Some(OpKind::Sync), Some(OpKind::Read)];
         self.device.set_slow(*kinds.choose(&mut self.random).unwrap());
-        // Half of the incarnations crash while a checkpoint's commit is in flight, which is the narrowest window.
+        // In half of the runs between restarts, crash while a checkpoint's commit is in flight, which is the narrowest
+        // window.
         let hunts = self.random.random::<bool>();
         for step in 0..2 * STEPS {
             if step >= STEPS && (!hunts || self.store.checkpoint.is_committing()) {
@@ -141,7 +142,7 @@ impl World {
         }
     }
 
-    /// Performs one random action.
+    /// Performs one random action of the simulated workload.
     pub(super) fn act(&mut self) {
         match self.random.random_range(0..100) {
             0..35 if self.store.stats().pending_changes < 40 => self.change(),
@@ -265,7 +266,7 @@ impl World {
                 self.store.fix_chunk(Fix { pg: group, chunk: id, version: None, runs: vec![], operations: vec![] })
             }
             (_, 2..4) => {
-                // The primary wins in both directions: an older version is right too.
+                // Reconciliation makes the chunk equal to the primary's, so it may also lower the chunk's version.
                 let fixed =
                     Version { epoch: Epoch(1), sequence: Sequence(self.random.random_range(1..=self.sequence)) };
                 let kept = image.operations.iter().copied().filter(|_| self.random.random()).collect::<Vec<_>>();
@@ -306,7 +307,8 @@ impl World {
         );
     }
 
-    /// Opens what a power cut left and compares it with the model; returns which of its images each chunk has.
+    /// Opens the store that a power cut left and compares it with the model; returns which of its expected states each
+    /// chunk has.
     pub(super) fn recover(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (Store, Vec<(ChunkId, usize)>) {
         let before = self.store.superblock().incarnation;
         let (mut store, report) = Store::open(device.clone(), meta.clone(), CONFIG).expect("the store opens");
@@ -316,7 +318,8 @@ impl World {
         let mut kept = Vec::new();
         for (id, history) in &self.histories {
             let mut operations: Vec<_> = entries.extract_if(.., |entry| entry.chunk == *id).collect();
-            // Ids below the low-water mark may be there or not.
+            // Ignore operation ids below the client's low-water mark: it never resends them, so the store may or may
+            // not keep them.
             operations.retain(|entry| entry.id >= self.low_water);
             operations.sort();
             let state = state_of(&store, *id);

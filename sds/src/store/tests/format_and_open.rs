@@ -129,7 +129,8 @@ fn an_incomplete_device_is_reinitialized_if_allowed() {
     store.apply(write(pg(0), chunk(0), 1, run(0, 1, 6))).unwrap();
     settle(&mut store);
     drop(store);
-    // The old database returns. Its generation is stale, so it must be rejected.
+    // The metadata database from before the reinitialisation returns. Its store generation is outdated, so the device
+    // must be refused.
     let why = incomplete(open(&device, &meta));
     assert!(why.contains("has generation 1 of device 12, but the device has 2"), "{why}");
     let (store, report) = Store::open(device, meta, EMPTYING).unwrap();
@@ -151,7 +152,7 @@ fn files_of_an_earlier_incarnation_are_refused_on_every_attempt() {
         report.reinitialized && report.superblock.incarnation == Incarnation(3),
         "the incarnation exceeds every registered one"
     );
-    // The last registered incarnation is accepted, and so is a later one that never registered.
+    // A device opens if its incarnation is the last one that the MDM registered, or a later one that never registered.
     for registered in [3, 4, 4] {
         Store::open(device.clone(), meta.clone(), StoreConfig { registered: Incarnation(registered), ..CONFIG })
             .unwrap();

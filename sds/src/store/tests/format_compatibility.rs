@@ -4,7 +4,7 @@
 use super::*;
 use crate::device;
 
-/// CRC32C of all bytes of the device, and of its rows.
+/// CRC32C of all bytes of the device, and of its metadata rows.
 fn sums(device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (u32, u32) {
     let mut rows = 0;
     for table in Table::ALL {

@@ -87,7 +87,7 @@ fn range(first: u16, count: u16) -> BlockRange {
     BlockRange::new(first, count).unwrap()
 }
 
-/// A run whose every 4 bytes are `tag`; tag 0 is zeros.
+/// Returns a run of test blocks filled with the 4-byte pattern `tag`; tag 0 is zeros.
 fn run(first: u16, count: u16, tag: u32) -> Run {
     let blocks = range(first, count);
     if tag == 0 {
@@ -109,7 +109,7 @@ fn write(pg: PgId, chunk: ChunkId, sequence: u64, run: Run) -> OrderedWrite {
     }
 }
 
-/// The tag of each block; panics if a block is not one tag all over.
+/// Returns the 4-byte test pattern that fills each block; panics if a block has mixed content.
 fn tags(data: &[u8]) -> Vec<u32> {
     let tag = |block: &[u8]| {
         let tag = u32::from_le_bytes(block[..4].try_into().unwrap());

@@ -57,12 +57,12 @@ fn a_device_that_changes_pool_and_back_keeps_the_pg_count_of_each() {
     assert_eq!((report.pg_count, store.pg_count_of(PoolId(1))), (Some(into(2, 4)), Some(into(1, 8))));
     assert_chunks_in_their_pgs(&store, 1, 8);
     assert_chunks_in_their_pgs(&store, 2, 4);
-    // Return to the first pool with the same PG count: no chunk moves.
+    // The device returns to its first pool, whose PG count is unchanged, so no chunk changes its PG.
     split(&mut store, into(1, 8), 8);
     assert_eq!(store.pg_count(), Some(into(1, 8)));
     split(&mut store, into(1, 16), 8);
     assert_chunks_in_their_pgs(&store, 1, 16);
-    // Drop the other pool's PGs. The next split then drops its entry from the device row.
+    // Drop the other pool's PGs. The next PG split then drops that pool from the device's metadata row.
     (0..4).for_each(|n| _ = store.drop_pg(PgId { pool: PoolId(2), ..pg(n) }).unwrap());
     settle(&mut store);
     split(&mut store, into(1, 32), 16);

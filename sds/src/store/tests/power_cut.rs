@@ -15,14 +15,14 @@ use super::{
 };
 use crate::device::{SECTORS, UnsyncedPage};
 
-/// Actions per run; each has several IO boundaries.
+/// Random workload actions per test run; each gives several points at which power is cut.
 const ACTIONS: usize = 160;
-/// Fewer actions with layers, because several volumes are read from each image.
+/// Fewer workload actions with snapshot layers, because several volumes are read after each simulated power cut.
 const LAYERED_ACTIONS: usize = 30;
 
 /// A simulated store and its model.
 pub(super) trait CrashModel {
-    /// Performs one random action.
+    /// Performs one random action of the simulated workload.
     fn act(&mut self);
     fn disks(&self) -> (&Arc<MemoryDevice>, &Arc<MemoryMeta>);
     /// Opens what a power cut left and compares it with the model.
@@ -46,19 +46,19 @@ impl CrashModel for World {
 /// Which unsynced pages survive the power loss.
 #[derive(Clone, Copy, Debug)]
 enum Survival {
-    /// No page survives.
+    /// No unsynced page survives the power loss.
     Lost,
-    /// All pages survive.
+    /// All unsynced pages survive the power loss.
     Kept,
-    /// The first half survives.
+    /// The first half of the unsynced pages survives the power loss.
     Begun,
-    /// Only the second half survives: the disk reordered the writes.
+    /// Only the second half of the unsynced pages survives: the disk reordered the writes.
     Reordered,
-    /// Every other sector of each page survives.
+    /// Every other sector of each unsynced page survives the power loss.
     Torn,
-    /// All pages survive, but the last one is torn.
+    /// All unsynced pages survive the power loss, but the last one is torn.
     TornLast,
-    /// Each sector survives at random.
+    /// Each unsynced sector survives the power loss at random.
     Random,
 }
 
@@ -80,7 +80,7 @@ impl Survival {
     }
 }
 
-/// Returns how many images were opened.
+/// Runs a random workload and checks a power cut at every IO boundary. Returns how many crash images were opened.
 fn crash_everywhere(seed: u64, mut world: impl CrashModel, actions: usize) -> u64 {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let (mut last, mut opened) = (None, 0);

@@ -24,7 +24,7 @@ fn logs(database: &Path) -> Logs {
 }
 
 fn value(number: u64, random: &mut impl Rng) -> Vec<u8> {
-    // Some values are larger than a WAL block.
+    // Some values are larger than a block of RocksDB's write-ahead log, so that their records span blocks.
     let length = if random.random_ratio(1, 4) { 40_000 } else { random.random_range(8..600) };
     number.to_le_bytes().iter().copied().cycle().take(length).collect()
 }
@@ -95,7 +95,7 @@ fn a_lost_committed_batch_is_detected_by_the_sync_mark() {
         let path = after.path().join(NAME);
         let before = logs(&path);
         match LocalDb::open(&path, &[]) {
-            // All batches may have reached the disk after all.
+            // The database may open despite the simulated loss, if all committed batches reached the disk after all.
             Ok(db) => assert!(rows(&db) >= committed, "PFLEX_SEED={seed}: a lost batch was not detected"),
             Err(error) => {
                 assert!(error.message.contains("is damaged"), "PFLEX_SEED={seed}: {error}");
@@ -108,7 +108,7 @@ fn a_lost_committed_batch_is_detected_by_the_sync_mark() {
     assert!(without_mark > 0 || pflex_proto::testing::seed_from_env().is_some(), "the sync mark detects some loss");
 }
 
-/// Without the WAL check, RocksDB would loop forever on this record.
+/// Without the store's own check of the write-ahead log, RocksDB would loop forever on the corrupt record.
 #[test]
 fn a_corrupt_record_type_fails_the_open_without_a_crash() {
     let dir = tempfile::tempdir().unwrap();

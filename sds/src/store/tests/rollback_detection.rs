@@ -62,8 +62,8 @@ fn the_progress_record_detects_the_rollback() {
     let [earlier, now] = earlier_and_now(false);
     let forgotten = Batch { rows: vec![(Table::Notes, Vec::new(), None)] };
     now.1.commit(FORMAT.uuid, forgotten, Box::new(|result| result.unwrap()));
-    // This looks like a device from before progress records: journal group 1 precedes the first batch, so its batch
-    // count is 0.
+    // With its progress record deleted, the device looks like one from a release without rollback detection: journal
+    // group 1 precedes the first metadata batch, so its batch count is 0.
     let (mut store, _) =
         Store::open(earlier.0, now.1, CONFIG).expect("without a progress record the rollback is not detected");
     assert_eq!(tags(&read_now(&mut store, chunk(0), range(0, 1)).unwrap().data), [5]);

@@ -24,7 +24,7 @@ impl Writer {
         Self { store, spare, sequence: 0 }
     }
 
-    /// Returns whether there was space.
+    /// Writes blocks to a snapshot layer of a chunk. Returns whether there was space.
     fn write(&mut self, index: u64, layer: LayerId, first: u16, count: u16) -> bool {
         let granted = match layer {
             LayerId(0) => self.store.reserve(pg(0), chunk(index), self.spare),
@@ -40,7 +40,7 @@ impl Writer {
         granted
     }
 
-    /// Takes a snapshot and deletes the previous one. Returns the new head.
+    /// Takes a volume snapshot and deletes the previous one. Returns the volume's new head layer.
     fn rotate(&mut self, tree: &mut Tree, head: LayerId) -> LayerId {
         let next = tree.add_layer(head).unwrap();
         tree.retire_unused(&[head, next].into());
@@ -49,7 +49,7 @@ impl Writer {
         next
     }
 
-    /// One sweep of compaction.
+    /// Runs one compaction pass over all chunks.
     fn compact(&mut self) {
         let mut after = self.store.compact_some(None, 8);
         self.flush();
@@ -91,13 +91,13 @@ fn any_number_of_snapshots_with_one_changed_block_for_each_mib_can_be_written() 
 #[test]
 fn free_space_after_rotating_snapshots_is_what_new_chunks_can_take() {
     const UNITS: u32 = 40;
-    // The second reserve is larger than the share of free units at which compaction begins.
+    // The second count of spare units exceeds the share of free units at which compaction begins.
     for spare in [4, 12] {
         let mut writer = Writer::new(UNITS, spare);
         let mut random = ChaCha8Rng::seed_from_u64(1);
         let mut tree = Tree::new();
         let mut head = tree.add_layer(LayerId(0)).unwrap();
-        // Every other block of these chunk stacks is overwritten later, which leaves holes too short for a large run.
+        // Every other block of these chunks is overwritten later, which leaves holes too short for a large write.
         (0..20).for_each(|index| assert!(writer.write(index, head, 0, WHOLE)));
         for index in 0..20 {
             head = writer.rotate(&mut tree, head);

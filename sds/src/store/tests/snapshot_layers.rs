@@ -39,7 +39,7 @@ struct Volume {
 struct Image {
     state: ChunkState,
     layers: BTreeMap<LayerId, BTreeMap<u16, u32>>,
-    /// The stack has only had resync writes, so no zero marker was omitted for lack of data below it.
+    /// The chunk has only had resync writes, which keep every zero marker, even where no lower snapshot layer has data.
     is_new: bool,
 }
 
@@ -124,7 +124,8 @@ impl World {
     }
 
     fn set_manual(&mut self) {
-        // The first change above layer 0 would do this, and would block on a device in manual mode.
+        // Upgrade the superblock now: the first write to a snapshot layer would do it, and would block on a device
+        // whose IO the test steps manually.
         self.store.allow_layers().unwrap();
         self.device.set_manual(true);
         self.meta.set_manual(true);
@@ -198,7 +199,7 @@ impl World {
         let mut layer = writable.choose(&mut self.random).unwrap().head;
         let mut image = self.stacks[&stack].last().unwrap().1.clone();
         if image.state == ChunkState::Unsynced && image.is_new {
-            // A resync also writes closed layers, in any order.
+            // A resync also writes the read-only layers of snapshots, in any order.
             layer = self.volumes.choose(&mut self.random).unwrap().head;
         }
         let (run, tag) = self.any_run();
@@ -351,7 +352,7 @@ impl World {
             self.settle_tree();
             self.drain();
             for stack in self.stacks.keys() {
-                // Unsynced chunk stacks are not merged, so finish their resync.
+                // The snapshot layers of unsynced chunks are not merged, so finish their resync.
                 if state_of(&self.store, *stack) == ChunkState::Unsynced {
                     self.store.set_version(pg(0), *stack, Some(version(self.sequence + 1))).unwrap();
                 }
@@ -453,7 +454,7 @@ fn deleting_a_snapshot_makes_room_for_new_chunks() {
     };
     (0..FULL).for_each(|index| _ = put(&mut store, chunk(index), 0, 256).unwrap());
     let head = tree.add_layer(LayerId(0)).unwrap();
-    // Every other block, so that each MiB is half overwritten.
+    // Write every other block, so that each MiB is half overwritten.
     for (index, block) in (0..FULL).flat_map(|index| (0..128).map(move |block| (index, 2 * block))) {
         put(&mut store, of_layer(chunk(index), head), block, 1).unwrap();
     }

@@ -31,7 +31,7 @@ impl BusyPoll {
     /// Keeps the idle runtime polling its sockets until the polling period ends. Never returns. Cancel-safe.
     pub(crate) async fn keep_awake(&mut self) {
         while self.should_poll(MonotonicTime::now()) {
-            // First the connections send what the loop has queued, and the runtime polls the sockets.
+            // Yield first, so that the connection tasks send the queued frames and the runtime polls the sockets.
             tokio::task::yield_now().await;
             self.yields.yield_cpu();
         }

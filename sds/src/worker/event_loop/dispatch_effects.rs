@@ -127,17 +127,17 @@ impl Worker {
             Effect::Propose(proposal) => {
                 tracing::info!(
                     pg = %pg, epoch = %proposal.expected_epoch, reason = ?proposal.reason,
-                    "proposing a configuration"
+                    "proposing a PG configuration change to the MDM"
                 );
                 let (reports, device) = (self.env.reports.clone(), self.env.own.device);
-                // Wait for queue space instead of dropping: a lost proposal would block its PG forever.
+                // Wait for queue space instead of dropping: a lost configuration proposal would block its PG forever.
                 tokio::task::spawn_local(async move {
                     drop(reports.send(Report::Propose { device, proposal }).await);
                 });
             }
             // Configurations arrive only through the map watch, so there is nothing to fetch.
             Effect::FetchConfig { pg, at_least } => {
-                tracing::debug!(%pg, epoch = %at_least, "waiting for a configuration")
+                tracing::debug!(%pg, epoch = %at_least, "waiting for a newer PG configuration from the MDM")
             }
             Effect::RenewLeases => self.renewal.schedule(),
         }

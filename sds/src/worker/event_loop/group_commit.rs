@@ -17,7 +17,7 @@ pub(crate) struct GroupCommit {
 }
 
 impl GroupCommit {
-    /// Counts a loop iteration. Returns whether the batch has waited for too many.
+    /// Counts an event loop iteration. Returns whether the journal batch has waited too many for further changes.
     pub(crate) const fn is_overdue(&mut self, batch_waits: bool) -> bool {
         let is_overdue = batch_waits && self.iterations == MAX_ITERATIONS;
         self.iterations = if batch_waits && !is_overdue { self.iterations + 1 } else { 0 };

@@ -72,11 +72,11 @@ use group_commit::GroupCommit;
 const MAX_BATCH: usize = 64;
 /// Interval between scans for stale replicas, and other housekeeping.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
-/// How often token uses go to the MDM.
+/// How often the usage of IO tokens is reported to the MDM.
 const TOKEN_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The event loop of one device's data thread. It owns the components and lends each what it needs. The fields are
-/// visible for the other two files of dispatch and for tests; no component refers to this type.
+/// visible to `dispatch_effects`, `multi_step_operations` and tests; no component refers to this type.
 pub(super) struct Worker {
     pub(super) env: Env,
     pub(super) store: Store,
@@ -113,7 +113,8 @@ struct Receivers {
     read_completions: mpsc::UnboundedReceiver<ReadCompletion>,
     links: mpsc::Receiver<LinkUp>,
     refused: mpsc::Receiver<Member>,
-    /// Unbounded, but has one message per map with changes, and maps arrive one at a time.
+    /// Results of persisting PG configurations. Unbounded, but has one message per cluster map with changes, and maps
+    /// arrive one at a time.
     configs_persisted: mpsc::UnboundedReceiver<Result<(), MetaError>>,
     rows_deleted: mpsc::UnboundedReceiver<RowDeleted>,
 }
@@ -191,7 +192,8 @@ impl Worker {
                 self.store.end_batching();
             }
             let may_gather = self.store.may_batch();
-            // A full journal stops new client requests at their sockets, nothing else (S24).
+            // While the journal is full, stop reading client requests, but keep serving other replicas, so that servers
+            // cannot deadlock (S24).
             let takes_clients = self.store.stats().waiting_changes == 0;
             let gate = self.heads.expires_at().map(|at| at.since(self.env.time()));
             let pause = self.renewal.time_until_round().into_iter().chain(gate).min();
@@ -300,7 +302,7 @@ impl Worker {
                     }
                 }
             }
-            // Run the cores after each frame: a session opened by one frame admits the next.
+            // Run the PG state machines after each frame: the next frame may use a session that this one opens.
             self.run_cores();
         }
     }
@@ -369,7 +371,7 @@ impl Worker {
         self.publish();
     }
 
-    /// Runs the cores until no events are left, then flushes the sockets. Called after every event.
+    /// Runs the PG state machines until no events are left, then flushes the sockets. Called after every event.
     pub(super) fn finish_iteration(&mut self) {
         self.run_cores();
         self.advance_barriers();
@@ -401,7 +403,7 @@ impl Worker {
         while let Some(pg) = self.resync.grant(now) {
             self.pgs.push(pg, Event::SyncPermit);
             self.run_cores();
-            // Waiting client requests take priority over the next chunk.
+            // Waiting client requests take priority over resyncing the next chunk.
             if !self.receivers.incoming.clients.is_empty() {
                 return;
             }
@@ -432,7 +434,7 @@ impl Worker {
         (clients, requests, RequestContext { env, resync, store, pgs, connections, heads, moves })
     }
 
-    /// Borrows the components that take a new link into service.
+    /// Borrows the components needed to register a new connection to a peer device.
     fn link_io(&mut self) -> (&mut Links, LinkContext<'_>) {
         let Self { links, env, connections, pgs, dead_peers, renewal, .. } = self;
         (links, LinkContext { env, connections, pgs, dead_peers, renewal })

@@ -57,7 +57,7 @@ impl Worker {
         }
     }
 
-    /// Applies a configuration that this device proposed, if it need not wait for the map.
+    /// Applies a PG configuration that this device proposed and the MDM accepted, if it need not wait for the map.
     pub(crate) fn on_reconfigured(&mut self, proposed_in: Epoch, config: PgConfig) {
         if may_apply_early(&self.env, &self.pgs, proposed_in, &config)
             && compare_pg_counts(&self.env, &self.store) == PgCountComparison::Equal
@@ -80,7 +80,7 @@ impl Worker {
         self.links.dial(&peers);
     }
 
-    /// Persists the staged configurations of a map or a proposal reply, then applies them.
+    /// Persists the PG configurations from a cluster map or from the MDM's reply to a proposal, then applies them.
     fn persist_configurations(&mut self, map: Option<Arc<ClusterMap>>) {
         if let Some(update) = self.configs.persist(&self.env, &mut self.store, map) {
             self.apply_update(update);
@@ -122,7 +122,7 @@ impl Worker {
         self.pgs.extend(configurations);
         self.run_cores();
         let ended = self.moves.follow_map(&self.env, &self.heads);
-        // A late block of a finished move could land under a layer that has been merged.
+        // Cancel the late writes of finished volume moves: they could land in a layer that has been merged since.
         self.recall_writes(&ended);
         self.moves.retarget(&self.heads, &mut self.links, &mut self.connections);
         self.release_gate();
@@ -147,12 +147,14 @@ impl Worker {
         if raised.is_empty() {
             return;
         }
-        // Recall unordered writes first: nothing may be ordered into the old layers after the sequences are recorded.
+        // Cancel unordered writes first: no write may reach the snapshot's layers after the barrier has recorded each
+        // PG's last sequence number.
         self.recall_writes(&raised);
         self.barriers.record_close(&self.env, &self.heads, &self.pgs, attempt);
     }
 
-    /// Opens gates that have timed out and reports attempts that have settled. Runs in every loop iteration.
+    /// Resumes IO for snapshot barriers that have timed out, and reports those whose writes are durable on all
+    /// replicas. Runs in every loop iteration.
     pub(crate) fn advance_barriers(&mut self) {
         if self.barriers.is_empty() {
             return;
@@ -165,7 +167,7 @@ impl Worker {
         self.barriers.report_settled(&self.env, &self.store, &self.heads, &self.pgs);
     }
 
-    /// Resubmits all requests held at the gate; those that must still wait are held again.
+    /// Resubmits all requests held for a snapshot or a volume move; those that must still wait are held again.
     fn release_gate(&mut self) {
         for (request, admitted) in self.requests.take_held() {
             let (_, requests, mut cx) = self.client_io();
@@ -176,7 +178,8 @@ impl Worker {
         }
     }
 
-    /// Recalls the unordered writes of these volumes (L6), and has the cores discard them before returning.
+    /// Cancels these volumes' writes that have no sequence number yet, so that none lands in a closed layer (L6). The
+    /// PG state machines have discarded them on return, and the clients resend them.
     fn recall_writes(&mut self, volumes: &BTreeSet<VolumeId>) {
         if self.requests.recall_writes(&mut self.pgs, volumes) {
             self.run_cores();
@@ -204,7 +207,7 @@ impl Worker {
             return;
         }
         let Some(pg) = self.stale_replicas.purge_batch(&self.env, &mut self.store, &mut self.pgs) else { return };
-        // Apply the configuration that was withheld during the deletion.
+        // Apply the PG configuration that was withheld while the stale replica was being deleted.
         if let Some(config) = self.env.map.pgs.get(&pg).cloned() {
             self.config_stager().stage(pg, &config);
             self.persist_configurations(None);
@@ -244,7 +247,7 @@ impl Worker {
         let plan = SplitPlan::new(&self.env, &self.store, &self.configs, into);
         match plan.split_store(&mut self.store).await {
             Ok(durable) => self.on_durable(Ok(durable)),
-            // The PGs stay paused, and the device is out of service.
+            // The PG split failed: the PGs stay paused, and the device is out of service.
             Err(poison) => return self.on_durable(Err(poison)),
         }
         self.run_cores();

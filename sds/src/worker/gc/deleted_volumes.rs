@@ -20,18 +20,19 @@ use std::{
 use pflex_common::{clock::MonotonicTime, map::ClusterMap};
 use pflex_proto::ids::{ClusterGeneration, Revision, VtreeId};
 
-/// The generation of a cluster that was never restored.
+/// The cluster generation, which each restore from backup raises, of a cluster that was never restored.
 const FIRST_GENERATION: ClusterGeneration = ClusterGeneration(1);
-/// Interval between scans of the store's trees.
+/// Interval between scans of the store for the data of deleted volumes.
 pub(crate) const GC_SCAN_INTERVAL: Duration = Duration::from_secs(10);
-/// How long maps must show a tree as deleted before it is purged. Gives an operator time to notice a mistake.
+/// How long the cluster map must show a volume as deleted before its data is purged. Gives an operator time to notice a
+/// mistake.
 const GRACE: Duration = Duration::from_secs(60);
-/// The grace period in a cluster that was ever restored.
+/// How long a deleted volume's data is kept in a cluster that was ever restored from a backup.
 const GRACE_AFTER_RESTORE: Duration = Duration::from_secs(24 * 3600);
 /// Chunks removed in one tick of 50 ms: 1.2 GiB of space each second, and 64 journal records of 100 bytes at a time.
 pub(crate) const PURGE_BATCH: usize = 64;
 
-/// The trees of deleted volumes that are waiting to be purged.
+/// The volume trees (a volume with its snapshots and clones) that are deleted and wait to be purged.
 #[derive(Debug, Default)]
 pub(crate) struct DeletedVolumeGc {
     deleted_since: HashMap<VtreeId, MonotonicTime>,
@@ -40,7 +41,8 @@ pub(crate) struct DeletedVolumeGc {
 }
 
 impl DeletedVolumeGc {
-    /// Scans the store's trees (`held`) and schedules the purge of those that have been deleted for the grace period.
+    /// Scans the volume trees in the store (`held`), and schedules the purge of those that have been deleted for the
+    /// grace period.
     pub(crate) fn scan(&mut self, now: MonotonicTime, map: &ClusterMap, held: &[VtreeId]) {
         if !is_map_trusted(map) {
             return;
@@ -60,7 +62,8 @@ impl DeletedVolumeGc {
         }
     }
 
-    /// Returns a warning for the operator if the last scan found trees that the map neither contains nor marks deleted.
+    /// Returns a warning for the operator if the last scan found data of volumes that the cluster map neither contains
+    /// nor marks deleted.
     pub(crate) fn unknown_volumes_warning(&self) -> Option<String> {
         let volumes = match self.unaccounted {
             0 => return None,
@@ -80,7 +83,7 @@ impl DeletedVolumeGc {
         self.to_purge.insert(tree);
     }
 
-    /// Returns a tree to purge, after checking again that no volume in the map uses it.
+    /// Returns a deleted volume tree to purge, after checking again that no volume in the cluster map uses it.
     pub(crate) fn next_to_purge(&mut self, map: &ClusterMap) -> Option<VtreeId> {
         if !is_map_trusted(map) {
             self.to_purge.clear();
@@ -89,7 +92,7 @@ impl DeletedVolumeGc {
         self.to_purge.first().copied()
     }
 
-    /// Records that a tree is completely purged.
+    /// Records that all data of a deleted volume tree has been purged.
     pub(crate) fn mark_purged(&mut self, tree: VtreeId) {
         self.to_purge.remove(&tree);
         self.deleted_since.remove(&tree);
@@ -111,7 +114,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns a map with these volumes that accounts for volume ids up to `last`.
+    /// Returns a cluster map with these volumes. Other volume ids up to `last`, except 2 and 3, count as deleted.
     fn map(generation: u64, last: Option<u64>, volumes: &[u64]) -> ClusterMap {
         let volume = |id: &u64| pb::Volume { id: *id, name: format!("v{id}"), vtree_id: *id, ..Default::default() };
         ClusterMap::from_full(pb::ClusterMap {

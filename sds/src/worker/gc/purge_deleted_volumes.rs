@@ -56,14 +56,14 @@ impl DeletedVolumeGc {
             return;
         }
         for id in env.map.volumes.changed_since(&before.volumes) {
-            // A volume move also leaves a tree behind. The periodic scan would keep it for a day in a cluster that was
-            // ever restored.
+            // A volume move leaves the old copy behind, so purge that too. The periodic scan would keep it for a day in
+            // a cluster that was ever restored.
             let is_gone = |tree| env.map.is_deleted(id) || env.map.is_tree_deleted(tree);
             if let Some(old) = before.volumes.get(&id).filter(|old| is_gone(old.vtree)) {
                 self.schedule_purge(old.vtree);
             }
         }
-        // Purge the partial copy left by a cancelled move.
+        // Purge the partial copy left by a cancelled volume move.
         for (_, moving) in before.moves().filter(|(_, moving)| env.map.is_tree_deleted(moving.to_tree)) {
             self.schedule_purge(moving.to_tree);
         }

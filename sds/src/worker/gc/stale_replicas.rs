@@ -75,9 +75,9 @@ impl SpacePressure {
 enum RemovalStage {
     /// The PG is placed elsewhere; the grace period is running.
     GracePeriod { since: MonotonicTime },
-    /// The configuration row is being deleted; the data is still complete.
+    /// The PG's persisted configuration is being deleted; the replica's data is still complete.
     DeletingRow,
-    /// The row is gone and the data is being deleted.
+    /// The PG's persisted configuration is gone, and the replica's data is being deleted.
     DeletingData,
 }
 
@@ -88,11 +88,11 @@ pub(crate) type RowDeleted = (PgId, Result<(), MetaError>);
 #[derive(Debug)]
 pub(crate) struct StaleReplicaGc {
     own: DeviceId,
-    /// The revision of the map that has this process's registration.
+    /// The first cluster map revision that includes this process's registration; older maps justify no deletion.
     registered: Revision,
     grace: Duration,
     stages: BTreeMap<PgId, RemovalStage>,
-    /// Unbounded, but has one message per configuration row being deleted.
+    /// Results of deleting PG configuration rows. Unbounded, but has one message per deletion in progress.
     row_deleted: mpsc::UnboundedSender<RowDeleted>,
 }
 
@@ -169,13 +169,13 @@ impl StaleReplicaGc {
         self.stages.keys().copied()
     }
 
-    /// Restarts the grace period, because the PG's replication core still acts in an earlier configuration.
+    /// Delays a stale replica's deletion by another grace period, because it still acts in an earlier PG configuration.
     fn postpone(&mut self, pg: PgId, now: MonotonicTime) {
         self.stages.insert(pg, RemovalStage::GracePeriod { since: now });
     }
 
-    /// Records that the row is durably deleted. Returns `true` if the data goes next, `false` if the PG returned
-    /// meanwhile.
+    /// Records that a stale replica's configuration row is durably deleted. Returns `true` if the data goes next,
+    /// `false` if the PG returned to this device meanwhile.
     fn mark_row_deleted(&mut self, pg: PgId) -> bool {
         match self.stages.get_mut(&pg) {
             Some(stage @ RemovalStage::DeletingRow) => {
@@ -228,7 +228,8 @@ impl StaleReplicaGc {
         now: MonotonicTime,
     ) {
         let rows: HashMap<PgId, ClusterGeneration> = configs.rows().collect();
-        // A row without data is deleted too; data without a row is already being deleted.
+        // A stale PG's configuration row is deleted even if it has no data; data without a row is already being
+        // deleted.
         let held = rows.into_iter().collect::<BTreeMap<_, _>>();
         let stats = store.stats();
         let free_units = (stats.free_bytes(0) / u64::from(pflex_proto::geometry::CHUNK_SIZE)) as u32;
@@ -262,7 +263,7 @@ impl StaleReplicaGc {
         match result {
             Ok(()) => {
                 if self.mark_row_deleted(pg) {
-                    // A replication core created later must start empty.
+                    // The replica is being deleted, so a state machine created later for this PG must start empty.
                     pgs.discard_recovered(pg);
                 }
             }

@@ -63,7 +63,7 @@ impl ClientIo {
         Self { sessions: Sessions::new(cluster, own) }
     }
 
-    /// Installs the secrets that tokens are verified with.
+    /// Installs the secrets that clients' IO tokens are verified with.
     pub(crate) fn set_secrets(&mut self, env: &Env, secrets: Vec<io_token::Secret>) {
         let newest = secrets.iter().map(|secret| secret.id().get()).max().unwrap_or(0);
         self.sessions.set_secrets(secrets);
@@ -80,7 +80,7 @@ impl ClientIo {
         self.sessions.forget_volumes(&|volume| map.is_deleted(volume));
     }
 
-    /// Handles a client's frame. If a reply is returned, the caller must run the replication cores and then send it.
+    /// Handles a client's frame. If a reply is returned, the caller must run the PG state machines and then send it.
     pub(crate) fn on_frame(
         &mut self,
         requests: &mut Requests,
@@ -145,7 +145,7 @@ impl ClientIo {
         let now = AuthContext { map: &cx.env.map, leader_time };
         let opened = self.sessions.open(id, (sdc, process), &request, &nonce, now).inspect_err(|refused| {
             let AdmissionError { code, why, .. } = refused;
-            tracing::debug!(%sdc, volume = %request.volume, ?code, why, "session refused");
+            tracing::debug!(%sdc, volume = %request.volume, ?code, why, "refused to open a client session");
             request_keys(cx.env, refused);
         })?;
         let reply =
@@ -227,7 +227,11 @@ impl ClientIo {
         let kind = match write.kind {
             WriteKind::Data => {
                 if frame.payload.len() != io.length as usize {
-                    return Err((RefusalCode::BadRequest, "the payload length does not match the range".into()).into());
+                    return Err((
+                        RefusalCode::BadRequest,
+                        "the write's payload length does not match its byte range".into(),
+                    )
+                        .into());
                 }
                 if !write.checksums.verify(io.offset, &frame.payload) {
                     return Err((
@@ -248,7 +252,7 @@ impl ClientIo {
                 return Err((RefusalCode::BadRange, "a trim must cover whole 4 KiB blocks".into()).into());
             }
             WriteKind::Trim | WriteKind::Zero if whole_blocks => replication::WriteKind::Zeroes,
-            // Written as ordinary data, so that the space is allocated for later writes.
+            // Zeros that must not leave a hole are written as data, so that their space stays allocated.
             WriteKind::ZeroNoHole if whole_blocks => {
                 let zeros = Bytes::from(vec![0; io.length as usize]);
                 let sums = store::zero_checksums((io.length / BLOCK_SIZE) as usize);
@@ -261,7 +265,7 @@ impl ClientIo {
         };
         let needs_space = matches!(kind, replication::WriteKind::Data(_));
         let (request, trace) = register_request(requests, id, (sdc, authorization), &io, RequestKind::Write, &frame);
-        // The target layer and the space reservation are decided after the write has passed the snapshot gate.
+        // The layer to write and the space reservation are decided later, once no snapshot holds the write back.
         let write = ClientWrite {
             request,
             epoch: io.epoch,
@@ -342,7 +346,11 @@ fn check_comparable(env: &Env, heads: &HeadLayers, io: &IoHeader, since: VolumeI
     let fits =
         |map: &ClusterMap| map.volumes.get(&since).map(|base| base.layers.frozen && base.vtree == io.chunk.vtree);
     if fits(&env.map) == Some(false) || env.map.is_deleted(since) {
-        return Err((RefusalCode::BadRequest, format!("volume {since} is not a snapshot in the same tree")).into());
+        return Err((
+            RefusalCode::BadRequest,
+            format!("cannot list changed blocks: volume {since} is not a snapshot in the same tree"),
+        )
+            .into());
     }
     if fits(heads.map()) != Some(true) {
         return Err((RefusalCode::NotReady, format!("snapshot {since} is not in this server's cluster map yet")).into());
@@ -350,10 +358,10 @@ fn check_comparable(env: &Env, heads: &HeadLayers, io: &IoHeader, since: VolumeI
     Ok(())
 }
 
-/// Asks the daemon to fetch the signing keys if a token names a key that is newer than those known here (S21).
+/// Asks the daemon to fetch the signing keys if an IO token names a key newer than those known here (S21).
 fn request_keys(env: &Env, refused: &AdmissionError) {
     if refused.fault == Some(TokenFault::UnknownKey) {
-        // If the queue is full, other requests have already reported this.
+        // If the queue is full, other requests have already reported the unknown signing key.
         drop(env.reports.try_send(Report::UnknownKey));
     }
 }
@@ -389,7 +397,7 @@ const fn extent(io: &IoHeader) -> Extent {
     Extent { offset: io.offset, length: io.length }
 }
 
-/// Decodes a request and, in per-io mode, the token that accompanies it.
+/// Decodes a client request and, if each IO carries its own token (per-io mode), that IO token.
 fn decode_request<T: Wire>(frame: &Frame) -> Result<(T, Option<Vec<u8>>), AdmissionError> {
     let has_token = matches!(
         frame.header.kind,

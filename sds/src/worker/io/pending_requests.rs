@@ -42,10 +42,10 @@ pub(crate) struct PendingRequest {
     pub(crate) admitted_at: MonotonicTime,
     /// The chunk that the write may create, for which space is reserved on this device (S4).
     pub(crate) reserved_chunk: Option<ChunkId>,
-    /// Checked again when a read's data arrives, and while a write waits to be ordered (S20). `None` for a volume
-    /// move's write.
+    /// The IO token's authorization, checked again when a read's data arrives and while a write waits to be ordered
+    /// (S20). `None` for a volume move's write.
     pub(crate) authorization: Option<Authorization>,
-    /// The write was cancelled because its layer was closed, not because of its session (L6).
+    /// The write was cancelled because a snapshot or volume move closed its layer, not because of its session (L6).
     pub(crate) recalled: bool,
     pub(crate) span: RequestSpan,
 }
@@ -57,8 +57,8 @@ pub(crate) struct PendingRequests {
     last: RequestId,
     /// The number of pending requests that share each chunk's space reservation.
     reservation_users: HashMap<(PgId, ChunkId), usize>,
-    /// For each map that revoked open requests: the revision of the previous map, and those requests. Maps skip
-    /// revisions, and the revocation may be any of the skipped ones.
+    /// For each cluster map that revoked access of pending requests: the revision of the previous map, and those
+    /// requests. Maps skip revisions, and the revocation may be in any of the skipped ones.
     drains: VecDeque<(Revision, HashSet<RequestId>)>,
     newest: Revision,
 }
@@ -125,8 +125,8 @@ impl PendingRequests {
         self.open.iter().filter(|(_, request)| of(request)).map(|(id, request)| (*id, request.pg)).collect()
     }
 
-    /// Records that map `revision` is confirmed once these requests are answered. Some may be answered already:
-    /// cancelling a request that waits at the gate answers it at once.
+    /// Records that the revocations of map `revision` are complete once these requests are answered. Some may be
+    /// answered already: cancelling a request that is held for a snapshot answers it at once.
     pub(crate) fn drain(&mut self, revision: Revision, mut requests: HashSet<RequestId>) {
         let previous = std::mem::replace(&mut self.newest, revision);
         requests.retain(|request| self.open.contains_key(request));
@@ -135,7 +135,7 @@ impl PendingRequests {
         }
     }
 
-    /// Returns the newest map revision whose revoked requests have all been answered.
+    /// Returns the newest cluster map revision for which all requests with revoked access have been answered.
     pub(crate) fn confirmed(&mut self) -> Revision {
         while self.drains.front().is_some_and(|(_, waiting)| waiting.is_empty()) {
             self.drains.pop_front();

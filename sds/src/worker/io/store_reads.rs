@@ -38,7 +38,7 @@ pub(crate) type ReadCompletions = mpsc::UnboundedSender<ReadCompletion>;
 /// The completion of an asynchronous disk read.
 #[derive(Debug)]
 pub(crate) enum ReadCompletion {
-    /// A store read.
+    /// A store read has completed, with its data or its error.
     Data { pg: PgId, purpose: ReadPurpose, result: Result<ReadData, ReadError> },
     /// A finished read whose result is ready as an event for the replication core.
     Event { pg: PgId, found: Event<Payload> },
@@ -71,12 +71,12 @@ pub(crate) struct DiskReader<'a> {
     pub(crate) completions: &'a ReadCompletions,
     pub(crate) store: &'a mut Store,
     pub(crate) pgs: &'a mut PgTable,
-    /// Caches the views of snapshots.
+    /// Caches which snapshot layers each volume reads through.
     pub(crate) heads: &'a mut HeadLayers,
 }
 
 impl DiskReader<'_> {
-    /// Executes a read of the kind `kind`; `None` for the read of a volume move.
+    /// Reads data, allocation or changed blocks for a client, as `kind` says; `None` is the read of a volume move.
     pub(crate) fn read(&mut self, pg: PgId, read: RangeRead, kind: Option<RequestKind>) {
         let RangeRead { request, chunk, view, extent } = read;
         let Some(range) = BlockRange::covering(extent.offset, extent.length) else {

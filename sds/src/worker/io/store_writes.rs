@@ -60,7 +60,7 @@ impl StoreWriter<'_> {
         watermark: Sequence,
     ) {
         let Some(run) = to_store_run(write.extent, write.kind) else {
-            return self.record_outcome(pg, ticket, Err("ordered write is not block-aligned".into()));
+            return self.record_outcome(pg, ticket, Err("a replicated write is not block-aligned".into()));
         };
         let serving = self.pgs.get(&pg).is_some_and(|replica| replica.core.is_serving());
         if !serving && write.layer != LayerId(0) && write.reservation.is_none() && run.data.is_some() {
@@ -109,7 +109,11 @@ impl StoreWriter<'_> {
             let fix = store::Fix { pg, chunk, version, runs: Vec::new(), operations };
             return match image_to_changes(self.store, chunk, image) {
                 Some(changes) => self.submit(pg, ticket, |store| store.fix_stack(fix, changes)),
-                None => self.record_outcome(pg, ticket, Err("chunk fix is not block-aligned".into())),
+                None => self.record_outcome(
+                    pg,
+                    ticket,
+                    Err("the primary's data for reconciling a chunk is not block-aligned".into()),
+                ),
             };
         }
         match image.runs.into_iter().map(block_run_to_store_run).collect() {
@@ -117,7 +121,11 @@ impl StoreWriter<'_> {
                 let fix = store::Fix { pg, chunk, version, runs, operations };
                 self.submit(pg, ticket, |store| store.fix_chunk(fix));
             }
-            None => self.record_outcome(pg, ticket, Err("chunk fix is not block-aligned".into())),
+            None => self.record_outcome(
+                pg,
+                ticket,
+                Err("the primary's data for reconciling a chunk is not block-aligned".into()),
+            ),
         }
     }
 
@@ -152,7 +160,7 @@ impl StoreWriter<'_> {
         self.submit(pg, ticket, |store| store.replace_operations(pg, snapshot, watermark, volatility, last));
     }
 
-    /// Accepts changes of a PG again after the store refused one.
+    /// Accepts a PG's changes again after the store refused one of them.
     pub(crate) fn clear_failure(&mut self, pg: PgId, ticket: EffectTicket) {
         let Some(replica) = self.pgs.get_mut(&pg) else { return };
         replica.failed = false;
@@ -172,7 +180,7 @@ impl StoreWriter<'_> {
         extent: Extent,
         data: Payload,
     ) {
-        // The core asks for one block at a time.
+        // A repair covers exactly one block, because the PG's state machine requests one at a time.
         let known = find_stored_block(self.store, &of, chunk, extent);
         let same = known.is_some_and(|(_, checksum)| *data.checksums == [checksum]);
         let holder = known.map_or(chunk, |(holder, _)| holder);
@@ -241,7 +249,7 @@ impl StoreWriter<'_> {
             Err(ChangeError { no_space, error }) => {
                 tracing::error!(
                     %pg, device = %self.env.own.device, error = error.as_ref(),
-                    "replica cannot apply an ordered change and goes out of sync"
+                    "replica cannot apply a change from the PG's write order and goes out of sync"
                 );
                 replica.failed = true;
                 // Deliver this before any queued event, so that the core serves no read without knowing of the failure.

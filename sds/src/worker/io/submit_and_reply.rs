@@ -42,10 +42,10 @@ use crate::{
 /// full pool, a file system must write its journal, partly to blocks that it has never used.
 const MAX_SMALL_WRITE_BYTES: u32 = 256 << 10;
 
-/// What a request may touch on its way to a replication core and back.
+/// The components that a client request uses on its way to its PG's state machine and back.
 pub(crate) struct RequestContext<'a> {
     pub(crate) env: &'a Env,
-    /// Has the pool's spare space policy.
+    /// Knows how much spare space the pool withholds from client writes.
     pub(crate) resync: &'a ResyncThrottle,
     pub(crate) store: &'a mut Store,
     pub(crate) pgs: &'a mut PgTable,
@@ -55,7 +55,7 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) moves: &'a mut VolumeMoves,
 }
 
-/// The requests that were admitted and not yet answered, and the token usage of those that were.
+/// The requests that were admitted and not yet answered, and the IO token usage of those that were.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     pending: PendingRequests,
@@ -93,17 +93,17 @@ impl Requests {
         self.pending.remove(request)
     }
 
-    /// Returns the newest map revision whose revoked requests have all been answered.
+    /// Returns the newest cluster map revision for which all requests with revoked access have been answered.
     pub(crate) fn confirmed_revision(&mut self) -> Revision {
         self.pending.confirmed()
     }
 
-    /// Empties the gate. The caller passes each request to [`Self::resubmit`].
+    /// Removes all requests held for a snapshot or volume move. The caller passes each to [`Self::resubmit`].
     pub(crate) fn take_held(&mut self) -> BTreeMap<RequestId, AdmittedRequest> {
         self.gate.take_all()
     }
 
-    /// Passes a pending request to its replication core, or queues it at the gate.
+    /// Passes a pending request to its PG's state machine, or holds it during a snapshot or volume move.
     pub(crate) fn submit(&mut self, cx: &mut RequestContext<'_>, request: RequestId, admitted: AdmittedRequest) {
         let (io, writes) = (admitted.io, admitted.write.is_some());
         let Some(head) = cx.heads.head_for(&cx.env.map, &io, writes).filter(|_| !writes || cx.moves.admits_write(&io))
@@ -118,7 +118,7 @@ impl Requests {
             }
             return;
         };
-        // L8: replication cores address chunk stacks (layer 0), whatever layer the request names.
+        // Replication identifies a chunk by its layer 0 id, whatever snapshot layer the request names (L8).
         let chunk = ChunkId { layer: LayerId(0), ..io.chunk };
         match admitted.write {
             Some(write) => self.submit_write(
@@ -147,8 +147,10 @@ impl Requests {
         if write.creates_chunk && layer == LayerId(0) {
             if !cx.store.reserve(pg, stack, cx.resync.units_withheld_from_clients(cx.store, write.spare)) {
                 let spare = format_size(cx.resync.device_spare_units(cx.store) as u64 * u64::from(CHUNK_SIZE));
-                let why =
-                    format!("device {} has no space for another chunk; {spare} are kept spare", cx.env.own.device);
+                let why = format!(
+                    "device {} has no space for another chunk; {spare} are kept spare for rebuilds",
+                    cx.env.own.device
+                );
                 return self.reject(cx, request, RefusalCode::NoSpace, why);
             }
             self.pending.set_reserved_chunk(request, stack);
@@ -172,8 +174,8 @@ impl Requests {
         }
     }
 
-    /// Checks the token of a request that was held at the gate, and submits it again. Returns `false` if the request is
-    /// no longer pending.
+    /// Checks the IO token of a request that was held for a snapshot or volume move, and submits it again. Returns
+    /// `false` if the request is no longer pending.
     pub(crate) fn resubmit(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -191,8 +193,8 @@ impl Requests {
         true
     }
 
-    /// Recalls the unordered writes of these volumes, because their layer has just been closed (L6). The writes are
-    /// refused and the clients resend them. Returns whether the caller must run the replication cores.
+    /// Cancels the unordered writes of these volumes, because a snapshot or move has just closed their layer (L6). The
+    /// clients resend them. Returns whether the caller must run the PG state machines.
     pub(crate) fn recall_writes(&mut self, pgs: &mut PgTable, volumes: &BTreeSet<VolumeId>) -> bool {
         #[cfg(test)]
         if self.skips_recall {
@@ -210,7 +212,7 @@ impl Requests {
         true
     }
 
-    /// Discards requests that are not ordered yet.
+    /// Cancels these client requests, unless they already have a place in their PG's write order.
     pub(crate) fn cancel(&mut self, cx: &mut RequestContext<'_>, requests: Vec<(RequestId, PgId)>) {
         for (request, pg) in requests {
             if self.gate.remove(request) {
@@ -221,7 +223,7 @@ impl Requests {
         }
     }
 
-    /// Cancels unordered writes whose token has expired (S20).
+    /// Cancels writes that have no sequence number yet and whose IO token has expired (S20).
     pub(crate) fn cancel_expired(&mut self, cx: &mut RequestContext<'_>) {
         let Some(log_time) = cx.env.log_time.now(MonotonicTime::now()) else { return };
         let expired = |pending: &PendingRequest| {
@@ -232,8 +234,8 @@ impl Requests {
         self.cancel(cx, expired);
     }
 
-    /// Discards unordered requests whose tokens the new map revokes (S20). The map's revision is confirmed once the
-    /// ordered ones have been answered.
+    /// Discards unordered requests whose IO tokens the new cluster map revokes (S20). The revocation is confirmed to
+    /// the MDM once the ordered ones have been answered.
     pub(crate) fn revoke(&mut self, cx: &mut RequestContext<'_>, before: &ClusterMap) {
         let mut waiting = HashSet::new();
         let void = |id: &VolumeId| match (before.volumes.get(id), cx.env.map.volumes.get(id)) {
@@ -258,7 +260,7 @@ impl Requests {
         cx.connections.refuse(pending.connection, pending.frame_request_id, code, why);
     }
 
-    /// Refuses a request on behalf of a replication core that it has not reached.
+    /// Refuses a request with an error of its PG's state machine, although it never reached that.
     fn refuse_for_core(&mut self, cx: &mut RequestContext<'_>, request: RequestId, refusal: replication::PgRejection) {
         if let Some(pending) = self.pending.remove(request) {
             self.reply(cx, &pending, Outcome::Refused(refusal));
@@ -287,7 +289,7 @@ impl Requests {
                 cx.connections.push(id, FrameKind::FlushReply, request_id, &FlushReply { volatility }, Bytes::new());
             }
             Outcome::Read { data } => {
-                // S20: check the token again after the data was fetched.
+                // Check the IO token again: it may have expired or been revoked while the data was read (S20).
                 let in_force = pending
                     .authorization
                     .as_ref()

@@ -1,4 +1,4 @@
-//! Accounting of token usage and of refused tokens, buffered until it is reported to the MDM.
+//! Accounting of used and refused IO tokens, buffered until it is reported to the MDM.
 
 use std::collections::HashMap;
 
@@ -9,10 +9,10 @@ use crate::{
     worker::{commands_and_reports::Report, shared_env::Env},
 };
 
-/// Maximum number of tokens in one usage report. In per-io mode every operation has its own token.
+/// Maximum number of IO tokens in one usage report. In per-io mode every operation has its own token.
 const MAX_TOKENS_PER_REPORT: usize = 16_384;
 
-/// Token usage and token refusals since the last report.
+/// The IO tokens used and refused since the last report to the MDM.
 #[derive(Debug, Default)]
 pub(crate) struct TokenUsage {
     uses: HashMap<TokenId, TokenUse>,
@@ -20,12 +20,12 @@ pub(crate) struct TokenUsage {
 }
 
 impl TokenUsage {
-    /// Records a refused token.
+    /// Records a refused IO token.
     pub(crate) fn record_bad_token(&mut self, source: Option<Source>, flaw: TokenFault) {
         self.bad_tokens.record(source, flaw);
     }
 
-    /// Records an operation that was executed under `token`.
+    /// Records a client operation that was executed under this IO token.
     pub(crate) fn record_use(&mut self, env: &Env, token: TokenId, wrote: bool, bytes: u64) {
         if self.uses.len() >= MAX_TOKENS_PER_REPORT {
             self.report(env);
@@ -45,12 +45,12 @@ impl TokenUsage {
             let uses = self.uses.drain().map(|(_, used)| used).collect();
             // Accounting must never slow IO: if the report queue is full, the report is dropped with a warning.
             if env.reports.try_send(Report::TokenUses(uses)).is_err() {
-                tracing::warn!(device = %env.own.device, "token usage report dropped: the report queue is full");
+                tracing::warn!(device = %env.own.device, "IO token usage report dropped: the report queue is full");
             }
         }
         let bad: Vec<_> = self.bad_tokens.drain().into_iter().map(to_proto).collect();
         if !bad.is_empty() && env.reports.try_send(Report::BadTokens(bad)).is_err() {
-            tracing::warn!(device = %env.own.device, "report of refused tokens dropped: the report queue is full");
+            tracing::warn!(device = %env.own.device, "report of refused IO tokens dropped: the report queue is full");
         }
     }
 }

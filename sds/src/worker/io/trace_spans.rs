@@ -14,7 +14,7 @@ use pflex_proto::{
 use super::pending_requests::{PendingRequest, RequestKind};
 use crate::replication::EffectTicket;
 
-/// The span of a request, from arrival to reply.
+/// The tracing span of a client request, from arrival to reply.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RequestSpan {
     /// The client's trace context, which is forwarded if this server exports no spans itself.
@@ -73,7 +73,7 @@ impl JournalSpans {
         }
     }
 
-    /// Ends all spans as failed.
+    /// Ends the tracing spans of all writes that are not durable yet, as failed.
     pub(crate) fn fail(&mut self, device: DeviceId, pg: PgId) {
         for (_, span) in self.in_flight.drain(..) {
             end_journal(span, Some("the replica cannot apply the write".to_owned()), device, pg);

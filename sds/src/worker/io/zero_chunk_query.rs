@@ -33,12 +33,12 @@ pub(crate) fn find_zeros(
     let now = env.auth_context();
     let volume = authorization.check_valid(now)?;
     let chunk = |index| ChunkId { index: ChunkIndex(index), ..io.chunk };
-    // A token that allows the first and last chunk allows those between. A volume's last chunk may be partial, so
+    // An IO token that allows the first and last chunk allows those between. A volume's last chunk may be partial, so
     // check one byte.
     let pg = env.map.pg_of(volume, ChunkIndex(last)).unwrap_or(io.pg);
     authorization.check_io(&IoHeader { chunk: chunk(last), pg, offset: 0, length: 1, ..*io }, IoIntent::Write, now)?;
     let mut reply = ZerosReply::default();
-    // A failed store's tables are ahead of its disk and cannot be trusted.
+    // A failed store's in-memory chunk tables are ahead of its disk and cannot be trusted.
     if store.poison().is_some() {
         return Ok(reply);
     }

@@ -44,11 +44,11 @@ pub(crate) struct Connection {
     /// The remote address; `None` if the connection was already closed when it was queried.
     pub(crate) address: Option<std::net::IpAddr>,
     pub(crate) outgoing: Outgoing,
-    /// Has frames queued since the last flush.
+    /// Frames were queued on this connection since its sender task was last woken.
     dirty: bool,
     /// The negotiated protocol version.
     pub(crate) version: u16,
-    /// The layer trees last sent and received on this connection.
+    /// The snapshot layer trees last sent and received on this connection, cached so that each is sent only once.
     pub(crate) trees: LastTrees,
     /// Dropped with the connection; tells the dialing task, if there is one, to dial again.
     _redial_guard: Option<DropGuard>,

@@ -67,7 +67,7 @@ impl Outgoing {
         self.shared.queue.borrow_mut().push_traced(kind, request_id, trace, message, payload);
     }
 
-    /// Wakes the sender.
+    /// Wakes the connection's sender task, which writes the queued frames to the socket.
     pub(crate) fn flush(&self) {
         self.shared.frames_queued.notify_one();
     }
@@ -77,13 +77,13 @@ impl Outgoing {
         self.shared.queue.borrow().waiting_bytes() + *self.shared.sending.borrow()
     }
 
-    /// Ends both tasks.
+    /// Ends the connection's reader and sender tasks.
     pub(crate) fn close(&self) {
         self.shared.closed.cancel();
     }
 }
 
-/// Starts both tasks of a connection on the current thread, whose runtime must support local tasks.
+/// Starts a connection's reader and sender tasks on the current thread, whose runtime must support local tasks.
 pub(crate) fn start(
     id: ConnectionId,
     stream: DataStream,
@@ -107,7 +107,7 @@ pub(crate) fn start(
                 while !queue.is_empty() {
                     *shared.sending.borrow_mut() = queue.waiting_bytes();
                     if queue.send_some(&mut write).await.is_err() {
-                        // The reader task sees the same failure and reports it.
+                        // The connection's reader task sees the same socket failure and reports it.
                         return;
                     }
                 }

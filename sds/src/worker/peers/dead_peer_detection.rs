@@ -33,7 +33,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 /// Capacity of the queue that tells the event loop which peers refused a probe.
 const MAX_REFUSED: usize = 64;
 
-/// Peers that closed their connections.
+/// Probes peer devices that closed their connections, to find out whether their process has terminated.
 #[derive(Debug)]
 pub(crate) struct DeadPeerDetector {
     refusals: mpsc::Sender<Member>,
@@ -59,7 +59,7 @@ impl DeadPeerDetector {
         let stop = CancellationToken::new();
         let found = self.refusals.clone();
         let trying = stop.clone().run_until_cancelled_owned(async move {
-            // After this timeout the peer's leases have expired anyway.
+            // Stop probing after this timeout: by then the peer's read leases have expired anyway.
             if let Ok(()) = tokio::time::timeout(LEASE_GRANTED, until_refused(&at)).await {
                 // The receiver is gone if the device is closing.
                 let _ = found.send(member).await;
@@ -118,7 +118,7 @@ impl DeadPeerDetector {
             if proven && refused {
                 tracing::info!(
                     device = %env.own.device, peer = %id,
-                    "peer process has terminated; its leases end immediately"
+                    "peer process has terminated; its read leases end immediately"
                 );
                 news |= pgs.leases_mut().mark_dead(*id, device.incarnation);
             }

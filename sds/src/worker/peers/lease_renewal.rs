@@ -19,10 +19,10 @@ const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(5);
 /// Coalesces lease requests. One grant covers all shared PGs, so a burst of new epochs needs only a few.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseRenewal {
-    /// The peers to ask in the next round; `None` if no round is due.
+    /// The peers to ask for read leases in the next round of requests; `None` if no round is due.
     scheduled: Option<Recipients>,
     last: MonotonicTime,
-    /// The time of the last request to each peer that has not answered.
+    /// The time of the last lease request to each peer that has not answered.
     unanswered: HashMap<Member, MonotonicTime>,
 }
 
@@ -36,36 +36,37 @@ pub(crate) enum Recipients {
 }
 
 impl LeaseRenewal {
-    /// Schedules a request to all peers as soon as possible.
+    /// Schedules a read lease request to all peers as soon as possible.
     pub(crate) const fn schedule(&mut self) {
         self.scheduled = Some(Recipients::All);
     }
 
-    /// Schedules the periodic renewal when it is due.
+    /// Schedules the periodic renewal of read leases when it is due.
     pub(crate) fn tick(&mut self, now: MonotonicTime) {
         if now.since(self.last) >= limits::LEASE_RENEWAL {
             self.scheduled = self.scheduled.max(Some(Recipients::Responsive));
         }
     }
 
-    /// Returns whether a round is scheduled. After most events none is, which saves reading the clock.
+    /// Returns whether lease requests are scheduled. After most events none are, which saves reading the clock.
     pub(crate) const fn is_scheduled(&self) -> bool {
         self.scheduled.is_some()
     }
 
-    /// Starts a scheduled round and returns its recipients; `None` if none is scheduled or the last one was too recent.
+    /// Starts a scheduled round of lease requests and returns its recipients; `None` if none is scheduled or the last
+    /// one was too recent.
     pub(crate) fn begin_round(&mut self, now: MonotonicTime) -> Option<Recipients> {
         if now.since(self.last) < MIN_ROUND_INTERVAL {
             return None;
         }
         let recipients = self.scheduled.take()?;
         self.last = now;
-        // Forget peers that are gone.
+        // Forget lease requests that have been unanswered for so long that the peer is probably gone.
         self.unanswered.retain(|_, since| now.since(*since) < 2 * limits::LEASE_UNANSWERED);
         Some(recipients)
     }
 
-    /// Returns whether to send `member` a request in this round, and if so records it as unanswered.
+    /// Returns whether to send peer `member` a lease request in this round, and if so records it as unanswered.
     pub(crate) fn should_request(&mut self, now: MonotonicTime, member: Member, recipients: Recipients) -> bool {
         let waits = self.unanswered.get(&member).is_some_and(|since| now.since(*since) < limits::LEASE_UNANSWERED);
         if waits && recipients == Recipients::Responsive {
@@ -75,12 +76,12 @@ impl LeaseRenewal {
         true
     }
 
-    /// Records a peer's answer.
+    /// Records that a peer has answered the last lease request.
     pub(crate) fn record_answer(&mut self, member: Member) {
         self.unanswered.remove(&member);
     }
 
-    /// Returns the time until the scheduled round may start; `None` if none is scheduled.
+    /// Returns the time until the scheduled lease requests may be sent; `None` if none are scheduled.
     pub(crate) fn time_until_round(&self) -> Option<Duration> {
         self.scheduled.map(|_| MIN_ROUND_INTERVAL.saturating_sub(MonotonicTime::now().since(self.last)))
     }

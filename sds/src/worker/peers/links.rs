@@ -57,7 +57,7 @@ pub(crate) struct LinkUp {
     redial_guard: tokio_util::sync::DropGuard,
 }
 
-/// What a link is for.
+/// What a connection between two devices carries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum LinkKind {
     Replication,
@@ -68,7 +68,7 @@ enum LinkKind {
 /// The devices being dialed, each with its address and the token that cancels the dialing.
 type Dialing = HashMap<DeviceId, (Endpoint, CancellationToken)>;
 
-/// Which links are up, and the tasks that dial.
+/// The connections to peer devices that are up, and the tasks that dial them.
 #[derive(Debug)]
 pub(crate) struct Links {
     cluster: ClusterId,
@@ -198,7 +198,7 @@ impl Links {
     }
 }
 
-/// A body that is encoded already.
+/// A frame body that is already encoded.
 struct Encoded(Vec<u8>);
 
 impl Wire for Encoded {
@@ -290,14 +290,14 @@ fn check_incarnation(
         }
         Some(_) => match linked {
             Some(later) if later.incarnation > member.incarnation => {
-                Err(format!("a later incarnation is already connected: {later}"))
+                Err(format!("a later incarnation of the peer device is already connected: {later}"))
             }
             Some(_) | None => Ok(()),
         },
     }
 }
 
-/// What a new link may touch.
+/// The components that are needed to register a new connection to a peer.
 pub(crate) struct LinkContext<'a> {
     pub(crate) env: &'a Env,
     pub(crate) connections: &'a mut Connections,
@@ -408,7 +408,7 @@ impl Links {
         }
         let Some(connection) = connections.get_mut(id) else { return };
         if connection.version < wire::LAYERS_SINCE && wire::is_layered(&message.body) {
-            // The peer will never answer, and will therefore be removed from the PG.
+            // The peer is too old for snapshots. It gets no message, so it times out and is removed from the PG.
             return tracing::error!(peer = %message.to, pg = %message.pg, "cannot replicate a volume with snapshots: the peer runs a release without snapshot support; \
                  upgrade it");
         }
@@ -504,7 +504,7 @@ fn withdraw_join_proposals(env: &Env, pgs: &PgTable, joiner: Member) {
     let fills = |replica: &LocalReplica| replica.core.status().joining.is_some_and(|(member, _)| member == joiner);
     if pgs.replicas().any(fills) {
         let (reports, device) = (env.reports.clone(), env.own.device);
-        // Queued after the proposals that it withdraws.
+        // Queue the withdrawal behind the join proposals that it cancels.
         tokio::task::spawn_local(
             async move { drop(reports.send(Report::JoinerDisconnected { device, joiner }).await) },
         );
@@ -588,7 +588,7 @@ mod tests {
         let mut present = connect(&device, member(3, 6)).await.expect("newer than the map's");
         assert!(connect(&device, member(3, 5)).await.is_none(), "older than the one that is linked");
         let _again = connect(&device, member(3, 6)).await.expect("the same incarnation redials");
-        // Only this connection replaces the existing link.
+        // Only the redial by the same incarnation replaces the existing link; the older one did not.
         let ended = tokio::time::timeout(HANDSHAKE_TIMEOUT * 15, present.next()).await.expect("the old link is closed");
         assert!(!matches!(ended, Ok(Some(_))));
         device.stop().await;

@@ -30,14 +30,14 @@ pub(crate) struct ConfigStager<'a> {
 }
 
 impl ConfigStager<'_> {
-    /// Stages the configurations of all PGs in the map.
+    /// Prepares the configurations of all PGs in the cluster map to be persisted and then applied.
     pub(crate) fn stage_all(&mut self) {
         for (pg, config) in self.env.map.pgs.iter() {
             self.stage(*pg, config);
         }
     }
 
-    /// Stages a configuration if this device has, or had, a replica of the PG.
+    /// Prepares a PG's configuration to be persisted and then applied, if this device has or had a replica of the PG.
     pub(crate) fn stage(&mut self, pg: PgId, config: &Arc<PgConfig>) {
         let mine = config.replicas.contains(&self.env.own.device) || config.member(self.env.own.device).is_some();
         if mine {
@@ -89,8 +89,8 @@ impl ConfigStager<'_> {
         };
         let own = self.env.own;
         let has_other_incarnation = new.in_sync.iter().any(|member| member.device == own.device && *member != own);
-        // While a stale replica exists, keep its row current to show that others are newer. Persist nothing for a PG
-        // without a replica here.
+        // While a stale replica exists, keep its persisted configuration current, so that a restore from backup sees
+        // that other replicas are newer. Persist nothing for a PG without a replica here.
         let persists = !has_other_incarnation && (mine || self.configs.has_row(pg));
         self.configs.stage(pg, Event::Config { config, joiners }, persists.then_some(new));
     }
@@ -133,7 +133,7 @@ pub(crate) fn peer_addresses(env: &Env) -> HashMap<DeviceId, (SdsId, Endpoint)> 
 pub(crate) fn may_apply_early(env: &Env, pgs: &PgTable, proposed_in: Epoch, config: &PgConfig) -> bool {
     let known = pgs.get(&config.pg).and_then(|replica| replica.config.as_ref());
     let follows = known.is_some_and(|known| known.epoch == proposed_in && config.epoch == proposed_in.next());
-    // L5: the primary role is gained only through a map, because the volumes' head layers must arrive with it.
+    // A device becomes primary only through a cluster map, which also tells it each volume's writable layer (L5).
     let own = Some(env.own.device);
     let becomes_primary = config.primary == own && known.is_some_and(|known| known.primary != own);
     follows && !becomes_primary && !env.map.recovering

@@ -59,7 +59,7 @@ impl LocalReplica {
         reached
     }
 
-    /// Marks all in-flight changes as failed. Returns the core's ticket for the first of them.
+    /// Marks all in-flight store changes as failed. Returns the id (ticket) under which the PG issued the first.
     pub(crate) fn fail(&mut self) -> EffectTicket {
         self.failed = true;
         let first = self.tickets.front().map_or(EffectTicket(self.last_core_ticket.0 + 1), |(_, core)| *core);

@@ -19,14 +19,14 @@ use crate::{
     worker::peers::links::Links,
 };
 
-/// The replication cores of one device, with the state that they share.
+/// The replication state machines ("cores") of all PGs on one device, with the state that they share.
 pub(crate) struct PgTable {
     own: Member,
     replicas: HashMap<PgId, LocalReplica>,
     /// What the store holds of each PG that has no replication core yet.
     recovered: HashMap<PgId, PgReport>,
     leases: Leases,
-    /// The trees of layered volumes, as last passed to the replication cores.
+    /// The snapshot layer trees, as last passed to the PGs' state machines.
     trees: Arc<Trees>,
     events: VecDeque<(PgId, Event<Payload>)>,
 }
@@ -173,14 +173,14 @@ impl PgTable {
         }
     }
 
-    /// Reports tickets that are already durable. A no-op change is durable with its predecessor, which may have
-    /// completed already.
+    /// Tells a PG which of its store changes are already durable. A no-op change is durable with its predecessor, which
+    /// may have completed already.
     pub(crate) fn report_durable(&mut self, pg: PgId) {
         let reached = self.replicas.get_mut(&pg).and_then(|replica| replica.mark_durable(replica.durable));
         self.events.extend(reached.map(|through| (pg, Event::Durable { through })));
     }
 
-    /// Drops the operation ids of the matching clients in every core.
+    /// Drops, in every PG, the write deduplication records of the volumes for which `is_deleted` is true.
     pub(crate) fn forget_clients(&mut self, is_deleted: impl Fn(VolumeId) -> bool) {
         for replica in self.replicas.values_mut() {
             replica.core.forget_clients(|client| is_deleted(client.volume));
@@ -204,7 +204,7 @@ impl PgTable {
         }
     }
 
-    /// Ends a PG's role for a PG split. Returns its resync demand.
+    /// Ends this replica's role for a PG split. Returns whether its resync still wants throttle permits.
     pub(crate) fn pause(&mut self, pg: PgId, now: Time, effects: &mut Vec<Effect<Payload>>) -> Option<ResyncDemand> {
         let replica = self.replicas.get_mut(&pg)?;
         replica.config = None;

@@ -22,18 +22,18 @@ use crate::{
     worker::shared_env::Env,
 };
 
-/// The configuration events and rows collected from one map.
+/// The PG configurations from one cluster map, as state machine events and as rows to persist.
 #[derive(Debug, Default)]
 pub(crate) struct StagedConfigs {
     events: Vec<(PgId, Event<Payload>)>,
     to_persist: Vec<(PgId, PersistedConfig)>,
 }
 
-/// The events and the map that take effect when a commit completes.
+/// The PG configuration events and the cluster map that take effect once they are persisted.
 #[derive(Debug, Default)]
 pub(crate) struct ConfigUpdate {
     pub(crate) events: Vec<(PgId, Event<Payload>)>,
-    /// The map that the events came from; `None` for the reply to a proposal.
+    /// The cluster map that the PG configurations came from; `None` if they came from the MDM's reply to a proposal.
     pub(crate) map: Option<Arc<ClusterMap>>,
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct PersistedConfigs {
     rows: HashSet<PgId>,
     trees: PersistedTrees,
     staged: StagedConfigs,
-    /// Events waiting for their commit, oldest first.
+    /// PG configuration updates that wait for their metadata commit, oldest first.
     uncommitted: VecDeque<ConfigUpdate>,
     /// One message for each entry of `uncommitted`.
     done: mpsc::UnboundedSender<Result<(), MetaError>>,
@@ -75,19 +75,19 @@ impl PersistedConfigs {
         self.staged.events.push((pg, event));
         let is_changed = |known: &PersistedConfig| self.known.get(&pg) != Some(known) || !self.rows.contains(&pg);
         if let Some(known) = known.filter(is_changed) {
-            debug_assert!(!self.has_newer(pg, &known), "an older configuration never replaces a newer one");
+            debug_assert!(!self.has_newer(pg, &known), "an older PG configuration never replaces a newer one");
             self.known.insert(pg, known.clone());
             self.rows.insert(pg);
             self.staged.to_persist.push((pg, known));
         }
     }
 
-    /// Returns the PGs that have a row, each with the cluster generation of its configuration.
+    /// Returns the PGs with a persisted configuration, each with its cluster generation (raised by each restore).
     pub(crate) fn rows(&self) -> impl Iterator<Item = (PgId, ClusterGeneration)> {
         self.rows.iter().filter_map(|pg| Some((*pg, self.known.get(pg)?.generation)))
     }
 
-    /// Discards the events whose commits are still in flight, because every PG has a newer configuration.
+    /// Discards the configuration updates that are still being persisted, because every PG has a newer configuration.
     pub(crate) fn discard_uncommitted(&mut self) {
         self.uncommitted.iter_mut().for_each(|waiting| *waiting = ConfigUpdate::default());
     }
@@ -97,7 +97,7 @@ impl PersistedConfigs {
         self.known.get(&pg)
     }
 
-    /// Records rows that the caller has already persisted.
+    /// Records PG configurations that the caller has already persisted.
     pub(crate) fn add_persisted_rows(&mut self, rows: Vec<(PgId, PersistedConfig)>) {
         self.rows.extend(rows.iter().map(|(pg, _)| *pg));
         self.known.extend(rows);
@@ -107,7 +107,7 @@ impl PersistedConfigs {
         self.rows.contains(&pg)
     }
 
-    /// Records that the PG's row is being deleted. The configuration still blocks older ones in this incarnation.
+    /// Records that a PG's persisted configuration is being deleted. Older ones stay rejected until a restart.
     pub(crate) fn remove_row(&mut self, pg: PgId) {
         self.rows.remove(&pg);
     }
@@ -132,12 +132,13 @@ impl PersistedConfigs {
         None
     }
 
-    /// Handles the completion of the oldest commit. Returns the update to apply.
+    /// Handles the completion of the oldest commit of PG configurations. Returns the update to apply.
     pub(crate) fn on_persisted(&mut self, store: &mut Store, result: Result<(), MetaError>) -> Option<ConfigUpdate> {
         let waiting = self.uncommitted.pop_front().unwrap_or_default();
         match result {
             Ok(()) => Some(waiting),
-            // The replication cores stay in their current epochs, and the device goes out of service (I8).
+            // An unpersisted configuration must not take effect: the PGs stay in their current epochs, and the device
+            // goes out of service (I8).
             Err(error) => {
                 store.on_persist_failed(error);
                 None

@@ -16,15 +16,15 @@ use pflex_proto::{
     tree::Tree,
 };
 
-/// Maximum number of tombstones, of about 30 bytes each. The oldest are dropped first.
+/// Maximum number of tombstones of deleted volume trees, about 30 bytes each. The oldest are dropped first.
 const MAX_TOMBSTONES: usize = 1024;
 
-/// The tree records that this device keeps on disk.
+/// The snapshot layer trees, with their volumes, that this device keeps on disk so that lost MDMs can be rebuilt.
 #[derive(Debug)]
 pub(crate) struct PersistedTrees {
-    /// The records that are on disk or being written.
+    /// The snapshot layer tree records that are on disk or being written.
     records: BTreeMap<VtreeId, KnownTree>,
-    /// The map that the records were last compared with.
+    /// The cluster map that the persisted layer trees were last compared with.
     map: Arc<ClusterMap>,
 }
 
@@ -34,7 +34,7 @@ impl PersistedTrees {
         Self { records: by_id.collect(), map: Arc::default() }
     }
 
-    /// Returns the records that `map` changes. `None` means that the tree's record is to be deleted.
+    /// Returns the layer tree records that `map` changes. `None` means that the tree's record is to be deleted.
     pub(crate) fn apply_map(&mut self, map: &Arc<ClusterMap>, own: DeviceId) -> Vec<(VtreeId, Option<KnownTree>)> {
         let before = std::mem::replace(&mut self.map, Arc::clone(map));
         if map.trees.is_empty() && self.records.is_empty() {
@@ -61,7 +61,7 @@ impl PersistedTrees {
         rows
     }
 
-    /// Builds records from the map for those of `trees` that concern this device.
+    /// Builds the records to persist, from the cluster map, for those of the layer `trees` that concern this device.
     fn records_of(&self, trees: BTreeSet<VtreeId>, pool: Option<PoolId>) -> BTreeMap<VtreeId, KnownTree> {
         let map = &self.map;
         let record = |id| {

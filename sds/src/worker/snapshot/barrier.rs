@@ -21,19 +21,19 @@ use crate::{
     worker::{pg::table::PgTable, shared_env::Env},
 };
 
-/// The barrier attempts whose gate has closed here and that are still running according to the map.
+/// The snapshot attempts for which this device has paused IO, and that the cluster map shows as still running.
 #[derive(Debug, Default)]
 pub(crate) struct Barriers {
     closed: BTreeMap<BarrierAttempt, ClosedAttempt>,
 }
 
-/// A barrier attempt whose gate has closed here.
+/// A snapshot attempt for which this device has paused IO (closed its gate).
 #[derive(Debug)]
 struct ClosedAttempt {
-    /// The PGs with their primary here that have not settled yet, each with its last ordered sequence when the gate
-    /// closed.
+    /// The PGs with their primary here whose pre-snapshot writes are not yet durable on every in-sync replica, each
+    /// with its last write sequence when IO was paused.
     unsettled: Vec<(PgId, Sequence)>,
-    /// The channel on which to notify the MDM leader once all PGs have settled.
+    /// The channel on which to tell the MDM leader that all pre-snapshot writes are durable.
     leader: Option<mpsc::Sender<LayersReport>>,
 }
 
@@ -42,19 +42,20 @@ impl Barriers {
         self.closed.is_empty()
     }
 
-    /// Drops the attempts that are no longer running in the map in force.
+    /// Drops the snapshot attempts that the applied cluster map no longer shows as running.
     pub(crate) fn retain_running(&mut self, heads: &HeadLayers) {
         self.closed.retain(|attempt, _| heads.has_closed(*attempt));
     }
 
-    /// Records the last ordered sequence of each PG, after the gate has closed and unordered writes were recalled.
+    /// Records each PG's last write sequence for a snapshot, after IO was paused and unordered writes were cancelled.
     pub(crate) fn record_close(&mut self, env: &Env, heads: &HeadLayers, pgs: &PgTable, attempt: BarrierAttempt) {
         let last = |pg| pgs.get(&pg).map(|replica| replica.core.status().last).unwrap_or_default();
         let unsettled = heads.primary_pgs(env.own.device).map(|pg| (pg, last(pg))).collect();
         self.closed.insert(attempt, ClosedAttempt { unsettled, leader: None });
     }
 
-    /// Answers an executed order if its attempt has closed the gate here. Returns whether the gate has opened.
+    /// Answers the MDM leader's order to pause or resume IO, if that snapshot attempt has paused IO here. Returns
+    /// whether IO has resumed.
     pub(crate) fn acknowledge(
         &mut self,
         env: &Env,
@@ -72,7 +73,7 @@ impl Barriers {
         has_opened
     }
 
-    /// Reports the attempts whose closed layers are durable on every in-sync replica.
+    /// Tells the MDM leader of the snapshot attempts whose closed layers are durable on every in-sync replica.
     pub(crate) fn report_settled(&mut self, env: &Env, store: &Store, heads: &HeadLayers, pgs: &PgTable) {
         let mut settled = Vec::new();
         for (attempt, closing) in &mut self.closed {
@@ -109,7 +110,7 @@ pub(crate) fn answer_data_query(
     let DataQuery { id, device_id, volume_id, from_byte } = query;
     let volume = heads.map().volumes.get(&VolumeId(volume_id));
     let data_at_byte = volume.and_then(|volume| first_data(env, store, heads, volume, from_byte));
-    // If the answer is lost, the leader's query times out.
+    // If this answer is lost, the MDM leader's query for where the volume has data times out.
     drop(leader.try_send(LayersReport { report: Some(Report::Data(DataAnswer { id, device_id, data_at_byte })) }));
 }
 
@@ -135,6 +136,6 @@ fn barrier_answer(env: &Env, attempt: BarrierAttempt, step: CutStep) -> CutAnswe
 }
 
 fn send_answer(leader: &mpsc::Sender<LayersReport>, answer: CutAnswer) {
-    // A lost answer fails the attempt, and the MDM leader starts another.
+    // If this answer is lost, the snapshot attempt fails and the MDM leader starts another.
     drop(leader.try_send(LayersReport { report: Some(Report::Cut(answer)) }));
 }

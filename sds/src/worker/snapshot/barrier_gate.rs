@@ -17,11 +17,11 @@ use crate::{
 const MAX_BYTES: usize = 64 << 20;
 /// Memory charged for each request in addition to its data.
 const OVERHEAD_BYTES: usize = 1 << 10;
-/// An admitted request whose head layer is not decided yet.
+/// An admitted read or write for which the volume's writable snapshot layer (head) is not decided yet.
 #[derive(Debug)]
 pub(crate) struct AdmittedRequest {
     pub(crate) io: IoHeader,
-    /// None for a read.
+    /// The write; `None` for a read.
     pub(crate) write: Option<ClientWrite<Payload>>,
 }
 
@@ -102,7 +102,8 @@ mod tests {
         Arc::new(ClusterMap::from_full(full).unwrap())
     }
 
-    /// A shrink, a restore or a move holds requests and then raises the volume's epoch; a deletion removes the volume.
+    /// A volume shrink, restore or move holds requests and then revokes them by raising the volume's epoch; a deletion
+    /// revokes them by removing the volume.
     #[tokio::test]
     async fn a_map_that_revokes_held_requests_is_confirmed() {
         let volume = |epoch| pb::Volume { id: 1, vtree_id: 1, epoch, head_layer_id: Some(1), ..Default::default() };

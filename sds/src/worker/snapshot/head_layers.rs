@@ -25,7 +25,8 @@ use pflex_proto::{
 
 use crate::replication::{Head, Time};
 
-/// After this time a gate opens by itself and its attempt fails, so that a dead MDM leader cannot stall applications.
+/// After this time IO paused for a snapshot resumes by itself and the attempt fails, so that a dead MDM leader cannot
+/// stall applications.
 pub(crate) const GATE_TIMEOUT: Duration = Duration::from_millis(40);
 
 /// Identifies one attempt of a snapshot barrier.
@@ -35,15 +36,15 @@ pub(crate) struct BarrierAttempt {
     pub(crate) number: u32,
 }
 
-/// The state of an attempt's gate after the order to close.
+/// The state of the gate that pauses IO for a snapshot attempt, after the MDM leader's order to close it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum GateState {
     Closed {
         until: Time,
     },
-    /// Opened on the MDM leader's order, or never needed because the map holds the IO.
+    /// IO resumed on the MDM leader's order, or needed no pause because the cluster map already holds it.
     Opened,
-    /// Opened by timeout.
+    /// IO resumed because the snapshot barrier timed out.
     Expired,
 }
 
@@ -54,17 +55,17 @@ pub(crate) struct HeadLayers {
     /// The running barrier attempt of each volume that has one.
     running_barriers: BTreeMap<VolumeId, BarrierAttempt>,
     gates: BTreeMap<BarrierAttempt, GateState>,
-    /// Cached views of the volumes that were used since their tree or head last changed.
+    /// The snapshot layers that each volume reads through, cached until its layer tree or writable layer changes.
     views: HashMap<VolumeId, Arc<View>>,
 }
 
 impl HeadLayers {
-    /// The map in force.
+    /// Returns the cluster map in force: the newest one that this device has persisted and applied.
     pub(crate) const fn map(&self) -> &Arc<ClusterMap> {
         &self.map
     }
 
-    /// Puts a newer map in force. Returns the volumes whose head layer changed.
+    /// Applies a newer cluster map. Returns the volumes whose writable snapshot layer (head) changed.
     pub(crate) fn apply_map(&mut self, map: Arc<ClusterMap>) -> BTreeSet<VolumeId> {
         let before = std::mem::replace(&mut self.map, map);
         if before.trees.is_empty() && self.map.trees.is_empty() {
@@ -88,20 +89,20 @@ impl HeadLayers {
         raised
     }
 
-    /// Returns the volumes of an attempt; empty unless the attempt is running in the map in force (L2).
+    /// Returns the volumes of a snapshot attempt; empty unless the applied cluster map shows it as running (L2).
     pub(crate) fn volumes_of(&self, attempt: BarrierAttempt) -> impl Iterator<Item = &Arc<VolumeInfo>> {
         let ids = self.running_barriers.iter().filter(move |(_, running)| **running == attempt);
         ids.filter_map(|(id, _)| self.map.volumes.get(id))
     }
 
-    /// Closes an attempt's gate. Returns the volumes whose head layer changed; empty if the attempt is not running or
-    /// has already closed.
+    /// Pauses IO for a snapshot attempt. Returns the volumes whose writable layer changed; empty if the attempt is not
+    /// running or has already closed its gate.
     pub(crate) fn close_gate(&mut self, attempt: BarrierAttempt, now: Time) -> BTreeSet<VolumeId> {
         let volumes: BTreeSet<VolumeId> = self.volumes_of(attempt).map(|volume| volume.id).collect();
         if volumes.is_empty() || self.gates.contains_key(&attempt) {
             return BTreeSet::new();
         }
-        // If the map already holds the affected IO (L15), the gate need not block anything.
+        // If the cluster map already holds this IO (restore, shrink or move, L15), the gate need not block it.
         let is_held = self.volumes_of(attempt).all(|volume| held_from(volume).is_some());
         let gate = if is_held { GateState::Opened } else { GateState::Closed { until: now.plus(GATE_TIMEOUT) } };
         self.gates.insert(attempt, gate);
@@ -109,19 +110,19 @@ impl HeadLayers {
         volumes
     }
 
-    /// Opens an attempt's gate. Returns whether the gate stayed closed until this order, without timing out (L3).
+    /// Resumes IO after a snapshot attempt. Returns whether IO stayed paused until now, without a timeout (L3).
     pub(crate) fn open_gate(&mut self, attempt: BarrierAttempt) -> bool {
         let Some(gate) = self.gates.get_mut(&attempt).filter(|gate| **gate != GateState::Expired) else { return false };
         *gate = GateState::Opened;
         true
     }
 
-    /// Returns whether an attempt has closed its gate here and can still succeed according to the map.
+    /// Returns whether a snapshot attempt has paused IO here and can still succeed according to the cluster map.
     pub(crate) fn has_closed(&self, attempt: BarrierAttempt) -> bool {
         self.gates.contains_key(&attempt)
     }
 
-    /// Returns when the next gate times out.
+    /// Returns when the next IO pause for a snapshot times out.
     pub(crate) fn expires_at(&self) -> Option<Time> {
         let until = |gate: &GateState| match gate {
             GateState::Closed { until } => Some(*until),
@@ -130,7 +131,7 @@ impl HeadLayers {
         self.gates.values().filter_map(until).min()
     }
 
-    /// Opens the gates that have timed out.
+    /// Resumes IO for the snapshot attempts whose pause has timed out.
     pub(crate) fn expire(&mut self, now: Time) {
         let over = self.gates.values_mut().filter(|gate| matches!(gate, GateState::Closed { until } if *until <= now));
         over.for_each(|gate| *gate = GateState::Expired);
@@ -153,12 +154,12 @@ impl HeadLayers {
         Some(Head::layered(self.layer(volume), self.view(io.volume)?))
     }
 
-    /// Like [`Self::resolve_head`], but a tree that has no layers in the `newest` map never waits.
+    /// Like [`Self::resolve_head`], but a request never waits if its volume has no snapshot layers in the `newest` map.
     pub(crate) fn head_for(&mut self, newest: &ClusterMap, io: &IoHeader, writes: bool) -> Option<Head> {
         if newest.trees.contains_key(&io.chunk.vtree) { self.resolve_head(io, writes) } else { Some(Head::default()) }
     }
 
-    /// Returns the PGs whose primary is `device` in the map in force.
+    /// Returns the PGs whose primary is `device` in the applied cluster map.
     pub(crate) fn primary_pgs(&self, device: DeviceId) -> impl Iterator<Item = PgId> {
         self.map.pgs.values().filter(move |config| config.primary == Some(device)).map(|config| config.pg)
     }
@@ -179,7 +180,7 @@ impl HeadLayers {
         before_close.map_or(volume.layers.head, |barrier| LayerId(barrier.from_layer_id))
     }
 
-    /// Returns whether the volume is writable and in the last round of a move (L15).
+    /// Returns whether the volume is writable and in the last round of a volume move, during which its IO waits (L15).
     fn is_switching(&self, volume: &VolumeInfo) -> bool {
         let moving = self.map.trees.get(&volume.vtree).and_then(|tree| tree.moving.as_ref());
         !volume.layers.frozen && moving.is_some_and(|moving| moving.last && moving.volumes.contains(&volume.id))

@@ -29,21 +29,22 @@ const MERGED_PER_TICK: usize = 64;
 /// Chunk stacks scanned per tick for merging or compaction: 1 TiB a minute.
 const SCANNED_PER_TICK: usize = 1024;
 
-/// The state of background merging and compaction.
+/// The state of the background merging of deleted snapshots' layers, and of compacting the freed space.
 #[derive(Debug, Default)]
 pub(crate) struct LayerMerger {
-    /// Trees have changed since the last map entered step 1.
+    /// Snapshot layer trees have changed since this device last began to drain requests for a new map (step 1).
     has_new_trees: bool,
-    /// Step 1: the map revision, and the request id up to which requests must drain.
+    /// The cluster map revision to report as applied, and the request id up to which requests must drain first (step
+    /// 1).
     draining: Option<(Revision, RequestId)>,
-    /// Step 2: the revision that each device has reported, by device id.
+    /// The revision of the snapshot layer trees that each device has reported as applied, by device id (step 2).
     reported: Arc<HashMap<u32, u64>>,
-    /// Step 3: a map and the revision of its newest tree. The candidate is not replaced until it passes, so that a
-    /// stream of changes cannot starve merging.
+    /// A cluster map, and the revision of its newest layer tree, that waits for all devices to apply it (step 3). It is
+    /// not replaced until they have, so that a stream of changes cannot starve merging.
     candidate: Option<(Arc<ClusterMap>, Revision)>,
-    /// The map whose trees have passed all three steps.
+    /// The newest cluster map whose layer trees all devices of the pool have applied, so that merging may use them.
     agreed: Arc<ClusterMap>,
-    /// The trees to merge in the next scan (`due`) and in the current one (`scanning`).
+    /// The trees whose snapshot layers are merged in the next scan (`due`) and in the current one (`scanning`).
     due: BTreeSet<VtreeId>,
     scanning: BTreeSet<VtreeId>,
     merged_to: Option<ChunkId>,
@@ -65,7 +66,7 @@ impl LayerMerger {
         self.due.insert(tree);
     }
 
-    /// Advances merging and compaction. Runs every tick.
+    /// Advances the merging of deleted snapshots' layers, and compaction. Runs every tick.
     pub(crate) fn tick(&mut self, store: &mut Store, pgs: &PgTable, resync: &ResyncThrottle, split: &PgSplit) {
         if !split.allows_background_work(store) {
             return;
@@ -88,7 +89,7 @@ impl LayerMerger {
         }
     }
 
-    /// Continues compaction, or starts it if free whole units are scarce.
+    /// Continues compacting partly used allocation units, or starts if wholly free ones are scarce.
     pub(crate) fn compact(&mut self, store: &mut Store, resync: &ResyncThrottle, split: &PgSplit) {
         store.set_spare_units(resync.device_spare_units(store));
         if split.allows_background_work(store) && store.stats().layers > 0 {
@@ -127,7 +128,8 @@ impl LayerMerger {
         store.merge_some(trees, stays, after, most).ok().flatten()
     }
 
-    /// Steps 1 and 2. Runs every tick.
+    /// Reports new snapshot layer trees as applied, once earlier requests have drained (steps 1 and 2). Runs every
+    /// tick.
     pub(crate) fn report_trees(&mut self, env: &Env, heads: &HeadLayers, requests: &mut Requests) {
         if self.draining.is_none() && std::mem::take(&mut self.has_new_trees) {
             self.draining = Some((heads.map().revision, requests.next_id()));
@@ -139,10 +141,11 @@ impl LayerMerger {
         }
     }
 
-    /// Step 3. Runs every tick.
+    /// Allows merging by new layer trees once all devices of the pool have applied them (step 3). Runs every tick.
     pub(crate) fn agree_on_trees(&mut self, env: &Env, heads: &HeadLayers, pgs: &PgTable) {
         let map = heads.map();
-        // After an MDM restore, late reports may replace a pool's trees for as long as the pool is not served (L13).
+        // Do not merge while the pool is not served: after an MDM restore, late reports from servers may still replace
+        // its layer trees (L13).
         let is_served = || pgs.ids().any(|pg| map.pgs.get(pg).is_some_and(|it| it.primary.is_some()));
         if self.candidate.is_none() && !map.trees.is_same(&self.agreed.trees) && is_served() {
             let newest = map.trees.values().map(|tree| tree.changed).max().unwrap_or_default();

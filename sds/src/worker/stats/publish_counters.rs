@@ -48,7 +48,7 @@ pub(crate) fn publish(
         match status.role {
             RoleName::Opening { .. } | RoleName::Serving => roles[0] += 1,
             RoleName::Secondary { .. } | RoleName::NoPrimary => roles[1] += 1,
-            // A stale replica has this role too, because it is not in sync, but it is not joining.
+            // A stale replica that awaits deletion has the joiner role too, but is not being resynced.
             RoleName::Joiner => {
                 let joins = |config: &Arc<PgConfig>| config.replicas.contains(&env.own.device);
                 roles[2] += u32::from(replica.config.as_ref().is_some_and(joins));
@@ -75,7 +75,7 @@ pub(crate) fn publish(
     counters.capacity_bytes.store(u64::from(stats.units_total) * unit, Ordering::Relaxed);
     let free = (stats.units_available + stats.units_unbacked).min(stats.units_total);
     let used = u64::from(stats.units_total - free);
-    // Block slots that merging has freed inside packed units count as free space.
+    // Blocks that merging snapshot layers has freed inside shared allocation units count as free space.
     let unpacked = stats.blocks_packed * u64::from(pflex_proto::geometry::BLOCK_SIZE);
     counters.used_bytes.store((used * unit).saturating_sub(unpacked), Ordering::Relaxed);
     let spare = resync.device_spare_units(store) as u64;
@@ -89,7 +89,7 @@ pub(crate) fn publish(
     counters.journal_pending.store(stats.pending_changes, Ordering::Relaxed);
     counters.journal_blocked.store(stats.waiting_changes, Ordering::Relaxed);
     counters.durable_batches.store(stats.durable_groups, Ordering::Relaxed);
-    // S23: requests held at the snapshot gate are not waiting for the device.
+    // Requests held for a snapshot do not count as waiting, or the device would seem stalled (S23).
     counters.waiting.store(requests.pending().ids().len() > requests.gate().len(), Ordering::Relaxed);
     counters.filesystem_full.store(stats.units_unbacked > 0, Ordering::Relaxed);
     counters.full.store(free_bytes < unit, Ordering::Relaxed);

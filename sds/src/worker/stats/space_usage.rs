@@ -36,7 +36,7 @@ const VOLUMES_PER_PAUSE_TICK: usize = 50;
 pub(crate) struct UsageAccounting {
     running: Option<UsageScan>,
     pause_ticks: usize,
-    /// The map revision and the store's change count when the last scan began.
+    /// The cluster map revision and the store's change count when the last usage scan began.
     last_scanned: (Revision, u64),
 }
 
@@ -47,7 +47,7 @@ struct UsageScan {
     pool: Option<PoolId>,
     primary_pgs: HashSet<PgId>,
     next: Bound<ChunkId>,
-    /// The volumes of each layered tree not yet scanned.
+    /// The volumes of each snapshot layer tree whose space usage has not been scanned yet.
     volumes: HashMap<VtreeId, Vec<VolumeId>>,
     /// The tree being scanned; its volumes, oldest first; and an accumulator for each.
     tree: Option<VtreeId>,
@@ -57,7 +57,7 @@ struct UsageScan {
 }
 
 impl UsageAccounting {
-    /// Advances the scan by one tick's work.
+    /// Advances the scan of space usage by one tick's work.
     pub(crate) fn tick(&mut self, env: &Env, store: &Store, heads: &HeadLayers, merger: &mut LayerMerger) {
         let Some(mut scan) = self.running.take().or_else(|| self.begin_scan(env, store, heads)) else { return };
         let mut work = 0;
@@ -121,12 +121,13 @@ impl UsageAccounting {
 }
 
 impl UsageScan {
-    /// Counts one chunk stack and returns the work units spent.
+    /// Adds one chunk, with all its snapshot layers, to the space usage. Returns the cost against the tick's budget.
     fn add(&mut self, stack: ChunkStack<'_>) -> usize {
         self.add_to_replica(stack);
         let (id, is_primary) = (stack.id.vtree, self.primary_pgs.contains(&stack.pg));
         let Some(tree) = self.map.trees.get(&id).cloned() else {
-            // A tree without layers has one volume, of the same number, unless that has left it.
+            // A volume tree without snapshot layers has one volume, with the tree's id, unless a volume move took it
+            // away.
             if is_primary && self.map.volumes.get(&VolumeId(id.0)).is_some_and(|volume| volume.vtree == id) {
                 *self.usage.volumes.entry(id.0).or_default() += stack.blocks();
                 let space = self.usage.allocations.entry(id.0).or_default();
@@ -153,7 +154,8 @@ impl UsageScan {
         1 + usize::from(is_primary) * stack.layers().count() * self.viewers.len() / 32
     }
 
-    /// Finds the PG by hash, because a chunk stack names its old PG for a while after a PG split.
+    /// Counts a chunk stack toward its PG's replica. The PG is found by hash, because the stack names its old PG for a
+    /// while after a PG split.
     fn add_to_replica(&mut self, stack: ChunkStack<'_>) {
         let is_own = Some(stack.pg.pool) == self.pool;
         let index = is_own.then(|| pg_of(stack.id.vtree, stack.id.index, self.usage.pool_pg_count).0);
@@ -177,7 +179,7 @@ impl UsageScan {
     }
 }
 
-/// The space of a volume that shares nothing.
+/// Returns the space usage of a volume that shares no blocks with snapshots or clones.
 const fn unshared_usage(blocks: u64) -> VolumeCensus {
     VolumeCensus { allocated_blocks: blocks, reclaimable_blocks: blocks, standalone_blocks: blocks }
 }

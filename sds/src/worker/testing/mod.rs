@@ -15,7 +15,7 @@ use crate::{
     store::{FormatConfig, Geometry, MemoryMeta, Store, StoreConfig},
 };
 
-/// The cluster of these tests.
+/// The cluster id that the test disks are formatted with.
 pub(crate) const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
 
 /// Returns a formatted 16-unit disk of SDS 1, with its metadata.

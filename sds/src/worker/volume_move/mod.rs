@@ -28,7 +28,7 @@ use crate::{
     },
 };
 
-/// What the sending side of a volume move may touch.
+/// The components that the sending side of a volume move uses.
 pub(super) struct MoveContext<'a> {
     pub(super) env: &'a Env,
     pub(super) store: &'a Store,
@@ -43,13 +43,13 @@ pub(super) struct MoveContext<'a> {
 /// The volume moves that involve this device.
 #[derive(Debug, Default)]
 pub(super) struct VolumeMoves {
-    /// The moves out of this device's pool, by source tree.
+    /// The volume moves out of this device's pool, by the volume tree that they copy from.
     outgoing: BTreeMap<VtreeId, MoveRound>,
-    /// The pieces of outgoing moves that are in flight: being read here or written at the target.
+    /// The block runs of outgoing volume moves that are in flight: being read here or written at the target.
     pieces: HashMap<RequestId, Piece>,
-    /// The moves into this device's pool, by target tree.
+    /// The volume moves into this device's pool, by the volume tree that they copy to.
     incoming: BTreeMap<VtreeId, Move>,
-    /// Set when an event may allow more copying.
+    /// Set when an event may allow a volume move to copy more.
     has_work: bool,
 }
 
@@ -69,8 +69,8 @@ impl VolumeMoves {
         self.outgoing.values_mut().for_each(|round| round.abandon_pg(pg));
     }
 
-    /// Updates the moves from the map that was just put in force. Returns the pseudo volumes of the incoming moves
-    /// that have ended.
+    /// Updates the volume moves from the cluster map that was just applied. Returns the pseudo volume ids under which
+    /// the incoming moves that have ended were writing.
     pub(super) fn follow_map(&mut self, env: &Env, heads: &HeadLayers) -> BTreeSet<VolumeId> {
         let map = heads.map();
         let pool = map.devices.get(&env.own.device).and_then(|device| map.pools.get(&device.pool?));
@@ -88,7 +88,7 @@ impl VolumeMoves {
         was_incoming.keys().filter(|tree| !self.incoming.contains_key(tree)).map(|tree| VolumeId(tree.0)).collect()
     }
 
-    /// Drops the pieces of rounds that have ended, and dials the devices of the target pools.
+    /// Drops the in-flight copies of volume move rounds that have ended, and dials the devices of the target pools.
     pub(super) fn retarget(&mut self, heads: &HeadLayers, links: &mut Links, connections: &mut Connections) {
         let map = heads.map();
         let VolumeMoves { outgoing, pieces, .. } = self;
@@ -105,7 +105,7 @@ impl VolumeMoves {
         self.has_work = true;
     }
 
-    /// Times out unanswered pieces and retries failed steps. Runs every tick.
+    /// Times out a volume move's unanswered copy requests and retries its failed steps. Runs every tick.
     pub(super) fn tick(&mut self, env: &Env) {
         let now = env.time();
         let late = self.pieces.iter().filter(|(_, piece)| piece.deadline <= now);
@@ -129,12 +129,12 @@ impl VolumeMoves {
         true
     }
 
-    /// Returns whether any move throttles client writes.
+    /// Returns whether any volume move throttles client writes.
     pub(super) fn throttles_writes(&self) -> bool {
         self.outgoing.values().any(MoveRound::throttles_writes)
     }
 
-    /// Publishes the progress for the MDM leader.
+    /// Publishes the progress of the volume moves for the MDM leader.
     pub(super) fn publish(&self, env: &Env) {
         let progress: Vec<_> = self.outgoing.values().map(MoveRound::progress).collect();
         env.counters.layers.send_if_modified(|layers| std::mem::replace(&mut layers.moves, progress) != layers.moves);

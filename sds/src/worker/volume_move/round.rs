@@ -20,43 +20,43 @@ use pflex_proto::{
 
 use crate::replication::{RequestId, Time};
 
-/// From this round on, clients may write at most half as much as is copied, so that each round is shorter than the
-/// last.
+/// From this round of a volume move on, clients may write at most half as much as is copied, so that each round is
+/// shorter than the last.
 const FIRST_THROTTLED_ROUND: u32 = 3;
 /// Initial delay before a failed step is retried. It doubles with each failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_DOUBLINGS: u32 = 6;
-/// Consecutive failures of a step after which it is reported as stuck; a failover would cause fewer.
+/// Consecutive failures of a copy step after which the volume move is reported as stuck; a failover causes fewer.
 const FAILURES_UNTIL_STUCK: u32 = 5;
 /// The error for which the MDM leader cancels a move, because the target pool's other volumes need the space.
 pub(super) const NO_SPACE: &str = "the target pool is out of space";
 
-/// The state of one round of an outgoing move.
+/// The state of one copy round of a volume move out of this device's pool.
 #[derive(Debug)]
 pub(super) struct MoveRound {
     pub(super) moving: Move,
-    /// The part of the source tree that is copied.
+    /// The snapshot layers of the source volume that the move copies.
     pub(super) part: Tree,
     pub(super) pg_count: u32,
     pub(super) done: BTreeSet<PgId>,
     /// The PGs whose chunk stacks are being listed and copied.
     pub(super) pgs: BTreeSet<PgId>,
-    /// Where the listing continues; `None` if it is complete.
+    /// The chunk at which the listing of chunks to copy continues; `None` if it is complete.
     pub(super) next: Option<ChunkId>,
     pub(super) jobs: BTreeMap<ChunkId, CopyJob>,
     copied_bytes: u64,
-    /// `copied_bytes` as of the last tick, so that the MDM leader is not notified of every piece.
+    /// `copied_bytes` as of the last tick, so that the MDM leader is not notified of every block run copied.
     reported_bytes: u64,
     /// Bytes that clients may write before they are throttled.
     credit_bytes: i64,
 }
 
-/// The remaining work for one chunk stack.
+/// What a volume move still has to copy of one chunk and its snapshot layers.
 #[derive(Debug, Default)]
 pub(super) struct CopyJob {
     pub(super) pg: PgId,
     pub(super) steps: VecDeque<CopyStep>,
-    /// The in-flight pieces of the first step.
+    /// The in-flight copy requests of the chunk's current step.
     pub(super) in_flight: BTreeSet<RequestId>,
     pub(super) not_before: Time,
     has_failed: bool,
@@ -68,13 +68,14 @@ pub(super) struct CopyJob {
 pub(super) enum CopyStep {
     /// Copies one layer of the chunk stack.
     Layer(LayerId),
-    /// Transfers an operation id to the target tree (L17). Operation ids travel only with writes, so this rewrites one
-    /// block of the volume's last closed layer with the content that the volume already sees there.
+    /// Transfers the id of an executed write to the moved volume, so that a resend is still detected (L17). Such ids
+    /// travel only with writes, so this rewrites one block of the volume's last closed layer with the content that the
+    /// volume already sees there.
     TransferOperation(ExecutedWrite, LayerId),
 }
 
 impl MoveRound {
-    /// Returns the round that a newer map describes, keeping the progress of `before` if it is the same round.
+    /// Returns the volume move round that a newer map describes, with the progress of `before` if it is the same.
     pub(super) fn from_map(before: Option<Self>, tree: &TreeInfo, moving: &Move, pg_count: u32) -> Self {
         let copied_bytes = match before.filter(|before| before.moving.to_tree == moving.to_tree) {
             Some(same) if (same.moving.round, same.pg_count) == (moving.round, pg_count) => {
@@ -105,8 +106,8 @@ impl MoveRound {
         self.jobs.get(&stack).is_some_and(|job| job.in_flight.contains(&request))
     }
 
-    /// Records a piece's outcome: the number of bytes now durable in the target tree, or an error, which repeats the
-    /// whole step.
+    /// Records the outcome of copying one block run: the number of bytes now durable at the target, or an error, which
+    /// repeats the whole step.
     pub(super) fn record_outcome(
         &mut self,
         stack: ChunkId,

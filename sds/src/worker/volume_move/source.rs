@@ -38,19 +38,19 @@ use crate::{
 
 /// Maximum number of chunk stacks in flight per move.
 const MAX_JOBS: usize = 64;
-/// No step starts while all moves together have this many bytes or pieces in flight. Applications share the disks and
-/// links, and a PG accepts 256 concurrent writes, which one step can use up if data and zeros alternate.
+/// No copy step starts while all volume moves together have this many bytes or pieces in flight. Applications share the
+/// disks and links, and a PG accepts 256 concurrent writes, which one step can use up if data and zeros alternate.
 const MAX_BYTES: u32 = 4 << 20;
 const MAX_PIECES: usize = 64;
 /// Chunk stacks listed per loop iteration.
 const LISTED_PER_ITERATION: usize = 2048;
-/// Timeout after which an unanswered piece is sent again.
+/// Timeout after which a volume move resends blocks that the target has not acknowledged.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An in-flight run of adjacent blocks of one layer.
+/// A run of adjacent blocks of one snapshot layer that a volume move is copying.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Piece {
-    /// The chunk stack in the source tree.
+    /// The chunk, in the volume being moved, that the blocks come from.
     pub(super) stack: ChunkId,
     pub(super) deadline: Time,
     step: CopyStep,
@@ -58,7 +58,7 @@ pub(super) struct Piece {
 }
 
 impl VolumeMoves {
-    /// Continues the current round of the move out of `tree`.
+    /// Copies more data in the current round of the volume move out of `tree`.
     pub(super) fn copy_more(&mut self, cx: &mut MoveContext<'_>, tree: VtreeId) {
         let Some(mut round) = self.outgoing.remove(&tree) else { return };
         if round.pgs.is_empty() {
@@ -96,7 +96,7 @@ impl VolumeMoves {
         }
     }
 
-    /// Starts the next step of each chunk stack that is ready. Returns the pieces of zeros, which need no read.
+    /// Starts the next copy step of each chunk stack that is ready. Returns the runs of zeros, which need no read.
     fn begin_steps(&mut self, cx: &mut MoveContext<'_>, round: &mut MoveRound) -> Vec<RequestId> {
         let (now, mut zeros) = (cx.env.time(), Vec::new());
         let mut bytes: u32 = self.pieces.values().map(|piece| piece.extent.length).sum();
@@ -128,7 +128,7 @@ impl VolumeMoves {
         zeros
     }
 
-    /// Handles the replication core's result for the read of a piece.
+    /// Handles the result of reading a block run for a volume move, and sends the data to the target.
     pub(in crate::worker) fn on_piece_read(
         &mut self,
         env: &Env,
@@ -174,13 +174,13 @@ impl VolumeMoves {
         let (checksums, payload) = data.map_or((Vec::new(), Bytes::new()), |data| (data.checksums.to_vec(), data.data));
         let copy = CopyRequest { pg, epoch, chunk, offset: extent.offset, length: extent.length, checksums, executed };
         connections.push(link, FrameKind::Copy, request.0, &copy, payload);
-        // Unanswered pieces are resent, and would pile up if the target has stopped reading.
+        // Unacknowledged blocks are resent, and would pile up if the move's target has stopped reading.
         if connections.get(link).is_some_and(|link| link.outgoing.unsent_bytes() > MAX_UNSENT_BYTES) {
             links.close_target(connections, link);
         }
     }
 
-    /// Handles a reply from a primary of the target tree.
+    /// Handles a target primary's reply to blocks that a volume move sent it.
     pub(in crate::worker) fn on_target_frame(&mut self, env: &Env, frame: &Frame) {
         let why =
             |refusal: Refusal| if refusal.code == RefusalCode::NoSpace { NO_SPACE.to_owned() } else { refusal.why };
@@ -192,7 +192,7 @@ impl VolumeMoves {
         self.on_copied(env, RequestId(frame.header.request_id), outcome);
     }
 
-    /// Records that a piece is durable in the target tree, or has failed.
+    /// Records that a volume move's block run is durable at the target, or that copying it has failed.
     pub(in crate::worker) fn on_copied(&mut self, env: &Env, request: RequestId, outcome: Result<(), String>) {
         let Some(Piece { stack, extent, .. }) = self.pieces.remove(&request) else { return };
         let now = env.time();
@@ -203,7 +203,7 @@ impl VolumeMoves {
     }
 }
 
-/// Starts listing the unfinished PGs whose primary is here.
+/// Starts listing the chunks to copy in the PGs whose primary is here and that this round has not finished.
 fn begin_listing(env: &Env, heads: &HeadLayers, pgs: &PgTable, tree: VtreeId, round: &mut MoveRound) {
     let is_primary = |replica: &crate::worker::pg::local_replica::LocalReplica| {
         replica.core.is_serving()
@@ -222,7 +222,7 @@ fn list_operations(heads: &HeadLayers, pgs: &PgTable, tree: VtreeId, round: &mut
     let map = heads.map();
     let tables = round.pgs.iter().filter_map(|pg| Some((*pg, pgs.get(pg)?.core.operations())));
     let tables: Vec<_> = tables.collect();
-    // A client's low-water mark applies to all PGs, and most of them have not seen the newest one.
+    // The id below which a client never resends applies to all PGs, and most have not seen its newest value.
     let mut low_waters: HashMap<ClientKey, OperationId> = HashMap::new();
     for (client, mark) in tables.iter().flat_map(|(_, table)| &table.low_waters) {
         low_waters.entry(*client).and_modify(|known| *known = (*known).max(*mark)).or_insert(*mark);
@@ -231,7 +231,8 @@ fn list_operations(heads: &HeadLayers, pgs: &PgTable, tree: VtreeId, round: &mut
     for (pg, entry) in tables.iter().flat_map(|(pg, table)| table.entries.iter().map(move |entry| (*pg, entry))) {
         let ClientKey { sdc, volume } = entry.client;
         let low_water = low_waters.get(&entry.client).copied().unwrap_or_default();
-        // The entry may name an earlier tree of the volume, if a previous move left the chunk stack in the same PG.
+        // The operation's record may name an earlier tree of the volume, if a previous volume move left the chunk stack
+        // in the same PG.
         let stack = ChunkId { vtree: tree, ..entry.chunk };
         let is_here = pg_of(tree, stack.index, round.pg_count) == pg.index;
         if is_here
@@ -245,7 +246,7 @@ fn list_operations(heads: &HeadLayers, pgs: &PgTable, tree: VtreeId, round: &mut
     }
 }
 
-/// Returns the pieces of a step, each with the view to read it through, or `None` for zeros.
+/// Returns the block runs of a copy step, each with the layers to read it through, or `None` for zeros.
 fn pieces_of(store: &Store, part: &Tree, stack: ChunkId, step: CopyStep) -> Vec<(Extent, Option<Arc<View>>)> {
     match step {
         CopyStep::TransferOperation(_, layer) => {
@@ -263,7 +264,7 @@ fn pieces_of(store: &Store, part: &Tree, stack: ChunkId, step: CopyStep) -> Vec<
 }
 
 impl CopyStep {
-    /// Returns the layer that the step writes.
+    /// Returns the snapshot layer that this copy step writes at the target.
     const fn layer(self) -> LayerId {
         let (Self::Layer(layer) | Self::TransferOperation(_, layer)) = self;
         layer

@@ -32,7 +32,7 @@ use crate::{
     },
 };
 
-/// Handles a frame from a primary of the source tree.
+/// Handles blocks of a volume move, sent by a primary of the source volume.
 pub(in crate::worker) fn on_source_frame(
     requests: &mut Requests,
     cx: &mut RequestContext<'_>,
@@ -113,7 +113,7 @@ impl VolumeMoves {
         let Some((moving, tree)) = moving.zip(pgs.trees().get(&chunk.vtree)) else {
             return Err((
                 RefusalCode::NotReady,
-                "this round of the move is not in the cluster map of a server of the target pool",
+                "a server of the target pool does not have this round of the volume move in its cluster map",
             ));
         };
         let pool = env.map.pools.get(&moving.to_pool);

@@ -24,7 +24,7 @@ use crate::{
     output::{Document, Record},
 };
 
-/// Summary of a backup file that was verified to its end.
+/// Summary of a metadata backup file that was verified to its end.
 pub(crate) struct VerifiedBackup {
     pub(crate) head: Head,
     rows: u64,
@@ -34,7 +34,7 @@ pub(crate) struct VerifiedBackup {
 /// Writes a backup of the cluster's metadata to `path`.
 pub(crate) async fn back_up(env: &CommandEnv, path: &Path, fresh: Freshness) -> Result<(), Failure> {
     let what = format!("back up the cluster to {}", path.display());
-    // Fail early. The hard link below is the check that is safe against races.
+    // Fail early if the backup file exists. Only the hard link that names the finished file rules out a race.
     if path.exists() {
         return Err(already_exists(&what));
     }
@@ -60,7 +60,9 @@ async fn receive(session: &Session, what: &str, fresh: Freshness, path: &Path) -
     let mut file = File::options().append(true).open(path).map_err(|error| Failure::io(what, error))?;
     loop {
         let part = tokio::time::timeout_at(deadline, parts.message()).await;
-        let part = part.map_err(|_| Failure::new(Exit::TimedOut, format!("{what}: the MDM stopped sending")))?;
+        let part = part.map_err(|_| {
+            Failure::new(Exit::TimedOut, format!("{what}: the MDM stopped sending before the backup was complete"))
+        })?;
         match part.map_err(|status| Failure::status(what, status))? {
             Some(part) => file.write_all(&part.data).map_err(|error| Failure::io(what, error))?,
             None => break,
@@ -69,7 +71,7 @@ async fn receive(session: &Session, what: &str, fresh: Freshness, path: &Path) -
     file.sync_all().map_err(|error| Failure::io(what, error))
 }
 
-/// Verifies a backup by reading it to its end.
+/// Verifies a metadata backup file by reading it to its end.
 pub(crate) fn verify(path: &Path) -> Result<VerifiedBackup, Failure> {
     let what = format!("read backup {}", path.display());
     let file = File::open(path).map_err(|error| Failure::io(&what, error))?;
@@ -106,7 +108,7 @@ impl PartialFile {
         let mut name = path.file_name().unwrap_or_default().to_owned();
         name.push(format!(".partial-{}", std::process::id()));
         let partial = path.with_file_name(name);
-        // Owner-only: a backup holds no secrets, but it describes the whole cluster.
+        // Only the owner may read the file: a metadata backup holds no secrets, but it describes the whole cluster.
         let mut options = File::options();
         options.write(true).create_new(true);
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
@@ -117,7 +119,7 @@ impl PartialFile {
 
 impl Drop for PartialFile {
     fn drop(&mut self) {
-        // Failure is harmless: the `.partial` suffix identifies a leftover file.
+        // A failed deletion is harmless: the `.partial` suffix marks the file as an incomplete backup.
         drop(fs::remove_file(&self.0));
     }
 }

@@ -1,4 +1,5 @@
-//! `pflex cluster restore` and `end-recovery`: recovers a cluster whose MDMs are lost from a backup (rule S19).
+//! `pflex cluster restore` and `end-recovery`: rebuilds lost MDMs from a metadata backup. IO resumes only after the
+//! servers have reported, because the backup may name outdated replicas as in sync (S19).
 
 use std::path::Path;
 
@@ -75,7 +76,7 @@ pub(crate) async fn finish(
     config: &Path,
     restored: &Restored,
 ) -> Result<(), Failure> {
-    // A backup has no CA key with which the MDM could renew an expired certificate.
+    // Check the MDM's certificate now: a backup has no CA key with which the MDM could renew an expired one.
     let is_unusable =
         |dir: &&Path| !dir.join(SERVER_CERTIFICATE).exists() || Certificates::at(dir.into()).is_out_of_date(wall_ms());
     if let Some(dir) = file.tls.as_deref().filter(is_unusable) {
@@ -101,12 +102,12 @@ async fn replace_certificates(file: &MdmFile, dir: &Path) -> Result<(), Failure>
     let key = PublicKey::from_bytes(certificates.load_or_create_key()?.public_key_raw());
     let key = key.ok_or_else(|| failed("the existing private key has an unsupported type".to_owned()))?;
     match daemon::recertify(&file.resolved, &key).await.map_err(|error| failed(error.to_string()).cause(error))? {
-        None => eprintln!("put the certificate and key from your own authority into {}", dir.display()),
+        None => eprintln!("put the certificate and key from your own CA into {}", dir.display()),
         Some(given) => {
             certificates.write(&given)?;
             let authority = dir.join(CA_CERTIFICATE);
             eprintln!(
-                "the cluster has a new authority: copy {} to every other process and restart it",
+                "the cluster has a new CA: copy {} to every other process and restart that process",
                 authority.display()
             );
         }

@@ -1,5 +1,5 @@
-//! `pflex cluster restore --from-servers`: creates an empty MDM store, which is then rebuilt from the storage servers'
-//! catalogs (rule S19).
+//! `pflex cluster restore --from-servers`: creates an empty MDM store, which is then rebuilt from the copies of the
+//! metadata that the storage servers keep (S19).
 
 use std::path::{Path, PathBuf};
 
@@ -78,11 +78,13 @@ impl FromServers {
     }
 }
 
-/// A new configuration for the cluster whose CA is in `pem`.
+/// Builds a new MDM configuration for the cluster whose CA certificate is in `pem`.
 fn new_member_config(config: &Path, address: &str, dir: &Path, pem: &str) -> Result<MdmFile, Failure> {
     if config.exists() {
         let why = format!("{OPERATION}: {} already exists", config.display());
-        return Err(Failure::new(Exit::Conflict, why).remedy("leave out --address and --data-dir to use it"));
+        return Err(
+            Failure::new(Exit::Conflict, why).remedy("leave out --address and --data-dir to use that configuration")
+        );
     }
     let Some((cluster, _)) = cluster_cas(pem).into_keys().next() else {
         return Err(usage_error("the CA was not created by pflex, so it does not contain the cluster id")

@@ -38,7 +38,7 @@ pub(in crate::cli) enum Verb {
     Drop {
         /// The CA's generation, as shown by `list`.
         generation: u32,
-        /// Drop it even if some processes may not have a newer certificate yet; those must join again.
+        /// Drop the CA even if some processes may not have a newer certificate yet; those must join again.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -53,14 +53,16 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             view.show(env, async || {
                 let fresh = view.freshness();
                 let request = AuthoritiesRequest { stale: fresh.is_stale() };
-                let reply = mdm_read!(session, "list authorities", fresh, JoiningClient.authorities(request))?;
+                let reply =
+                    mdm_read!(session, "list certificate authorities", fresh, JoiningClient.authorities(request))?;
                 Ok(Document::List("authorities", reply.authorities.iter().map(record).collect()))
             })
             .await
         }
         Verb::Rotate => {
             let request = RotateAuthorityRequest { request: None };
-            let reply = mdm_write!(session, "rotate the authority", JoiningClient.rotate_authority(request))?;
+            let reply =
+                mdm_write!(session, "rotate the certificate authority", JoiningClient.rotate_authority(request))?;
             let row = Record::new(reply.generation).column("generation", "GENERATION", reply.generation);
             env.print(&Document::One(row))
         }

@@ -23,9 +23,9 @@ use crate::{
     units::format_duration,
 };
 
-/// The leader drops a migration request that is not repeated.
+/// How often the TLS migration request is repeated; the MDM leader drops one that is not.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Every running process reports its TLS mode within this time, even to a newly elected leader.
+/// Every running process reports its TLS mode within this time, even to a newly elected MDM leader.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(8);
 /// A message names at most this many processes and counts the rest.
 const MAX_NAMES: usize = 5;
@@ -37,7 +37,7 @@ pub(crate) struct TlsMigration {
 }
 
 impl TlsMigration {
-    /// Fetches the current progress. Returns `None` if the MDMs are too old to support the migration.
+    /// Fetches the progress of the TLS migration. Returns `None` if the MDMs are too old to support it.
     pub(crate) async fn fetch(session: &Session) -> Result<Option<Self>, Failure> {
         match ask(session, EncryptionWish::Unspecified).await {
             Ok(progress) => Ok(Some(Self { session: session.clone(), progress })),
@@ -56,8 +56,8 @@ impl TlsMigration {
         self.progress.known
     }
 
-    /// Cancels the request of an interrupted run, which the leader follows for a few more seconds, and refreshes the
-    /// progress.
+    /// Cancels the TLS migration request of an interrupted run, which the MDM leader would follow for a few more
+    /// seconds, and refreshes the progress.
     pub(crate) async fn cancel(&mut self) -> Result<(), Failure> {
         self.progress = ask(&self.session, EncryptionWish::Off).await?;
         Ok(())
@@ -72,7 +72,7 @@ impl TlsMigration {
         self.progress.processes.iter().all(|row| tls_mode(row) == Some(TlsMode::Require))
     }
 
-    /// Prints what the migration would do and which processes would block it.
+    /// Prints what the TLS migration would do and which processes would block it.
     pub(crate) async fn print_plan(&mut self) -> Result<(), Failure> {
         self.wait_for_reports().await?;
         for row in &self.progress.processes {
@@ -100,7 +100,7 @@ impl TlsMigration {
             }
             self.poll_step(EncryptionWish::On, (limit, started), &mut last_message).await?;
             if !self.progress.needed {
-                // A newly elected leader may not know yet which processes lag behind.
+                // A newly elected MDM leader may not know yet which processes have not switched to TLS.
                 self.wait_for_reports().await?;
             }
         }
@@ -132,7 +132,7 @@ impl TlsMigration {
         Ok(())
     }
 
-    /// Prints which processes are pending and repeats the migration request. Fails after the timeout.
+    /// Prints which processes are pending and repeats the TLS migration request. Fails after the timeout.
     async fn poll_step(
         &mut self,
         wish: EncryptionWish,
@@ -151,7 +151,7 @@ impl TlsMigration {
         }
         match ask(&self.session, wish).await {
             Ok(now) => self.progress = now,
-            // Probably a leader election. Completed steps are persistent, so keep trying.
+            // The MDMs are probably electing a leader. Completed migration steps are persistent, so keep trying.
             Err(failure) if matches!(failure.exit(), Exit::Unreachable | Exit::TimedOut) => eprintln!("{failure}"),
             Err(failure) => return Err(failure),
         }
@@ -159,7 +159,7 @@ impl TlsMigration {
         Ok(())
     }
 
-    /// Waits for a fresh report from every process, and marks those that send none as `silent`.
+    /// Waits until every process has reported its TLS mode again, and marks those that do not as `silent`.
     async fn wait_for_reports(&mut self) -> Result<(), Failure> {
         let started = Instant::now();
         loop {
@@ -199,7 +199,7 @@ struct CaBundle {
 }
 
 impl CaBundle {
-    /// Saves the certificates and makes this command, and this user's later ones, connect with TLS.
+    /// Saves the CA certificates and makes this command, and this user's later ones, connect with TLS.
     fn trust(&self, session: &Session) -> Result<(), Failure> {
         make_private(&self.dir)?;
         durable_file::replace(&self.dir.join(CA_CERTIFICATE), self.pem.as_bytes())
@@ -231,7 +231,7 @@ fn tls_mode(row: &EncryptionRow) -> Option<TlsMode> {
     TlsMode::from_message(row.encryption())
 }
 
-/// Why a process blocks the migration, if it does.
+/// Why a process blocks the TLS migration, if it does.
 fn blocking_reason(row: &EncryptionRow, wish: EncryptionWish) -> Option<&'static str> {
     if row.silent {
         return Some("no TLS mode reported; the process is down or runs an older release");
@@ -240,7 +240,7 @@ fn blocking_reason(row: &EncryptionRow, wish: EncryptionWish) -> Option<&'static
     (row.configured && tls_mode(row) != end).then_some("`tls_mode` in its configuration fixes its TLS mode")
 }
 
-/// Describes which processes the migration is waiting for.
+/// Describes which processes the TLS migration is waiting for.
 fn describe_pending(rows: &[EncryptionRow], wish: EncryptionWish) -> String {
     let blockers: Vec<&EncryptionRow> = rows.iter().filter(|row| blocking_reason(row, wish).is_some()).collect();
     if let Some(why) = blockers.first().and_then(|row| blocking_reason(row, wish)) {

@@ -1,4 +1,4 @@
-//! The leader-following client.
+//! The MDM client, which finds the Raft leader and follows it.
 
 use std::{
     collections::HashMap,
@@ -39,16 +39,16 @@ use crate::{
     telemetry::rpc::InstrumentedChannel,
 };
 
-/// Initial back-off after all members have failed; doubles up to [`MAX_BACKOFF`]. An election takes 0.5 to 1.5 s.
+/// Initial back-off after all MDMs have failed; doubles up to [`MAX_BACKOFF`]. An election takes 0.5 to 1.5 s.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
 /// The overall and per-attempt timeouts of a call.
 #[derive(Clone, Copy, Debug)]
 pub struct CallTimeouts {
-    /// For the whole call.
+    /// The timeout for the whole call, including retries.
     pub deadline: Duration,
-    /// For one attempt: a frozen leader must not use up the whole deadline.
+    /// The timeout for one attempt: a hung MDM leader must not use up the whole deadline.
     pub attempt: Duration,
 }
 
@@ -74,34 +74,36 @@ struct Shared {
     name: Arc<str>,
     tls: TlsContext,
     configured: Vec<Endpoint>,
-    /// Where learned members are kept for the next start.
+    /// The file in which the MDM addresses learned from the cluster are kept for the next start.
     members_file: Option<PathBuf>,
     state: Mutex<State>,
-    /// The newest history point that this component has seen.
+    /// The newest cluster revision that this process has seen, by which rolled-back MDMs are detected.
     history: History,
-    /// Held across the await so that concurrent first writes open one session, not many.
+    /// The MDM session that deduplicates retried writes. Locked across the await, so that concurrent first writes open
+    /// one session, not many.
     session: tokio::sync::Mutex<Option<Session>>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// Empty only if no members were configured.
+    /// The addresses of the MDMs; empty only if none were configured.
     members: Vec<Endpoint>,
-    /// Log index of this membership; 0 for the configured list.
+    /// The Raft log index of this list of MDMs; 0 for the configured list.
     members_as_of: u64,
     cluster: Option<ClusterId>,
-    /// The newest cluster generation seen; 0 if none.
+    /// The newest cluster generation seen, which each restore from backup raises; 0 if none.
     generation: ClusterGeneration,
     channels: HashMap<Endpoint, Channel>,
     leader: Option<Endpoint>,
     token: Option<MetadataValue<Ascii>>,
     next_index: usize,
-    /// A session in which a request will never be answered. Its low-water mark would stand still and the MDM would have
-    /// to keep every later outcome, so the next write opens another session.
+    /// An MDM session in which a request will never be answered. The MDM may drop stored replies only below the oldest
+    /// unanswered request, so it would have to keep all later ones. The next write therefore opens another session.
     abandoned: Option<ClientId>,
 }
 
-/// Guard for a request in flight. If dropped unanswered, after a timeout or cancellation, it abandons the session.
+/// Guard for an MDM request in flight. If dropped unanswered, after a timeout or cancellation, it abandons the
+/// deduplication session.
 struct RequestGuard<'a> {
     shared: &'a Shared,
     request: RequestId,
@@ -117,7 +119,7 @@ impl Drop for RequestGuard<'_> {
     }
 }
 
-/// What a call does to the cluster.
+/// Whether an MDM call only reads or also changes the cluster's state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum CallKind {
     Read,
@@ -193,7 +195,7 @@ impl MdmClient {
         Self { shared: Arc::new(Shared { name: name.into(), tls, configured, members_file, state, history, session }) }
     }
 
-    /// Records the membership as of log index `as_of`. An older list comes from a lagging or removed member and is
+    /// Records the list of MDMs as of Raft log index `as_of`. An older list comes from a lagging or removed MDM and is
     /// ignored.
     pub async fn learn_members(&self, as_of: u64, members: Vec<Endpoint>) {
         {
@@ -212,13 +214,15 @@ impl MdmClient {
             let lines: String = members.iter().map(|member| format!("{member}\n")).collect();
             durable_file::replace(&members_file, lines.as_bytes())
         });
-        // Not fatal: the file is read only at startup, which also has the configured members.
+        // Failing to save the list of MDMs is not fatal: the file is read only at startup, which also has the
+        // configured MDMs.
         if let Ok(Err(error)) = written.await {
             tracing::warn!("cannot save the list of MDMs: {error}: {}", error.io());
         }
     }
 
-    /// Sets the credential for later calls, and drops the session, which belongs to the previous caller.
+    /// Sets the login token or API key for later calls, and drops the MDM session, which belongs to the previous
+    /// caller.
     pub async fn set_token(&self, token: Option<&Bearer>) {
         let token = token.map(|token| {
             let mut value = MetadataValue::try_from(token.header()).expect("hexadecimal digits are ASCII");
@@ -235,13 +239,13 @@ impl MdmClient {
         self.shared.history.set_cluster(cluster);
     }
 
-    /// Records a history point reported by an MDM of this generation. Later calls carry the point, and MDMs that lack
-    /// it refuse them (S18).
+    /// Records a cluster revision reported by an MDM of this generation. Later calls carry it, and MDMs that were
+    /// rolled back to before it refuse them (S18).
     pub fn observe_history(&self, generation: ClusterGeneration, point: &HistoryPoint) {
         self.shared.history.advance(HistoryPosition::from_message(generation, point));
     }
 
-    /// Persists the history point as it advances, until the future is dropped.
+    /// Saves the newest cluster revision seen as it advances, until the future is dropped.
     pub async fn persist_history(&self) {
         self.shared.history.persist().await;
     }
@@ -257,7 +261,7 @@ impl MdmClient {
         self.state().generation
     }
 
-    /// The members as last known.
+    /// Returns the addresses of the MDMs, as last known.
     pub fn members(&self) -> Vec<Endpoint> {
         self.state().members.clone()
     }
@@ -309,7 +313,8 @@ impl MdmClient {
             let mut session = self.shared.session.lock().await;
             let ours = session.as_mut().filter(|session| session.client() == ClientId(request.client_id));
             match &outcome {
-                // A session that was already gone before this request reached it: nothing was executed, start over.
+                // The MDM session had expired before this request arrived. Nothing was executed, so retry in a new
+                // session.
                 Err(error @ MdmError::Refused(_)) if error.reason() == Some(Reason::SessionExpired) => {
                     if ours.is_some() {
                         *session = None;
@@ -329,7 +334,7 @@ impl MdmClient {
         }
     }
 
-    /// A connection to a member other than the last one tried, for streams that any member serves.
+    /// Returns a connection to an MDM other than the last one tried, for streams that followers serve too.
     pub fn any_member(&self) -> (Endpoint, Connection) {
         let mut state = self.state();
         let endpoint = state.next_member();
@@ -346,7 +351,7 @@ impl MdmClient {
         Some((self.shared.history.newest()?, Arc::clone(&self.shared.name)))
     }
 
-    /// Returns a connection to the last known leader, else to the next member. Report a wrong guess with
+    /// Returns a connection to the last known MDM leader, else to the next MDM. Report a wrong guess with
     /// [`Self::report_not_leader`].
     pub fn leader_guess(&self) -> (Endpoint, Connection) {
         self.leader_guess_within(None)
@@ -441,10 +446,10 @@ impl MdmClient {
                 FailureKind::NotExecuted => {}
                 FailureKind::Ambiguous => ambiguous = true,
                 FailureKind::Overloaded(asked) => {
-                    // Retry the known leader; otherwise move on to another member.
+                    // Retry an overloaded MDM if it is the known leader; otherwise move on to another.
                     self.handle_overload(&endpoint);
                     last = Some(Box::new(error));
-                    // Wait at least the requested time, with jitter.
+                    // Wait at least as long as the overloaded MDM asked, with jitter.
                     let jittered = asked.mul_f64(rand::rng().random_range(1.0..2.0));
                     tokio::time::sleep(jittered.min(timeouts.deadline.saturating_sub(started.elapsed()))).await;
                     continue;
@@ -489,7 +494,7 @@ impl MdmClient {
         }
     }
 
-    /// Adds the configured members back after a round in which all members failed.
+    /// Adds the configured MDMs back to the list after a round in which all learned ones failed.
     fn add_configured_members(&self) {
         let mut state = self.state();
         let known = std::mem::take(&mut state.members);
@@ -505,7 +510,7 @@ impl MdmClient {
     }
 }
 
-/// Loads the member list persisted by an earlier run.
+/// Loads the list of MDMs that an earlier run saved.
 fn load_members(members_file: &Path) -> Vec<Endpoint> {
     let bytes = durable_file::read_if_exists(members_file).ok().flatten().unwrap_or_default();
     String::from_utf8_lossy(&bytes).lines().filter_map(|line| line.parse().ok()).collect()
@@ -521,7 +526,7 @@ fn union(mut members: Vec<Endpoint>, more: &[Endpoint]) -> Vec<Endpoint> {
 }
 
 impl State {
-    /// The member after the last one asked.
+    /// Returns the MDM after the last one asked, round-robin.
     fn next_member(&mut self) -> Endpoint {
         self.next_index = self.next_index.wrapping_add(1);
         self.members[self.next_index % self.members.len()].clone()

@@ -1,4 +1,4 @@
-//! Tests of member selection, retries and outcome reporting.
+//! Tests of the MDM client: choice of MDM, retries and outcome reporting.
 
 use super::*;
 
@@ -114,7 +114,7 @@ async fn members_are_learned_kept_and_forgotten_only_for_others() {
     assert_eq!(first.members(), [endpoint(2), endpoint(3)]);
     first.learn_members(4, vec![endpoint(1), endpoint(2)]).await;
     assert_eq!(first.members(), [endpoint(2), endpoint(3)], "a lagging member's list is ignored");
-    // After a restart, the learned members come first, followed by the configured ones.
+    // After a restart, the MDMs learned from the cluster come first, followed by the configured ones.
     assert_eq!(client().members(), [endpoint(2), endpoint(3), endpoint(1)]);
     std::fs::write(&members_file, b"\xff nonsense").unwrap();
     assert_eq!(client().members(), [endpoint(1), endpoint(2)]);

@@ -13,48 +13,49 @@ use std::{
 
 use tokio::{sync::watch, time::Instant};
 
-/// How long a connection waits for a lookup when it has cached addresses. Raft allows 300 ms for the whole connect.
+/// How long a connection waits for a DNS lookup when it has cached addresses. Raft allows 300 ms for the whole connect.
 const LOOKUP_WAIT: Duration = Duration::from_millis(100);
-/// The outcome of a lookup is reused for this long: a peer that is down is dialed twenty times a second.
+/// The outcome of a DNS lookup is reused for this long: a peer that is down is dialed twenty times a second.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 /// How often [`Resolver::prefetch`] repeats a lookup that succeeded, and one that failed.
 const PREFETCH_INTERVAL: Duration = Duration::from_secs(600);
 const PREFETCH_RETRY: Duration = Duration::from_secs(10);
-/// Far more names than a cluster has hosts. Beyond it the name that was looked up longest ago is dropped.
+/// The size of the DNS cache: far more names than a cluster has hosts. Beyond it the name that was looked up longest
+/// ago is dropped.
 const MAX_NAMES: usize = 16_384;
 
-/// The resolver of this process.
+/// The DNS resolver of this process.
 pub(super) static SYSTEM: LazyLock<Resolver> =
     LazyLock::new(|| Resolver::new(|host| (host, 0).to_socket_addrs().map(Iterator::collect)));
 
 type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
-/// A cache in front of a blocking lookup function.
+/// A cache in front of a blocking DNS lookup function.
 pub(super) struct Resolver {
     lookup: Arc<Lookup>,
     names: Mutex<HashMap<String, Entry>>,
 }
 
-/// The addresses of a name, with port 0.
+/// The IP addresses of a host name, with port 0.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Resolved {
     pub(super) addresses: Vec<SocketAddr>,
-    /// The latest lookup has not confirmed them, so the name may point elsewhere by now.
+    /// The latest DNS lookup has not confirmed the addresses, so the name may point elsewhere by now.
     pub(super) is_stale: bool,
 }
 
 #[derive(Clone)]
 struct Entry {
-    /// When the latest lookup started.
+    /// When the latest DNS lookup started.
     started: Instant,
     state: watch::Receiver<State>,
 }
 
 #[derive(Clone, Default)]
 struct State {
-    /// From the last lookup that succeeded.
+    /// The addresses from the last DNS lookup that succeeded.
     addresses: Vec<SocketAddr>,
-    /// From the last lookup that finished, if it failed.
+    /// The error of the last DNS lookup that finished, if it failed.
     error: Option<(io::ErrorKind, String)>,
     in_flight: bool,
 }
@@ -64,7 +65,7 @@ impl Resolver {
         Self { lookup: Arc::new(lookup), names: Mutex::default() }
     }
 
-    /// Fails only for a name that has never resolved in this process.
+    /// Resolves a host name. Fails only for a name that has never resolved in this process.
     pub(super) async fn resolve(&self, host: &str) -> io::Result<Resolved> {
         let Entry { started, mut state } = self.refresh(host, |_| CACHE_TTL);
         let has_addresses = !state.borrow().addresses.is_empty();
@@ -87,13 +88,14 @@ impl Resolver {
         drop(self.refresh(host, max_age).state.wait_for(|state| !state.in_flight).await);
     }
 
-    /// Starts a lookup unless one is in flight or the last one is younger than `max_age`.
+    /// Starts a DNS lookup unless one is in flight or the last one is younger than `max_age`.
     fn refresh(&self, host: &str, max_age: impl FnOnce(&State) -> Duration) -> Entry {
         let mut names = self.names();
         let mut state = State::default();
         if let Some(entry) = names.get(host) {
             state = entry.state.borrow().clone();
-            // The sender is gone without a result if the thread could not be started.
+            // If the lookup thread could not be started, its sender was dropped without a result, and no lookup is in
+            // flight.
             let in_flight = state.in_flight && entry.state.has_changed().is_ok();
             if in_flight || entry.started.elapsed() < max_age(&state) {
                 return entry.clone();
@@ -146,7 +148,7 @@ mod tests {
 
     type Answers = mpsc::Sender<io::Result<Vec<SocketAddr>>>;
 
-    /// Each lookup takes one answer from the channel, and hangs until there is one.
+    /// Returns a fake resolver: each lookup takes one result from the channel, and hangs until there is one.
     fn resolver() -> (Resolver, Answers) {
         let (answers, queue) = mpsc::channel();
         let queue = Mutex::new(queue);

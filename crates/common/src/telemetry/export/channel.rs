@@ -1,4 +1,4 @@
-//! The connection to a collector.
+//! The gRPC connection to an OpenTelemetry collector.
 
 use std::path::{Path, PathBuf};
 

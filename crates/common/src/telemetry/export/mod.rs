@@ -48,7 +48,7 @@ pub(super) type Record = (SdkLogRecord, InstrumentationScope);
 /// The exporter's own metrics.
 pub(super) static TABLE: Table = delivery::TABLE;
 
-/// The signals to export, each with its collector.
+/// The telemetry signals (traces, metrics, logs) to export, each with its OTLP collector.
 pub(super) struct Exports {
     pub(super) spans: Option<(Collector, Arc<Queue<SpanData>>)>,
     pub(super) records: Option<(Collector, Arc<Queue<Record>>)>,
@@ -78,7 +78,7 @@ impl Exports {
                     send_metrics(self.metrics, &stopped).await;
                 })
             });
-            // The receiver may have stopped waiting.
+            // Report that the exporter has ended; the shutdown may have stopped waiting for that.
             let _ = ended.0.try_send(());
         };
         std::thread::Builder::new().name("telemetry".to_owned()).spawn(work)?;

@@ -20,7 +20,7 @@ use tracing::{
 /// The `tracing` target of the SDK exporters' events.
 const EXPORTERS: &str = "opentelemetry-otlp";
 
-/// How many items of a message were rejected, and why.
+/// How many spans, log records or data points of a message the OTLP collector rejected, and why.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Rejected {
     pub(super) items: u64,
@@ -50,7 +50,7 @@ impl Visit for Rejected {
     fn record_debug(&mut self, _field: &Field, _value: &dyn fmt::Debug) {}
 }
 
-/// Captures the rejections that one exporter logs.
+/// Captures the collector's rejections that one OTLP exporter logs.
 pub(super) struct Listener {
     captured: Arc<Mutex<Rejected>>,
     dispatch: Dispatch,

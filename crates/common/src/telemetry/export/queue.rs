@@ -20,7 +20,7 @@ use crate::telemetry::{metrics::Counter, settings::Batching};
 /// A bounded queue that is drained in batches.
 pub(in crate::telemetry) struct Queue<T> {
     sender: SyncSender<T>,
-    /// Only the exporter locks this.
+    /// The receiving end of the queue. Only the exporter thread locks it.
     receiver: Mutex<Receiver<T>>,
     waiting: AtomicUsize,
     full_batch: Notify,
@@ -101,7 +101,7 @@ mod tests {
     use crate::telemetry::metrics::Registry;
 
     crate::instruments! {
-        /// For these tests.
+        /// Metrics used only by these tests.
         table TABLE of "test";
 
         /// Items dropped because the queue was full.

@@ -1,4 +1,4 @@
-//! Tests that all signals reach a collector, and that a faulty collector does no harm.
+//! Tests that traces, metrics and logs reach an OTLP collector, and that a faulty collector does no harm.
 
 use std::{sync::Mutex, time::Instant};
 
@@ -30,10 +30,10 @@ use crate::telemetry::{
 };
 
 crate::instruments! {
-    /// For these tests.
+    /// Metrics used only by these tests.
     table TABLE of "test";
 
-    /// How long it took.
+    /// Duration of a test operation.
     TOOK: Durations = "pflex.test.export.duration", "s", ["pflex.operation"];
 }
 
@@ -230,7 +230,7 @@ async fn rejected_items_are_counted_as_lost() {
         tracing::warn!("one");
         tracing::warn!("other");
     });
-    // Start the exporter only now, so that both lines are in one message.
+    // Start the exporter only now, so that both log lines are in one OTLP message.
     let exporter = exports.start().unwrap();
     let lost = |signal: Signal| {
         let lost = REGISTRY.snapshot();
@@ -336,7 +336,7 @@ async fn assert_recording_never_blocks(listener: Option<TcpListener>, odd: Optio
                 assert!(records.waiting() <= 1_000, "{} records wait", records.waiting());
             }
         });
-        // A scrape is answered, too, while the exporter waits with its own snapshot.
+        // A Prometheus scrape still gets the metrics while the exporter is blocked on the collector.
         let scraped = REGISTRY.snapshot();
         let counted = scraped.value("pflex.test.export.duration", &[&address.to_string()]).map(metrics::Data::total);
         assert_eq!(counted, Some(f64::from(RECORDED)));

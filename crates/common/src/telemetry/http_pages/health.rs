@@ -27,7 +27,7 @@ pub struct Check {
 #[derive(Serialize)]
 struct Body<'a> {
     status: &'static str,
-    /// The process's resource attributes.
+    /// The OpenTelemetry resource attributes that identify the process.
     process: serde_json::Map<String, serde_json::Value>,
     checks: &'a [Check],
 }

@@ -34,7 +34,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes drained from a request that was refused before it arrived in full, so that the client can read the response.
 const MAX_DRAIN_BYTES: u64 = 64 << 10;
 
-/// The HTTP pages of a port. Clones share their state.
+/// The `/metrics` and `/health` pages of a port. Clones share their state.
 #[derive(Clone)]
 pub struct Pages {
     health: Arc<dyn Fn() -> Health + Send + Sync>,

@@ -101,7 +101,8 @@ async fn page_requests_hold_slots_only_until_answered() {
     let mut silent = TcpStream::connect(address).await.unwrap();
     assert_eq!(silent.read(&mut [0; 1]).await.unwrap(), 0);
     for _ in 0..3 {
-        // The slot is freed shortly after the client has read EOF. Until then new connections are closed or reset.
+        // The connection slot is freed shortly after the client has read EOF. Until then new connections are closed or
+        // reset.
         while try_to_ask(address, "GET /health HTTP/1.1\r\n\r\n").await.unwrap_or_default().is_empty() {}
     }
 }

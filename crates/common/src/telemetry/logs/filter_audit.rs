@@ -14,16 +14,17 @@ use crate::{
     net::{Endpoint, TlsContext},
 };
 
-/// How long a change waits for its event, so that the event is normally listed when the command returns.
+/// How long a log filter change waits for the MDM to record its event, so that the event is normally listed when the
+/// command returns.
 const WAIT: Duration = Duration::from_millis(500);
-/// How long a report is retried in the background.
+/// How long the report of a log filter change to the MDM is retried in the background.
 const RETRY_FOR: Duration = Duration::from_secs(3_600);
-/// Maximum number of reports waiting for a leader. Further changes are only logged.
+/// Maximum number of log filter changes waiting to be reported to an MDM leader. Further changes are only logged.
 const MAX_PENDING: usize = 16;
 
 static PENDING: Semaphore = Semaphore::const_new(MAX_PENDING);
 
-/// The component in whose name changes are reported, and its MDMs.
+/// Reports log filter changes to the MDMs, in the name of this process.
 #[derive(Clone, Debug)]
 pub struct Reporter {
     kind: ComponentKind,

@@ -63,8 +63,8 @@ impl Process for ThisProcess {
     }
 }
 
-/// Returns whether the peer may change the filter. Certificates from an operator's own CA name no role, so all of them
-/// may.
+/// Returns whether the peer may change the log filter. Certificates from an operator's own CA name no role, so all of
+/// them may.
 fn is_mdm_or_owner(peer: &Peer) -> bool {
     peer.member().map_or_else(|| peer.is_cluster_process(), |member| member.role == ProcessRole::Mdm)
 }

@@ -25,7 +25,7 @@ const WINDOW: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct RateLimit(Mutex<Sites>);
 
-/// The current window of each call site that has logged.
+/// The current rate-limit window of each call site that has logged.
 #[derive(Debug, Default)]
 struct Sites {
     windows: HashMap<CallSite, Window>,

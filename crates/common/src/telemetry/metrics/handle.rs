@@ -41,7 +41,7 @@ const TIMES_NS: [u64; 17] = [
 /// The same bounds in seconds, as literals so that each prints exactly as written.
 const TIMES: [f64; TIMES_NS.len()] =
     [0.00005, 0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0];
-/// Bucket bounds in powers of four, which suit both the entries of a batch and the bytes of a request.
+/// Histogram bucket bounds in powers of four, which suit both item counts and byte sizes.
 const SIZES: [f64; 13] = [
     1.0,
     4.0,
@@ -58,13 +58,13 @@ const SIZES: [f64; 13] = [
     16_777_216.0,
 ];
 
-/// The registry's interface to a handle type.
+/// The interface through which the metrics registry creates and reads one type of handle, such as a counter.
 pub trait Measure: Sized {
     /// The kind of metric.
     const KIND: Kind;
     /// The number of atomics per series.
     const CELLS: usize;
-    /// The value that an [`Observer`](super::Observer) supplies instead of recording.
+    /// The type of value that an [`Observer`](super::Observer) callback supplies for this kind of metric.
     type Reading;
 
     /// Creates a handle on `cells`, which has [`CELLS`](Self::CELLS) elements.

@@ -109,7 +109,7 @@ impl<T: Measure, const N: usize> Instrument<T, N> {
     }
 }
 
-/// The instruments of a component.
+/// The metrics that one component exports.
 #[derive(Clone, Copy, Debug)]
 pub struct Table {
     /// The component's name, such as `mdm`, `sds`, `sdc` or `every process`.

@@ -8,7 +8,7 @@ use super::{
     snapshot::{Family, Point, insert},
 };
 
-/// The sink that an observer writes its values to.
+/// The sink to which an observer callback writes its metric values.
 pub struct Readings<'a> {
     pub(super) families: &'a mut BTreeMap<&'static str, Family>,
     pub(super) began: SystemTime,

@@ -28,7 +28,7 @@ pub static REGISTRY: Registry = Registry::new();
 /// Maximum number of series per instrument that [`Registry::shared`] creates, because attribute values may come from
 /// the network. All further ones share one overflow series.
 const MAX_SHARED: usize = 1_000;
-/// The value of every attribute of the overflow series.
+/// The value of every attribute of the overflow series, which all series beyond the limit share.
 const OVERFLOW_LABEL: &str = "_OTHER";
 /// Metrics may never be read, so unused series are also removed whenever the list doubles, starting at this length.
 const FIRST_GC_AT: usize = 1_024;
@@ -36,7 +36,7 @@ const FIRST_GC_AT: usize = 1_024;
 /// A set of metric series and observers.
 pub struct Registry {
     inner: Mutex<Inner>,
-    /// Locked for the duration of a snapshot, which serialises snapshots.
+    /// The retained counts of removed volumes. Locked while the metrics are read, which serialises readers.
     removed_volumes: Mutex<RemovedVolumes>,
     shared: RwLock<BTreeMap<&'static str, HashMap<Labels, Cells>>>,
 }
@@ -75,7 +75,7 @@ impl Registry {
         }
     }
 
-    /// See [`Instrument::series`].
+    /// Returns a new handle that records into a metric series; see [`Instrument::series`].
     pub fn series<T: Measure, const N: usize>(
         &self,
         instrument: &'static Instrument<T, N>,
@@ -84,7 +84,7 @@ impl Registry {
         T::on(self.add::<T>(instrument.definition(), labels(attributes)))
     }
 
-    /// See [`Instrument::shared`].
+    /// Returns the process-wide handle of a metric series; see [`Instrument::shared`].
     pub fn shared<T: Measure, const N: usize>(
         &self,
         instrument: &'static Instrument<T, N>,
@@ -105,7 +105,7 @@ impl Registry {
         T::on(Arc::clone(cells))
     }
 
-    /// Registers a callback that runs for each snapshot.
+    /// Registers a callback that runs whenever the metrics are read.
     pub(super) fn observe(&self, read: Box<dyn Fn(&mut Readings<'_>) + Send + Sync>) -> ObserverId {
         let mut inner = self.inner();
         let id = ObserverId(inner.next_observer);

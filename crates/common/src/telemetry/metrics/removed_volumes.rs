@@ -11,11 +11,11 @@ use super::{
     snapshot::{Family, Point, add},
 };
 
-/// Tracks the per-volume series that disappear between snapshots. Holds a copy of those in the last snapshot.
+/// Tracks the per-volume metric series that disappear between two readings. Holds a copy of those in the last reading.
 #[derive(Debug)]
 pub(super) struct RemovedVolumes {
     seen: BTreeMap<&'static str, Family>,
-    /// The retained counts, by instrument and by the attributes other than the volume.
+    /// The retained counts of removed volumes, by instrument and by the attributes other than the volume.
     sums: BTreeMap<&'static str, BTreeMap<Labels, Point>>,
 }
 
@@ -25,8 +25,8 @@ impl RemovedVolumes {
         Self { seen: BTreeMap::new(), sums: BTreeMap::new() }
     }
 
-    /// Compares a new snapshot with the previous one, and gives each family its retained counts. Snapshots must be
-    /// passed in order.
+    /// Compares a new metrics snapshot with the previous one, and gives each family the retained counts of removed
+    /// volumes. Snapshots must be passed in order.
     pub(super) fn update(&mut self, families: &mut BTreeMap<&'static str, Family>) {
         for (name, before) in std::mem::take(&mut self.seen) {
             let now = families.get(name);

@@ -11,7 +11,7 @@ use std::{
 
 use super::{Data, Definition, Kind, VOLUME};
 
-/// The values of the attributes, in the order of the definition.
+/// The attribute values of a metric series, in the order of its instrument's definition.
 pub type Labels = Box<[Box<str>]>;
 
 /// Maximum number of volumes that get their own series, unless `every_volume` is set.
@@ -19,15 +19,15 @@ const MAX_VOLUMES: usize = 1_000;
 /// Hard limit on the exported series of one instrument.
 const MAX_SERIES: usize = 100_000;
 
-/// The values of all series at one moment.
+/// The values of all metric series at one moment.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Snapshot {
-    /// When the snapshot was taken.
+    /// When the metrics were read.
     pub at: SystemTime,
     pub(super) families: BTreeMap<&'static str, Family>,
 }
 
-/// The series of an instrument.
+/// All series of one metric.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Family {
     /// The instrument's definition.
@@ -100,7 +100,7 @@ impl Family {
     }
 }
 
-/// Adds a series to a snapshot that is being built.
+/// Adds a series to a metrics snapshot that is being built.
 pub(super) fn insert(
     families: &mut BTreeMap<&'static str, Family>,
     definition: &'static Definition,

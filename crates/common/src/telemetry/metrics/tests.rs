@@ -3,7 +3,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use super::{openmetrics::Format, *};
 
 crate::instruments! {
-    /// For these tests.
+    /// Metrics used only by these tests.
     table TABLE of "test";
 
     /// How long a request

@@ -34,7 +34,7 @@ fn duration_series(
     method: &str,
     code: Code,
 ) -> Durations {
-    // A caller can ask for any name, so only those that exist get a series.
+    // A caller can send any gRPC method name, so only methods that exist get a metric series.
     let method = if code == Code::Unimplemented { UNKNOWN_METHOD } else { method };
     instrument.shared([&"grpc", &method, &name(code)])
 }

@@ -25,7 +25,7 @@ impl Sampler {
         let follows_parent = name.is_none_or(|name| name.starts_with("parentbased_"));
         let ratio = match name.map(|name| name.trim_start_matches("parentbased_")) {
             None => ratio.unwrap_or(RATIO),
-            // Without an argument the specification says 1.
+            // The OpenTelemetry specification gives this sampler a ratio of 1 if none is set.
             Some("traceidratio") => ratio.unwrap_or(1.0),
             Some("always_on") => 1.0,
             Some("always_off") => 0.0,

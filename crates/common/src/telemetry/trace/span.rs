@@ -33,7 +33,7 @@ pub(in crate::telemetry) fn install(sink: Sink) {
 
 /// Returns whether a trace is sampled, given its parent's decision if there is one.
 pub(super) fn samples(trace: u128, parent: Option<bool>) -> bool {
-    // A process without a collector still propagates the parent's decision.
+    // A process without a collector still propagates the parent span's sampling decision.
     SINK.get().map_or(parent == Some(true), |sink| sink.sampler.samples(trace, parent))
 }
 
@@ -66,7 +66,7 @@ pub struct FinishedSpan {
     pub context: Context,
     /// The parent span; `None` for the root of a trace.
     pub parent: Option<Context>,
-    /// The operation, from a small set of names. Its target belongs in an attribute.
+    /// The span's operation, from a small set of names. What it operates on belongs in an attribute.
     pub name: Cow<'static, str>,
     /// The span's kind.
     pub kind: Kind,

@@ -1,4 +1,5 @@
-//! Turns the leader's samples into findings that name the object, the cause and the remedy. Pure.
+//! Turns the MDM leader's periodic samples of the cluster into stall warnings (findings) that name the object, the
+//! cause and the remedy. Pure.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,20 +25,21 @@ use crate::{
     },
 };
 
-/// The kind of finding for a member whose Raft log lags.
+/// The kind of stall warning for an MDM whose Raft log lags.
 pub(super) const LOG: &str = "log";
-/// Jobs get this many timeouts: they yield to application IO, and retry after up to a minute.
+/// A background job counts as stalled only after this many stall timeouts: jobs yield to application IO, and retry
+/// after up to a minute.
 const JOB_TIMEOUTS: u32 = 10;
 
 /// The leader's view of the cluster at one moment.
 #[derive(Debug, Default)]
 pub(super) struct Sample {
-    /// How long a map, a log or a request may be behind.
+    /// How long a cluster map or Raft log may lag, or an IO may wait, before that is reported as a stall.
     pub(super) timeout: Duration,
     /// The newest map revision; `maps` has the revision that each live component has applied.
     pub(super) map_revision: u64,
     pub(super) maps: Vec<(Component, u64)>,
-    /// The leader's last log entry, and the last that each voter has.
+    /// The index of the leader's last Raft log entry.
     pub(super) last_log: u64,
     pub(super) members: Vec<(MdmId, u64)>,
     /// Servers that keep opening heartbeat streams on which no heartbeat arrives.
@@ -124,7 +126,7 @@ fn black_hole(state: &State, sds: SdsId) -> Option<Stall> {
     Some(Stall::warning("link", format!("sds {}", sds.name), why.to_owned()))
 }
 
-/// Returns at most one finding for the client, about its oldest overdue request.
+/// Returns at most one stall warning for the client, about its oldest overdue IO.
 fn waiting_io(state: &State, client: Component, waiting: &[pb::WaitingIo], timeout: Duration) -> Option<Stall> {
     let mut overdue: Vec<_> = waiting.iter().filter(|io| Duration::from_millis(io.for_ms) >= timeout).collect();
     if overdue.is_empty() {

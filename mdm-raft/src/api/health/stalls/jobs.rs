@@ -13,7 +13,7 @@ use crate::{
     },
 };
 
-/// Identifies a job from one sample to the next.
+/// Identifies a background job from one stall detection sample to the next.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum JobKey {
     /// A rebuild, drain or rebalance.
@@ -24,20 +24,20 @@ pub(super) enum JobKey {
     Barrier(BarrierId),
 }
 
-/// One job in one sample.
+/// A background job's progress at one moment, for stall detection.
 #[derive(Clone, Debug)]
 pub(super) struct JobSample {
     pub(super) counters: Counters,
     /// The pool or volume, as `noun name`.
     pub(super) object: String,
     pub(super) name: String,
-    /// What the job waits for, or where to look.
+    /// What the job waits for, or where the operator should look; shown in the stall warning.
     pub(super) hint: String,
 }
 
 pub(super) fn sample(api: &Api, state: &State) -> BTreeMap<JobKey, JobSample> {
     let mut jobs = BTreeMap::new();
-    // No job runs during a recovery, which the status already reports.
+    // No background job runs during the recovery after a metadata restore, which the status already reports.
     if !state.is_recovering() {
         replica_jobs(api, state, &mut jobs);
         scrubs(api, state, &mut jobs);
@@ -50,12 +50,13 @@ fn replica_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>
     let resync = api.liveness().resync();
     for job in state.all_jobs().filter(|job| !job.is_finished()) {
         let Some(pool) = state.pool(job.pool).filter(|pool| !pool.rebuild.paused) else { continue };
-        // A rebuild that waits for a lost server is reported with that server.
+        // A rebuild that waits for a down server is no stall; the server itself is reported.
         if (job.kind, job.state) == (JobKind::Rebuild, JobState::Waiting) {
             continue;
         }
         let in_pool = resync.iter().filter(|(id, _)| state.device(**id).is_some_and(|it| it.pool == Some(pool.id)));
-        // Bytes left rather than bytes sent: a resync that keeps failing and restarting never stops sending.
+        // Measure progress by bytes left rather than bytes sent: a resync that keeps failing and restarting never stops
+        // sending.
         let left_bytes = in_pool.map(|(_, resync)| resync.left_bytes).fold(0, u64::saturating_add);
         let sample = JobSample {
             counters: [job.pgs_done, job.pgs_left.into(), left_bytes],
@@ -71,12 +72,12 @@ fn scrubs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
     let reported = api.liveness().faults();
     for pool in state.all_pools() {
         let Some(scrub) = pool.scrub.filter(|scrub| scrub.is_running()) else { continue };
-        // A scrub yields to resync.
+        // A scrub pauses while the pool has a rebuild, drain or rebalance, so that is no stall.
         if state.jobs_of(pool.id).any(|job| !job.is_finished()) {
             continue;
         }
         let mut devices = state.all_devices().filter(|device| device.pool == Some(pool.id) && device.alive).peekable();
-        // A pool without a device in service is reported as unavailable.
+        // A pool without a device in service is reported as unavailable, not as a stalled scrub.
         if devices.peek().is_none() {
             continue;
         }
@@ -115,7 +116,7 @@ fn volume_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>)
     for cut in state.all_barriers() {
         let Some(volume) = cut.volumes.first().and_then(|first| state.volume(first.volume)) else { continue };
         let sample = JobSample {
-            // Constant, because a retry is not progress.
+            // The progress counters of a snapshot barrier never change, because a retry is not progress.
             counters: Counters::default(),
             object: format!("volume {}", volume.name),
             name: "snapshot barrier".to_owned(),

@@ -29,7 +29,7 @@ pub(crate) const REPORT_VALID: Duration = Duration::from_secs(25);
 /// The `pflex why` states that mean healthy.
 const HEALTHY_STATES: [&str; 3] = ["ok", "alive", "ACTIVE"];
 
-/// Runs until the member shuts down.
+/// Runs stall detection until this MDM shuts down.
 pub(crate) async fn run(api: Api) {
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -58,7 +58,8 @@ pub(crate) async fn run(api: Api) {
 }
 
 impl Api {
-    /// Adds the findings to the cluster's health reasons. Omits the log lag of a member that is already listed.
+    /// Adds the stall warnings to the cluster's health reasons. Omits the Raft log lag of an MDM that is already
+    /// listed.
     pub(in crate::api) fn add_stalls(&self, reasons: &mut Vec<pb::Reason>) {
         let mut stalls = self.findings();
         stalls.retain(|stall| stall.kind != detector::LOG || !reasons.iter().any(|known| known.object == stall.object));
@@ -69,7 +70,7 @@ impl Api {
         }));
     }
 
-    /// Puts the findings that concern an object at the head of its explanation.
+    /// Puts the stall warnings about an object at the top of its `pflex why` explanation.
     pub(in crate::api) fn explain_stalls(&self, explanation: &mut pb::Explanation) {
         let object = explanation.object.as_str();
         let concerns = |stall: &Stall| {
@@ -92,7 +93,8 @@ impl Api {
     }
 
     fn sample(&self, state: &State) -> Sample {
-        // A server without a device has no data thread that could confirm a map.
+        // A server without a device has no data thread that could confirm a cluster map revision, so it never counts as
+        // lagging.
         let with_devices: BTreeSet<_> = state.all_devices().filter(|d| d.alive).map(|d| d.sds).collect();
         let servers =
             state.live_sds().filter(|(sds, _)| with_devices.contains(&sds.id)).filter_map(|(sds, process)| {

@@ -31,14 +31,14 @@ use crate::{
 /// The poll interval for timeouts and retries. Also the pause after a command that had no effect.
 const TICK: Duration = Duration::from_millis(100);
 
-/// The barrier or move that a command applies to. Each has at most one command in flight.
+/// The snapshot barrier or volume move that a Raft command applies to. Each has at most one command in flight.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Subject {
     Barrier(u64),
     Move(u64),
 }
 
-/// Runs the driver whenever this MDM is the leader, until shutdown.
+/// Runs the driver of snapshot barriers and volume moves whenever this MDM is the leader, until shutdown.
 pub(in crate::api) async fn run(api: Api) {
     let mut leader = api.group().leader();
     let leaderships = async {
@@ -55,7 +55,8 @@ pub(in crate::api) async fn run(api: Api) {
 }
 
 async fn run_as_leader(api: &Api) {
-    // After this read barrier, all that earlier leaders started is applied and gets a new attempt.
+    // After this linearizable read, every snapshot barrier that earlier leaders started is in the applied state, and
+    // gets a new attempt.
     while api.group().read_barrier().await.is_err() {
         tokio::time::sleep(TICK).await;
     }
@@ -132,7 +133,7 @@ async fn execute(api: &Api, body: Body) {
         Body::EndCut(proto::EndCut { cut_id, attempt }) | Body::RetryCut(proto::RetryCut { cut_id, attempt }) => {
             let (id, now) = (AttemptId { barrier: BarrierId(cut_id), attempt }, api.log_time());
             match refusal.code() {
-                // The volume tree is at its layer limit. Give up, because IO may be blocked on this barrier.
+                // The snapshot tree is at its layer limit. Give up, because IO may be blocked on this snapshot barrier.
                 ErrorCode::Limit => api.server_streams().lock_state().barriers.give_up(id, refusal.what),
                 _passing => api.server_streams().lock_state().barriers.handle_rejection(id, refusal.what, now),
             }
@@ -158,8 +159,8 @@ async fn finish_scheduled_barrier(api: &Api, barrier: BarrierId, end: Body) -> O
     propose(api, end).await
 }
 
-/// Proposes `body` and returns its rejection, if any. Skips the members' version check: that ran when the barrier, move
-/// or schedule was created, and a hung member would block IO.
+/// Proposes `body` and returns its rejection, if any. Skips the check that all MDMs support the command: that ran when
+/// the snapshot barrier, volume move or schedule was created, and a hung MDM would block IO.
 async fn propose(api: &Api, body: Body) -> Option<proto::Error> {
     let outcome = api.group().propose(EncodedCommand::from(Command::internal(wall_ms(), body))).await;
     if outcome.is_err() {
@@ -169,8 +170,8 @@ async fn propose(api: &Api, body: Body) -> Option<proto::Error> {
 }
 
 impl StreamsState {
-    /// L11: sends each server the volume tree revision that each device of its pools has applied. Drops entries of
-    /// removed devices and components.
+    /// Tells each server which snapshot tree revision each device of its pools has applied, so that it knows when
+    /// layers may be merged (L11). Drops entries of removed devices and components.
     fn send_tree_revisions(&mut self, state: &State) {
         if !std::mem::take(&mut self.has_unsent_revisions) {
             return;

@@ -37,16 +37,17 @@ use crate::{
     },
 };
 
-/// The maximum number of orders queued for one server: enough for one per device in dozens of concurrent barriers.
+/// The maximum number of snapshot barrier orders queued for one server: enough for one per device in dozens of
+/// concurrent barriers.
 const MAX_ORDERS: usize = 4096;
 
 type Orders = mpsc::Sender<Result<LayersOrder, Status>>;
 
-/// The servers' streams and their latest reports.
+/// The servers' streams for snapshot barriers and volume moves, and their latest reports.
 #[derive(Debug, Default)]
 pub(crate) struct ServerStreams {
     state: Mutex<StreamsState>,
-    /// Wakes the driver when a report arrives.
+    /// Wakes the task that drives snapshot barriers when a server's report arrives.
     report_arrived: Notify,
 }
 
@@ -55,10 +56,10 @@ struct StreamsState {
     streams: HashMap<SdsId, Orders>,
     barriers: BarrierCoordinator,
     layers: HashMap<DeviceId, pb::DeviceLayers>,
-    /// The tree revisions in `layers` have yet to be sent to at least one server.
+    /// The snapshot tree revisions that the devices have applied have yet to be sent to at least one server.
     has_unsent_revisions: bool,
     data_queries: DataQueries,
-    /// The processes known to support layers.
+    /// The processes known to support snapshot layers.
     layer_capable: BTreeMap<Component, ProcessId>,
 }
 
@@ -70,7 +71,10 @@ impl CutsService for Api {
         let term = self.require_leader()?;
         let mut reports = request.into_inner();
         let Some(Report::Hello(hello)) = reports.message().await?.and_then(|first| first.report) else {
-            return Err(status::status(Reason::Invalid, "the snapshot barrier stream must begin with a hello message"));
+            return Err(status::status(
+                Reason::Invalid,
+                "a server's snapshot barrier stream must begin with a hello message",
+            ));
         };
         self.check_caller_identity(ProcessRole::Sds, hello.sds_id)?;
         let sds = SdsId(hello.sds_id);
@@ -134,9 +138,9 @@ impl Api {
         })
     }
 
-    /// Returns the command, if any, that must precede `body` to record layer support for processes whose registrations
-    /// lack it. It is logged only when needed, so that a cluster that never takes snapshots can be downgraded to the
-    /// previous release.
+    /// Returns the command, if any, that must precede `body` to record support for snapshot layers for processes whose
+    /// registrations lack it. It is logged only when needed, so that a cluster that never takes snapshots can be
+    /// downgraded to the previous release.
     pub(in crate::api) fn unrecorded_layer_support(&self, body: &Body) -> Option<Body> {
         if !matches!(body, Body::BeginCut(_) | Body::BeginMove(_) | Body::AdvanceMove(_) | Body::RunTick(_)) {
             return None;
@@ -158,7 +162,7 @@ impl Api {
 }
 
 impl ServerStreams {
-    /// Records that a process declared layer support in its health report.
+    /// Records that a process declared support for snapshot layers in its health report.
     pub(in crate::api) fn record_layer_support(&self, component: Component, process: ProcessId) {
         self.lock_state().layer_capable.insert(component, process);
     }
@@ -186,7 +190,8 @@ impl StreamsState {
         self.send(state, self.barriers.unanswered().into_iter().filter(|(_, order)| server_of(*order) == sds));
     }
 
-    /// Handles a report. Ignores reports about another server's devices.
+    /// Handles a server's report on snapshot barriers, volume moves or usage. Ignores reports about another server's
+    /// devices.
     fn handle_report(&mut self, state: &State, sds: SdsId, report: Option<Report>) {
         let is_own = |device: u32| state.device(DeviceId(device)).is_some_and(|device| device.sds == sds);
         match report {
@@ -212,7 +217,8 @@ impl StreamsState {
             (CutStep::Settle, Some(_), Some(at)) => return self.barriers.give_up(id, data_beyond_message(at)),
             (CutStep::Unspecified, ..) | (_, None, _) => return,
         };
-        // Sent directly, not through the driver, because application IO is blocked between *closed* and *open*.
+        // Send the next orders directly, not through the driver task, because application writes are paused until the
+        // primaries get the order to resume.
         let orders = self.barriers.handle_reply(id, heard);
         self.send(state, orders);
     }
@@ -232,7 +238,8 @@ impl StreamsState {
         }
     }
 
-    /// Queues an order. A disconnected server gets it on reconnecting; a full queue drops it, and the attempt fails.
+    /// Queues an order for a server. A disconnected server gets it on reconnecting; a full queue drops it, and the
+    /// snapshot barrier attempt fails.
     fn queue_order(&self, sds: SdsId, order: layers_order::Order) {
         if let Some(stream) = self.streams.get(&sds) {
             drop(stream.try_send(Ok(LayersOrder { order: Some(order) })));
@@ -252,8 +259,8 @@ const fn server_of(order: Order) -> SdsId {
     }
 }
 
-/// Returns the server's live devices in the pools of a barrier, so that a hung device of another pool does not delay
-/// it.
+/// Returns the server's live devices in the pools of a snapshot barrier, so that a hung device of another pool does not
+/// delay it.
 fn devices_in_barrier(state: &State, sds: SdsId, barrier: BarrierId) -> Vec<u32> {
     let volumes = state.barrier(barrier).into_iter().flat_map(|barrier| &barrier.volumes);
     let pools: BTreeSet<_> = volumes.filter_map(|one| state.volume(one.volume)).map(|volume| volume.pool).collect();

@@ -19,7 +19,8 @@ use crate::api::{Api, error};
 /// The timeout for all answers together. Servers of release 0.3.0 never answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Queries in flight, by id. Those that timed out are removed when the next one is added.
+/// Unanswered queries to primaries about data beyond a volume's new size, by id. Those that timed out are removed when
+/// the next one is added.
 #[derive(Debug, Default)]
 pub(super) struct DataQueries(HashMap<(u64, DeviceId), oneshot::Sender<Option<u64>>>);
 
@@ -32,14 +33,15 @@ impl DataQueries {
 
     pub(super) fn receive(&mut self, answer: &DataAnswer) {
         if let Some(sender) = self.0.remove(&(answer.id, DeviceId(answer.device_id))) {
-            // The request may have timed out.
+            // Ignore a failed send: the request that waited for this answer may have timed out.
             let _ = sender.send(answer.data_at_byte);
         }
     }
 }
 
 impl Api {
-    /// Refuses as a shrink of the volume to `from_byte` would; UNIMPLEMENTED if a server does not answer.
+    /// Fails if shrinking the volume to `from_byte` would discard data. Returns UNIMPLEMENTED if a server does not
+    /// answer.
     pub(in crate::api) async fn refuse_data_beyond(&self, name: &str, from_byte: u64) -> Result<(), Status> {
         let (id, deadline) = (rand::random(), Instant::now() + TIMEOUT);
         let sent = self.read_local(|state| {
@@ -76,7 +78,7 @@ impl Api {
     }
 }
 
-/// Why a shrink is refused.
+/// The error message for a shrink that would discard the volume's data at byte `at`.
 pub(super) fn data_beyond_message(at: u64) -> String {
     format!("it has data beyond the new size, at byte {at}; trim that range first, or pass --discard-data")
 }

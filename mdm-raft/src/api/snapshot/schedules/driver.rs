@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// The maximum number of commands per schedule and poll. A whole run needs four.
 const MAX_STEPS: usize = 8;
 
-/// Runs until the member shuts down.
+/// Runs the snapshot schedules until this MDM shuts down.
 pub(in crate::api) async fn run(api: Api) {
     let mut leader = api.group().leader();
     let leaderships = async {
@@ -35,7 +35,8 @@ pub(in crate::api) async fn run(api: Api) {
 async fn run_as_leader(api: &Api) {
     let mut schedulers = BTreeMap::new();
     loop {
-        // Decisions need everything that earlier leaders committed, and the command whose outcome was lost.
+        // Wait until the state has everything that earlier leaders committed, and any own command whose outcome is
+        // unknown: the scheduler decides from it.
         if api.group().read_barrier().await.is_ok() {
             while round(api, &mut schedulers).await.is_ok() {
                 tokio::time::sleep(INTERVAL).await;
@@ -69,7 +70,7 @@ async fn round(api: &Api, schedulers: &mut BTreeMap<PolicyId, Scheduler>) -> Res
                 Some(Reason::Invalid | Reason::LimitReached | Reason::NoCapacity) => {
                     scheduler.handle_rejection(error.message(), clocks);
                 }
-                // A user's command came first, and the next round sees it.
+                // A user's command changed the schedule or its volumes first; the scheduler's next round sees that.
                 Some(Reason::NotFound | Reason::AlreadyExists | Reason::InUse | Reason::Precondition) => break,
                 _unknown => return Err(error),
             }

@@ -35,7 +35,7 @@ use crate::{
 /// The maximum number of names in a preview: far below the 4 MiB limit of gRPC clients.
 const MAX_PREVIEWED: usize = 1_000;
 
-/// What the services share with the driver.
+/// The state that the API services share with the task that runs snapshot schedules.
 #[derive(Debug, Default)]
 pub(crate) struct Schedules {
     lock: tokio::sync::Mutex<()>,
@@ -116,7 +116,7 @@ impl Api {
         rows.into_values().collect()
     }
 
-    /// The failing schedules, as findings for `status` and `why`.
+    /// The failing snapshot schedules, as warnings for `pflex cluster status` and `pflex why`.
     pub(crate) fn failing_schedules(&self) -> Vec<Stall> {
         let failures = self.schedules().failures().clone();
         let finding = |(id, failure): (PolicyId, Failure)| {
@@ -138,20 +138,20 @@ pub(crate) fn listed_volume(state: &State, row: &Volume) -> pb::Volume {
     let (policy_id, policy_minute) = match retention::owner(state, row) {
         Some((policy, number)) => (policy.id.0, number),
         None if row.tick.is_some_and(|tick| state.policy(tick.policy).is_some()) => (0, 0),
-        // The snapshots of a deleted schedule still say where they came from.
+        // Leave the snapshot of a deleted schedule as it is, so that it still names the schedule that took it.
         None => return volume,
     };
     pb::Volume { policy_id, policy_minute, ..volume }
 }
 
-/// The level of a snapshot that belongs to a schedule.
+/// The retention level (such as hourly or daily) of a snapshot that belongs to a schedule.
 pub(crate) fn level_of(state: &State, snapshot: &Volume) -> Option<u32> {
     let (policy, _) = retention::owner(state, snapshot)?;
     let level = retention::scheduled_snapshot(policy, &RunHistory::load(state, policy), snapshot)?.level;
     level.min(policy.keep.len() - 1).try_into().ok()
 }
 
-/// The answer of `why` for `schedule NAME` or a bare name, before failures are added.
+/// The `pflex why` explanation for `schedule NAME` or a bare name, before failures are added.
 pub(crate) fn explain(state: &State, words: &str) -> Option<pb::Explanation> {
     let name = words.trim();
     let policy = state.policy_by_name(name.strip_prefix("schedule ").unwrap_or(name).trim())?;
@@ -184,7 +184,8 @@ pub(crate) fn decode_event(event: pb::Event) -> pb::Event {
     pb::Event { kind, what, ..event }
 }
 
-/// The command for a request. The time zone is checked here, because applying a command must not depend on this host.
+/// Builds the Raft command that creates or changes a snapshot schedule. The time zone is checked here, because applying
+/// a command must not depend on this host.
 fn set_policy(request: &pb::SetScheduleRequest) -> Result<proto::SetPolicy, Status> {
     let pb::SetScheduleRequest { schedule: name, every_minutes, keep, must_be_new, calendar, remove_calendar, .. } =
         request.clone();
@@ -195,7 +196,7 @@ fn set_policy(request: &pb::SetScheduleRequest) -> Result<proto::SetPolicy, Stat
     Ok(proto::SetPolicy { name, every_minutes, keep, must_be_new, calendar, remove_calendar })
 }
 
-/// The schedule before and after a command.
+/// Returns the snapshot schedule as it is now, and as it would be after the command `set`.
 fn changed<'a>(state: &'a State, set: &proto::SetPolicy) -> Result<(Option<&'a Policy>, Policy), Status> {
     let set = proto::SetPolicy { name: state.resolve(EntityKind::Schedule, &set.name), ..set.clone() };
     let new = state.preview_policy(&set).map_err(|refusal| error::from_rejection(&refusal))?;

@@ -1,4 +1,5 @@
-//! Who holds each temporary mapping. Soft state of one leadership, and pure: time comes in as ticks.
+//! Tracks which running commands (holders) keep each temporary volume mapping alive. Soft state of one leader term, and
+//! pure: time comes in as ticks.
 
 use std::{
     collections::BTreeMap,
@@ -24,12 +25,12 @@ struct Entry {
 }
 
 impl Holders {
-    /// Starts to track a mapping that this leader makes.
+    /// Starts to track a temporary volume mapping that this leader makes.
     pub(super) fn create(&mut self, key: MappingKey, holder: u64, now: Instant) {
         self.0.insert(key, Entry { idle: [(Some(holder), Duration::ZERO)].into(), renewed: now });
     }
 
-    /// Tracks a mapping that an earlier leader made, unless it is tracked already.
+    /// Tracks a temporary volume mapping that an earlier leader made, unless it is tracked already.
     pub(super) fn adopt(&mut self, key: MappingKey, now: Instant) {
         self.entry(key, now);
     }
@@ -47,7 +48,8 @@ impl Holders {
         }
     }
 
-    /// Ages all holders by `elapsed`, drops those that reach `timeout`, and returns the mappings without a holder.
+    /// Ages the last renewal of each holder of a temporary mapping by `elapsed`, drops the holders that reach
+    /// `timeout`, and returns the mappings without a holder.
     pub(super) fn tick(&mut self, elapsed: Duration, timeout: Duration) -> Vec<MappingKey> {
         for entry in self.0.values_mut() {
             entry.idle.values_mut().for_each(|idle| *idle += elapsed);

@@ -35,7 +35,8 @@ use crate::{
 
 /// The prefix of the label; the client's id follows.
 const LABEL: &str = "temporary-mapping.sdc-";
-/// Leaders of this command version and later remove the label when an operator maps the volume.
+/// Leaders of this command version and later remove the label that marks a mapping as temporary when an operator maps
+/// the volume.
 const SINCE_VERSION: u32 = 9;
 const TICK: Duration = Duration::from_secs(1);
 
@@ -45,7 +46,7 @@ type Reply<T> = Result<Response<T>, Status>;
 #[derive(Default)]
 pub(crate) struct TemporaryMappings {
     holders: Mutex<Holders>,
-    /// Held while a mapping and its label are changed, which takes two commands.
+    /// Held while a temporary mapping and the volume label that marks it are changed, which takes two commands.
     changing: tokio::sync::Mutex<()>,
 }
 
@@ -72,7 +73,7 @@ impl temporary_mappings_server::TemporaryMappings for Api {
         let (volume, sdc) = (by_id(volume.get()), by_id(sdc.get()));
         let map = proto::MapVolumeIf { volume, sdc, access, exists: Some(false), ..Default::default() };
         match self.propose_once(request, Body::MapVolumeIf(map)).await {
-            // An operator has mapped it meanwhile.
+            // An operator has mapped the volume permanently meanwhile, so no temporary mapping is needed.
             Err(exists) if status::reason(&exists) == Some(Reason::AlreadyExists) => self.remove_label(key).await?,
             mapped => drop(mapped?),
         }
@@ -110,7 +111,7 @@ impl temporary_mappings_server::TemporaryMappings for Api {
     }
 }
 
-/// Removes abandoned mappings while this member leads, until it shuts down.
+/// Removes temporary mappings that are no longer renewed, while this MDM is the leader and until it shuts down.
 pub(crate) async fn run(api: Api) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -227,7 +228,7 @@ fn label(state: &State, (volume, sdc): MappingKey) -> Option<&String> {
     properties.labels.get(&format!("{LABEL}{}", sdc.get()))
 }
 
-/// All mappings that have the label, of any generation.
+/// All mappings that a volume label marks as temporary, including labels from before a restore.
 fn labelled(state: &State) -> Vec<MappingKey> {
     let rows = state.properties_of_kind(EntityKind::Volume);
     let labels = rows.flat_map(|row| row.labels.keys().map(|label| (VolumeId(row.of.id), label)));

@@ -15,63 +15,66 @@ use crate::state::{
     model::{Barrier, BarrierId},
 };
 
-/// Identifies one attempt at a barrier. Orders and replies carry it, so that attempts cannot be confused.
+/// Identifies one attempt at a snapshot barrier. Orders and replies carry it, so that attempts cannot be confused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct AttemptId {
-    /// The barrier.
+    /// The snapshot barrier that is being attempted.
     pub barrier: BarrierId,
     /// The attempt's number, starting at 1.
     pub attempt: u32,
 }
 
-/// An order to a server or to one of its devices.
+/// An order from the MDM leader, during a snapshot barrier, to a server or to one of its devices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Order {
-    /// Reply once all the server's devices have applied the map of this revision (L2).
+    /// Tells a server to reply once all its devices have applied this cluster map revision, which announces the
+    /// snapshot barrier (L2).
     Prepare(SdsId, Revision),
-    /// Close the write gate of the barrier's volumes; later writes go to their new layers.
+    /// Tells a primary to pause writes to the snapshot barrier's volumes (close its gate); later writes go to their new
+    /// layers.
     Close(Member),
-    /// Open the gate and release the held writes.
+    /// Tells a primary to resume the writes that it paused for the snapshot barrier (open its gate).
     Open(Member),
 }
 
-/// An input to the attempt: a reply from a server or device, or a timeout.
+/// An input to a snapshot barrier attempt: a reply from a server or device, or a timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AttemptInput {
-    /// The server has applied the map.
+    /// The server has applied the cluster map that announces the snapshot barrier.
     Prepared(SdsId),
-    /// The primary has closed its gate.
+    /// The primary has paused writes for the snapshot barrier (closed its gate).
     Closed(Member),
-    /// The primary has opened its gate. The flag says whether the gate stayed closed until the order; a gate also opens
-    /// on a timeout.
+    /// The primary has resumed writes. The flag says whether they stayed paused until the leader's order; they also
+    /// resume on a timeout.
     Opened(Member, bool),
-    /// All writes that the primary had sequenced before closing are durable on every in-sync replica (L7).
+    /// All writes that the primary had sequenced before it paused for the snapshot barrier are durable on every in-sync
+    /// replica (L7).
     Settled(Member),
     /// The current step timed out.
     TimedOut,
 }
 
-/// How an attempt ended.
+/// How a snapshot barrier attempt ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AttemptResult {
-    /// The barrier held, and all writes before it are durable.
+    /// All primaries had writes paused at the same moment, and all writes before that are durable.
     Succeeded,
     /// The attempt failed for this reason and must have no effect.
     Failed(String),
 }
 
-/// The phase of an attempt. It only advances.
+/// The phase of a snapshot barrier attempt. It only advances.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Step {
-    /// Servers apply the map that announces the barrier. IO continues.
+    /// Servers apply the map that announces the snapshot barrier. IO continues.
     Preparing,
-    /// Primaries close their gates, and writes wait.
+    /// Primaries pause writes to the snapshot barrier's volumes.
     Closing,
-    /// All gates have closed and are being reopened. Writes resume.
+    /// All primaries have paused writes for the snapshot barrier, and are being told to resume them.
     Opening,
 }
 
-/// The state machine of one barrier attempt.
+/// The state machine of one snapshot barrier attempt.
 #[derive(Clone, Debug)]
 pub struct BarrierAttempt {
     id: AttemptId,
@@ -87,9 +90,9 @@ pub struct BarrierAttempt {
 }
 
 impl BarrierAttempt {
-    /// Starts an attempt. Every primary in the barrier's pools takes part, in the incarnation that the state records.
-    /// So does every server with an in-sync replica there, because a secondary unaware of a new primary would keep
-    /// acknowledging the old one's writes.
+    /// Starts a snapshot barrier attempt. Every primary in the barrier's pools takes part, in the incarnation that the
+    /// state records. So does every server with an in-sync replica there, because a secondary unaware of a new primary
+    /// would keep acknowledging the old one's writes.
     pub fn begin(barrier: &Barrier, state: &State) -> Self {
         let pools: BTreeSet<PoolId> =
             barrier.volumes.iter().filter_map(|one| state.volume(one.volume)).map(|volume| volume.pool).collect();
@@ -123,8 +126,8 @@ impl BarrierAttempt {
         self.step
     }
 
-    /// Returns the unanswered orders, to send initially or again after a reconnect. Duplicates are harmless, because a
-    /// gate closes only once per attempt.
+    /// Returns the unanswered snapshot barrier orders, to send initially or again after a reconnect. Duplicates are
+    /// harmless, because a primary pauses writes only once per attempt.
     pub fn orders(&self) -> Vec<Order> {
         if self.failed.is_some() {
             return Vec::new();
@@ -156,7 +159,7 @@ impl BarrierAttempt {
                 }
                 None
             }
-            // A primary's writes may be durable before the other primaries have closed.
+            // A primary's writes may be durable before the other primaries have paused theirs for the snapshot barrier.
             AttemptInput::Settled(member) if self.step >= Step::Closing => {
                 self.unsettled.remove(&member);
                 None
@@ -182,7 +185,7 @@ impl BarrierAttempt {
         done.then_some(AttemptResult::Succeeded)
     }
 
-    /// Describes, for operators, which server or device blocks the attempt.
+    /// Describes, for operators, which server or device blocks the snapshot barrier attempt.
     fn describe_blocker(&self) -> String {
         let first = |members: &BTreeSet<Member>| members.first().map(ToString::to_string).unwrap_or_default();
         match self.step {

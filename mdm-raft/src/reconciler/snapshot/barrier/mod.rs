@@ -22,15 +22,16 @@ use crate::{
     },
 };
 
-/// The pause after the first failed attempt. It doubles with each further one.
+/// The pause after the first failed attempt at a snapshot barrier. It doubles with each further one.
 const INITIAL_BACKOFF_MS: u64 = 100;
 const MAX_BACKOFF_MS: u64 = 2_000;
-/// A barrier that still fails after this long is abandoned; the cause needs an operator.
+/// A snapshot barrier that still fails after this long is abandoned; the cause needs an operator.
 const GIVE_UP_MS: u64 = 30_000;
-/// The timeout of the closing phase. Gates reopen by themselves after 40 ms, so a later reply is useless.
+/// How long the leader waits for primaries to confirm that writes are paused for a snapshot barrier. Writes resume by
+/// themselves after 40 ms, so a later reply is useless.
 const CLOSE_TIMEOUT_MS: u64 = 200;
-/// The timeout of the other phases, which allows for slow disks. A silent server ends the attempt sooner: after 3 s it
-/// is declared down and its PGs fail over.
+/// The timeout of a snapshot barrier's phases other than pausing writes, which allows for slow disks. A silent server
+/// ends the attempt sooner: after 3 s it is declared down and its PGs fail over.
 const STEP_TIMEOUT_MS: u64 = 10_000;
 
 /// The actions that result from one poll.
@@ -44,15 +45,15 @@ pub struct Actions {
 
 #[derive(Debug)]
 enum BarrierProgress {
-    /// An attempt is running, and has been in this phase since this time.
+    /// A snapshot barrier attempt is running, and has been in this phase since this time.
     Running(Box<BarrierAttempt>, Step, LogTime),
-    /// The attempt failed; the next one starts at `until`.
+    /// The snapshot barrier attempt failed; the next one starts at `until`.
     BackingOff { attempt: u32, why: String, until: LogTime },
-    /// The attempt failed, and a retry would fail too.
+    /// The snapshot barrier attempt failed, and a retry would fail too.
     Abandoned { attempt: u32, why: String },
 }
 
-/// The progress of each open barrier.
+/// The progress of each unfinished snapshot barrier.
 #[derive(Debug, Default)]
 pub struct BarrierCoordinator(BTreeMap<BarrierId, BarrierProgress>);
 
@@ -72,7 +73,8 @@ impl BarrierCoordinator {
         actions
     }
 
-    /// Passes a server's reply to its attempt and returns the resulting orders. Ignores replies to ended attempts.
+    /// Passes a server's reply to its snapshot barrier attempt and returns the resulting orders. Ignores replies to
+    /// ended attempts.
     pub fn handle_reply(&mut self, id: AttemptId, input: AttemptInput) -> Vec<(AttemptId, Order)> {
         match self.0.get_mut(&id.barrier) {
             Some(BarrierProgress::Running(cutting, ..)) if cutting.id() == id => {
@@ -85,7 +87,7 @@ impl BarrierCoordinator {
         }
     }
 
-    /// Returns the unanswered orders, to resend after a reconnect.
+    /// Returns the snapshot barrier orders that servers have not answered, to resend after a reconnect.
     pub fn unanswered(&self) -> Vec<(AttemptId, Order)> {
         let running = self.0.values().filter_map(|progress| match progress {
             BarrierProgress::Running(cutting, ..) => Some(cutting),
@@ -94,15 +96,15 @@ impl BarrierCoordinator {
         running.flat_map(|cutting| cutting.orders().into_iter().map(|order| (cutting.id(), order))).collect()
     }
 
-    /// Fails the barrier without a retry, for example because a shrink would discard data (S16).
+    /// Fails the snapshot barrier without a retry, for example because a shrink would discard data (S16).
     pub fn give_up(&mut self, id: AttemptId, why: String) {
         if let Some(progress) = self.0.get_mut(&id.barrier).filter(|progress| progress.attempt() == id.attempt) {
             *progress = BarrierProgress::Abandoned { attempt: id.attempt, why };
         }
     }
 
-    /// Schedules a retry after the state machine rejected a command for this attempt, for example because the attempt
-    /// had just been voided.
+    /// Schedules a retry after the state machine rejected a command for this snapshot barrier attempt, for example
+    /// because the attempt had just been voided.
     pub fn handle_rejection(&mut self, id: AttemptId, why: String, now: LogTime) {
         if let Some(progress) = self.0.get_mut(&id.barrier).filter(|progress| progress.attempt() == id.attempt) {
             *progress = BarrierProgress::back_off(id.attempt, why, now);
@@ -118,7 +120,8 @@ fn begin(
     actions: &mut Actions,
 ) -> BarrierProgress {
     if barrier.since < leader_since {
-        // The previous leader's orders may still be in flight, and the replies to them are unknown.
+        // Retry a snapshot barrier attempt inherited from the previous leader: its orders may still be in flight, and
+        // the replies to them are unknown.
         let why = "the MDM leader changed during the attempt".to_owned();
         return BarrierProgress::BackingOff { attempt: barrier.attempt, why, until: now };
     }

@@ -19,29 +19,32 @@ use crate::{
     state::State,
 };
 
-/// Round n counts as short if it takes at most n times this. The limit grows so that large volumes and slow disks also
-/// finish.
+/// Copy round n of a volume move is short enough to be followed by the final one, which pauses IO, if it takes at most
+/// n times this. The limit grows so that large volumes and slow disks also finish.
 const SHORT_ROUND_MS: u64 = 100;
-/// The longest that the last round or its barrier may hold IO; shorter than the clients' resend timeout.
+/// The longest that a volume move's last copy round or its snapshot barrier may hold IO; shorter than the clients'
+/// resend timeout.
 pub(super) const MAX_HOLD_MS: u64 = 4_000;
-/// Each round halves the remaining data, so even a petabyte needs fewer. Each round keeps a layer until the move ends.
+/// The limit on a volume move's copy rounds. Each round halves the remaining data, so even a petabyte needs fewer. Each
+/// round keeps a layer until the move ends.
 const MAX_ROUNDS: u32 = 64;
 
-/// The current round of each move, and its start time.
+/// The current copy round of each volume move, and its start time.
 #[derive(Debug, Default)]
 pub struct MoveRounds(BTreeMap<VtreeId, (u32, LogTime)>);
 
 impl MoveRounds {
-    /// Returns the commands that follow from the devices' progress reports. Each names its round, so repeating it is
-    /// safe.
+    /// Returns the commands that follow from the devices' progress reports on volume moves. Each names its copy round,
+    /// so repeating it is safe.
     pub fn poll(&mut self, state: &State, reports: &[&MoveProgress], now: LogTime) -> Vec<Body> {
         let (before, mut commands) = (std::mem::take(&mut self.0), Vec::new());
         for (tree, moving) in state.all_moves() {
             let (to_tree_id, round) = (moving.to_tree.get(), moving.round);
             let since = before.get(&moving.to_tree).filter(|(at, _)| *at == round).map_or(now, |(_, since)| *since);
             self.0.insert(moving.to_tree, (round, since));
-            // An abandoned barrier's time counts towards the previous round, which is then not short, so the next
-            // barrier holds no IO.
+            // Wait while the volume move's snapshot barrier is open. If it is abandoned, its time counts towards the
+            // previous copy round. That round is then too long to be followed by the final one, so the next barrier
+            // pauses no IO.
             if state.barrier_of_move(moving).is_some() {
                 continue;
             }
@@ -73,7 +76,7 @@ impl MoveRounds {
 
 fn next_step(moving: &Move, is_copied: bool, took_ms: u64) -> Option<MoveStep> {
     match (moving.last, is_copied) {
-        // The move's first barrier was abandoned.
+        // The volume move's first snapshot barrier was abandoned, so start the first copy round again.
         _ if moving.round == 0 => Some(MoveStep::NextRound),
         (true, true) => Some(MoveStep::Switch),
         (true, false) => (took_ms > MAX_HOLD_MS).then_some(MoveStep::Resume),

@@ -17,11 +17,11 @@ use crate::state::{
 /// A snapshot of a schedule.
 #[derive(Clone, Copy, Debug)]
 pub struct ScheduledSnapshot<'a> {
-    /// Its row.
+    /// The snapshot's row in the volume table.
     pub snapshot: &'a Volume,
-    /// The N in its name.
+    /// The N in the snapshot's name, `SCHEDULE.N`.
     pub number: u64,
-    /// The level that it was taken at.
+    /// The retention level (such as hourly or daily) that the snapshot was taken at.
     pub level: usize,
 }
 
@@ -75,7 +75,7 @@ pub fn surplus<'a>(kept: &[ScheduledSnapshot<'a>], keep: &[u32], incoming: Optio
     kept.iter().filter(|one| !take_room(one.level) && one.snapshot.frozen).map(|one| one.snapshot).collect()
 }
 
-/// The snapshots that the schedule keeps now and would delete with another retention.
+/// The snapshots that the schedule keeps now and would delete with the retention counts `keep`.
 pub fn deleted_by_retention<'a>(state: &'a State, policy: &Policy, keep: &[u32]) -> Vec<&'a Volume> {
     let history = RunHistory::load(state, policy);
     let lost_of = |volume| {
@@ -141,7 +141,7 @@ pub fn pin_levels(state: &State, policy: &Policy, history: &mut RunHistory) {
     }
 }
 
-/// `SCHEDULE` and `N` of `VOLUME@SCHEDULE.N`.
+/// Splits a snapshot name of the form `VOLUME@SCHEDULE.N` into the schedule's name and the run number.
 fn split_name(snapshot: &Volume) -> Option<(&str, u64)> {
     let (name, number) = snapshot.name.rsplit_once('@')?.1.rsplit_once('.')?;
     Some((name, number.parse().ok().filter(|_| !number.starts_with('0'))?))

@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-/// The label that changes when a run begins.
+/// The label of a snapshot schedule that stores the due time and number of its newest run.
 pub const DUE: &str = "pflex.due";
 const ORIGIN: &str = "pflex.origin";
 const SINCE: &str = "pflex.since";
@@ -37,17 +37,18 @@ const MAX_LEVEL_LABELS: usize = 10;
 /// The run history of one schedule. Times are schedule time.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RunHistory {
-    /// The wall clock at schedule time zero; none until a leader has seen the schedule.
+    /// The wall-clock time at which the snapshot schedule's own clock read zero; `None` until a leader has seen the
+    /// schedule.
     pub origin_ms: Option<u64>,
-    /// When the calendar was set. Its earlier ticks were not missed.
+    /// When the snapshot schedule's calendar was set. Runs that were due earlier do not count as missed.
     pub since_ms: u64,
-    /// The tick of the newest recorded run.
+    /// When the snapshot schedule's newest recorded run was due.
     pub due_ms: u64,
-    /// The N in the names of that run's snapshots.
+    /// The number of the schedule's newest recorded run: the N in its snapshots' names, `SCHEDULE.N`.
     pub number: u64,
-    /// The number of the newest run that every volume has completed.
+    /// The number of the schedule's newest run in which every volume got its snapshot.
     pub done: u64,
-    /// By number of the run. An entry for a volume overrides the one for all.
+    /// The retention level of each run's snapshots, by run number. An entry for a volume overrides the one for all.
     pub levels: BTreeMap<(u64, Option<VolumeId>), usize>,
 }
 
@@ -75,7 +76,7 @@ impl RunHistory {
         levels.flat_map(|(_, value)| value.split(' ')).any(|entry| entry.starts_with(&prefix))
     }
 
-    /// The recorded level of a volume's snapshot.
+    /// The recorded retention level of a volume's snapshot.
     pub fn level(&self, number: u64, volume: VolumeId) -> Option<usize> {
         self.levels.get(&(number, Some(volume))).or_else(|| self.levels.get(&(number, None))).copied()
     }
@@ -93,12 +94,12 @@ impl RunHistory {
         (!labels.is_empty()).then_some(Body::SetLabels(proto::SetLabels { kind, name, labels }))
     }
 
-    /// Whether [`save`](Self::save) stores every level.
+    /// Whether [`save`](Self::save) stores the retention level of every run.
     pub fn fits(&self) -> bool {
         self.level_labels().len() <= MAX_LEVEL_LABELS
     }
 
-    /// The newest entries first.
+    /// Encodes the runs' retention levels as label values, newest first.
     fn level_labels(&self) -> Vec<String> {
         let mut chunks: Vec<String> = Vec::new();
         for ((number, volume), level) in self.levels.iter().rev() {

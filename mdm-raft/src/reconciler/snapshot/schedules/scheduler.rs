@@ -23,9 +23,10 @@ use crate::{
     },
 };
 
-/// Begins the text of every [`Failure`].
+/// The start of every message about a failing snapshot schedule ([`Failure`]).
 pub const FAILURE_PREFIX: &str = "scheduled snapshots are missing: ";
-/// A run that is late for a cause that may pass is reported after this long. Servers start sooner.
+/// A scheduled snapshot that is late for a possibly transient cause is reported after this long. Restarting servers are
+/// back sooner.
 const GRACE_MS: u64 = 30_000;
 /// How long the other volumes wait for one that is in another barrier, so that they stay one group.
 const GROUP_WAIT_MS: u64 = 10_000;
@@ -52,16 +53,18 @@ pub struct Failure {
 /// The state of one schedule during one leader term. Times are log time.
 #[derive(Debug, Default)]
 pub struct Scheduler {
-    /// The `RunTick` whose outcome is awaited.
+    /// The due minute of the `RunTick` command (one run of the snapshot schedule) whose outcome is awaited.
     tick: Option<Minute>,
-    /// Volumes that have had the snapshot of the present run. One that a user deletes or renames is not taken again.
+    /// Volumes that already got their snapshot in the schedule's current run. A snapshot that a user deletes or renames
+    /// is not taken again.
     taken: BTreeSet<VolumeId>,
     /// Since when some volume has lacked a snapshot that is due.
     late_since_ms: Option<u64>,
     next_barrier_ms: u64,
     next_step_ms: u64,
     failure: Option<Failure>,
-    /// The schedule time of the present run, and of the last one that failed. A run gets one event about its failure.
+    /// When the snapshot schedule's current run was due, and when the last failed one was. A run gets one event about
+    /// its failure.
     due_ms: u64,
     failed_ms: Option<u64>,
     is_event_owed: bool,
@@ -77,7 +80,8 @@ struct StepContext<'a> {
 }
 
 impl Scheduler {
-    /// The next command, if there is one. The caller waits for its outcome before the next step.
+    /// The snapshot schedule's next Raft command, if there is one. The caller waits for its outcome before the next
+    /// step.
     pub fn step(&mut self, state: &State, policy: &Policy, clocks: Clocks) -> Option<Body> {
         if state.is_recovering() {
             return None;
@@ -89,7 +93,8 @@ impl Scheduler {
             return None;
         }
         let history = RunHistory::load(state, policy);
-        // A schedule whose users have taken all its labels still runs, by `RunTick` and log time.
+        // The run history is stored in the schedule's labels. If users have taken them all, the schedule still runs,
+        // with plain `RunTick` commands timed by the Raft log's clock.
         if history.origin_ms.is_none() && run_history::has_free_label(state, policy) {
             let since_ms = if policy.calendar.is_some() { clocks.log.get() } else { 0 };
             return RunHistory { origin_ms: Some(origin_now(clocks)), since_ms, ..history }.save(state, policy);
@@ -98,7 +103,8 @@ impl Scheduler {
         let timetable = Timetable::new(policy, origin_ms).map_err(|why| self.handle_rejection(&why, clocks)).ok()?;
         let (now_ms, reached_ms) = (timetable.now(clocks), history.due_ms.max(history.since_ms));
         if now_ms + MINUTE_MS < reached_ms {
-            // The wall clock was set back. Without a new origin the schedule would pause for as long.
+            // The wall clock was set back. Unless its time origin moves too, the snapshot schedule would pause for as
+            // long.
             return RunHistory { origin_ms: Some(clocks.wall_ms.saturating_sub(reached_ms)), ..history }
                 .save(state, policy);
         }
@@ -160,7 +166,8 @@ impl Scheduler {
         }
 
         let mut history = RunHistory { due_ms: slot.at_ms, number, ..history.clone() };
-        // A volume that has missed more gets its own level when it is taken.
+        // Record the lowest retention level for the run. A volume that has missed more runs gets its own, higher level
+        // when its snapshot is taken.
         history.levels.insert((number, None), levels.into_iter().min().unwrap_or(0));
         retention::pin_levels(state, policy, &mut history);
         history.save(state, policy)
@@ -195,7 +202,7 @@ impl Scheduler {
             return None;
         }
         if self.tick.take().is_some() {
-            // From here on the run must outlive this leadership.
+            // Record the schedule's run in the replicated state, so that a new leader can resume it.
             let mut history = RunHistory { due_ms: number * MINUTE_MS, number, ..history.clone() };
             history.levels.entry((number, None)).or_insert_with(|| policy.level(Minute(number)));
             return history.save(state, policy);
@@ -270,7 +277,8 @@ impl Scheduler {
 }
 
 impl StepContext<'_> {
-    /// The highest level whose period has begun between the volume's newest snapshot and `slot`.
+    /// The highest retention level (such as daily) whose period has begun between the volume's newest snapshot and
+    /// `slot`.
     fn missed_level(&self, volume: &Volume, slot: Slot) -> usize {
         retention::retained(self.state, self.policy, &self.history, volume).first().map_or(0, |newest| {
             let taken = self.timetable.latest(newest.number.saturating_add(1).saturating_mul(MINUTE_MS) - 1);
@@ -278,7 +286,8 @@ impl StepContext<'_> {
         })
     }
 
-    /// The command that gives those of `volumes` their level that have missed a higher one than the run has.
+    /// The command that records a higher retention level than the run's for those of `volumes` that missed a snapshot
+    /// of that level.
     fn record_own_levels(&self, number: u64, volumes: &[&Volume]) -> Option<Body> {
         let (mut ledger, slot) = (self.history.clone(), self.timetable.latest(self.history.due_ms));
         let used = ledger.levels.keys().filter(|(_, volume)| volume.is_some()).count();
@@ -335,7 +344,7 @@ fn origin_now(clocks: Clocks) -> u64 {
     clocks.wall_ms.saturating_sub(clocks.log.get())
 }
 
-/// Ticks up to this schedule time have run, or are older than the schedule.
+/// Snapshot runs due up to this time have been handled, or predate the schedule.
 fn handled_ms(policy: &Policy, ledger: &RunHistory) -> u64 {
     ledger.due_ms.max(if policy.calendar.is_some() { ledger.since_ms } else { policy.last.0 * MINUTE_MS })
 }
@@ -360,8 +369,8 @@ fn failure(missing: &[&Volume], worst: Option<(&Volume, &SnapshotObstacle)>) -> 
     Failure { why: format!("{FAILURE_PREFIX}volume {volume}{others}: {cause}"), volumes }
 }
 
-/// `NoteRefusals` is the only command of release 0.3.0 that leaves a warning with free text. `api::snapshot::schedules`
-/// gives it its kind.
+/// Builds the warning event for a failing snapshot schedule. It uses `NoteRefusals`, the only command of release 0.3.0
+/// that logs a warning with free text; `api::snapshot::schedules` corrects the event's kind when it is listed.
 fn failure_event(policy: &Policy, failure: &Failure) -> Body {
     let caller = proto::RefusedCaller { who: format!("schedule {}", policy.name), what: failure.why.clone(), times: 1 };
     Body::NoteRefusals(proto::NoteRefusals { callers: vec![caller] })

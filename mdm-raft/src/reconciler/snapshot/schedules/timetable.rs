@@ -23,22 +23,23 @@ const MAX_SHIFT: i64 = 180;
 /// The leader's two clocks.
 #[derive(Clone, Copy, Debug)]
 pub struct Clocks {
-    /// Log time.
+    /// Log time, the cluster clock that advances with the Raft log and stops during an outage.
     pub log: LogTime,
     /// Milliseconds since 1970.
     pub wall_ms: u64,
 }
 
-/// One tick.
+/// One tick: a moment at which a schedule's snapshots are due.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(super) struct Slot {
-    /// When it is due, in schedule time.
+    /// When the snapshots are due, in schedule time (log time plus the length of cluster outages).
     pub(super) at_ms: u64,
-    /// Consecutive ticks have consecutive indexes. Levels begin at multiples of their period.
+    /// Numbers the schedule's due times consecutively. A retention level, such as daily, begins at multiples of its
+    /// period.
     pub(super) index: i64,
 }
 
-/// The ticks of one schedule.
+/// The times (ticks) at which one schedule's snapshots are due.
 #[derive(Debug)]
 pub(super) struct Timetable {
     every_minutes: u32,
@@ -57,13 +58,14 @@ impl Timetable {
         Ok(Self { every_minutes: policy.every_minutes, origin_ms, local })
     }
 
-    /// Schedule time now.
+    /// The current schedule time: the Raft log's clock plus the length of cluster outages, during which that clock
+    /// stops.
     pub(super) fn now(&self, clocks: Clocks) -> u64 {
         let by_wall = clocks.wall_ms.saturating_sub(self.origin_ms);
         if self.local.is_some() || by_wall > clocks.log.get() + TOLERANCE_MS { by_wall } else { clocks.log.get() }
     }
 
-    /// The newest tick at or before `time_ms`.
+    /// The schedule's latest due time (tick) at or before `time_ms`.
     pub(super) fn latest(&self, time_ms: u64) -> Slot {
         let Some(ticks) = self.local_ticks(time_ms, -1) else {
             let index = time_ms / self.period_ms();
@@ -73,7 +75,7 @@ impl Timetable {
         Slot { at_ms: at_ms.try_into().unwrap_or(0), index }
     }
 
-    /// The time of the first tick after `time_ms`.
+    /// The schedule's first due time (tick) after `time_ms`.
     pub(super) fn next(&self, time_ms: u64) -> u64 {
         let Some(ticks) = self.local_ticks(time_ms, 1) else {
             return (time_ms / self.period_ms() + 1) * self.period_ms();
@@ -86,7 +88,8 @@ impl Timetable {
         u64::from(self.every_minutes) * MINUTE_MS
     }
 
-    /// Time and index of the ticks around `time_ms`, far enough in `direction` to include the nearest one on that side.
+    /// Time and index of the schedule's due times (ticks) around `time_ms`, far enough in `direction` to include the
+    /// nearest one on that side.
     fn local_ticks(&self, time_ms: u64, direction: i64) -> Option<impl Iterator<Item = (i64, i64)>> {
         let (calendar, zone) = self.local.as_ref()?;
         let (every, origin_ms) = (i64::from(self.every_minutes), self.origin_ms.cast_signed());
@@ -127,7 +130,8 @@ pub(super) fn level(keep: &[u32], from: i64, to: i64) -> usize {
     periods.take_while(|period| to.div_euclid(*period) > from.div_euclid(*period)).count()
 }
 
-/// Counts only the ticks on the calendar's weekdays; none if the local `minute` is on another day.
+/// The index of a schedule's due time, counting only those on the calendar's weekdays; `None` if the local `minute` is
+/// on another day.
 fn index_on_weekdays(calendar: &Calendar, every: i64, minute: i64) -> Option<i64> {
     let day = minute.div_euclid(DAY);
     let today = 1_u8 << day.rem_euclid(7);
@@ -158,7 +162,7 @@ mod tests {
         Timetable::new(&policy, 0).unwrap()
     }
 
-    /// The next ticks after a time in UTC. Each is also the latest one until the next is due.
+    /// The schedule's next due times (ticks) after a time in UTC. Each is also the latest one until the next is due.
     fn ticks(timetable: &Timetable, after: &str, count: usize) -> Vec<Slot> {
         let mut time_ms = format!("{after}Z").parse::<Timestamp>().unwrap().as_millisecond().cast_unsigned();
         let next = |_| {
@@ -170,7 +174,7 @@ mod tests {
         (0..count).map(next).collect()
     }
 
-    /// As `MM-DDTHH:MM` in UTC.
+    /// The schedule's next due times, as `MM-DDTHH:MM` in UTC.
     fn times(timetable: &Timetable, after: &str, count: usize) -> String {
         let text = |slot: Slot| pflex_common::clock::rfc3339(slot.at_ms)[5..16].to_owned();
         ticks(timetable, after, count).into_iter().map(text).collect::<Vec<_>>().join(" ")

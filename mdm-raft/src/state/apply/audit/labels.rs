@@ -34,13 +34,13 @@ impl State {
         self.sds(id).map_or_else(|| format!("server #{id}"), |sds| format!("server {}", sds.name))
     }
 
-    /// Names a device as the object of an event. Stored events are looked up by this text.
+    /// Names a device as the object of an audit event. Stored events are looked up by this text.
     pub(in crate::state::apply) fn device_label(&self, id: DeviceId) -> String {
         let sds = self.device(id).map(|device| format!(" of {}", self.sds_label(device.sds)));
         format!("device {id}{}", sds.unwrap_or_default())
     }
 
-    /// Names a server as the object of an event. Stored events are looked up by this text.
+    /// Names a server as the object of an audit event. Stored events are looked up by this text.
     pub(in crate::state) fn sds_label(&self, id: SdsId) -> String {
         self.sds(id).map_or_else(|| format!("sds #{id}"), |sds| format!("sds {}", sds.name))
     }

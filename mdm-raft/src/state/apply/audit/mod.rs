@@ -1,7 +1,7 @@
 //! Builds the audit event for each command that changed the state: who did what to which object.
 //!
-//! Tokens, samples, leaderships and sessions produce no events. Tokens have their own hash-chained record, samples are
-//! a record themselves, and the others are routine.
+//! IO tokens, health samples, new Raft leaderships and exactly-once sessions produce no events. IO tokens have their
+//! own hash-chained record, samples are a record themselves, and the others are routine.
 
 pub(super) mod labels;
 mod recovery;
@@ -21,10 +21,10 @@ use crate::{
     },
 };
 
-/// The maximum number of changes listed individually in an event's text.
+/// The maximum number of changes listed individually in an audit event's text.
 const MAX_LISTED: usize = 8;
 
-/// The actor recorded for commands without a session.
+/// The actor that an audit event names if no API client sent the command: the MDM leader.
 const LEADER: &str = "the leader";
 
 /// The content of an audit event, before it gets its revision and time.
@@ -32,7 +32,7 @@ pub(super) struct AuditEvent {
     pub(super) kind: &'static str,
     pub(super) object: String,
     pub(super) what: String,
-    /// The actor. Replaced by the session's name if the command has a session.
+    /// Who caused the event. If an API client sent the command, the name of its exactly-once session replaces this.
     pub(super) who: String,
     pub(super) severity: Severity,
     pub(super) parts: Vec<EventPart>,
@@ -44,7 +44,7 @@ impl AuditEvent {
         Self { kind, object, what, who: LEADER.to_owned(), severity: Severity::Info, parts: Vec::new() }
     }
 
-    /// Merges several events into one whose text lists the first `MAX_LISTED`. Each is also kept as a part.
+    /// Merges several audit events into one whose text lists the first `MAX_LISTED`. Each is also kept as a part.
     pub(super) fn merged(kind: &'static str, audit_events: Vec<Self>) -> Self {
         let severity = audit_events.iter().map(|audit_event| audit_event.severity).max().unwrap_or(Severity::Info);
         let mut said: Vec<String> = audit_events
@@ -109,7 +109,7 @@ impl State {
 
     /// Summarizes the PG configuration changes of the current command, or returns `None` if there are none.
     fn summarize_pg_changes(&self) -> Option<(String, Severity)> {
-        // Activation alone (S11) keeps the epoch and does not count as a change.
+        // A PG whose configuration was only activated keeps its epoch and does not count as changed (S11).
         let changed = self.pgs.changes().filter_map(|(_, before, now)| Some((before, now?)));
         let changed: Vec<_> = changed
             .filter(|(before, now)| before.is_none_or(|before| before.config.epoch != now.config.epoch))
@@ -145,16 +145,17 @@ impl State {
             | Body::NoteRefusals(_)
             | Body::RetryCut(_)
             | Body::NoteLayerSupport(_)
-            // Writes its own event.
+            // This command records its audit event itself.
             | Body::ReportCatalog(_)
-            // Always refused.
+            // These obsolete commands are always rejected, so they have no audit event.
             | Body::CreateSnapshot(_)
             | Body::SetSnapshotState(_)
             | Body::RecordSample(_) => {
                 return None;
             }
             Body::ReconfigurePgs(_) if self.summarize_pg_changes().is_none() => return None,
-            // Intermediate parts need no event; the registration after the last part records one.
+            // A device's recovery report comes in parts, of which only the last gets an audit event, unless one changes
+            // a pool.
             Body::ReportGroups(report) if !report.last && self.pools.changes().next().is_none() && self.reported_too_late(report).is_empty() => return None,
             Body::ReportGroups(report) => self.report_pgs_event(report),
             Body::FreezePg(freeze) => self.freeze_pg_event(freeze),

@@ -8,7 +8,7 @@ use pflex_proto::ids::{DeviceId, PgId, PgIndex, PoolId, SdsId};
 use super::labels::counted_replicas;
 use crate::{command::proto, state::State};
 
-/// Maximum number of PGs that an event lists individually.
+/// Maximum number of PGs that an audit event lists individually.
 const MAX_LISTED_PGS: usize = 16;
 
 impl State {
@@ -76,8 +76,8 @@ impl State {
         })
     }
 
-    /// Names the servers whose replicas were dropped because the primary could not reach them: ": sds1 does not hear
-    /// sds2".
+    /// Names the servers whose replicas left the in-sync set because the PG's primary could not reach them: ": sds1
+    /// cannot reach sds2".
     pub(in crate::state::apply) fn describe_unreachable_secondaries(
         &self,
         reconfigure: &proto::ReconfigurePgs,
@@ -85,7 +85,7 @@ impl State {
         let of = |proposal: &proto::Proposal| {
             let unheard = DeviceId(proposal.unheard_device_id);
             let id = PgId { pool: PoolId(proposal.pool_id), index: PgIndex(proposal.index) };
-            // A rejected proposal dropped no replica.
+            // If the primary's proposal was rejected, the unreachable replica is still in sync and is not reported.
             let is_out = self.pgs.get(id).is_some_and(|pg| pg.config.member(unheard).is_none());
             self.device(unheard).filter(|_| is_out && proposal.unheard_device_id != 0).map(|device| device.sds)
         };

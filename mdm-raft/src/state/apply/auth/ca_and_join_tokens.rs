@@ -177,7 +177,8 @@ impl State {
         if self.join_tokens.len() - over.len() >= MAX_JOIN_TOKENS {
             return Err(validate::limit("join token", MAX_JOIN_TOKENS, "join tokens"));
         }
-        // Expired tokens are kept, so that a late joiner gets a precise error, until the table is full.
+        // Expired join tokens are kept until the table is full, so that a process that presents one gets a precise
+        // error.
         let spare = (self.join_tokens.len() + 1).saturating_sub(MAX_JOIN_TOKENS);
         over.into_iter().take(spare).for_each(|id| drop(self.join_tokens.remove(id)));
         let id = JoinTokenId(context.revision.get());
@@ -215,8 +216,8 @@ impl State {
         AuditEvent::new("join-token.delete", "cluster", "deleted a join token")
     }
 
-    /// Admits a process in the role that its token grants. A retry by the same process changes nothing and gets the
-    /// same answer.
+    /// Admits a process to the cluster in the role that its join token grants. A retry by the same process changes
+    /// nothing and gets the same answer.
     pub(in crate::state::apply) fn join(&mut self, context: Context, join: &proto::Join) -> Effect {
         let part = part("join", join.part())?;
         validate::text("join", "address", &join.from)?;
@@ -258,7 +259,8 @@ impl State {
         (self.knows_mdm(MdmId(id)) && !self.is_removed_mdm(MdmId(id))).then_some(id)
     }
 
-    /// Binds a new MDM's id to its store (S18). The MDM becomes a Raft member once it runs.
+    /// Binds a new MDM's id to its data store, so that the id cannot vote again from an empty one (S18). The MDM
+    /// becomes a Raft member once it runs.
     fn join_as_mdm(&mut self, join: &proto::Join) -> Result<u64, CommandRejection> {
         let missing = || validate::invalid("join", "an MDM needs an id and a store");
         let given = join.mdm.as_ref().filter(|mdm| mdm.id != 0).ok_or_else(missing)?;
@@ -278,8 +280,9 @@ impl State {
         Ok(given.id)
     }
 
-    /// Creates or finds the joining SDS or SDC. A name in the token may be that of an existing component, which then
-    /// gets a new certificate. A name chosen by the process must be new, or any token could impersonate any component.
+    /// Creates or finds the joining SDS or SDC. A name in the join token may be that of an existing component, which
+    /// then gets a new certificate. A name chosen by the process must be new, or any token could impersonate any
+    /// component.
     fn join_as_component(&mut self, token: &JoinToken, join: &proto::Join) -> Result<u64, CommandRejection> {
         let if_not_exists = !token.name.is_empty();
         let name = match (token.name.as_str(), join.name.as_str()) {
@@ -304,8 +307,8 @@ impl State {
         }
     }
 
-    /// Admits a console. If the token names an existing console, that one is replaced and its certificate becomes
-    /// invalid.
+    /// Admits a web console. If the join token names an existing console, that one is replaced and its certificate
+    /// becomes invalid.
     fn join_as_console(&mut self, token: &mut JoinToken) -> u64 {
         if token.name.is_empty() {
             token.name = self.free_name(ProcessRole::Mgmt);

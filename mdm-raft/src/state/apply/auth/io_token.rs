@@ -1,4 +1,5 @@
-//! IO tokens: which client may use which volume until when. The record is created here, and the service signs it (S20).
+//! IO tokens: which client may use which volume until when. A token's record is created here, and the MDM's API layer
+//! signs the token (S20).
 
 use pflex_proto::{
     auth::io_token::Plan,
@@ -19,7 +20,7 @@ use crate::{
 };
 
 impl State {
-    /// Issues tokens for the volumes of an SDC (S20) and for its pending per-io operations (S21). Each is granted or
+    /// Issues IO tokens for the volumes of an SDC (S20) and for its pending per-io operations (S21). Each is granted or
     /// refused individually.
     pub(in crate::state::apply) fn issue_tokens(&mut self, context: Context, issue: &proto::IssueTokens) -> Effect {
         let id = SdcId(issue.sdc_id);
@@ -27,7 +28,8 @@ impl State {
         let sdc = self.sdcs.get(id);
         let sdc = sdc.ok_or_else(|| CommandRejection::new(ErrorCode::NotFound, &object, "no client has this id"))?;
         let process = validate::process(&object, &issue.process_id)?;
-        // S9: only the registered process gets tokens, or two processes with one id would share their rights.
+        // Only the client's most recently registered process gets IO tokens, or two processes with one client id would
+        // share their rights (S9).
         if sdc.registration.as_ref().map_or(self.catalog_recovery().is_some(), Registration::is_void) {
             let what = "the cluster was restored from a backup; register again first";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
@@ -64,7 +66,7 @@ impl State {
             }
         });
         issued.planned = planned.collect();
-        // Prune afterwards, because only granted tokens take up space.
+        // Prune old IO token records after issuing, because only granted requests add records.
         self.drop_old_tokens(context);
         Ok(Answer::TokensIssued(issued))
     }
@@ -77,7 +79,7 @@ impl State {
         plan: Option<&proto::IoPlan>,
     ) -> Result<TokenId, String> {
         let volume = self.volumes.get(id).ok_or("there is no such volume")?;
-        // S12: a token holder might still reach the old primary that a forced promotion is replacing.
+        // A pool issues no IO tokens during a forced promotion: their holder might still reach the old primary (S12).
         let frozen = self.pools.get(volume.pool).and_then(|pool| pool.frozen.keys().next());
         if let Some(index) = frozen {
             let pg = PgId { pool: volume.pool, index: *index };
@@ -135,7 +137,7 @@ impl State {
         let device = DeviceId(wanted.device_id);
         let device = self.devices.get(device).ok_or_else(|| format!("there is no device {device}"))?;
         let serves = |pg: &Pg| pg.replicas.contains(&device.id);
-        // Otherwise a client could fill the used-token table of devices that do not store its data.
+        // The device must have a replica of the chunk, or a client could fill any device's table of used per-io tokens.
         if !self.pg_of_chunk(volume, ChunkIndex(from / chunk)).is_some_and(serves) {
             return Err(format!("device {} has no replica of the chunk that contains bytes {from} to {to}", device.id));
         }
@@ -148,8 +150,8 @@ impl State {
         self.pgs.get(PgId { pool: pool.id, index: pg_of(volume.vtree, chunk, pool.pg_count) })
     }
 
-    /// Bounds the table (I10): drops records past their retention time, and the oldest when there are too many. The
-    /// hash chain's anchor advances with them, so the rest still verifies (S21).
+    /// Bounds the table of issued IO tokens (I10): drops records past their retention time, and the oldest when there
+    /// are too many. The hash chain's anchor advances with them, so the rest still verifies (S21).
     fn drop_old_tokens(&mut self, context: Context) {
         let excess = self.tokens.len().saturating_sub(MAX_TOKENS);
         let old: Vec<(TokenId, Link)> = self
@@ -171,7 +173,8 @@ impl State {
         }
     }
 
-    /// Adds the token usage that an SDS reported. Skips tokens whose record was dropped.
+    /// Adds the IO counts that an SDS reported to the records of the IO tokens used. Skips tokens whose record was
+    /// dropped.
     pub(in crate::state::apply) fn ack_tokens(&mut self, ack: &proto::AckTokens) -> Effect {
         let object = format!("sds {}", ack.sds_id);
         if !self.sds.contains(ack.sds_id.into()) {

@@ -65,7 +65,7 @@ impl State {
         done(id.0)
     }
 
-    /// Ends one login session, or all sessions of a user. The answer is the number of sessions ended.
+    /// Ends one login session, or all sessions of a user. The result is the number of sessions ended.
     pub(in crate::state::apply) fn end_logins(&mut self, end: &proto::EndLogins) -> Effect {
         let user = Some(UserId(end.user_id)).filter(|user| user.0 != 0);
         let ended = self.remove_credentials(|one| {

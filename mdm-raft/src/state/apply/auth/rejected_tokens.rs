@@ -19,7 +19,7 @@ use crate::{
 const KIND: &str = "token.refused";
 
 impl State {
-    /// Adds the rejection counts that an SDS reported.
+    /// Adds an SDS's counts of the IO tokens that it rejected.
     pub(in crate::state::apply) fn record_rejected_tokens(
         &mut self,
         context: Context,
@@ -50,7 +50,8 @@ impl State {
         done(0_u64)
     }
 
-    /// Builds one audit event for all sources that are due. Returns `None` if all had an event within the last minute.
+    /// Builds one audit event for all senders of rejected IO tokens that are due one. Returns `None` if all had an
+    /// event within the last minute.
     pub(in crate::state::apply) fn rejected_tokens_event(&self, note: &proto::NoteBadTokens) -> Option<AuditEvent> {
         let by = self.sds_label(SdsId(note.sds_id));
         let audit_event = |row: &RejectedTokens, new: RejectionCounts| {
@@ -60,7 +61,7 @@ impl State {
                 }
                 RejectionSource { address, .. } => format!("from {address}, {}", describe_rejections(new)),
             };
-            // Expired tokens are normal for a client that was disconnected, so they do not indicate an attack.
+            // Expired IO tokens are normal for a client that was disconnected, so they do not indicate an attack.
             let severity = if new.is_suspicious() { Severity::Warning } else { Severity::Info };
             AuditEvent::new(KIND, self.rejection_source_label(row.source), what).with_severity(severity)
         };
@@ -86,7 +87,8 @@ impl State {
         }
     }
 
-    /// Adds the counts and returns the source they were recorded under: `RejectionSource::OTHERS` if the table is full.
+    /// Adds counts of rejected IO tokens and returns the source they were recorded under: `RejectionSource::OTHERS` if
+    /// the table is full.
     fn add_rejections(
         &mut self,
         context: Context,
@@ -119,7 +121,8 @@ impl State {
         source
     }
 
-    /// Removes sources past their retention time. Younger entries stay, so forged client ids cannot evict them.
+    /// Removes senders of rejected IO tokens past their retention time. Younger entries stay, so forged client ids
+    /// cannot evict them.
     fn expire_rejection_sources(&mut self, now: LogTime) {
         let old = |row: &&RejectedTokens| row.last.get() + BAD_SOURCE_RETENTION_MS < now.get();
         let old: Vec<RejectionSource> = self.bad_tokens.values().filter(old).map(|row| row.source).collect();

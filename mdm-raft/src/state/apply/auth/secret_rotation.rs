@@ -1,6 +1,6 @@
-//! Rotation of the token signing secret (S21). A new generation is created, starts signing once every live SDS can
-//! verify with it, and is dropped when its last token has expired. At most two are valid at a time, so rotations cannot
-//! overlap.
+//! Rotation of the secret that signs IO tokens (S21). A new generation is created, starts signing once every live SDS
+//! can verify with it, and is dropped when its last token has expired. At most two are valid at a time, so rotations
+//! cannot overlap.
 
 use pflex_proto::ids::{KeyId, LogTime};
 
@@ -17,7 +17,7 @@ use crate::{
 };
 
 impl State {
-    /// Creates a new generation, which verifies tokens but does not sign yet.
+    /// Creates a new generation of the IO token secret, which verifies tokens but does not sign yet.
     pub(in crate::state::apply) fn rotate_secret(&mut self, rotate: &proto::RotateSecret) -> Effect {
         if let Some(next) = self.next_key() {
             let what =
@@ -45,8 +45,8 @@ impl State {
         AuditEvent::new("cluster.rotate-secret", "secret", what)
     }
 
-    /// Switches signing to the new generation, which every live SDS has. The old generation expires with its last
-    /// token.
+    /// Switches IO token signing to the secret's new generation, which every live SDS has. The old generation expires
+    /// with its last token.
     pub(in crate::state::apply) fn sign_with_secret(
         &mut self,
         context: Context,
@@ -57,7 +57,7 @@ impl State {
             return Err(CommandRejection::new(
                 ErrorCode::Stale,
                 format!("secret {key}"),
-                "it is not the next generation",
+                "it is not the pending generation of the IO token secret",
             ));
         };
         let last_expiry = Some(LogTime(context.log_time.get() + TOKEN_LIFETIME_MS));
@@ -70,7 +70,7 @@ impl State {
         AuditEvent::new("cluster.rotate-secret", "secret", format!("generation {} signs tokens", sign.key_id))
     }
 
-    /// Drops a generation whose tokens have all expired in log time.
+    /// Drops a generation of the IO token secret once all tokens that it signed have expired in log time.
     pub(in crate::state::apply) fn drop_secret(&mut self, context: Context, drop: &proto::DropSecret) -> Effect {
         let key = KeyId(drop.key_id);
         let object = format!("secret {key}");
@@ -84,7 +84,11 @@ impl State {
                     format!("tokens that it signed are valid for another {}", time_left(context.log_time, until));
                 Err(CommandRejection::new(ErrorCode::Precondition, object, what))
             }
-            Some(_) | None => Err(CommandRejection::new(ErrorCode::Stale, object, "it is not the retired generation")),
+            Some(_) | None => Err(CommandRejection::new(
+                ErrorCode::Stale,
+                object,
+                "it is not the retired generation of the IO token secret",
+            )),
         }
     }
 

@@ -36,8 +36,8 @@ impl State {
         AuditEvent::new("user.create", format!("user {}", create.name), format!("created as {role}"))
     }
 
-    /// Changes a user's role, password or disabled flag, and revokes the user's sessions and login codes. API keys
-    /// remain.
+    /// Changes a user's role, password or disabled flag, and revokes the user's login sessions and login codes. API
+    /// keys remain.
     pub(in crate::state::apply) fn change_user(&mut self, change: &proto::ChangeUser) -> Effect {
         let id = self.named_user(&change.name)?;
         let object = format!("user {}", change.name);
@@ -95,7 +95,7 @@ impl State {
         done(0_u64)
     }
 
-    /// Records an audit event for rejected callers. Changes no other state.
+    /// Records an audit event for API callers that were denied access. Changes no other state.
     pub(in crate::state::apply) fn record_rejected_callers(
         &mut self,
         context: Context,
@@ -134,7 +134,7 @@ pub(crate) fn role(object: &str, role: proto::Role) -> Result<Role, CommandRejec
     Role::from_log(role).ok_or_else(|| validate::invalid(object, "it needs a role: monitor, operator or admin"))
 }
 
-/// Validates a password hash computed by an MDM. The password itself never reaches the log.
+/// Validates a password hash computed by an MDM. The password itself never reaches the Raft log.
 fn password(user: &str, hash: &str) -> Result<String, CommandRejection> {
     if hash.starts_with("$argon2") && hash.len() <= MAX_TEXT_BYTES {
         return Ok(hash.to_owned());

@@ -19,7 +19,8 @@ use crate::{
 };
 
 impl State {
-    /// Sets the cluster's identity and first secret. A second bootstrap is rejected, so several members may safely try.
+    /// Sets the cluster's identity and first IO token secret. A second bootstrap is rejected, so several MDMs may
+    /// safely try.
     pub(in crate::state::apply) fn bootstrap(
         &mut self,
         context: Context,
@@ -64,7 +65,8 @@ impl State {
         if begin.mark == 0 {
             return Err(validate::invalid("cluster", "the leadership mark must not be 0"));
         }
-        // Commands without `since_last_command` keep their original meaning, because a member may replay them.
+        // Commands without `since_last_command` keep their original meaning, because an MDM may replay them from the
+        // Raft log.
         let from = if begin.since_last_command { context.previous.next() } else { context.revision };
         self.record_leadership(from, LeadershipMark(begin.mark));
         done(0_u64)
@@ -91,8 +93,8 @@ impl State {
         }
         validate::text("mdm", "reason", &record.what)?;
         self.config.put(ConfigRow::MdmStores(stores));
-        // Without a CA, members have no certificates to reject. Skipping this also keeps the state identical on members
-        // of an older build, which has no CA support.
+        // Without a CA, MDMs have no certificates to reject. Skipping this also keeps the state identical on MDMs of an
+        // older build, which has no CA support.
         if !self.authorities.is_empty() {
             self.update_removed_mdms(record);
         }

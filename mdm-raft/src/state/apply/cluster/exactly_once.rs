@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl State {
-    /// Executes a command unless its session has its outcome already.
+    /// Executes a command, unless it is a retry whose outcome is already stored in the caller's exactly-once session.
     pub(in crate::state::apply) fn execute_once(&mut self, context: Context, command: &Command) -> Outcome {
         if command.client_id == 0 {
             return self.execute(context, command);
@@ -33,12 +33,12 @@ impl State {
             let what =
                 format!("it has {MAX_OUTCOMES_PER_SESSION} unacknowledged results; acknowledge them with `low_water`");
             let refusal = CommandRejection::new(ErrorCode::Limit, format!("session {client}"), what);
-            // This outcome is not stored: the command did not run, and a retry will run once the low-water mark has
-            // advanced.
+            // This outcome is not stored: the command did not run, and a retry will run once the client has
+            // acknowledged earlier outcomes.
             return Outcome::new(context.revision, refusal.into_answer());
         }
         let outcome = self.execute(context, command);
-        // The command may have closed its own session, in which case no outcome is stored.
+        // The command may have closed its own exactly-once session, in which case no outcome is stored.
         if self.sessions.contains(client) {
             let kept = StoredOutcome { client, sequence, fingerprint, outcome: outcome.clone() };
             self.sessions
@@ -103,7 +103,8 @@ impl State {
         self.outcomes.put(kept);
     }
 
-    /// Updates a session's last-seen time and low-water mark, and drops the outcomes below the mark.
+    /// Updates an exactly-once session's last-seen time, and drops the outcomes of requests below `low_water`, which
+    /// the client has received.
     fn touch_session(&mut self, context: Context, client: ClientId, low_water: ClientSequence) {
         let answered: Vec<_> = self
             .outcomes
@@ -138,7 +139,7 @@ impl State {
         open: &proto::OpenClientSession,
     ) -> Effect {
         let name = validate::text("session", "name", &open.name)?;
-        // Idle sessions are purged here, the only place where the table can be full.
+        // Idle exactly-once sessions are purged here, the only place where the table can be full.
         let idle: Vec<_> = self
             .sessions
             .values()

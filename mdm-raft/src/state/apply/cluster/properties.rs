@@ -55,7 +55,8 @@ impl State {
         AuditEvent::new("label.set", format!("{kind} {}", set.name), format!("labels changed: {}", keys.join(", ")))
     }
 
-    /// Sets a volume's access limit. Fails rather than downgrade a read-write mapping, so no token needs to be revoked.
+    /// Sets a volume's access limit. Fails rather than downgrade a read-write mapping, so no IO token needs to be
+    /// revoked.
     pub(in crate::state::apply) fn set_access_limit(&mut self, set: &proto::SetAccessLimit) -> Effect {
         let row = self.named_properties(EntityKind::Volume, &set.volume)?;
         let writer = self.mappings_of(row.of.id.into()).find(|mapping| mapping.access == Access::ReadWrite);
@@ -90,7 +91,8 @@ impl State {
         self.map_volume(context, &self.without_conditions(map))
     }
 
-    /// Converts a conditional mapping to the plain command. Omitted limits keep their current values.
+    /// Converts a `map volume` command with preconditions to the plain command. Omitted rate limits keep their current
+    /// values.
     pub(in crate::state::apply) fn without_conditions(&self, map: &proto::MapVolumeIf) -> proto::MapVolume {
         let ends = self.volume_by_name(&map.volume).zip(self.sdc_by_name(&map.sdc));
         let now = ends.and_then(|(volume, sdc)| self.mapping(volume.id, sdc.id));

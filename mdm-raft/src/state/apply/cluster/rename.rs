@@ -35,7 +35,8 @@ impl State {
                 self.$table.update(id, |row| row.name = name);
                 done(id.get())
             }};
-            // For an SDS or SDC: also keeps the name that its process registers under.
+            // The variant for an SDS or SDC, which also reserves the old name, because its process still registers
+            // under that.
             ($table:ident, $named:ident, $by_name:ident, $formerly:ident, $kind:literal) => {{
                 let id = self.$named(old)?.id;
                 let name = validate::name($kind, &rename.new_name)?;

@@ -50,8 +50,8 @@ impl State {
         AuditEvent::new("settings.change", "settings", what)
     }
 
-    /// Records that a leader withheld mass evictions before transferring leadership. Its successor may evict the same
-    /// servers.
+    /// Records that an MDM leader lost contact with most servers and transferred its leadership instead of declaring
+    /// them down. Its successor may declare them down.
     pub(in crate::state::apply) fn hold_evictions(&mut self, context: Context, hold: &proto::HoldEvictions) -> Effect {
         validate::text("evictions", "reason", &hold.why)?;
         self.config.put(ConfigRow::EvictionHold(EvictionHold { by: hold.node_id, at: context.log_time }));

@@ -46,7 +46,7 @@ impl Verdict {
 }
 
 impl State {
-    /// Applies all verdicts from one scan.
+    /// Applies all verdicts (server down, server back) from one failure detection scan.
     pub(in crate::state::apply) fn apply_sds_verdicts(&mut self, context: Context, judge: &proto::JudgeSds) -> Effect {
         if judge.verdicts.len() > MAX_VERDICTS {
             return Err(validate::limit("cluster", MAX_VERDICTS, "verdicts in one command"));
@@ -62,7 +62,7 @@ impl State {
         Ok(Answer::Judged(proto::Judged { results: results.collect() }))
     }
 
-    /// Builds one audit event for the verdicts that changed the state, or `None` if none did.
+    /// Builds one audit event for the failure detection verdicts that changed the state, or `None` if none did.
     pub(in crate::state::apply) fn sds_verdicts_event(&self, judge: &proto::JudgeSds) -> Option<AuditEvent> {
         let mut changed: BTreeSet<SdsId> = self.sds.changes().map(|(id, ..)| id).collect();
         changed.extend(self.devices.changes().filter_map(|(.., now)| Some(now?.sds)));
@@ -133,7 +133,7 @@ impl State {
         done(verdict.sds().get())
     }
 
-    /// Applies verdicts together and returns one result per verdict, in order.
+    /// Applies failure detection verdicts together and returns one result per verdict, in order.
     fn apply_verdicts(&mut self, context: Context, verdicts: &[Option<&Verdict>]) -> Vec<Result<(), CommandRejection>> {
         let mut named = BTreeSet::new();
         let mut results: Vec<Result<(), CommandRejection>> =
@@ -144,8 +144,8 @@ impl State {
                 touched.extend(self.mark_down(context, lost));
             }
         }
-        // Decide which servers have a last replica after all failures and before any readmission, so that the result
-        // does not depend on the order of the verdicts.
+        // Decide which servers skip their readmission delay, because they hold a PG's last replica, after all failures
+        // and before any readmission, so that the result does not depend on the order of the verdicts.
         let mut back = Vec::new();
         for (verdict, result) in verdicts.iter().zip(&mut results) {
             if let (Some(Verdict::Returned(returned)), Ok(())) = (verdict, &result) {
@@ -165,7 +165,8 @@ impl State {
         results
     }
 
-    /// Checks that a verdict is about the registered process and is the command's only verdict for that SDS.
+    /// Checks that a failure detection verdict is about the registered process and is the command's only verdict for
+    /// that SDS.
     fn check_verdict(&self, verdict: Option<&Verdict>, named: &mut BTreeSet<SdsId>) -> Result<(), CommandRejection> {
         let verdict = verdict.ok_or_else(|| validate::invalid("verdict", "it is empty"))?;
         let object = format!("sds {}", verdict.sds());
@@ -184,7 +185,7 @@ impl State {
         let id = SdsId(lost.sds_id);
         let mut devices = self.devices_in_incarnations(id, &lost.devices);
         if lost.whole {
-            // The failed process had all of them open, because a registration lists every open device.
+            // The whole server is down, so all its devices are.
             devices.extend(self.devices_of(id).map(|device| device.id));
             self.sds.update(id, |sds| {
                 sds.alive = false;
@@ -245,7 +246,8 @@ impl State {
             .iter()
             .filter_map(|life| {
                 let device = self.devices.get(DeviceId(life.device_id))?;
-                // A device that has not reported since a restore can return only by registering (S19).
+                // A device that has not reported its PGs since a restore from backup returns only by registering, not
+                // by a heartbeat (S19).
                 let present =
                     device.sds == sds && device.incarnation == Incarnation(life.incarnation) && !device.awaited;
                 present.then_some(device.id)

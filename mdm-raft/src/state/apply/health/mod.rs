@@ -33,7 +33,7 @@ use crate::{
 const CLOCK_KIND: &str = "component.clock";
 
 impl State {
-    /// Records one status transition. Rejects an unregistered component.
+    /// Records a component's change of status (active, stale or down). Rejects an unregistered component.
     pub(super) fn set_status(&mut self, context: Context, command: &proto::SetComponentStatus) -> Effect {
         let (component, status, why) = parse_status(command)?;
         if !self.is_registered(component) {
@@ -74,7 +74,7 @@ impl State {
         let says = |entry: &proto::SetComponentStatus| {
             format!("is {}: {}", entry.status().as_str_name().trim_start_matches("STATUS_").to_lowercase(), entry.why)
         };
-        // Only the entries that this command changed.
+        // List only the components whose status this command changed.
         let changed: Vec<_> = set
             .entries
             .iter()
@@ -90,7 +90,8 @@ impl State {
         let mut audit_events: Vec<AuditEvent> = changed.iter().map(audit_event).collect();
         match audit_events.len() {
             1 => audit_events.remove(0),
-            // Thousands of parts would make a large row, and each component's health row already has the reason.
+            // The event gets no part per component: thousands would make a large row, and each component's health row
+            // has the reason.
             _ => AuditEvent { parts: Vec::new(), ..AuditEvent::merged("component.status", audit_events) },
         }
     }
@@ -103,7 +104,7 @@ impl State {
         }
     }
 
-    /// Records a status transition. Does nothing if the status is unchanged.
+    /// Records a component's status transition. Does nothing if the status is unchanged.
     pub(super) fn record_status(&mut self, context: Context, component: Component, status: Status, why: String) {
         // A server in maintenance is not flapping.
         let planned = component.kind == Kind::Sds && self.is_in_maintenance(component.id.into());
@@ -136,7 +137,8 @@ impl State {
         self.health.put(Health { status, since, why, revision, failures, ..before });
     }
 
-    /// Records wall clocks that are skewed or back in tolerance. Skips components that were removed in the meantime.
+    /// Records the components whose wall clock is skewed against the MDM leader's, or back in tolerance. Skips
+    /// components that were removed in the meantime.
     pub(super) fn record_clock_skew(&mut self, context: Context, judge: &proto::JudgeClock) -> Effect {
         if judge.verdicts.len() > MAX_BATCH {
             return Err(validate::limit("components", MAX_BATCH, "clocks in one command"));
@@ -195,7 +197,7 @@ impl State {
     }
 
     fn readmission_time(&self, losses: &FailureHistory, now: LogTime) -> Option<LogTime> {
-        // A recovery needs every server, so there is no delay.
+        // The recovery after a restore from backup needs every server, so there is no readmission delay.
         if self.is_recovering() {
             return None;
         }
@@ -234,7 +236,8 @@ impl State {
         }
         for journal in &command.journals {
             let id = DeviceId(journal.device_id);
-            // Ignore a journal position from an earlier incarnation, such as one from before a reinitialisation.
+            // Ignore a device's journal position if it is from an earlier incarnation, such as one from before a
+            // reinitialisation.
             let is_news = |device: &Device| {
                 device.incarnation.get() == journal.incarnation && device.journal_groups < journal.groups
             };

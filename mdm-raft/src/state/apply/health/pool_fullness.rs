@@ -1,5 +1,5 @@
 //! Records the pool fullness levels and placement problems that the leader reports. The decisions are made in
-//! `state::filling` and `state::homes`.
+//! `state::capacity::fullness` and `state::rebuild::replica_targets`.
 
 use pflex_proto::ids::{ByteCount, DeviceId};
 
@@ -17,7 +17,8 @@ const FULLNESS_KIND: &str = "pool.room";
 const PLACEMENT_KIND: &str = "pool.places";
 
 impl State {
-    /// Stores the reported status of each pool. Skips pools that have since been deleted.
+    /// Stores each pool's fullness level and placement problem, as the MDM leader reports them. Skips pools that have
+    /// since been deleted.
     pub(in crate::state::apply) fn record_pool_fullness(&mut self, judge: &proto::JudgeRoom) -> Effect {
         if judge.pools.len().max(judge.places.len()) > MAX_BATCH {
             return Err(validate::limit("pools", MAX_BATCH, "pools in one command"));

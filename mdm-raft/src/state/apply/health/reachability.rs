@@ -1,4 +1,4 @@
-//! Records which servers clients report as unreachable. No decision is made here; see `state::reach`.
+//! Records which servers clients report as unreachable. No decision is made here; see `state::client_reachability`.
 
 use pflex_common::display::format_ms;
 use pflex_proto::ids::{LogTime, SdsId, VolumeId};
@@ -41,8 +41,8 @@ impl State {
         done(0_u64)
     }
 
-    /// Builds the audit event for servers that became unreachable or reachable. A change in the waiting volumes creates
-    /// none.
+    /// Builds the audit event for servers that became unreachable or reachable for a client. A change in which volumes
+    /// are stalled creates none.
     pub(in crate::state::apply) fn reachability_event(&self) -> Option<AuditEvent> {
         let now = self.log_time();
         let mut audit_events = Vec::new();

@@ -99,7 +99,7 @@ impl State {
         done(id.get())
     }
 
-    /// Builds the audit event for the faults counted since the previous report.
+    /// Builds the audit event for the disk faults counted since the previous report.
     pub(in crate::state::apply) fn device_faults_event(&self, note: &proto::NoteDevice) -> AuditEvent {
         let id = DeviceId(note.device_id);
         let mut changes = self.devices.changes().filter(|(device, ..)| *device == id);

@@ -2,9 +2,10 @@
 //! replica. The operator accepts the loss of writes that only the old replicas have.
 //!
 //! The old primary may still be running, partitioned together with some SDCs; as the only in-sync replica it needs no
-//! lease. So the PG is frozen first, which stops token issuance for its pool. The new epoch commits once all earlier
-//! tokens have expired, which the leader waits for (`api::promotion`), or once every old replica is proven dead by a
-//! newer incarnation of its device. If an in-sync replica returns in time, the freeze ends and no data is lost.
+//! lease. So the PG is frozen first, which stops IO token issuance for its pool. The new epoch commits once all earlier
+//! tokens have expired, which the leader waits for (`api::recovery::forced_promotion`), or once every old replica is
+//! proven dead by a newer incarnation of its device. If an in-sync replica returns in time, the freeze ends and no data
+//! is lost.
 
 use pflex_proto::ids::{DeviceId, PgId, PgIndex, PoolId, Revision};
 
@@ -50,8 +51,8 @@ impl State {
         AuditEvent::new("pg.freeze", object, what).with_severity(Severity::Critical)
     }
 
-    /// Commits a forced promotion. The leader has waited for token expiry or has proof of death; all else is checked
-    /// again.
+    /// Commits a forced promotion. The MDM leader has waited for the pool's IO tokens to expire, or has proof that the
+    /// old replicas' processes are dead; all else is checked again.
     pub(in crate::state::apply) fn promote_pg(&mut self, promote: &proto::PromotePg) -> Effect {
         let id = self.named_pg(&promote.pool, promote.index)?.id;
         let device = DeviceId(promote.device_id);
@@ -103,7 +104,7 @@ impl State {
         AuditEvent::new("pg.unfreeze", object, "the forced promotion was cancelled").with_severity(Severity::Warning)
     }
 
-    /// Unfreezes a PG if it is frozen.
+    /// Ends a PG's pending forced promotion, if it has one.
     pub(in crate::state::apply) fn clear_freeze(&mut self, id: PgId) {
         if self.freeze_of(id).is_some() {
             self.pools.update(id.pool, |pool| {
@@ -134,7 +135,7 @@ impl State {
             .ok_or_else(|| CommandRejection::new(ErrorCode::NotFound, object, "there is no such placement group"))
     }
 
-    /// Rejects a promotion that is unnecessary or impossible.
+    /// Rejects a forced promotion of a replica that is unnecessary or impossible.
     fn check_promotable(&self, id: PgId, device: DeviceId) -> Result<(), CommandRejection> {
         let object = format!("pg {id}");
         let refuse = |what: String| Err(CommandRejection::new(ErrorCode::Precondition, object.clone(), what));

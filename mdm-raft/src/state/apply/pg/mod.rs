@@ -1,8 +1,8 @@
 //! Placement group (PG) configurations and how they change. Every change raises the epoch by one (I3).
 //!
-//! A new configuration has four main sources: the MDM reacts to devices that fail or return (`reconfigure_for_liveness`), a primary
-//! proposes one (`reconfigure_pgs`, S3), a pool that never held data is placed (`place_pool`), or replicas move
-//! (`moves`).
+//! A new configuration has four main sources: the MDM reacts to devices that fail or return
+//! (`reconfigure_for_liveness`), a primary proposes one (`reconfigure_pgs`, S3), a pool that never held data is placed
+//! (`place_pool`), or replicas move (`rebuild::replica_moves`).
 
 pub(super) mod forced_promotion;
 pub(super) mod primary_transfer;
@@ -51,13 +51,14 @@ impl State {
     ///   member that names the previous incarnation, so not to one left behind when the device came back empty (S13);
     /// - in a writeback pool such a replica has lost its unflushed writes (S14). It leaves if a replica that kept its
     ///   memory is alive, the PG stays unavailable while an absent replica may have kept it, and it stays if none has.
-    ///   It is marked in `forgot` while it can still be chosen (S11), and choosing it changes the volatility id;
+    ///   It is marked in `lost_unflushed` while it can still be chosen (S11), and choosing it changes the volatility
+    ///   id;
     /// - dead replicas leave the in-sync set, provided that a live one remains;
     /// - if none is alive, the set is unchanged and there is no primary: a stale replica is never promoted;
     /// - if no in-sync replica is alive but a holder of all acknowledged writes is, the live holders become the in-sync
     ///   set (S11);
     /// - a live primary stays; otherwise the live in-sync replica with the fewest primary roles takes over;
-    /// - a replica move is cancelled if its target is lost or the PG has no primary (`state::moving`);
+    /// - a replica move is cancelled if its target is lost or the PG has no primary (`state::rebuild::replica_moves`);
     /// - after a restore (S19) no replica leaves and no PG is served until the operator ends the recovery.
     pub(super) fn reconfigure_for_liveness(&mut self, touched: &BTreeSet<DeviceId>, restarted: &Restarts) {
         let hit: Vec<PgId> = self
@@ -102,10 +103,11 @@ impl State {
             let goes_on = primary.is_some() && pg.move_target().is_none_or(is_there);
             let assignment = if goes_on { pg.assignment() } else { pg.assignment_after_cancel() };
             self.open_epoch_with_assignment(id, assignment, in_sync, primary);
-            // A replica that restarted and left the in-sync set still has all durable writes.
+            // A replica that restarted and left the in-sync set still has all durable writes, so it stays a fallback
+            // for the PG.
             self.change_holders(id, follow);
             if primary.is_some() {
-                // S12: an in-sync replica is back, so a pending forced promotion is unnecessary.
+                // An in-sync replica is back, so a pending forced promotion is unnecessary (S12).
                 self.clear_freeze(id);
             }
         }
@@ -122,7 +124,8 @@ impl State {
         let alive = |members: &[Member]| -> Vec<Member> {
             members.iter().copied().filter(|member| self.is_alive(member)).collect()
         };
-        // S11: if no in-sync replica can serve, fall back to the last activated in-sync set.
+        // If no in-sync replica can serve, fall back to the holders: the last in-sync set that may have acknowledged
+        // writes (S11).
         let choices = [alive(in_sync), alive(&pg.holders)];
         let knows = |member: &Member| !forgot.contains(&member.device);
         for choice in &choices {
@@ -135,8 +138,8 @@ impl State {
             // An absent replica may still have the unflushed writes. The first replica to return must not discard them.
             return Vec::new();
         }
-        // All replicas lost their memory, and each holder has all durable writes. Together they can detect a rollback
-        // (S26).
+        // All replicas lost their unflushed writes, and each holder has all durable ones. Keeping several lets them
+        // detect one whose files were rolled back (S26).
         let [in_sync, holders] = choices;
         if holders.len() > in_sync.len() { holders } else { in_sync }
     }
@@ -227,7 +230,8 @@ impl State {
             {
                 return;
             }
-            // S14: change the volatility id if no member of the old epoch continues with its memory intact.
+            // If no replica of the old epoch continues with its unflushed writes, change the volatility id, which tells
+            // clients that those writes are lost (S14).
             let kept = |member: &Member| config.in_sync.contains(member) && !pg.lost_unflushed.contains(&member.device);
             if !in_sync.iter().any(kept) {
                 config.volatility = config.volatility.next();
@@ -297,13 +301,14 @@ impl State {
         }
     }
 
-    /// Returns the membership of a device in its current incarnation.
+    /// Returns a device in its current incarnation, in the form in which a PG's in-sync set lists it.
     pub(super) fn current_member(&self, device: DeviceId) -> Option<Member> {
         let device = self.devices.get(device)?;
         Some(Member { device: device.id, sds: device.sds, incarnation: device.incarnation })
     }
 
-    /// Applies the proposals of the primaries on one SDS. Each is accepted or rejected individually (S3).
+    /// Applies the PG configuration changes that the primaries on one SDS propose. Each is accepted or rejected
+    /// individually (S3).
     pub(super) fn reconfigure_pgs(&mut self, command: &proto::ReconfigurePgs) -> Effect {
         let sds = SdsId(command.sds_id);
         self.registered_process(sds, &command.process_id)?;
@@ -375,7 +380,8 @@ impl State {
         }
     }
 
-    /// Activates a PG's configuration, so that replicas outside it can no longer be chosen (S11).
+    /// Activates a PG's configuration: its primary may now serve, and replicas outside the in-sync set can no longer
+    /// become primary (S11).
     pub(super) fn activate_pg(&mut self, id: PgId) {
         if self.pgs.get(id).is_some_and(|pg| !pg.is_activated()) {
             self.pgs.update(id, Pg::activate);
@@ -403,8 +409,9 @@ impl State {
         }
     }
 
-    /// Returns the assignment, in-sync set and primary that result from an accepted proposal. Once all other replicas
-    /// are in sync, the source of a move leaves, and hands over the primary role if it has it.
+    /// Returns a PG's replica devices, in-sync set and primary that result from its primary's accepted proposal. Once
+    /// all other replicas are in sync, the source of a replica move leaves, and hands over the primary role if it has
+    /// it.
     fn config_after_proposal(
         &self,
         id: PgId,
@@ -432,7 +439,7 @@ impl State {
         }
     }
 
-    /// Returns the proposed in-sync set and primary, or the reason why the proposal is rejected.
+    /// Returns the in-sync set and primary that a PG's primary proposes, or the reason why the proposal is rejected.
     fn check_proposal(&self, sds: SdsId, id: PgId, raw: &proto::Proposal) -> Result<(Vec<Member>, DeviceId), String> {
         let pg = self.check_proposer(sds, id, raw.expected_epoch)?;
         let config = &pg.config;
@@ -455,7 +462,8 @@ impl State {
             if !pg.replicas.contains(&member.device) {
                 return Err(format!("device {} is not assigned a replica", member.device));
             }
-            // S11: only an activated primary can resync a replica.
+            // A primary serves nothing before its configuration is activated, so it cannot have resynced a replica
+            // (S11).
             if !pg.is_activated() {
                 return Err(format!("epoch {} is not activated, so no replica can have joined", config.epoch));
             }

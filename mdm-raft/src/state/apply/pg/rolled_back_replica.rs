@@ -1,4 +1,4 @@
-//! S26: excludes a replica that returned without committed writes because its files were rolled back.
+//! Excludes a replica that returned without committed writes because its files were rolled back (S26).
 //!
 //! The primary, which may be that replica itself, detects this by comparing the replicas and reports it. The replica
 //! leaves the in-sync set even if no other is alive, and stops being a holder (S11), so it can never be chosen as
@@ -10,7 +10,7 @@ use pflex_proto::ids::{DeviceId, Member, PgId, SdsId};
 use crate::{command::proto, state::State};
 
 impl State {
-    /// Removes the replica that the proposal reports as rolled back from its placement group's in-sync set.
+    /// Removes the replica that a primary's proposal reports as rolled back from its placement group's in-sync set.
     pub(in crate::state::apply) fn exclude_rolled_back_replica(
         &mut self,
         sds: SdsId,
@@ -37,7 +37,8 @@ impl State {
         let primary = stays.or_else(|| self.pick_next_primary(&alive, &self.primary_counts()));
         let assignment = if primary.is_some() { pg.assignment() } else { pg.assignment_after_cancel() };
         self.open_epoch_with_assignment(id, assignment, if alive.is_empty() { rest } else { alive }, primary);
-        // Opening the epoch made every previously in-sync replica a holder, including this one.
+        // The new epoch recorded all previously in-sync replicas as having every write, which the rolled-back one does
+        // not.
         self.pgs.update(id, |pg| pg.remove_holder(older));
         Ok(())
     }

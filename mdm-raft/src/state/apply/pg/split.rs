@@ -69,14 +69,14 @@ impl State {
             half.config.epoch = half.config.epoch.next();
             self.pgs.put(Pg { id: other, ..half.clone() });
             self.pgs.put(half);
-            // S19: the recovery reports of the parent apply to both children.
+            // What devices reported about the parent PG after a restore from backup applies to both children (S19).
             if let Some(reports) = self.pg_reports.get(whole).cloned() {
                 self.pg_reports.put(PgReports { pg: other, ..reports });
             }
         }
     }
 
-    /// Rejects a split while an SDS or SDC that uses the pool lacks split support.
+    /// Rejects a split while an SDS or SDC that uses the pool runs a release without PG split support.
     pub(in crate::state::apply) fn check_split_support(&self, id: PoolId) -> Result<(), CommandRejection> {
         let Some(pool) = self.pools.get(id) else { return Ok(()) };
         let lags = |process: &Option<Registration>| process.as_ref().is_some_and(Registration::lacks_split_support);
@@ -101,7 +101,7 @@ impl State {
         Err(CommandRejection::new(ErrorCode::Precondition, format!("pool {}", pool.name), what))
     }
 
-    /// Returns a pool that has been split and has a volume mapped to the SDC, if any.
+    /// Returns a pool whose PGs have been split and that has a volume mapped to the SDC, if any.
     pub(in crate::state::apply) fn split_pool_used_by(&self, sdc: SdcId) -> Option<&Pool> {
         let mapped = self.mappings.values().filter(|mapping| mapping.sdc == sdc);
         let pools = mapped.filter_map(|mapping| self.pools.get(self.pool_of(mapping.volume)?));
@@ -112,8 +112,8 @@ impl State {
         self.volumes.get(volume).map(|volume| volume.pool)
     }
 
-    /// Rejects a device whose store has more PGs than its pool. This is allowed during a recovery, when device reports
-    /// can still raise the pool's PG count.
+    /// Rejects a device whose store has more PGs than its pool. This is allowed during the recovery after a restore
+    /// from backup, when device reports can still raise the pool's PG count.
     pub(in crate::state::apply) fn check_store_pg_count(
         &self,
         object: &str,
@@ -136,7 +136,8 @@ pub(crate) fn listed(names: &[String]) -> String {
     }
 }
 
-/// Returns the error for a device whose store has more PGs than its pool. Only a restore can lower a PG count.
+/// Returns the error for a device whose store has more PGs than its pool. Only a restore from backup can lower a PG
+/// count.
 pub(crate) fn store_has_more_pgs(object: &str, pool: &Pool, pg_count: u32) -> CommandRejection {
     let what = format!(
         "its store has {pg_count} placement groups, but pool {} has {}: the pool was split after the backup, \
@@ -146,7 +147,7 @@ pub(crate) fn store_has_more_pgs(object: &str, pool: &Pool, pg_count: u32) -> Co
     CommandRejection::new(ErrorCode::Precondition, object, what)
 }
 
-/// Returns the error for a process without split support, which would look for chunks in the wrong PGs.
+/// Returns the error for a process whose release lacks PG split support, which would look for chunks in the wrong PGs.
 pub(crate) fn lacks_split_support(object: impl Into<String>, pool: &Pool) -> CommandRejection {
     let what = format!(
         "its release does not support split placement groups, and pool {} was split from {} to {}; upgrade it \

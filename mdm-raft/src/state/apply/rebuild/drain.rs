@@ -1,5 +1,6 @@
 //! Drains: an operator permanently empties a device or a whole SDS. Draining devices receive no replicas, and their
-//! replicas move away one by one (`upkeep::moves`) without reducing the redundancy of any placement group (PG).
+//! replicas move away one by one (`reconciler::drain_and_rebalance`) without reducing the redundancy of any placement
+//! group (PG).
 //!
 //! A drain is first checked, in log order: the remaining devices of each pool must have enough fault domains (I5) and
 //! enough capacity for both stored and provisioned data. The check covers every draining device of the pool, including
@@ -70,7 +71,8 @@ impl State {
             }
             self.cancel_moves_to(&devices);
         }
-        // Pools that hold no data yet are placed again, without the drained devices or, after a cancel, with them.
+        // The PGs of pools that hold no data yet are placed again, without the drained devices or, after a cancel, with
+        // them.
         pools.into_iter().for_each(|pool| self.place_pool(pool));
         done(0_u64)
     }
@@ -122,8 +124,8 @@ impl State {
     pub(in crate::state::apply) fn check_not_drain_target(&self, id: DeviceId) -> Result<(), CommandRejection> {
         let Some(pool) = self.devices.get(id).and_then(|device| device.pool) else { return Ok(()) };
         let candidates = self.candidates_after_maintenance(pool);
-        // A device with replicas is rejected by the caller, and a device that is no candidate is no drain target
-        // anyway.
+        // Nothing to check: the caller rejects a device that has replicas, and one that cannot receive replicas is no
+        // drain target.
         if self.replicas_on(id) > 0 || !candidates.iter().any(|candidate| candidate.device == id) {
             return Ok(());
         }
@@ -208,8 +210,8 @@ impl State {
         moving.into_iter().for_each(|pg| self.cancel_replica_move(pg));
     }
 
-    /// Cancels a PG's replica move if its target is down. Until activation the target had to stay, because it could
-    /// still have been chosen as primary (S11).
+    /// Cancels a PG's replica move if its target is down. Until the PG's configuration was activated the target had to
+    /// stay, because it could still have been chosen as primary (S11).
     pub(in crate::state::apply) fn cancel_move_if_target_down(&mut self, id: PgId) {
         let is_there = |device| self.devices.get(device).is_some_and(|device| device.alive);
         let lost = self.pgs.get(id).and_then(Pg::move_target).is_some_and(|move_target| !is_there(move_target));

@@ -8,7 +8,7 @@
 //! serves. The others then leave the in-sync set and may be replaced.
 //!
 //! **Drain** and **balance**: moves a replica off a live device. The source stays in sync until the target is
-//! (`state::moving`). Only fully redundant PGs move this way: missing replicas are rebuilt first.
+//! (`state::rebuild::replica_moves`). Only fully redundant PGs move this way: missing replicas are rebuilt first.
 //!
 //! **No room**: the primary reports that a live target device has no space for the resync. A move to that device is
 //! cancelled. A missing replica gets another target if one exists, and otherwise stays assigned and incomplete. The
@@ -34,7 +34,7 @@ use crate::{
 };
 
 impl State {
-    /// Applies the moves of a command in order. Each is accepted or rejected individually.
+    /// Applies the replica moves of a command in order. Each is accepted or rejected individually.
     pub(in crate::state::apply) fn move_replicas(&mut self, context: Context, command: &proto::MoveCopies) -> Effect {
         let pool = PoolId(command.pool_id);
         let object = self.pools.get(pool).map(|pool| format!("pool {}", pool.name));
@@ -49,7 +49,7 @@ impl State {
             return Err(validate::limit(object, MAX_MOVES, "moves in one command"));
         }
         if self.is_recovering() {
-            // S19: replica locations are known only when the recovery ends.
+            // After a restore from backup, replica locations are known only when the recovery ends (S19).
             return Err(CommandRejection::new(
                 ErrorCode::Precondition,
                 object,
@@ -59,7 +59,7 @@ impl State {
         if kind == proto::MoveKind::Balance {
             let wanted = self.open_job(pool, JobKind::Rebalance).is_some();
             if !wanted && self.pools.get(pool).is_some_and(|pool| pool.rebalance_cancelled) {
-                // These moves were planned before an operator cancelled the rebalance.
+                // These replica moves were planned before an operator cancelled the rebalance.
                 return Err(CommandRejection::new(
                     ErrorCode::Precondition,
                     object,
@@ -128,7 +128,7 @@ impl State {
                 let planned = rebalance.planned;
                 self.jobs.update(job, |job| job.planned = job.planned.max(planned));
             }
-            // Nothing to move. A pool without data is placed again whenever a device is added.
+            // No replica needs to move. The PGs of a pool without data are placed again whenever a device is added.
             (false, None) if rebalance.planned == 0 || !self.pools.get(pool).is_some_and(|pool| pool.used) => {
                 self.resume_auto_rebalance(pool);
             }
@@ -148,7 +148,7 @@ impl State {
         AuditEvent::new("pool.rebalance", format!("pool {}", rebalance.pool), what)
     }
 
-    /// Records how many moves the planner has yet to start. The first such report opens the rebalance job.
+    /// Records how many replica moves the planner has yet to start. The first such report opens the rebalance job.
     fn record_planned_moves(&mut self, context: Context, pool: PoolId, left: u32) {
         match self.open_job(pool, JobKind::Rebalance).map(|job| (pool, job.id)) {
             Some(job) if self.jobs.get(job).is_some_and(|job| job.planned != left) => {
@@ -211,7 +211,7 @@ impl State {
         }
         let others = || pg.replicas.iter().copied().filter(|device| *device != from);
         let domain = self.fault_domain_of(target);
-        // I5 also applies to lost replicas, because their devices may return.
+        // Replicas on devices that are down also occupy their fault domain, because the devices may return (I5).
         if let Some(other) =
             others().find(|other| self.devices.get(*other).map(|d| self.fault_domain_of(d)) == Some(domain))
         {
@@ -241,8 +241,8 @@ impl State {
         if pg.leaving == Some(from) || pg.move_target() == Some(from) {
             return Err(format!("its replica on device {from} is already part of a move"));
         }
-        // A returning device does not raise the epoch of a PG where it is out of sync, so the planner may have missed
-        // it.
+        // A returning device does not raise the epoch of a PG where it is out of sync, so the planner of this move may
+        // not know that the device is back.
         if self.devices.get(from).is_some_and(|device| device.alive) {
             return Err(format!("device {from} is in service"));
         }
@@ -263,7 +263,8 @@ impl State {
         Ok(())
     }
 
-    /// Starts a device's out-of-space backoff. Repeated reports during the backoff count once.
+    /// Starts the backoff during which a device that ran out of space receives no replicas. Repeated reports during the
+    /// backoff count once.
     fn start_out_of_space_backoff(&mut self, context: Context, id: DeviceId) {
         if self.devices.get(id).is_some_and(|device| device.out_of_space_until(context.log_time).is_none()) {
             self.devices.update(id, |device| {

@@ -1,4 +1,4 @@
-//! Servers that were declared lost at the end of a recovery and return later (S19).
+//! Servers that were declared lost at the end of the recovery from a backup and return later (S19).
 //!
 //! A server cannot tell whether the others continued without it. So if the recovery leaves a pool with an unavailable
 //! placement group, the pool and its returning servers wait until every missing device of the pool has reported, or the
@@ -19,18 +19,21 @@ use crate::{
 };
 
 impl State {
-    /// Returns the pools that wait for servers, each with a message that names those servers and the remedy.
+    /// Returns the pools that wait for servers to return after a restore from backup, each with a message that names
+    /// those servers and the remedy.
     pub fn pools_waiting_for_servers(&self) -> Vec<(PoolId, String)> {
         self.waiting_pools().into_iter().map(|pool| (pool, self.describe_wait(pool))).collect()
     }
 
-    /// Returns whether a server has reported for all its awaited devices but has not registered yet.
+    /// Returns whether a server has, since the restore from backup, reported the PGs of all its devices but has not
+    /// registered yet.
     pub fn has_returned(&self, sds: SdsId) -> bool {
         let mut awaited = self.devices_of(sds).filter(|device| device.awaited).peekable();
         awaited.peek().is_some() && awaited.all(|device| device.reported_by.is_some())
     }
 
-    /// Refuses the registration of devices that must wait for the other servers of their pool.
+    /// Refuses the registration of devices that must wait, after a restore from backup, for the other servers of their
+    /// pool.
     pub(in crate::state::apply) fn check_pool_not_waiting(
         &self,
         sds: &str,
@@ -44,9 +47,9 @@ impl State {
         Err(CommandRejection::new(ErrorCode::ReportFirst, format!("sds {sds}"), self.describe_wait(pool)))
     }
 
-    /// Runs at the end of a recovery. A pool with an unavailable placement group cannot serve its volumes anyway, so
-    /// its other placement groups also stay closed if a missing server may have newer data, which serving would
-    /// overwrite.
+    /// Runs at the end of the recovery from a backup. A pool with an unavailable placement group cannot serve its
+    /// volumes anyway, so its other placement groups also stay closed if a missing server may have newer data, which
+    /// serving would overwrite.
     pub(in crate::state::apply) fn close_incomplete_pools(&mut self) {
         let away = |pg: &Pg| -> Vec<Member> {
             let silent = self.choice_for(pg.id).into_iter().flat_map(|choice| choice.unreported);
@@ -65,7 +68,8 @@ impl State {
         }
     }
 
-    /// Reopens the pool of a device that has just reported, if no other device is missing.
+    /// Lets a pool serve again after a restore from backup if the device that has just reported was its last missing
+    /// one.
     pub(in crate::state::apply) fn reopen_if_complete(&mut self, device: DeviceId) {
         let pool = self.devices.get(device).and_then(|device| device.pool);
         if let Some(pool) =
@@ -93,7 +97,8 @@ impl State {
         done(0_u64)
     }
 
-    /// Chooses the configurations of the unserved placement groups again, now with the late reports.
+    /// Chooses the in-sync sets again for a pool's PGs that have not served since the restore, now with the reports of
+    /// the servers that returned late.
     fn reopen(&mut self, pool: PoolId) {
         let unserved: Vec<PgId> = self.pgs_of(pool).filter(|pg| self.is_unserved(pg)).map(|pg| pg.id).collect();
         let devices: BTreeSet<DeviceId> = self.devices_in(pool).into_iter().collect();

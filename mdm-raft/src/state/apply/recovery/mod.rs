@@ -1,7 +1,8 @@
 //! Recovery after a restore from backup (S19): collects the placement group (PG) configurations that SDSs knew, and
 //! adopts them when the recovery ends.
 //!
-//! Until then no PG is served or placed. `state::recovery` explains which configuration is chosen and why that is safe.
+//! Until then no PG is served or placed. `state::recovery::replica_choice` explains which configuration is chosen and
+//! why that is safe.
 
 pub(super) mod catalog;
 pub(super) mod late_servers;
@@ -83,7 +84,7 @@ impl State {
             }
             Some(device) if !device.awaited => return done(device.id.get()),
             Some(device) => device.id,
-            // A device added after the backup keeps its id.
+            // A device that was added after the backup is unknown to the restored state, and keeps its id.
             None if self.is_device_newer_than_backup(DeviceId(report.device_id)) => DeviceId(report.device_id),
             None => return done(report.device_id),
         };
@@ -146,8 +147,8 @@ impl State {
         }
     }
 
-    /// Marks volumes that no device reported as missing, unless a device of their pool is absent or some device listed
-    /// no volumes.
+    /// After a restore, flags volumes for which no device reported any data, unless a device of their pool is absent or
+    /// some device listed no volumes.
     fn mark_volumes_without_data(&mut self) {
         let named = self.cluster().is_some_and(|cluster| !cluster.volumes_unnamed);
         let away = self.devices.values().filter(|device| device.awaited && self.catalog_recovery().is_some());
@@ -208,7 +209,8 @@ impl State {
         all
     }
 
-    /// Returns whether an unknown device id may have been allocated between the backup and the restore.
+    /// Returns whether an unknown device id may have been allocated after the backup was taken and before the cluster
+    /// was restored from it.
     pub(super) fn is_device_newer_than_backup(&self, id: DeviceId) -> bool {
         self.device_ids_after_the_backup().is_some_and(|ids| ids.contains(&id.get())) && !self.devices.contains(id)
     }
@@ -241,8 +243,8 @@ impl State {
         Err(CommandRejection::new(ErrorCode::ReportFirst, format!("sds {}", sds.name), what))
     }
 
-    /// Marks an SDS and its `opened` devices as present. Devices mapped to `true` came back empty, which voids their
-    /// reports (S13).
+    /// Marks an SDS and its `opened` devices as having returned after a restore from backup. Devices mapped to `true`
+    /// came back empty, which voids their reports (S13).
     pub(super) fn mark_present(&mut self, sds: SdsId, opened: &BTreeMap<DeviceId, bool>) {
         self.sds.update(sds, |sds| sds.awaited = false);
         for (id, emptied) in opened {
@@ -274,7 +276,7 @@ impl State {
     }
 
     /// Handles a device that was declared lost and returns after the recovery. In PGs where its replica is no longer
-    /// valid, its membership is set to a dead incarnation.
+    /// valid, the in-sync set is changed to name a dead incarnation of it, so that it cannot serve.
     fn exclude_stale_replicas(&mut self, device: DeviceId) {
         let lost: Vec<PgId> = self
             .pgs
@@ -289,7 +291,7 @@ impl State {
             in_sync.iter_mut().filter(|member| member.device == device).for_each(invalidate_incarnation);
             self.open_epoch(id, in_sync, primary);
             self.pgs.update(id, |pg| {
-                // A replica that lost data must not become a holder (S11).
+                // A replica that lost data must not be recorded as having all acknowledged writes (S11).
                 let mut others = std::mem::take(&mut pg.holders);
                 others.retain(|holder| holder.device != device);
                 pg.update_holders(others);
@@ -298,29 +300,30 @@ impl State {
         }
     }
 
-    /// Returns the SDSs that have not reported since the restore, or that have a device that has not.
+    /// Returns the SDSs that have not reported their PGs since the restore from backup, or that have a device that has
+    /// not.
     pub fn awaited_sds(&self) -> BTreeSet<SdsId> {
         let sds = self.sds.values().filter(|sds| sds.awaited).map(|sds| sds.id);
         sds.chain(self.devices.values().filter(|device| device.awaited).map(|device| device.sds)).collect()
     }
 
-    /// Returns the reported PGs that the restored state does not contain.
+    /// Returns the PGs that devices reported after a restore from backup but that the restored state does not contain.
     pub fn unknown_pgs(&self) -> impl Iterator<Item = &PgReports> {
         self.pg_reports.values().filter(|row| row.base.is_none() && !self.pgs.contains(row.pg))
     }
 
-    /// Returns the reports received for a PG since the restore.
+    /// Returns the configurations of a PG that devices have reported since the restore from backup.
     pub fn reports_of(&self, pg: PgId) -> Option<&PgReports> {
         self.pg_reports.get(pg)
     }
 
-    /// Returns the configuration that a PG would get if the recovery ended now.
+    /// Returns the configuration that a PG would get if the recovery from a backup ended now.
     pub fn choice_for(&self, pg: PgId) -> Option<ReplicaChoice> {
         choose(self.pg_reports.get(pg)?, |device| self.devices.get(device).is_some_and(|device| !device.awaited))
     }
 
-    /// Ends the recovery: each PG gets the newest reported configuration, with the replicas that are valid in it. Every
-    /// SDS that has not reported must be declared lost by name.
+    /// Ends the recovery from a backup: each PG gets the newest reported configuration, with the replicas that are
+    /// valid in it. Every SDS that has not reported must be declared lost by name.
     pub(super) fn end_recovery(&mut self, end: &proto::EndRecovery) -> Effect {
         let Some(cluster) = self.cluster().filter(|cluster| cluster.recovering).cloned() else {
             return self.end_wait_for_servers(&end.without);
@@ -359,7 +362,7 @@ impl State {
             );
             return Err(CommandRejection::new(ErrorCode::Precondition, "cluster", what));
         }
-        // A report may have split a pool after a process without split support registered.
+        // A device's report may have split a pool's PGs after a process without PG split support registered.
         let doubled: Vec<PoolId> = self.pools.values().filter(|pool| pool.is_split()).map(|pool| pool.id).collect();
         doubled.into_iter().try_for_each(|pool| self.check_split_support(pool))?;
         self.check_layer_support_for_reports()?;
@@ -410,7 +413,8 @@ impl State {
         if devices.is_empty() { format!("{name} has") } else { format!("{name} (devices {}) has", devices.join(", ")) }
     }
 
-    /// Gives a PG the configuration chosen from its reports, with an epoch above every reported one.
+    /// Gives a PG the configuration chosen from what its devices reported after a restore, with an epoch above every
+    /// reported one.
     pub(super) fn adopt_reported_config(&mut self, id: PgId) {
         let Some(pg) = self.pgs.get(id).cloned() else { return };
         let Some(choice) = self.choice_for(id) else { return };
@@ -464,7 +468,7 @@ impl State {
                 .collect();
         }
         if in_sync.is_empty() {
-            // No replica has the data. The set must not be empty, so name a dead incarnation.
+            // No replica has the data. The in-sync set must not be empty, so name a dead incarnation.
             let named = choice.newest.in_sync.iter().chain(&pg.config.in_sync).map(|member| member.device);
             in_sync = named
                 .chain(replicas.iter().copied())
@@ -475,7 +479,8 @@ impl State {
             in_sync.iter_mut().for_each(invalidate_incarnation);
         }
         for member in &in_sync {
-            // The member may name an incarnation newer than the backup's. The device must never go below it (S2).
+            // The in-sync set may name a newer incarnation of the device than the backup has. Record it, because a
+            // device's incarnation must never decrease (S2).
             self.devices
                 .update(member.device, |device| device.incarnation = device.incarnation.max(member.incarnation));
         }
@@ -504,7 +509,8 @@ impl State {
         }
     }
 
-    /// Returns a member that has not reported, in the newest known incarnation, or `None` if its device is unknown.
+    /// Returns an in-sync replica whose device has not reported since the restore, in its newest known incarnation, or
+    /// `None` if the device is unknown.
     fn awaited_member(&self, member: &Member) -> Option<Member> {
         let device = self.devices.get(member.device)?;
         Some(Member { sds: device.sds, incarnation: member.incarnation.max(device.incarnation), ..*member })
@@ -537,7 +543,7 @@ impl State {
         of_pool.filter(|id| self.devices.get(*id).is_some_and(|d| domains.insert(self.fault_domain_of(d)))).collect()
     }
 
-    /// Drops all reports except those of PGs that still have no primary.
+    /// Drops what devices reported after the restore, except for PGs that still have no primary.
     fn drop_settled_reports(&mut self) {
         let awaited = |pg: &Pg| pg.config.primary.is_none();
         let settled: Vec<PgId> = self
@@ -561,7 +567,8 @@ pub(super) fn in_sync_devices_first<'a>(
     members.chain(others)
 }
 
-/// Sets a membership to a dead incarnation: the device stays assigned, but never serves under this membership again.
+/// Makes an entry of an in-sync set name a dead incarnation of its device. The device stays assigned to the PG, but no
+/// longer counts as in sync.
 pub(super) fn invalidate_incarnation(member: &mut Member) {
     member.incarnation = Incarnation(member.incarnation.get().saturating_sub(1));
 }

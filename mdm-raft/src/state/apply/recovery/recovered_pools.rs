@@ -1,6 +1,6 @@
 //! Recovers pools that were created or placed after the backup and have reported volumes (S19, L13).
 //!
-//! A volume from the backup may have migrated to such a pool, leaving no data in its old pool. Devices know their
+//! A volume from the backup may have been moved to such a pool, leaving no data in its old pool. Devices know their
 //! pool's id and placement groups (PGs), but not its name or settings. So the pool is recreated as `restored-ID`, with
 //! write policy `sync`.
 //!
@@ -21,15 +21,16 @@ use crate::state::{
 };
 
 impl State {
-    /// Returns the devices that have in-sync replicas according to the reports but are missing from the restored state.
+    /// Returns the devices that have in-sync replicas according to other devices' recovery reports but are missing from
+    /// the restored state.
     pub fn unknown_devices(&self) -> BTreeSet<DeviceId> {
         let choices = self.pg_reports.keys().filter_map(|pg| self.choice_for(pg));
         let named = choices.flat_map(|choice| choice.unreported).map(|member| member.device);
         named.filter(|device| !self.devices.contains(*device)).collect()
     }
 
-    /// Recreates the pool of a reporting device if the pool is missing and has volumes. Its PGs are created when the
-    /// recovery ends.
+    /// Recreates the pool of a device that reports after a restore, if the backup lacks the pool and it has volumes.
+    /// Its PGs are created when the recovery ends.
     pub(in crate::state::apply) fn recover_pool(&mut self, sds: SdsId, id: PoolId, pg_count: u32) {
         let is_missing = !self.pools.contains(id) && id <= self.counters().pool && pg_count != 0;
         if !is_missing || self.pools.len() >= MAX_POOLS || !self.pools_with_reported_volumes().contains(&id) {
@@ -62,8 +63,8 @@ impl State {
         self.pools.get(id).filter(|pool| pool.used && self.pgs_of(id).next().is_none())
     }
 
-    /// Creates the PGs of recovered pools. Must run after the backup's PGs are adopted, because a device may have
-    /// changed pools.
+    /// Creates the PGs of pools that the backup lacked and devices reported. Must run after the backup's PGs are
+    /// adopted, because a device may have changed pools.
     pub(in crate::state::apply) fn place_recovered_pools(&mut self) {
         let wanted = self.pools_with_reported_volumes();
         let unplaced: Vec<Pool> =
@@ -102,7 +103,8 @@ impl State {
             replicas.truncate(copies);
             let mut in_sync: Vec<Member> = replicas.iter().filter_map(|it| self.current_member(*it)).take(1).collect();
             in_sync.iter_mut().for_each(invalidate_incarnation);
-            // Skip as far ahead as the PGs from the backup do.
+            // Advance the epoch and volatility id as far as those of the backup's PGs, so that no value from before the
+            // restore is reused.
             let (epoch, volatility) = (Epoch(Self::RESTORE_SKIP), VolatilityId(Self::RESTORE_SKIP));
             let config = ServingSet { epoch, primary: None, in_sync, volatility };
             let (since, holders, lost_unflushed) = (Revision(0), Vec::new(), BTreeSet::new());

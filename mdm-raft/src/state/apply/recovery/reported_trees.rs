@@ -1,6 +1,6 @@
-//! L13: after a restore, the newest report of a volume tree replaces the backup's version of the tree and its volumes.
-//! A snapshot deleted after the backup has been merged and would show mixed data. A snapshot taken later exists, and
-//! later writes are in layers that the backup does not know.
+//! After a restore from backup, the newest version of a volume tree that a device reports replaces the backup's version
+//! of the tree and its volumes (L13). A snapshot deleted after the backup has been merged and would show mixed data. A
+//! snapshot taken later exists, and later writes are in layers that the backup does not know.
 //!
 //! These reports contain no mappings. They are used only if they are newer than the backup and every catalog, which is
 //! the case when the servers run a release without catalogs.
@@ -26,7 +26,7 @@ use crate::{
 };
 
 impl State {
-    /// Validates the trees in a report and returns those that can still be adopted.
+    /// Validates the volume trees in a device's recovery report and returns those that can still be adopted.
     pub(in crate::state::apply) fn reported_trees(
         &self,
         object: &str,
@@ -53,7 +53,7 @@ impl State {
         Ok(known)
     }
 
-    /// Stores the newest report of each tree.
+    /// Stores the newest version of each volume tree that devices have reported since the restore.
     pub(in crate::state::apply) fn store_reported_trees(&mut self, reported: Vec<ReportedTree>) {
         for known in reported {
             let newer = |before: &ReportedTree| before.tree.changed < known.tree.changed;
@@ -63,20 +63,21 @@ impl State {
         }
     }
 
-    /// Rejects ending the recovery while a server without layer support would overwrite closed layers of a reported
-    /// tree.
+    /// Rejects ending the recovery while a server whose release lacks snapshot support would overwrite the snapshots
+    /// that devices reported.
     pub(in crate::state::apply) fn check_layer_support_for_reports(&self) -> Result<(), CommandRejection> {
         let pools: BTreeSet<PoolId> = self.reported_trees.values().map(|known| known.tree.pool).collect();
         pools.into_iter().try_for_each(|pool| self.check_layer_support(pool))
     }
 
-    /// Returns the reported trees that changed after the backup.
+    /// Returns the volume trees that devices reported and that changed after the backup.
     pub(in crate::state::apply) fn trees_after_backup(&self) -> impl Iterator<Item = &ReportedTree> {
         let backup = self.cluster().map(|cluster| cluster.revision_of_backup).unwrap_or_default();
         self.reported_trees.values().filter(move |known| known.tree.changed > backup)
     }
 
-    /// Marks pools with reported trees as used: a pool that was empty in the backup may have received data since.
+    /// Marks pools for which devices reported volume trees as used: a pool that was empty in the backup may have
+    /// received data since.
     pub(in crate::state::apply) fn mark_reported_pools_used(&mut self) {
         let pools = self.trees_after_backup().map(|known| known.tree.pool);
         for id in pools.filter(|id| self.pgs_of(*id).next().is_some()).collect::<BTreeSet<_>>() {
@@ -84,8 +85,8 @@ impl State {
         }
     }
 
-    /// Replaces the trees of `pools` with their newer reported versions and returns the ids of those that have volumes.
-    /// A migrated volume leaves its old tree only if that tree's pool is `unserved` since the restore.
+    /// Replaces the volume trees of `pools` with their newer reported versions and returns the ids of those that have
+    /// volumes. A moved volume leaves its old tree only if that tree's pool is `unserved` since the restore.
     pub(in crate::state::apply) fn adopt_trees(
         &mut self,
         pools: &BTreeSet<PoolId>,
@@ -101,11 +102,12 @@ impl State {
         for ReportedTree { tree, volumes } in &mut all {
             let follows = |now: &Volume| now.vtree <= tree.id && unserved.contains(&now.pool) && is_idle(now);
             volumes.retain(|volume| self.volumes.get(volume.id).is_none_or(follows));
-            // L5: the head layers may already have been raised once.
+            // The head layers may already have been raised once since the restore, and must never decrease (L5).
             let present = volumes.iter().filter_map(|volume| self.trees.get(self.volumes.get(volume.id)?.vtree));
             tree.layers.runs = present.map(|tree| tree.layers.runs).fold(tree.layers.runs, u32::max);
         }
-        // A migrated volume is in a tree with a higher id, which comes later and wins.
+        // A volume that was moved appears in two volume trees. The new one has the higher id, so it comes later and
+        // wins.
         let assignment: BTreeMap<VolumeId, VtreeId> =
             all.iter().flat_map(|known| &known.volumes).map(|volume| (volume.id, volume.vtree)).collect();
         let mut adopted = BTreeSet::new();
@@ -121,7 +123,7 @@ impl State {
             self.pools.update(tree.pool, |pool| pool.used = true);
             for volume in volumes {
                 let before = self.volumes.get(volume.id);
-                // Invalidate all earlier tokens (S20).
+                // Raise the volume's epoch to revoke all IO tokens from before the restore (S20).
                 let epoch = VolumeEpoch(volume.epoch.get().saturating_add(Self::RESTORE_SKIP));
                 let epoch = before.map_or(epoch, |before| before.epoch.max(epoch));
                 let policy = before.and_then(|before| before.policy);
@@ -150,7 +152,8 @@ impl State {
         }
     }
 
-    /// Renames adopted volumes whose names collide with another volume, for example one from the backup.
+    /// Renames volumes that were adopted from device reports and whose names collide with another volume, for example
+    /// one from the backup.
     fn resolve_name_collisions(&mut self, adopted: &BTreeSet<VolumeId>) {
         if adopted.is_empty() {
             return;
@@ -180,7 +183,7 @@ pub(crate) fn decode_reported_tree(bytes: &[u8]) -> Result<ReportedTree, String>
         layers,
         moving: None,
     };
-    // A deleted tree is reported without volumes and without layers.
+    // A deleted volume tree is reported without volumes and without layers.
     if (message.volumes.is_empty() && tree.layers != Tree::new()) || message.volumes.len() > MAX_TREE_VOLUMES {
         return Err(format!("tree {} has {} volumes", tree.id, message.volumes.len()));
     }

@@ -32,8 +32,8 @@ use crate::{
 pub(crate) struct StagedTrees(BTreeMap<VtreeId, VolumeTree>);
 
 impl StagedTrees {
-    /// Allocates a new layer for `volume` on top of `below`. `over` is a barrier that has released the layers it
-    /// closed.
+    /// Allocates a new layer for `volume` on top of `below`. `over` is a snapshot barrier that is ending, whose closed
+    /// layers no longer count as referenced.
     pub(crate) fn add_layer(
         &mut self,
         state: &State,
@@ -45,8 +45,8 @@ impl StagedTrees {
         tree.layers.add_layer(below).map_err(|why| tree_is_full(volume, why))
     }
 
-    /// Allocates a volume's head layer for an attempt. A barrier that creates no volume gets a higher depth limit, so
-    /// that it is possible with any number of snapshots.
+    /// Allocates a volume's head layer for a snapshot barrier attempt. A barrier that creates no volume, such as a
+    /// shrink, gets a higher limit on stacked layers, so that it is possible with any number of snapshots.
     fn next_head(
         &mut self,
         state: &State,
@@ -59,13 +59,13 @@ impl StagedTrees {
         tree.layers.add_layer_within(volume.head, longest_way).map_err(|why| tree_is_full(volume, why))
     }
 
-    /// Hides the data of lower layers from offset `size` onwards.
+    /// Shrinks a volume by hiding the data of its lower layers from offset `size` onwards.
     pub(crate) fn shrink(&mut self, state: &State, volume: &Volume, size: ByteCount) -> Result<(), CommandRejection> {
         let tree = self.0.entry(volume.vtree).or_insert_with(|| state.working_tree(volume, None));
         tree.layers.shrink(volume.head, ByteOffset(size.get())).map_err(|why| tree_is_full(volume, why))
     }
 
-    /// Commits the staged trees to the state.
+    /// Commits the staged volume trees to the state.
     pub(crate) fn commit(self, state: &mut State) {
         self.0.into_values().for_each(|tree| state.trees.put(tree));
     }
@@ -97,7 +97,7 @@ impl StagedBarrier {
         }
     }
 
-    /// Adds a volume to the barrier. `name` is the name of its snapshot (without `VOLUME@`) or of its clone.
+    /// Adds a volume to the snapshot barrier. `name` is the name of its snapshot (without `VOLUME@`) or of its clone.
     pub(crate) fn add(&mut self, state: &State, volume: &Volume, name: &str) -> Result<(), CommandRejection> {
         let name = match self.purpose {
             BarrierPurpose::Snapshots if self.plain_names => state.new_volume_name(name)?,
@@ -121,7 +121,7 @@ impl StagedBarrier {
         self.volumes.is_empty()
     }
 
-    /// Checks that the volumes to be created stay within the limits.
+    /// Checks that the snapshots or clones that this barrier would create stay within the volume limits.
     pub(crate) fn check_volume_limits(&self, state: &State) -> Result<(), CommandRejection> {
         let volumes =
             self.volumes.iter().filter(|one| !one.name.is_empty()).filter_map(|one| state.volumes.get(one.volume));
@@ -168,8 +168,8 @@ impl State {
         created(self.commit_staged_barrier(context, staged).0, false)
     }
 
-    /// Returns a plain clone command if the source is read-only and so needs no barrier. This is decided during apply
-    /// because a retry must be the same command, whatever has changed in between.
+    /// Returns a plain clone command if the source is read-only and so needs no snapshot barrier. This is decided
+    /// during apply because a retry must be the same command, whatever has changed in between.
     fn clone_without_barrier(&self, begin: &proto::BeginCut) -> Option<proto::CloneSnapshot> {
         let (proto::CutPurpose::Clones, [target], Some(_)) =
             (begin.purpose(), begin.targets.as_slice(), &begin.options)
@@ -203,7 +203,7 @@ impl State {
         Ok(staged)
     }
 
-    /// Rejects new barriers during a recovery, or while too many are open.
+    /// Rejects new snapshot barriers during the recovery from a backup, or while too many are open.
     pub(in crate::state::apply) fn check_barriers_allowed(&self) -> Result<(), CommandRejection> {
         if self.barriers.len() >= MAX_BARRIERS {
             return Err(validate::limit("snapshot", MAX_BARRIERS, "snapshots in progress"));
@@ -211,7 +211,7 @@ impl State {
         self.check_not_recovering("snapshot")
     }
 
-    /// Opens the barrier and gives its volumes their new head layers.
+    /// Opens the snapshot barrier and gives its volumes their new head layers.
     pub(in crate::state::apply) fn commit_staged_barrier(
         &mut self,
         context: Context,
@@ -231,7 +231,7 @@ impl State {
         id
     }
 
-    /// Allocates an id. Barriers and snapshot policies share one counter.
+    /// Allocates an id for a snapshot barrier or a snapshot schedule, which share one counter.
     pub(in crate::state::apply) fn next_barrier_id(&mut self) -> BarrierId {
         self.allocate_id(|counters| {
             counters.barrier = BarrierId(counters.barrier.0 + 1);
@@ -266,7 +266,8 @@ impl State {
         self.volumes.get(id).map_or("", |volume| volume.name.as_str())
     }
 
-    /// Starts the next attempt. The layers that the failed attempt closed are merged into those that this one closes.
+    /// Starts a snapshot barrier's next attempt. The layers that the failed attempt closed are merged into those that
+    /// this one closes.
     pub(in crate::state::apply) fn retry_barrier(&mut self, context: Context, retry: &proto::RetryCut) -> Effect {
         let mut barrier = self.require_attempt(retry.cut_id, retry.attempt)?.clone();
         let (mut staged_trees, mut heads) = (StagedTrees::default(), Vec::with_capacity(barrier.volumes.len()));
@@ -283,8 +284,8 @@ impl State {
         done(id)
     }
 
-    /// Commits a barrier: atomically creates its snapshots or clones, or carries out its restore, shrink or migration
-    /// round.
+    /// Commits a snapshot barrier: atomically creates its snapshots or clones, or carries out its restore, shrink or
+    /// copy round of a volume move.
     pub(in crate::state::apply) fn end_barrier(&mut self, context: Context, end: &proto::EndCut) -> Effect {
         let barrier = self.require_attempt(end.cut_id, end.attempt)?.clone();
         if let Some(why) = &barrier.void {
@@ -357,7 +358,7 @@ impl State {
         merge_events("snapshot.create", made.map(audit_event).chain(gone.map(surplus)).collect())
     }
 
-    /// Aborts a barrier without creating anything. Its volumes keep their current head layers.
+    /// Aborts a snapshot barrier without creating anything. Its volumes keep their current head layers.
     pub(in crate::state::apply) fn abandon_barrier(&mut self, context: Context, abandon: &proto::AbandonCut) -> Effect {
         let barrier = self.require_open_barrier(abandon.cut_id)?.clone();
         let volume = barrier.volumes.first().map_or("", |one| self.name_of_volume(one.volume));
@@ -417,14 +418,14 @@ impl State {
         Err(CommandRejection::new(ErrorCode::Stale, barrier_object(barrier.id), what))
     }
 
-    /// Rejects a volume that cannot start a new layer now.
+    /// Rejects a volume that cannot be snapshotted, cloned, restored or shrunk now, each of which starts a new layer.
     fn check_can_add_layer(&self, volume: &Volume, purpose: BarrierPurpose) -> Result<(), CommandRejection> {
         let object = format!("volume {}", volume.name);
         if volume.frozen {
             let what = "it is a read-only snapshot; clone it, or run `pflex snapshot make-writable` first";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
-        // A migration has already made this check.
+        // A volume move made this check when it began.
         if !matches!(purpose, BarrierPurpose::Move { .. }) {
             self.check_no_open_barrier(volume)?;
         }
@@ -438,7 +439,7 @@ impl State {
         self.check_layer_support(volume.pool)
     }
 
-    /// Rejects changes to a volume that takes part in an open barrier or a migration.
+    /// Rejects changes to a volume that takes part in an open snapshot barrier or a volume move.
     pub(in crate::state::apply) fn check_no_open_barrier(&self, volume: &Volume) -> Result<(), CommandRejection> {
         self.check_not_moving(volume)?;
         if self.barriers.values().any(|barrier| barrier.purpose == BarrierPurpose::Restore { snapshot: volume.id }) {
@@ -451,10 +452,11 @@ impl State {
         Err(CommandRejection::new(ErrorCode::Precondition, format!("volume {}", volume.name), what))
     }
 
-    /// Rejects a pool's first layer while one of its servers lacks layer support and would overwrite closed layers.
+    /// Rejects a pool's first snapshot or clone while one of its servers runs a release without volume layers, which
+    /// would overwrite the snapshot.
     pub(in crate::state::apply) fn check_layer_support(&self, pool: PoolId) -> Result<(), CommandRejection> {
         if self.is_layered(pool) {
-            // No server without layer support was admitted since the pool's first layer.
+            // The pool already has volume layers, and no server that lacks support for them has been admitted since.
             return Ok(());
         }
         let servers: BTreeSet<_> =
@@ -487,7 +489,8 @@ fn stage_snapshots(context: Context, options: &proto::CutOptions) -> Result<Stag
     Ok(StagedBarrier { request, plain_names, ..StagedBarrier::new(BarrierPurpose::Snapshots) })
 }
 
-/// Returns the error for a server that lacks layer support and would overwrite the snapshots of a pool.
+/// Returns the error for a server that runs a release without volume layers and would overwrite the snapshots of a
+/// pool.
 pub(crate) fn lacks_layer_support(sds: &str, pool: &Pool) -> CommandRejection {
     let what =
         format!("its release does not support snapshots or clones, which pool {} has; upgrade it first", pool.name);

@@ -1,4 +1,5 @@
-//! Operations on existing snapshots: naming, cloning, making writable, protecting and deleting. `cut` takes snapshots.
+//! Operations on existing snapshots: naming, cloning, making writable, protecting and deleting. `barrier` takes
+//! snapshots.
 //!
 //! A snapshot is a volume named `VOLUME@NAME`. While it exists, its volume's name stays reserved; otherwise
 //! `VOLUME@monday` would appear to belong to another volume.
@@ -20,7 +21,7 @@ use crate::{
 };
 
 impl Volume {
-    /// Returns a new volume row in the same tree, with `head` as its head layer and without snapshot or schedule
+    /// Returns a new volume row in the same volume tree, with `head` as its head layer and without snapshot or schedule
     /// attributes.
     pub(in crate::state::apply) fn derive_volume(&self, head: LayerId, created_wall_ms: u64) -> Self {
         Self {
@@ -78,8 +79,8 @@ impl State {
         AuditEvent::new("volume.clone", format!("volume {}", clone.name), format!("cloned from {}", clone.snapshot))
     }
 
-    /// Makes a snapshot writable; it remains a snapshot of its volume. Needs no barrier, because it had no writers.
-    /// Idempotent.
+    /// Makes a snapshot writable; it remains a snapshot of its volume. Needs no snapshot barrier, because it had no
+    /// writers. Idempotent.
     pub(in crate::state::apply) fn thaw_snapshot(&mut self, thaw: &proto::ThawSnapshot) -> Effect {
         let snapshot = self.named_snapshot(&thaw.snapshot)?.clone();
         if !snapshot.frozen {
@@ -219,7 +220,7 @@ impl State {
             *sum = sum.saturating_add(volume.size.get());
         }
         for (tree, more) in trees {
-            // A volume in an open barrier already counts as two.
+            // A volume in an open snapshot barrier counts as two, because its snapshot or clone is about to be created.
             let there: usize = self.volumes_of_tree(tree).map(|volume| 1 + usize::from(volume.barrier.is_some())).sum();
             if there + more > MAX_TREE_VOLUMES {
                 let first = self.volumes_of_tree(tree).next().map_or("", |volume| volume.name.as_str());
@@ -253,15 +254,15 @@ impl State {
         Ok(name)
     }
 
-    /// Refuses a name that is in use, reserved by an open barrier, or held by a deleted volume's snapshots. `by` is the
-    /// volume being renamed, if any.
+    /// Refuses a volume name that is in use, reserved by an open snapshot barrier, or held by a deleted volume's
+    /// snapshots. `by` is the volume being renamed, if any.
     fn check_name_free(&self, name: &str, by: Option<VolumeId>) -> Result<(), CommandRejection> {
         let taken = self.volume_by_name(name).filter(|other| Some(other.id) != by);
         let promised = self.barriers.values().flat_map(|barrier| &barrier.volumes).any(|one| one.name == name);
         if taken.is_some() || promised {
             return Err(validate::exists("volume", name));
         }
-        // If a volume has this name, the snapshots under the name are its own and no conflict.
+        // Snapshots named `NAME@...` reserve the name only if their volume was deleted.
         if self.volume_by_name(name).is_none()
             && let Some((snapshot, _)) = self.names.snapshots_under(name).next()
         {
@@ -310,7 +311,7 @@ impl State {
     }
 }
 
-/// Returns a protection that starts now and lasts `for_ms`.
+/// Returns a snapshot deletion protection that starts now and lasts `for_ms`.
 pub(crate) fn protection(context: Context, object: &str, for_ms: u64) -> Result<Protection, CommandRejection> {
     if for_ms == 0 || for_ms > MAX_PROTECTED_MS {
         let what = format!(

@@ -51,7 +51,7 @@ impl State {
         if let Some(pool) = self.pools.get(volume.pool).filter(|_| snapshot.size > volume.size) {
             self.check_overcommit(&object, pool, snapshot.size, volume.size)?;
         }
-        // If the tree cannot take the restored head layer, fail now rather than after holding IO.
+        // If the volume tree has no room for the layer that the restore needs, fail now rather than after pausing IO.
         StagedTrees::default().add_layer(self, volume, snapshot.head, None)?;
         Ok(staged)
     }
@@ -81,7 +81,7 @@ impl State {
         Ok(staged)
     }
 
-    /// Returns the volume as it will be after a restore or shrink, or `None` for other barriers.
+    /// Returns the volume as it will be after a restore or shrink, or `None` for other snapshot barriers.
     pub(in crate::state::apply) fn restored_or_shrunk(
         &self,
         barrier: &Barrier,

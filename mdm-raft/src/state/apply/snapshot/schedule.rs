@@ -2,7 +2,7 @@
 //!
 //! A scheduled run (tick) is one command that both records the run and starts its snapshot barrier, so it happens once
 //! even across leader changes. Expired snapshots are deleted by the `EndCut` that creates the new ones, never earlier.
-//! `upkeep::schedules` decides when to propose a run.
+//! `reconciler::snapshot::schedules` decides when to propose a run.
 
 use pflex_common::display::format_ms;
 use pflex_proto::{
@@ -27,32 +27,32 @@ use crate::{
     },
 };
 
-/// Leaves room in the name of a snapshot for a dot and the minute.
+/// Limits a schedule's name so that its snapshots' names have room for a dot and the minute of the run.
 const MAX_POLICY_NAME_BYTES: usize = 48;
-/// A year.
+/// The longest interval of a snapshot schedule: a year.
 const MAX_EVERY_MINUTES: u32 = 366 * 24 * 60;
 
 /// Why a volume cannot have a scheduled snapshot now.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotObstacle {
-    /// Cause and remedy.
+    /// The cause and the remedy, as a sentence for operators.
     pub why: String,
     /// Whether the obstacle persists until an operator acts.
     pub is_persistent: bool,
 }
 
 impl State {
-    /// Returns the schedule with this id.
+    /// Returns the snapshot schedule with this id.
     pub fn policy(&self, id: PolicyId) -> Option<&Policy> {
         self.policies.get(id)
     }
 
-    /// Returns all schedules, oldest first.
+    /// Returns all snapshot schedules, oldest first.
     pub fn all_policies(&self) -> impl ExactSizeIterator<Item = &Policy> {
         self.policies.values()
     }
 
-    /// Returns the schedule with this name.
+    /// Returns the snapshot schedule with this name.
     pub fn policy_by_name(&self, name: &str) -> Option<&Policy> {
         self.policies.values().find(|policy| policy.name == name)
     }
@@ -61,12 +61,12 @@ impl State {
         self.policy_by_name(name).ok_or_else(|| validate::not_found("schedule", name))
     }
 
-    /// The volumes on a schedule.
+    /// Returns the volumes that are assigned to a snapshot schedule.
     pub fn volumes_on_policy(&self, policy: PolicyId) -> impl Iterator<Item = &Volume> {
         self.volumes.values().filter(move |volume| volume.policy == Some(policy))
     }
 
-    /// Creates a schedule, or updates the one with this name. A new schedule first runs at its next due time.
+    /// Creates a snapshot schedule, or updates the one with this name. A new schedule first runs at its next due time.
     pub(in crate::state::apply) fn set_policy(&mut self, context: Context, set: &proto::SetPolicy) -> Effect {
         let policy = self.checked_policy(set)?;
         let id = policy.id;
@@ -79,7 +79,7 @@ impl State {
         created(id, false)
     }
 
-    /// Returns the schedule that the command would produce, without applying it. A new schedule has id 0.
+    /// Returns the snapshot schedule that the command would produce, without applying it. A new schedule has id 0.
     ///
     /// # Errors
     /// The refusal that the command would get.
@@ -112,7 +112,8 @@ impl State {
             return Err(validate::invalid(object, what));
         }
         let all = set.keep.iter().map(|keep| *keep as usize).fold(0, usize::saturating_add);
-        // Reserve one slot, because the new snapshot is taken before the oldest is deleted.
+        // The retention stays one below the snapshot limit, because the new snapshot is taken before the oldest is
+        // deleted.
         let most = MAX_SNAPSHOTS_PER_VOLUME - 1;
         if set.keep.is_empty() || set.keep.contains(&0) || set.keep.len() > MAX_POLICY_LEVELS || all > most {
             let what = format!(

@@ -24,7 +24,7 @@ use crate::{
 /// A device from an SDS registration, validated against the state.
 pub(crate) struct OpenedDevice {
     pub(crate) uuid: DeviceUuid,
-    /// `None` for a new device.
+    /// The device's id if the cluster already knows the device; `None` for a new one.
     known: Option<DeviceId>,
     incarnation: Incarnation,
     capacity: ByteCount,
@@ -50,7 +50,7 @@ impl OpenedDevice {
 }
 
 impl State {
-    /// Checks one device of a registration.
+    /// Validates one of the devices that a registering SDS has opened.
     pub(in crate::state::apply) fn opened_device(
         &self,
         sds: SdsId,
@@ -150,8 +150,9 @@ impl State {
         for device in opened {
             let id = match device.known {
                 Some(id) => {
-                    // S2: the replica stays in sync, and the next epoch names its new incarnation. If the device lost
-                    // its data, the membership keeps naming the old, dead incarnation.
+                    // The replicas of a reopened device stay in sync, and each PG's next epoch names the new
+                    // incarnation (S2). If the device lost its data, the in-sync set keeps naming the old, dead
+                    // incarnation.
                     let never_used = self
                         .devices
                         .get(id)
@@ -172,7 +173,8 @@ impl State {
                         known.capacity = device.capacity;
                         known.path.clone_from(&device.path);
                         if known.refused.take().is_some_and(|refused| refused.use_older_files) {
-                            // The journal continues from an earlier position (S26).
+                            // The device's journal continues from an earlier position, so forget the recorded one,
+                            // which would now look like a rollback (S26).
                             known.journal_groups = 0;
                         }
                         known.set_in_service(!readmission.contains(&id), context.log_time);
@@ -230,7 +232,7 @@ impl State {
         id
     }
 
-    /// Records whether the leader considers a disk slow.
+    /// Records whether the MDM leader considers a disk slow.
     pub(in crate::state::apply) fn set_disk_slow(&mut self, judge: &proto::JudgeDisk) -> Effect {
         let id = DeviceId(judge.device_id);
         let object = format!("device {id}");
@@ -330,7 +332,8 @@ impl State {
         AuditEvent::new("device.assign", format!("device {}", assign.device_id), what)
     }
 
-    /// Rejects the operation during a recovery, when it is not yet known which device has the newest replica (S19).
+    /// Rejects the operation during the recovery from a backup, when it is not yet known which device has the newest
+    /// replica (S19).
     pub(in crate::state::apply) fn check_not_recovering(&self, object: &str) -> Result<(), CommandRejection> {
         if self.is_recovering() {
             let what = "the cluster is recovering from a backup; try again after `pflex cluster end-recovery`";
@@ -391,7 +394,8 @@ fn check_known(
             format!("its superblock says device {}, but this cluster knows it as device {}", raw.device_id, device.id);
         return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
     }
-    // S2: another process has opened the device since, or this process did not raise the incarnation that it found.
+    // Each open of a device raises its incarnation (S2). So another process has opened the device since, or this
+    // process did not raise the incarnation that it found.
     if incarnation < device.incarnation || (incarnation == device.incarnation && !same_process) {
         let what =
             format!("incarnation {incarnation} is not newer than the registered incarnation {}", device.incarnation);

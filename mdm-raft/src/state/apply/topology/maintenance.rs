@@ -3,13 +3,13 @@
 //! The safety condition is checked here, in log order, so no other command can intervene: every placement group (PG)
 //! with an in-sync replica on the SDS has another live in-sync replica on an SDS that is not in maintenance. The same
 //! command moves the SDS's primary roles away; the SDS returns its leases itself. During maintenance its replicas stay
-//! assigned however long it is down (`homes`), it receives no new replicas, and its outages do not count as flapping
-//! (S23).
+//! assigned however long it is down (`state::rebuild::replica_targets`), it receives no new replicas, and its outages
+//! do not count as flapping (S23).
 //!
-//! Protected maintenance keeps full redundancy. The devices are first drained temporarily (`drain_is_temporary`), so all replicas
-//! move elsewhere (`upkeep::moves`). The SDS enters maintenance when it is empty, which the leader detects
-//! (`upkeep::maintenance`) and apply checks again. On exit the drain ends, and a rebalance refills the devices once
-//! they are in service (`State::update_jobs`).
+//! Protected maintenance keeps full redundancy. The devices are first drained temporarily (`drain_is_temporary`), so
+//! all replicas move elsewhere (`reconciler::drain_and_rebalance`). The SDS enters maintenance when it is empty, which
+//! the leader detects (`reconciler::maintenance`) and apply checks again. On exit the drain ends, and a rebalance
+//! refills the devices once they are in service (`State::update_jobs`).
 
 use std::collections::BTreeSet;
 
@@ -113,7 +113,7 @@ impl State {
             }
         }
         self.cancel_moves_to(&devices);
-        // Pools that hold no data yet are placed again without these devices.
+        // The PGs of pools that hold no data yet are placed again without these devices.
         self.pools_of(&devices).into_iter().for_each(|pool| self.place_pool(pool));
         Ok(())
     }
@@ -134,7 +134,8 @@ impl State {
         for device in &devices {
             self.devices.update(*device, |device| {
                 if away && !device.alive {
-                    // The downtime was planned, so the rebuild delay starts now.
+                    // The downtime so far was planned, so the delay before a rebuild starts now, at the end of the
+                    // maintenance.
                     device.down_since = Some(context.log_time);
                 }
                 if std::mem::take(&mut device.drain_is_temporary) {

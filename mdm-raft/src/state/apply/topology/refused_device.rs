@@ -24,11 +24,11 @@ use crate::{
     },
 };
 
-/// Maximum number of PGs listed in an answer.
+/// Maximum number of PGs listed in the message about a refused device.
 const MAX_LISTED_PGS: usize = 8;
 
 impl State {
-    /// Returns a sentence suffix that says what will happen to a refused device.
+    /// Returns a sentence suffix that says what will happen to a device that its server refuses to use.
     pub fn describe_refused_device(&self, device: &Device) -> String {
         if device.check_resettable().is_err() {
             return String::new();
@@ -85,7 +85,7 @@ impl State {
         self.reconfigure_for_liveness(&[id].into(), &ended);
     }
 
-    /// Builds the audit event for a device that was refused or is being reinitialised.
+    /// Builds the audit event for a device that its server refuses to use, or that is being reinitialised.
     pub(in crate::state::apply) fn refuse_device_event(&self) -> Option<AuditEvent> {
         let (id, before, now) = self.devices.changes().next()?;
         let refused = now?.refused.as_ref()?;
@@ -114,7 +114,8 @@ impl State {
         .map(|audit_event| audit_event.with_severity(Severity::Warning))
     }
 
-    /// Returns the answer for a refused device. `asks` means that its SDS requests permission to reinitialise it.
+    /// Returns the MDM's reply to an SDS that refuses to use one of its devices. `asks` means that its SDS requests
+    /// permission to reinitialise it.
     pub fn answer_for_refused_device(&self, device: &Device, asks: bool) -> proto::DeviceRefused {
         let device_id = device.id.get();
         let given_up = device.refused.as_ref().is_some_and(|refused| refused.discard_approved);
@@ -122,7 +123,7 @@ impl State {
         if as_it_is {
             return proto::DeviceRefused { device_id, as_it_is, ..Default::default() };
         }
-        // An operator's decision overrides the checks.
+        // An operator's decision to discard the device's data overrides the checks.
         let why_not = if !asks || given_up {
             String::new()
         } else if self.is_recovering() {
@@ -141,7 +142,7 @@ impl State {
     }
 
     /// Returns the PGs that need the replica on an out-of-service device: they have no primary, or the replica can
-    /// still be chosen (S11).
+    /// still become their primary (S11).
     pub fn pgs_depending_on(&self, id: DeviceId) -> Vec<PgId> {
         let holds_data = |pg: PgId| self.pools.get(pg.pool).is_some_and(|pool| pool.used);
         let here = self.pgs.values().filter(|pg| pg.replicas.contains(&id) || pg.is_complete_on(id));

@@ -59,8 +59,8 @@ impl State {
         })
     }
 
-    /// Records that processes support layers. A registration drops that flag while an MDM is down or runs an older
-    /// release.
+    /// Records that processes support volume layers (snapshots). A registration drops that flag while an MDM is down or
+    /// runs an older release.
     pub(in crate::state::apply) fn record_layer_support(&mut self, note: &proto::NoteLayerSupport) -> Effect {
         let is_named = |registration: &Option<Registration>| {
             registration.as_ref().is_some_and(|it| note.process_ids.iter().any(|id| id == it.process.as_bytes()))
@@ -138,7 +138,8 @@ impl State {
             }
             opened.push(device);
         }
-        // Include the SDS's unopened devices, because they can return without a new layer check.
+        // Also check the pools of devices that the SDS has not opened: they can return to service without another check
+        // for snapshot support.
         let pools =
             self.devices_of(id).filter_map(|device| device.pool).chain(opened.iter().filter_map(OpenedDevice::pool));
         let layered = pools.into_iter().find(|pool| self.is_layered(*pool)).filter(|_| !registration.supports_layers);
@@ -186,7 +187,7 @@ impl State {
         }))
     }
 
-    /// Registers an SDC process. Only the most recently registered process receives tokens (S9).
+    /// Registers an SDC process. Only the most recently registered process receives IO tokens (S9).
     fn register_sdc(&mut self, context: Context, name: &str, registration: Registration) -> Effect {
         let sdc = self.sdc_registering_as(name).ok_or_else(|| not_found("sdc", name))?;
         let (id, previous) = (sdc.id, sdc.registration.clone());
@@ -243,7 +244,7 @@ impl State {
     ) -> Registration {
         let registration = match previous {
             Some(old) if old.process == new.process => {
-                // The process may have counted starts that a restore has discarded.
+                // The process may have seen a higher registration count than the MDMs have after a restore from backup.
                 let count = old.count.max(new.count - 1);
                 Registration { count, at_wall_ms: old.at_wall_ms, ..new }
             }
@@ -252,7 +253,7 @@ impl State {
             None => new,
         };
         self.history.put(HistoryRow { component, registration: registration.clone() });
-        // Trim by number of rows, not by count value, because counts may skip.
+        // Trim the registration history by number of rows, because registration counts may skip values.
         let kept: Vec<_> = self.registrations_of(component).map(|row| row.count).collect();
         for oldest in kept.iter().take(kept.len().saturating_sub(MAX_REGISTRATIONS_KEPT)) {
             self.history.remove((component, *oldest));

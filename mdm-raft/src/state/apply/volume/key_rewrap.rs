@@ -16,11 +16,11 @@ use crate::{
     },
 };
 
-/// Volumes that the event of one command names.
+/// Maximum number of volumes that the audit event of one key rotation names.
 const MAX_LISTED_VOLUMES: usize = 1_024;
 
 impl State {
-    /// Answers with the number of volumes that changed.
+    /// Replaces wrapped volume keys, and returns the number of volumes that changed.
     pub(in crate::state::apply) fn rewrap_keys(&mut self, context: Context, rewrap: &proto::RewrapKeys) -> Effect {
         if !(1..=MAX_REWRAPPED_KEYS).contains(&rewrap.keys.len()) {
             return Err(validate::invalid("volume keys", format!("a request has 1 to {MAX_REWRAPPED_KEYS} keys")));
@@ -32,7 +32,7 @@ impl State {
                 format!("a wrapped key has 1 to {MAX_WRAPPED_KEY_BYTES} bytes"),
             ));
         }
-        // A catalog that arrives later would bring the old keys back.
+        // During the recovery from a backup, a cluster map that a server uploads later would bring the old keys back.
         self.check_not_recovering("volume keys")?;
         let new_of: BTreeMap<_, _> = rewrap.keys.iter().map(|key| (&key.old, &key.new)).collect();
         let mut changes = Vec::new();

@@ -141,7 +141,7 @@ impl State {
     }
 
     /// Maps a volume to an SDC, or updates the access and limits of an existing mapping. A downgrade to read-only
-    /// revokes tokens as an unmap does.
+    /// revokes IO tokens as an unmap does.
     pub(super) fn map_volume(&mut self, context: Context, map: &proto::MapVolume) -> Effect {
         let (volume, pool, frozen) =
             self.named_volume(&map.volume).map(|volume| (volume.id, volume.pool, volume.frozen))?;
@@ -166,10 +166,10 @@ impl State {
             return Err(validate::limit(format!("volume {}", map.volume), MAX_MAPPINGS_PER_VOLUME, "mappings"));
         }
         let reduced = before.as_ref().is_some_and(|m| m.access == Access::ReadWrite && access == Access::ReadOnly);
-        // A repeated downgrade waits for revocation again, because the caller may not know how the first attempt ended.
-        // A read-only snapshot never had write tokens.
+        // A repeated downgrade to read-only waits for the revocation of IO tokens again, because the caller may not
+        // know how the first attempt ended. A read-only snapshot never had write tokens.
         let again = !frozen && before.is_some_and(|m| m.access == Access::ReadOnly) && access == Access::ReadOnly;
-        // Mapping a volume acknowledges the warning that its data is missing.
+        // Mapping a volume acknowledges the warning that no server had its data after a restore from backup.
         self.volumes.update(volume, |volume| volume.data = VolumeData::Presumed);
         let revoked = if reduced {
             Some(self.revoke_tokens(context, volume))
@@ -196,8 +196,7 @@ impl State {
         AuditEvent::new("volume.map", format!("volume {}", map.volume), what)
     }
 
-    /// Changes a mapping's rate limits. Tokens and sessions stay valid, and clients get the limits from the cluster
-    /// map.
+    /// Changes a mapping's rate limits. IO tokens stay valid, and clients get the limits from the cluster map.
     pub(super) fn limit_mapping(&mut self, limit: &proto::LimitMapping) -> Effect {
         let volume = self.named_volume(&limit.volume)?.id;
         let sdc = self.named_sdc(&limit.sdc)?.id;
@@ -224,8 +223,9 @@ impl State {
         AuditEvent::new("volume.limits", format!("volume {}", limit.volume), what)
     }
 
-    /// Unmaps a volume and raises its epoch (S20). The service then waits for the SDSs, at most until
-    /// `tokens_expire_log_ms`. By then all earlier tokens have expired, even on unreachable SDSs.
+    /// Unmaps a volume and raises its epoch, which revokes its IO tokens (S20). The API then waits for the SDSs to
+    /// learn the new epoch, at most until `tokens_expire_log_ms`. By then all earlier tokens have expired, even on
+    /// unreachable SDSs.
     pub(super) fn unmap_volume(&mut self, context: Context, unmap: &proto::UnmapVolume) -> Effect {
         let volume = self.named_volume(&unmap.volume)?.id;
         let sdc = self.named_sdc(&unmap.sdc)?.id;
@@ -245,8 +245,8 @@ impl State {
         AuditEvent::new("volume.unmap", format!("volume {}", unmap.volume), what)
     }
 
-    /// Grants or withdraws an SDC's approval to receive tokens. Withdrawal revokes the tokens of all volumes mapped to
-    /// the SDC; other clients of those volumes get new tokens at once.
+    /// Grants or withdraws an SDC's approval to receive IO tokens. Withdrawal revokes the tokens of all volumes mapped
+    /// to the SDC; other clients of those volumes get new tokens at once.
     pub(super) fn approve_sdc(&mut self, context: Context, approve: &proto::ApproveSdc) -> Effect {
         let id = self.named_sdc(&approve.name)?.id;
         let had = self.sdcs.get(id).is_some_and(|sdc| sdc.approved);
@@ -261,7 +261,8 @@ impl State {
                 self.volumes.update(volume, |volume| volume.epoch = volume.epoch.next());
             }
         }
-        // A repeated withdrawal waits again. Volume id 0 makes the service wait for every server.
+        // A repeated withdrawal of a client's approval waits for the revocation again. Volume id 0 makes the API wait
+        // for every server.
         Ok(Answer::Unmapped(proto::Unmapped {
             volume_id: 0,
             volume_epoch: 0,
@@ -282,7 +283,8 @@ impl State {
         self.revocation_answer(context, volume)
     }
 
-    /// Returns the answer that makes the service wait until the servers know the volume's current epoch.
+    /// Returns the command result that makes the API wait until the servers know the volume's current epoch, and so
+    /// reject its older IO tokens.
     fn revocation_answer(&self, context: Context, volume: VolumeId) -> proto::Unmapped {
         let epoch = self.volumes.get(volume).map(|volume| volume.epoch).unwrap_or_default();
         proto::Unmapped {
@@ -292,8 +294,8 @@ impl State {
         }
     }
 
-    /// Deletes a volume. Its snapshots, and data that other volumes share, remain, so a tree can be deleted in any
-    /// order.
+    /// Deletes a volume. Its snapshots, and data that other volumes share, remain, so the volumes of a tree can be
+    /// deleted in any order.
     pub(super) fn delete_volume(&mut self, context: Context, name: &str) -> Effect {
         let volume = self.named_volume(name)?;
         let id = volume.id;

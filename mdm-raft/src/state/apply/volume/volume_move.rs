@@ -26,26 +26,28 @@ use crate::{
     },
 };
 
-/// The maximum number of concurrent moves. They share each device's copy capacity, so more would not finish sooner.
+/// The maximum number of concurrent volume moves. They share each device's copy capacity, so more would not finish
+/// sooner.
 const MAX_CONCURRENT_MOVES: usize = 16;
 
 impl State {
-    /// Returns the moves in progress, each with its source tree.
+    /// Returns the volume moves in progress, each with its source volume tree.
     pub fn all_moves(&self) -> impl Iterator<Item = (&VolumeTree, &Move)> {
         self.trees.values().filter_map(|tree| Some((tree, tree.moving.as_ref()?)))
     }
 
-    /// Returns the move that includes this volume, if any.
+    /// Returns the volume move that includes this volume, if any.
     pub fn move_of(&self, volume: &Volume) -> Option<&Move> {
         self.trees.get(volume.vtree)?.moving.as_ref().filter(|moving| moving.volumes.contains(&volume.id))
     }
 
-    /// Returns the open snapshot barrier that starts the move's next round, if any.
+    /// Returns the open snapshot barrier that starts a volume move's next copy round, if any.
     pub fn barrier_of_move(&self, moving: &Move) -> Option<&Barrier> {
         self.barriers.get(self.volumes.get(*moving.volumes.first()?)?.barrier?)
     }
 
-    /// Starts a move. The result is the id of the target tree, or of the current tree if there is nothing to do.
+    /// Starts a volume move. The result is the id of the target volume tree, or of the current tree if there is nothing
+    /// to do.
     pub(in crate::state::apply) fn begin_move(&mut self, context: Context, begin: &proto::BeginMove) -> Effect {
         let volume = self.named_volume(&begin.volume)?;
         let (tree, object) = (volume.vtree, format!("volume {}", volume.name));
@@ -72,7 +74,7 @@ impl State {
         let closed = family.iter().filter(|volume| volume.frozen).map(|volume| volume.head).collect();
         let to_pool = pool.id;
         self.begin_round_barrier(context, &volumes, false)?;
-        // Trees and volumes share one id space; no volume will get this id.
+        // Volume trees and volumes share one id space; no volume will get this id.
         let to_tree = self.allocate_id(|counters| {
             counters.volume = counters.volume.next();
             VtreeId(counters.volume.get())
@@ -122,7 +124,8 @@ impl State {
         self.check_layer_support(pool.id)
     }
 
-    /// Refuses volumes mapped to an older client, which would fail its requests in flight at the switchover.
+    /// Refuses volumes mapped to a client of an older release, which would fail its requests in flight when a volume
+    /// move switches over.
     fn check_clients_support_moves(&self, volumes: &[VolumeId]) -> Result<(), CommandRejection> {
         for mapping in volumes.iter().flat_map(|volume| self.mappings_of(*volume)) {
             let sdc = self.sdcs.get(mapping.sdc);
@@ -156,7 +159,7 @@ impl State {
         Ok(())
     }
 
-    /// Starts a move's next copy round after its barrier has finished.
+    /// Starts a volume move's next copy round after its snapshot barrier has finished.
     pub(in crate::state::apply) fn begin_round(&mut self, barrier: &Barrier, last: bool) {
         let Some(volume) = barrier.volumes.first().and_then(|one| self.volumes.get(one.volume)) else { return };
         self.trees.update(volume.vtree, |tree| {
@@ -171,7 +174,7 @@ impl State {
             CommandRejection::new(
                 ErrorCode::Stale,
                 format!("move {}", advance.to_tree_id),
-                "the move is at a different step",
+                "the volume move is at a different step than the command expects",
             )
         };
         let is_there = |(_, moving): &(&VolumeTree, &Move)| {
@@ -227,7 +230,7 @@ impl State {
         done(tree.get())
     }
 
-    /// Cancels the move out of `tree` and its open barrier. The volumes keep their current head layers.
+    /// Cancels the volume move out of `tree` and its open snapshot barrier. The volumes keep their current head layers.
     pub(in crate::state) fn drop_move(&mut self, tree: VtreeId) {
         let barrier = self.trees.get(tree).and_then(|tree| self.barrier_of_move(tree.moving.as_ref()?)).cloned();
         if let Some(barrier) = barrier {
@@ -237,8 +240,8 @@ impl State {
         self.trees.update(tree, |tree| tree.moving = None);
     }
 
-    /// Cancels moves into pools in which the current command discards acknowledged writes (S12, S26). Blocks that were
-    /// already copied may be among those, so the volumes would arrive with holes.
+    /// Cancels volume moves into pools in which the current command discards acknowledged writes (S12, S26). Blocks
+    /// that were already copied may be among those, so the volumes would arrive with holes.
     pub(in crate::state) fn drop_damaged_moves(&mut self) {
         let forced = self.pgs.changes().filter(|(_, before, now)| {
             before.zip(*now).is_some_and(|(before, now)| now.forced && now.config.epoch != before.config.epoch)
@@ -271,15 +274,15 @@ impl State {
         moving.volumes.first().map_or("", |volume| self.name_of_volume(*volume))
     }
 
-    /// Returns whether the current command ended a move's barrier, which produces no audit event.
+    /// Returns whether the current command ended the snapshot barrier of a volume move, which produces no audit event.
     pub(in crate::state::apply) fn has_ended_move_barrier(&self) -> bool {
         self.barriers
             .changes()
             .any(|(_, before, _)| before.is_some_and(|barrier| matches!(barrier.purpose, BarrierPurpose::Move { .. })))
     }
 
-    /// Builds the audit event for a move that the current command started, finished or abandoned. `abandoned` is the
-    /// reason.
+    /// Builds the audit event for a volume move that the current command started, finished or abandoned. `abandoned` is
+    /// the reason.
     pub(in crate::state::apply) fn volume_move_event(&self, abandoned: Option<&str>) -> Option<AuditEvent> {
         let (moving, begins) = self.trees.changes().find_map(|(_, before, now)| {
             let [before, now] = [before, now].map(|tree| tree.and_then(|tree| tree.moving.as_ref()));

@@ -32,7 +32,7 @@ pub struct TrustedCa {
 pub struct CaKey {
     /// The CA's generation.
     pub generation: CaGeneration,
-    /// PKCS #8; never printed (I7).
+    /// The CA's private key in PKCS #8 format; never printed (I7).
     pub key: Vec<u8>,
 }
 
@@ -55,30 +55,30 @@ pub struct JoinTokenId(pub u64);
 /// A single-use token that admits one process to the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JoinToken {
-    /// The token's id.
+    /// The join token's id.
     pub id: JoinTokenId,
     /// Hash of the secret that the process must present.
     pub hash: TokenHash,
-    /// The only component type that may join with this token.
+    /// The only component type that may join with this join token.
     pub part: ProcessRole,
-    /// The component's name; empty if the process chooses one.
+    /// The name that the joining component gets; empty if the process chooses one.
     pub name: String,
-    /// The protection domain for an SDS; empty means the only domain.
+    /// The protection domain for an SDS that joins with this token; empty means the only domain.
     pub domain: String,
-    /// The fault set for an SDS.
+    /// The fault set for an SDS that joins with this token.
     pub fault_set: String,
-    /// Expiry time.
+    /// When the join token expires.
     pub until: LogTime,
     /// Creation time by wall clock, for display.
     pub created_at_ms: u64,
-    /// The process that used the token. A used token is kept until it expires, so that this process can retry and any
-    /// other gets a precise error.
+    /// The process that used the join token. A used token is kept until it expires, so that this process can retry and
+    /// any other gets a precise error.
     pub used: Option<JoinUse>,
 }
 
 impl JoinToken {
-    /// The name of the console that joined with this token. The cluster keeps nothing else of a console, so such a token stays
-    /// until it is deleted, which revokes the console's certificate.
+    /// The name of the web console that joined with this join token. The cluster keeps nothing else of a console, so
+    /// such a token stays until it is deleted, which revokes the console's certificate.
     pub fn console(&self) -> Option<&str> {
         (self.part == ProcessRole::Mgmt && self.used.is_some()).then_some(self.name.as_str())
     }

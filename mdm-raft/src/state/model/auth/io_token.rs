@@ -8,21 +8,21 @@ use ring::digest;
 
 use crate::state::model::{Access, TokenMode};
 
-/// A SHA-256 of the token hash chain.
+/// One link of the hash chain over IO token records: a SHA-256 hash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Link(pub [u8; 32]);
 
-/// The two ends of the token hash chain.
+/// The two ends of the hash chain that makes changes to IO token records detectable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TokenChain {
-    /// The link before the oldest record, which is that of the last record dropped.
+    /// The link before the oldest IO token record, which is that of the last record dropped.
     pub anchor: Link,
-    /// The link of the newest record.
+    /// The link of the newest IO token record.
     pub head: Link,
 }
 
 impl TokenChain {
-    /// Verifies that `records`, oldest first, form this chain.
+    /// Verifies that the IO token `records`, oldest first, form this chain.
     ///
     /// # Errors
     /// The id of the first record with a wrong link, or the id after the last record if the chain ends elsewhere.
@@ -39,7 +39,7 @@ impl TokenChain {
     }
 }
 
-/// The usage of a token, as reported by SDSs.
+/// The usage of an IO token, as reported by SDSs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TokenUse {
     /// Reads served.
@@ -52,43 +52,43 @@ pub struct TokenUse {
     pub written_bytes: ByteCount,
 }
 
-/// An issued token.
+/// The record of an issued IO token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IoToken {
-    /// The token's id. Ids increase over time.
+    /// The IO token's id. Ids increase over time.
     pub id: TokenId,
-    /// The secret that signs the token.
+    /// The generation of the cluster secret that signs the IO token.
     pub key: KeyId,
-    /// The client that the token was issued to.
+    /// The client that the IO token was issued to.
     pub sdc: SdcId,
-    /// The client process that the token was issued to (S9).
+    /// The client process that the IO token was issued to (S9).
     pub process: ProcessId,
-    /// The volume that the token grants access to.
+    /// The volume that the IO token grants access to.
     pub volume: VolumeId,
     /// The access mode.
     pub access: Access,
-    /// Start of the covered byte range.
+    /// Start of the byte range that the IO token covers.
     pub from: ByteOffset,
-    /// End of the covered byte range, exclusive.
+    /// End of the byte range that the IO token covers, exclusive.
     pub to: ByteOffset,
-    /// The volume's epoch at issue. The token is revoked once the volume's epoch is higher.
+    /// The volume's epoch at issue. The IO token is revoked once the volume's epoch is higher.
     pub volume_epoch: VolumeEpoch,
-    /// Issue time.
+    /// When the IO token was issued.
     pub issued: LogTime,
-    /// Expiry time.
+    /// When the IO token expires.
     pub expires: LogTime,
-    /// Whether the token is valid for any IO or for one.
+    /// Whether the IO token is valid for any number of requests or for a single one.
     pub mode: TokenMode,
     /// For a per-io token: the operation and device that it is bound to (S21).
     pub plan: Option<Plan>,
-    /// Usage counters. They are not hashed into the chain, because they change.
+    /// The IO token's usage counters. They are not part of the records' hash chain, because they change.
     pub used: TokenUse,
-    /// Chains this record to the one before.
+    /// The hash that chains this IO token record to the previous one.
     pub link: Link,
 }
 
 impl IoToken {
-    /// Computes this record's link: SHA-256 over the previous link and all immutable fields.
+    /// Computes this IO token record's link in the hash chain: SHA-256 over the previous link and all immutable fields.
     pub fn link_after(&self, before: Link) -> Link {
         let mut context = digest::Context::new(&digest::SHA256);
         context.update(&before.0);
@@ -111,7 +111,8 @@ impl IoToken {
             let plan = [plan.device.get().into(), plan.incarnation.get(), plan.operation.get()];
             plan.into_iter().for_each(|fact| context.update(&fact.to_le_bytes()));
         }
-        // Hash `from` only when it matters, so that chains from before tokens had ranges still verify.
+        // Hash the start of the byte range only when it matters, so that hash chains from before IO tokens had ranges
+        // still verify.
         if self.plan.is_some() || self.from != ByteOffset(0) {
             context.update(&self.from.0.to_le_bytes());
         }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use pflex_proto::ids::{LogTime, SdcId, SdsId};
 
-/// The sender of rejected tokens. The SDC id is unauthenticated: it comes from the client's handshake.
+/// The sender of rejected IO tokens. The SDC id is unauthenticated: it comes from the client's handshake.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RejectionSource {
     /// The SDC id claimed in the handshake.
@@ -14,29 +14,31 @@ pub struct RejectionSource {
 }
 
 impl RejectionSource {
-    /// Aggregates all sources that are not tracked individually. No client connects from this address.
+    /// Aggregates all senders of rejected IO tokens that are not tracked individually. No client connects from this
+    /// address.
     pub const OTHERS: Self = Self { sdc: SdcId(0), address: IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
 }
 
-/// Counts of rejected tokens, by reason.
+/// Counts of rejected IO tokens, by reason.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RejectionCounts {
-    /// Signature or MAC does not match.
+    /// IO tokens whose signature or MAC did not match.
     pub forged: u64,
-    /// The token had expired.
+    /// IO tokens that had expired.
     pub expired: u64,
-    /// The volume's epoch was raised after the token was issued.
+    /// IO tokens that were revoked: the volume's epoch was raised after they were issued.
     pub revoked: u64,
-    /// The request was a replay.
+    /// IO requests that were replays of earlier ones.
     pub replayed: u64,
-    /// The token belongs to another client, process, volume or cluster.
+    /// IO tokens that belong to another client, process, volume or cluster.
     pub foreign: u64,
-    /// Signed with a secret that the SDS did not have.
+    /// IO tokens signed with a secret that the SDS did not have.
     pub unknown_key: u64,
 }
 
 impl RejectionCounts {
-    /// Returns each count with its name, starting with the reasons that no well-behaved client causes.
+    /// Returns each count of rejected IO tokens with its name, starting with the reasons that no well-behaved client
+    /// causes.
     pub fn by_name(self) -> [(&'static str, u64); 6] {
         [
             ("forged", self.forged),
@@ -48,8 +50,8 @@ impl RejectionCounts {
         ]
     }
 
-    /// Returns whether any rejection indicates a misbehaving client. Expired and revoked tokens and unknown keys are
-    /// normal for a client that was disconnected.
+    /// Returns whether any IO token rejection indicates a misbehaving client. Expired and revoked tokens and unknown
+    /// keys are normal for a client that was disconnected.
     pub fn is_suspicious(self) -> bool {
         self.forged > 0 || self.replayed > 0 || self.foreign > 0
     }
@@ -76,21 +78,21 @@ impl RejectionCounts {
     }
 }
 
-/// The rejected tokens of one source.
+/// The rejected IO tokens of one sender.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RejectedTokens {
     /// The sender.
     pub source: RejectionSource,
-    /// Total counts.
+    /// The sender's total counts of rejected IO tokens, by reason.
     pub refused: RejectionCounts,
     /// The counts already reported in audit events.
     pub reported: RejectionCounts,
     /// Time of the last audit event; `None` only while the source's first command is being applied.
     pub reported_at: Option<LogTime>,
-    /// Time of the first rejection.
+    /// When an IO token of this sender was first rejected.
     pub first: LogTime,
-    /// Time of the latest rejection.
+    /// When an IO token of this sender was last rejected.
     pub last: LogTime,
-    /// The SDS that reported the latest rejection.
+    /// The SDS that reported the latest rejection of this sender's IO tokens.
     pub by: SdsId,
 }

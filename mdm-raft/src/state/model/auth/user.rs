@@ -17,7 +17,7 @@ pub struct User {
     pub name: String,
     /// What the user may do.
     pub role: Role,
-    /// The user can authenticate with neither password nor API key.
+    /// The account is disabled: the user can authenticate with neither password nor API key.
     pub disabled: bool,
     /// Creation time by wall clock, for display.
     pub created_at_ms: u64,
@@ -30,7 +30,7 @@ pub struct User {
 pub struct Password {
     /// The password's owner.
     pub user: UserId,
-    /// The hash; never printed (I7).
+    /// The password hash; never printed (I7).
     pub hash: String,
 }
 
@@ -40,7 +40,7 @@ impl fmt::Debug for Password {
     }
 }
 
-/// SHA-256 of a token's random part, so that the token cannot be recovered from the state.
+/// SHA-256 of a bearer or join token's random part, so that the token cannot be recovered from the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TokenHash(pub [u8; 32]);
 
@@ -55,9 +55,9 @@ pub struct Credential {
     pub id: CredentialId,
     /// The authenticated user; `None` for the owner of an MDM's host, who needs no account.
     pub user: Option<UserId>,
-    /// Hash of the token that callers send.
+    /// Hash of the bearer token that callers send.
     pub hash: TokenHash,
-    /// When the token expires; `None` if it is valid until deleted.
+    /// When the bearer token expires; `None` if it is valid until deleted.
     pub until: Option<LogTime>,
     /// Creation time by wall clock, for display.
     pub created_at_ms: u64,
@@ -74,14 +74,14 @@ pub enum CredentialKind {
         refresh: TokenHash,
         /// When the login began.
         begun: LogTime,
-        /// When the session expires unless it is refreshed.
+        /// When the login session expires unless it is refreshed.
         until: LogTime,
     },
     /// An API key.
     Key {
-        /// The key's unique name.
+        /// The API key's unique name.
         name: String,
-        /// The key's role, capped by the current role of its user.
+        /// The API key's role, capped by the current role of its user.
         role: Role,
     },
     /// A one-time code for logging in without a password.

@@ -1,20 +1,20 @@
-//! Exactly-once sessions (S17).
+//! Exactly-once sessions, which store the outcomes of a client's commands so that a retry is not executed again (S17).
 
 use pflex_proto::ids::{ClientId, ClientSequence, LogTime};
 use prost::Message as _;
 
 use crate::{command::Outcome, state::model::UserId};
 
-/// A client's session.
+/// An API client's exactly-once session, in which a retried command gets its first outcome.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Session {
-    /// The session's id.
+    /// The exactly-once session's id.
     pub client: ClientId,
     /// The client's name, for display.
     pub name: String,
     /// Log time of the session's last command.
     pub last_seen: LogTime,
-    /// Outcomes of lower sequence numbers have been dropped.
+    /// The client has acknowledged the outcomes of all lower sequence numbers, so those have been dropped.
     pub low_water: ClientSequence,
     /// Total [`StoredOutcome::weight`] of the stored outcomes.
     pub stored_weight: u32,
@@ -22,14 +22,14 @@ pub struct Session {
     pub user: Option<UserId>,
 }
 
-/// The first outcome of one request.
+/// The outcome of a request's first execution, stored for its retries.
 #[derive(Clone, PartialEq, Debug)]
 pub struct StoredOutcome {
-    /// The session.
+    /// The exactly-once session that the request belongs to.
     pub client: ClientId,
-    /// The request.
+    /// The request's sequence number in its session.
     pub sequence: ClientSequence,
-    /// CRC32C of the command's body: a reused number with another body is the client's mistake, not a retry.
+    /// CRC32C of the command's body: a reused sequence number with another body is the client's mistake, not a retry.
     pub fingerprint: u32,
     /// The outcome returned to every retry.
     pub outcome: Outcome,

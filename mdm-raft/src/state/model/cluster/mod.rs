@@ -16,25 +16,27 @@ use super::{BarrierId, CatalogRecovery, JobId, Lineage, Registration};
 /// The cluster's identity, created by the bootstrap command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cluster {
-    /// Checked on every connection and at every open of a store.
+    /// The cluster's id, which is checked on every connection and whenever a store is opened.
     pub id: ClusterId,
-    /// Raised by a restore from backup (S19).
+    /// The cluster generation, which each restore from backup raises (S19).
     pub generation: ClusterGeneration,
-    /// Id of the secret that currently signs tokens.
+    /// Id of the secret that currently signs IO tokens.
     pub newest_key: KeyId,
     /// The cluster was restored and the operator has not yet ended the recovery. No placement group is served (S19).
     pub recovering: bool,
     /// The last device id in the backup; `None` if the cluster was never restored. Ids between this one and the range
     /// that the restore started belong to devices added after the backup.
     pub devices_of_backup: Option<DeviceId>,
-    /// A device of an older build reported after the restore without listing its volumes, so no volume can be declared
-    /// empty.
+    /// A device of an older build reported after the restore without listing its volumes, so no volume can be flagged
+    /// as having no data.
     pub volumes_unnamed: bool,
-    /// Last revision of the backup, or of the newest catalog that replaced it; 0 if there was neither.
+    /// Last revision of the backup, or of the newest catalog (a server's stored cluster map) that replaced it; 0 if
+    /// there was neither.
     pub revision_of_backup: Revision,
-    /// `None` unless the cluster was restored by a release with catalogs.
+    /// The state for adopting the servers' stored cluster maps; `None` unless the cluster was restored by a release
+    /// that has them.
     pub catalogs: Option<CatalogRecovery>,
-    /// Log history, used to detect rolled-back MDMs.
+    /// Which Raft leadership wrote which revisions, used to detect MDMs whose files were rolled back.
     pub lineage: Lineage,
     /// The client API requires authentication: a login, or being the owner of the MDM's host.
     pub requires_authentication: bool,
@@ -80,17 +82,17 @@ pub struct Counters {
     pub job: JobId,
 }
 
-/// The last command applied.
+/// The Raft log position of the last command applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Position {
-    /// The command's log index.
+    /// The command's Raft log index.
     pub revision: Revision,
     /// The command's log time.
     pub log_time: LogTime,
-    /// Every command since the lineage began was applied by a build that maintains the lineage.
+    /// The leadership history is complete: since it began, every command was applied by a build that maintains it.
     pub keeps_lineage: bool,
-    /// The highest command version in the log, including rejected commands. A member must support it to replay the log.
-    /// 0 means at most 7.
+    /// The highest command version in the Raft log, including rejected commands. An MDM must support it to replay the
+    /// log. 0 means at most 7.
     pub command_version_used: u32,
 }
 
@@ -99,24 +101,25 @@ pub struct Position {
 pub struct EvictionHold {
     /// Id of the MDM that was the leader.
     pub by: u64,
-    /// Log time of the hold.
+    /// Log time at which the mass-failure guard triggered.
     pub at: LogTime,
 }
 
 impl EvictionHold {
-    /// No replicas are moved for this long, which covers a few elections and their grace periods.
+    /// No replicas are moved for this long after the mass-failure guard triggers, which covers a few elections and
+    /// their grace periods.
     const DURATION_MS: u64 = 60_000;
     /// A leadership transfer takes a second or two, even on a busy machine. A later leadership is unrelated to the
-    /// hold.
+    /// transfer that the mass-failure guard started.
     const HAND_OVER_MS: u64 = 10_000;
 
-    /// Returns whether the hold is recent enough that the silent servers may still be missing.
+    /// Returns whether the mass-failure guard triggered so recently that the unresponsive servers may still be missing.
     pub fn is_recent(&self, now: LogTime) -> bool {
         now.get().saturating_sub(self.at.get()) < Self::DURATION_MS
     }
 
-    /// Returns whether the leadership that started at `began` resulted from this hold, and must check the same servers
-    /// again.
+    /// Returns whether the Raft leadership that started at `began` resulted from the mass-failure guard's leadership
+    /// transfer, and must check the same servers again.
     pub fn caused_leadership(&self, began: LogTime, now: LogTime) -> bool {
         self.is_recent(now) && began.get().saturating_sub(self.at.get()) < Self::HAND_OVER_MS
     }
@@ -138,14 +141,14 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// A generation of the cluster secret.
+/// A generation of the cluster secret that signs IO tokens.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SecretRow {
     /// The generation's key id.
     pub key: KeyId,
     /// The key material.
     pub secret: Secret,
-    /// When the last token signed with this secret expires; `None` until the secret is retired.
+    /// When the last IO token signed with this secret expires; `None` until the secret is retired.
     pub last_expiry: Option<LogTime>,
 }
 
@@ -179,7 +182,7 @@ pub struct Component {
     pub id: u32,
 }
 
-/// A registered MDM or console. These are discovered through the registry and are not in the cluster map.
+/// A registered MDM or web console. These are discovered through the registry and are not in the cluster map.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Node {
     /// The component's kind and id.

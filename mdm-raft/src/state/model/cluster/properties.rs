@@ -7,16 +7,16 @@ use pflex_proto::pb::EntityKind;
 /// An object of any kind.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Entity {
-    /// Its kind.
+    /// The object's kind.
     pub kind: EntityKind,
-    /// Its id within that kind.
+    /// The object's id within its kind.
     pub id: u64,
 }
 
 /// The properties of one object. An object with no label and no access limit has no row.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Properties {
-    /// The object.
+    /// The object that these labels and this access limit belong to.
     pub of: Entity,
     /// User-defined labels. Values are never empty.
     pub labels: BTreeMap<String, String>,

@@ -15,7 +15,7 @@ macro_rules! settings {
             /// All settings.
             pub const ALL: &'static [Self] = &[$(Self::$setting),*];
 
-            /// Returns the key, which ends with the unit. Keys are stored, so they must never be renamed.
+            /// Returns the setting's key, which ends with the unit. Keys are stored, so they must never be renamed.
             pub const fn key(self) -> &'static str {
                 match self { $(Self::$setting => $key,)* }
             }
@@ -39,8 +39,8 @@ macro_rules! settings {
 }
 
 settings! {
-    // Safety does not depend on this timeout, because a new primary waits for the old leases to expire (S6). It skips
-    // that wait only with a proof of death that its own observations confirm (S8).
+    // Safety does not depend on this timeout, because a new primary waits for the old primary's read leases to expire
+    // (S6). It skips that wait only with a proof of death that its own observations confirm (S8).
     LivenessSilence = "liveness.silence_ms", 3_000, 1_000..=60_000,
         "a server is down after this long without a heartbeat; a new leader waits as long before it decides";
     LivenessRefused = "liveness.refused_ms", 100, 50..=10_000,
@@ -93,7 +93,7 @@ impl Setting {
 }
 
 impl Settings {
-    /// Returns the effective value.
+    /// Returns a setting's effective value.
     pub fn get(&self, setting: Setting) -> u64 {
         self.0.get(setting.key()).copied().unwrap_or_else(|| setting.default())
     }

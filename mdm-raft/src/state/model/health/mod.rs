@@ -12,7 +12,7 @@ use super::Component;
 
 /// Maximum number of failures remembered per component or device. The counters saturate here.
 pub const MAX_FAILURES_KEPT: usize = 128;
-/// The windows of the counters: a minute, an hour, a day.
+/// The windows of the failure counters: a minute, an hour, a day.
 pub const FAILURE_WINDOWS_MS: [u64; 3] = [60_000, 3_600_000, 86_400_000];
 /// Number of failures per hour that cause no readmission delay.
 const FAILURES_WITHOUT_DELAY: u32 = 3;
@@ -58,13 +58,13 @@ pub struct Health {
     pub component: Component,
     /// The current status.
     pub status: Status,
-    /// Log time of the transition.
+    /// Log time of the last status transition.
     pub since: LogTime,
-    /// Human-readable reason for the transition.
+    /// Human-readable reason for the last status transition.
     pub why: String,
-    /// Revision of the transition; 0 in rows written before this field existed.
+    /// Revision of the last status transition; 0 in rows written before this field existed.
     pub revision: Revision,
-    /// Recent times at which the component stopped being ACTIVE.
+    /// Recent times at which the component went stale or down.
     pub failures: FailureHistory,
     /// Wall clock skew relative to the leader, negative if behind; `None` if within tolerance.
     pub clock_ahead_ms: Option<i64>,
@@ -86,7 +86,7 @@ pub struct UnreachableServer {
 }
 
 impl Health {
-    /// Returns the initial, ACTIVE record for a component without health history.
+    /// Returns the initial record, with status active, for a component without health history.
     pub fn active(component: Component, since: LogTime, revision: Revision) -> Self {
         let (status, why, failures) = (Status::Active, String::new(), FailureHistory::default());
         Self { component, status, since, why, revision, failures, clock_ahead_ms: None, unreachable: Vec::new() }
@@ -97,7 +97,7 @@ impl Health {
 pub fn describe_clock_skew(ahead_ms: i64) -> String {
     let (ms, side) = (ahead_ms.unsigned_abs(), if ahead_ms > 0 { "ahead of" } else { "behind" });
     let skew = format_ms(ms);
-    // The console's alert rules recognize this message by its first three words.
+    // The web console's alert rules recognize this message by its first three words.
     format!(
         "its clock is {skew} {side} the leader's; IO is not affected, but its log timestamps are off; check NTP on \
          its host"
@@ -134,8 +134,9 @@ impl FailureHistory {
             .map(|window| self.0.iter().filter(|at| now.get().saturating_sub(at.get()) <= window).count() as u32)
     }
 
-    /// Returns the end of the readmission delay, or `None` if there is none. A few failures per hour are free; then the
-    /// delay starts at one second and doubles up to `most_ms`. It depends only on recorded times, so all MDMs agree.
+    /// Returns the end of the delay before a flapping server or device is readmitted, or `None` if there is none. A few
+    /// failures per hour are free; then the delay starts at one second and doubles up to `most_ms`. It depends only on
+    /// recorded times, so all MDMs agree.
     pub fn readmission_time(&self, most_ms: u64) -> Option<LogTime> {
         let last = *self.0.last()?;
         let [_, within_an_hour, _] = self.counts(last);

@@ -20,7 +20,7 @@ pub struct Heartbeats {
     pub silent_ms: u64,
 }
 
-/// One sample of all components.
+/// One sample of the heartbeat statistics of all components.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HeartbeatLog {
     /// Revision of the command that recorded the sample.

@@ -1,8 +1,9 @@
-//! What a restored cluster keeps in order to adopt the catalogs of its servers (S19).
+//! What a restored cluster keeps in order to adopt the catalogs (stored cluster maps) of its servers (S19).
 
 use pflex_proto::ids::{LogTime, ProcessId, Revision, SdsId};
 
-/// Marks a cluster that was restored by a release with catalogs. Other restored clusters apply commands as 0.3.0 does.
+/// Marks a cluster that was restored by a release whose servers keep catalogs (stored cluster maps). Other restored
+/// clusters apply commands as 0.3.0 does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CatalogRecovery {
     /// The last server id of the backup and the catalogs. An unknown server up to this id was removed.
@@ -11,14 +12,14 @@ pub struct CatalogRecovery {
     pub without_backup: bool,
 }
 
-/// A part of the one catalog that is being uploaded.
+/// A part of the catalog (stored cluster map) that a server is uploading after a restore. One upload runs at a time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CatalogPart {
     /// Index of the part, from 0.
     pub index: u32,
-    /// The uploading process.
+    /// The server process that uploads the catalog.
     pub process: ProcessId,
-    /// The revision of the catalog.
+    /// The revision of the cluster map that is being uploaded.
     pub revision: Revision,
     /// When the part arrived.
     pub at: LogTime,

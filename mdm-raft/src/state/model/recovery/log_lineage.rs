@@ -13,16 +13,16 @@ use pflex_proto::{
 /// A Raft leadership and the revision at which it began.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Leadership {
-    /// The first revision of this leadership.
+    /// The first revision of this Raft leadership.
     pub from: Revision,
-    /// A random value that distinguishes two histories that diverged from the same files.
+    /// A random value that distinguishes two Raft log histories that diverged from the same files.
     pub mark: LeadershipMark,
 }
 
-/// The recent leaderships of the log, and the volume ids whose fate is unknown.
+/// The recent leaderships of the Raft log, and the volume ids whose fate is unknown.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Lineage {
-    /// The most recent leaderships, oldest first.
+    /// The most recent Raft leaderships, oldest first.
     pub leaderships: Vec<Leadership>,
     /// Sorted, disjoint, inclusive ranges of volume ids that neither exist nor were deleted by a command in this log.
     /// They were deleted before deletions were tracked, or created after the backup that the cluster was restored from.
@@ -31,28 +31,29 @@ pub struct Lineage {
     pub unaccounted: Vec<(VolumeId, VolumeId)>,
 }
 
-/// The result of comparing a caller's log position with this history.
+/// The result of comparing a caller's Raft log position with this MDM's log history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HistoryMatch {
-    /// The history contains the position, or does not reach back far enough to tell.
+    /// This MDM's log history contains the caller's position, or does not reach back far enough to tell.
     Contains,
-    /// The history has not reached that revision.
+    /// This MDM's log has not reached the caller's revision.
     Behind,
-    /// Another leadership wrote that revision: the histories have diverged.
+    /// In this MDM's log, another Raft leadership wrote the caller's revision: the histories have diverged.
     Diverged,
 }
 
 impl Lineage {
-    /// Returns the mark of the leadership that wrote `revision`, or `None` if it is not recorded.
+    /// Returns the random id of the Raft leadership that wrote `revision`, or `None` if it is not recorded.
     pub fn leadership_at(&self, revision: Revision) -> Option<LeadershipMark> {
         let after = self.leaderships.partition_point(|leadership| leadership.from <= revision);
         Some(self.leaderships[after.checked_sub(1)?].mark)
     }
 
-    /// Compares `point` with this history, which has the given `generation` and is at revision `at`.
+    /// Compares a caller's log position with this Raft log history, which has the given `generation` and is at revision
+    /// `at`.
     pub fn compare(&self, generation: ClusterGeneration, at: Revision, point: &HistoryPosition) -> HistoryMatch {
         if point.generation != generation {
-            // Generations are checked separately (S19).
+            // A position from another cluster generation, across a restore from backup, is checked separately (S19).
             return HistoryMatch::Contains;
         }
         if point.revision > at {

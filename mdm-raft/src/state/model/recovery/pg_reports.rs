@@ -7,9 +7,9 @@ use pflex_proto::ids::{ClusterGeneration, DeviceId, Epoch, Member, PgId, Volatil
 /// A PG configuration from the backup, or the last one that a device knew.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KnownConfig {
-    /// The cluster generation in which the configuration was made.
+    /// The cluster generation in which the PG configuration was made.
     pub generation: ClusterGeneration,
-    /// The epoch within that generation.
+    /// The PG's epoch within that cluster generation.
     pub epoch: Epoch,
     /// The primary, if any.
     pub primary: Option<DeviceId>,
@@ -36,7 +36,7 @@ impl KnownConfig {
     }
 }
 
-/// All known configurations of one PG.
+/// All configurations of one PG that are known after a restore: the backup's and those that devices reported.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PgReports {
     /// The PG, which the restored state may not contain.

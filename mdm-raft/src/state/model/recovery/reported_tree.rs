@@ -6,8 +6,8 @@ use crate::state::model::{Volume, VolumeTree};
 /// merged or wrote layers knows about them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReportedTree {
-    /// The tree as of its last change.
+    /// The volume tree as of its last change.
     pub tree: VolumeTree,
-    /// All volumes of the tree at that revision.
+    /// All volumes of the volume tree as of its last change.
     pub volumes: Vec<Volume>,
 }

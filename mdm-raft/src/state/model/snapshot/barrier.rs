@@ -25,20 +25,20 @@ impl fmt::Display for BarrierId {
 /// A volume tree that has or once had more than one layer. It exists as long as any of its volumes does.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VolumeTree {
-    /// The tree's id.
+    /// The volume tree's id.
     pub id: VtreeId,
     /// The pool that holds all volumes of the tree.
     pub pool: PoolId,
-    /// Revision of the last change. Of two reports of a tree, the newer one wins (L13).
+    /// Revision of the volume tree's last change. Of two reports of a tree, the newer one wins (L13).
     pub changed: Revision,
     /// The layers and their parent relationships.
     pub layers: Tree,
-    /// The migration out of this tree, if any. Only one runs at a time.
+    /// The volume move out of this volume tree, if any. Only one runs at a time.
     pub moving: Option<Move>,
 }
 
 impl VolumeTree {
-    /// Encodes the tree for storage and for the cluster map.
+    /// Encodes the volume tree for storage and for the cluster map.
     pub fn to_message(&self) -> pb::Tree {
         pb::Tree {
             moving: self.moving.as_ref().map(Into::into),
@@ -54,7 +54,7 @@ pub enum BarrierPurpose {
     Snapshots,
     /// Creates clones, which are writable at once.
     Clones,
-    /// Creates scheduled snapshots, which their policy deletes as newer ones are taken.
+    /// Creates scheduled snapshots, which their schedule deletes as newer ones are taken.
     Tick(Tick),
     /// Rolls the volume back to a snapshot and keeps a safety snapshot. IO to the volume is paused meanwhile (L15).
     Restore {
@@ -68,16 +68,16 @@ pub enum BarrierPurpose {
         /// Shrink even if there is data beyond the new size.
         discard_data: bool,
     },
-    /// Closes the layers that the next round of a migration copies (L16).
+    /// Closes the layers that the next round of a volume move copies (L16).
     Move {
-        /// This is the final round. IO is paused until the volumes switch to the new tree (L15).
+        /// This is the volume move's final copy round. IO is paused until the volumes switch to the new tree (L15).
         last: bool,
     },
 }
 
 impl BarrierPurpose {
-    /// Returns the offset from which reads and writes are paused during an attempt (L15). `None` means that only writes
-    /// are paused, briefly.
+    /// Returns the offset from which reads and writes are paused during a snapshot barrier attempt (L15). `None` means
+    /// that only writes are paused, briefly.
     pub const fn pauses_io_from(self) -> Option<u64> {
         match self {
             Self::Snapshots | Self::Clones | Self::Tick(_) | Self::Move { last: false } => None,
@@ -86,7 +86,8 @@ impl BarrierPurpose {
         }
     }
 
-    /// Returns whether the closed layer becomes a volume. Otherwise it is soon merged with the next layer.
+    /// Returns whether the layer that this snapshot barrier closes becomes a snapshot or clone. Otherwise it is soon
+    /// merged with the next layer.
     pub const fn makes_volumes(self) -> bool {
         !matches!(self, Self::Shrink { .. } | Self::Move { .. })
     }
@@ -95,7 +96,7 @@ impl BarrierPurpose {
 /// The requester of a snapshot barrier and the options for its snapshots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct BarrierRequest {
-    /// The request whose stored outcome becomes the barrier's result (S17), so that any leader answers a retry
+    /// The API request whose stored outcome becomes the barrier's result (S17), so that any MDM leader answers a retry
     /// identically.
     pub by: Option<(ClientId, ClientSequence)>,
     /// The snapshots are writable.
@@ -113,15 +114,16 @@ pub struct Barrier {
     pub purpose: BarrierPurpose,
     /// The requester and the snapshot options.
     pub request: BarrierRequest,
-    /// The current attempt, counted from 1.
+    /// The snapshot barrier's current attempt, counted from 1.
     pub attempt: u32,
-    /// Revision at which the attempt began. A server takes part once it has applied that map revision (L2).
+    /// Revision at which the snapshot barrier's current attempt began. A server takes part once it has applied that map
+    /// revision (L2).
     pub since: Revision,
-    /// The reason why the attempt can no longer succeed (L4); `None` while it can.
+    /// The reason why the snapshot barrier's current attempt can no longer succeed (L4); `None` while it can.
     pub void: Option<String>,
-    /// When the first attempt began.
+    /// When the snapshot barrier's first attempt began.
     pub begun: LogTime,
-    /// The volumes, in request order.
+    /// The volumes in the snapshot barrier, in request order.
     pub volumes: Vec<BarrierVolume>,
 }
 
@@ -130,7 +132,8 @@ pub struct Barrier {
 pub struct BarrierVolume {
     /// The volume's id.
     pub volume: VolumeId,
-    /// The previous head layer, which this attempt closes. The barrier pins it, so it is not merged.
+    /// The volume's previous head layer, which this snapshot barrier attempt closes. The barrier pins it, so it is not
+    /// merged.
     pub from: LayerId,
     /// Name of the snapshot or clone to create; empty if none is created.
     pub name: String,
@@ -141,11 +144,12 @@ pub struct BarrierVolume {
 pub struct OpenBarrier {
     /// The barrier's id.
     pub id: BarrierId,
-    /// The current attempt.
+    /// The snapshot barrier's current attempt.
     pub attempt: u32,
-    /// The head layer before this attempt. Servers must not write any lower layer (L5).
+    /// The volume's head layer before this snapshot barrier attempt. Servers must not write any lower layer (L5).
     pub from: LayerId,
-    /// The attempt can no longer succeed. Servers switch to the new head layer without waiting for the leader.
+    /// The snapshot barrier attempt can no longer succeed. Servers switch to the new head layer without waiting for the
+    /// leader.
     pub void: bool,
     /// What the barrier is for.
     pub purpose: BarrierPurpose,

@@ -1,23 +1,23 @@
-//! The time of day, weekdays and time zone of a schedule.
+//! The time of day, weekdays and time zone of a snapshot schedule.
 //!
-//! The state holds only the zone's name. The leader looks it up (`upkeep::schedules`), so applying a command never depends
-//! on a host's time zone database.
+//! The state holds only the zone's name. The leader looks it up (`reconciler::snapshot::schedules`), so applying a
+//! command never depends on a host's time zone database.
 
 /// Minutes of a day.
 const DAY: u32 = 24 * 60;
 const WEEKDAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 const EVERY_DAY: u8 = 0x7f;
-/// IANA names have about half as many.
+/// Maximum length of a time zone's name. IANA names are at most about half as long.
 const MAX_ZONE_BYTES: usize = 64;
 
-/// Aligns the ticks of a schedule with local time.
+/// Aligns the runs of a snapshot schedule with local time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Calendar {
-    /// Minutes after local midnight.
+    /// The time of day of a scheduled snapshot, in minutes after local midnight.
     pub at_minute: u32,
-    /// Bit 0 is Monday. At least one is set.
+    /// The weekdays on which the schedule runs, as a bit mask. Bit 0 is Monday. At least one is set.
     pub weekdays: u8,
-    /// An IANA name.
+    /// The schedule's time zone, as an IANA name.
     pub time_zone: String,
 }
 
@@ -38,7 +38,7 @@ impl Calendar {
         Ok(Self { at_minute, weekdays, time_zone })
     }
 
-    /// Refuses an interval whose ticks would drift through the day or the week.
+    /// Refuses a snapshot interval whose runs would drift through the day or the week.
     ///
     /// # Errors
     /// A sentence that names the intervals that fit.
@@ -87,7 +87,7 @@ fn weekdays(text: &str) -> Option<u8> {
     text.split(',').try_fold(0, |mask, range| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let (first, last) = (day(first)?, day(last)?);
-        // A range may run over the weekend, like fri-mon.
+        // A range of weekdays may wrap around the weekend, like fri-mon.
         Some((0..=(last + 7 - first) % 7).fold(mask, |mask, step| mask | (1 << ((first + step) % 7))))
     })
 }

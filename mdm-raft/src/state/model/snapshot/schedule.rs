@@ -38,9 +38,9 @@ pub struct Policy {
     /// The number of snapshots kept per retention level. Runs are at level 0, except that every `keep[n]`-th run of
     /// level n belongs to level n + 1.
     pub keep: Vec<u32>,
-    /// The last run. It is replicated, so that no run repeats after a leader change.
+    /// The minute of the schedule's last run. It is replicated, so that no run repeats after a leader change.
     pub last: Minute,
-    /// Aligns the ticks with local time.
+    /// Aligns the schedule's runs with local time.
     pub calendar: Option<Calendar>,
 }
 
@@ -54,8 +54,8 @@ pub struct Tick {
 }
 
 impl Policy {
-    /// Returns the newest due run, unless it has already happened. Missed earlier runs are skipped, because a snapshot
-    /// taken now cannot stand in for them.
+    /// Returns the snapshot schedule's newest due run, unless it has already happened. Missed earlier runs are skipped,
+    /// because a snapshot taken now cannot stand in for them.
     pub fn due(&self, now: Minute) -> Option<Minute> {
         let newest = Minute(now.0 - now.0 % u64::from(self.every_minutes));
         (newest > self.last).then_some(newest)

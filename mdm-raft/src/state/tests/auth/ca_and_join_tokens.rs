@@ -70,13 +70,15 @@ fn secured() -> World {
 
 impl World {
     fn token(&mut self, part: proto::Part, name: &str) -> u64 {
-        let Answer::Created(created) = self.ok(create_join_token(part, name)) else { panic!("no token was made") };
+        let Answer::Created(created) = self.ok(create_join_token(part, name)) else {
+            panic!("no join token was created")
+        };
         created.id
     }
 
     /// Joins a process. Returns its id, and whether it had already joined.
     fn joins(&mut self, token: u64, part: proto::Part, name: &str, key: u8) -> (u64, bool) {
-        let Answer::Created(created) = self.ok(join(token, part, name, key)) else { panic!("nobody joined") };
+        let Answer::Created(created) = self.ok(join(token, part, name, key)) else { panic!("the join failed") };
         (created.id, created.existed)
     }
 
@@ -109,7 +111,7 @@ fn a_token_admits_one_process_of_its_type_until_it_expires() {
         Some(JoinRejection::WrongComponentType { wanted: ProcessRole::Sds, .. })
     ));
     assert_eq!(world.joins(token, proto::Part::Sds, "", 1), (1, false));
-    assert_eq!(world.joins(token, proto::Part::Sds, "", 1), (1, true), "its answer may have been lost");
+    assert_eq!(world.joins(token, proto::Part::Sds, "", 1), (1, true), "a retried join gets the same id");
     assert_eq!(world.refused(join(token, proto::Part::Sds, "", 2)), ErrorCode::Precondition);
     assert_eq!(world.join_rejection(token, ProcessRole::Sds, 2), Some(JoinRejection::Used { by: "sds sds1".into() }));
     let late = world.token(proto::Part::Sdc, "");
@@ -127,7 +129,7 @@ fn only_a_named_token_replaces_a_component() {
     let (first, second) = (world.token(proto::Part::Sds, ""), world.token(proto::Part::Sds, ""));
     world.joins(first, proto::Part::Sds, "rack1", 1);
     assert_eq!(world.refused(join(second, proto::Part::Sds, "rack1", 2)), ErrorCode::AlreadyExists);
-    assert_eq!(world.joins(second, proto::Part::Sds, "", 2).0, 2, "a refusal uses nothing up");
+    assert_eq!(world.joins(second, proto::Part::Sds, "", 2).0, 2, "a rejection consumes no token");
     let named = world.token(proto::Part::Sds, "rack1");
     assert_eq!(world.joins(named, proto::Part::Sds, "", 3), (1, false));
 }
@@ -141,7 +143,7 @@ fn an_mdm_gets_a_number_that_belongs_to_its_store_from_then_on() {
     assert_eq!(world.refused(join(other, proto::Part::Mdm, "", 2)), ErrorCode::Stale);
     assert_eq!(world.refused(create_join_token(proto::Part::Mdm, "mdm7")), ErrorCode::NotFound);
     let again = world.token(proto::Part::Mdm, "mdm4");
-    assert_eq!(world.joins(again, proto::Part::Mdm, "", 3), (4, false), "a new certificate for the one there is");
+    assert_eq!(world.joins(again, proto::Part::Mdm, "", 3), (4, false), "the existing MDM keeps its id");
 }
 
 #[test]
@@ -202,7 +204,7 @@ fn a_new_ca_signs_and_earlier_ones_stay_trusted_without_their_keys() {
 fn a_ca_is_trusted_until_the_overlap_has_passed() {
     let drop = |generation, force| Body::DropAuthority(proto::DropAuthority { generation, force });
     let mut world = secured();
-    assert_eq!(world.refused(drop(1, true)), ErrorCode::InUse, "it signs");
+    assert_eq!(world.refused(drop(1, true)), ErrorCode::InUse, "the signing CA cannot be dropped");
     world.ok(create_ca(2));
     assert_eq!(world.refused(drop(1, false)), ErrorCode::Precondition);
     assert_eq!(world.refused(drop(3, true)), ErrorCode::NotFound);
@@ -234,7 +236,7 @@ fn a_console_is_known_until_its_token_is_deleted_or_another_takes_its_name() {
         world.joins(token, proto::Part::Mgmt, "", key).0
     };
     let (first, second) = (joins(&mut world, "", 1), joins(&mut world, "", 2));
-    // Expired tokens are purged to make room, except those of consoles.
+    // Expired join tokens are purged to make room, except those of web consoles.
     for _ in 0..MAX_JOIN_TOKENS {
         world.now += HOUR;
         world.token(proto::Part::Sdc, "");

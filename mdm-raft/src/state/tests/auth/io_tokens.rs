@@ -89,9 +89,9 @@ fn in_per_io_mode_each_operation_has_a_token_that_names_it() {
     let read = one(&mut world, &proto::IoPlan { write: false, ..write });
     let token = world.state.token(TokenId(read.token_id)).unwrap();
     assert_eq!((token.plan.unwrap().operation.get(), token.access), (0, Access::ReadOnly));
-    let Body::IssueTokens(mut many) = planned(write) else { panic!("it asks for tokens") };
+    let Body::IssueTokens(mut many) = planned(write) else { panic!("not a token request") };
     many.plans = vec![write; 513];
-    assert_eq!(world.refused(Body::IssueTokens(many)), ErrorCode::Limit, "records of others would have to go for it");
+    assert_eq!(world.refused(Body::IssueTokens(many)), ErrorCode::Limit, "it would evict other clients' records");
     // Add a device to the pool that holds no replica yet.
     world.ok(create_sds("s3"));
     world.ok(register_sds(3, 3, 1));
@@ -111,7 +111,7 @@ fn in_per_io_mode_each_operation_has_a_token_that_names_it() {
     assert_eq!(chain.verify(&records), Ok(()));
     let mut altered = records.clone();
     altered[0].plan = altered[0].plan.map(|plan| Plan { operation: OperationId(78), ..plan });
-    assert_eq!(chain.verify(&altered), Err(id), "what a token was for is in the chain");
+    assert_eq!(chain.verify(&altered), Err(id), "the hash chain covers the token's operation");
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn uses_add_up_and_the_chain_holds_through_pruning() {
 
     world.now += TOKEN_LIFETIME_MS + TOKEN_RETENTION_MS - 30_000;
     world.ok(issue(1, &[1]));
-    assert!(world.state.token(TokenId(1)).is_none(), "old records go");
+    assert!(world.state.token(TokenId(1)).is_none(), "old records are dropped");
     assert!(world.state.token(TokenId(5)).is_some());
     assert_eq!(world.state.verify_token_chain(), Ok(()));
     assert_eq!(world.reloaded().verify_token_chain(), Ok(()));
@@ -161,11 +161,13 @@ fn withdrawing_approval_revokes_the_clients_tokens_and_waits_for_all_servers() {
     world.ok(map("w", "d"));
     let epochs = |world: &World| [1, 2].map(|id| world.state.volume(VolumeId(id)).unwrap().epoch.get());
     assert_eq!(epochs(&world), [1, 1]);
-    let Answer::Unmapped(waits) = world.ok(approve("c", false)) else { panic!("it waits as an unmapping does") };
-    assert_eq!((waits.volume_id, epochs(&world)), (0, [2, 1]), "only what it used");
+    let Answer::Unmapped(waits) = world.ok(approve("c", false)) else {
+        panic!("a withdrawal waits for the revocation")
+    };
+    assert_eq!((waits.volume_id, epochs(&world)), (0, [2, 1]), "only the client's volumes are revoked");
     assert_eq!(world.refused(issue(1, &[1])), ErrorCode::Precondition);
-    let Answer::Unmapped(_) = world.ok(approve("c", false)) else { panic!("said again, it waits again") };
-    assert_eq!(epochs(&world), [2, 1], "and troubles nobody");
+    let Answer::Unmapped(_) = world.ok(approve("c", false)) else { panic!("a repeated withdrawal waits again") };
+    assert_eq!(epochs(&world), [2, 1], "a repeat raises no epoch");
     assert!(matches!(world.ok(approve("c", true)), Answer::Done(_)));
     assert_eq!(issued(world.ok(issue(1, &[1]))).token_ids.len(), 1);
     assert_eq!(world.refused(approve("nobody", true)), ErrorCode::NotFound);
@@ -176,7 +178,7 @@ fn where_clients_need_an_approval_new_ones_wait_for_it() {
     let mut world = mapped();
     let restrict = proto::Setting { key: "sdc.approval".into(), value: 1, to_default: false };
     world.ok(Body::ChangeSettings(proto::ChangeSettings { entries: vec![restrict] }));
-    assert_eq!(issued(world.ok(issue(1, &[1]))).token_ids.len(), 1, "who was there keeps what it has");
+    assert_eq!(issued(world.ok(issue(1, &[1]))).token_ids.len(), 1, "existing clients stay approved");
     world.ok(create_sdc("d"));
     assert!(!world.state.sdc_by_name("d").unwrap().approved);
     world.ok(approve("d", true));
@@ -194,7 +196,7 @@ fn a_changed_record_breaks_the_chain() {
     assert_eq!(world.state.verify_token_chain(), Err(TokenId(2)));
 }
 
-/// `token audit` verifies the records as loaded from the store.
+/// `token audit` verifies the IO token records as loaded from the store.
 #[test]
 fn a_record_that_was_altered_taken_or_swapped_in_the_store_is_found_by_the_audit() {
     let mut world = mapped();
@@ -218,7 +220,7 @@ fn a_record_that_was_altered_taken_or_swapped_in_the_store_is_found_by_the_audit
             world.store.insert(at(id), altered.encode());
             assert_eq!(world.reloaded().verify_token_chain(), Err(TokenId(id)), "{altered:?}");
         }
-        // Removing a record breaks the next link or the end of the chain.
+        // Removing an IO token record breaks the next link or the end of the hash chain.
         world.store = good.clone();
         world.store.remove(&at(id));
         assert!(world.reloaded().verify_token_chain().is_err(), "without {id}");
@@ -226,7 +228,7 @@ fn a_record_that_was_altered_taken_or_swapped_in_the_store_is_found_by_the_audit
     }
     world.store.insert(at(2), good[&at(3)].clone());
     assert_eq!(world.reloaded().verify_token_chain(), Err(TokenId(2)));
-    // Usage counters change, so they are not part of the chain.
+    // An IO token's usage counters change, so they are not part of the hash chain.
     world.store = good.clone();
     let mut used = IoToken::decode(&at(2).1, &good[&at(2)]).unwrap();
     used.used.reads = 7;

@@ -1,4 +1,4 @@
-//! Tests of the accounting of rejected tokens.
+//! Tests of the accounting of rejected IO tokens.
 
 use std::net::Ipv4Addr;
 
@@ -11,7 +11,7 @@ use crate::{
     },
 };
 
-/// Builds a report of `forged` forged tokens from 10.0.0.1.
+/// Builds a report of `forged` forged IO tokens from 10.0.0.1.
 pub(crate) fn note(sds_id: u32, sdc_id: u32, forged: u64) -> proto::NoteBadTokens {
     proto::NoteBadTokens { sds_id, sources: vec![source(sdc_id, [10, 0, 0, 1], forged)] }
 }
@@ -42,13 +42,13 @@ fn a_source_gets_one_event_a_minute_across_all_servers() {
         world.ok(Body::NoteBadTokens(note(sds, 1, 1)));
         assert_eq!(recorded_events(&world).len(), 1);
     }
-    assert_eq!(forged(&world), [6], "they are counted all the same");
+    assert_eq!(forged(&world), [6], "rejections are counted without an event");
     world.now += 1;
     world.ok(Body::NoteBadTokens(note(1, 1, 1)));
     assert_eq!(
         recorded_events(&world)[1].1,
         "sdc c from 10.0.0.1, IO tokens were rejected: 4 forged",
-        "and told with the next"
+        "the next event includes them"
     );
     assert_eq!(recorded_events(&world).len(), 2);
     assert_eq!(world.state.events.values().last().unwrap().who, "sds s1");
@@ -94,7 +94,7 @@ fn forged_client_ids_cannot_overflow_the_table() {
     assert_eq!(world.state.bad_tokens.len(), MAX_BAD_SOURCES + 1);
     assert_eq!(world.state.bad_tokens.get(RejectionSource::OTHERS).unwrap().refused.forged, 10);
     world.ok(made_up(1, 1));
-    assert_eq!(forged(&world)[1], 2, "who is in the table stays in it");
+    assert_eq!(forged(&world)[1], 2, "a tracked source is not evicted");
     world.now += BAD_SOURCE_RETENTION_MS + 1;
     world.ok(made_up(1_000_000, 2));
     assert_eq!(world.state.bad_tokens.len(), 2, "a day later there is room again");

@@ -42,13 +42,13 @@ fn key_of(world: &World, token: u64) -> KeyId {
 #[test]
 fn a_generation_is_made_then_signs_and_the_old_one_goes_with_its_last_token() {
     let mut world = mapped();
-    assert_eq!(world.refused(sign(2)), ErrorCode::Stale, "there is no next one");
-    assert_eq!(world.refused(drop_old(1)), ErrorCode::Stale, "it signs");
+    assert_eq!(world.refused(sign(2)), ErrorCode::Stale, "no generation is pending");
+    assert_eq!(world.refused(drop_old(1)), ErrorCode::Stale, "the signing generation cannot be dropped");
     world.ok(rotate());
     assert_eq!(world.state.next_key(), Some(KeyId(2)));
     world.ok(issue());
     assert_eq!(key_of(&world, 1), KeyId(1), "the next one does not sign yet");
-    assert_eq!(world.refused(rotate()), ErrorCode::Precondition, "one at a time");
+    assert_eq!(world.refused(rotate()), ErrorCode::Precondition, "rotations cannot overlap");
     assert_eq!(world.refused(sign(1)), ErrorCode::Stale);
 
     world.now += 5_000;
@@ -56,7 +56,7 @@ fn a_generation_is_made_then_signs_and_the_old_one_goes_with_its_last_token() {
     world.ok(issue());
     assert_eq!((key_of(&world, 1), key_of(&world, 2)), (KeyId(1), KeyId(2)));
     assert_eq!(world.state.all_secrets().len(), 2, "tokens of the old one still verify");
-    assert_eq!(world.refused(rotate()), ErrorCode::Precondition, "one at a time");
+    assert_eq!(world.refused(rotate()), ErrorCode::Precondition, "rotations cannot overlap");
     assert_eq!(world.refused(sign(2)), ErrorCode::Stale, "it signs already");
     world.now += TOKEN_LIFETIME_MS;
     assert_eq!(world.refused(drop_old(1)), ErrorCode::Precondition, "a token could expire just now");
@@ -66,7 +66,7 @@ fn a_generation_is_made_then_signs_and_the_old_one_goes_with_its_last_token() {
     world.ok(drop_old(1));
     assert!(world.state.secret(KeyId(1)).is_none());
     world.ok(rotate());
-    assert_eq!(world.state.next_key(), Some(KeyId(3)), "numbers are never used again");
+    assert_eq!(world.state.next_key(), Some(KeyId(3)), "key ids are never reused");
     assert!(world.reloaded() == world.state);
 }
 

@@ -40,7 +40,7 @@ pub(crate) fn create_key(name: &str, user_id: u64, valid_ms: u64) -> Body {
 
 impl World {
     fn create(&mut self, body: Body) -> u64 {
-        let Answer::Created(created) = self.ok(body) else { panic!("nothing was made") };
+        let Answer::Created(created) = self.ok(body) else { panic!("nothing was created") };
         created.id
     }
 
@@ -62,13 +62,13 @@ fn a_login_lasts_as_long_as_it_is_used_and_not_for_ever() {
     let refresh = |byte| Body::RefreshLogin(proto::RefreshLogin { id: login, access_hash: vec![byte; 32] });
     world.ok(refresh(3));
     assert_eq!(world.role_by(login, [3; 32]), Ok(Role::Operator));
-    assert_eq!(world.role_by(login, ACCESS), Err(BearerRejection::Unknown), "the one before has ended");
+    assert_eq!(world.role_by(login, ACCESS), Err(BearerRejection::Unknown), "a refresh revokes the old token");
     while world.now < begun + LOGIN_LIFETIME_MS - LOGIN_IDLE_MS {
         world.now += LOGIN_IDLE_MS - 1;
         world.ok(refresh(3));
     }
     world.now += LOGIN_IDLE_MS;
-    assert_eq!(world.refused(refresh(3)), ErrorCode::NotFound, "a month is the most");
+    assert_eq!(world.refused(refresh(3)), ErrorCode::NotFound, "a login lasts a month at most");
     assert_eq!(world.reloaded(), world.state);
 }
 
@@ -108,10 +108,10 @@ fn a_login_code_works_once_and_expires() {
     let alice = world.create(create_user("alice", proto::Role::Admin));
     let code = |user_id| Body::CreateLoginCode(proto::CreateLoginCode { user_id, hash: ACCESS.to_vec() });
     let first = world.create(code(alice));
-    assert_eq!(world.role_by(first, ACCESS), Err(BearerRejection::Unknown), "it is for logging in, not for calls");
-    assert_eq!(world.refused(open_login(0, first)), ErrorCode::NotFound, "it is another's");
+    assert_eq!(world.role_by(first, ACCESS), Err(BearerRejection::Unknown), "a login code is no API token");
+    assert_eq!(world.refused(open_login(0, first)), ErrorCode::NotFound, "the code is another user's");
     world.ok(open_login(alice, first));
-    assert_eq!(world.refused(open_login(alice, first)), ErrorCode::NotFound, "it is used up");
+    assert_eq!(world.refused(open_login(alice, first)), ErrorCode::NotFound, "the code was already used");
     let late = world.create(code(0));
     world.now += LOGIN_CODE_MS;
     assert_eq!(world.refused(open_login(0, late)), ErrorCode::NotFound);
@@ -126,7 +126,7 @@ fn logins_and_keys_are_bounded_and_expired_ones_are_purged() {
         world.ok(open_login(alice, 0));
     }
     assert_eq!(world.state.credentials.len(), MAX_LOGINS_PER_USER);
-    assert_eq!(world.role_by(first, ACCESS), Err(BearerRejection::Unknown), "the oldest made room");
+    assert_eq!(world.role_by(first, ACCESS), Err(BearerRejection::Unknown), "the oldest login was evicted");
     world.ok(create_key("nightly", alice, 1_000));
     assert_eq!(world.refused(create_key("nightly", alice, 1_000)), ErrorCode::AlreadyExists);
     world.now += LOGIN_IDLE_MS;

@@ -56,8 +56,8 @@ fn a_pool_is_as_full_as_the_device_that_is_full_first() {
     assert_eq!((room.device, room.percent), (DeviceId(2), 80));
     let all = world.state.pgs_of(pool(&world).id).count() as u64;
     let there = world.state.pgs_of(pool(&world).id).filter(|pg| pg.replicas.contains(&DeviceId(2))).count() as u64;
-    assert_eq!(room.writable, ByteCount(20 * GIB * all / there), "data is spread over all groups, not all are there");
-    assert_eq!(world.state.pool_space(pool(&world), &DeviceReports::default()).left, None, "nobody has said");
+    assert_eq!(room.writable, ByteCount(20 * GIB * all / there), "the device holds only some of the PGs");
+    assert_eq!(world.state.pool_space(pool(&world), &DeviceReports::default()).left, None, "no device has reported");
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn each_stage_is_reported_once_with_hysteresis() {
     let mut world = World::with_sds(3);
     assert_eq!(judge(&mut world, [30, 30, 21]), None);
     assert_eq!(judge(&mut world, [30, 30, 20]), Some(Fullness::Filling));
-    assert_eq!(judge(&mut world, [30, 30, 21]), Some(Fullness::Filling), "a little more and it would be");
+    assert_eq!(judge(&mut world, [30, 30, 21]), Some(Fullness::Filling), "hysteresis keeps the level");
     assert_eq!(judge(&mut world, [30, 30, 9]), Some(Fullness::NearlyFull));
     assert_eq!(judge(&mut world, [30, 0, 9]), Some(Fullness::Full));
     let words = pool(&world).fullness.unwrap().describe();

@@ -41,7 +41,7 @@ fn planted_bugs_are_found() {
 fn run(seed: u64, planted: Option<Bug>) -> Result<(), String> {
     let mut random = rng(seed);
     let server = |n| {
-        // The first three are in different fault domains, so that every pool can have three copies.
+        // The first three servers are in different fault domains, so that every pool can have three copies.
         let fault_set = if n < 3 { ["", "a", "b"][n] } else { *["", "a", "b"].choose(&mut random).unwrap() };
         let largest = if random.random_bool(0.2) { 200 } else { 48 };
         (fault_set, [(); 2].map(|()| random.random_range(24..largest) << 10))
@@ -86,7 +86,7 @@ fn step(cluster: &mut Cluster, planner_state: &mut BalancerState, random: &mut C
         7 | 8 => (0..2).for_each(|_| _ = run_planner(world, planner_state)),
         9 => complete_all_resyncs(world),
         10 => cluster.delete_stale_replicas(),
-        // Refused while replicas move, or while a fault domain is lost.
+        // The command may be refused while replicas move or a fault domain is down.
         _ => drop(
             world.apply(Body::SetCopies(proto::SetCopies { pool: pool.into(), copies: random.random_range(2..=3) })),
         ),

@@ -24,12 +24,12 @@ pub(super) const MIB: u64 = 1 << 20;
 pub(super) const POOLS: [&str; 2] = ["p", "q"];
 const BLOCK: u64 = BLOCK_SIZE as u64;
 
-/// Faults of the reports, to show that the checks find them.
+/// Bugs injected into the devices' space reports, to show that the checks find them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Bug {
     /// Each device reports the average of its server's devices.
     MixesPools,
-    /// Stale replicas pass for in-sync ones.
+    /// Stale replicas are reported as in-sync ones.
     HidesStaleReplicas,
     /// Volumes report their written blocks as allocated.
     CountsWrittenBlocks,
@@ -37,7 +37,7 @@ pub(super) enum Bug {
     ForgetsSpare,
 }
 
-/// What one volume or snapshot has in one placement group.
+/// The data of one volume or snapshot in one placement group.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Share {
     pub(super) allocated: u64,
@@ -95,7 +95,7 @@ impl Cluster {
         }
     }
 
-    /// One copy of a pool's data.
+    /// Bytes of one copy of a pool's data.
     pub(super) fn bytes_in(&self, pool: &str) -> u64 {
         let pool = self.pool(pool).id;
         self.data.iter().filter(|((pg, _), _)| pg.pool == pool).map(|(_, share)| share.allocated).sum()
@@ -116,7 +116,7 @@ impl Cluster {
         }
     }
 
-    /// In-sync replicas have everything, and those that are being backfilled half of it.
+    /// Returns the devices' space reports. In-sync replicas store all of a PG's data, and resyncing ones half of it.
     pub(super) fn reports(&mut self) -> DeviceReports {
         for pg in self.world.state.all_pgs() {
             let bytes = self.bytes_of(pg.id);
@@ -205,7 +205,7 @@ impl Cluster {
     }
 }
 
-/// A tenth is spare.
+/// Bytes of a device that clients may use: all but a tenth, which is spare.
 fn for_clients(device: &Device) -> u64 {
     device.capacity.get() - device.capacity.get() / MIB / 10 * MIB
 }

@@ -12,7 +12,7 @@ use crate::{
 };
 
 fn newest(world: &World) -> Event {
-    world.state.events_after(Revision(0)).next_back().expect("something happened").clone()
+    world.state.events_after(Revision(0)).next_back().expect("an event was recorded").clone()
 }
 
 fn change(key: &str, value: u64) -> Body {
@@ -34,14 +34,14 @@ fn each_change_records_actor_and_time_and_a_retry_records_nothing() {
     assert_eq!((event.revision, event.at), (world.state.revision(), world.state.log_time()));
 
     world.apply_once(request, create_volume("v", GIB));
-    assert_eq!(newest(&world), event, "the first answer again is no new deed");
+    assert_eq!(newest(&world), event, "a retry creates no audit event");
 
     assert_eq!(world.refused(create_volume("v", GIB)), ErrorCode::AlreadyExists);
-    assert_eq!(newest(&world), event, "what was refused did not happen");
+    assert_eq!(newest(&world), event, "a rejected command creates no audit event");
 
     let again = proto::CreateVolume { name: "v".into(), size_bytes: GIB, if_not_exists: true, ..Default::default() };
     world.ok(Body::CreateVolume(again));
-    assert_eq!(newest(&world), event, "what was there was not made");
+    assert_eq!(newest(&world), event, "an existing object is not created again");
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn settings_hold_until_changed_and_bad_ones_change_nothing() {
 
     assert_eq!(world.refused(change("liveness.silence_ms", 1)), ErrorCode::Invalid);
     assert_eq!(world.refused(change("liveness.silence_s", 5)), ErrorCode::Invalid);
-    assert_eq!(world.refused(change("health.down_ms", 30_000)), ErrorCode::Invalid, "not before STALE");
+    assert_eq!(world.refused(change("health.down_ms", 30_000)), ErrorCode::Invalid, "down_ms must exceed stale_ms");
     assert_eq!(world.state.settings().get(Setting::LivenessSilence), 5_000);
     assert!(world.reloaded() == world.state);
 
@@ -111,7 +111,7 @@ fn the_mass_failure_guard_is_recorded_with_its_leader() {
     world.ok(register_sds(1, 11, 2));
     assert_eq!(world.state.eviction_hold(), None);
     world.ok(Body::HoldEvictions(proto::HoldEvictions { node_id: 3, why: "hears 1 of 4 SDSs".into() }));
-    let hold = world.state.eviction_hold().expect("just held");
+    let hold = world.state.eviction_hold().expect("the guard was just recorded");
     assert_eq!((hold.by, hold.at), (3, world.state.log_time()));
     assert_eq!(newest(&world).severity, Severity::Warning);
     assert!(world.reloaded() == world.state);

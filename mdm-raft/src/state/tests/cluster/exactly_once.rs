@@ -31,7 +31,7 @@ fn a_retry_returns_the_first_outcome_and_does_nothing() {
     let client = open(&mut world);
     let first = world.apply_once(request(client, 1, 0), create_sdc("c"));
     let retry = world.apply_once(request(client, 1, 0), create_sdc("c"));
-    assert_eq!(first, retry, "with the revision of the first");
+    assert_eq!(first, retry, "a retry gets the first outcome and its revision");
     assert_eq!(world.state.all_sdcs().len(), 1);
 
     let refused = world.apply_once(request(client, 2, 0), create_sdc("c"));
@@ -66,7 +66,7 @@ fn an_idle_session_expires_by_log_time() {
     assert_eq!(code(&world.apply_once(request(client, 1, 0), create_sdc("a"))), None);
     world.now += SESSION_IDLE_MS + 1;
     assert_eq!(code(&world.apply_once(request(client, 2, 0), create_sdc("b"))), Some(ErrorCode::SessionExpired));
-    // Opening a session purges the idle ones.
+    // Opening an exactly-once session purges the idle ones.
     let idle = open(&mut world);
     world.now += SESSION_IDLE_MS + 1;
     open(&mut world);
@@ -108,7 +108,7 @@ fn at_most_1024_answers_are_outstanding() {
     assert_eq!(code(&after), None, "not executed before, so executed now");
 }
 
-/// A client that never advances its low-water mark cannot make the MDMs store unbounded amounts of large answers.
+/// A client that never acknowledges its results cannot make the MDMs store unbounded amounts of large results.
 #[test]
 fn long_answers_count_for_several() {
     let mut world = World::new();
@@ -124,7 +124,7 @@ fn long_answers_count_for_several() {
     let answers = (1..100).take_while(|sequence| ask(*sequence, 0).0.is_none()).count() as u64;
     let (kept, length) = (answers as usize, ask(1, 0).1);
     assert!((4..=5).contains(&((kept * length) >> 20)), "{kept} of {length} bytes");
-    assert_eq!(ask(answers + 2, answers).0, None, "they have arrived, so there is room");
+    assert_eq!(ask(answers + 2, answers).0, None, "acknowledged outcomes free their space");
     world.state.check().unwrap();
     assert_eq!(world.reloaded(), world.state);
 }

@@ -7,7 +7,7 @@ use crate::{
     state::tests::testing::world::{GIB, World, code, create_sdc, create_volume, delete, map, unmap},
 };
 
-/// With the volume `v` and the clients `a` and `b`.
+/// A cluster with the volume `v` and the clients `a` and `b`.
 fn world() -> World {
     let mut world = World::with_sds(2);
     for body in [create_volume("v", GIB), create_sdc("a"), create_sdc("b")] {

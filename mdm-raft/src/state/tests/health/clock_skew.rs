@@ -36,10 +36,10 @@ fn clock_skew_is_reported_and_survives_status_changes_until_corrected() {
     assert_eq!(
         recorded_events(&world),
         [(Severity::Warning, format!("sdc c {words}"))],
-        "who is not there is passed over"
+        "an unknown component is skipped"
     );
     world.ok(judge(&[(proto::Kind::Sdc, 1, -12_340)]));
-    assert_eq!(recorded_events(&world).len(), 1, "said again, it is no news");
+    assert_eq!(recorded_events(&world).len(), 1, "a repeated report creates no event");
 
     world.ok(health::set(vec![health::entry(proto::Kind::Sdc, 1, proto::Status::Stale)]));
     assert_eq!(recorded_events(&world).len(), 1);
@@ -53,5 +53,9 @@ fn clock_skew_is_reported_and_survives_status_changes_until_corrected() {
     assert_eq!(last.0, Severity::Warning);
     assert!(last.1.contains("sdc c its clock agrees") && last.1.contains("sds s2 its clock is 70 s ahead"), "{last:?}");
     let component = crate::state::model::Component { kind: crate::state::model::Kind::Sds, id: 1 };
-    assert_eq!(world.state.health_of(component).unwrap().status, Status::Active, "it is well all the same");
+    assert_eq!(
+        world.state.health_of(component).unwrap().status,
+        Status::Active,
+        "clock skew does not affect the status"
+    );
 }

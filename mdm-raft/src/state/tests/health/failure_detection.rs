@@ -14,7 +14,7 @@ use crate::{
 
 /// Applies the verdicts and returns the error code of each, if any.
 fn results(world: &mut World, body: Body) -> Vec<Option<ErrorCode>> {
-    let Answer::Judged(judged) = world.ok(body) else { panic!("not judged") };
+    let Answer::Judged(judged) = world.ok(body) else { panic!("no verdict results") };
     judged.results.into_iter().map(|result| result.error.map(|error| error.code())).collect()
 }
 
@@ -62,22 +62,22 @@ fn a_refused_verdict_does_not_stop_the_others() {
     assert!(world.reloaded() == world.state);
 }
 
-/// S8: `proven_dead` applies only to the process that the leader has proof about.
+/// `proven_dead` applies only to the process whose death the leader has proof of, not to its successor (S8).
 #[test]
 fn a_proof_of_death_holds_until_the_server_returns() {
     let mut world = World::with_sds(3);
     let proven = |world: &World| world.state.sds(SdsId(2)).unwrap().proven_dead;
     world.ok(lost(2, 2));
-    assert!(!proven(&world), "silence proves nothing");
+    assert!(!proven(&world), "a timeout is no proof of death");
     world.ok(returned(2, 2, 1));
     let dead = || Body::SdsLost(proto::SdsLost { proven_dead: true, ..lost_message(2, 2) });
     world.ok(dead());
     assert!(proven(&world) && world.reloaded() == world.state);
     world.ok(returned(2, 2, 1));
-    assert!(!proven(&world), "it was no proof");
+    assert!(!proven(&world), "a returning server voids the proof");
     world.ok(dead());
     world.ok(register_sds(2, 22, 2));
-    assert!(!proven(&world), "of the process before");
+    assert!(!proven(&world), "the proof was about the previous process");
 }
 
 fn lost_message(n: u8, process: u8) -> proto::SdsLost {
@@ -117,7 +117,7 @@ fn replicas_that_fail_in_one_scan_stay_in_sync_and_the_first_to_return_serves() 
 fn failures_and_returns_of_one_scan_take_effect_together() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
-    // Server 1 flaps; each time server 2 has everything.
+    // Server 1 flaps, while server 2 stays in sync.
     for _ in 0..4 {
         world.ok(lost(1, 1));
         world.now += 1;
@@ -169,7 +169,7 @@ fn a_slow_disk_is_recorded_and_explained_until_it_recovers() {
     let judge = |device_id, why: &str| Body::JudgeDisk(proto::JudgeDisk { device_id, why: why.into() });
     let mut world = World::with_sds(3);
     world.ok(judge(2, "25 ms an operation"));
-    let told = world.state.events_after(Revision(0)).next_back().cloned().expect("it is said");
+    let told = world.state.events_after(Revision(0)).next_back().cloned().expect("an event was recorded");
     assert_eq!((told.kind.as_str(), told.object.as_str()), ("device.slow", "device 2"));
     world.state = world.reloaded();
     let causes = |world: &World| world.state.why("device 2").remove(0).causes;

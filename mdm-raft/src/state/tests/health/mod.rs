@@ -19,7 +19,7 @@ use crate::{
 };
 
 fn newest(world: &World) -> Event {
-    world.state.events_after(Revision(0)).next_back().expect("something happened").clone()
+    world.state.events_after(Revision(0)).next_back().expect("an event was recorded").clone()
 }
 
 pub(super) fn entry(kind: proto::Kind, id: u32, status: proto::Status) -> proto::SetComponentStatus {
@@ -65,7 +65,7 @@ fn transitions_of_one_scan_are_one_command_and_one_event() {
     ]));
     assert_eq!(status(&world, Kind::Sdc, 1), Status::Stale);
     assert_eq!(status(&world, Kind::Sds, 1), Status::Stale);
-    assert_eq!(status(&world, Kind::Sds, 3), Status::Down, "only its beats bring a lost server back");
+    assert_eq!(status(&world, Kind::Sds, 3), Status::Down, "only heartbeats readmit a server that is down");
     let event = newest(&world);
     assert_eq!((event.kind.as_str(), event.severity), ("component.status", Severity::Warning));
     assert_eq!(event.what, "sdc c1 is stale: late; sdc c2 is stale: late; sds s1 is stale: late");
@@ -79,7 +79,7 @@ fn transitions_of_one_scan_are_one_command_and_one_event() {
         ("sdc c1", "is active: late", Severity::Info)
     );
     world.ok(set(vec![entry(proto::Kind::Sdc, 1, proto::Status::Active)]));
-    assert_eq!(newest(&world), back, "the same again is no news");
+    assert_eq!(newest(&world), back, "an unchanged status creates no event");
     assert_eq!(world.refused(set(vec![entry(proto::Kind::Sdc, 1, proto::Status::Unspecified)])), ErrorCode::Invalid);
     assert_eq!(world.state.failure_counts(Component { kind: Kind::Sdc, id: 1 }, LogTime(world.now)), [1, 1, 1]);
     assert!(world.reloaded() == world.state);
@@ -113,7 +113,7 @@ fn a_flapping_server_is_readmitted_with_backoff() {
     world.ok(returned(1, 1, 1));
     assert!(world.state.sds_by_name("s1").unwrap().alive);
 
-    // The next failure doubles the delay, and restarting the process does not bypass it.
+    // The next failure doubles the readmission delay, and restarting the process does not bypass it.
     world.ok(lost(1, 1));
     world.now += 1_999;
     world.ok(register_sds(1, 11, 2));
@@ -126,7 +126,7 @@ fn a_flapping_server_is_readmitted_with_backoff() {
     world.ok(returned(1, 11, 2));
     assert_eq!(status(&world, Kind::Sds, 1), Status::Active);
 
-    // An hour without failures resets the delay.
+    // An hour without failures resets the readmission delay.
     world.now += 3_600_001;
     world.ok(lost(1, 11));
     world.ok(returned(1, 11, 2));
@@ -139,7 +139,7 @@ fn no_readmission_delay_for_the_only_replica_or_when_disabled() {
     world.ok(create_volume("v", GIB));
     flapping(&mut world);
     world.ok(lost(1, 1));
-    assert_eq!(world.refused(returned(1, 1, 1)), ErrorCode::Precondition, "server 2 has everything");
+    assert_eq!(world.refused(returned(1, 1, 1)), ErrorCode::Precondition, "server 2 has all writes");
     // SDS 1 left every in-sync set, so its replicas may be stale and it keeps waiting even with SDS 2 down.
     world.ok(lost(2, 2));
     assert_eq!(world.refused(returned(1, 1, 1)), ErrorCode::Precondition);
@@ -148,7 +148,7 @@ fn no_readmission_delay_for_the_only_replica_or_when_disabled() {
         world.ok(lost(2, 2));
     }
     world.ok(returned(2, 2, 1));
-    assert!(world.state.all_pgs().all(|pg| pg.config.primary.is_some()), "lost seven times, and needed at once");
+    assert!(world.state.all_pgs().all(|pg| pg.config.primary.is_some()), "the only replica is readmitted at once");
 
     let off = proto::Setting { key: "readmission.most_ms".into(), value: 0, to_default: false };
     world.ok(Body::ChangeSettings(proto::ChangeSettings { entries: vec![off] }));
@@ -253,7 +253,7 @@ fn a_second_server_with_the_same_name_does_not_replace_a_live_one() {
 fn a_clean_restart_causes_no_readmission_delay() {
     let mut world = World::with_sds(3);
     for process in 1..=20 {
-        let Body::SdsLost(lost) = lost(1, process) else { panic!("a loss") };
+        let Body::SdsLost(lost) = lost(1, process) else { panic!("not a down verdict") };
         world.ok(Body::SdsLost(proto::SdsLost { announced: true, why: "it was stopped".into(), ..lost }));
         assert!(!world.state.sds(SdsId(1)).unwrap().alive, "others take over at once");
         world.ok(register_sds(1, process + 1, u64::from(process) + 1));

@@ -55,12 +55,12 @@ fn a_client_that_does_not_reach_a_server_is_named_with_volume_server_and_time() 
     let why = world.state.why("volume v").remove(0);
     assert_eq!((why.state.as_str(), &why.causes[0].what), ("waiting", &format!("client a {words}")));
     assert!(world.state.why("sdc a")[0].causes.iter().any(|cause| cause.what == format!("it {words}")));
-    assert_eq!(world.state.unreachable_servers().count(), 1, "of what status says");
+    assert_eq!(world.state.unreachable_servers().count(), 1, "the status lists the server");
     assert_eq!(world.reloaded(), world.state);
 
     // The server's primary roles have moved, and IO continues.
     world.ok(judge(1, &[2], &[]));
-    assert_eq!(recorded_events(&world).len(), 1, "no news");
+    assert_eq!(recorded_events(&world).len(), 1, "no new event");
     assert_eq!(world.state.why("volume v")[0].state, "ok");
     // A server that is down is no network problem, and a silent client's report is stale.
     world.ok(lost(2, 2));
@@ -89,14 +89,14 @@ fn primaries_leave_an_unreachable_server_and_return_with_backoff() {
     let moved = watch(&mut world, &mut planner_state, 4);
     assert!((before..before + 5).contains(&moved), "{moved} of {before}: its own, and a few between the others");
     assert_eq!(primaries_on(&world, 2), 0);
-    assert_eq!(watch(&mut world, &mut planner_state, 60), 0, "evenness takes nothing back");
+    assert_eq!(watch(&mut world, &mut planner_state, 60), 0, "balancing does not move the primaries back");
     let mut events = world.state.events.values().filter(|event| event.kind == "pg.lead");
     assert!(events.any(|event| event.what.contains(" off servers that clients cannot reach, to ")));
 
     let mut waited = Vec::new();
     for _ in 0..3 {
         world.ok(judge(1, &[], &[]));
-        let seconds = (1..=300).find(|_| watch(&mut world, &mut planner_state, 1) > 0).expect("they come back");
+        let seconds = (1..=300).find(|_| watch(&mut world, &mut planner_state, 1) > 0).expect("the primaries return");
         waited.push(seconds);
         watch(&mut world, &mut planner_state, 5);
         assert!(primaries_on(&world, 2) > 15);
@@ -115,7 +115,7 @@ fn primaries_move_only_if_it_helps_and_do_not_oscillate() {
     // The client reaches no server.
     world.ok(judge(1, &[1, 2, 3], &[1]));
     assert_eq!(watch(&mut world, &mut planner_state, 60), 0);
-    assert!(world.state.all_sds().all(|sds| sds.alive), "nobody is out of service for it");
+    assert!(world.state.all_sds().all(|sds| sds.alive), "no server is declared down");
     // One client reaches only server 1 and the other only server 2. Server 3 loses its primary roles, and then nothing
     // moves.
     world.ok(judge(1, &[2, 3], &[1]));

@@ -51,7 +51,7 @@ fn disk_reports(pass: u64, done: [bool; 2], repaired_blocks: u64) -> Disks {
 }
 
 fn last(world: &World) -> (Severity, String) {
-    let event = world.state.events_after(Revision(0)).last().expect("there is one");
+    let event = world.state.events_after(Revision(0)).last().expect("an event was recorded");
     (event.severity, event.what.clone())
 }
 
@@ -66,17 +66,20 @@ fn a_pool_is_scrubbed_when_it_is_due_and_once_at_a_time() {
     assert_eq!(world.refused(start()), ErrorCode::Precondition);
     let pool = world.state.pool_by_name(NAME).unwrap();
     assert_eq!(pool.scrub.map(|scrub| (scrub.pass, scrub.is_running())), Some((1, true)));
-    // The scrub ends when all devices have finished this same pass.
+    // The scrub ends when all devices have finished the scrub with the same number.
     let now = world.now + 10 * WEEK_MS;
     for (pass, done) in [(0, [true; 2]), (1, [true, false]), (2, [true; 2])] {
         assert!(asks(&world, now, &disk_reports(pass, done, 0)).is_empty(), "{pass} {done:?}");
     }
-    assert!(asks(&world, now, &Disks::new()).is_empty(), "nobody was heard");
+    assert!(asks(&world, now, &Disks::new()).is_empty(), "no device has reported");
     let mut gone = with_two();
     gone.ok(start());
     gone.ok(lost(1, 1));
     gone.ok(lost(2, 2));
-    assert!(asks(&gone, now, &disk_reports(1, [true; 2], 0)).is_empty(), "no device in service: nothing was looked at");
+    assert!(
+        asks(&gone, now, &disk_reports(1, [true; 2], 0)).is_empty(),
+        "no device is in service, so nothing was scrubbed"
+    );
     // A device with an outdated map may have missed a placement group for which it has since become primary.
     let newest = world.state.all_pgs().map(|pg| pg.since).max().unwrap();
     for (as_of, is_over) in [(Revision(newest.get() - 1), false), (newest, true)] {
@@ -89,7 +92,7 @@ fn a_pool_is_scrubbed_when_it_is_due_and_once_at_a_time() {
     assert_eq!(last(&world).0, Severity::Warning, "{}", last(&world).1);
     let scrub = world.state.pool_by_name(NAME).unwrap().scrub.unwrap();
     assert_eq!((scrub.is_running(), scrub.found.chunks, scrub.found.bad_blocks), (false, 20, 2));
-    assert_eq!(world.refused(end), ErrorCode::Precondition, "it is over once");
+    assert_eq!(world.refused(end), ErrorCode::Precondition, "a scrub ends only once");
     world.ok(start());
     assert_eq!(world.state.pool_by_name(NAME).unwrap().scrub.unwrap().pass, 2);
     assert!(world.reloaded() == world.state);
@@ -103,7 +106,7 @@ fn disk_faults_are_reported_once_with_the_increase() {
     assert_eq!(last(&world), (Severity::Warning, "3 unreadable blocks were repaired from another replica".into()));
     let before = events(&world);
     world.ok(note(0, 3));
-    assert_eq!(events(&world), before, "said before");
+    assert_eq!(events(&world), before, "a repeated report creates no event");
     world.ok(note(2, 5));
     let (severity, what) = last(&world);
     assert_eq!(severity, Severity::Critical);
@@ -134,5 +137,5 @@ fn the_leader_records_increased_counters_once_a_minute() {
     let now = world.now;
     assert!(notes(&world, now + 1_000, 9).is_empty(), "not every second");
     assert_eq!(notes(&world, now + 60_000, 9).len(), 2);
-    assert!(notes(&world, now + 60_000, 4).is_empty(), "nothing grew");
+    assert!(notes(&world, now + 60_000, 4).is_empty(), "no counter increased");
 }

@@ -1,4 +1,5 @@
-//! Tests of activation (S11): which replicas can be chosen before it, and that none of them lacks acknowledged writes.
+//! Tests of the activation of PG configurations (S11): which replicas can become primary before it, and that none of
+//! them lacks acknowledged writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,13 +59,13 @@ fn an_excluded_replica_can_be_chosen_until_activation() {
     world.ok(returned(1, 1, 1));
     assert_eq!(world.pg(pg).config.in_sync, [member(1, 1)], "it has everything that was acknowledged");
     assert_eq!(world.pg(pg).config.primary, Some(DeviceId(1)));
-    assert!(!world.pg(pg).is_activated(), "2 has everything, too, until 1 answers");
+    assert!(!world.pg(pg).is_activated(), "2 is a fallback until activation");
     // SDS 2 lost its disk, but no data is lost.
     world.activate_all();
     world.ok(emptied(2, 12, 2));
     assert_eq!(world.state.joiners(world.pg(pg)).map(|d| d.id).collect::<Vec<_>>(), [DeviceId(2)]);
     complete_all_resyncs(&mut world);
-    assert!(world.pg(pg).is_activated(), "a joiner that comes stops nothing");
+    assert!(world.pg(pg).is_activated(), "a joining replica needs no activation");
     assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Active);
 }
 
@@ -74,7 +75,7 @@ fn an_excluded_replica_is_stale_after_activation() {
     world.ok(lost(1, 1));
     world.activate_all();
     assert!(world.pg(pg).is_activated());
-    assert!(world.last.as_ref().unwrap().events.is_empty(), "no client acts by it");
+    assert!(world.last.as_ref().unwrap().events.is_empty(), "activation is not in the cluster map");
     world.ok(lost(2, 2));
     world.ok(returned(1, 1, 1));
     assert_eq!(world.pg(pg).config.primary, None, "it misses writes of 2");
@@ -92,7 +93,7 @@ fn an_activation_is_of_one_epoch_and_by_its_primary() {
         activate: true,
         ..Default::default()
     };
-    assert!(!world.propose(3, 3, activation(epoch)).accepted, "3 has no part in it");
+    assert!(!world.propose(3, 3, activation(epoch)).accepted, "3 has no replica of the PG");
     assert!(!world.propose(2, 2, activation(Epoch(epoch.get() - 1))).accepted, "that epoch is over");
     let with_joiner = proto::Proposal {
         in_sync: vec![member_message(2, 1), member_message(1, 1)],
@@ -103,7 +104,7 @@ fn an_activation_is_of_one_epoch_and_by_its_primary() {
     let early = world.propose(2, 2, with_joiner);
     assert!(!early.accepted && early.why.contains("not activated"), "{}", early.why);
     assert!(world.propose(2, 2, activation(epoch)).accepted);
-    assert!(world.propose(2, 2, activation(epoch)).accepted, "said twice, it is so");
+    assert!(world.propose(2, 2, activation(epoch)).accepted, "activation is idempotent");
     assert_eq!((world.pg(pg).config.epoch, world.pg(pg).since), (epoch, since), "it is the same configuration");
     complete_resync(&mut world, id);
 }
@@ -118,13 +119,13 @@ fn a_change_that_excludes_no_replica_needs_no_activation() {
     world.ok(register_sds(1, 11, 2));
     assert!(world.pg(pg).is_activated());
     world.ok(crate::state::tests::testing::world::batch_verdicts([lost(1, 11), lost(2, 2)]));
-    assert!(world.pg(pg).is_activated(), "both stay named");
+    assert!(world.pg(pg).is_activated(), "both stay in sync");
     world.ok(register_sds(2, 12, 2));
     assert_eq!(devices(world.pg(pg)), [DeviceId(1), DeviceId(2)]);
     // The PG neither waits for the other replica nor readmits it without a resync.
     world.ok(register_sds(1, 13, 3));
     assert_eq!(world.pg(pg).config.in_sync, [member(2, 2)]);
-    assert_eq!(world.pg(pg).holders, [member(1, 3), member(2, 2)], "under its new life");
+    assert_eq!(world.pg(pg).holders, [member(1, 3), member(2, 2)], "in its new incarnation");
     world.ok(lost(2, 12));
     assert_eq!(world.pg(pg).config.primary, Some(DeviceId(1)));
 }
@@ -133,21 +134,21 @@ fn a_change_that_excludes_no_replica_needs_no_activation() {
 fn an_emptied_or_unassigned_replica_is_not_chosen() {
     let (mut world, pg) = three();
     world.ok(lost(1, 1));
-    // A holder stays assigned, so this move is rejected.
+    // A replica that has all acknowledged writes stays assigned, so this move is rejected.
     let (id, epoch) = (world.pg(pg).id, world.pg(pg).config.epoch.get());
     let step = proto::CopyMove { index: id.index.get(), expected_epoch: epoch, from_device_id: 1, to_device_id: 3 };
     world.ok(move_replicas(vec![step]));
     assert!(world.pg(pg).replicas.contains(&DeviceId(1)));
     world.ok(lost(2, 2));
     world.ok(emptied(1, 11, 2));
-    assert_eq!(world.pg(pg).config.primary, None, "1 has nothing any more");
+    assert_eq!(world.pg(pg).config.primary, None, "1 has lost its data");
     world.ok(returned(2, 2, 1));
     assert_eq!(world.pg(pg).config.primary, Some(DeviceId(2)));
     world.activate_all();
     world.ok(lost(1, 11));
     let step = proto::CopyMove { expected_epoch: world.pg(pg).config.epoch.get(), ..step };
     world.ok(move_replicas(vec![step]));
-    assert!(!world.pg(pg).replicas.contains(&DeviceId(1)), "now it may go");
+    assert!(!world.pg(pg).replicas.contains(&DeviceId(1)), "the replica may move after activation");
 }
 
 // ---- The activation rule, checked against a model of replica contents
@@ -159,10 +160,10 @@ struct Model {
     has: BTreeMap<(PgId, DeviceId), BTreeSet<u64>>,
     acknowledged: BTreeMap<PgId, BTreeSet<u64>>,
     epochs: BTreeMap<PgId, Epoch>,
-    /// Process and incarnation.
+    /// Each server's process and incarnation.
     incarnations: BTreeMap<u8, (u8, u64)>,
     writes: u64,
-    /// Number of times that a replica outside the in-sync set was chosen.
+    /// Number of times that a replica outside the in-sync set was chosen as primary.
     chosen: u64,
     /// Injected bug: primaries serve before their configuration is activated.
     answers_early: bool,
@@ -185,7 +186,7 @@ impl Model {
         let before = self.groups();
         let n = rng.random_range(1..=4_u8);
         let (process, life) = self.incarnations[&n];
-        let pg = before.choose(rng).expect("eight groups").clone();
+        let pg = before.choose(rng).expect("eight PGs").clone();
         let answers = pg.config.primary.is_some() && (pg.is_activated() || self.answers_early);
         match rng.random_range(0..20_u32) {
             0..=2 => drop(self.world.apply(lost(n, process))),
@@ -259,7 +260,7 @@ impl Model {
             let has = self.has.get(&(pg.id, primary)).cloned().unwrap_or_default();
             let acknowledged = self.acknowledged.get(&pg.id).cloned().unwrap_or_default();
             let missing: Vec<_> = acknowledged.difference(&has).collect();
-            assert!(missing.is_empty(), "{}: device {primary} leads and lacks {missing:?}", pg.id);
+            assert!(missing.is_empty(), "{}: device {primary} is the primary and lacks {missing:?}", pg.id);
             if self.epochs.insert(pg.id, pg.config.epoch) != Some(pg.config.epoch) {
                 for member in &pg.config.in_sync {
                     self.has.insert((pg.id, member.device), has.clone());
@@ -287,8 +288,8 @@ fn no_primary_lacks_an_acknowledged_write() {
         let (more, fallen_back) = run_random_history(seed, false);
         (writes, chosen, runs) = (writes + more, chosen + fallen_back, runs + 1);
     }
-    println!("{writes} writes, {chosen} times a copy was chosen that had left");
-    assert!(runs < 10 || (chosen > 0 && writes > 0), "nothing was shown");
+    println!("{writes} writes, {chosen} fallback replicas chosen");
+    assert!(runs < 10 || (chosen > 0 && writes > 0), "the runs had no writes or no fallback");
 }
 
 #[test]

@@ -61,7 +61,7 @@ fn a_stale_replica_is_promoted_only_after_a_freeze_and_the_loss_is_reported() {
     world.ok(promote(&world, pg, 2));
     let config = &world.pg(pg).config;
     assert_eq!((config.primary, config.in_sync.clone()), (Some(DeviceId(2)), vec![member(2, 1)]));
-    assert_eq!((config.epoch, config.volatility), (epoch.next(), VolatilityId(2)), "nobody kept its memory (S14)");
+    assert_eq!((config.epoch, config.volatility), (epoch.next(), VolatilityId(2)), "unflushed writes are lost (S14)");
     assert!(world.pg(pg).forced);
     let event = world.state.event(world.state.revision()).unwrap().clone();
     assert_eq!((event.severity, event.kind.as_str()), (Severity::Critical, "pg.promote"));
@@ -92,7 +92,7 @@ fn a_stale_replica_is_promoted_only_after_a_freeze_and_the_loss_is_reported() {
         },
     );
     assert!(accepted.accepted, "{}", accepted.why);
-    assert!(!world.pg(pg).forced, "its primary serves: it has one state");
+    assert!(!world.pg(pg).forced, "the promoted primary is serving");
     assert!(world.reloaded() == world.state);
 }
 
@@ -102,8 +102,8 @@ fn a_returning_in_sync_replica_cancels_the_promotion() {
     world.ok(freeze(pg, 2));
     let late = promote(&world, pg, 2);
     world.ok(returned(1, 1, 1));
-    assert_eq!(world.pg(pg).config.primary, Some(DeviceId(1)), "nothing need be lost");
-    assert_eq!(world.refused(late), ErrorCode::Precondition, "the leader's word comes too late");
+    assert_eq!(world.pg(pg).config.primary, Some(DeviceId(1)), "the in-sync replica is back");
+    assert_eq!(world.refused(late), ErrorCode::Precondition, "the promotion was cancelled");
     let Answer::TokensIssued(issued) = world.ok(tokens()) else { panic!() };
     assert_eq!(issued.token_ids.len(), 1);
 }
@@ -114,7 +114,7 @@ fn a_renewed_freeze_restarts_the_wait() {
     world.ok(freeze(pg, 2));
     let of_the_first = promote(&world, pg, 2);
     world.ok(freeze(pg, 2));
-    assert_eq!(promote(&world, pg, 2), of_the_first, "said twice, it is one freeze");
+    assert_eq!(promote(&world, pg, 2), of_the_first, "a repeated freeze changes nothing");
     world.ok(unfreeze(pg));
     let Answer::TokensIssued(issued) = world.ok(tokens()) else { panic!() };
     assert_eq!(issued.token_ids.len(), 1, "tokens are issued again");
@@ -130,14 +130,14 @@ fn a_renewed_freeze_restarts_the_wait() {
 #[test]
 fn unnecessary_or_impossible_promotions_are_rejected() {
     let (mut world, pg) = in_sync_replica_down();
-    assert_eq!(world.refused(freeze(pg, 3)), ErrorCode::Precondition, "no copy there");
+    assert_eq!(world.refused(freeze(pg, 3)), ErrorCode::Precondition, "device 3 has no replica");
     assert_eq!(world.refused(freeze(pg, 1)), ErrorCode::Precondition, "not in service");
     assert_eq!(world.refused(freeze(999, 2)), ErrorCode::NotFound);
     let healthy = world.state.all_pgs().find(|pg| pg.config.primary.is_some()).unwrap();
     let (index, device) = (healthy.id.index.get(), healthy.replicas[0].get());
-    assert_eq!(world.refused(freeze(index, device)), ErrorCode::Precondition, "nothing need be lost");
+    assert_eq!(world.refused(freeze(index, device)), ErrorCode::Precondition, "the PG needs no promotion");
     world.ok(freeze(pg, 2));
-    assert!(!world.state.old_replicas_are_dead(world.pg(pg)), "nobody knows what the old process does");
+    assert!(!world.state.old_replicas_are_dead(world.pg(pg)), "the old process may still be running");
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn a_pool_is_placed_when_enough_sdss_have_come_and_anew_until_its_first_volume()
     world.ok(create_volume("v", GIB));
     world.ok(super::testing::world::create_sds("s4"));
     world.ok(register_sds(4, 4, 1));
-    assert!(!world.state.all_pgs().any(|pg| pg.replicas.contains(&DeviceId(4))), "now data may be there: no move");
+    assert!(!world.state.all_pgs().any(|pg| pg.replicas.contains(&DeviceId(4))), "a used pool is not placed again");
 }
 
 #[test]
@@ -63,8 +63,8 @@ fn losing_an_sds_reconfigures_all_its_pgs_in_one_command() {
     let (mut world, pg, epoch) = three();
     world.ok(lost(1, 1));
     for pg in world.state.all_pgs() {
-        assert_eq!(pg.config.member(DeviceId(1)), None, "no group keeps it");
-        assert_ne!(pg.config.primary, None, "every group serves on");
+        assert_eq!(pg.config.member(DeviceId(1)), None, "the device left every in-sync set");
+        assert_ne!(pg.config.primary, None, "every PG has a primary");
         let degraded = pg.replicas.contains(&DeviceId(1));
         assert_eq!(world.state.pg_state(pg), if degraded { PgState::Degraded } else { PgState::Active });
     }
@@ -73,7 +73,7 @@ fn losing_an_sds_reconfigures_all_its_pgs_in_one_command() {
 
     let before = world.state.clone();
     world.ok(lost(1, 1));
-    assert_eq!(world.pg(pg), before.pg(world.pg(pg).id).unwrap(), "said twice, it changes nothing");
+    assert_eq!(world.pg(pg), before.pg(world.pg(pg).id).unwrap(), "a repeated verdict changes nothing");
 }
 
 #[test]
@@ -119,13 +119,13 @@ fn an_emptied_replica_leaves_and_is_never_promoted() {
     let Body::RegisterComponent(mut restart) = register_sds(1, 11, 2) else { unreachable!() };
     restart.devices[0].empty = true;
     world.ok(Body::RegisterComponent(restart));
-    assert_eq!(world.pg(pg).config.in_sync, [member(2, 1)], "it joins again from the other copy");
+    assert_eq!(world.pg(pg).config.in_sync, [member(2, 1)], "the emptied replica needs a resync");
 
     let Body::RegisterComponent(mut restart) = register_sds(2, 12, 2) else { unreachable!() };
     restart.devices[0].empty = true;
     world.ok(Body::RegisterComponent(restart));
-    assert_eq!(world.pg(pg).config.in_sync, [member(2, 1)], "the life that had the data stays named");
-    assert_eq!(world.pg(pg).config.primary, None, "an empty copy never serves as if it had everything");
+    assert_eq!(world.pg(pg).config.in_sync, [member(2, 1)], "the set names the incarnation with the data");
+    assert_eq!(world.pg(pg).config.primary, None, "an emptied replica never becomes primary");
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn a_primary_may_step_out() {
 fn commands_of_a_replaced_process_are_rejected() {
     let (mut world, pg, epoch) = three();
     world.ok(register_sds(1, 11, 2));
-    assert_eq!(world.refused(lost(1, 1)), ErrorCode::Stale, "the verdict was on the process before");
+    assert_eq!(world.refused(lost(1, 1)), ErrorCode::Stale, "the verdict is about the previous process");
     assert_eq!(world.refused(returned(1, 1, 1)), ErrorCode::Stale);
     let old = Body::ReconfigurePgs(proto::ReconfigurePgs {
         sds_id: 1,
@@ -181,8 +181,8 @@ fn commands_of_a_replaced_process_are_rejected() {
         proposals: vec![proposal(pg, epoch + 1, &[(1, 1)], 0)],
     });
     assert_eq!(world.refused(old), ErrorCode::Stale);
-    assert_eq!(world.refused(register_sds(1, 1, 1)), ErrorCode::Stale, "an old life cannot come back (S2)");
-    assert_eq!(world.refused(register_sds(1, 13, 2)), ErrorCode::Stale, "nor be shared by two processes");
+    assert_eq!(world.refused(register_sds(1, 1, 1)), ErrorCode::Stale, "an old incarnation cannot return (S2)");
+    assert_eq!(world.refused(register_sds(1, 13, 2)), ErrorCode::Stale, "two processes cannot share an incarnation");
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn fault_sets_keep_replicas_apart() {
             ..Default::default()
         }));
         world.ok(register_sds(n, n, 1));
-        assert_eq!(world.state.all_pgs().len() == 8, n == 3, "two SDSs of one rack are one place");
+        assert_eq!(world.state.all_pgs().len() == 8, n == 3, "two SDSs of one rack are one fault domain");
     }
     assert!(world.state.all_pgs().all(|pg| pg.replicas.contains(&DeviceId(3))));
 }
@@ -223,7 +223,7 @@ fn excluding_a_replica_names_the_unreachable_server() {
     let (mut world, pg, epoch) = three();
     let silent = proto::Proposal { unheard_device_id: 2, ..proposal(pg, epoch, &[(1, 1)], 1) };
     let said = |world: &World| {
-        let event = world.state.events_after(Revision(0)).next_back().expect("something happened");
+        let event = world.state.events_after(Revision(0)).next_back().expect("an event was recorded");
         event.what.clone()
     };
     let before = said(&world);

@@ -69,12 +69,12 @@ pub(crate) fn cluster(n: u8) -> World {
 fn primaries_return_after_maintenance_and_restart_and_then_stay() {
     let mut world = cluster(3);
     let mut planner_state = BalancerState::default();
-    assert_eq!(watch(&mut world, &mut planner_state, 20), 0, "they are even from the beginning");
+    assert_eq!(watch(&mut world, &mut planner_state, 20), 0, "primaries start out balanced");
     world.ok(enter("s1"));
     watch(&mut world, &mut planner_state, 20);
-    assert_eq!(primaries_on(&world, 1), 0, "not while it may be stopped");
+    assert_eq!(primaries_on(&world, 1), 0, "no primaries during maintenance");
     world.ok(exit("s1"));
-    assert_eq!(watch(&mut world, &mut planner_state, 4), 0, "it has to stay first");
+    assert_eq!(watch(&mut world, &mut planner_state, 4), 0, "the server must stay up for a while first");
     let moved = watch(&mut world, &mut planner_state, 10);
     assert!((20..=23).contains(&moved) && (20..=23).contains(&primaries_on(&world, 1)), "{moved}");
     assert!((2..=3).all(|n| (20..=23).contains(&primaries_on(&world, n))));
@@ -84,15 +84,15 @@ fn primaries_return_after_maintenance_and_restart_and_then_stay() {
             && event.what.starts_with("rebalanced ")
             && event.what.contains(" to device 1 on server s1")
     };
-    assert!(world.state.events_after(Revision(0)).any(told), "no event says it");
+    assert!(world.state.events_after(Revision(0)).any(told), "no event reports the transfer");
 
     // After a restart, the server regains primary roles in batches once its replicas are in sync.
     world.ok(lost(1, 1));
     world.ok(register_sds(1, 11, 2));
-    assert_eq!(watch(&mut world, &mut planner_state, 20), 0, "what is being filled is left alone");
+    assert_eq!(watch(&mut world, &mut planner_state, 20), 0, "a resyncing server gets no primaries");
     complete_all_resyncs(&mut world);
     world.now += 1_000;
-    assert_eq!(run_planner(&mut world, &mut planner_state), 16, "some at a time");
+    assert_eq!(run_planner(&mut world, &mut planner_state), 16, "transfers are batched");
     assert_eq!(watch(&mut world, &mut planner_state, 1), primaries_on(&world, 1) - 16);
     assert_eq!(watch(&mut world, &mut planner_state, 60), 0);
     assert!(world.reloaded() == world.state);
@@ -113,7 +113,7 @@ fn a_flapping_server_gets_no_primaries_and_nothing_moves_in_doubt() {
     // After three failures within the hour, the server must stay up four times as long.
     assert_eq!(watch(&mut world, &mut planner_state, 15), 0);
     world.ok(Body::HoldEvictions(proto::HoldEvictions { node_id: 1, why: "many are silent".into() }));
-    assert_eq!(watch(&mut world, &mut planner_state, 30), 0, "the brake holds everything (S23)");
+    assert_eq!(watch(&mut world, &mut planner_state, 30), 0, "the mass-failure guard suspends transfers (S23)");
     assert!(watch(&mut world, &mut planner_state, 60) > 0);
     // A new leader does not know how long the server has been up.
     world.ok(enter("s1"));
@@ -133,7 +133,7 @@ fn invalid_transfers_are_rejected_individually() {
         let before = world.state.clone();
         let [result] = results(world, transfer_primaries(vec![step])).try_into().unwrap();
         assert!(!result.accepted && result.why.contains(words), "{words:?}: {result:?}");
-        assert!(before.all_pgs().eq(world.state.all_pgs()), "it changed something");
+        assert!(before.all_pgs().eq(world.state.all_pgs()), "a rejected transfer changed a PG");
     };
     refused(&mut world, step(&pg, primary), "is already its primary");
     refused(&mut world, step(&pg, third), "is out of sync");

@@ -20,6 +20,7 @@ fn a_new_replica_starts_out_of_sync_and_is_removed_first() {
         world.state.all_pgs().map(|pg| (pg.config.primary, pg.config.in_sync.clone())).collect()
     };
     let before = serving(&world);
+    assert_eq!(before.len(), 8);
     for copies in [3, 2] {
         world.ok(set_copies(copies));
         assert!(world.state.all_pgs().all(|pg| pg.replicas.len() == copies as usize));
@@ -39,5 +40,6 @@ fn the_replica_count_needs_enough_servers_and_activated_pgs() {
     refused(&mut world, set_copies(1), ErrorCode::Precondition, "not serving IO");
     world.activate_all();
     world.ok(set_copies(1));
+    assert_eq!(world.state.all_pgs().len(), 8);
     assert!(world.state.all_pgs().all(|pg| pg.is_fully_redundant()));
 }

@@ -1,4 +1,4 @@
-//! Tests of S26: a replica that returns with rolled-back files never stays primary, even if no other is alive.
+//! Tests that a replica that returns with rolled-back files never stays primary, even if no other is alive (S26).
 
 use pflex_proto::ids::{DeviceId, Revision};
 
@@ -37,7 +37,7 @@ fn a_rolled_back_primary_hands_over_its_pg_and_raises_an_event() {
     assert!(world.propose(1, 1, proposal).accepted);
     let group = world.pg(pg);
     assert_eq!((group.config.primary, group.config.in_sync.as_slice()), (Some(DeviceId(2)), &[member(2, 1)][..]));
-    assert!(group.is_activated(), "nobody else may be chosen");
+    assert!(group.is_activated(), "no other replica may become primary");
     assert_eq!(world.state.joiners(group).map(|device| device.id).collect::<Vec<_>>(), [DeviceId(1)]);
     let event = world.state.events_after(Revision(0)).last().unwrap();
     assert_eq!((event.kind.as_str(), event.severity), ("device.older", Severity::Critical));
@@ -63,7 +63,7 @@ fn a_lone_rolled_back_replica_waits_for_a_complete_one() {
     assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable, "its data is old");
     world.ok(lost(1, 1));
     world.ok(returned(1, 1, 1));
-    assert_eq!(world.pg(pg).config.primary, None, "that it comes back first changes nothing");
+    assert_eq!(world.pg(pg).config.primary, None, "the rolled-back replica stays out");
     world.ok(returned(2, 2, 1));
     assert_eq!(world.pg(pg).config.primary, Some(DeviceId(2)));
 }
@@ -88,12 +88,12 @@ fn the_journal_position_is_recorded_for_the_reporting_incarnation() {
     let known = |world: &World| world.state.device(DeviceId(1)).unwrap().journal_groups;
     for (incarnation, groups, expected) in [(1, 70, 70), (1, 60, 70), (2, 90, 70), (1, 80, 80)] {
         world.ok(journals(incarnation, groups));
-        assert_eq!(known(&world), expected, "{groups} groups in life {incarnation}");
+        assert_eq!(known(&world), expected, "{groups} journal groups in incarnation {incarnation}");
     }
     world.ok(register_sds(1, 11, 2));
     assert_eq!(known(&world), 80, "a restart loses nothing");
     let Body::RegisterComponent(mut emptied) = register_sds(1, 12, 3) else { unreachable!() };
     emptied.devices[0].empty = true;
     world.ok(Body::RegisterComponent(emptied));
-    assert_eq!(known(&world), 0, "its journal begins anew");
+    assert_eq!(known(&world), 0, "a reinitialized device has a new journal");
 }

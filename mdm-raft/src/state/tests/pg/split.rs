@@ -93,7 +93,8 @@ fn both_children_equal_their_parent_one_epoch_later() {
     assert_eq!((pool(&world).pg_count, pool(&world).first_pg_count), (32, 8));
 }
 
-/// A watcher applies all changes of a revision together, so it never sees the new PG count without the PGs.
+/// A watcher of the cluster map applies all changes of a revision together, so it never sees the new PG count without
+/// the PGs.
 #[test]
 fn the_pool_and_all_pgs_are_in_one_update() {
     let mut world = World::new();
@@ -109,7 +110,7 @@ fn the_pool_and_all_pgs_are_in_one_update() {
     let update = convert::update(Revision(world.revision), events);
     assert_eq!((update.pools.len(), update.pgs.len()), (1, MAX_PGS_PER_POOL as usize));
     assert_eq!(update.pools[0].first_pg_count, MAX_PGS_PER_POOL / 2);
-    // The message limit is 4 MiB. In a restored cluster, ids and epochs are five bytes longer.
+    // The size limit of a map update is 4 MiB. In a restored cluster, ids and epochs are five bytes longer.
     let longer = 4 * (3 * 5 + 5) + 10;
     assert!(update.encoded_len() + update.pgs.len() * longer < 1 << 20, "{} bytes", update.encoded_len());
 
@@ -129,7 +130,7 @@ fn a_repeated_split_changes_nothing() {
     world.ok(split_pgs(16));
     assert!(world.last.as_ref().unwrap().events.is_empty());
     assert_eq!(pgs(&world), before);
-    assert!(world.state.event(world.last_revision).is_none(), "and it is no news");
+    assert!(world.state.event(world.last_revision).is_none(), "a no-op creates no event");
 }
 
 #[test]
@@ -218,14 +219,14 @@ fn a_frozen_pg_blocks_the_split_and_one_without_a_primary_does_not() {
     world.ok(split_pgs(16));
     assert_children_of(&world, &before);
 
-    // Each child recovers or is promoted independently.
+    // Each child PG recovers or is promoted independently.
     let other = pg + 8;
     world.ok(freeze(other, 2));
     world.ok(promote(&world, other, 2));
     assert_eq!(world.pg(other).config.primary, Some(DeviceId(2)));
     assert!(world.pg(other).forced && !world.pg(pg).forced);
     world.ok(split_pgs(32));
-    assert!(world.pg(other).forced && world.pg(other + 16).forced, "what is lost of one is lost of both");
+    assert!(world.pg(other).forced && world.pg(other + 16).forced, "both children inherit the forced flag");
     world.ok(returned(1, 1, 1));
     assert_eq!(world.pg(pg).config.in_sync, [member(1, 1)]);
     assert_eq!(world.pg(pg).config.primary, Some(DeviceId(1)));
@@ -244,7 +245,7 @@ fn a_replica_move_continues_in_both_children() {
         assert_eq!((pg.leaving, pg.move_target()), (moving.leaving, moving.move_target()));
         assert_eq!(world.state.joiners(pg).map(|device| device.id).collect::<Vec<_>>(), [DeviceId(4)]);
     }
-    // A proposal for the parent has a stale epoch.
+    // A proposal for the parent PG has a stale epoch.
     let leader = moving.config.primary.unwrap().get();
     let mut in_sync: Vec<_> = moving.config.in_sync.iter().map(|m| (m.device.get(), m.incarnation.get())).collect();
     in_sync.push((4, 1));
@@ -259,7 +260,7 @@ fn a_replica_move_continues_in_both_children() {
         ..Default::default()
     };
     assert!(!world.propose(leader as u8, leader as u8, late).accepted);
-    // One child's move completes; the other's target fails.
+    // One child PG's replica move completes; the other's target fails.
     complete_resync(&mut world, halves[0]);
     assert_eq!(world.state.pg(halves[0]).unwrap().leaving, None);
     assert!(world.state.pg(halves[0]).unwrap().replicas.contains(&DeviceId(4)));
@@ -283,7 +284,7 @@ fn a_missing_replica_rejoins_both_children() {
     assert_eq!(world.state.open_rebuild(POOL), None);
 }
 
-/// S11: the parent's holders are holders of both children, and an activated PG needs no new activation.
+/// The parent PG's fallback replicas are those of both children, and an activated PG needs no new activation (S11).
 #[test]
 fn both_children_inherit_a_pending_activation() {
     let mut world = World { manual_activation: true, ..three() };
@@ -293,7 +294,7 @@ fn both_children_inherit_a_pending_activation() {
     assert!(!world.pg(pg).is_activated());
     world.ok(split_pgs(16));
     assert_children_of(&world, &before);
-    // One child is activated, and the other never is.
+    // One child PG is activated, and the other never is.
     let activation = |index: u32, epoch: Epoch| proto::Proposal {
         pool_id: 1,
         index,
@@ -302,16 +303,16 @@ fn both_children_inherit_a_pending_activation() {
         ..Default::default()
     };
     let whole = before[pg as usize].config.epoch;
-    assert!(!world.propose(2, 2, activation(pg, whole)).accepted, "that was the whole's");
+    assert!(!world.propose(2, 2, activation(pg, whole)).accepted, "that is the parent's epoch");
     assert!(world.propose(2, 2, activation(pg, whole.next())).accepted);
     world.ok(lost(2, 2));
     world.ok(returned(1, 1, 1));
-    assert_eq!(world.pg(pg).config.primary, None, "it may miss what 2 answered");
-    assert_eq!(world.pg(pg + 8).config.in_sync, [member(1, 1)], "nobody answered there");
+    assert_eq!(world.pg(pg).config.primary, None, "1 may lack writes that 2 acknowledged");
+    assert_eq!(world.pg(pg + 8).config.in_sync, [member(1, 1)], "this child was never activated");
     assert_eq!(world.pg(pg + 8).config.primary, Some(DeviceId(1)));
 }
 
-/// S14: a replica that waits for another's unflushed writes waits in both children, under the parent's volatility id.
+/// A replica that waits for another's unflushed writes waits in both child PGs, under the parent's volatility id (S14).
 #[test]
 fn both_children_inherit_lost_unflushed_writes() {
     let mut world = World::with_policy(2, proto::WritePolicy::Writeback);
@@ -324,7 +325,7 @@ fn both_children_inherit_lost_unflushed_writes() {
     assert_children_of(&world, &before);
     world.ok(returned(2, 2, 1));
     let went_on = |pg: &Pg| pg.config.in_sync == [member(2, 1)] && pg.config.volatility == before[0].config.volatility;
-    assert!(pgs(&world).iter().all(went_on), "the one with its memory goes on");
+    assert!(pgs(&world).iter().all(went_on), "the replica with the unflushed writes serves");
 }
 
 /// A split moves no replica. The rebalance then evens out the remaining skew and terminates.
@@ -378,7 +379,7 @@ fn a_store_may_have_fewer_pgs_than_its_pool_but_never_more() {
             && said.ends_with("remove the device, and add it again empty"),
         "{said}"
     );
-    // The same holds for a new device.
+    // A new device's store may not have more PGs than its pool either.
     let Body::RegisterComponent(mut start) = register_with_pg_count(1, 14, 5, 16) else { unreachable!() };
     start.devices.push(proto::OpenedDevice { pg_count: 64, sorted_pool_id: POOL.get(), ..opened(50, 1) });
     assert_eq!(world.refused(Body::RegisterComponent(start.clone())), ErrorCode::Precondition);
@@ -404,8 +405,9 @@ fn an_older_backup_recovers_a_pool_that_was_split_later() {
     assert_eq!(before.pg(pg + 8).config.in_sync, [member(1, 1)]);
 
     let mut world = restored(&backup);
-    assert_eq!(world.refused(split_pgs(16)), ErrorCode::Precondition, "not before it is over");
-    // The first report with the higher count splits the pool. A registration alone does not, but is accepted.
+    assert_eq!(world.refused(split_pgs(16)), ErrorCode::Precondition, "no split during a recovery");
+    // The first recovery report with the higher PG count splits the pool. A registration alone does not, but is
+    // accepted.
     comes_back(&mut world, &before.state, 3);
     assert_eq!((pool(&world).pg_count, pool(&world).first_pg_count, pgs(&world).len()), (16, 8, 16));
     let doubled = world.state.all_pgs().all(|pg| pg.config.primary.is_none());
@@ -415,7 +417,7 @@ fn an_older_backup_recovers_a_pool_that_was_split_later() {
     world.ok(Body::ReportGroups(said));
     world.ok(register_with_pg_count(2, 22, 2, 16));
     comes_back(&mut world, &before.state, 1);
-    assert_eq!(pgs(&world).len(), 16, "said by three, it doubled once");
+    assert_eq!(pgs(&world).len(), 16, "three reports cause one split");
     world.ok(end(&[]));
     assert_eq!(world.pg(pg).config.in_sync.len(), 2);
     assert_eq!(world.pg(pg + 8).config.in_sync, [member(1, 2)], "2 lacks what 1 has acknowledged there");
@@ -457,7 +459,7 @@ fn a_device_without_replicas_also_reports_a_split() {
     assert_eq!((said.groups.as_slice(), said.pg_count), (&[][..], 16));
     let elsewhere = proto::ReportGroups { sorted_pool_id: POOL.get() + 70, last: false, ..said.clone() };
     world.ok(Body::ReportGroups(elsewhere));
-    assert_eq!((pool(&world).pg_count, pgs(&world).len()), (8, 8), "no pool that there is");
+    assert_eq!((pool(&world).pg_count, pgs(&world).len()), (8, 8), "an unknown pool is ignored");
     world.ok(Body::ReportGroups(said));
     assert_eq!((pool(&world).pg_count, pgs(&world).len()), (16, 16));
     world.ok(register_with_pg_count(4, 24, 2, 16));
@@ -524,7 +526,7 @@ fn a_split_device_is_rejected_after_the_recovery() {
     // After a new split, a report from before the old one applies to both children.
     world.ok(split_pgs(16));
     comes_back(&mut world, &last, 1);
-    assert!(pgs(&world).iter().all(|pg| pg.config.member(DeviceId(1)).is_none()), "it had left");
+    assert!(pgs(&world).iter().all(|pg| pg.config.member(DeviceId(1)).is_none()), "1 had left the in-sync sets");
 }
 
 /// The pool splits after the recovery while a device is still awaited. Its report of the parent applies to both
@@ -539,7 +541,7 @@ fn an_awaited_replica_is_awaited_in_both_children() {
     comes_back(&mut world, &before.state, 2);
     comes_back(&mut world, &before.state, 3);
     world.ok(end(&["s1"]));
-    assert_eq!(world.pg(pg).config.primary, None, "only 1 has it");
+    assert_eq!(world.pg(pg).config.primary, None, "only 1 has the data");
     world.ok(split_pgs(16));
     comes_back(&mut world, &before.state, 1);
     for index in [pg, pg + 8] {
@@ -580,5 +582,5 @@ fn moves_of_both_children_check_each_epoch() {
         .iter()
         .map(|result| result.accepted)
         .collect();
-    assert_eq!(accepted, [false, true], "the first has arrived in another epoch, the second is as it was");
+    assert_eq!(accepted, [false, true], "only the first child has a new epoch");
 }

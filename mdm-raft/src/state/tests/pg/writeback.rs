@@ -54,7 +54,7 @@ fn a_restarted_replica_resyncs_while_another_has_the_unflushed_writes() {
         unheard_device_id: 0,
     };
     assert!(world.propose(2, 2, joins).accepted);
-    assert_eq!(present(&world, pg), (vec![(2, 1), (1, 2)], Some(2), 1), "a joiner changes no memory");
+    assert_eq!(present(&world, pg), (vec![(2, 1), (1, 2)], Some(2), 1), "a join keeps the volatility id");
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn the_pg_waits_while_the_other_replica_may_have_unflushed_writes() {
     world.ok(crate::state::tests::testing::world::batch_verdicts([lost(1, 1), lost(2, 2)]));
     assert_eq!(present(&world, pg), (vec![(1, 1), (2, 1)], None, 1));
     world.ok(register_sds(1, 11, 2));
-    assert_eq!(present(&world, pg), (vec![(1, 2), (2, 1)], None, 1), "2 was silent: it may live and remember");
+    assert_eq!(present(&world, pg), (vec![(1, 2), (2, 1)], None, 1), "2 may still have unflushed writes");
     assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable);
     assert!(world.pg(pg).lost_unflushed.contains(&DeviceId(1)));
 
@@ -87,7 +87,7 @@ fn the_pg_waits_while_the_other_replica_may_have_unflushed_writes() {
     assert_eq!(
         world.pg(pg).config.in_sync,
         [member(1, 2), member(2, 2)],
-        "all have restarted: both have what is on disks"
+        "both restarted, so both have only the durable writes"
     );
     assert_eq!(world.pg(pg).config.volatility, VolatilityId(2));
     assert!(world.pg(pg).config.primary.is_some() && world.pg(pg).lost_unflushed.is_empty());
@@ -117,7 +117,7 @@ fn pgs_name_the_server_whose_unflushed_writes_they_wait_for() {
         stopped.announced = true;
         world.ok(Body::SdsLost(stopped));
     }
-    assert!(world.state.servers_with_unflushed_writes().is_empty(), "nobody is there who could go on");
+    assert!(world.state.servers_with_unflushed_writes().is_empty(), "no replica is waiting");
     world.ok(register_sds(2, 12, 2));
     assert_eq!(present(&world, pg).1, None);
     assert_eq!(world.state.servers_with_unflushed_writes().into_iter().collect::<Vec<_>>(), [SdsId(1)]);
@@ -131,12 +131,12 @@ fn pgs_name_the_server_whose_unflushed_writes_they_wait_for() {
 fn a_closed_device_has_no_unflushed_writes() {
     let (mut world, pg) = two();
     world.ok(register_sds(1, 11, 2));
-    assert_eq!(present(&world, pg), (vec![(2, 1)], Some(2), 1), "nobody has noticed yet that 2 was down, too");
-    // That epoch was never activated, so the replica on SDS 1 can still be chosen.
+    assert_eq!(present(&world, pg), (vec![(2, 1)], Some(2), 1), "the failure of 2 is not detected yet");
+    // That epoch was never activated, so the replica on SDS 1 can still become primary.
     let (mut world, pg) = unactivated();
     world.ok(register_sds(1, 11, 2));
     world.ok(start_without(2, 12));
-    assert_eq!(present(&world, pg).1, None, "its former process may live, for all that is known");
+    assert_eq!(present(&world, pg).1, None, "the old process may still be running");
     let Body::RefuseDevice(mut busy) = refuse(2, 12) else { unreachable!() };
     (busy.closed, busy.why) = (false, "another process uses it".into());
     world.ok(Body::RefuseDevice(busy));
@@ -196,12 +196,12 @@ fn a_holder_with_unflushed_writes_is_awaited_before_activation() {
     world.ok(lost(1, 1));
     assert_eq!(present(&world, pg), (vec![(2, 1)], Some(2), 1));
     world.ok(register_sds(2, 12, 2));
-    assert_eq!(present(&world, pg), (vec![(2, 2)], None, 2), "1 was silent: it may live and remember");
+    assert_eq!(present(&world, pg), (vec![(2, 2)], None, 2), "1 may still have unflushed writes");
     world.ok(returned(1, 1, 1));
-    assert_eq!(present(&world, pg), (vec![(1, 1)], Some(1), 3), "nothing is lost, and nobody need believe it");
+    assert_eq!(present(&world, pg), (vec![(1, 1)], Some(1), 3), "1 kept its unflushed writes");
     assert!(world.pg(pg).lost_unflushed.contains(&DeviceId(2)), "2 may yet be chosen");
     world.activate_all();
-    assert!(world.pg(pg).lost_unflushed.is_empty(), "it may not any more");
+    assert!(world.pg(pg).lost_unflushed.is_empty(), "2 can no longer be chosen");
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn start_sds(rng: &mut ChaCha8Rng, memory: &mut GeneratorState) -> Body {
         process_id: vec![process; 16],
         host: Some(crate::state::tests::testing::world::host(n)),
         devices,
-        // Now and then an older build.
+        // Occasionally an older build without PG split support.
         follows_doubling: rng.random_bool(0.95),
         follows_layers: !memory.snapshots || rng.random_bool(0.98),
         ..Default::default()
@@ -300,7 +300,7 @@ fn random_snapshot_command(rng: &mut ChaCha8Rng, world: &World) -> Body {
 }
 
 pub(super) fn next(rng: &mut ChaCha8Rng, world: &World, memory: &mut GeneratorState) -> Body {
-    // Drawn separately, so that seeds without snapshots keep their command sequences.
+    // Snapshot commands are drawn separately, so that seeds without snapshots keep their command sequences.
     if memory.snapshots && rng.random_bool(0.25) {
         return random_snapshot_command(rng, world);
     }

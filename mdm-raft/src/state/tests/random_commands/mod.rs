@@ -181,7 +181,10 @@ fn any_command_sequence_keeps_the_invariants_and_reloads_at_any_point() {
                 assert!(before.get(&pg).is_none_or(|old| *old <= epoch), "seed {seed}: an epoch of {pg} went back");
             }
             if rng.random_bool(0.1) {
-                assert!(world.reloaded() == world.state, "seed {seed}, step {step}: the rows are another state");
+                assert!(
+                    world.reloaded() == world.state,
+                    "seed {seed}, step {step}: the rows load to a different state"
+                );
                 // Continue from the reloaded state.
                 world.state = world.reloaded();
             }
@@ -194,20 +197,24 @@ fn any_command_sequence_keeps_the_invariants_and_reloads_at_any_point() {
         }
         conversations += 1;
         rotations += world.state.all_secrets().next().map_or(0, |(oldest, _)| oldest.get() - 1);
-        assert!(world.state == twin.state && world.store == twin.store, "seed {seed}: the same log, another state");
+        assert!(
+            world.state == twin.state && world.store == twin.store,
+            "seed {seed}: the same log gave a different state"
+        );
     }
     println!(
-        "{moves} moves, {arrivals} arrivals, {leads} leads, {rests} rests, {splits} doublings, {rebuilds} rebuilds"
+        "{moves} moves, {arrivals} completed, {leads} primary transfers, {rests} maintenances, {splits} PG \
+             splits, {rebuilds} rebuilds"
     );
-    println!("{rotations} rotations of the secret in {conversations} conversations");
-    assert!(rotations > 0 || conversations < 50, "no rotation ever came to its end");
-    assert!(moves > 0 || conversations < 50, "no copy ever moved");
-    assert!(arrivals > 0 || conversations < 50, "no living copy ever moved");
-    assert!(leads > 0 || conversations < 50, "no lead ever moved");
+    println!("{rotations} rotations of the secret in {conversations} runs");
+    assert!(rotations > 0 || conversations < 50, "no rotation ever finished");
+    assert!(moves > 0 || conversations < 50, "no replica ever moved");
+    assert!(arrivals > 0 || conversations < 50, "no live replica ever moved");
+    assert!(leads > 0 || conversations < 50, "no primary ever moved");
     assert!(rests > 0 || conversations < 50, "no SDS ever entered maintenance");
-    assert!(splits > 0 || conversations < 50, "no groups ever doubled");
-    assert!(rebuilds > 1 || conversations < 50, "no conversation had two rebuilds");
-    println!("{made} cuts ended well, {void} attempts became void or were given up");
+    assert!(splits > 0 || conversations < 50, "no PG was ever split");
+    assert!(rebuilds > 1 || conversations < 50, "fewer than two rebuilds ran");
+    println!("{made} snapshot barriers committed, {void} attempts were voided or abandoned");
     assert!(made > 10 && void > 10 || conversations < 50, "snapshots were hardly ever taken");
 }
 

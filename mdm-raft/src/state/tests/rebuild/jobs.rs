@@ -20,13 +20,13 @@ use crate::{
 fn three() -> World {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
-    assert_eq!(world.state.all_jobs().len(), 0, "every group began whole");
+    assert_eq!(world.state.all_jobs().len(), 0, "every PG starts fully redundant");
     world
 }
 
 /// The newest rebuild of the pool.
 fn newest(world: &World) -> Job {
-    world.state.jobs_of(POOL).next_back().expect("there is one").clone()
+    world.state.jobs_of(POOL).next_back().expect("the pool has a job").clone()
 }
 
 fn waits(world: &World) -> Vec<String> {
@@ -102,8 +102,8 @@ fn a_server_failure_opens_a_rebuild_that_ends_at_full_redundancy() {
     let job = newest(&world);
     assert_eq!(progress(&job), (JobState::Running, groups, 0));
     assert!(waits(&world).is_empty());
-    assert_eq!((job.since, job.eta_ms(LogTime(world.now))), (LogTime(world.now), None), "nothing is known of its pace");
-    assert!(!event(&world).contains("rebuild"), "it is not begun twice: {}", event(&world));
+    assert_eq!((job.since, job.eta_ms(LogTime(world.now))), (LogTime(world.now), None), "no ETA without progress");
+    assert!(!event(&world).contains("rebuild"), "the rebuild is not started twice: {}", event(&world));
 
     let all = resyncable(&world);
     for (n, id) in (1..).zip(&all) {
@@ -112,7 +112,7 @@ fn a_server_failure_opens_a_rebuild_that_ends_at_full_redundancy() {
         let left = groups - n;
         assert_eq!((newest(&world).pgs_left, newest(&world).pgs_done), (left, u64::from(n)));
         if left > 0 {
-            assert_eq!(newest(&world).eta_ms(LogTime(world.now)), Some(100 * u64::from(left)), "100 ms a group");
+            assert_eq!(newest(&world).eta_ms(LogTime(world.now)), Some(100 * u64::from(left)), "100 ms per PG");
         }
     }
     let job = newest(&world);
@@ -120,7 +120,7 @@ fn a_server_failure_opens_a_rebuild_that_ends_at_full_redundancy() {
     assert_eq!(
         job.duration_ms(LogTime(world.now + 77)),
         5_000 + 100 * u64::from(groups),
-        "time after its end is not its"
+        "the duration stops at the end of the job"
     );
     let took = pflex_common::display::format_ms(5_000 + 100 * u64::from(groups));
     assert!(event(&world).ends_with(&format!("rebuild 1 of pool p finished after {took}")));
@@ -142,7 +142,7 @@ fn an_emptied_replica_is_rebuilt_and_a_joiner_waits_for_a_primary() {
     let Body::RegisterComponent(mut emptied) = register_sds(1, 11, 2) else { unreachable!() };
     emptied.devices[0].empty = true;
     world.ok(Body::RegisterComponent(emptied));
-    assert_eq!(newest(&world).state, JobState::Running, "it is here, and to be filled");
+    assert_eq!(newest(&world).state, JobState::Running, "the emptied replica can be resynced");
     assert_eq!(newest(&world).why, "sds s1: started on host1, version 1 with 1 device");
 
     // The PGs that SDS 1 shares with SDS 2 lose their resync source; those shared with SDS 3 keep theirs.
@@ -208,8 +208,8 @@ fn each_pool_has_its_own_rebuild_and_finished_ones_are_bounded() {
         complete_all_resyncs(&mut world);
     }
     assert_eq!(world.state.jobs_of(POOL).count(), MAX_JOBS_KEPT);
-    assert_eq!(world.state.jobs_of(POOL).next().unwrap().id, JobId(4), "the oldest went");
-    assert_eq!(newest(&world).id, JobId(MAX_JOBS_KEPT as u64 + 3), "numbers are never given out twice");
+    assert_eq!(world.state.jobs_of(POOL).next().unwrap().id, JobId(4), "the oldest jobs were dropped");
+    assert_eq!(newest(&world).id, JobId(MAX_JOBS_KEPT as u64 + 3), "job ids are never reused");
     assert!(world.reloaded() == world.state);
 }
 

@@ -69,7 +69,7 @@ fn a_move_to_a_full_device_is_cancelled_and_starts_a_backoff() {
     let why = format!("{:?}", world.state.why("device 4"));
     assert!(why.contains("it ran out of space, and receives no replicas for another"), "{why}");
     assert!(world.reloaded() == world.state);
-    assert_eq!(report(&mut world, &[(before.id, 4)]), 0, "old news");
+    assert_eq!(report(&mut world, &[(before.id, 4)]), 0, "a stale report is ignored");
 
     let mut planner_state = BalancerState::default();
     let mut began = |world: &mut World, seconds: u64| {
@@ -113,10 +113,10 @@ fn a_replica_on_a_full_device_gets_another_target_or_one_event() {
     assert!(now(&world, pg.id).replicas.contains(&DeviceId(last)));
     let (epoch, at) = (now(&world, pg.id).config.epoch, world.last_revision);
     assert_eq!(report(&mut world, &[(pg.id, last)]), 1);
-    assert_eq!(now(&world, pg.id).config.epoch, epoch, "its IO is not disturbed for nothing");
+    assert_eq!(now(&world, pg.id).config.epoch, epoch, "the epoch does not change needlessly");
     assert!(last_event_text(&world).contains("no other device can take them"), "{}", last_event_text(&world));
     assert!(world.last_revision > at);
-    assert_eq!(report(&mut world, &[(pg.id, last)]), 0, "said once");
+    assert_eq!(report(&mut world, &[(pg.id, last)]), 0, "a repeated report is ignored");
     let why = format!("{:?}", world.state.why(&format!("pg {}", pg.id)));
     assert!(why.contains("recently ran out of space, and no other eligible device has any"), "{why}");
     let waits = world.state.rebuild_waits_for(pg.id.pool, LogTime(world.now));
@@ -125,13 +125,10 @@ fn a_replica_on_a_full_device_gets_another_target_or_one_event() {
     assert_eq!((replica_targets[0].no_place, replica_targets[0].copies), (PlacementProblem::NoSpace as u32, 1));
     world.ok(Body::JudgeRoom(proto::JudgeRoom { pools: vec![], places: replica_targets }));
     assert!(last_event_text(&world).ends_with("add devices or servers, delete volumes, or run fstrim on the clients"));
-    assert!(
-        placement_changes(&world.state, LogTime(world.now + 2 * PAUSE_MS)).is_empty(),
-        "that it is tried again is no news"
-    );
+    assert!(placement_changes(&world.state, LogTime(world.now + 2 * PAUSE_MS)).is_empty(), "a retry creates no event");
     complete_resync(&mut world, pg.id);
-    assert!(now(&world, pg.id).is_fully_redundant(), "it is tried on, and there was room after all");
-    assert_eq!(report(&mut world, &[(pg.id, last)]), 0, "late news");
+    assert!(now(&world, pg.id).is_fully_redundant(), "the retried resync found space");
+    assert_eq!(report(&mut world, &[(pg.id, last)]), 0, "a late report is ignored");
 }
 
 #[test]
@@ -200,7 +197,7 @@ fn random_clusters_with_full_devices_converge() {
         }
         // Each full device is retried once, after ten minutes.
         let quiet = said.iter().rev().take(300).filter(|told| **told > 0).count();
-        assert!(quiet < 60, "seed {seed}: it goes on and on: {said:?}");
+        assert!(quiet < 60, "seed {seed}: the moves do not converge: {said:?}");
         assert!(world.reloaded() == world.state);
         let stuck: Vec<PgId> = resyncable(&world);
         let assignment: BTreeSet<DeviceId> = stuck
@@ -210,6 +207,9 @@ fn random_clusters_with_full_devices_converge() {
                 world.state.joiners(&pg).map(|device| device.id).collect::<Vec<_>>()
             })
             .collect();
-        assert!(assignment.is_subset(&full), "seed {seed}: {assignment:?} could be filled, and only {full:?} are full");
+        assert!(
+            assignment.is_subset(&full),
+            "seed {seed}: {assignment:?} could be resynced, and only {full:?} are full"
+        );
     }
 }

@@ -120,14 +120,14 @@ fn a_move_is_cancelled_if_its_target_fails_and_continues_if_its_source_does() {
     assert_eq!((after.config.primary, &after.config.in_sync), (before.config.primary, &before.config.in_sync));
     assert!(world.state.jobs_of(POOL).all(|job| job.is_finished()));
 
-    // A restart of the target is no failure: it joins in its new incarnation.
+    // A restart of the move's target is no failure: it joins in its new incarnation.
     let (mut world, before) = move_in_flight();
     world.ok(register_sds(4, 44, 2));
     assert_eq!(now(&world, &before).leaving, Some(DeviceId(1)));
     complete_resync(&mut world, before.id);
     assert_eq!(now(&world, &before).leaving, None);
 
-    // The source fails: one replica is missing, and the target is the one to resync.
+    // The move's source fails: one replica is missing, and the target is the one to resync.
     let (mut world, before) = move_in_flight();
     world.ok(lost(1, 1));
     let moving = now(&world, &before);
@@ -142,12 +142,12 @@ fn a_move_is_cancelled_if_its_target_fails_and_continues_if_its_source_does() {
         Body::MoveCopies(moves) => moves.moves,
         other => panic!("{other:?}"),
     });
-    assert!(others.into_iter().all(|step| step.index != before.id.index.get()), "it has its new home");
+    assert!(others.into_iter().all(|step| step.index != before.id.index.get()), "the replica already has a target");
     complete_resync(&mut world, before.id);
     let after = now(&world, &before);
     assert_eq!((after.leaving, after.is_fully_redundant(), after.replicas.contains(&DeviceId(1))), (None, true, false));
 
-    // If the source returns first, it is a normal replica and leaves when the target is in sync.
+    // If the move's source returns first, it is a normal replica and leaves when the target is in sync.
     let (mut world, before) = move_in_flight();
     world.ok(lost(1, 1));
     world.ok(returned(1, 1, 1));
@@ -188,7 +188,7 @@ fn a_move_does_not_complete_while_another_replica_is_missing() {
     let result = world.propose(1, 1, proposal);
     assert!(result.accepted, "{}", result.why);
     let moving = now(&world, &before);
-    assert_eq!((moving.leaving, moving.config.in_sync.len()), (Some(DeviceId(1)), 1), "its disk may be read yet");
+    assert_eq!((moving.leaving, moving.config.in_sync.len()), (Some(DeviceId(1)), 1), "the source stays assigned");
     assert!(moving.replicas.contains(&DeviceId(1)));
     world.ok(returned(other, other, 1));
     complete_resync(&mut world, before.id);
@@ -200,7 +200,7 @@ fn a_move_does_not_complete_while_another_replica_is_missing() {
     );
 }
 
-/// S11: the target has every acknowledged write, and the remaining replica has not served alone yet.
+/// The move's target has every acknowledged write, and the remaining replica has not served alone yet.
 #[test]
 fn a_complete_target_that_fails_can_be_chosen_until_activation() {
     for answers in [false, true] {
@@ -216,7 +216,7 @@ fn a_complete_target_that_fails_can_be_chosen_until_activation() {
         if answers {
             world.activate_all();
             let alone = now(&world, &before);
-            assert_eq!((&alone.replicas, alone.leaving), (&before.replicas, None), "its move is called off now");
+            assert_eq!((&alone.replicas, alone.leaving), (&before.replicas, None), "the move is cancelled now");
             continue;
         }
         world.ok(lost(1, 1));
@@ -293,7 +293,7 @@ fn a_server_is_drained_and_removed_at_full_redundancy() {
     let mut world = with_extra_sds(3);
     world.ok(set(Setting::RebalanceAuto, 0));
     let mut planner_state = BalancerState::default();
-    assert_eq!(settle(&mut world, &mut planner_state), 0, "nobody asked");
+    assert_eq!(settle(&mut world, &mut planner_state), 0, "no move was requested");
     let held = replicas_on(&world, 1);
     assert_eq!(world.refused(delete(proto::Object::Sds, "s1")), ErrorCode::InUse);
     world.ok(drain("s1"));
@@ -307,7 +307,7 @@ fn a_server_is_drained_and_removed_at_full_redundancy() {
     world.ok(set(Setting::MovesPerDevice, 1));
     let most = run_planner(&mut world, &mut planner_state);
     assert!((1..=2).contains(&most), "{most}: each move takes two devices of four");
-    assert_eq!(run_planner(&mut world, &mut planner_state), 0, "and the next ones wait");
+    assert_eq!(run_planner(&mut world, &mut planner_state), 0, "further moves wait");
     assert_eq!(world.state.open_job(POOL, JobKind::Drain).unwrap().state, JobState::Running);
     settle(&mut world, &mut planner_state);
     assert_eq!((1..=4).map(|n| replicas_on(&world, n)).sum::<usize>(), 16);
@@ -317,7 +317,7 @@ fn a_server_is_drained_and_removed_at_full_redundancy() {
     assert_eq!((job.state, job.pgs_done as usize, job.pgs_left), (JobState::Done, held, 0));
     let [why] = world.state.why("sds s1").try_into().unwrap();
     assert_eq!(why.state, "drained");
-    assert_eq!(settle(&mut world, &mut planner_state), 0, "it gets none back");
+    assert_eq!(settle(&mut world, &mut planner_state), 0, "a drained server gets no replicas");
     world.ok(delete(proto::Object::Sds, "s1"));
     assert!(world.state.device(DeviceId(1)).is_none() && world.state.sds(SdsId(1)).is_none());
     assert!(world.reloaded() == world.state);
@@ -358,7 +358,7 @@ fn a_drain_that_is_cancelled_leaves_what_has_not_moved() {
     let since = world.state.device(DeviceId(1)).unwrap().draining;
     world.now += 1_000;
     world.ok(drain("s1"));
-    assert_eq!(world.state.device(DeviceId(1)).unwrap().draining, since, "said again it is no change");
+    assert_eq!(world.state.device(DeviceId(1)).unwrap().draining, since, "a repeated drain changes nothing");
     assert!(run_planner(&mut world, &mut planner_state) > 0);
     let held = replicas_on(&world, 1);
     let first = resyncable(&world)[0];
@@ -375,9 +375,9 @@ fn a_new_server_gets_its_share_of_replicas_and_primaries() {
     let mut world = with_extra_sds(3);
     let mut planner_state = BalancerState::default();
     world.now += 1_000;
-    assert_eq!(run_planner(&mut world, &mut planner_state), 0, "it has to stay first");
+    assert_eq!(run_planner(&mut world, &mut planner_state), 0, "the server must stay up for a while first");
     world.now += 6_000;
-    assert_eq!(run_planner(&mut world, &mut planner_state), 4, "and not all at once");
+    assert_eq!(run_planner(&mut world, &mut planner_state), 4, "moves are batched");
     assert_eq!(world.state.open_job(POOL, JobKind::Rebalance).unwrap().state, JobState::Running);
     settle(&mut world, &mut planner_state);
     assert_eq!((1..=4).map(|n| replicas_on(&world, n)).collect::<Vec<_>>(), [4; 4]);
@@ -388,8 +388,8 @@ fn a_new_server_gets_its_share_of_replicas_and_primaries() {
     );
     let job = world.state.jobs_of(POOL).next_back().unwrap();
     assert_eq!((job.kind, job.state, job.pgs_done), (JobKind::Rebalance, JobState::Done, 4));
-    assert_eq!(settle(&mut world, &mut planner_state), 0, "and then it is quiet");
-    assert!(world.state.all_jobs().all(|job| job.kind == JobKind::Rebalance), "nothing ever lacked a copy");
+    assert_eq!(settle(&mut world, &mut planner_state), 0, "nothing moves afterwards");
+    assert!(world.state.all_jobs().all(|job| job.kind == JobKind::Rebalance), "no replica was ever missing");
 }
 
 #[test]
@@ -408,7 +408,7 @@ fn a_rebalance_that_is_asked_for_is_a_job_and_ends() {
     let job = world.state.jobs_of(POOL).next_back().unwrap();
     assert_eq!((job.state, job.pgs_done, job.planned), (JobState::Done, 4, 0));
     world.ok(rebalance("p", 0, false));
-    assert_eq!(world.state.open_job(POOL, JobKind::Rebalance), None, "nothing is to do");
+    assert_eq!(world.state.open_job(POOL, JobKind::Rebalance), None, "nothing needs to move");
 
     // The leader closes a rebalance that has nothing to move, and a cancel closes it at once.
     world.ok(rebalance("p", 7, false));
@@ -427,19 +427,19 @@ fn a_rebalance_that_an_operator_ended_does_not_begin_again_by_itself() {
     let mut world = with_extra_sds(3);
     let mut planner_state = BalancerState::default();
     world.now += 1_000;
-    assert_eq!(run_planner(&mut world, &mut planner_state), 0, "it has to stay first");
+    assert_eq!(run_planner(&mut world, &mut planner_state), 0, "the server must stay up for a while first");
     world.now += 6_000;
     assert!(run_planner(&mut world, &mut planner_state) > 0);
     world.ok(rebalance("p", 0, true));
     assert!(world.state.all_pgs().all(|pg| pg.leaving.is_none()));
-    assert_eq!(settle(&mut world, &mut planner_state), 0, "the operator said no");
+    assert_eq!(settle(&mut world, &mut planner_state), 0, "the rebalance was cancelled");
     assert!(world.reloaded() == world.state);
     let why = world.state.why("pool p").remove(0);
     assert!(why.causes.iter().any(|cause| cause.what.contains("an operator cancelled a rebalance")), "{why:?}");
-    // Moves that the planner had in flight do not restart it either.
+    // Moves that the planner had in flight do not restart the cancelled rebalance either.
     let late = move_live(proto::MoveKind::Balance, vec![step(&first_on(&world, 1), 1, 4)]);
     assert_eq!(world.refused(late), ErrorCode::Precondition);
-    // It restarts only on request or when a device is added.
+    // A cancelled rebalance restarts only on request or when a device is added.
     world.ok(rebalance("p", 4, false));
     assert!(settle(&mut world, &mut planner_state) > 0);
     assert!(!world.state.pool(POOL).unwrap().rebalance_cancelled);
@@ -470,7 +470,7 @@ fn a_drain_ends_when_the_device_leaves_its_pool() {
     world.ok(drain("s4"));
     world.ok(create_pool("q", 2, 8));
     world.ok(crate::state::tests::topology::assign(4, "q"));
-    assert!(!world.state.is_draining(DeviceId(4)), "it is new there");
+    assert!(!world.state.is_draining(DeviceId(4)), "the drain ended with the old pool");
 }
 
 #[test]
@@ -569,8 +569,8 @@ fn random_clusters_drain_and_rebalance_under_failures() {
         let candidates = world.state.candidates(POOL);
         let groups: Vec<_> = world.state.all_pgs().map(|pg| pg.replicas.clone()).collect();
         let copies = world.state.pool(POOL).unwrap().copies as usize;
-        let plan = crate::placement::plan(&groups, copies, &candidates).expect("there are enough");
-        assert_eq!(plan.moves, [], "seed {seed}: it is not even");
+        let plan = crate::placement::plan(&groups, copies, &candidates).expect("there are enough devices");
+        assert_eq!(plan.moves, [], "seed {seed}: the pool is not balanced");
         assert!(world.reloaded() == world.state, "seed {seed}");
     }
     assert!((moved > 0 && drained > 0) || pflex_proto::testing::seed_from_env().is_some(), "nothing ever moved");

@@ -41,7 +41,7 @@ fn run_planner(world: &mut World) -> usize {
 }
 
 fn device(world: &World, n: u32) -> crate::state::model::Device {
-    world.state.device(DeviceId(n)).expect("there is one").clone()
+    world.state.device(DeviceId(n)).expect("the device exists").clone()
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn a_lost_replica_is_reassigned_in_one_epoch_and_resyncs_on_its_target() {
     let pg = world.state.pg(before.id).unwrap().clone();
     assert_eq!(pg.config.epoch, before.config.epoch.next());
     assert_eq!((&pg.config.in_sync, pg.config.primary), (&before.config.in_sync, before.config.primary));
-    assert_eq!(pg.config.volatility, before.config.volatility, "who remembers still does (S14)");
+    assert_eq!(pg.config.volatility, before.config.volatility, "no unflushed write is lost (S14)");
     assert_eq!(world.state.joiners(&pg).map(|device| device.id).collect::<Vec<_>>(), [DeviceId(4)]);
     assert_eq!(result.current.unwrap().replica_device_ids, pg.replicas.iter().map(|d| d.get()).collect::<Vec<_>>());
 
@@ -145,7 +145,7 @@ fn a_target_never_shares_a_fault_domain_with_a_replica_that_may_return() {
         ..Default::default()
     }));
     let pg = world.state.all_pgs().find(|pg| [1, 2, 3].iter().all(|n| pg.replicas.contains(&DeviceId(*n))));
-    let pg = pg.expect("copies spread").clone();
+    let pg = pg.expect("a PG is on devices 1 to 3").clone();
     world.ok(lost(2, 2));
     world.ok(lost(3, 3));
     let pg = world.state.pg(pg.id).unwrap().clone();
@@ -165,7 +165,7 @@ fn a_devices_down_time_is_kept_until_it_returns() {
     let at = Some(LogTime(world.now));
     world.now += 5_000;
     world.ok(lost(3, 3));
-    assert_eq!(device(&world, 3).down_since, at, "said twice");
+    assert_eq!(device(&world, 3).down_since, at, "a repeated verdict keeps the time");
     assert!(world.reloaded() == world.state);
     world.ok(returned(3, 3, 1));
     assert_eq!(device(&world, 3).down_since, None);
@@ -183,7 +183,7 @@ fn a_devices_down_time_is_kept_until_it_returns() {
     world.ok(register_sds(3, 32, 2));
     assert_eq!(device(&world, 3).down_since, None);
 
-    // A backup preserves `lost_at`. Devices that were in service count as lost from the restore.
+    // A backup preserves `down_since`. Devices that were in service count as down from the restore.
     world.ok(lost(3, 32));
     let at = device(&world, 3).down_since;
     world.now += 7_000;
@@ -216,7 +216,7 @@ fn the_leader_waits_for_the_delay_and_says_so() {
     let why = format!("{:?}", world.state.why_at(&format!("pg {pg}"), LogTime(world.now)));
     assert!(why.contains("starts in 9m59s"), "{why}");
 
-    // The device returns just before the delay ends, so it is resynced in place.
+    // The device returns just before the rebuild delay ends, so it is resynced in place.
     world.now += DELAY_MS - 1_501;
     assert_eq!(run_planner(&mut world), 0);
     world.ok(returned(3, 3, 1));
@@ -224,7 +224,7 @@ fn the_leader_waits_for_the_delay_and_says_so() {
     assert_eq!(run_planner(&mut world), 0, "nothing is lost");
     complete_all_resyncs(&mut world);
 
-    // A second failure restarts the full delay.
+    // A second failure restarts the full rebuild delay.
     world.ok(lost(3, 3));
     world.now += DELAY_MS - 1;
     assert_eq!(run_planner(&mut world), 0);
@@ -235,7 +235,7 @@ fn the_leader_waits_for_the_delay_and_says_so() {
     assert_eq!(run_planner(&mut world), groups);
     assert_eq!((run_planner(&mut world), waits(&world)), (0, vec![]));
     assert_eq!(world.state.open_rebuild(POOL).unwrap().state, JobState::Running);
-    assert!(world.state.all_pgs().any(|pg| pg.replicas.contains(&DeviceId(4))), "the new one takes its part");
+    assert!(world.state.all_pgs().any(|pg| pg.replicas.contains(&DeviceId(4))), "the new device takes replicas");
     complete_all_resyncs(&mut world);
     assert_eq!(world.state.open_rebuild(POOL), None);
     assert!(world.reloaded() == world.state);
@@ -311,7 +311,7 @@ fn replicas_without_a_target_are_reported_once_with_the_remedy() {
     world.ok(create_sds("s3"));
     world.ok(register_sds(3, 3, 1));
     assert_eq!(run_planner(&mut world), 8);
-    assert_eq!(placement_event(&mut world), None, "they are not filled yet");
+    assert_eq!(placement_event(&mut world), None, "the replicas are not resynced yet");
     complete_all_resyncs(&mut world);
     assert_eq!(placement_event(&mut world), Some((Severity::Info, "no replicas are missing any more".to_owned())));
     assert_eq!(placement_event(&mut world), None);
@@ -385,9 +385,13 @@ fn random_clusters_heal_by_themselves_and_only_what_is_lost_moves() {
             moves += run_planner(&mut world);
             for (before, now) in before.iter().zip(world.state.all_pgs()) {
                 for gone in before.replicas.iter().filter(|device| !now.replicas.contains(device)) {
-                    let lost_at = device(&world, gone.get()).down_since.expect("only what is lost moves");
+                    let lost_at = device(&world, gone.get()).down_since.expect("only replicas on down devices move");
                     assert!(lost_at.get() + DELAY_MS <= world.now, "seed {seed}: {} moved from {gone} early", now.id);
-                    assert!(before.config.member(*gone).is_none(), "seed {seed}: {} gave up an in-sync copy", now.id);
+                    assert!(
+                        before.config.member(*gone).is_none(),
+                        "seed {seed}: {} dropped an in-sync replica",
+                        now.id
+                    );
                 }
             }
             if rng.random_bool(0.5) {
@@ -401,11 +405,11 @@ fn random_clusters_heal_by_themselves_and_only_what_is_lost_moves() {
             complete_all_resyncs(&mut world);
             moved > 0
         });
-        assert!(planner_state.count() < 10, "seed {seed}: it goes on and on");
-        assert_eq!(unfinished(&world), [], "seed {seed}: not whole though it could be");
+        assert!(planner_state.count() < 10, "seed {seed}: the moves do not converge");
+        assert_eq!(unfinished(&world), [], "seed {seed}: PGs that could be rebuilt are degraded");
         assert!(world.reloaded() == world.state, "seed {seed}");
 
-        // It heals completely once all servers are back.
+        // The cluster heals completely once all servers are back.
         for n in 1..=count {
             incarnations[usize::from(n)] += 1;
             let life = incarnations[usize::from(n)];
@@ -435,7 +439,7 @@ fn faulty_plans_are_detected() {
     world.now += DELAY_MS;
     for (bug, words) in bugs {
         let Some(Body::MoveCopies(plan)) = RebuildInputs::all(&world.state, LogTime(world.now))[0].command() else {
-            panic!("there is something to move")
+            panic!("no move was planned")
         };
         let found = plan.moves.choose(&mut rng(1)).copied().map(|mut step| {
             let pg = world.state.all_pgs().find(|pg| pg.id.index.get() == step.index).unwrap().clone();

@@ -1,4 +1,5 @@
-//! Restores in which the servers bring catalogs that are newer than the backup, or come without a backup (S19).
+//! Restores in which the servers bring catalogs (stored cluster maps) that are newer than the backup, or come without a
+//! backup (S19).
 
 use pflex_proto::{
     ids::{ByteOffset, DeviceId, VolumeId},
@@ -262,7 +263,7 @@ fn servers_declared_lost_bring_the_newest_data_in_any_order() {
         world.ok(end(&["s1", "s2", "s3"]));
         assert!(
             world.state.all_volumes().all(|volume| volume.data != VolumeData::Missing),
-            "its servers are only away"
+            "the volume's servers are only down"
         );
         let mut registrations = Vec::new();
         for n in order {
@@ -321,7 +322,7 @@ fn the_operator_ends_the_wait_for_a_server_that_stays_lost() {
     let (before, backup) = one_stopped_early();
     let mut world = restored(&backup.dump());
     world.ok(end(&["s1", "s2", "s3"]));
-    assert_eq!(world.refused(end(&["s1"])), ErrorCode::Precondition, "nobody waits");
+    assert_eq!(world.refused(end(&["s1"])), ErrorCode::Precondition, "no pool is waiting");
     let registrations = [2, 3].map(|n| reports(&mut world, n, &before.state));
     let refusal = world.apply(end(&[])).error().unwrap().what.clone();
     assert!(refusal.contains("end-recovery --without s1`"), "{refusal}");
@@ -368,7 +369,7 @@ fn one_backup_can_be_restored_twice() {
     assert_same(&world, &before);
     let last = before.state.all_volumes().last().unwrap().id;
     world.ok(create_volume("next", GIB));
-    assert!(world.state.volume_by_name("next").unwrap().id > VolumeId(last.get() + 1), "no id is given out twice");
+    assert!(world.state.volume_by_name("next").unwrap().id > VolumeId(last.get() + 1), "volume ids are never reused");
     assert!(!is_deleted(&world, last.get() + 1));
 }
 

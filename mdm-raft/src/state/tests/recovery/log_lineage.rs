@@ -1,4 +1,4 @@
-//! Tests of the log's lineage: telling diverged histories apart, and accounting for deleted volumes.
+//! Tests of the Raft log's leadership history: telling diverged histories apart, and accounting for deleted volumes.
 
 use pflex_proto::{
     history_position::{HistoryPosition, LeadershipMark},
@@ -46,8 +46,8 @@ fn as_older_builds_write(world: &World) -> State {
     State::load(rows).unwrap()
 }
 
-/// In the lost history this revision was a command. Here it is a Raft-internal entry, written before the leadership's
-/// mark.
+/// In the lost history this revision was a command. Here it is a Raft-internal entry, written before the command that
+/// records the new leadership.
 #[test]
 fn revisions_between_an_election_and_its_mark_belong_to_no_earlier_leadership() {
     let mut older = with_volumes(&["a"]);
@@ -108,10 +108,10 @@ fn volumes_missing_before_accounting_began_do_not_count_as_deleted() {
     let mut world = with_volumes(&["a", "b", "c", "d"]);
     world.ok(delete("b"));
     let state = as_older_builds_write(&world);
-    assert_eq!(accounts(&state), None, "until a leadership begins nothing is said");
+    assert_eq!(accounts(&state), None, "no accounting before the first leadership");
     let point =
         HistoryPosition { generation: ClusterGeneration(1), revision: state.revision(), leadership: LeadershipMark(5) };
-    assert_eq!(state.compare_history(&point), HistoryMatch::Contains, "what an older build does not say is no alarm");
+    assert_eq!(state.compare_history(&point), HistoryMatch::Contains, "an older build's position is accepted");
     let mut world = World { state, revision: 200, now: 2_000, store: world.store, ..World::default() };
     world.ok(begin(7));
     assert_eq!(accounts(&world.state), Some((4, vec![(2, 2)])));
@@ -121,7 +121,7 @@ fn volumes_missing_before_accounting_began_do_not_count_as_deleted() {
     assert_eq!(
         world.state.compare_history(&point),
         HistoryMatch::Contains,
-        "of before the first leadership nothing is known"
+        "deletions before the first leadership are unknown"
     );
     assert!(world.reloaded() == world.state);
 }
@@ -137,11 +137,7 @@ fn volumes_newer_than_the_backup_do_not_count_as_deleted() {
     let world = restored(&backup);
     let last = 2 + State::RESTORE_SKIP;
     assert_eq!(accounts(&world.state), Some((last, vec![(3, last)])));
-    assert_eq!(
-        world.state.compare_history(&followed),
-        HistoryMatch::Contains,
-        "generations are compared for themselves"
-    );
+    assert_eq!(world.state.compare_history(&followed), HistoryMatch::Contains, "generations are compared separately");
     assert!(world.state.log_point().is_after(&followed));
     let next = HistoryPosition { revision: Revision(5), ..world.state.log_point() };
     assert_eq!(world.state.compare_history(&next), HistoryMatch::Contains);

@@ -112,7 +112,7 @@ fn a_replica_that_left_after_the_backup_never_counts_as_in_sync() {
     let Scenario { before, backup, pg } = two_left_after_the_backup();
     let stale = State::load(backup.iter().cloned()).unwrap();
     let mut world = restored(&backup);
-    assert_eq!(world.pg(pg).config.in_sync, [member(1, 1), member(2, 1)], "the backup knows no better");
+    assert_eq!(world.pg(pg).config.in_sync, [member(1, 1), member(2, 1)], "the backup has both in sync");
 
     // The stale replica returns first and knows only the backup's configuration.
     comes_back(&mut world, &stale, 2);
@@ -127,7 +127,7 @@ fn a_replica_that_left_after_the_backup_never_counts_as_in_sync() {
     assert!(world.pg(pg).config.epoch > highest);
     assert!(world.state.all_pgs().all(|pg| world.state.pg_state(pg) != PgState::Unavailable));
     assert!(world.reloaded() == world.state);
-    assert_eq!(world.refused(end(&[])), ErrorCode::Precondition, "it is over");
+    assert_eq!(world.refused(end(&[])), ErrorCode::Precondition, "the recovery has already ended");
 }
 
 #[test]
@@ -140,10 +140,10 @@ fn a_pg_whose_only_replica_is_lost_stays_unavailable_and_says_so() {
     let refused = world.apply(end(&[]));
     let why = refused.error().unwrap().what.clone();
     assert!(why.contains("server s1 (devices 1) has not reported") && why.contains("--without s1"), "{why}");
-    assert_eq!(world.refused(end(&["s2"])), ErrorCode::Precondition, "s2 is here");
+    assert_eq!(world.refused(end(&["s2"])), ErrorCode::Precondition, "s2 has reported");
     assert_eq!(world.refused(end(&["s1", "s9"])), ErrorCode::NotFound);
     world.ok(end(&["s1"]));
-    assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable, "a stale copy is never promoted");
+    assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable, "a stale replica is never promoted");
     assert_eq!(world.pg(pg).config.in_sync, [member(1, 1)]);
     let why = world.state.why(&format!("pg 1.{pg}"));
     let said: Vec<&str> = why[0].causes.iter().map(|cause| cause.what.as_str()).collect();
@@ -173,7 +173,7 @@ fn a_late_replica_that_had_left_its_pg_does_not_count() {
         world.ok(register_sds(2, 22, 2));
         assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable, "2 knows that it had left");
         world.ok(register_sds(2, 99, 3));
-        assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable, "a restart makes it no better");
+        assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable, "a restart changes nothing");
         comes_back(&mut world, &before.state, 1);
         assert_eq!(world.pg(pg).config.primary, Some(DeviceId(1)));
         assert_eq!(world.pg(pg).config.in_sync, [member(1, 2)]);
@@ -191,7 +191,11 @@ fn a_replica_emptied_after_the_backup_does_not_count() {
     comes_back(&mut world, &nothing, 1);
     world.ok(end(&["s2"]));
     let config = &world.pg(pg).config;
-    assert_eq!((config.primary, config.in_sync.clone()), (None, vec![member(2, 1)]), "2 may have it, 1 has not");
+    assert_eq!(
+        (config.primary, config.in_sync.clone()),
+        (None, vec![member(2, 1)]),
+        "2 may have the data, and 1 does not"
+    );
     world.ok(register_sds(1, 41, 3));
     assert_eq!(world.pg(pg).config.primary, None, "not after another restart either");
 }
@@ -207,7 +211,7 @@ fn an_emptied_replica_stays_out_across_restarts() {
     world.ok(Body::RegisterComponent(emptied));
     assert_eq!(world.pg(pg).config.primary, None);
     world.ok(register_sds(2, 13, 3));
-    assert_eq!(world.pg(pg).config.primary, None, "an empty copy is not full because it was opened once more");
+    assert_eq!(world.pg(pg).config.primary, None, "an emptied replica stays out after a restart");
     assert_eq!(world.pg(pg).config.in_sync, [member(2, 1)]);
 }
 
@@ -276,7 +280,7 @@ fn a_volume_without_data_is_flagged_until_it_is_mapped() {
         let missing = world.state.all_volumes().filter(|volume| volume.data == VolumeData::Missing);
         missing.map(|volume| volume.name.clone()).collect::<Vec<_>>()
     };
-    assert_eq!(without_data(&back(false)), [""; 0], "servers of an older build do not name what they have");
+    assert_eq!(without_data(&back(false)), [""; 0], "servers of an older build list no volumes");
     let mut world = back(true);
     assert_eq!(without_data(&world), ["deleted"]);
     let event = world.state.event(world.state.revision()).unwrap();
@@ -310,10 +314,14 @@ fn a_running_server_must_register_again() {
     assert_eq!(world.refused(super::testing::world::returned(1, 1, 1)), ErrorCode::Precondition);
     assert_eq!(world.refused(lost(1, 1)), ErrorCode::Precondition);
     let older = proto::ReportGroups { generation: 1, ..report_of(&world) };
-    assert_eq!(world.refused(Body::ReportGroups(older)), ErrorCode::ReportFirst, "to another generation");
+    assert_eq!(
+        world.refused(Body::ReportGroups(older)),
+        ErrorCode::ReportFirst,
+        "the report is for another generation"
+    );
 }
 
-/// S19: a heartbeat does not bring back a device that has not reported, whatever incarnation it names.
+/// After a restore, a heartbeat does not bring back a device that has not reported, whatever incarnation it names.
 #[test]
 fn a_heartbeat_does_not_readmit_a_device_that_has_not_reported() {
     let mut before = World::with_sds(3);
@@ -336,8 +344,8 @@ fn a_heartbeat_does_not_readmit_a_device_that_has_not_reported() {
     }));
     let device = |id: u32| world.state.device(DeviceId(id)).unwrap();
     assert!(device(1).alive && !device(1).awaited);
-    assert!(!device(silent).alive && device(silent).awaited, "it has said nothing yet");
-    assert_eq!(world.refused(end(&[])), ErrorCode::Precondition, "and is waited for");
+    assert!(!device(silent).alive && device(silent).awaited, "the device has not reported yet");
+    assert_eq!(world.refused(end(&[])), ErrorCode::Precondition, "the recovery waits for the device");
 }
 
 fn report_of(world: &World) -> proto::ReportGroups {

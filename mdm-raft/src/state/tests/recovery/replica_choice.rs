@@ -1,4 +1,5 @@
-//! Checks `state::recovery` against a device model: every replica that it calls `good` has every acknowledged write.
+//! Checks `state::recovery::replica_choice` against a device model: every replica that it calls `valid` has every
+//! acknowledged write.
 //!
 //! The model covers the relevant part of the replication protocol: configurations committed by the MDM, devices that
 //! learn them late or never and persist each before acting on it, writes that reach every in-sync replica, joins that
@@ -72,14 +73,14 @@ impl Model {
     fn learn(&mut self, device: DeviceId) {
         let now = self.now.clone();
         let other_life = now.in_sync.iter().any(|member| member.device == device && !self.is_present(member));
-        let copy = self.replicas.get_mut(&device).expect("all are there");
+        let copy = self.replicas.get_mut(&device).expect("the device is in the model");
         if !other_life && copy.known.as_ref().is_none_or(|known| known.order() < now.order()) {
             copy.known = Some(now);
             copy.proposed = None;
         }
     }
 
-    /// S1: the primary makes all replicas of its epoch identical to its own.
+    /// When an epoch opens, the primary makes all its replicas identical to its own (S1).
     fn open(&mut self, device: DeviceId) {
         let Some(known) = self.replicas[&device].known.clone().filter(|known| known.primary == Some(device)) else {
             return;
@@ -89,7 +90,7 @@ impl Model {
         if known.in_sync.iter().all(here) {
             let writes = self.replicas[&device].writes.clone();
             for member in &known.in_sync {
-                let copy = self.replicas.get_mut(&member.device).expect("all are there");
+                let copy = self.replicas.get_mut(&member.device).expect("the device is in the model");
                 copy.opened = known.epoch;
                 copy.writes.clone_from(&writes);
             }
@@ -108,7 +109,7 @@ impl Model {
         let mut everywhere = true;
         let all = rng.random_bool(0.7);
         for needed in needed {
-            let copy = self.replicas.get_mut(&needed).expect("all are there");
+            let copy = self.replicas.get_mut(&needed).expect("the device is in the model");
             let takes = copy.known.as_ref() == Some(&known) && (needed == device || all || rng.random_bool(0.5));
             let takes = takes && (copy.opened == known.epoch || !known.has_in_sync(needed));
             everywhere &= takes;
@@ -122,7 +123,7 @@ impl Model {
         self.next_write += 1;
     }
 
-    /// S3 and S10: the primary resyncs a replica and proposes it.
+    /// The primary resyncs a replica and proposes it for the in-sync set (S3, S10).
     fn join(&mut self, rng: &mut ChaCha8Rng, device: DeviceId, joiner: DeviceId) {
         let primary = &self.replicas[&device];
         let Some(known) = primary.known.clone().filter(|known| known.primary == Some(device)) else { return };
@@ -131,8 +132,8 @@ impl Model {
             return;
         }
         let writes = primary.writes.clone();
-        self.replicas.get_mut(&joiner).expect("all are there").writes = writes;
-        self.replicas.get_mut(&device).expect("all are there").proposed = Some(joiner);
+        self.replicas.get_mut(&joiner).expect("the device is in the model").writes = writes;
+        self.replicas.get_mut(&device).expect("the device is in the model").proposed = Some(joiner);
         // The proposal may be lost, or its epoch may be stale.
         if known.epoch == self.now.epoch && rng.random_bool(0.7) {
             let in_sync = known.in_sync.iter().copied().chain([self.member(joiner)]).collect();
@@ -152,7 +153,7 @@ impl Model {
 
     /// Wipes a device's data and metadata. The MDM may or may not learn of it.
     fn empty(&mut self, rng: &mut ChaCha8Rng, device: DeviceId) {
-        let copy = self.replicas.get_mut(&device).expect("all are there");
+        let copy = self.replicas.get_mut(&device).expect("the device is in the model");
         let newest = copy.known.take().into_iter().chain(self.forgotten.take());
         self.forgotten = newest.max_by_key(KnownConfig::order);
         *copy = Replica { incarnation: copy.incarnation + 1, ..Replica::default() };
@@ -164,9 +165,9 @@ impl Model {
     /// Restarts a device with its data intact and registers it.
     fn restart(&mut self, device: DeviceId) {
         let before = self.member(device);
-        self.replicas.get_mut(&device).expect("all are there").incarnation += 1;
+        self.replicas.get_mut(&device).expect("the device is in the model").incarnation += 1;
         let after = self.member(device);
-        self.replicas.get_mut(&device).expect("all are there").opened = Epoch(0);
+        self.replicas.get_mut(&device).expect("the device is in the model").opened = Epoch(0);
         if self.now.in_sync.contains(&before) {
             let in_sync = self.now.in_sync.iter().map(|m| if *m == before { after } else { *m }).collect();
             self.commit(in_sync, self.now.primary);
@@ -241,7 +242,7 @@ fn run(seed: u64, rule: Rule) -> Result<bool, String> {
     for device in &good {
         let missing: Vec<_> = model.acknowledged.difference(&model.replicas[device].writes).collect();
         if !missing.is_empty() {
-            return Err(format!("seed {seed}: device {device} is called good and lacks {missing:?}: {reports:?}"));
+            return Err(format!("seed {seed}: device {device} was chosen and lacks {missing:?}: {reports:?}"));
         }
     }
     Ok(!good.is_empty())
@@ -254,7 +255,7 @@ fn every_chosen_replica_has_all_acknowledged_writes() {
         served += u32::from(run(seed, the_rule).unwrap());
     }
     if pflex_proto::testing::seed_from_env().is_none() {
-        assert!(served > 3_000, "a rule that calls nobody good proves nothing: {served}");
+        assert!(served > 3_000, "too few runs chose a replica: {served}");
     }
 }
 
@@ -272,8 +273,8 @@ fn wrong_rules_are_detected() {
     let whoever_believes_it: Rule = |reports, _| {
         reports.by.iter().filter(|(device, known)| known.has_in_sync(**device)).map(|(device, _)| *device).collect()
     };
-    // A naive reading of S11: the newest configuration of a reporting primary. A lost primary may have served a newer
-    // one.
+    // A plausible but wrong rule: choose the newest configuration of a reporting primary. A lost primary may have
+    // served a newer one.
     let newest_that_was_served: Rule = |reports, _| {
         let served = |(device, known): &(&DeviceId, &KnownConfig)| known.primary == Some(**device);
         let newest = reports.by.iter().filter(served).map(|(_, known)| known).max_by_key(|known| known.order());
@@ -286,6 +287,6 @@ fn wrong_rules_are_detected() {
         ("whoever believes it", whoever_believes_it),
         ("the newest that was served", newest_that_was_served),
     ] {
-        assert!((0..20_000).any(|seed| run(seed, rule).is_err()), "{name}: not found out");
+        assert!((0..20_000).any(|seed| run(seed, rule).is_err()), "{name}: the wrong rule was not detected");
     }
 }

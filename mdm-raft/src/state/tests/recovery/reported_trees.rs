@@ -105,7 +105,7 @@ fn snapshots_newer_than_the_backup_return_and_deleted_ones_do_not() {
     }
     assert_eq!(world.state.mappings_of(1.into()).count(), 1, "mappings are the backup's");
     let epoch = world.state.volume_by_name("copy").unwrap().epoch;
-    assert!(epoch.get() > State::RESTORE_SKIP, "no token of before is good");
+    assert!(epoch.get() > State::RESTORE_SKIP, "earlier IO tokens are revoked");
     assert!(head(&world, "v").get() >= 1_000 * pflex_proto::tree::RUN_LENGTH, "above all that a lost server may write");
     take_snapshots(&mut world, &[("v", "c")]);
     assert!((0..=head(&before, "v").get()).all(|layer| shows(&world, "v", LayerId(layer))));
@@ -137,7 +137,7 @@ fn reused_names_are_disambiguated_and_open_barriers_end() {
     let copy = before.state.volume_by_name("plain").unwrap().id;
     assert_eq!(world.state.volume(copy).unwrap().name, format!("restored-{copy}"));
     assert!(world.state.all_barriers().len() == 0 && world.state.all_volumes().all(|volume| volume.barrier.is_none()));
-    assert!(shows(&world, "v", head(&before, "v")), "some may have written it");
+    assert!(shows(&world, "v", head(&before, "v")), "servers may have written that layer");
 }
 
 #[test]

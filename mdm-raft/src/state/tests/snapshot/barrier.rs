@@ -35,7 +35,7 @@ pub(crate) fn abandon(cut_id: u64) -> Body {
 }
 
 fn started(world: &mut World, targets: &[(&str, &str)]) -> u64 {
-    let Answer::Created(created) = world.ok(begin(targets)) else { panic!("no cut") };
+    let Answer::Created(created) = world.ok(begin(targets)) else { panic!("no barrier was opened") };
     created.id
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn take_snapshots(world: &mut World, targets: &[(&str, &str)]) {
 }
 
 fn barrier(world: &World, id: u64) -> &Barrier {
-    world.state.barrier(BarrierId(id)).expect("it is open")
+    world.state.barrier(BarrierId(id)).expect("the barrier is open")
 }
 
 fn head(world: &World, name: &str) -> LayerId {
@@ -59,7 +59,7 @@ fn a_barrier_is_atomic() {
     world.ok(create_volume("v", GIB));
     world.ok(create_volume("w", GIB));
     let first = started(&mut world, &[("v", "a"), ("w", "a")]);
-    assert!(world.state.volume_by_name("v@a").is_none(), "nothing before the end");
+    assert!(world.state.volume_by_name("v@a").is_none(), "no snapshot exists before the commit");
     assert_eq!((head(&world, "v"), head(&world, "w")), (LayerId(1), LayerId(1)));
     assert_eq!(world.refused(end(first, 2)), ErrorCode::Stale);
     assert_eq!(world.refused(retry(first, 2)), ErrorCode::Stale);
@@ -67,14 +67,14 @@ fn a_barrier_is_atomic() {
     assert_eq!(world.refused(end(first, 1)), ErrorCode::NotFound);
     assert_eq!(world.state.all_volumes().len(), 2);
     let tree = &world.state.tree(1.into()).unwrap().layers;
-    assert_eq!(tree.live.len(), 1, "what was closed in vain is a part of what follows: {tree:?}");
+    assert_eq!(tree.live.len(), 1, "an abandoned barrier's layer is merged: {tree:?}");
 
     let second = started(&mut world, &[("v", "a"), ("w", "a")]);
-    assert!(second > first, "numbers are never given out twice");
+    assert!(second > first, "barrier ids are never reused");
     world.ok(end(second, 1));
     let taken = ["v@a", "w@a"].map(|name| world.state.volume_by_name(name).unwrap().created_by_barrier);
-    assert_eq!(taken, [Some(BarrierId(second)); 2], "all of one moment can be told");
-    assert_eq!(world.refused(end(second, 1)), ErrorCode::NotFound, "said again it makes nothing more");
+    assert_eq!(taken, [Some(BarrierId(second)); 2], "both snapshots name their barrier");
+    assert_eq!(world.refused(end(second, 1)), ErrorCode::NotFound, "a repeated commit creates nothing");
     assert!(world.reloaded() == world.state);
 }
 
@@ -98,14 +98,14 @@ fn a_volume_in_a_barrier_rejects_other_changes() {
             "{error}"
         );
     }
-    assert_eq!(world.refused(rename("v@old", "v@a")), ErrorCode::AlreadyExists, "the name is promised");
+    assert_eq!(world.refused(rename("v@old", "v@a")), ErrorCode::AlreadyExists, "the barrier reserves the name");
     world.ok(delete(proto::Object::Volume, "v@old"));
-    assert_eq!(world.state.tree(1.into()).unwrap().layers.live.len(), 2, "what the cut closes stays a layer");
+    assert_eq!(world.state.tree(1.into()).unwrap().layers.live.len(), 2, "the barrier pins the layer it closes");
     world.ok(end(open, 1));
     world.ok(delete(proto::Object::Volume, "v"));
 }
 
-/// L4: a new primary has not paused writes.
+/// A new primary has not paused writes, so the snapshot would be inconsistent (L4).
 #[test]
 fn a_primary_change_voids_the_attempt_and_a_joiner_does_not() {
     let mut world = World::with_sds(3);
@@ -125,7 +125,7 @@ fn a_primary_change_voids_the_attempt_and_a_joiner_does_not() {
     // SDS 3 returns and is resynced, which changes no primary.
     world.ok(returned(3, 3, 1));
     crate::state::tests::rebuild::jobs::complete_all_resyncs(&mut world);
-    assert_eq!(barrier(&world, id).void, None, "a rebuild keeps nobody from taking snapshots");
+    assert_eq!(barrier(&world, id).void, None, "a rebuild does not void the attempt");
     world.ok(end(id, 2));
     let snapshot = world.state.volume_by_name("v@a").unwrap();
     assert_eq!(snapshot.head, LayerId(1));
@@ -161,7 +161,7 @@ fn a_primary_restart_a_pg_split_and_a_primary_transfer_void_the_attempt() {
         let id = started(&mut world, &[("v", "a")]);
         plant(&mut world);
         assert!(barrier(&world, id).void.is_some(), "{at}");
-        assert!(!world.state.has_running_barrier(1.into()), "leads may move until the next attempt");
+        assert!(!world.state.has_running_barrier(1.into()), "primaries may move until the next attempt");
     }
 }
 
@@ -213,7 +213,7 @@ fn snapshots_need_layer_support_on_every_server() {
     assert!(error.what.contains("on server s2; upgrade those servers first"), "{error}");
     world.ok(register_sds(2, 8, 3));
     take_snapshots(&mut world, &[("v", "a")]);
-    assert_eq!(world.refused(older(2, 9, 4)), ErrorCode::Precondition, "it would write the snapshot over");
+    assert_eq!(world.refused(older(2, 9, 4)), ErrorCode::Precondition, "it would overwrite the snapshot");
     // A new server without layer support is rejected too.
     world.ok(create_sds("s3"));
     let Body::RegisterComponent(mut start) = older(3, 3, 1) else { unreachable!() };
@@ -238,7 +238,7 @@ fn a_barriers_result_is_in_the_events() {
     };
     let id = started(&mut world, &[("v", "a"), ("w", "a")]);
     world.ok(retry(id, 1));
-    assert_eq!(event(&world), None, "another attempt is no news");
+    assert_eq!(event(&world), None, "a retry creates no event");
     world.ok(abandon(id));
     let (kind, severity, what) = event(&world).unwrap();
     assert_eq!((kind.as_str(), severity), ("snapshot.fail", Severity::Warning));
@@ -247,7 +247,7 @@ fn a_barriers_result_is_in_the_events() {
     assert_eq!(event(&world).unwrap().0, "snapshot.create");
 }
 
-/// S19: layer numbers and barrier ids allocated after the backup are never reused.
+/// Layer numbers and barrier ids allocated after the backup are never reused (S19).
 #[test]
 fn a_restore_drops_open_barriers_and_reuses_no_layer_number() {
     let mut world = World::with_sds(2);

@@ -32,7 +32,7 @@ fn primaries() -> [Member; 3] {
     [1, 2, 3].map(|n| member(n, 1))
 }
 
-/// Returns an attempt in which all primaries have paused writes and are being told to resume.
+/// Returns a snapshot barrier attempt in which all primaries have paused writes and are being told to resume.
 fn closed(world: &World) -> BarrierAttempt {
     let mut attempt_state = running_attempt(world);
     (1..=3).for_each(|n| drop(attempt_state.handle(AttemptInput::Prepared(SdsId(n)))));
@@ -55,18 +55,18 @@ fn writes_pause_after_all_prepared_and_resume_after_all_paused() {
         assert_eq!(attempt_state.handle(early), []);
     }
     assert_eq!(attempt_state.handle(AttemptInput::Prepared(SdsId(1))), []);
-    assert_eq!(attempt_state.handle(AttemptInput::Prepared(SdsId(1))), [], "one answer counts once");
-    assert_eq!(attempt_state.handle(AttemptInput::Prepared(SdsId(9))), [], "and nobody's not at all");
+    assert_eq!(attempt_state.handle(AttemptInput::Prepared(SdsId(1))), [], "a duplicate reply counts once");
+    assert_eq!(attempt_state.handle(AttemptInput::Prepared(SdsId(9))), [], "an unknown server is ignored");
     assert_eq!(attempt_state.handle(AttemptInput::Prepared(SdsId(3))), []);
     assert_eq!(attempt_state.handle(AttemptInput::Prepared(SdsId(2))), primaries().map(Order::Close));
 
     assert_eq!(attempt_state.handle(AttemptInput::Closed(member(2, 1))), []);
     assert_eq!(attempt_state.handle(AttemptInput::Closed(member(2, 1))), []);
-    assert_eq!(attempt_state.handle(AttemptInput::Closed(member(1, 7))), [], "of another life");
+    assert_eq!(attempt_state.handle(AttemptInput::Closed(member(1, 7))), [], "another incarnation is ignored");
     assert_eq!(
         attempt_state.orders(),
         [Order::Close(member(1, 1)), Order::Close(member(3, 1))],
-        "said again when asked again"
+        "a repeated request gets the same reply"
     );
     assert_eq!(attempt_state.handle(AttemptInput::Closed(member(1, 1))), []);
     assert_eq!(attempt_state.handle(AttemptInput::Closed(member(3, 1))), primaries().map(Order::Open));
@@ -74,7 +74,7 @@ fn writes_pause_after_all_prepared_and_resume_after_all_paused() {
     for lead in primaries() {
         assert_eq!(attempt_state.result(), None);
         attempt_state.handle(AttemptInput::Opened(lead, true));
-        assert_eq!(attempt_state.result(), None, "it is not on disk yet");
+        assert_eq!(attempt_state.result(), None, "the writes are not durable yet");
         attempt_state.handle(AttemptInput::Settled(lead));
     }
     assert_eq!(attempt_state.result(), Some(AttemptResult::Succeeded));
@@ -84,7 +84,7 @@ fn writes_pause_after_all_prepared_and_resume_after_all_paused() {
 fn an_attempt_fails_when_a_gate_was_open_or_an_answer_does_not_come() {
     let world = begun();
     let failed = |attempt_state: &BarrierAttempt, words: &str| {
-        let Some(AttemptResult::Failed(why)) = attempt_state.result() else { panic!("it goes on") };
+        let Some(AttemptResult::Failed(why)) = attempt_state.result() else { panic!("the attempt did not fail") };
         assert!(why.contains(words), "{why}");
         assert_eq!(attempt_state.orders(), []);
     };
@@ -114,7 +114,7 @@ fn a_pg_without_a_primary_is_named() {
     let mut barrier = world.state.barrier(BarrierId(1)).unwrap().clone();
     barrier.void = None;
     let Some(AttemptResult::Failed(why)) = BarrierAttempt::begin(&barrier, &world.state).result() else {
-        panic!("it goes on")
+        panic!("the attempt did not fail")
     };
     assert!(why.contains(" is unavailable (no primary)") && why.contains("placement group 1."), "{why}");
 }
@@ -145,7 +145,7 @@ fn failed_attempts_are_retried_with_backoff_until_the_deadline() {
     world.ok(begin(&[("v", "a")]));
     let began = world.now;
     assert_eq!(leader.scan(&mut world, began), (3, vec![]), "three servers are to prepare");
-    assert_eq!(leader.scan(&mut world, began + 1), (0, vec![]), "they are told once");
+    assert_eq!(leader.scan(&mut world, began + 1), (0, vec![]), "servers are notified once");
     let mut tries = Vec::new();
     for at in (began..).step_by(10) {
         let (_, commands) = leader.scan(&mut world, at);
@@ -163,7 +163,7 @@ fn failed_attempts_are_retried_with_backoff_until_the_deadline() {
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(tries, [10_110, 20_330], "nobody answers for ten seconds, and then it rests for 100 and 200 ms");
+    assert_eq!(tries, [10_110, 20_330], "attempts time out after 10 s, with a backoff of 100 and 200 ms");
     assert_eq!(world.state.all_barriers().len(), 0);
 }
 
@@ -177,14 +177,14 @@ fn a_void_attempt_is_retried_and_a_valid_one_commits() {
     leader.scan(&mut world, at);
     world.ok(lost(3, 3));
     assert_eq!(leader.scan(&mut world, at + 10), (0, vec![]));
-    assert_eq!(leader.barriers.handle_reply(ID, AttemptInput::Prepared(SdsId(1))), [], "it is over");
+    assert_eq!(leader.barriers.handle_reply(ID, AttemptInput::Prepared(SdsId(1))), [], "the attempt has ended");
     let (orders, commands) = leader.scan(&mut world, at + 110);
     assert!(orders == 0 && matches!(&commands[..], [Body::RetryCut(_)]), "{commands:?}");
     let (orders, _) = leader.scan(&mut world, at + 120);
-    assert_eq!(orders, 2, "the third is lost");
+    assert_eq!(orders, 2, "the third server is down");
     let id = AttemptId { attempt: 2, ..ID };
     for heard in [AttemptInput::Prepared(SdsId(1)), AttemptInput::Prepared(SdsId(2))] {
-        assert_eq!(leader.barriers.handle_reply(ID, heard), [], "to the attempt before");
+        assert_eq!(leader.barriers.handle_reply(ID, heard), [], "a reply to the previous attempt");
         leader.barriers.handle_reply(id, heard);
     }
     let leads = [member(1, 1), member(2, 1)];

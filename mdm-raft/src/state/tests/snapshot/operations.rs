@@ -68,7 +68,7 @@ fn a_snapshot_is_a_read_only_volume() {
     assert_eq!((monday.head, monday.layer, v.head, v.layer), (LayerId(0), LayerId(0), LayerId(1), LayerId(0)));
     assert!(sees(&world, "v", "v@monday") && !sees(&world, "v@monday", "v"));
     let pool = world.state.pool_by_name("p").unwrap();
-    assert_eq!(world.state.space_of(pool).provisioned.get(), GIB, "what nobody writes takes nothing more");
+    assert_eq!(world.state.space_of(pool).provisioned.get(), GIB, "a read-only snapshot provisions nothing");
 
     world.ok(create_sdc("c"));
     refused(&mut world, map("v@monday", "c"), ErrorCode::Precondition, "map it read-only");
@@ -174,7 +174,7 @@ fn volumes_and_snapshots_go_in_any_order_and_a_tree_goes_with_its_last() {
         let tables = |store: &std::collections::BTreeMap<(crate::state::Table, Vec<u8>), Vec<u8>>| {
             store.keys().filter(|(table, _)| *table == crate::state::Table::Snapshots).count()
         };
-        assert_eq!((tables(&plain), tables(&world.store)), (0, 0), "older members can read it again");
+        assert_eq!((tables(&plain), tables(&world.store)), (0, 0), "older MDMs can read the state again");
     }
 }
 
@@ -265,7 +265,7 @@ fn a_committed_barrier_names_the_volumes_it_created() {
                 && copied.snapshot_of.is_none()
                 && copied.created_by_barrier.is_some_and(|taken| taken.0 == barrier.id)
         );
-        assert!(!sees(&world, of, copy) && !sees(&world, copy, of), "each goes on alone");
+        assert!(!sees(&world, of, copy) && !sees(&world, copy, of), "the volumes are independent");
         let (tree, layers) = (copied.vtree, copied.head);
         assert!(
             world.state.tree(tree).unwrap().layers.view(layers).sees(LayerId(0), ByteOffset(0)),

@@ -33,7 +33,7 @@ pub(crate) fn shrink(volume: &str, size_bytes: u64) -> Body {
 }
 
 fn begun(world: &mut World, body: Body) -> u64 {
-    let Answer::Created(barrier) = world.ok(body) else { panic!("no cut") };
+    let Answer::Created(barrier) = world.ok(body) else { panic!("no barrier was opened") };
     barrier.id
 }
 
@@ -98,11 +98,11 @@ fn a_retry_gets_the_barriers_result_even_after_the_snapshot_is_deleted() {
         let body = request(CutPurpose::Snapshots, "v", "c", CutOptions::default());
         world.apply_once(Request { client, sequence, low_water: ClientSequence(1) }, body).result.unwrap()
     };
-    let Answer::Created(first) = ask(&mut world, 1) else { panic!("no cut") };
+    let Answer::Created(first) = ask(&mut world, 1) else { panic!("no barrier was opened") };
     assert_eq!(ask(&mut world, 1), Answer::Created(first));
     world.ok(abandon(first.id));
     assert!(matches!(ask(&mut world, 1), Answer::Error(error) if error.what.contains("a group is not served")));
-    let Answer::Created(second) = ask(&mut world, 2) else { panic!("no cut") };
+    let Answer::Created(second) = ask(&mut world, 2) else { panic!("no barrier was opened") };
     let ended = world.ok(end(second.id, 1));
     world.ok(delete_volume("v@c"));
     assert_eq!(ask(&mut world, 2), ended);

@@ -1,4 +1,5 @@
-//! Tests of snapshot schedule commands: each tick runs once, and snapshots beyond the retention are then deleted.
+//! Tests of snapshot schedule commands: each scheduled run (tick) runs once, and snapshots beyond the retention are
+//! then deleted.
 
 use pflex_proto::ids::LogTime;
 
@@ -29,7 +30,7 @@ pub(crate) fn delete_policy(name: &str) -> Body {
     Body::DeletePolicy(proto::DeletePolicy { name: name.into() })
 }
 
-/// The `RunTick` of each policy that has one due in log time, as a leader of release 0.3.0 proposes it.
+/// The `RunTick` of each snapshot schedule that has one due in log time, as a leader of release 0.3.0 proposes it.
 pub(crate) fn due(state: &State, now: LogTime) -> Vec<Body> {
     let tick = |policy: &Policy| {
         let minute = policy.due(Minute::containing(now)).filter(|_| !state.is_recovering())?;
@@ -73,7 +74,7 @@ fn each_level_keeps_its_newest_snapshots() {
     for minute in 1..=12 {
         let before = minutes(&world, "v");
         let barrier = tick(&mut world, minute).expect("a tick");
-        assert_eq!(minutes(&world, "v"), before, "nothing goes before there is another");
+        assert_eq!(minutes(&world, "v"), before, "nothing is pruned before the new snapshot exists");
         world.ok(end(barrier, 1));
     }
     for volume in ["v", "w"] {
@@ -100,7 +101,7 @@ fn a_tick_runs_once_and_only_the_newest_after_an_outage() {
     let mut world = scheduled(&[5]);
     let id = world.state.policy_by_name("p").unwrap().id.0;
     let run = |minute| Body::RunTick(proto::RunTick { policy_id: id, minute });
-    assert_eq!(tick(&mut world, 0), None, "it begins with the next");
+    assert_eq!(tick(&mut world, 0), None, "a new schedule first runs at its next due time");
     let first = tick(&mut world, 1).unwrap();
     assert_eq!(tick(&mut world, 1), None);
     assert_eq!(world.refused(run(1)), ErrorCode::Stale, "from a leader that was deposed");

@@ -1,4 +1,5 @@
-//! The scheduler against the state: what schedules promise holds through changes, outages and new leaders.
+//! Tests of the snapshot scheduler with the real state: runs and retention stay correct through changes, outages and
+//! leader changes.
 
 use pflex_proto::ids::LogTime;
 
@@ -26,9 +27,9 @@ struct Cluster {
     scheduler: Scheduler,
     /// The wall clock minus log time.
     skew_ms: u64,
-    /// Storage servers complete cuts.
+    /// Whether the servers complete snapshot barriers.
     barriers_end: bool,
-    /// So many of the oldest cuts never end.
+    /// Number of the oldest snapshot barriers that never end.
     stuck_barriers: usize,
     ticks: usize,
 }
@@ -61,7 +62,7 @@ impl Cluster {
         self.world.state.policy_by_name("s").unwrap()
     }
 
-    /// Does what the drivers of schedules and cuts do until nothing is left.
+    /// Runs the leader's snapshot scheduler and barrier driver until neither has work left.
     fn settle(&mut self) {
         for _ in 0..20 {
             let (state, clocks) = (&self.world.state, self.clocks());
@@ -83,7 +84,7 @@ impl Cluster {
             let outcome = self.world.command(&Command::internal(clocks.wall_ms, body));
             assert_eq!(outcome.error(), None);
         }
-        panic!("the scheduler does not come to rest");
+        panic!("the scheduler does not settle");
     }
 
     fn wait_ms(&mut self, ms: u64) {
@@ -100,13 +101,13 @@ impl Cluster {
         self.settle();
     }
 
-    /// Log time stands still.
+    /// Simulates a power outage of the whole cluster: the wall clock advances and log time does not.
     fn power_off(&mut self, minutes: u64) {
         self.skew_ms += minutes * MINUTE;
         self.new_leader();
     }
 
-    /// As the API changes a schedule.
+    /// Changes a snapshot schedule in the way that the API does.
     fn set(&mut self, body: Body) {
         let Body::SetPolicy(set) = &body else { panic!("{body:?}") };
         let new = self.world.state.preview_policy(set).unwrap();
@@ -121,7 +122,7 @@ impl Cluster {
         self.world.ok(Body::Rename(proto::Rename { kind, name: name.into(), new_name: new_name.into() }));
     }
 
-    /// The numbers of the schedule's snapshots, oldest first, with a `*` for each level above the first.
+    /// The numbers of the schedule's snapshots, oldest first, with a `*` for each retention level above the first.
     fn kept(&self, name: &str) -> String {
         let (state, policy) = (&self.world.state, self.policy());
         let kept = retention::retained(state, policy, &RunHistory::load(state, policy), volume(&self.world, name));
@@ -353,7 +354,7 @@ fn many_blocked_volumes_leave_the_levels_of_the_others_alone() {
 #[test]
 fn leftovers_of_other_volumes_do_not_crowd_out_levels_and_a_change_that_would_lose_some_is_refused() {
     let mut cluster = Cluster::new(1, &[2, 100]);
-    // Long numbers fill the ledger sooner.
+    // Large run numbers fill the labels that store the schedule's run history sooner.
     cluster.world.now += 100_000_000_000_000 * MINUTE;
     cluster.world.ok(assign_policy("w", ""));
     cluster.set(set_policy("s", 1, &[100]));

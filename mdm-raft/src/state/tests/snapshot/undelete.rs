@@ -1,4 +1,4 @@
-//! A deleted volume returns under its name.
+//! Tests of bringing a deleted volume back under its name from a snapshot.
 
 use super::{
     barrier::take_snapshots,

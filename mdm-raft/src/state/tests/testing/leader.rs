@@ -30,7 +30,7 @@ pub(crate) fn step(pg: &Pg, from: u32, to: u32) -> proto::CopyMove {
 
 /// Applies a command and returns the result of each move.
 pub(crate) fn results(world: &mut World, body: Body) -> Vec<proto::ProposalResult> {
-    let Answer::Reconfigured(answer) = world.ok(body) else { panic!("another answer") };
+    let Answer::Reconfigured(answer) = world.ok(body) else { panic!("unexpected answer") };
     answer.results
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn refused(world: &mut World, body: Body, words: &str) {
     let before = world.state.clone();
     let [result] = results(world, body).try_into().unwrap();
     assert!(!result.accepted && result.why.contains(words), "{words:?}: {result:?}");
-    assert!(before.all_pgs().eq(world.state.all_pgs()), "it changed something");
+    assert!(before.all_pgs().eq(world.state.all_pgs()), "a rejected move changed a PG");
 }
 
 #[track_caller]
@@ -55,7 +55,7 @@ pub(crate) fn rejection_text(world: &mut World, body: Body) -> String {
 pub(crate) fn all_accepted(world: &mut World, bodies: Vec<Body>) -> usize {
     let results: Vec<_> = bodies.into_iter().flat_map(|body| results(world, body)).collect();
     let refused: Vec<_> = results.iter().filter(|result| !result.accepted).collect();
-    assert!(refused.is_empty(), "a plan for this very state is refused: {refused:?}");
+    assert!(refused.is_empty(), "a move planned for this state was rejected: {refused:?}");
     results.len()
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn settle(world: &mut World, planner_state: &mut BalancerState) -> us
             return moves;
         }
     }
-    panic!("it goes on and on: {:?}", world.state.why("pool p"));
+    panic!("the moves do not converge: {:?}", world.state.why("pool p"));
 }
 
 pub(crate) fn replicas_on(world: &World, device: u32) -> usize {
@@ -113,5 +113,5 @@ pub(crate) fn with_extra_sds(n: u8) -> World {
 }
 
 pub(crate) fn first_on(world: &World, device: u32) -> Pg {
-    world.state.all_pgs().find(|pg| pg.replicas.contains(&DeviceId(device))).expect("it has copies").clone()
+    world.state.all_pgs().find(|pg| pg.replicas.contains(&DeviceId(device))).expect("the device has replicas").clone()
 }

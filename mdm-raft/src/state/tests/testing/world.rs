@@ -75,7 +75,7 @@ impl World {
         outcome
     }
 
-    /// The state a restarted member would load.
+    /// The state a restarted MDM would load.
     pub(crate) fn reloaded(&self) -> State {
         State::load(
             self.store.iter().map(|((table, key), value)| (*table, key.as_slice().into(), value.as_slice().into())),
@@ -128,7 +128,7 @@ impl World {
     /// `backup`.
     pub(crate) fn pg_between(&self, primary: u32, backup: u32) -> u32 {
         let found = self.state.all_pgs().find(|pg| pg.replicas == [DeviceId(primary), DeviceId(backup)]);
-        found.expect("groups of three devices cover every pair").id.index.get()
+        found.expect("the PGs of three devices cover every pair").id.index.get()
     }
 
     /// Activates every configuration that has a primary and needs activation (S11).

@@ -163,7 +163,7 @@ fn a_stop_in_maintenance_moves_nothing_and_is_no_warning() {
     let component = Component { kind: Kind::Sds, id: 1 };
     for life in 2..8 {
         world.ok(register_sds(1, life, life.into()));
-        assert_eq!(primaries_on(&world, 1), 0, "it comes back as a backup");
+        assert_eq!(primaries_on(&world, 1), 0, "the server returns as a secondary");
         world.ok(lost(1, life));
     }
     assert_eq!(world.state.failure_counts(component, LogTime(world.now)), [0; 3]);
@@ -224,7 +224,7 @@ fn a_pool_without_volumes_uses_the_server_again_afterwards() {
     world.ok(enter("s2"));
     world.ok(crate::state::tests::testing::world::delete(proto::Object::Pool, "p"));
     world.ok(create_pool("q", 2, 8));
-    assert_eq!(world.state.all_pgs().count(), 0, "one server is no place for two copies");
+    assert_eq!(world.state.all_pgs().count(), 0, "one server cannot hold two copies");
     world.ok(exit("s2"));
     assert_eq!(world.state.all_pgs().filter(|pg| pg.replicas.contains(&DeviceId(2))).count(), 8);
 }

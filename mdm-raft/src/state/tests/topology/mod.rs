@@ -74,7 +74,7 @@ fn replicas_are_in_different_fault_sets_and_a_pool_waits_for_enough_of_them() {
         one_rack.ok(sds_in(&format!("s{n}"), "only"));
         one_rack.ok(register_sds(n, n, 1));
     }
-    assert_eq!(one_rack.state.all_pgs().len(), 0, "three servers that fail together are one place");
+    assert_eq!(one_rack.state.all_pgs().len(), 0, "three servers in one fault set are one fault domain");
     assert_eq!(one_rack.refused(create_volume("v", GIB)), ErrorCode::Precondition);
 }
 
@@ -133,7 +133,7 @@ fn a_refused_name_changes_nothing() {
         world.ok(rename(kind, "fresh", old));
     }
     assert_eq!(world.refused(rename(proto::Object::Device, "1", "x")), ErrorCode::Invalid);
-    assert!(world.state.sds_by_name("s1").unwrap().former_name.is_none(), "back at the name it knows");
+    assert!(world.state.sds_by_name("s1").unwrap().former_name.is_none(), "renaming it back frees the former name");
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn a_renamed_server_answers_to_its_old_name_until_it_registers_under_the_new_one
     assert_eq!(
         world.refused(create_sds("s1")),
         ErrorCode::AlreadyExists,
-        "its process would take the other for itself"
+        "the former name is reserved for its process"
     );
     assert_eq!(world.refused(rename(proto::Object::Sds, "s2", "s1")), ErrorCode::AlreadyExists);
     world.ok(create_sds("alpha"));
@@ -195,7 +195,7 @@ fn a_device_is_removed_only_without_replicas_or_from_an_unused_pool() {
     assert!(world.state.all_pgs().all(|pg| !pg.replicas.contains(&4.into())), "the pool was empty");
     world.ok(create_volume("v", GIB));
     let outcome = world.apply(remove(3));
-    let error = outcome.error().expect("it holds copies");
+    let error = outcome.error().expect("the device holds replicas");
     assert_eq!(error.code(), ErrorCode::InUse);
     assert!(
         error.what.contains("of pool p and ") && error.what.contains("move them away with `pflex device drain 3`"),

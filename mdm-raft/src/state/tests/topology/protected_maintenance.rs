@@ -66,7 +66,7 @@ fn all_replicas_move_away_before_maintenance_and_return_afterwards() {
         settle(&mut world, &mut planner_state);
         assert!(world.state.is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) == 0);
         assert!(world.state.all_pgs().all(|pg| pg.is_fully_redundant() && pg.config.in_sync.len() == 2));
-        assert!(world.state.all_jobs().all(|job| job.kind != JobKind::Rebuild), "nothing ever lacked a copy");
+        assert!(world.state.all_jobs().all(|job| job.kind != JobKind::Rebuild), "no replica was ever missing");
         let entered = world
             .state
             .events_after(Revision(0))
@@ -126,7 +126,7 @@ fn replicas_return_with_their_server_regardless_of_rebalance_auto() {
         assert!(world.state.all_jobs().all(|job| job.is_finished()) && world.reloaded() == world.state);
         world.ok(lost(1, 11));
         world.ok(register_sds(1, 12, 3));
-        assert!(world.state.open_job(POOL, JobKind::Rebalance).is_none(), "it has come back");
+        assert!(world.state.open_job(POOL, JobKind::Rebalance).is_none(), "the refill has finished");
     }
 }
 
@@ -237,7 +237,7 @@ fn a_permanent_drain_is_independent_of_protected_maintenance() {
     world.ok(drain("s1"));
     world.ok(protect("s1"));
     world.ok(cancel("s1"));
-    assert!(all_drain(&world, 1), "it is wanted empty still");
+    assert!(all_drain(&world, 1), "the maintenance keeps it draining");
     settle(&mut world, &mut planner_state);
     assert!(world.state.is_in_maintenance(SdsId(1)));
     // A device added during the maintenance receives no replicas until it ends.
@@ -255,7 +255,7 @@ fn a_permanent_drain_is_independent_of_protected_maintenance() {
 fn an_empty_pool_or_server_enters_at_once() {
     let mut world = World::with_sds(3);
     world.ok(protect("s1"));
-    assert!(world.state.is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) == 0, "its groups are placed anew");
+    assert!(world.state.is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) == 0, "the PGs are placed again");
     world.ok(exit("s1"));
     assert!(replicas_on(&world, 1) > 0 && world.state.open_job(POOL, JobKind::Rebalance).is_none());
     world.ok(create_sds("s4"));
@@ -297,5 +297,5 @@ fn a_restored_cluster_goes_on_preparing_when_its_recovery_is_over() {
     world.ok(lost(1, 1));
     world.ok(returned(1, 1, 1));
     complete_all_resyncs(&mut world);
-    assert!(is_preparing(&world, 1), "a loss in between changes nothing");
+    assert!(is_preparing(&world, 1), "a failure in between changes nothing");
 }

@@ -61,14 +61,14 @@ fn a_device_that_no_pg_needs_is_reinitialized() {
     let mut world = used(3);
     assert_eq!(world.refused(refuse(1, 1)), ErrorCode::Precondition, "it is in service");
     world.ok(start_without(1, 11));
-    assert_eq!(world.refused(refuse(1, 1)), ErrorCode::Stale, "of a process that was replaced");
+    assert_eq!(world.refused(refuse(1, 1)), ErrorCode::Stale, "from a replaced process");
     assert_eq!(ask(&mut world, 1, 11), (true, String::new()));
     let event = world.state.event(world.last_revision).unwrap();
     assert_eq!((event.kind.as_str(), event.object.as_str()), ("device.emptied", "device 1 of sds s1"));
-    assert!(world.state.all_pgs().all(|pg| !pg.is_complete_on(DeviceId(1))), "it counts nowhere any more");
+    assert!(world.state.all_pgs().all(|pg| !pg.is_complete_on(DeviceId(1))), "no PG counts on the device");
     let before = world.state.events_after(Revision(0)).count();
     ask(&mut world, 1, 11);
-    assert_eq!(world.state.events_after(Revision(0)).count(), before, "the same again is no news");
+    assert_eq!(world.state.events_after(Revision(0)).count(), before, "a repeated refusal creates no event");
     assert!(world.reloaded() == world.state);
 
     world.ok(start_with(1, 11, proto::OpenedDevice { device_id: 1, empty: true, ..opened(1, 2) }));
@@ -124,7 +124,7 @@ fn an_operator_may_discard_a_needed_device() {
     assert_eq!(world.refused(reset(1)), ErrorCode::Precondition, "it is in service");
     world.ok(lost(2, 2));
     world.ok(start_without(1, 11));
-    assert_eq!(world.refused(reset(1)), ErrorCode::Precondition, "its server has said nothing against it");
+    assert_eq!(world.refused(reset(1)), ErrorCode::Precondition, "its server has not refused the device");
     assert!(!ask(&mut world, 1, 11).0);
     world.ok(reset(1));
     let event = world.state.event(world.last_revision).unwrap();
@@ -158,10 +158,10 @@ fn an_operator_may_use_older_files_if_there_are_no_others() {
     world.manual_activation = true;
     world.ok(start_without(1, 11));
     world.ok(start_without(2, 12));
-    assert!(!ask(&mut world, 1, 11).0, "nobody else has it");
+    assert!(!ask(&mut world, 1, 11).0, "no other replica has the data");
     world.ok(Body::ResetDevice(proto::ResetDevice { device_id: 1, as_it_is: true }));
     assert_eq!(world.state.event(world.last_revision).unwrap().severity, Severity::Critical);
-    let Answer::DeviceRefused(answer) = world.ok(refuse(1, 11)) else { panic!("another answer") };
+    let Answer::DeviceRefused(answer) = world.ok(refuse(1, 11)) else { panic!("unexpected answer") };
     assert!(answer.as_it_is && !answer.empty, "{answer:?}");
     assert!(world.reloaded() == world.state);
     world.ok(start_with(1, 11, proto::OpenedDevice { device_id: 1, ..opened(1, 2) }));

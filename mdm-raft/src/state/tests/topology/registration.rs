@@ -27,7 +27,7 @@ fn nothing_happens_before_bootstrap_and_bootstrap_happens_once() {
 #[test]
 fn the_secret_is_in_the_state_and_in_no_message() {
     let world = World::new();
-    let (_, secret) = world.state.all_secrets().next().expect("bootstrap brings one");
+    let (_, secret) = world.state.all_secrets().next().expect("bootstrap creates a secret");
     let shown = format!("{:?} {secret:?} {:?}", world.state, world.last);
     assert!(!shown.contains("9, 9"), "{shown}");
     let command = proto::BootstrapCluster { cluster_id: vec![1; 16], secret: vec![9; 32], key_id: 1, founding: None };
@@ -61,7 +61,11 @@ fn a_device_belongs_to_one_sds_and_one_cluster() {
     thief.devices = vec![opened(1, 2)];
     assert_eq!(world.refused(Body::RegisterComponent(thief.clone())), ErrorCode::Precondition);
     thief.devices = vec![proto::OpenedDevice { device_id: 77, ..opened(70, 1) }];
-    assert_eq!(world.refused(Body::RegisterComponent(thief.clone())), ErrorCode::Precondition, "another cluster's");
+    assert_eq!(
+        world.refused(Body::RegisterComponent(thief.clone())),
+        ErrorCode::Precondition,
+        "the device is another cluster's"
+    );
     thief.devices = vec![opened(2, 2), opened(2, 2)];
     assert_eq!(world.refused(Body::RegisterComponent(thief)), ErrorCode::Invalid);
 }
@@ -107,7 +111,7 @@ fn status_transitions_are_recorded_once() {
     };
     let stale = set(proto::Status::Stale, &mut world);
     assert_eq!(stale.status, Status::Stale);
-    assert_eq!(set(proto::Status::Stale, &mut world), stale, "the same again is no transition");
+    assert_eq!(set(proto::Status::Stale, &mut world), stale, "an unchanged status is no transition");
     assert_eq!(set(proto::Status::Active, &mut world).status, Status::Active);
 }
 
@@ -117,7 +121,7 @@ fn only_unused_objects_are_deleted() {
     assert_eq!(world.refused(delete(proto::Object::Domain, "d")), ErrorCode::InUse);
     assert_eq!(world.refused(delete(proto::Object::Sds, "s1")), ErrorCode::InUse);
     let remove = |id| Body::RemoveDevice(proto::RemoveDevice { device_id: id });
-    assert_eq!(world.refused(remove(1)), ErrorCode::InUse, "the pool's groups are on it");
+    assert_eq!(world.refused(remove(1)), ErrorCode::InUse, "the device holds replicas");
 
     world.ok(delete(proto::Object::Pool, "p"));
     assert!(world.last.as_ref().unwrap().events.iter().any(|e| matches!(e.change, MapChange::Removed(_))));
@@ -159,7 +163,7 @@ fn a_clients_registration_count_exceeds_the_one_it_reports() {
         }
     };
     assert_eq!((register(1, 0), register(1, 0), register(2, 1)), (1, 1, 2));
-    assert_eq!(register(3, 40), 41, "the cluster has forgotten some");
+    assert_eq!(register(3, 40), 41, "the client reports a higher count");
     assert_eq!(register(4, 40), 42, "a copy of its directory gets another number");
     for process in 5..50 {
         register(process, 0);

@@ -119,7 +119,7 @@ fn a_pool_that_had_a_volume_is_not_placed_anew_after_its_last() {
     world.ok(delete(proto::Object::Volume, "v"));
     world.ok(super::testing::world::create_sds("s3"));
     world.ok(super::testing::world::register_sds(3, 3, 1));
-    assert!(!world.state.all_pgs().any(|pg| pg.replicas.contains(&3.into())), "sequences of its groups have begun");
+    assert!(!world.state.all_pgs().any(|pg| pg.replicas.contains(&3.into())), "a used pool is not placed again");
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn limits_change_alone_and_revoke_nothing() {
         let now = world.state.mapping(1.into(), 1.into()).unwrap();
         assert_eq!((now.iops_limit, now.bandwidth_limit, now.access), (iops, bandwidth, before.access));
     }
-    assert_eq!(world.state.volume_by_name("v").unwrap().epoch.get(), 1, "tokens stay good");
+    assert_eq!(world.state.volume_by_name("v").unwrap().epoch.get(), 1, "tokens stay valid");
     assert!(world.reloaded() == world.state);
 }
 
@@ -169,7 +169,7 @@ fn one_command_rewraps_a_volume_with_its_clones_and_unprotected_snapshots() {
     take_snapshots(&mut world, &[("v", "kept")]);
     world.ok(clone("v@a", "c"));
     world.ok(protect("v@kept", 3_600_000));
-    assert_eq!(rewrap(&[1; 92], &[3; 92]).since(), 9, "older members would not apply it");
+    assert_eq!(rewrap(&[1; 92], &[3; 92]).since(), 9, "older MDMs cannot apply it");
     for expected in [3, 0] {
         assert!(matches!(world.ok(rewrap(&[1; 92], &[3; 92])), Answer::Done(done) if done.id == expected));
     }

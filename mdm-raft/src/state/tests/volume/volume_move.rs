@@ -1,4 +1,4 @@
-//! Tests of volume migration and flattening.
+//! Tests of volume moves and flattening.
 
 use pflex_proto::{
     ids::{LayerId, LogTime, Revision},
@@ -34,7 +34,7 @@ pub(crate) fn cancel(volume: &str) -> Body {
     Body::AbandonMove(proto::AbandonMove { volume: volume.into(), ..Default::default() })
 }
 
-/// Builds a command that advances the first migration by `step`.
+/// Builds a command that advances the first volume move by `step`.
 pub(crate) fn advance(world: &World, step: MoveStep) -> Body {
     let (to_tree_id, round) = moving(world).map_or((0, 0), |moving| (moving.to_tree.get(), moving.round));
     Body::AdvanceMove(proto::AdvanceMove { to_tree_id, round, step: step.into() })
@@ -52,7 +52,7 @@ fn end_barrier(world: &mut World) {
     assert!(world.reloaded() == world.state);
 }
 
-/// Runs a migration from its first snapshot barrier to the switchover.
+/// Runs a volume move from its first snapshot barrier to the switchover.
 pub(crate) fn finish(world: &mut World) {
     end_barrier(world);
     world.ok(advance(world, MoveStep::LastRound));
@@ -140,7 +140,7 @@ fn the_leader_switches_only_after_every_pg_has_copied_the_last_round() {
     assert_eq!(look(&world, 1, 8, 900), [advance(&world, MoveStep::NextRound)]);
     world.ok(advance(&world, MoveStep::LastRound));
     end_barrier(&mut world);
-    assert_eq!(look(&world, 1, 8, 1_000), [], "that is of the round before");
+    assert_eq!(look(&world, 1, 8, 1_000), [], "a report of the previous round");
     assert_eq!(look(&world, 2, 8, 1_010), [advance(&world, MoveStep::Switch)]);
     assert_eq!(look(&world, 2, 7, 9_000), [advance(&world, MoveStep::Resume)]);
     world.ok(advance(&world, MoveStep::Resume));

@@ -36,7 +36,7 @@ impl Answer {
     }
 }
 
-/// The server-side state of a session.
+/// The fake server's state of one IO session.
 struct Session {
     volume: VolumeId,
     token: TokenId,

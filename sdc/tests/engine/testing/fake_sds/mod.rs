@@ -69,14 +69,15 @@ pub(crate) struct Shared {
     executed: HashSet<OperationId>,
     /// Operations that were executed twice.
     pub(crate) twice: Vec<OperationId>,
-    /// The highest low-water mark received. No later write may have a lower operation id.
+    /// The highest operation id below which the client has declared all writes finished. No later write may have a
+    /// lower id.
     pub(crate) highest_low_water: OperationId,
     pub(crate) below_low_water: Vec<OperationId>,
     generations: HashMap<(DeviceId, VolumeId), Generation>,
     pub(crate) secret: Secret,
-    /// Tokens below this id have expired.
+    /// IO tokens below this id have expired.
     pub(crate) oldest_token: TokenId,
-    /// Tokens below this id are read-only.
+    /// IO tokens below this id are read-only.
     pub(crate) writes_since: TokenId,
     pub(crate) faults: Faults,
     /// Larger writes are refused because the pool is full.
@@ -84,13 +85,13 @@ pub(crate) struct Shared {
     pub(crate) requests: u64,
     /// The newest data protocol version that the devices support.
     pub(crate) protocol_version: u16,
-    /// The number of zeros queries that were answered.
+    /// The number of answered queries for all-zero chunks.
     pub(crate) zeros_queries: u64,
     /// Every executed write: its kind, its length, and whether it was FUA.
     pub(crate) writes: Vec<(WriteKind, u32, bool)>,
     pub(crate) sessions: u64,
     pub(crate) renewals_refused: u64,
-    /// Every completed FLUSH: its PG and volatility id.
+    /// Every completed FLUSH: its PG and write cache id.
     pub(crate) flushes: Vec<(PgId, VolatilityId)>,
     sequence: u64,
     random: ChaCha8Rng,
@@ -261,7 +262,7 @@ impl Shared {
         permille > 0 && self.random.random_range(0..1000) < permille
     }
 
-    /// Checks that this device may order the request now; otherwise returns the refusal.
+    /// Checks that this device may execute the request now, as its PG's primary; otherwise returns the refusal.
     fn may_order(&self, device: DeviceId, io: &IoHeader, generation: &Generation) -> Result<(), Refusal> {
         let is_flush = io.length == 0;
         if !is_flush && pg_of(io.chunk.vtree, io.chunk.index, self.pg_count) != io.pg.index {

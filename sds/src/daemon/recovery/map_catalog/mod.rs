@@ -29,20 +29,24 @@ use tokio::sync::watch;
 
 pub(in crate::daemon) use self::upload::offer;
 
-/// Magic and format version.
+/// Magic and format version at the start of the catalog file.
 const HEADER: &[u8] = b"pflex catalog 1\n";
-/// The file is rewritten when its updates outgrow both the full map and this.
+/// The catalog file is rewritten when its appended updates are larger than both the full cluster map and this.
 const MIN_UPDATE_BYTES: usize = 1 << 20;
 
 fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("catalog")
 }
 
-/// Returns the newest map in the file; `None` if there is no file.
+/// Returns the newest cluster map in the catalog file; `None` if there is no file.
 fn read(path: &Path) -> io::Result<Option<ClusterMap>> {
     let Some(content) = durable_file::read_if_exists(path).map_err(io::Error::other)? else { return Ok(None) };
-    let damaged =
-        || io::Error::new(io::ErrorKind::InvalidData, "the catalog is damaged or was written by a newer release");
+    let damaged = || {
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the catalog (saved cluster map) is damaged or was written by a newer release",
+        )
+    };
     let mut rest = content.strip_prefix(HEADER).ok_or_else(damaged)?;
     let mut records = std::iter::from_fn(|| next_record(&mut rest));
     let full = pb::ClusterMap::decode(records.next().ok_or_else(damaged)?)?;
@@ -53,21 +57,21 @@ fn read(path: &Path) -> io::Result<Option<ClusterMap>> {
     Ok(Some(map))
 }
 
-/// Writes the catalog during one registration of the server.
+/// Writes the catalog, this server's durable copy of the cluster map, during one registration of the server.
 pub(crate) struct CatalogWriter {
     path: PathBuf,
     sds: SdsId,
-    /// The generation and revision of the registration. An older map comes from a lagging MDM.
+    /// The cluster generation and map revision at which this server registered. An older map comes from a lagging MDM.
     registered: (ClusterGeneration, Revision),
-    /// `None` if the next write must replace the file.
+    /// The catalog file, open for appending; `None` if the next write must replace the file.
     open: Option<OpenCatalog>,
 }
 
 struct OpenCatalog {
     file: File,
-    /// The map in the file.
+    /// The cluster map that the catalog file currently holds.
     map: Arc<ClusterMap>,
-    /// Bytes that may be appended before the file is rewritten.
+    /// Bytes that may still be appended before the catalog file is rewritten.
     budget: usize,
 }
 
@@ -76,7 +80,8 @@ impl CatalogWriter {
         Self { path: path(data_dir), sds, registered, open: None }
     }
 
-    /// Returns a watcher that yields each map after it is recorded. The task ends when `maps` closes.
+    /// Returns a watcher that yields each cluster map after it is written to the catalog file. The task ends when
+    /// `maps` closes.
     pub(crate) fn spawn(mut self, mut maps: map::Watcher) -> map::Watcher {
         let (sender, recorded) = watch::channel(None);
         tokio::spawn(async move {
@@ -85,10 +90,14 @@ impl CatalogWriter {
                 if self.needs_write(&map) {
                     let map = Arc::clone(&map);
                     let writing = tokio::task::spawn_blocking(move || {
-                        // IO continues after a failure: the other servers have catalogs too, and the next map retries.
+                        // Client IO continues if the cluster map cannot be saved: the other servers have copies too,
+                        // and the next map retries.
                         if let Err(error) = self.record(map) {
                             let (path, cause) = (self.path.display(), std::error::Error::source(&error));
-                            tracing::error!(%path, %error, cause, "cannot write the catalog; check its file system");
+                            tracing::error!(
+                                %path, %error, cause,
+                                "cannot write the catalog (saved cluster map); check its file system"
+                            );
                         }
                         self
                     });
@@ -112,7 +121,8 @@ impl CatalogWriter {
     }
 
     fn record(&mut self, map: Arc<ClusterMap>) -> io::Result<()> {
-        // Updates cannot express a change of the unaccounted volume ids.
+        // An incremental map update cannot express a change of the unaccounted volume ids, so such a change rewrites
+        // the whole file.
         if let Some(mut open) = self.open.take().filter(|open| open.map.unaccounted == map.unaccounted) {
             let update = encode_record(&map.update_since(&open.map));
             if let Some(budget) = open.budget.checked_sub(update.len()) {
@@ -159,7 +169,7 @@ fn next_record<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (checksum, after) = after.split_first_chunk()?;
     let (message, after) = after.split_at_checked(u32::from_le_bytes(*length) as usize)?;
     *rest = after;
-    // Zeros, which a power loss may leave, would pass as an empty record.
+    // Reject empty records: zeros, which a power loss may leave, would pass the checksum as one.
     (!message.is_empty() && crc32c::crc32c(message) == u32::from_le_bytes(*checksum)).then_some(message)
 }
 

@@ -1,4 +1,4 @@
-//! Uploads the catalog to a restored cluster whose metadata is older (S19).
+//! Uploads the catalog, this server's copy of the cluster map, to MDMs that were restored with older metadata (S19).
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use prost::Message as _;
 
 use crate::daemon::SdsConfig;
 
-/// Each part is one entry of the Raft log.
+/// Size of the parts in which the saved cluster map is uploaded to the MDM. Each part is one entry of the Raft log.
 const PART_BYTES: usize = 512 << 10;
 const CALL_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
-/// Delay between attempts while another server is uploading.
+/// Delay between attempts while another server is uploading its copy of the cluster map to the MDM.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// Uploads the catalog unless the cluster already has it or a newer one, and returns the cluster's generation. Returns
@@ -49,7 +49,7 @@ pub(in crate::daemon) async fn offer(
         };
         match sent.await {
             Ok(()) => {
-                tracing::info!(revision, "sent the catalog to the restored cluster");
+                tracing::info!(revision, "sent the catalog (saved cluster map) to the restored cluster");
                 break;
             }
             Err(error) if error.reason() == Some(Reason::InUse) => tokio::time::sleep(RETRY_AFTER).await,
@@ -66,14 +66,18 @@ async fn load(config: &SdsConfig) -> Option<(u64, Vec<u8>)> {
     let reading = tokio::task::spawn_blocking(move || match super::read(&path) {
         Ok(map) => map.map(|map| (map.revision.0, map.to_full().encode_to_vec())),
         Err(error) => {
-            tracing::error!(path = %path.display(), %error, "cannot read the catalog; other servers must supply it");
+            tracing::error!(
+                path = %path.display(), %error,
+                "cannot read the catalog (saved cluster map); other servers must supply it"
+            );
             None
         }
     });
     reading.await.ok().flatten()
 }
 
-/// Sends one request without a session, which a server missing from the backup could not open. Parts are idempotent.
+/// Sends one part of the saved cluster map without an MDM session, which a server missing from the backup could not
+/// open. Parts are idempotent.
 async fn send(client: &MdmClient, request: &ReportCatalogRequest) -> Result<ReportCatalogReply, MdmError> {
     let call = |connection| {
         let request = request.clone();

@@ -24,7 +24,7 @@ pub(super) enum Action {
 pub(super) struct Pending {
     pub(super) pg: PgId,
     pub(super) chunk: ChunkId,
-    /// The volume number, in simulations with layers.
+    /// The number of the simulated volume, in simulations with snapshots.
     pub(super) volume: u32,
     pub(super) block: usize,
     pub(super) blocks: usize,
@@ -49,7 +49,7 @@ impl Pending {
         Extent { offset: self.block as u32 * BLOCK, length: self.blocks as u32 * BLOCK }
     }
 
-    /// Returns the history's key for this chunk of this volume.
+    /// Returns the key of this volume's chunk in the history that is checked for linearizability.
     pub(super) fn register(&self) -> ChunkId {
         ChunkId { layer: LayerId(self.volume), ..self.chunk }
     }

@@ -16,11 +16,11 @@ use crate::replication::{ClientKey, Outcome, PgRejection, RoleName};
 /// The state needed to check the invariants.
 pub(super) struct Oracle {
     layout: PgLayout,
-    /// S4: a version always has the same content on every replica.
+    /// The content first seen for each chunk version; every replica with that version must match it (S4).
     contents: HashMap<(ChunkId, Version), Chunk>,
-    /// S7: the version with which each operation was first acknowledged.
+    /// The version with which each client write was first acknowledged; resends must get the same one (S7).
     executed: HashMap<(ClientKey, OperationId), Version>,
-    /// S1: the highest watermark a serving primary had.
+    /// The highest committed write sequence that a serving primary of each PG had (S1).
     committed: HashMap<PgId, Sequence>,
     /// Faults have ended, so every in-sync replica is reachable.
     pub(super) faults_ended: bool,
@@ -154,7 +154,8 @@ impl Oracle {
                     config.in_sync.iter().filter(|member| nodes[&member.device].counts_in(config, self.layout));
                 for (member, (chunk, version)) in in_sync.flat_map(|member| covered.iter().map(move |of| (member, of)))
                 {
-                    // The split made moved chunks durable, and they may be elsewhere; the history shows any loss.
+                    // Skip chunks that a PG split moved: it made them durable, and the linearizability check shows any
+                    // loss.
                     if (PgLayout { is_split: nodes[&member.device].is_split, ..self.layout }).pg_of(*chunk) != pg {
                         continue;
                     }

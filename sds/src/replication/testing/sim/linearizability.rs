@@ -29,7 +29,7 @@ struct Zone {
 }
 
 impl Zone {
-    /// Returns the zone of a write that was issued at `at` and is neither acknowledged nor read.
+    /// Returns the time interval (zone) of a write that was issued at `at` and is neither acknowledged nor read.
     const fn issued(at: Moment) -> Self {
         Self {
             written_from: at,
@@ -113,7 +113,7 @@ impl History {
         returned: Moment,
     ) -> Result<(), String> {
         if let Some(gone) = self.gone.get(&(register, value)) {
-            // The read began before the loss, and its reply was in flight.
+            // The read began before unflushed writes were lost, so it may still return the lost value.
             if called < *gone {
                 return Ok(());
             }
@@ -177,7 +177,8 @@ impl History {
                 }
             }
             for (value, zone) in zones.iter().filter(|(_, zone)| zone.earliest_end >= zone.latest_start) {
-                // The zones do not overlap, so only the last one that starts before can contain this one.
+                // Forward zones (intervals in which a value must be current) do not overlap, so only the last one that
+                // starts before this zone can contain it.
                 let before = forward.partition_point(|(start, ..)| *start < zone.latest_start);
                 if let Some((start, end, other)) = before.checked_sub(1).map(|last| forward[last])
                     && start < zone.latest_start

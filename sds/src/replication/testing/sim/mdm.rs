@@ -22,14 +22,14 @@ struct Placement {
     config: CoreConfig,
     /// The replicas that have every acknowledged write until the configuration is activated; then empty (S11).
     holders: Vec<Member>,
-    /// In-sync replicas and holders that restarted while others in the PG may still have their memory (S14).
+    /// Replicas that restarted, and so lost unflushed writes that other replicas may still have in memory (S14).
     lost_memory: BTreeSet<DeviceId>,
 }
 
 /// The devices assigned to hold a PG's replicas.
 #[derive(Clone, PartialEq, Eq)]
 struct Targets {
-    /// During a move there is one extra entry, the last, which is the target.
+    /// The PG's devices. During a replica move there is one extra, the last, which receives the replica.
     replicas: Vec<DeviceId>,
     leaving: Option<DeviceId>,
 }
@@ -58,7 +58,7 @@ pub(super) struct Mdm {
     /// The pool acknowledges writes from memory (S14).
     pub(super) writeback: bool,
     injected: InjectedBug,
-    /// PGs whose replicas all lost their memory, not yet recorded in the history.
+    /// PGs whose replicas all lost their unflushed writes, not yet recorded in the linearizability history.
     pub(super) forgotten: Vec<PgId>,
     /// The number of completed replica moves.
     pub(super) moves_done: u64,
@@ -121,7 +121,7 @@ impl Mdm {
         self.pgs[&pg].targets.leaving
     }
 
-    /// Returns whether this incarnation is the registered one.
+    /// Returns whether this is the incarnation in which the device last registered with the MDM.
     pub(super) fn is_registered(&self, member: Member) -> bool {
         self.devices.get(&member.device).is_some_and(|(incarnation, _)| *incarnation == member.incarnation)
     }
@@ -267,7 +267,7 @@ impl Mdm {
         let is_there = placement.move_target().is_none_or(|newcomer| !self.lost.contains(&newcomer));
         let targets = if primary.is_some() && is_there { placement.targets.clone() } else { placement.without_move() };
         self.open_epoch_on(pg, targets, in_sync, primary);
-        // A holder that restarted and left still has all durable writes.
+        // A replica that restarted and left the in-sync set still has all durable writes.
         self.pgs.get_mut(&pg).expect("known PG").holders.iter_mut().for_each(follow);
         if lost {
             self.forgotten.push(pg);
@@ -349,7 +349,8 @@ impl Mdm {
         self.open_epoch_on(pg, targets, in_sync, Some(primary));
         let placement = self.pgs.get_mut(&pg).expect("known PG");
         if swaps {
-            // The in-sync set did not shrink and its primary is already serving, so activation is implied (S11).
+            // The in-sync set did not shrink and its primary already serves, so the new epoch needs no activation
+            // (S11).
             placement.activate();
         }
         // The primary is serving, so the forced promotion is complete.
@@ -375,7 +376,8 @@ impl Mdm {
         (placement.targets.clone(), in_sync, primary)
     }
 
-    /// Removes a replica that lacks committed writes, also as a holder (S26). Returns `false` if it is the only one.
+    /// Removes a replica that lacks committed writes, also from the candidates for primary (S26). Returns `false` if it
+    /// is the only one.
     fn exclude(&mut self, pg: PgId, device: DeviceId) -> bool {
         let placement = self.pgs.get_mut(&pg).expect("known PG");
         let without = |members: &[Member]| -> Vec<Member> {
@@ -458,7 +460,7 @@ impl Placement {
         self.targets.leaving.and(self.targets.replicas.last().copied())
     }
 
-    /// Returns the assignment with any move cancelled, unless its target already has every write.
+    /// Returns the PG's devices with any replica move cancelled, unless the new replica already has every write.
     fn without_move(&self) -> Targets {
         let counts = |device| self.complete().iter().any(|member| member.device == device);
         let Some(newcomer) = self.move_target().filter(|newcomer| !counts(*newcomer)) else {
@@ -467,7 +469,7 @@ impl Placement {
         self.targets.without(newcomer)
     }
 
-    /// Returns the assignment after the move, if this in-sync set allows removing the source.
+    /// Returns the PG's devices after its replica move, if this in-sync set allows removing the old replica.
     fn after_move(&self, in_sync: &[Member]) -> Option<Targets> {
         let (leaving, newcomer) = (self.targets.leaving?, self.move_target()?);
         let others = in_sync.iter().filter(|member| member.device != leaving).count();
@@ -493,7 +495,7 @@ impl Placement {
         self.config.needs_activation = !self.holders.is_empty();
     }
 
-    /// Marks the configuration activated.
+    /// Records that the primary may serve in this configuration, so replicas that left it can no longer be promoted.
     fn activate(&mut self) {
         self.holders.clear();
         self.config.needs_activation = false;

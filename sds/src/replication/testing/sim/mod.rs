@@ -90,7 +90,7 @@ fn run_in(mut world: World, seed: u64) -> Result<World, String> {
         world.run(restarted, |_| false)?;
         settle(&mut world, "after all restarted")?;
     }
-    // Let the proposals from the fault phase take effect.
+    // Let the MDM apply the PG configuration changes that were proposed during the fault phase.
     let late = world.now + 3_000 * MS;
     world.run(late, |_| false)?;
     settle(&mut world, "after late proposals")?;

@@ -15,7 +15,7 @@ struct Link {
     up: bool,
     /// Earliest reconnect: both ends must first notice that the previous connection broke.
     not_before: u64,
-    /// Nothing arrives before this.
+    /// The link is blocked: no message arrives before this time.
     blocked_until: u64,
     /// The in-flight messages of each sender, as (event id, arrival time).
     in_flight: HashMap<DeviceId, Vec<(u64, u64)>>,
@@ -41,7 +41,7 @@ impl Network {
         let delay = if rng.percent(2) { rng.below(300 * MS) } else { rng.between(MS / 50, 2 * MS) };
         let under_way = link.in_flight.entry(from).or_default();
         under_way.retain(|(_, arrives)| *arrives >= now);
-        // In order within the connection.
+        // Messages on one connection arrive in the order in which they were sent.
         let last = under_way.last().map_or(0, |(_, arrives)| *arrives);
         Some((now.max(link.blocked_until) + delay).max(last))
     }

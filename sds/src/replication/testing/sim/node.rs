@@ -34,15 +34,16 @@ pub(super) struct Node {
     /// This incarnation's knowledge of PG placement; `stale_replicas` has the replicas being garbage collected.
     pub(super) assignments: BTreeMap<PgId, Assignment>,
     pub(super) stale_replicas: BTreeMap<PgId, GcStage>,
-    /// Fully deleted replicas, with the epoch in which they were unassigned.
+    /// Fully deleted replicas, each with the PG epoch in which it was unassigned from this device.
     pub(super) dropped_in: BTreeMap<PgId, Epoch>,
     /// The device has performed the PG split. Persistent across crashes.
     pub(super) is_split: bool,
-    /// PGs whose replica was reverted to an older disk image, with the epoch. It counts only in later epochs.
+    /// PGs whose replica was reverted to an older disk image, with the epoch. Checks ignore it until a later epoch.
     pub(super) rolled_back_in: BTreeMap<PgId, Epoch>,
     /// The next store change fails for want of space.
     pub(super) full: bool,
-    /// The revision of the newest persisted layer trees; `may_merge` says which revision it may merge by.
+    /// The revision of the newest snapshot layer trees that this device has persisted; `may_merge` says by which
+    /// revision it may merge layers.
     pub(super) trees: usize,
     pub(super) may_merge: Arc<MergePermit>,
     /// When the watermarks were last persisted.
@@ -145,7 +146,7 @@ impl Node {
         let mut out = Vec::new();
         let clock = self.clock(now);
         if let Event::Config { config, .. } = &event {
-            // A member's incarnation has registered, so its earlier ones are dead.
+            // An in-sync device has registered in this incarnation, so its earlier incarnations are dead.
             for member in &config.in_sync {
                 self.leases.mark_dead(member.device, Incarnation(member.incarnation.0.saturating_sub(1)));
             }
@@ -156,7 +157,7 @@ impl Node {
         out
     }
 
-    /// Returns whether this device would serve a read of the PG, for checking I3.
+    /// Returns whether this device would serve a read of the PG, to check that at most one primary does (I3).
     pub(super) fn may_read(&self, now: u64, pg: PgId) -> bool {
         self.up && self.pgs.get(&pg).is_some_and(|pg| pg.may_read(self.clock(now), &self.leases))
     }

@@ -26,7 +26,7 @@ pub(super) struct Assignment {
     is_move_source: bool,
     /// All replicas are in sync and the PG has a primary.
     is_healthy: bool,
-    /// The map is at least as new as this incarnation's registration.
+    /// The cluster map is at least as new as the device's last registration, so deletions may be based on it.
     trusted: bool,
 }
 
@@ -48,7 +48,7 @@ pub(super) struct PgUpdate {
     pub(super) trusted: bool,
     /// The map is from after the PG split.
     pub(super) is_split: bool,
-    /// The revision of the trees in that map.
+    /// The revision of the snapshot layer trees in this cluster map update.
     pub(super) trees: usize,
 }
 

@@ -31,14 +31,14 @@ const CLONES: usize = 2;
 /// The simulated volume tree, with its own random generator.
 pub(super) struct Volumes {
     rng: Rng,
-    /// The trees at each map revision.
+    /// The snapshot layer trees at each cluster map revision.
     trees: Vec<Arc<Trees>>,
     tree: Tree,
     /// The volumes by number; the original is 0.
     all: BTreeMap<u32, Volume>,
     last: u32,
     permission: Arc<MergePermit>,
-    /// The newest tree that was sent to each device.
+    /// The revision of the newest snapshot layer tree that was sent to each device.
     sent: BTreeMap<DeviceId, usize>,
     /// The number of snapshots and clones taken, and of chunk stacks merged.
     pub(super) counts: (u64, u64),
@@ -52,11 +52,11 @@ struct Volume {
     taken_at: Option<Moment>,
 }
 
-/// Permission to merge by a tree revision that all in-sync replicas have applied.
+/// Permission to merge snapshot layers by a tree revision that all in-sync replicas have applied.
 #[derive(Clone, Default, Debug)]
 pub(super) struct MergePermit {
     tree: usize,
-    /// The PG epochs at the time of the permission.
+    /// The PG epochs at the time when merging snapshot layers was permitted.
     epochs: BTreeMap<PgId, Epoch>,
 }
 
@@ -108,7 +108,7 @@ impl World {
         world
     }
 
-    /// Returns whether other devices may merge by a tree that this device does not know.
+    /// Returns whether other devices may merge snapshot layers by a tree that this device does not know yet.
     pub(super) fn is_behind(&self, device: DeviceId) -> bool {
         self.volumes.as_ref().is_some_and(|volumes| self.nodes[&device].trees < volumes.permission.tree)
     }
@@ -139,7 +139,7 @@ impl World {
         self.volumes.as_ref().map_or(vec![0], |volumes| volumes.all.keys().copied().collect())
     }
 
-    /// Returns a volume's head; `None` if the volume is deleted.
+    /// Returns the layer that a volume writes and the layers that it reads; `None` if the volume is deleted.
     pub(super) fn head_of(&self, number: u32) -> Option<Head> {
         let Some(volumes) = &self.volumes else { return Some(Head::default()) };
         let head = volumes.all.get(&number)?.head;
@@ -221,7 +221,7 @@ impl World {
         }
     }
 
-    /// Returns whether the next operation targets the hot chunk stack, which exercises the L9 limit.
+    /// Returns whether the next operation targets the hot chunk stack, to exercise the replica divergence limit (L9).
     pub(super) fn targets_hot_stack(&mut self) -> bool {
         self.volumes.as_mut().is_some_and(|volumes| volumes.rng.percent(40))
     }
@@ -274,9 +274,9 @@ impl World {
         self.history.read((body.chunk, block), value, cut, cut)
     }
 
-    // ---- trees
+    // ---- snapshot layer trees
 
-    /// Sends trees and merge permissions to the devices. Called in each MDM round.
+    /// Sends the devices the snapshot layer trees and the permissions to merge by them. Called on each MDM step.
     pub(super) fn send_trees(&mut self) {
         let Some(volumes) = &mut self.volumes else { return };
         let newest = volumes.newest();
@@ -330,7 +330,7 @@ impl World {
         self.everywhere(device, &Event::Trees(trees))
     }
 
-    /// Merges some of a device's chunk stacks. Called on each tick.
+    /// Merges the snapshot layers of some of a device's chunks. Called on each tick.
     pub(super) fn merge_some(&mut self, device: DeviceId) {
         let Some(volumes) = &mut self.volumes else { return };
         let node = self.nodes.get_mut(&device).expect("known node");

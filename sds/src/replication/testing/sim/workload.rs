@@ -170,11 +170,12 @@ impl World {
     /// Force-promotes a replica of each PG that has no live in-sync one, accepting the data loss (S12). Returns the
     /// number of PGs promoted and of partly copied chunks in them.
     pub(super) fn force_promotions(&mut self) -> Result<(u64, u64), String> {
-        // Check the history before the loss relaxes it.
+        // Check linearizability now, because recording the data loss weakens the check.
         self.check_history()?;
         let (mut promoted, mut halves) = (0, 0);
         for pg in self.mdm.pgs() {
-            // Skip live old replicas: in reality their tokens would have expired, but tokens are not modelled.
+            // Skip PGs whose old replicas still run: real IO tokens would have expired by now, but they are not
+            // modelled.
             if self.mdm.complete(pg).iter().any(|member| self.nodes[&member.device].up) {
                 continue;
             }
@@ -370,7 +371,7 @@ impl World {
                         body.pg
                     ));
                 }
-                // The application has been told of the loss.
+                // The failed FLUSH has told the application that its unflushed writes may be lost.
                 self.clients[client].dirty.remove(&body.pg);
             }
             (Outcome::Refused(_), _) => {

@@ -45,7 +45,7 @@ pub(super) enum Item {
     LeaseAsk(LeaseRequest),
     LeaseGive(LeaseGrant),
     RenewLeases,
-    /// The trees of this revision.
+    /// Delivers the snapshot layer trees of this map revision.
     Trees(usize),
     MayMerge(Arc<MergePermit>),
     /// This incarnation of another device is proven dead.
@@ -97,12 +97,12 @@ pub(super) struct World {
     /// run has none.
     pub(super) decays: bool,
     pub(super) planted: InjectedBug,
-    /// Set in simulations where replicas move.
+    /// The MDM's rebalancing state, in simulations where replicas move.
     pub(super) plans: Option<Rebalancer>,
     pub(super) made: Vec<(DeviceId, PgId)>,
     /// Set in simulations where clients zero chunks.
     pub(super) zeros: Option<Zeros>,
-    /// Set in simulations with layers.
+    /// The volume with its snapshots and clones, in simulations that have them.
     pub(super) volumes: Option<Volumes>,
     /// The chunks that must still be scrubbed, and how many times.
     pub(super) to_scrub: BTreeMap<(PgId, ChunkId), u32>,
@@ -321,7 +321,7 @@ impl World {
                     self.step(device, pg, Event::Durable { through })?;
                 }
             }
-            // From a primary that has split before this node.
+            // A message for a new PG, from a primary that has done the PG split before this node.
             Item::Message(message) if self.is_early(device, message.pg) => {
                 let node = self.nodes.get_mut(&device).expect("known node");
                 let core =
@@ -400,7 +400,7 @@ impl World {
         if let Some(failed) = failed {
             return self.step(device, pg, failed);
         }
-        // Otherwise the next tick grants the permit.
+        // Grant the resync permit at once only sometimes; otherwise the next tick grants it.
         if self.nodes[&device].pgs[&pg].resync_demand().wants_permit && self.decay.percent(50) {
             self.node_after(MS, device, Item::Pg(pg, Event::SyncPermit));
         }
@@ -457,7 +457,7 @@ impl World {
             | Effect::ReadBlocks { .. }
             | Effect::Verify { .. }
             | Effect::ReadDelta { .. } => {
-                // The result may reflect any moment between request and completion.
+                // A store read may return the state of any moment between request and completion.
                 let item = if self.rng.percent(50) {
                     Item::Pg(pg, self.sample(device, pg, effect))
                 } else {
@@ -572,7 +572,7 @@ impl World {
         let incarnation = node.incarnation;
         self.give_trees(device);
         self.told.retain(|(told, _), _| *told != device);
-        // Registration may take longer than the old configuration to arrive: it must not be acted on (S2).
+        // The old PG configuration may arrive before the restarted device registers; it must be ignored (S2).
         let slow = if self.faulty && self.rng.percent(40) { self.rng.below(2500 * MS) } else { 0 };
         let delay = self.mdm_delay(device) + slow;
         self.after(delay, SimEvent::Register(device, incarnation));

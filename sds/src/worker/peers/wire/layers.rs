@@ -26,7 +26,7 @@ const ZEROS: u8 = 0;
 const DATA: u8 = 1;
 const NOT_HERE: u8 = 2;
 
-/// The tree last sent and the tree last received on a connection.
+/// The snapshot layer trees last sent and received on a connection, cached so that each is sent only once.
 #[derive(Debug, Default)]
 pub(in crate::worker) struct LastTrees {
     sent: Option<Arc<Tree>>,
@@ -54,7 +54,7 @@ const fn tree_of_sums(sums: &Sums) -> Option<&Arc<Tree>> {
     }
 }
 
-/// Returns whether the message requires protocol version [`LAYERS_SINCE`].
+/// Returns whether the message refers to snapshot layers, and so requires protocol version [`LAYERS_SINCE`].
 pub(in crate::worker) fn is_layered(body: &Body<Payload>) -> bool {
     let about_room = matches!(body, Body::ReserveBlocks { .. } | Body::BlocksReserved { .. } | Body::KeepBlocks { .. });
     about_room || tree_of(body).is_some()
@@ -135,12 +135,17 @@ impl Decoder<'_> {
                 self.trees.received.clone()
             }
             2 if self.trees.received.is_some() => self.trees.received.clone(),
-            other => return Err(CodecError::BadTag { what: "tree of a message", value: other.into() }),
+            other => {
+                return Err(CodecError::BadTag {
+                    what: "snapshot layer tree of a replication message",
+                    value: other.into(),
+                });
+            }
         });
         self.get()
     }
 
-    /// Returns the tree that the message's layers refer to.
+    /// Returns the snapshot layer tree that came with the message being decoded.
     pub(super) fn tree(&self) -> Option<Arc<Tree>> {
         self.layered.clone().flatten()
     }

@@ -41,11 +41,11 @@ const MAX_OPERATIONS: usize = 64 << 10;
 /// Precedes the tag of a message that names layers.
 const LAYERED: u8 = 32;
 
-/// Writes bodies and gathers payloads.
+/// Encodes a replication message's body, and gathers its data for the frame's payload.
 struct Encoder<'a> {
     out: &'a mut Vec<u8>,
     trees: &'a mut LastTrees,
-    /// The message names layers.
+    /// The message refers to snapshot layers above 0, so its lists include layer ids.
     layered: bool,
     pieces: Vec<Bytes>,
 }
@@ -181,7 +181,7 @@ impl Encoder<'_> {
     }
 }
 
-/// Reads bodies and takes payloads.
+/// Decodes a replication message's body, and takes its data from the frame's payload.
 struct Decoder<'a> {
     body: Reader<'a>,
     trees: &'a mut LastTrees,
@@ -345,7 +345,7 @@ impl Decoder<'_> {
             None => (LayerId(0), None),
             Some(_) => (self.get()?, self.get::<Option<u64>>()?.map(ReservationId)),
         };
-        // The caller fills this in from the frame's trace context.
+        // The trace context is not in the body; the caller fills it in from the frame.
         let trace = None;
         Ok(OrderedWrite { version, chunk, layer, extent, kind, reservation, client, operation, low_water, trace })
     }
@@ -398,7 +398,7 @@ impl Wire for LeaseMessage {
                 from.encode(out);
                 to.encode(out);
                 requested_at.0.encode(out);
-                u32::try_from(epochs.len()).expect("a device has far fewer PGs").encode(out);
+                u32::try_from(epochs.len()).expect("a device has far fewer than 2^32 PGs").encode(out);
                 for (pg, epoch) in epochs {
                     pg.encode(out);
                     epoch.encode(out);

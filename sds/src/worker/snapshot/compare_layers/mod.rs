@@ -127,7 +127,7 @@ impl DiskReader<'_> {
         }));
     }
 
-    /// Searches the next layer, or delivers the result if none is left.
+    /// Searches the next snapshot layer for unreadable blocks, or delivers the result if none is left.
     pub(crate) fn search_next(&mut self, mut search: Box<BadBlockSearch>) {
         let Some(layer) = search.remaining_layers.last().copied() else {
             let BadBlockSearch { pg, round, chunk, bad, version, sums, .. } = *search;

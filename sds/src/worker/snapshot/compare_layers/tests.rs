@@ -156,7 +156,7 @@ async fn zeros_that_come_before_the_data_below_them_hide_it_all_the_same() {
     .await;
 }
 
-/// Only one of two replicas has merged. Whichever tree they are compared by, they end up with the same content.
+/// Only one of two replicas has merged snapshot layers. Whichever tree they are compared by, they end up equal.
 #[tokio::test]
 async fn an_image_is_applied_by_the_tree_that_it_was_made_with() {
     local(async {
@@ -189,7 +189,7 @@ async fn an_image_is_applied_by_the_tree_that_it_was_made_with() {
     .await;
 }
 
-/// Shows why `Pg::may_merge` is needed.
+/// Shows why `Pg::may_merge` forbids merging layers between sending checksums and receiving the delta.
 #[tokio::test]
 async fn a_stack_merged_between_its_checksums_and_an_image_loses_a_block() {
     local(async {
@@ -262,7 +262,7 @@ async fn a_bad_block_is_reported_and_repaired_in_its_layer() {
         let (tree, _, [snapshot, head]) = trees();
         let mut copies = [TestReplica::new(), TestReplica::new()];
         for copy in &mut copies {
-            // Large runs go to the data area at once.
+            // Large writes bypass the journal and go straight to the data area.
             for (fill, layer) in [(1, LayerId(0)), (2, snapshot), (3, head)] {
                 let run = Run::data(BlockRange::new(0, 64).unwrap(), vec![fill; 64 * BLOCK_SIZE as usize].into());
                 let changes = vec![LayerRun { layer, run, is_zero_marker: true }];

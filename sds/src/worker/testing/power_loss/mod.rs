@@ -114,7 +114,7 @@ struct Pair {
     /// FLUSHes in flight, with the writes that they cover.
     flushes: BTreeMap<RequestId, Vec<RequestId>>,
     fault: Option<InjectedFault>,
-    /// Only in the `Layers` scenario.
+    /// The volume with its snapshots and clones; only in the `Layers` scenario.
     volumes: Option<Volumes>,
     merged: u64,
 }
@@ -168,7 +168,8 @@ impl Pair {
         (self.first + index + usize::from(self.handed_over[index])) % 2
     }
 
-    /// Returns the volatility id, which changes with each epoch because both replicas lose their memory.
+    /// Returns the id that tells clients of lost unflushed writes. It changes with each epoch, as both replicas
+    /// restart.
     fn volatility(&self) -> VolatilityId {
         VolatilityId(self.epoch.0)
     }
@@ -438,7 +439,7 @@ impl Pair {
         Self { writeback, volumes, ..Self::from_parts(random, replicas, epoch, first, self.operation, history) }
     }
 
-    /// Checks the invariants listed in the module documentation.
+    /// Checks that no acknowledged write is lost, each chunk reflects a prefix of its writes, and the replicas match.
     async fn check(&mut self) {
         for index in 0..CHUNKS {
             let id = chunk(index);
@@ -560,7 +561,7 @@ fn power_loss_at_both_replicas_loses_no_acknowledged_write_and_leaves_them_equal
         run(seed, Scenario::Writeback, None);
         run(seed, Scenario::Layers, None);
     }
-    // With this seed no merge happens by chance.
+    // With this seed no snapshot layers are merged by chance, so the test has to force a merge.
     run(14_268_808_555_332_269_055, Scenario::Layers, None);
     // With this seed a snapshot is taken while writes wait for a reservation, and zeros overwrite them.
     run(13_140_256_218_999_812_031, Scenario::Layers, None);

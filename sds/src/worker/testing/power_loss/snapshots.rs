@@ -107,7 +107,7 @@ impl Pair {
         }
     }
 
-    /// Recalls unordered writes so that they never land in a snapshot (L6), as the data thread's gate does.
+    /// Cancels unordered writes so that they never land in a snapshot (L6), as the real snapshot barrier does.
     fn recall_writes(&mut self) {
         let Some(volumes) = &self.volumes else { return };
         let is_closed = |layer| volumes.all.contains(&Volume { head: layer, frozen: true });
@@ -161,7 +161,7 @@ impl Pair {
         self.run_until_idle().await;
     }
 
-    /// Merges the layers that count as one in some chunk stacks of replica `at`.
+    /// Merges the layers of deleted snapshots in some chunk stacks of replica `at`.
     pub(super) fn merge(&mut self, at: usize) {
         let Some(volumes) = &self.volumes else { return };
         let Worker { store, pgs, .. } = &mut self.replicas[at].worker;

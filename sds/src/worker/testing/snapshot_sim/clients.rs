@@ -123,7 +123,7 @@ impl Clients {
             let mut all = self.history(*volume, cell).clone();
             let open = self.open_at(*volume, cell).filter(|open| open.writes);
             all.extend(open.map(|open| Written { value: open.value, issued: open.issued, acknowledged: u64::MAX }));
-            // Zeros may occur more than once in the history.
+            // A block may have been zero more than once in its history, whereas other values are unique.
             let is_it = |written: &Written| written.value == content[cell];
             let Some((first, last)) = all.iter().position(is_it).zip(all.iter().rposition(is_it)) else {
                 return Err(format!(

@@ -48,9 +48,9 @@ enum BarrierPurpose {
 #[derive(Debug)]
 struct Barrier {
     purpose: BarrierPurpose,
-    /// The revision at which the attempt began, which is also its id.
+    /// The cluster map revision at which the snapshot attempt began, which is also its id.
     since: u64,
-    /// The layer that the attempt closes in each volume.
+    /// The layer that the snapshot attempt makes read-only in each volume.
     from: BTreeMap<VolumeId, LayerId>,
     void: bool,
     failed: bool,
@@ -84,7 +84,7 @@ impl BarrierPurpose {
 }
 
 impl Leader {
-    /// Creates a leader with two volumes that have no layers.
+    /// Creates a simulated MDM leader with two volumes that have no snapshots.
     pub(super) fn new(writeback: bool) -> Self {
         let volume = |id| (VolumeId(id), Volume { tree: VtreeId(id), head: LayerId(0), size: SIZE, origin: None });
         Self {
@@ -105,7 +105,7 @@ impl Leader {
         self.barrier.is_none() && self.moving.is_none()
     }
 
-    /// Returns whether an attempt that can still succeed has ordered its gates to close.
+    /// Returns whether a snapshot attempt that can still succeed has ordered the devices to pause IO.
     pub(super) fn has_closed(&self) -> bool {
         self.barrier.as_ref().is_some_and(|barrier| !barrier.void && barrier.step != CutStep::Prepare)
     }
@@ -147,7 +147,7 @@ impl Leader {
         });
     }
 
-    /// Makes the next map.
+    /// Publishes the next cluster map.
     pub(super) fn publish(&mut self, nodes: &Nodes, bug: Option<Bug>) {
         self.settle();
         let revision = self.map.revision.0 + 1;

@@ -44,25 +44,25 @@ pub(crate) struct SentFrame {
 /// An injected bug that disables one rule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Bug {
-    /// L1: each gate opens as soon as it has closed.
+    /// L1: each device resumes IO right after pausing it for a snapshot, without waiting for the others.
     NoGate,
-    /// L2: a device whose map is behind counts as closed.
+    /// L2: a device whose cluster map lacks the snapshot attempt counts as having paused IO.
     NoPrepare,
-    /// L3: a gate that timed out counts as having stayed closed.
+    /// L3: a snapshot's IO pause that timed out counts as having lasted.
     ExpiredGateCounts,
-    /// L4: an attempt outlives a change of a primary.
+    /// L4: a snapshot attempt continues although a PG's primary has changed.
     NeverVoid,
     /// L5: after a change of a primary, devices write the old layer again.
     HeadMovesBack,
-    /// L6: writes that wait in a core keep their layer.
+    /// L6: writes that are not yet ordered when a snapshot is taken still go into the snapshot's layer.
     NoRecall,
-    /// L7: the barrier ends without waiting for the other replicas.
+    /// L7: a snapshot completes before its writes are durable on the secondaries.
     NoSettle,
     /// L15: IO goes on during a restore or a shrink.
     NoHold,
     /// L16: a move's round ends as soon as one device has copied its part.
     RoundEndsEarly,
-    /// L17: a move leaves operation ids behind.
+    /// L17: a volume move does not transfer the ids of executed writes, so a resent write runs twice.
     OperationsNotMoved,
 }
 

@@ -47,9 +47,9 @@ pub(super) struct Node {
     /// In flight to this node. Replication messages arrive in order; leader orders and move frames in any order.
     messages: VecDeque<Message<Payload>>,
     pub(super) orders: Vec<CutOrder>,
-    /// Orders arrive no sooner than at this step.
+    /// The MDM leader's orders reach this node no sooner than at this simulation step.
     pub(super) orders_from: u64,
-    /// Move frames, each with its sender's index as the connection id.
+    /// Volume move frames in flight to this node, each with its sender's index as the connection id.
     frames: Vec<SentFrame>,
 }
 
@@ -180,7 +180,7 @@ impl World {
         node.worker.finish_iteration();
         node.worker.advance_split().await;
         tokio::task::yield_now().await;
-        // Any proposal by a primary makes the other replica primary.
+        // In this model, any configuration proposal by a primary makes the other replica primary.
         while let Ok(report) = self.nodes.all[index].reports.try_recv() {
             let Report::Propose { proposal, .. } = report else { continue };
             if self.leader.map.pgs[&proposal.pg].epoch == proposal.expected_epoch {

@@ -35,35 +35,39 @@ use crate::{
     },
 };
 
-/// An upload that is idle for this long may be replaced by the upload of an older catalog.
+/// A catalog upload that is idle for this long may be replaced by the upload of an older catalog.
 const UPLOAD_TIMEOUT_MS: u64 = 30_000;
 
-/// A catalog being adopted, and the scope of what it may replace.
+/// A server's catalog (its stored cluster map) that a restored cluster is adopting, and the scope of what it may
+/// replace.
 struct Adoption<'a> {
     catalog: &'a pb::ClusterMap,
-    /// The recovery has not ended.
+    /// The recovery after the restore from backup has not ended.
     recovering: bool,
-    /// The pools that the catalog replaces, adds or removes.
+    /// The pools that the server's catalog (its stored cluster map) replaces, adds or removes.
     pools: BTreeSet<PoolId>,
-    /// Number of restores before the catalog was written. Each restore starts a new id range.
+    /// How often the cluster had been restored from a backup when the catalog was written. Each restore starts a new id
+    /// range.
     restores: u32,
 }
 
 impl Adoption<'_> {
-    /// Returns whether `id` was allocated before this restore, so that the catalog would list the object if it still
-    /// existed.
+    /// Returns whether `id` was allocated before this restore from backup, so that the server's stored cluster map
+    /// would list the object if it still existed.
     fn predates(&self, id: u32) -> bool {
         id / State::RESTORE_SKIP_SHORT <= self.restores
     }
 }
 
 impl State {
-    /// Returns the catalog recovery state, or `None` unless the cluster was restored by a release with catalogs.
+    /// Returns the state for adopting the servers' catalogs (stored cluster maps), or `None` unless the cluster was
+    /// restored from a backup by a release that has catalogs.
     pub fn catalog_recovery(&self) -> Option<CatalogRecovery> {
         self.cluster()?.catalogs
     }
 
-    /// Returns whether an unknown server may have been added after the backup and may still upload its catalog.
+    /// Returns whether an unknown server may have been added after the backup and may still upload its catalog (its
+    /// stored cluster map).
     pub fn may_be_newer_than_backup(&self, sds: SdsId) -> bool {
         let predates_restore =
             sds.get() / Self::RESTORE_SKIP_SHORT < self.counters().sds.get() / Self::RESTORE_SKIP_SHORT;
@@ -71,13 +75,15 @@ impl State {
             && (self.is_recovering() || (predates_restore && self.devices.values().any(|device| device.awaited)))
     }
 
-    /// Returns a provisional name for a certificate holder that may be a server added after the backup.
+    /// Returns a provisional name for a certificate holder that may be a server added after the backup that the cluster
+    /// was restored from.
     pub fn name_of_newer_server(&self, member: &ProcessIdentity) -> Option<String> {
         let id = SdsId(member.id.try_into().ok()?);
         (member.role == ProcessRole::Sds && self.may_be_newer_than_backup(id)).then(|| format!("#{id}"))
     }
 
-    /// Stores a part of a catalog, and adopts the catalog with its last part.
+    /// Stores one part of the catalog (stored cluster map) that a server uploads after a restore, and adopts the
+    /// catalog with its last part.
     pub(in crate::state::apply) fn report_catalog(&mut self, context: Context, part: &proto::ReportCatalog) -> Effect {
         let object = format!("sds {}", validate::name("sds", &part.sds)?);
         let process = validate::process(&object, &part.process_id)?;
@@ -133,13 +139,14 @@ impl State {
         done(0_u64)
     }
 
-    /// Removes the uploaded parts and returns their bytes.
+    /// Removes the uploaded parts of a server's catalog from the state and returns their bytes.
     pub(in crate::state) fn take_catalog_parts(&mut self) -> Vec<u8> {
         let indexes: Vec<u32> = self.catalog_parts.keys().collect();
         indexes.into_iter().filter_map(|index| self.catalog_parts.remove(index)).flat_map(|part| part.bytes).collect()
     }
 
-    /// Validates and adopts an uploaded catalog. Returns the text and severity of the audit event.
+    /// Validates and adopts the catalog (stored cluster map) that a server uploaded. Returns the text and severity of
+    /// the audit event.
     fn adopt_catalog(
         &mut self,
         context: Context,
@@ -167,8 +174,8 @@ impl State {
         Ok((what, Severity::Critical))
     }
 
-    /// Merges the catalog into the state. Returns the volumes that changed after the backup in pools that have already
-    /// served IO without this catalog.
+    /// Merges a server's catalog (its stored cluster map) into the restored state. Returns the volumes that changed
+    /// after the backup in pools that have already served IO without this catalog.
     fn merge_catalog(&mut self, context: Context, catalog: &pb::ClusterMap) -> Result<Vec<String>, String> {
         let recovering = self.is_recovering();
         let is_open = |pool: &PoolId| recovering || self.pgs_of(*pool).next().is_none() || self.is_dormant(*pool);

@@ -1,4 +1,5 @@
-//! Adopts the domains, pools, servers, devices, placement groups and clients of a catalog.
+//! Adopts the domains, pools, servers, devices, placement groups and clients of a server's catalog (its stored cluster
+//! map) after a restore from backup.
 //!
 //! They are treated like rows from a backup: servers and devices must still report, and a placement group's
 //! configuration is only the baseline that the reports of its devices are compared with.
@@ -65,7 +66,7 @@ impl State {
                 domain: pool.domain,
                 name: claim_name(&mut taken, checked_name(&pool.name)?, id.get()),
                 copies: pool.copies,
-                // A device may have reported a later PG split.
+                // Never lower the PG count: a device may have reported a PG split that is newer than this catalog.
                 pg_count: before.map_or(0, |it| it.pg_count).max(pool.pg_count),
                 first_pg_count: pool.first_pg_count,
                 write_policy: if pool.writeback { WritePolicy::Writeback } else { WritePolicy::Sync },
@@ -82,7 +83,7 @@ impl State {
         Ok(())
     }
 
-    /// Returns the servers of the adopted devices.
+    /// Adopts the devices of a server's catalog into the restored state, and returns the servers that own them.
     fn adopt_devices(&mut self, context: Context, adoption: &Adoption<'_>) -> Result<BTreeSet<SdsId>, String> {
         let in_service = self.pgs.values().filter(|pg| !adoption.pools.contains(&pg.id.pool));
         let in_service: BTreeSet<DeviceId> = in_service.flat_map(|pg| &pg.replicas).copied().collect();
@@ -126,7 +127,8 @@ impl State {
         let mut servers: BTreeMap<_, _> = adoption.catalog.sds.iter().map(|sds| (SdsId(sds.id), sds)).collect();
         let names: BTreeSet<&String> = servers.values().map(|sds| &sds.name).collect();
         let with_devices: BTreeSet<SdsId> = self.devices.values().map(|device| device.sds).collect();
-        // Obsolete: removed after the backup, or added again manually before the catalog arrived.
+        // A server's row is obsolete if the server was removed after the backup, or added again manually before the
+        // catalog arrived.
         let is_obsolete = |sds: &&Sds| {
             !servers.contains_key(&sds.id)
                 && !with_devices.contains(&sds.id)
@@ -164,15 +166,16 @@ impl State {
         for row in rows {
             // The server's configuration file may still use the name from the backup.
             let former_name = row.former_name.filter(|name| taken.insert(name.clone()));
-            // With an empty registration, a running process is asked to register again instead of being rejected as
-            // superseded.
+            // With an empty registration, a running process is asked to register again instead of being told that a
+            // newer process has replaced it.
             let registration = row.registration.or_else(|| with_devices.contains(&row.id).then(Registration::default));
             self.sds.put(Sds { former_name, registration, ..row });
         }
         Ok(())
     }
 
-    /// Adopts the domains and creates the fault sets of the adopted servers. The cluster map has no fault set names.
+    /// Adopts a catalog's protection domains and creates the fault sets of the adopted servers. The cluster map has no
+    /// fault set names.
     fn adopt_domains(&mut self, adoption: &Adoption<'_>) -> Result<(), String> {
         let mut domains: BTreeMap<_, _> =
             adoption.catalog.domains.iter().map(|it| (DomainId(it.id), &it.name)).collect();
@@ -213,7 +216,7 @@ impl State {
             let placed = self.pgs_of(PoolId(pool.id)).count() as u32;
             for index in 0..self.pools.get(PoolId(pool.id)).map_or(0, |pool| pool.pg_count) {
                 let Some(config) = configs.get(&id(index % pool.pg_count)) else { continue };
-                // After a split, the reports of a placement group hold for both halves.
+                // After a PG split, what devices reported about the parent PG applies to both children.
                 let reported = self.pg_reports.get(id(index.checked_rem(placed).unwrap_or(index)));
                 let by = reported.map(|row| row.by.clone()).unwrap_or_default();
                 let PgConfig { epoch, primary, in_sync, replicas, volatility, .. } = config.clone();
@@ -225,8 +228,8 @@ impl State {
         Ok(())
     }
 
-    /// Builds a placement group without a primary, with an epoch above all those of the lost cluster. A replica move
-    /// that was in progress is dropped.
+    /// Builds a placement group without a primary, with an epoch above all those used before the restore from backup. A
+    /// replica move that was in progress is dropped.
     fn pg_without_primary(&self, context: Context, id: PgId, known: &KnownConfig, copies: usize) -> Pg {
         let mut replicas =
             self.in_distinct_fault_domains(id.pool, in_sync_devices_first(&known.in_sync, &known.replicas));
@@ -237,7 +240,8 @@ impl State {
         };
         let mut in_sync: Vec<Member> = known.in_sync.iter().filter_map(member).collect();
         if !self.is_recovering() {
-            // A registered device would serve at once, so invalidate its membership until the pool is reopened.
+            // A registered device would serve at once, before the pool's other servers have reported. So the in-sync
+            // set names a dead incarnation of it until the pool is reopened.
             let is_registered = |it: &&mut Member| self.devices.get(it.device).is_some_and(|device| !device.awaited);
             in_sync.iter_mut().filter(is_registered).for_each(invalidate_incarnation);
         }
@@ -255,7 +259,8 @@ impl State {
     fn adopt_clients(&mut self, adoption: &Adoption<'_>) -> Result<(), String> {
         let clients: BTreeMap<_, _> = adoption.catalog.sdcs.iter().map(|sdc| (SdcId(sdc.id), sdc)).collect();
         let names: BTreeSet<&String> = clients.values().map(|sdc| &sdc.name).collect();
-        // Obsolete: removed after the backup, or added again manually before the catalog arrived.
+        // A client's row is obsolete if the client was removed after the backup, or added again manually before the
+        // catalog arrived.
         let is_obsolete = |sdc: &&Sdc| {
             !clients.contains_key(&sdc.id)
                 && (adoption.predates(sdc.id.get()) || (sdc.registration.is_none() && names.contains(&sdc.name)))

@@ -1,4 +1,5 @@
-//! Adopts the volumes, snapshots and mappings of a catalog, and learns from it which volumes were deleted.
+//! Adopts the volumes, snapshots and mappings of a server's catalog (its stored cluster map) after a restore, and
+//! learns from it which volumes were deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +19,8 @@ use crate::state::{
 };
 
 impl State {
-    /// Adopts the catalog's volumes. Returns those that changed after the backup in pools that have already served IO
-    /// without this catalog.
+    /// Adopts the volumes of a server's catalog (its stored cluster map). Returns those that changed after the backup
+    /// in pools that have already served IO without this catalog.
     pub(super) fn adopt_volumes(&mut self, context: Context, adoption: &Adoption<'_>) -> Result<Vec<String>, String> {
         let catalog = adoption.catalog;
         let trees = catalog.trees.iter().map(|tree| Ok((VtreeId(tree.id), decode_tree(tree)?)));
@@ -45,7 +46,8 @@ impl State {
             }
         }
         let replaced: BTreeSet<VtreeId> = adopted.values().map(|(volume, _)| volume.vtree).collect();
-        // The volume ids for which the catalog is authoritative.
+        // The catalog decides whether a volume exists or was deleted, except for these id ranges, whose fate it does
+        // not know.
         let unknown = catalog.unaccounted_volumes.iter().map(|ids| (VolumeId(ids.first), VolumeId(ids.last)));
         let unknown = unknown.chain(left.iter().map(|id| (*id, *id))).collect();
         let known = subtract(catalog.last_volume_id.map(|last| (VolumeId(1), VolumeId(last))).as_slice(), unknown);
@@ -60,14 +62,16 @@ impl State {
         for id in &obsolete {
             self.volumes.remove(*id);
         }
-        // Servers keep the chunks of a volume that is dropped here without a deletion.
+        // A volume that is dropped here without a recorded deletion does not count as deleted, so servers keep its
+        // chunks.
         let undeleted = obsolete.into_iter().filter(|id| !contains(&known, *id)).map(|id| (id, id)).collect();
         self.update_unaccounted(known, undeleted);
 
         trees.retain(|id, _| replaced.contains(id));
         for (id, mut tree) in trees {
             skip_after_restore(&mut tree.layers);
-            // L5: head layers may already have been raised, for an older catalog or at the end of the recovery.
+            // The tree's layer numbers may already have been raised, for an older catalog or at the end of the
+            // recovery, and must never decrease (L5).
             tree.layers.runs = tree.layers.runs.max(self.trees.get(id).map_or(0, |before| before.layers.runs));
             self.trees.put(tree);
         }
@@ -98,7 +102,7 @@ impl State {
         }
         for (id, (volume, mappings)) in adopted {
             let before = self.volumes.get(id);
-            // S20: invalidate all earlier tokens.
+            // Raise the volume's epoch to revoke all IO tokens from before the restore (S20).
             let epoch = VolumeEpoch(volume.epoch.get().saturating_add(Self::RESTORE_SKIP));
             let epoch = before.map_or(epoch, |before| before.epoch.next().max(epoch));
             let policy = before.and_then(|before| before.policy);
@@ -121,7 +125,7 @@ impl State {
     }
 }
 
-/// Decodes a volume tree. A migration that was in flight is abandoned: its volumes are intact in their old tree.
+/// Decodes a volume tree. A volume move that was in progress is abandoned: its volumes are intact in their old tree.
 fn decode_tree(raw: &pb::Tree) -> Result<VolumeTree, String> {
     let layers = Tree::try_from(raw).map_err(|why| why.to_string())?;
     Ok(VolumeTree {
@@ -133,8 +137,8 @@ fn decode_tree(raw: &pb::Tree) -> Result<VolumeTree, String> {
     })
 }
 
-/// Recomputes a protection deadline from the wall clock. The restore rewound log time, so the old deadline would extend
-/// the protection by the age of the backup.
+/// Recomputes a snapshot's deletion protection deadline from the wall clock. The restore from backup rewound log time,
+/// so the old deadline would extend the protection by the age of the backup.
 fn rebase_protection(context: Context, protection: Protection) -> Protection {
     let left_ms = protection.until_wall_ms.saturating_sub(context.wall_time_ms);
     Protection { until: LogTime(context.log_time.get().saturating_add(left_ms)), ..protection }

@@ -38,13 +38,13 @@ const END: u64 = 3_000 * MS;
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum InjectedBug {
     Nothing,
-    /// L1: writes are not paused, and enter the new layer at once.
+    /// Injected bug (L1): writes are not paused, and enter the new layer at once.
     NoGate,
-    /// L2: servers take part with an outdated map.
+    /// Injected bug (L2): servers take part in a snapshot barrier with an outdated map.
     OldMaps,
-    /// L3: a write pause that timed out is not reported.
+    /// Injected bug (L3): a write pause that timed out is not reported.
     GatesThatLie,
-    /// L4: a primary change does not void the attempt.
+    /// Injected bug (L4): a primary change does not void the snapshot barrier attempt.
     AnyPrimary,
 }
 
@@ -290,7 +290,7 @@ impl Simulation {
 
     fn fault(&mut self) {
         match self.random.random_range(0..10) {
-            // A new leader, which has none of the earlier answers.
+            // A new MDM leader, which has none of the servers' earlier replies.
             0..2 => {
                 self.barriers = BarrierCoordinator::default();
                 self.leader_since = self.world.state.revision().next();
@@ -351,10 +351,12 @@ impl Simulation {
             for (number, write, is_in) in all {
                 let before = write.acknowledged.is_some_and(|at| at < last.max(*asked));
                 if before && !is_in {
-                    return Err(format!("cut {barrier:?} lacks write {number}, acknowledged before one that is in"));
+                    return Err(format!(
+                        "barrier {barrier:?} lacks write {number}, acknowledged before one that it includes"
+                    ));
                 }
                 if is_in && write.issued > *there {
-                    return Err(format!("cut {barrier:?} has write {number}, issued after it returned"));
+                    return Err(format!("barrier {barrier:?} has write {number}, issued after it returned"));
                 }
             }
         }
@@ -371,15 +373,15 @@ fn every_snapshot_is_consistent_under_faults() {
         runs += 1;
     }
     println!("{snapshots} snapshots in {runs} runs");
-    assert!(snapshots > runs || runs < 10, "hardly any was taken");
+    assert!(snapshots > runs || runs < 10, "too few snapshots were taken");
 }
 
 #[test]
 fn disabling_any_rule_makes_a_snapshot_inconsistent() {
     for planted in [InjectedBug::NoGate, InjectedBug::OldMaps, InjectedBug::GatesThatLie, InjectedBug::AnyPrimary] {
         let found = (0..400).find_map(|seed| Some((seed, Simulation::new(seed, planted).run().err()?)));
-        let (seed, why) = found.unwrap_or_else(|| panic!("{planted:?} is not found"));
+        let (seed, why) = found.unwrap_or_else(|| panic!("{planted:?} was not detected"));
         println!("{planted:?} at seed {seed}: {why}");
-        assert!(why.starts_with("cut"), "{planted:?}: {why}");
+        assert!(why.starts_with("barrier"), "{planted:?}: {why}");
     }
 }

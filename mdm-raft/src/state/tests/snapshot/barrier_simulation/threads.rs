@@ -43,7 +43,7 @@ impl Map {
         }
     }
 
-    /// Returns the volumes and new head layers of an attempt, or nothing if it can no longer succeed.
+    /// Returns the volumes and new head layers of a snapshot barrier attempt, or nothing if it can no longer succeed.
     fn attempt(&self, id: AttemptId) -> BTreeMap<VolumeId, LayerId> {
         let open = |barrier: &OpenBarrier| barrier.id == id.barrier && barrier.attempt == id.attempt && !barrier.void;
         let volumes = self.volumes.iter().filter(|(_, (_, barrier))| barrier.as_ref().is_some_and(open));
@@ -127,7 +127,7 @@ pub(super) struct Thread {
     heads: BTreeMap<VolumeId, LayerId>,
     primary_pgs: BTreeMap<PgId, PrimaryPg>,
     gate: Option<(AttemptId, BTreeSet<VolumeId>)>,
-    /// A gate closes once for each attempt.
+    /// The last snapshot barrier attempt for which writes were paused, which happens once per attempt.
     last_closed: Option<AttemptId>,
     held: Vec<Message>,
     prepares: Vec<(AttemptId, Revision)>,
@@ -173,7 +173,8 @@ impl Thread {
             return;
         }
         for (volume, (head, barrier)) in &map.volumes {
-            // L5: during an attempt that can still succeed, only `close` switches to the new head layer.
+            // During a snapshot barrier attempt that can still succeed, only `close` switches to the new head layer
+            // (L5).
             let least = barrier.as_ref().filter(|barrier| !barrier.void).map_or(*head, |barrier| barrier.from);
             let mine = self.heads.entry(*volume).or_insert(least);
             *mine = least.max(*mine);
@@ -307,7 +308,7 @@ impl Thread {
             return;
         }
         let Some(led) = self.primary_pgs.get_mut(&pg) else { return };
-        // S7: a retried write stays in its original layer.
+        // A retried write stays in its original layer (S7).
         let layer = *self.replicas.entry(pg).or_default().entry(write).or_insert(self.heads[&volume]);
         if led.others.is_empty() {
             self.out.acknowledged.push((client, write));
@@ -320,8 +321,8 @@ impl Thread {
         }
     }
 
-    /// L7: reports `Settled` once all writes ordered before the gate closed are on every replica and all its PGs are
-    /// reconciled.
+    /// Reports `Settled` once all writes ordered before the gate closed are on every replica and all its PGs are
+    /// reconciled (L7).
     fn settle(&mut self) {
         let Some(Settling { id, me, waits }) = &mut self.settling else { return };
         waits.retain(|(pg, write)| self.primary_pgs.get(pg).is_some_and(|led| led.pending.contains_key(write)));

@@ -26,7 +26,7 @@ use crate::replication::{
 
 /// The number of disk reverts in one run.
 const ROLLBACKS: u32 = 4;
-/// Longer than any fault or request outlasts the fault phase.
+/// A wait long enough for every fault and request of the fault phase to end.
 const QUIET: u64 = 5_000 * MS;
 
 /// Runs one seed. Returns the number of reverted replicas that lost writes, and of replicas removed for that.
@@ -61,7 +61,7 @@ pub(crate) fn run_with_disk_rollback(seed: u64, bug: Option<Bug>) -> Result<(u64
             }
         }
         older += world.restore_disk(device, disk);
-        // Read immediately: clients must never see the old data.
+        // Read right after the disk was reverted: clients must never see its old data.
         world.read_everything();
         let until = world.now + crate::replication::testing::sim::RECOVERY;
         world.run(until, |world| world.nodes.values().all(|node| node.up && world.mdm.is_registered(node.member())))?;

@@ -21,7 +21,7 @@ const MAX_LATENCY: u64 = 3_000 * MS;
 pub(crate) fn run_with_a_frozen_device(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     let mut world = World::new(seed, bug, seed.is_multiple_of(4));
     (world.spared, world.decays) = (true, false);
-    // A separate generator, so that these draws do not change any others.
+    // A separate random generator, so that these draws do not change the rest of the seed's run.
     let mut moments = Rng::new(seed ^ 0xf0_5e11);
     run_without_faults(&mut world, 3_000)?;
     let devices: Vec<_> = world.nodes.keys().copied().collect();

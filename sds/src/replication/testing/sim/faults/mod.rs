@@ -129,7 +129,7 @@ pub(super) fn heal(world: &mut World) {
     let now = world.now;
     for node in world.nodes.values_mut() {
         (node.slow_until, node.mdm_blocked_until, node.full) = (0, 0, false);
-        // A running pause ends by itself.
+        // A node that is paused resumes by itself, so there is nothing to heal.
         debug_assert!(node.paused_until < now + 10_000 * MS);
     }
 }
@@ -150,7 +150,7 @@ impl World {
         }
     }
 
-    /// Marks a device unresponsive. That is no proof of death (S8) unless `Bug::TimeoutIsProof` is injected.
+    /// Marks a device unresponsive. Its peers take that for proof of death only with `Bug::TimeoutIsProof` (S8).
     pub(super) fn mark_unresponsive(&mut self, device: DeviceId, within: u64) {
         if self.planted.is(Bug::TimeoutIsProof) {
             self.prove_dead(device, within);

@@ -96,7 +96,7 @@ pub(crate) const fn stack_of(chunk: ChunkId) -> ChunkId {
     ChunkId { layer: LayerId(0), ..chunk }
 }
 
-/// Returns the live layer that `layer` merges into; `None` if it is unreferenced.
+/// Returns the snapshot layer that `layer` merges into, possibly itself; `None` if no volume uses it.
 fn live_layer_of(tree: &Tree, layer: LayerId) -> Option<LayerId> {
     match tree.resolve(layer) {
         LayerResolution::Live(living) => Some(living),
@@ -111,7 +111,7 @@ pub(crate) fn blocks_of(extent: Extent) -> std::ops::Range<usize> {
 }
 
 impl Image {
-    /// Applies a delta using the tree that it was made with (L11).
+    /// Applies another replica's differing blocks, using the snapshot layer tree by which they were computed (L11).
     pub(crate) fn put_layers(&mut self, id: ChunkId, image: &ChunkDelta<Data>, tree: &Tree) {
         let (chunk, bad) = (self.chunks.entry(id).or_default(), &mut self.bad);
         let present: Vec<LayerId> = chunk.all().into_keys().collect();

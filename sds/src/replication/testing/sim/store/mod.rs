@@ -24,7 +24,7 @@ pub(super) const BLOCK: u32 = 4096;
 /// A payload: one value per block.
 pub(super) type Data = Vec<u64>;
 
-/// A value with this bit counts as zeros.
+/// A simulated block value with this bit set reads as zeros.
 pub(super) const ZEROS: u64 = 1 << 41;
 
 /// Returns whether a client that reads `value` sees zeros.
@@ -34,7 +34,7 @@ pub(super) const fn is_zeros(value: u64) -> bool {
 
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
 pub(super) struct Chunk {
-    /// `None` if the chunk is unsynced.
+    /// The chunk's version; `None` while it is only partly resynced.
     pub(super) version: Option<Version>,
     pub(super) blocks: [u64; BLOCKS],
     /// The layers above 0, in simulations with layers.
@@ -64,9 +64,9 @@ pub(super) struct PgStore {
     /// Reserved block slots; `taken` are those released for the next write.
     pub(super) reserved_slots: u32,
     pub(super) taken: u32,
-    /// The first failed ticket; neither it nor later ones are executed.
+    /// The ticket of the first store change that failed; neither it nor later ones are executed.
     pub(super) failed: Option<EffectTicket>,
-    /// The configuration row is on disk, so this counts as a replica (S19).
+    /// The PG's configuration row is on disk. Without it, the data is a partly deleted replica (S19).
     pub(super) row: bool,
     /// The number of chunks deleted so far by garbage collection.
     pub(super) dropped: usize,
@@ -104,7 +104,7 @@ impl Image {
         }
     }
 
-    /// Raises the stored watermark.
+    /// Raises the persisted watermark: the write sequence up to which in-sync replicas are identical.
     pub(super) fn raise_watermark(&mut self, watermark: Sequence, volatility: VolatilityId) {
         if watermark >= self.watermark {
             (self.watermark, self.mark_volatility) = (watermark, volatility);
