@@ -48,11 +48,12 @@ pub(super) async fn serve(
 ) -> Result<(), SdcError> {
     // A child cancellation token, because this process also shuts itself down if another registers as the same client.
     let shutdown = shutdown.child_token();
-    telemetry::set_attribute(telemetry::INSTANCE, &config.name);
     // Cancelled once IO is drained, or when this function returns early.
     let idle = Shutdown::new();
     let _at_return = idle.clone().drop_guard();
     let mut state = State::open(&config.data_dir)?;
+    // Only after the directory is locked: a refused second client must not rename the process's telemetry.
+    telemetry::set_attribute(telemetry::INSTANCE, &config.name);
     let certificates = config.nbd_tls.as_ref().map(|NbdTls { certificates, verify_clients }| {
         tls::server(
             certificates,
