@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_name_is_a_yes() {
+    fn only_the_exact_name_confirms() {
         assert!(read_confirmation("demo", &mut "demo\n".as_bytes()).unwrap());
         for no in ["", "y\n", "Demo\n", "demo2\n"] {
             assert!(read_confirmation("demo", &mut no.as_bytes()).is_err(), "{no:?}");
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn scripts_are_not_asked_and_a_dry_run_goes_nowhere() {
+    fn scripts_are_not_prompted_and_a_dry_run_does_not_proceed() {
         assert!(confirm_local(ConfirmArgs { yes: true, dry_run: false }, "remove volume demo", "demo").unwrap());
         assert!(!confirm_local(ConfirmArgs { yes: true, dry_run: true }, "remove volume demo", "demo").unwrap());
     }

@@ -12,11 +12,12 @@ use pflex_proto::auth::bearer::Bearer;
 use serde_json::Value;
 
 use crate::{
-    cluster_selection::Target,
-    context::{self, ContextFile},
+    cluster_context::{self, ContextFile},
     error::{Exit, Failure},
-    local, logins,
+    local,
+    mdm_and_context_flags::Target,
     mdm_client::Session,
+    saved_logins,
 };
 
 const CONSOLE_VARIABLE: &str = "PFLEX_CONSOLE";
@@ -55,12 +56,12 @@ impl Console {
         what: &str,
         call: impl AsyncFn(&Bearer) -> Result<Value, CallError>,
     ) -> Result<Value, Failure> {
-        let answer = match call(&logins::for_console(&self.session).await?).await {
+        let answer = match call(&saved_logins::for_console(&self.session).await?).await {
             // The cached login may be from a cluster that was replaced. A rejected call had no effect, so retrying is
             // safe.
             Err(CallError::Refused { status: 401, .. }) => {
-                logins::forget_for_console(&self.session.mdm().members())?;
-                call(&logins::for_console(&self.session).await?).await
+                saved_logins::forget_for_console(&self.session.mdm().members())?;
+                call(&saved_logins::for_console(&self.session).await?).await
             }
             answer => answer,
         };
@@ -77,9 +78,9 @@ fn explicit_address(
 }
 
 fn discover_address(mdm: &[Endpoint]) -> Result<String, Failure> {
-    let file = context::path().and_then(|path| ContextFile::load(&path)).unwrap_or_default();
-    let said = file.console_of(mdm).map(ToOwned::to_owned);
-    said.or_else(|| local::console_of(mdm).map(|endpoint| format!("http://{endpoint}"))).ok_or_else(|| {
+    let file = cluster_context::path().and_then(|path| ContextFile::load(&path)).unwrap_or_default();
+    let configured = file.console_of(mdm).map(ToOwned::to_owned);
+    configured.or_else(|| local::console_of(mdm).map(|endpoint| format!("http://{endpoint}"))).ok_or_else(|| {
         let remedy = format!("give --console https://HOST, set {CONSOLE_VARIABLE}, or add `console` to the context");
         Failure::new(Exit::Usage, "the address of this cluster's console is unknown").remedy(remedy)
     })

@@ -6,7 +6,7 @@
 use std::{error::Error, fmt, io};
 
 use pflex_credentials::CertificateError;
-use pflex_proto::status::{self, Reason};
+use pflex_proto::grpc_error_status::{self, Reason};
 use tonic::{Code, Status};
 
 /// The documented exit statuses. Clap's own usage errors are `Usage` too.
@@ -88,7 +88,7 @@ impl Failure {
 
     /// Converts an MDM's error status. `what` names the action and the object: "create volume demo".
     pub(crate) fn status(what: impl fmt::Display, status: Status) -> Self {
-        let (exit, remedy) = match status::reason(&status) {
+        let (exit, remedy) = match grpc_error_status::reason(&status) {
             Some(reason) => classify_reason(reason),
             None => classify_code(status.code()),
         };
@@ -252,7 +252,7 @@ mod tests {
             (Reason::Internal, 1),
         ];
         for (reason, exit) in expected {
-            let failure = Failure::status("create volume demo", status::status(reason, "why"));
+            let failure = Failure::status("create volume demo", grpc_error_status::status(reason, "why"));
             assert_eq!(failure.exit() as u8, exit, "{reason:?}");
         }
     }
@@ -268,16 +268,20 @@ mod tests {
 
     #[test]
     fn a_failure_is_one_line_and_keeps_its_causes_for_later() {
-        let failure = Failure::status("create volume demo", status::status(Reason::NotFound, "no pool\nx"));
+        let failure = Failure::status("create volume demo", grpc_error_status::status(Reason::NotFound, "no pool\nx"));
         assert_eq!(failure.to_string(), "create volume demo: no pool x; the matching `list` command shows what exists");
         assert_eq!(failure.chain().len(), 1);
     }
 
     #[test]
     fn an_object_is_named_once() {
-        let failure = Failure::status("create volume demo", status::status(Reason::InUse, "volume demo: it is mapped"));
+        let failure = Failure::status(
+            "create volume demo",
+            grpc_error_status::status(Reason::InUse, "volume demo: it is mapped"),
+        );
         assert_eq!(failure.to_string(), "create volume demo: it is mapped");
-        let failure = Failure::status("create volume demo", status::status(Reason::InUse, "pool p: it is full"));
+        let failure =
+            Failure::status("create volume demo", grpc_error_status::status(Reason::InUse, "pool p: it is full"));
         assert_eq!(failure.to_string(), "create volume demo: pool p: it is full");
     }
 

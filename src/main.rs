@@ -1,32 +1,32 @@
 //! The `pflex` binary: the daemons, a whole cluster on one host, and the command line.
 //!
-//! Reading order: [`cli`] (the commands), [`global_options`] and [`cluster_selection`] (shared flags), [`context`] and
+//! Reading order: [`cli`] (the commands), [`global_options`] and [`mdm_and_context_flags`] (shared flags), [`cluster_context`] and
 //! [`mdm_client`] (choosing and calling a cluster), [`daemon_probe`] (calling a server or client directly),
 //! [`console_client`] (calling the console), [`output`] and [`error`] (results), [`local`] (`up` and `down`),
 //! [`daemon`] (`mdm`, `sds`, `sdc`, `mgmt`).
 
 // Declared first, because its `eprintln!` macro is visible only to the modules below.
 #[macro_use]
-mod stderr;
+mod escaped_stderr;
 
 mod cli;
-mod cluster_selection;
+mod cluster_context;
 mod confirm;
 mod console_client;
-mod context;
 mod daemon;
 mod daemon_probe;
 mod error;
 mod global_options;
 mod local;
-mod logins;
 mod mdm_address_cache;
+mod mdm_and_context_flags;
 mod mdm_client;
 mod output;
 mod password;
+mod saved_logins;
 mod setup;
-mod text_file;
-mod trace;
+mod text_file_errors;
+mod trace_context;
 mod units;
 
 use std::process::ExitCode;

@@ -11,7 +11,7 @@ use pflex_common::{durable_file, net::Endpoint};
 use pflex_proto::ids::ClusterId;
 use serde::{Deserialize, Serialize};
 
-use crate::context;
+use crate::cluster_context;
 
 /// Maximum cached clusters; the least recently updated is dropped.
 const MAX_CLUSTERS: usize = 64;
@@ -58,7 +58,7 @@ impl MdmCache {
 }
 
 fn path() -> Option<PathBuf> {
-    Some(context::path().ok()?.with_file_name("members.toml"))
+    Some(cluster_context::path().ok()?.with_file_name("members.toml"))
 }
 
 fn load() -> MdmCache {

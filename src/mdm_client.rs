@@ -11,17 +11,17 @@ use pflex_common::{
 };
 use pflex_proto::{
     auth::bearer::Bearer,
-    dry_run,
-    status::{self, Reason},
+    dry_run_path_prefix,
+    grpc_error_status::{self, Reason},
 };
 use tokio::sync::Mutex;
 use tonic::{Code, Response, Status, transport::Uri};
 
 use crate::{
     error::{Exit, Failure},
-    logins,
     mdm_address_cache::{self, Members},
-    trace::Trace,
+    saved_logins,
+    trace_context::Trace,
     units::format_duration,
 };
 
@@ -124,7 +124,7 @@ impl Session {
 
     /// Returns the URI prefix of every gRPC method.
     pub(crate) fn origin(&self) -> Uri {
-        Uri::from_static(if self.is_dry_run { dry_run::PREFIX } else { "/" })
+        Uri::from_static(if self.is_dry_run { dry_run_path_prefix::PREFIX } else { "/" })
     }
 
     /// Attaches the user's API key or login token for this cluster, if any.
@@ -137,7 +137,7 @@ impl Session {
         if login.next_lookup.is_some_and(|next| started < next) {
             return Ok(());
         }
-        let token = logins::token(&self.mdm, self.call_timeouts()).await?;
+        let token = saved_logins::token(&self.mdm, self.call_timeouts()).await?;
         if token.is_some() && token != login.token {
             self.mdm.set_token(token.as_ref()).await;
         }
@@ -188,7 +188,7 @@ impl Session {
     {
         let mut last = Status::unavailable("no MDM answered");
         let members = self.mdm.members().len();
-        let mut silent = false;
+        let mut timed_out = false;
         // Try each MDM briefly, then each again with more time, which a long list may need.
         for one in [MEMBER_TIMEOUT, self.timeout / u32::try_from(members.max(1)).unwrap_or(u32::MAX)] {
             for _ in 0..members {
@@ -197,16 +197,17 @@ impl Session {
                     Ok(Ok(answer)) => return Ok(answer.into_inner()),
                     Ok(Err(error)) => last = error,
                     Err(_) => {
-                        silent = true;
+                        timed_out = true;
                         last = Status::unavailable(format!("{endpoint} did not answer"));
                     }
                 }
             }
-            if !silent {
+            if !timed_out {
                 break;
             }
         }
-        match self.tls().certificate_problem(&self.mdm.members()).filter(|_| status::reason(&last).is_none()) {
+        match self.tls().certificate_problem(&self.mdm.members()).filter(|_| grpc_error_status::reason(&last).is_none())
+        {
             Some(problem) => Err(Failure::new(Exit::Unreachable, format!("{what}: {problem}")).cause(last)),
             None => Err(Failure::status(what, last)),
         }
@@ -232,7 +233,7 @@ impl Session {
                 Failure::new(Exit::Failed, format!("{what}: {why}")).cause(*status)
             }
             MdmError::Refused(status) => {
-                if status::reason(&status) == Some(Reason::WrongCluster) {
+                if grpc_error_status::reason(&status) == Some(Reason::WrongCluster) {
                     // An MDM address now belongs to another cluster: drop the cached addresses, so that the next
                     // command uses only those in the context file.
                     mdm_address_cache::forget(&self.mdm.members());
@@ -247,8 +248,8 @@ impl Session {
             .cause(error),
             MdmError::Unknown { ref last, .. } => {
                 // Distinguish a timeout from an MDM that answered "no quorum".
-                let silent = matches!(last.code(), Code::DeadlineExceeded | Code::Cancelled);
-                let exit = if silent { Exit::TimedOut } else { Exit::Unreachable };
+                let timed_out = matches!(last.code(), Code::DeadlineExceeded | Code::Cancelled);
+                let exit = if timed_out { Exit::TimedOut } else { Exit::Unreachable };
                 Failure::new(
                     exit,
                     format!("{what}: no answer within {waited}; the change may or may not have been applied"),
@@ -300,8 +301,8 @@ mod tests {
     use std::task::{Context, Poll};
 
     use pflex_proto::{
+        grpc_error_status::{Reason, status},
         pb::{ListRequest, ListVolumesReply, Volume, admin_client::AdminClient},
-        status::{Reason, status},
     };
     use prost::{Message as _, bytes::BufMut as _};
     use tonic::{
@@ -322,10 +323,10 @@ mod tests {
     fn without_a_leader_the_status_is_6_and_without_an_answer_7() {
         let waited = Duration::from_secs(5);
         assert_eq!(exit_status(MdmError::NoLeader { members: "a:1".into(), waited, last: None }), Exit::Unreachable);
-        let silent = Box::new(Status::deadline_exceeded("a:1 did not answer"));
-        assert_eq!(exit_status(MdmError::Unknown { waited, last: silent }), Exit::TimedOut);
-        let lost = Box::new(status(Reason::NoQuorum, "1 of 3 members answer"));
-        assert_eq!(exit_status(MdmError::Unknown { waited, last: lost }), Exit::Unreachable);
+        let timed_out = Box::new(Status::deadline_exceeded("a:1 did not answer"));
+        assert_eq!(exit_status(MdmError::Unknown { waited, last: timed_out }), Exit::TimedOut);
+        let no_quorum = Box::new(status(Reason::NoQuorum, "1 of 3 members answer"));
+        assert_eq!(exit_status(MdmError::Unknown { waited, last: no_quorum }), Exit::Unreachable);
         assert_eq!(exit_status(MdmError::Refused(Box::new(status(Reason::InUse, "mapped")))), Exit::Conflict);
     }
 
@@ -377,9 +378,9 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let server = tonic::transport::Server::builder().add_service(MaxVolumesMdm(reply.leak()));
         tokio::spawn(server.serve_with_incoming(pflex_common::net::incoming(listener, &TlsContext::plaintext())));
-        let patience = Duration::from_secs(60);
+        let timeout = Duration::from_secs(60);
         let session =
-            Session::new(vec![Endpoint::new("127.0.0.1", port)], patience, Trace::new(1, 1), &TlsContext::plaintext());
+            Session::new(vec![Endpoint::new("127.0.0.1", port)], timeout, Trace::new(1, 1), &TlsContext::plaintext());
         let request = ListRequest { stale: true, name: String::new() };
         for freshness in [Freshness::Linearizable, Freshness::Stale] {
             let listed =

@@ -10,7 +10,7 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use crate::{
     error::{Exit, Failure},
-    text_file::decode,
+    text_file_errors::decode,
 };
 
 /// Maximum length of a password line, in case a disk is redirected to stdin by mistake.
@@ -26,16 +26,16 @@ pub(crate) struct PasswordArgs {
 
 impl PasswordArgs {
     /// Reads the password of `account`.
-    pub(crate) fn ask(self, of: &str) -> Result<String, Failure> {
-        if self.password_stdin { line() } else { read_hidden(&format!("Password of {of}: ")) }
+    pub(crate) fn read(self, account: &str) -> Result<String, Failure> {
+        if self.password_stdin { line() } else { read_hidden(&format!("Password of {account}: ")) }
     }
 
     /// Reads a new password; at a terminal it must be typed twice.
-    pub(crate) fn ask_new(self, of: &str) -> Result<String, Failure> {
+    pub(crate) fn read_new(self, account: &str) -> Result<String, Failure> {
         if self.password_stdin {
             return line();
         }
-        let password = read_hidden(&format!("New password of {of}: "))?;
+        let password = read_hidden(&format!("New password of {account}: "))?;
         if read_hidden("Repeat the password: ")? == password {
             return Ok(password);
         }
@@ -92,12 +92,12 @@ fn read_hidden(prompt: &str) -> Result<String, Failure> {
     eprint!("{prompt}");
     io::stderr().flush().map_err(|error| Failure::io("ask for the password", error))?;
     let terminal = |error: rustix::io::Errno| Failure::io("turn off terminal echo", error.into());
-    let shown = tcgetattr(&stdin).map_err(terminal)?;
-    let mut hidden = shown.clone();
+    let with_echo = tcgetattr(&stdin).map_err(terminal)?;
+    let mut hidden = with_echo.clone();
     hidden.local_modes.remove(LocalModes::ECHO);
     tcsetattr(&stdin, OptionalActions::Flush, &hidden).map_err(terminal)?;
     let line = line();
-    tcsetattr(&stdin, OptionalActions::Flush, &shown).map_err(terminal)?;
+    tcsetattr(&stdin, OptionalActions::Flush, &with_echo).map_err(terminal)?;
     eprintln!();
     line
 }

@@ -53,16 +53,16 @@ fn other_users_of_the_host_must_log_in_and_are_limited_by_their_role() {
     };
 
     assert!(cluster.expect(0, "whoami").contains("owner of this host"), "the cluster's owner needs no password");
-    let (exit, said, _) = run(None, "volume list", "");
-    assert_eq!(exit, 5, "{said}");
-    assert!(said.contains("pflex login"), "{said}");
+    let (exit, printed, _) = run(None, "volume list", "");
+    assert_eq!(exit, 5, "{printed}");
+    assert!(printed.contains("pflex login"), "{printed}");
     assert_eq!(run(None, "volume delete demo --yes", "").0, 5);
 
     // The NBD port must refuse other users too. An NBD server speaks first, so its greeting shows that it accepted.
     let port = cluster.at(8005).port();
     let greeted_as = |user: u32| {
-        let hear = format!("exec 3<>/dev/tcp/127.0.0.1/{port} && head -c 8 <&3");
-        let output = Command::new("bash").args(["-c", &hear]).uid(user).output().unwrap();
+        let read_greeting = format!("exec 3<>/dev/tcp/127.0.0.1/{port} && head -c 8 <&3");
+        let output = Command::new("bash").args(["-c", &read_greeting]).uid(user).output().unwrap();
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     assert_eq!(greeted_as(0), "NBDMAGIC");
@@ -71,22 +71,22 @@ fn other_users_of_the_host_must_log_in_and_are_limited_by_their_role() {
     // The Raft port must refuse other users too, although it has no logins and this cluster no TLS. A gRPC server
     // speaks first, which shows that it accepted.
     let raft_answers = |user: u32| {
-        let hear = format!("exec 3<>/dev/tcp/127.0.0.1/{} && head -c 1 <&3", cluster.at(8002).port());
-        !Command::new("bash").args(["-c", &hear]).uid(user).output().unwrap().stdout.is_empty()
+        let read_greeting = format!("exec 3<>/dev/tcp/127.0.0.1/{} && head -c 1 <&3", cluster.at(8002).port());
+        !Command::new("bash").args(["-c", &read_greeting]).uid(user).output().unwrap().stdout.is_empty()
     };
     assert!(raft_answers(0) && !raft_answers(ANOTHER_USER));
 
-    let made = cluster.with_stdin("user create alice --role monitor --password-stdin", "correct horse\n");
-    assert_eq!(made.status.code(), Some(0), "{}", stderr(&made));
+    let created = cluster.with_stdin("user create alice --role monitor --password-stdin", "correct horse\n");
+    assert_eq!(created.status.code(), Some(0), "{}", stderr(&created));
     assert_eq!(run(None, "login alice --password-stdin", "wrong horse\n").0, 5);
     assert_eq!(run(None, "login mallory --password-stdin", "correct horse\n").0, 5);
-    let (exit, said, _) = run(None, "login alice --password-stdin", "correct horse\n");
-    assert_eq!(exit, 0, "{said}");
+    let (exit, printed, _) = run(None, "login alice --password-stdin", "correct horse\n");
+    assert_eq!(exit, 0, "{printed}");
     let kept = home.path().join(".config/pflex/logins.toml");
     assert_eq!(std::fs::metadata(&kept).unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(run(None, "volume list", "").0, 0);
-    let (exit, said, _) = run(None, "volume create x --size 1GiB", "");
-    assert_eq!((exit, said.contains("operator")), (5, true), "{said}");
+    let (exit, printed, _) = run(None, "volume create x --size 1GiB", "");
+    assert_eq!((exit, printed.contains("operator")), (5, true), "{printed}");
     assert_eq!(run(None, "user list", "").0, 5);
     cluster.expect(0, "snapshot create demo@a");
     cluster.expect(0, "schedule create daily --every 1d --keep 2");
@@ -106,8 +106,8 @@ fn other_users_of_the_host_must_log_in_and_are_limited_by_their_role() {
         "schedule assign daily demo",
         "schedule delete daily --yes",
     ] {
-        let (exit, said, _) = run(None, words, "");
-        assert_eq!((exit, said.contains("operator")), (5, true), "{words}: {said}");
+        let (exit, printed, _) = run(None, words, "");
+        assert_eq!((exit, printed.contains("operator")), (5, true), "{words}: {printed}");
     }
 
     cluster.expect(0, "user set alice --role operator");

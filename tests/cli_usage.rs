@@ -49,9 +49,9 @@ fn an_mdm_store_is_created_only_once() {
     assert_refused(home, &init, 2, &["`cluster`", "all-zero"]);
     let own_id = std::fs::read_to_string(&config).unwrap().replace("cluster = \"0000", "cluster = \"1234");
     std::fs::write(&config, own_id).unwrap();
-    let made = pflex(home, &format!("{init} -o json"));
-    assert_eq!(made.status.code(), Some(0), "{}", text(&made.stderr));
-    let row: serde_json::Value = serde_json::from_slice(&made.stdout).expect("JSON");
+    let created = pflex(home, &format!("{init} -o json"));
+    assert_eq!(created.status.code(), Some(0), "{}", text(&created.stderr));
+    let row: serde_json::Value = serde_json::from_slice(&created.stdout).expect("JSON");
     assert_eq!(row["id"], 1);
     assert_refused(home, &init, 4, &["mdm1", "holds"]);
 }

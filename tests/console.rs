@@ -304,29 +304,33 @@ fn check_disabled_user_is_logged_out(cluster: &Cluster, url: &str) {
 /// Checks that the command line shows the web console's alerts, with no setup beyond `pflex up`.
 fn check_alert_commands(cluster: &Cluster) {
     let alerts = cluster.json("alert list -o json");
-    let lost = alerts
+    let server_alert = alerts
         .as_array()
         .expect("a list")
         .iter()
         .find(|alert| alert["object"] == "sds sds2")
         .expect("sds2 has an alert");
-    assert_eq!((&lost["rule"], &lost["severity"]), (&"server-down".into(), &"warning".into()), "{lost}");
-    let id = lost["id"].as_u64().expect("a number");
-    assert_eq!(cluster.json(&format!("alert show {id} -o json")), *lost);
+    assert_eq!(
+        (&server_alert["rule"], &server_alert["severity"]),
+        (&"server-down".into(), &"warning".into()),
+        "{server_alert}"
+    );
+    let id = server_alert["id"].as_u64().expect("a number");
+    assert_eq!(cluster.json(&format!("alert show {id} -o json")), *server_alert);
     cluster.expect(0, &format!("alert acknowledge {id}"));
     assert_eq!(cluster.json(&format!("alert show {id} -o json"))["state"], "acknowledged");
     assert!(cluster.expect(0, "alert list -o name").lines().any(|name| name == id.to_string()));
     assert!(cluster.expect(0, "alert history --limit 5").contains("sds sds2"));
     cluster.expect(3, "alert show 999999");
     cluster.expect(3, "alert ack 999999");
-    let untold = cluster.run("alert test", &[]);
-    assert_eq!(untold.status.code(), Some(4), "{}", kit::stderr(&untold));
-    let (address, told) = start_webhook();
+    let without_channel = cluster.run("alert test", &[]);
+    assert_eq!(without_channel.status.code(), Some(4), "{}", kit::stderr(&without_channel));
+    let (address, received) = start_webhook();
     cluster.expect(0, &format!("alert webhook http://{address}/hook"));
     cluster.expect(0, "alert test");
     cluster.expect(0, "alert webhook --off");
-    let told = told.join().expect("the webhook received the notification");
-    assert!(told.starts_with("POST /hook"), "{told}");
+    let received = received.join().expect("the webhook received the notification");
+    assert!(received.starts_with("POST /hook"), "{received}");
     let mail = format!("--server {address} --encryption none --from pflex@example.org --to alice@example.org");
     cluster.expect(0, &format!("alert email {mail}"));
     cluster.expect(0, "alert email --off");
@@ -348,33 +352,33 @@ fn check_alert_commands(cluster: &Cluster) {
 fn start_webhook() -> (SocketAddr, JoinHandle<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("the listener has an address");
-    let told = thread::spawn(move || {
+    let received = thread::spawn(move || {
         loop {
             let (mut stream, _) = listener.accept().expect("the console connects");
-            let (mut said, mut part) = (String::new(), [0; 4_096]);
-            while !said.ends_with('}') {
+            let (mut request_text, mut part) = (String::new(), [0; 4_096]);
+            while !request_text.ends_with('}') {
                 let read = stream.read(&mut part).expect("the request is readable");
-                assert!(read > 0, "the request ended early: {said}");
-                said.push_str(std::str::from_utf8(&part[..read]).expect("JSON is UTF-8"));
+                assert!(read > 0, "the request ended early: {request_text}");
+                request_text.push_str(std::str::from_utf8(&part[..read]).expect("JSON is UTF-8"));
             }
             let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
             stream.write_all(answer).expect("the response is sent");
-            if said.contains("\"event\":\"test\"") {
-                return said;
+            if request_text.contains("\"event\":\"test\"") {
+                return request_text;
             }
         }
     });
-    (address, told)
+    (address, received)
 }
 
 /// Clones `db`, then snapshots, restores and deletes the clone. Ends on the page of `db`, which has a snapshot by then.
 fn check_snapshot_forms(browser: &Browser, url: &str) {
-    let submit = |volume: &str, action: &str, field: &str, text: &str, said: &str| {
+    let submit = |volume: &str, action: &str, field: &str, text: &str, request_text: &str| {
         browser.open(&format!("{url}/volumes/{volume}"));
         browser.click(&format!("#do-volumes-{action} summary"));
         browser.fill(&format!("volumes-{action}"), field, text);
         browser.click(&format!("#do-volumes-{action} button"));
-        browser.wait_for(said);
+        browser.wait_for(request_text);
     };
     submit("db", "snapshot", "name", "monday", "Snapshot db@monday was taken.");
     submit("db", "restore", "again", "db", "it is mapped read-write");

@@ -55,7 +55,7 @@ fn violations(graph: &Graph) -> Vec<String> {
 }
 
 /// Reads the graph from `cargo metadata`, which resolves renamed, optional and target-specific dependencies.
-fn workspace() -> Graph {
+fn workspace_graph() -> Graph {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--no-deps", "--format-version", "1", "--offline"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
@@ -79,7 +79,7 @@ fn workspace() -> Graph {
 
 #[test]
 fn dependencies_go_one_way() {
-    let graph = workspace();
+    let graph = workspace_graph();
     for (krate, _) in MAY_DEPEND_ON {
         assert!(graph.contains_key(*krate), "{krate} is in MAY_DEPEND_ON, but the workspace has no such crate");
     }
@@ -87,7 +87,7 @@ fn dependencies_go_one_way() {
 }
 
 /// Returns the allowed graph with one extra dependency.
-fn planted(krate: &str, dependency: &str) -> Graph {
+fn graph_with_dependency(krate: &str, dependency: &str) -> Graph {
     let mut graph: Graph = MAY_DEPEND_ON
         .iter()
         .map(|(name, may)| (name.to_string(), may.iter().map(|dependency| dependency.to_string()).collect()))
@@ -110,13 +110,16 @@ fn the_checker_finds_each_planted_dependency() {
         wrong.extend(components.into_iter().filter(|other| *other != krate).map(|other| (krate, other)));
     }
     for (krate, dependency) in wrong {
-        assert_eq!(violations(&planted(krate, dependency)), [format!("{krate} must not depend on {dependency}")]);
+        assert_eq!(
+            violations(&graph_with_dependency(krate, dependency)),
+            [format!("{krate} must not depend on {dependency}")]
+        );
     }
 }
 
 #[test]
-fn the_checker_wants_a_place_for_each_new_crate_and_ignores_outside_ones() {
-    assert_eq!(violations(&planted("pflex-sds", "tokio")), Vec::<String>::new());
-    let found = violations(&planted("pflex-new", "pflex-proto"));
+fn the_checker_reports_unlisted_crates_and_ignores_external_ones() {
+    assert_eq!(violations(&graph_with_dependency("pflex-sds", "tokio")), Vec::<String>::new());
+    let found = violations(&graph_with_dependency("pflex-new", "pflex-proto"));
     assert_eq!(found, ["pflex-new is not listed in MAY_DEPEND_ON"]);
 }

@@ -24,12 +24,15 @@ fn devices(cluster: &Cluster, sds: &str, in_service: bool) -> Vec<u64> {
 
 /// Whether every PG has two in-sync replicas, none of them on these devices.
 fn is_redundant_without(rows: &Value, gone: &[u64]) -> bool {
-    let device = |copy: &Value| copy.as_str().and_then(|copy| copy.split('/').nth(1)?.parse().ok()).unwrap_or(0);
+    let device =
+        |replica: &Value| replica.as_str().and_then(|replica| replica.split('/').nth(1)?.parse().ok()).unwrap_or(0);
     rows.as_array().is_some_and(|rows| {
         !rows.is_empty()
             && rows.iter().all(|row| {
-                let copies = row["in_sync"].as_array().map(Vec::as_slice).unwrap_or_default();
-                row["state"] == "active" && copies.len() == 2 && copies.iter().all(|copy| !gone.contains(&device(copy)))
+                let replicas = row["in_sync"].as_array().map(Vec::as_slice).unwrap_or_default();
+                row["state"] == "active"
+                    && replicas.len() == 2
+                    && replicas.iter().all(|replica| !gone.contains(&device(replica)))
             })
     })
 }
@@ -48,8 +51,10 @@ fn failed_disks_and_servers_are_rebuilt_on_the_remaining_ones() {
         let again = cluster.start_daemon("sds1");
         let one_serves = |rows: &Value| {
             let serves = |path: &str, serves: bool| {
-                let is_it = |row: &&Value| row["path"].as_str().is_some_and(|of| of.ends_with(path));
-                rows.as_array().and_then(|rows| rows.iter().find(is_it)).is_some_and(|row| row["in_service"] == serves)
+                let is_match = |row: &&Value| row["path"].as_str().is_some_and(|of| of.ends_with(path));
+                rows.as_array()
+                    .and_then(|rows| rows.iter().find(is_match))
+                    .is_some_and(|row| row["in_service"] == serves)
             };
             serves("device0", true) && serves("device1", false)
         };
@@ -98,11 +103,11 @@ fn a_running_server_adds_a_device_and_refuses_a_bad_one() {
         let deadline = Instant::now() + TIMEOUT;
         let said = format!("server sds1: {} is refused", bad.display());
         loop {
-            let told = stderr(&cluster.run("device stats --sds sds1", &[]));
-            if told.contains(&said) {
+            let messages = stderr(&cluster.run("device stats --sds sds1", &[]));
+            if messages.contains(&said) {
                 break;
             }
-            assert!(Instant::now() < deadline, "the refused device is not reported: {told}");
+            assert!(Instant::now() < deadline, "the refused device is not reported: {messages}");
             std::thread::sleep(Duration::from_millis(200));
         }
         add_device(&cluster, "sds1", &good);
@@ -113,8 +118,9 @@ fn a_running_server_adds_a_device_and_refuses_a_bad_one() {
         let id = devices(&cluster, "sds1", true)[1];
         wait_for_json(&cluster, "pg list", |rows| {
             let on = format!("sds1/{id}");
-            let has =
-                |row: &Value| row["in_sync"].as_array().is_some_and(|copies| copies.iter().any(|copy| copy == &on));
+            let has = |row: &Value| {
+                row["in_sync"].as_array().is_some_and(|replicas| replicas.iter().any(|replica| replica == &on))
+            };
             rows.as_array().is_some_and(|rows| rows.iter().filter(|row| has(row)).count() >= 24)
         });
         wait_for_json(&cluster, "rebuild list --unfinished", |rows| rows.as_array().is_some_and(Vec::is_empty));
@@ -201,23 +207,23 @@ fn a_scrub_finds_and_repairs_a_corrupt_block_on_one_replica() {
     }
     // Corrupt one replica of each of two blocks.
     let deadline = Instant::now() + TIMEOUT;
-    let mut rotten: Vec<(std::path::PathBuf, u64)> = Vec::new();
-    while rotten.len() < 2 {
-        assert!(Instant::now() < deadline, "the blocks never reached the data areas: {rotten:?}");
-        rotten.clear();
+    let mut corrupted: Vec<(std::path::PathBuf, u64)> = Vec::new();
+    while corrupted.len() < 2 {
+        assert!(Instant::now() < deadline, "the blocks never reached the data areas: {corrupted:?}");
+        corrupted.clear();
         for stamp in [1_003, 1_011] {
-            let mut copies = (1..=3).filter_map(|n| {
+            let mut replicas = (1..=3).filter_map(|n| {
                 let path = cluster.dir().join(format!("sds{n}/device0"));
-                let place = last_offset(&path, &block(stamp))?;
-                Some((path, place))
+                let offset = last_offset(&path, &block(stamp))?;
+                Some((path, offset))
             });
-            rotten.extend(copies.next_back());
+            corrupted.extend(replicas.next_back());
         }
         std::thread::sleep(Duration::from_millis(200));
     }
-    for (path, place) in &rotten {
+    for (path, offset) in &corrupted {
         let file = std::fs::OpenOptions::new().write(true).open(path).expect("a device is a file");
-        std::os::unix::fs::FileExt::write_all_at(&file, &[0xa5; 512], place + 512)
+        std::os::unix::fs::FileExt::write_all_at(&file, &[0xa5; 512], offset + 512)
             .expect("the device file is writable");
     }
     let deadline = Instant::now() + TIMEOUT;

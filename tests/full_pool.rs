@@ -20,19 +20,19 @@ const JOURNAL: u64 = 1_010 * MIB;
 
 fn has_pool_reason(status: &Value, health: &str, severity: &str, part: &str) -> bool {
     let reasons = status["reasons"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let is_it = |reason: &Value| {
+    let is_match = |reason: &Value| {
         reason["object"] == "pool default"
             && reason["severity"] == severity
             && reason["why"].as_str().is_some_and(|why| why.contains(part))
     };
-    status["health"] == health && reasons.iter().any(is_it)
+    status["health"] == health && reasons.iter().any(is_match)
 }
 
 #[test]
 fn a_full_pool_is_reported_and_recovers_after_trim() {
     let cluster = Cluster::start();
-    let made = cluster.run("volume create more --size 3GiB", &[]);
-    assert!(kit::stderr(&made).contains("is over-committed: 4 GiB provisioned"), "{}", kit::stderr(&made));
+    let created = cluster.run("volume create more --size 3GiB", &[]);
+    assert!(kit::stderr(&created).contains("is over-committed: 4 GiB provisioned"), "{}", kit::stderr(&created));
     let written = AtomicU64::new(0);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
@@ -46,8 +46,8 @@ fn a_full_pool_is_reported_and_recovers_after_trim() {
         wait_for_json(&cluster, "status", |status| has_pool_reason(status, "critical", "critical", "it is full"));
         cluster.expect(8, "status --check");
         wait_for_json(&cluster, "why volume demo", |why| why.to_string().contains("it is full"));
-        let fills = written.load(Ordering::Relaxed);
-        assert!((500..CHUNKS).contains(&fills), "the writer stalled after {fills} chunks");
+        let chunks_written = written.load(Ordering::Relaxed);
+        assert!((500..CHUNKS).contains(&chunks_written), "the writer stalled after {chunks_written} chunks");
 
         // To delete files, a file system needs a little new space for its journal, and TRIM.
         let mut disk = disk(&cluster);
@@ -64,12 +64,12 @@ fn a_full_pool_is_reported_and_recovers_after_trim() {
     wait_for_json(&cluster, "status", |status| {
         status["health"] == "ok" && status["reasons"].as_array().is_some_and(Vec::is_empty)
     });
-    let told = |events: &Value| {
-        let rooms = events.as_array().into_iter().flatten().filter(|event| event["kind"] == "pool.room");
-        rooms.map(|event| event["severity"].as_str().unwrap_or_default().to_owned()).collect::<Vec<_>>()
+    let reported = |events: &Value| {
+        let space_events = events.as_array().into_iter().flatten().filter(|event| event["kind"] == "pool.room");
+        space_events.map(|event| event["severity"].as_str().unwrap_or_default().to_owned()).collect::<Vec<_>>()
     };
     wait_for_json(&cluster, "event list --limit 500", |events| {
-        let told = told(events);
-        told.contains(&"critical".to_owned()) && told.last().is_some_and(|last| last == "info")
+        let reported = reported(events);
+        reported.contains(&"critical".to_owned()) && reported.last().is_some_and(|last| last == "info")
     });
 }

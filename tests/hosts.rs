@@ -226,7 +226,7 @@ echo "joined and well"
 "#;
 
 /// Test script: migrates a plain-text cluster, as older builds created it, to TLS while IO runs.
-const SECURING: &str = r#"
+const TLS_MIGRATION: &str = r#"
 export HOME=$dir PFLEX_MDM=10.99.0.1:8001,10.99.0.2:8001,10.99.0.3:8001
 well() { "$pflex" status --check; }
 
@@ -483,90 +483,90 @@ echo "rebuilt and well"
 fn certificates(dir: &Path) {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
     for host in 1..=3 {
         let (dir, key) = (dir.join(format!("host{host}")), KeyPair::generate().unwrap());
         let params = CertificateParams::new(vec![format!("10.99.0.{host}")]).unwrap();
         fs::create_dir(&dir).unwrap();
-        fs::write(dir.join("ca-cert.pem"), authority.pem()).unwrap();
-        fs::write(dir.join("server-cert.pem"), params.signed_by(&key, &authority).unwrap().pem()).unwrap();
+        fs::write(dir.join("ca-cert.pem"), ca.pem()).unwrap();
+        fs::write(dir.join("server-cert.pem"), params.signed_by(&key, &ca).unwrap().pem()).unwrap();
         fs::write(dir.join("server-key.pem"), key.serialize_pem()).unwrap();
     }
 }
 
 /// Runs a script in its own network namespace and returns its output, or `None` if namespaces are unavailable.
-fn run_script(story: &str, dir: &Path, logs: &[&str]) -> Option<String> {
+fn run_script(script: &str, dir: &Path, logs: &[&str]) -> Option<String> {
     let has_namespaces =
         Command::new("unshare").args(["--net", "ip", "link"]).output().is_ok_and(|it| it.status.success());
     if !has_namespaces {
         eprintln!("network namespaces are unavailable; nothing was tested");
         return None;
     }
-    let told = Command::new("timeout")
-        .args(["--kill-after=10", "240", "unshare", "--net", "bash", "-c", &format!("{PROLOGUE}{story}"), "story"])
+    let output = Command::new("timeout")
+        .args(["--kill-after=10", "240", "unshare", "--net", "bash", "-c", &format!("{PROLOGUE}{script}"), "story"])
         .args([env!("CARGO_BIN_EXE_pflex"), dir.to_str().unwrap()])
         .env_clear()
         .env("PATH", std::env::var_os("PATH").unwrap())
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&told.stdout).into_owned() + &String::from_utf8_lossy(&told.stderr);
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     let logs: String = logs
         .iter()
         .map(|log| fs::read_to_string(dir.join(log).with_extension("log")).unwrap_or_default())
         .map(|log| log.lines().rev().take(8).collect::<Vec<_>>().join("\n") + "\n--\n")
         .collect();
-    assert!(told.status.success(), "{said}\n{logs}");
-    Some(said)
+    assert!(output.status.success(), "{printed}\n{logs}");
+    Some(printed)
 }
 
 #[test]
 fn a_cluster_with_manual_certificates_refuses_plain_text() {
     let dir = tempfile::tempdir().unwrap();
     certificates(dir.path());
-    let Some(said) = run_script(MANUAL_SETUP, dir.path(), &["mdm1", "sds1", "sdc1"]) else { return };
-    assert!(said.contains("secured and well") && said.contains("db"), "{said}");
+    let Some(printed) = run_script(MANUAL_SETUP, dir.path(), &["mdm1", "sds1", "sdc1"]) else { return };
+    assert!(printed.contains("secured and well") && printed.contains("db"), "{printed}");
 }
 
 #[test]
-fn three_hosts_become_a_cluster_by_init_and_tokens_and_nobody_else_gets_in() {
+fn three_hosts_join_with_tokens_and_unauthorized_peers_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let logs = ["mdm1", "mdm2", "sds1", "sds2", "sdc1", "mgmt1", "health", "thief"];
-    let Some(said) = run_script(JOINING, dir.path(), &logs) else { return };
-    assert!(said.contains("joined and well"), "{said}");
+    let Some(printed) = run_script(JOINING, dir.path(), &logs) else { return };
+    assert!(printed.contains("joined and well"), "{printed}");
 }
 
 #[test]
-fn a_cluster_in_plain_text_is_secured_by_one_command_while_io_goes_on() {
+fn a_plain_text_cluster_migrates_to_tls_under_io() {
     let dir = tempfile::tempdir().unwrap();
     let logs = ["mdm1", "mdm2", "mdm3", "sds1", "sds2", "sds3", "sdc1", "mgmt1"];
-    let Some(said) = run_script(SECURING, dir.path(), &logs) else { return };
-    assert!(said.contains("encrypted and well") && said.contains("db"), "{said}");
+    let Some(printed) = run_script(TLS_MIGRATION, dir.path(), &logs) else { return };
+    assert!(printed.contains("encrypted and well") && printed.contains("db"), "{printed}");
 }
 
 /// Returns the script with `$faketime` set, or `None` if that library is not installed.
-fn with_faketime(story: &str) -> Option<String> {
+fn with_faketime(script: &str) -> Option<String> {
     let mut libraries =
         fs::read_dir("/usr/lib").unwrap().map(|dir| dir.unwrap().path().join("faketime/libfaketimeMT.so.1"));
     let found = libraries.find(|library| library.exists());
     if found.is_none() {
         eprintln!("libfaketime is not installed; nothing was tested");
     }
-    found.map(|library| format!("faketime={}{story}", library.display()))
+    found.map(|library| format!("faketime={}{script}", library.display()))
 }
 
 #[test]
 fn a_cluster_comes_back_by_itself_after_400_days_off_and_after_wrong_clocks() {
-    let Some(story) = with_faketime(CLOCKS) else { return };
+    let Some(script) = with_faketime(CLOCKS) else { return };
     let dir = tempfile::tempdir().unwrap();
     let logs = ["mdm1", "mdm2", "mdm3", "sds1", "sds2", "sdc1", "sdc2", "mgmt1"];
-    let Some(said) = run_script(&story, dir.path(), &logs) else { return };
-    assert!(said.contains("back and well"), "{said}");
+    let Some(printed) = run_script(&script, dir.path(), &logs) else { return };
+    assert!(printed.contains("back and well"), "{printed}");
 }
 
 #[test]
 fn a_cluster_with_tls_comes_back_from_servers_that_no_backup_knows() {
-    let Some(story) = with_faketime(LOST_MDMS) else { return };
+    let Some(script) = with_faketime(LOST_MDMS) else { return };
     let dir = tempfile::tempdir().unwrap();
-    let Some(said) = run_script(&story, dir.path(), &["mdm1", "sds1", "sds2", "sdc1"]) else { return };
-    assert!(said.contains("rebuilt and well") && said.contains("users and keys"), "{said}");
+    let Some(printed) = run_script(&script, dir.path(), &["mdm1", "sds1", "sds2", "sdc1"]) else { return };
+    assert!(printed.contains("rebuilt and well") && printed.contains("users and keys"), "{printed}");
 }

@@ -10,7 +10,7 @@ use kit::{
     byte_search::{encodings, in_files, in_memory},
     forger::Forger,
     io::{block, disk, eventually, expect_block},
-    secrets::Spy,
+    secrets::FakeServer,
 };
 use pflex_proto::{
     auth::io_token::{Rights, Secret, SessionKey, Token, TokenMode},
@@ -52,11 +52,11 @@ fn events(cluster: &Cluster) -> Vec<Value> {
 #[test]
 fn invalid_tokens_are_refused_counted_and_reported_once_a_minute() {
     let cluster = Cluster::start();
-    let spy = Spy::register(&cluster);
-    let (key, bytes) = spy.secrets()[0];
+    let fake_server = FakeServer::register(&cluster);
+    let (key, bytes) = fake_server.secrets()[0];
     let secret = Secret::new(KeyId(key), &bytes);
     let token = Token {
-        cluster: spy.cluster,
+        cluster: fake_server.cluster,
         key: KeyId(key),
         id: TokenId(1 << 40),
         sdc: SDC,
@@ -78,7 +78,7 @@ fn invalid_tokens_are_refused_counted_and_reported_once_a_minute() {
             .as_u64()
             .expect("the server has a device");
         let device = DeviceId(device.try_into().expect("small"));
-        let mut forger = Forger::connect(cluster.at(port), spy.cluster, device, (SDC, process()));
+        let mut forger = Forger::connect(cluster.at(port), fake_server.cluster, device, (SDC, process()));
         // The server accepts the unaltered IO token, so each later refusal is due to the alteration alone.
         let (signed, token_key) = secret.sign(&token);
         let opened =
@@ -107,7 +107,7 @@ fn invalid_tokens_are_refused_counted_and_reported_once_a_minute() {
         }
         let generation = open(Vec::new()).generation;
         let key = token_key.session_key(&opened.nonce, &generation, device);
-        let stranger = token_key.session_key(&[0; 16], &generation, device);
+        let other_session_key = token_key.session_key(&[0; 16], &generation, device);
         let mut flush = |sequence, key: &SessionKey| {
             let io = IoHeader {
                 session: opened.session,
@@ -123,20 +123,20 @@ fn invalid_tokens_are_refused_counted_and_reported_once_a_minute() {
         };
         assert_eq!(flush(1, &key), Ok(()));
         assert_eq!(flush(1, &key), Err(RefusalCode::NotAuthentic), "replayed");
-        assert_eq!(flush(2, &stranger), Err(RefusalCode::NotAuthentic), "another session's key");
+        assert_eq!(flush(2, &other_session_key), Err(RefusalCode::NotAuthentic), "another session's key");
         for (sum, more) in expected.iter_mut().zip([4, 1, 3, 1, 1, 1]) {
             *sum += more;
         }
     }
     eventually("every refused token is counted", || (counts(&cluster)? == expected).then_some(()));
-    let told = events(&cluster);
+    let reported = events(&cluster);
     let minutes = usize::try_from(started.elapsed().as_secs() / 60).expect("few");
     assert!(
-        (1..=1 + minutes).contains(&told.len()),
-        "expected one event per minute and source, across all servers: {told:?}"
+        (1..=1 + minutes).contains(&reported.len()),
+        "expected one event per minute and source, across all servers: {reported:?}"
     );
-    assert_eq!(told[0]["severity"], "warning", "{told:?}");
-    assert!(told.iter().any(|event| event["object"] == "sdc #77"), "{told:?}");
+    assert_eq!(reported[0]["severity"], "warning", "{reported:?}");
+    assert!(reported.iter().any(|event| event["object"] == "sdc #77"), "{reported:?}");
     // The real client's IO is unaffected, and only this test is reported as a sender of bad IO tokens.
     let mut disk = disk(&cluster);
     disk.write(0, &block(7), false).expect("the real client's IO succeeds");
@@ -169,10 +169,10 @@ fn a_client_has_no_secret_in_its_memory_or_files() {
         cluster.kill(process);
         cluster.start_daemon(process)
     });
-    let spy = Spy::register(&cluster);
+    let fake_server = FakeServer::register(&cluster);
     let mut disk = disk(&cluster);
     disk.write(0, &block(1), false).expect("the client's IO succeeds");
-    let mut secrets = spy.secrets();
+    let mut secrets = fake_server.secrets();
     let rotated = || cluster.run("cluster rotate-secret", &[]).status.success().then_some(());
     eventually("the secret is rotated", rotated);
     eventually("the client uses a token of the new generation", || {
@@ -180,7 +180,7 @@ fn a_client_has_no_secret_in_its_memory_or_files() {
         let tokens = cluster.json("token list -o json");
         tokens.as_array()?.iter().any(|token| token["key_id"] == 2 && token["writes"].as_u64() > Some(0)).then_some(())
     });
-    secrets.extend(spy.secrets());
+    secrets.extend(fake_server.secrets());
     secrets.sort_unstable();
     secrets.dedup();
     assert_eq!(secrets.iter().map(|(key, _)| *key).collect::<Vec<_>>(), [1, 2]);
@@ -194,7 +194,10 @@ fn a_client_has_no_secret_in_its_memory_or_files() {
             "positive control failed: secret {key} was not found in the MDM"
         );
     }
-    let known = encodings(spy.cluster.as_bytes());
-    assert!(in_memory(sdc.pid(), &known), "positive control failed: the cluster id was not found in the client");
+    let cluster_id_forms = encodings(fake_server.cluster.as_bytes());
+    assert!(
+        in_memory(sdc.pid(), &cluster_id_forms),
+        "positive control failed: the cluster id was not found in the client"
+    );
     expect_block(&mut disk, 0, 2);
 }

@@ -26,7 +26,7 @@ const SERVERS: u64 = 3;
 const QUICK_SCENARIOS: [&str; 4] = ["raft-links", "one-way", "data-rejected", "server-without-mdms"];
 
 fn seed() -> u64 {
-    pflex_proto::testing::seed_from_env().unwrap_or(u64::from(process::id()))
+    pflex_proto::test_seed::seed_from_env().unwrap_or(u64::from(process::id()))
 }
 
 /// Each fault that the product must survive, once. Durations are both below and above the heartbeat timeout of 3 s.

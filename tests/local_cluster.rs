@@ -165,8 +165,8 @@ fn up_skips_removed_servers_and_does_not_wait_for_foreign_ones() {
     cluster.expect(0, "pool create empty --domain other");
     cluster.expect(0, "sds add foreign --domain default");
     let output = cluster.up(0);
-    let said = stderr(&output);
-    assert!(said.contains("pool empty") && said.contains("sds foreign"), "{said}");
+    let printed = stderr(&output);
+    assert!(printed.contains("pool empty") && printed.contains("sds foreign"), "{printed}");
 
     let output = cluster.run("up --sds 4 --dir", &[&cluster.dir().display().to_string()]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));

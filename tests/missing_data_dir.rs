@@ -13,12 +13,12 @@ const STATIC_CHUNKS: u64 = 8;
 const SERVERS: [&str; 2] = ["sds1", "sds2"];
 
 fn is_refused(devices: &Value) -> bool {
-    let says = |row: &Value| {
+    let has_remedy = |row: &Value| {
         row["refused"].as_str().is_some_and(|why| why.contains("check that the data directory is mounted"))
     };
     devices
         .as_array()
-        .is_some_and(|rows| rows.len() == 1 && rows.iter().all(|row| says(row) && row["in_service"] == false))
+        .is_some_and(|rows| rows.len() == 1 && rows.iter().all(|row| has_remedy(row) && row["in_service"] == false))
 }
 
 fn is_in_service(devices: &Value) -> bool {
@@ -44,8 +44,8 @@ fn servers_without_their_data_directories_lose_nothing_and_serve_when_these_are_
         wait_for_json(&cluster, &format!("device list --sds {name}"), is_refused);
         assert!(cluster.expect(0, &format!("why sds {name}")).contains("check that the data directory is mounted"));
         assert!(cluster.expect(0, &format!("sds show {name}")).contains("check that the data directory is mounted"));
-        let made = std::fs::read_dir(data(name)).expect("the mount point exists").count();
-        assert_eq!(made, 0, "the server creates nothing in the empty mount point");
+        let entry_count = std::fs::read_dir(data(name)).expect("the mount point exists").count();
+        assert_eq!(entry_count, 0, "the server creates nothing in the empty mount point");
     }
     assert!(cluster.expect(0, "status").contains("check that the data directory is mounted"));
     assert!(cluster.expect(0, "event list -o json").contains("device.refused"));

@@ -9,12 +9,12 @@ use kit::{
     Cluster,
     forger::Forger,
     io::{BLOCK, MIB, block, disk_of, eventually, expect_block, number},
-    secrets::Spy,
+    secrets::FakeServer,
 };
 use pflex_proto::{
     auth::io_token::{Plan, Rights, Secret, SessionKey, Token, TokenMode},
+    block_and_chunk_sizes::pg_of,
     data::{IoHeader, OpenSession, ReadRequest, RefusalCode, WithToken},
-    geometry::pg_of,
     ids::{
         ByteOffset, ChunkId, ChunkIndex, DeviceId, Epoch, Generation, Incarnation, KeyId, LayerId, LogTime,
         OperationId, PgId, PoolId, ProcessId, SdcId, SessionId, TokenId, VolumeEpoch, VolumeId, VtreeId,
@@ -24,10 +24,10 @@ use pflex_proto::{
 const VOLUME: &str = "single";
 
 /// Writes each block and reads it back until `stop` is set.
-fn io_until(over: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
+fn io_until(stop: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
     let mut disk = disk_of(cluster, VOLUME);
     for n in 0_u64.. {
-        if over.load(Ordering::Relaxed) {
+        if stop.load(Ordering::Relaxed) {
             return;
         }
         let offset = n % 64 * MIB + n % 256 * BLOCK;
@@ -57,26 +57,26 @@ fn each_operation_of_a_per_io_volume_has_its_own_token_through_faults() {
     let writes = tokens.as_array().expect("a list").iter().filter(of_a_write).count();
     assert!(writes >= 4, "each part of a write has its own token: {tokens}");
 
-    let (over, done) = (AtomicBool::new(false), AtomicU64::new(0));
+    let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
-        let io = scope.spawn(|| io_until(&over, &done, &cluster));
-        let goes_on = |what: &str| {
+        let io = scope.spawn(|| io_until(&stop, &done, &cluster));
+        let wait_for_io = |what: &str| {
             let before = done.load(Ordering::Relaxed);
             eventually(what, || {
                 assert!(!io.is_finished(), "an operation failed");
                 (done.load(Ordering::Relaxed) > before + 20).then_some(())
             });
         };
-        goes_on("IO");
+        wait_for_io("IO");
         cluster.kill("sds2");
-        goes_on("IO without a server");
+        wait_for_io("IO without a server");
         cluster.up(0);
-        goes_on("IO with a server that forgot which tokens it had seen");
+        wait_for_io("IO with a server that forgot which tokens it had seen");
         let status = cluster.json("status -o json");
         let leader = status["leader"]["id"].as_u64().or_else(|| status["leader"].as_u64()).unwrap_or(1);
         cluster.kill(&format!("mdm{leader}"));
-        goes_on("IO after the leader died");
-        over.store(true, Ordering::Relaxed);
+        wait_for_io("IO after the leader died");
+        stop.store(true, Ordering::Relaxed);
     });
     cluster.up(0);
     let audit = cluster.expect(0, "token audit");
@@ -96,12 +96,12 @@ struct Client {
 
 impl Client {
     /// Connects the test client. `boot` counts its simulated restarts, and must increase with each call.
-    fn open(cluster: &Cluster, spy: &Spy, boot: u64) -> Self {
-        let (key, bytes) = spy.secrets()[0];
+    fn open(cluster: &Cluster, fake_server: &FakeServer, boot: u64) -> Self {
+        let (key, bytes) = fake_server.secrets()[0];
         let secret = Secret::new(KeyId(key), &bytes);
         let (sdc, process) = (SdcId(77), ProcessId::from_bytes([3; 16]));
         let token = Token {
-            cluster: spy.cluster,
+            cluster: fake_server.cluster,
             key: KeyId(key),
             id: TokenId(1 << 40),
             sdc,
@@ -118,7 +118,7 @@ impl Client {
         };
         let device = number(&cluster.json("device list --sds sds1 -o json")[0], "id");
         let device = DeviceId(device.try_into().expect("small"));
-        let mut forger = Forger::connect(cluster.at(9_700), spy.cluster, device, (sdc, process));
+        let mut forger = Forger::connect(cluster.at(9_700), fake_server.cluster, device, (sdc, process));
         let generation = Generation { boot, counter: 1, process };
         let (signed, token_key) = secret.sign(&token);
         let request = OpenSession { volume: token.volume, generation, token: signed, renews: None };
@@ -171,9 +171,9 @@ fn epochs(cluster: &Cluster) -> Vec<u64> {
 fn a_token_is_accepted_once_and_not_by_the_next_incarnation_of_its_device() {
     let cluster = Cluster::start_with("--mdm 3 --sds 3 --sdc 1");
     cluster.expect(0, "volume create single --size 64MiB --token-mode per-io");
-    let spy = Spy::register(&cluster);
+    let fake_server = FakeServer::register(&cluster);
     let before = cluster.incarnation("sds1");
-    let mut client = Client::open(&cluster, &spy, 1);
+    let mut client = Client::open(&cluster, &fake_server, 1);
     let mut ids = 1 << 41..;
     let (chunk, used) = eventually("a chunk that sds1 serves", || {
         let pg_epochs = epochs(&cluster);
@@ -191,7 +191,7 @@ fn a_token_is_accepted_once_and_not_by_the_next_incarnation_of_its_device() {
     // heartbeats.
     let _back = cluster.start_daemon("sds1");
     let now = eventually("the server has restarted", || Some(cluster.incarnation("sds1")).filter(|now| *now > before));
-    let mut client = Client::open(&cluster, &spy, 2);
+    let mut client = Client::open(&cluster, &fake_server, 2);
     for (token, what) in [(&used, "already used"), (&spare, "issued before the restart")] {
         assert_eq!(client.read(&pg_epochs, chunk, token), Err(RefusalCode::NotReady), "{what}");
     }

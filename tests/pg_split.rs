@@ -57,7 +57,7 @@ fn pgs_split_under_io_and_while_a_server_is_down() {
     wait_for_json(&cluster, "pg list", all_pgs_active);
     expect_static_data(&mut reader, STATIC_CHUNKS);
     for refused in [4 * INITIAL_PGS as u64 - 1, 2 * INITIAL_PGS as u64, 1 << 20] {
-        let said = cluster.run(&format!("pool set-pgs default {refused}"), &[]);
-        assert_ne!(said.status.code(), Some(0), "{refused} PGs");
+        let output = cluster.run(&format!("pool set-pgs default {refused}"), &[]);
+        assert_ne!(output.status.code(), Some(0), "{refused} PGs");
     }
 }

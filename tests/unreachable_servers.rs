@@ -71,7 +71,7 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
     write_all(&mut disk, 100);
     wait_for_json(&cluster, "status", |status| status["health"] == "ok");
 
-    let over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     let longest = thread::scope(|scope| {
         // The other client reaches all servers, and must not stall.
         let near = scope.spawn(|| {
@@ -80,7 +80,7 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
                 let began = Instant::now();
                 disk.write(stamp % 64 * MIB, &block(stamp), false).expect("the other client reaches every server");
                 longest = longest.max(began.elapsed());
-                if over.load(Ordering::Relaxed) {
+                if stop.load(Ordering::Relaxed) {
                     break;
                 }
             }
@@ -93,7 +93,7 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
             disk
         });
         // Stop both writers even if an assertion fails.
-        let _end = StopWriters(&over, [&second, &third]);
+        let _end = StopWriters(&stop, [&second, &third]);
         // Some PGs have both replicas on unreachable servers. Their IO stalls, and the cluster must report it.
         let waits = |why: &Value| {
             let causes = why[0]["causes"].as_array().cloned().unwrap_or_default();
@@ -106,10 +106,10 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
         };
         wait_for_json(&cluster, "why volume demo", waits);
         wait_for_json(&cluster, "status", |status| status["health"] == "degraded" && client_reasons(status).len() == 2);
-        let is_told =
+        let is_reported =
             |event: &Value| event["what"].as_str().is_some_and(|what| what.contains("cannot reach server sds"));
         wait_for_json(&cluster, "event list", |events| {
-            events.as_array().is_some_and(|events| events.iter().any(is_told))
+            events.as_array().is_some_and(|events| events.iter().any(is_reported))
         });
         assert!(!far.is_finished(), "stalled IO does not fail");
 
@@ -125,7 +125,7 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
             let chunks = chunks.as_array().cloned().unwrap_or_default();
             !chunks.is_empty() && !chunks.iter().any(|chunk| chunk["primary"].to_string().contains("sds2"))
         });
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         near.join().expect("the other client keeps writing")
     });
     println!("the longest write of the other client: {longest:?}");
@@ -138,8 +138,8 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
 
     second.drop_all_packets(false);
     wait_for_json(&cluster, "status", |status| status["health"] == "ok");
-    let led = |chunks: &Value| {
+    let has_primary = |chunks: &Value| {
         chunks.as_array().is_some_and(|all| all.iter().any(|one| one["primary"].to_string().contains("sds2")))
     };
-    wait_for_json(&cluster, "volume chunks demo", led);
+    wait_for_json(&cluster, "volume chunks demo", has_primary);
 }

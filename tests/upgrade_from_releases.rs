@@ -120,8 +120,8 @@ fn check_upgrade(commit: &str, port_offset: u16, users: &str, release: &str) {
     }
     for store in ["mdm1/data/raft.db", "mdm1/data/state-0000000001", "sds1/data/sds_local.db"] {
         // The first release numbered the daemons' directories from 0, so try both names.
-        let places = [store.to_owned(), store.replacen('1', "0", 1)].map(|store| sample.dir.path().join(store));
-        assert_uncompressed(places.iter().find(|store| store.exists()).unwrap());
+        let candidates = [store.to_owned(), store.replacen('1', "0", 1)].map(|store| sample.dir.path().join(store));
+        assert_uncompressed(candidates.iter().find(|store| store.exists()).unwrap());
     }
 }
 

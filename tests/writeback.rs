@@ -141,8 +141,8 @@ fn flush_fails_exactly_when_unflushed_writes_may_be_lost() {
     write(&mut writer, 5, false);
     again.restart(&cluster, &["sds1", "sds2"]);
     wait_until_in_sync(&cluster);
-    let said = writer.flush().expect_err("every replica lost these unflushed writes");
-    assert!(writer.read(0, &mut [0; BLOCK]).is_err(), "after {said} the export is closed for this connection");
+    let flush_error = writer.flush().expect_err("every replica lost these unflushed writes");
+    assert!(writer.read(0, &mut [0; BLOCK]).is_err(), "after {flush_error} the export is closed for this connection");
 
     // A new NBD connection starts without unflushed writes, so its FLUSH succeeds.
     let mut writer = disk(&cluster);

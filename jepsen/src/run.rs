@@ -212,11 +212,11 @@ fn inject_and_check(
     let mut nemesis = Nemesis::new(cluster, recorder, rough, stop);
     let mut count = 0;
     let mut outcomes = Vec::new();
-    let hurt = rounds.take_while(|_| !over()).try_for_each(|round| {
+    let injected = rounds.take_while(|_| !over()).try_for_each(|round| {
         count += 1;
         nemesis.round(&round)
     });
-    let hurt = hurt.and_then(|()| {
+    let injected = injected.and_then(|()| {
         let Faults::Checks { checks, stall_limit } = &config.faults else { return Ok(()) };
         for check in checks.iter().take_while(|_| !stop()) {
             eprintln!("{}: {}", check.name, check.description);
@@ -227,10 +227,10 @@ fn inject_and_check(
         Ok(())
     });
     // Continue after a failure too: the history up to that point is still worth checking.
-    let mended = hurt.and_then(|()| nemesis.heal());
+    let healed = injected.and_then(|()| nemesis.heal());
     let mut failures = nemesis.into_failures();
     let snapshots = snapshots.map(SnapshotWorkload::stop).unwrap_or_default();
-    if let Err(error) = mended {
+    if let Err(error) = healed {
         failures.push(format!("the cluster did not recover: {error}"));
         // Kill the cluster, or blocked clients would wait for their timeout only to end with an unknown outcome.
         cluster.kill_all()?;

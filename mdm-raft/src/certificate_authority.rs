@@ -86,9 +86,9 @@ impl Signer {
         let next = Self::self_signed(cluster, generation)?;
         let mut params = params(cluster, generation);
         params.use_authority_key_identifier_extension = true;
-        let vouched = params.signed_by(next.issuer.key(), &self.issuer)?.pem();
+        let cross_signed = params.signed_by(next.issuer.key(), &self.issuer)?.pem();
         Ok(Self {
-            cross_certificate: vouched,
+            cross_certificate: cross_signed,
             earlier_certificates: [&*self.certificate, &self.cross_certificate, &self.earlier_certificates].concat(),
             ..next
         })
@@ -101,14 +101,14 @@ impl Signer {
     pub fn load(
         cluster: ClusterId,
         generation: u32,
-        [certificate, between, older]: [&str; 3],
+        [certificate, cross_certificate, older]: [&str; 3],
         key: &[u8],
     ) -> Result<Self, Error> {
         let issuer = Issuer::new(params(cluster, generation), KeyPair::try_from(key)?);
         Ok(Self {
             issuer,
             certificate: certificate.to_owned(),
-            cross_certificate: between.to_owned(),
+            cross_certificate: cross_certificate.to_owned(),
             earlier_certificates: older.to_owned(),
         })
     }
@@ -237,11 +237,11 @@ mod tests {
     fn a_reloaded_ca_signs_like_the_original_and_another_ca_does_not() {
         let (cluster, now) = (ClusterId(Uuid::from_u128(7)), OffsetDateTime::from_unix_timestamp(NOW).unwrap());
         let new = Signer::self_signed(cluster, 1).unwrap();
-        let kept = Signer::load(cluster, 1, [new.certificate(), "", ""], &new.key()).unwrap();
+        let reloaded = Signer::load(cluster, 1, [new.certificate(), "", ""], &new.key()).unwrap();
         let other = Signer::self_signed(cluster, 1).unwrap();
         let key = PublicKey::from_bytes(KeyPair::generate().unwrap().public_key_raw()).unwrap();
         let member = ProcessIdentity { cluster, role: ProcessRole::Sds, id: 3 };
-        for signer in [&new, &kept] {
+        for signer in [&new, &reloaded] {
             let chain = signer.sign(&key, member, &["10.0.0.1".to_owned()], now).unwrap();
             verified(&chain, new.certificate(), 0).unwrap();
             assert!(verified(&chain, other.certificate(), 0).is_err());

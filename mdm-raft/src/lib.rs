@@ -17,8 +17,8 @@ pub mod raft;
 pub mod reconciler;
 pub mod state;
 #[cfg(test)]
-mod testing;
-pub mod watch_channel;
+mod test_seeds;
+pub mod tokio_watch_helpers;
 
 /// The types `build.rs` generates from this crate's own `.proto` files.
 pub mod pb {

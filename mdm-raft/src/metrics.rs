@@ -109,8 +109,8 @@ pub(crate) fn publish(api: Api) -> Observer {
             let (all, failing) = (api.read_local(|state| state.all_policies().len()), api.failing_schedules().len());
             readings.put(&SCHEDULES, [&"ok"], to_gauge_value(all.saturating_sub(failing)));
             readings.put(&SCHEDULES, [&"failing"], to_gauge_value(failing));
-            let facts = api.device_facts();
-            api.read_local(|state| rows(readings, state, &facts));
+            let device_reports = api.device_reports();
+            api.read_local(|state| rows(readings, state, &device_reports));
         }
     })
 }
@@ -160,8 +160,8 @@ fn cluster(readings: &mut Readings<'_>, status: &ClusterStatus) {
     readings.put(&HEALTH, [], level);
     for (kind, kind_word) in KINDS {
         for (state, state_word) in STATES {
-            let those = status.components.iter().filter(|one| one.kind() == kind && one.status == state);
-            readings.put(&COMPONENTS, [&kind_word, &state_word], to_gauge_value(those.count()));
+            let matching = status.components.iter().filter(|one| one.kind() == kind && one.status == state);
+            readings.put(&COMPONENTS, [&kind_word, &state_word], to_gauge_value(matching.count()));
         }
     }
     readings.put(&JOBS, [&"running"], to_gauge_value(status.rebuilds_running));
@@ -170,18 +170,18 @@ fn cluster(readings: &mut Readings<'_>, status: &ClusterStatus) {
 }
 
 /// Exports the device, volume and per-pool metrics from the replicated state.
-fn rows(readings: &mut Readings<'_>, state: &State, facts: &DeviceReports) {
-    let [mut well, mut slow, mut out] = [0_i64; 3];
+fn rows(readings: &mut Readings<'_>, state: &State, device_reports: &DeviceReports) {
+    let [mut in_service, mut slow, mut down] = [0_i64; 3];
     for device in state.all_devices() {
         match (device.alive, &device.slow) {
-            (true, None) => well += 1,
+            (true, None) => in_service += 1,
             (true, Some(_)) => slow += 1,
-            (false, _) => out += 1,
+            (false, _) => down += 1,
         }
     }
-    readings.put(&DEVICES, [&"in_service"], well);
+    readings.put(&DEVICES, [&"in_service"], in_service);
     readings.put(&DEVICES, [&"slow"], slow);
-    readings.put(&DEVICES, [&"out_of_service"], out);
+    readings.put(&DEVICES, [&"out_of_service"], down);
     readings.put(&VOLUMES, [], to_gauge_value(state.all_volumes().len()));
     for pool in state.all_pools() {
         let usage = state.usage_of(pool);
@@ -189,7 +189,7 @@ fn rows(readings: &mut Readings<'_>, state: &State, facts: &DeviceReports) {
         readings.put(&POOL_GROUPS, [&pool.name, &"degraded"], i64::from(usage.degraded));
         readings.put(&POOL_GROUPS, [&pool.name, &"unavailable"], i64::from(usage.unavailable));
         readings.put(&POOL_GROUPS, [&pool.name, &"unassigned"], i64::from(usage.unassigned));
-        let space = state.pool_space(pool, facts);
+        let space = state.pool_space(pool, device_reports);
         readings.put(&POOL_LIMIT, [&pool.name], to_gauge_value(space.capacity.get()));
         if space.is_measured {
             readings.put(&POOL_USAGE, [&pool.name], to_gauge_value(space.used.get()));

@@ -90,17 +90,17 @@ async fn serve(config: MgmtConfig, cluster_tls: TlsContext, shutdown: Shutdown) 
         mdm.set_token(Some(&key)).await;
     }
     let (open, next_id) = store.open_alerts().await?;
-    pflex_common::startup::announce_listening();
-    let (told, notification_queue) = mpsc::channel(MAX_QUEUED_NOTIFICATIONS);
-    let monitor = Monitor::new(store.clone(), AlertTracker::new(open, next_id), told);
+    pflex_common::readiness_signal::announce_listening();
+    let (notification_sender, notification_queue) = mpsc::channel(MAX_QUEUED_NOTIFICATIONS);
+    let monitor = Monitor::new(store.clone(), AlertTracker::new(open, next_id), notification_sender);
     let notifier = Notifier::new(store.clone(), &config.name);
     let certificates = CertificateReader::new(&config.name, &config.listen, &cluster_tls);
     let sessions = Sessions::open(store.clone(), config.name, config.mdm, config.idle_timeout, &cluster_tls).await?;
     let live_streams = Arc::new(Semaphore::new(MAX_STREAMS));
 
     let caller = Caller::for_console(mdm.clone()).with_deadline(POLL_CALL_TIMEOUT);
-    let reading = tokio::spawn(monitor.clone().run(mdm.clone(), caller, certificates, shutdown.clone()));
-    let telling = tokio::spawn(notifier.clone().run(notification_queue));
+    let monitor_task = tokio::spawn(monitor.clone().run(mdm.clone(), caller, certificates, shutdown.clone()));
+    let notifier_task = tokio::spawn(notifier.clone().run(notification_queue));
     if config.listen.is_wildcard() || !config.listen.is_local() {
         tracing::warn!(
             "the console listens on {}: connect with https://, because http:// sends passwords unencrypted",
@@ -123,7 +123,7 @@ async fn serve(config: MgmtConfig, cluster_tls: TlsContext, shutdown: Shutdown) 
         served = axum::serve(Connections::new(listener, tls, &cluster_tls)?, pages).into_future() => served,
         () = shutdown.cancelled() => Ok(()),
     };
-    reading.abort();
-    telling.abort();
+    monitor_task.abort();
+    notifier_task.abort();
     Ok(served?)
 }

@@ -61,9 +61,9 @@ pub(crate) fn system_cas() -> Vec<CaCertificate> {
 /// The usable CA certificates of a PEM file.
 pub(crate) fn parse_cas(pem: &[u8]) -> Vec<CaCertificate> {
     let items = parse_pem(pem);
-    let known = items.filter_map(|item| if let Ok(PemItem::Certificate(one)) = item { Some(one) } else { None });
+    let certificates = items.filter_map(|item| if let Ok(PemItem::Certificate(one)) = item { Some(one) } else { None });
     // Skip unusable certificates, so that one does not invalidate the bundle.
-    known.filter(|one| rustls::RootCertStore::empty().add(one.der().into()).is_ok()).collect()
+    certificates.filter(|one| rustls::RootCertStore::empty().add(one.der().into()).is_ok()).collect()
 }
 
 #[cfg(test)]
@@ -90,7 +90,7 @@ mod tests {
             again.env_remove(name);
         }
         let output = again.output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success() && said.contains("1 passed"), "{said}");
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && stdout.contains("1 passed"), "{stdout}");
     }
 }

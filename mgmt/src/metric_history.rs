@@ -116,8 +116,8 @@ pub(crate) fn seconds_until_full(used: &[Point], capacity: f64) -> Option<u64> {
     let (first, last) = (used.first()?, used.last()?);
     let passed_s = last.at_s.saturating_sub(first.at_s);
     let per_second = (last.mean - first.mean) / passed_s.max(1) as f64;
-    let worth_saying = passed_s >= MIN_TREND_S && per_second > 0.0 && capacity > last.mean;
-    worth_saying.then(|| ((capacity - last.mean) / per_second) as u64)
+    let has_forecast = passed_s >= MIN_TREND_S && per_second > 0.0 && capacity > last.mean;
+    has_forecast.then(|| ((capacity - last.mean) / per_second) as u64)
 }
 
 #[cfg(test)]
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tier_is_made_of_whole_spans_of_the_one_before_and_is_kept_longer() {
+    fn each_tier_has_a_multiple_of_the_previous_span_and_a_longer_retention() {
         for pair in TIERS.windows(2) {
             assert!(pair[1].span_s.is_multiple_of(pair[0].span_s) && pair[1].retention_s > pair[0].retention_s);
         }

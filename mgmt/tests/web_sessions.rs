@@ -249,7 +249,7 @@ async fn start_request(url: &str, what: &str, rest: &str) -> TcpStream {
 const VIEWERS: usize = 200;
 
 #[tokio::test]
-async fn an_mdm_that_answers_slowly_is_explained_and_holds_up_no_page_that_needs_none() {
+async fn a_slow_mdm_is_reported_and_does_not_block_other_pages() {
     let console = console(Some(users().slow())).await;
     let alice = console.login(ALICE).await;
     // Concurrent requests: the volume list waits for the hanging MDM, and must not block the overview page.

@@ -328,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_that_lies_about_its_length_is_refused_without_allocating() {
+    fn a_list_with_a_false_length_is_refused_without_allocating() {
         let bytes = u32::MAX.to_bytes();
         assert!(matches!(Vec::<u64>::from_bytes(&bytes), Err(CodecError::TooLong { .. })));
         let bytes = (MAX_LIST as u32).to_bytes();
@@ -341,7 +341,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(crate::testing::proptest_config())]
+        #![proptest_config(crate::test_seed::proptest_config())]
 
         #[test]
         fn values_round_trip(epoch: u64, sequence: u64, list: Vec<u32>, flag: bool, text in "[a-z]{0,20}") {

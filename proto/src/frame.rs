@@ -195,11 +195,11 @@ impl FrameHeader {
     /// # Errors
     /// See [`FrameError`]; the connection must be closed.
     pub fn parse(bytes: &[u8; HEADER_SIZE]) -> Result<Self, FrameError> {
-        let magic = four(bytes, 0);
+        let magic = four_bytes_at(bytes, 0);
         if magic != MAGIC {
             return Err(FrameError::BadMagic { found: magic });
         }
-        let found = u32::from_le_bytes(four(bytes, 28));
+        let found = u32::from_le_bytes(four_bytes_at(bytes, 28));
         let computed = crc32c::crc32c(&bytes[..28]);
         if found != computed {
             return Err(FrameError::BadChecksum { part: "header", found, computed });
@@ -208,18 +208,25 @@ impl FrameHeader {
             return Err(FrameError::BadVersion { found: bytes[4] });
         }
         let flags = u16::from_le_bytes([bytes[6], bytes[7]]);
-        let body_len = u32::from_le_bytes(four(bytes, 8));
+        let body_len = u32::from_le_bytes(four_bytes_at(bytes, 8));
         let has_trace = flags == HAS_TRACE && body_len as usize >= size_of::<TraceBytes>();
         let kind = FrameKind::from_u8(bytes[5]).filter(|_| flags == 0 || has_trace);
         let kind = kind.ok_or(FrameError::Unknown { kind: bytes[5], flags })?;
-        let payload_len = u32::from_le_bytes(four(bytes, 12));
+        let payload_len = u32::from_le_bytes(four_bytes_at(bytes, 12));
         for (part, length, limit) in [("body", body_len, MAX_BODY), ("payload", payload_len, MAX_PAYLOAD)] {
             if length > limit {
                 return Err(FrameError::TooLarge { part, length, limit });
             }
         }
         let request_id = u64::from_le_bytes(bytes[16..24].try_into().expect("eight bytes"));
-        Ok(Self { kind, body_len, payload_len, request_id, has_trace, body_crc: u32::from_le_bytes(four(bytes, 24)) })
+        Ok(Self {
+            kind,
+            body_len,
+            payload_len,
+            request_id,
+            has_trace,
+            body_crc: u32::from_le_bytes(four_bytes_at(bytes, 24)),
+        })
     }
 
     /// Bytes that follow the header.
@@ -255,7 +262,7 @@ impl FrameHeader {
     }
 }
 
-fn four(bytes: &[u8; HEADER_SIZE], at: usize) -> [u8; 4] {
+fn four_bytes_at(bytes: &[u8; HEADER_SIZE], at: usize) -> [u8; 4] {
     bytes[at..at + 4].try_into().expect("four bytes")
 }
 
@@ -354,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trace_context_stands_before_the_message() {
+    fn a_trace_context_precedes_the_message() {
         let (trace, mut bytes) = ([7; 25], Vec::new());
         encode_traced_frame(FrameKind::Read, 7, Some(trace), 0, &mut bytes, |_, body| 42_u64.encode(body));
         let header = FrameHeader::parse(&header_of(&bytes)).unwrap();
@@ -382,7 +389,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(crate::testing::proptest_config())]
+        #![proptest_config(crate::test_seed::proptest_config())]
 
         #[test]
         fn garbage_is_an_error(bytes: [u8; HEADER_SIZE]) {

@@ -1,22 +1,22 @@
 //! The contract between all processes: ids, sizes, frames, tokens, protobuf types. Nothing here does I/O.
 //!
-//! Reading order: [`ids`], [`geometry`], [`history_position`], [`pg`], [`rebuild_policy`], [`codec`], [`frame`],
-//! [`data`], [`auth::io_token`], [`tree`], [`status`], [`dry_run`], [`auth::bearer`], [`auth::join_token`],
-//! [`id_reference`], [`auth::roles`], [`pb`].
+//! Reading order: [`ids`], [`block_and_chunk_sizes`], [`mdm_history_position`], [`pg_config`], [`rebuild_policy`], [`codec`], [`frame`],
+//! [`data`], [`auth::io_token`], [`tree`], [`grpc_error_status`], [`dry_run_path_prefix`], [`auth::bearer`], [`auth::join_token`],
+//! [`id_in_place_of_name`], [`auth::roles`], [`pb`].
 
 pub mod auth;
+pub mod block_and_chunk_sizes;
 pub mod codec;
 pub mod data;
-pub mod dry_run;
+pub mod dry_run_path_prefix;
 pub mod frame;
-pub mod geometry;
-pub mod history_position;
-pub mod id_reference;
+pub mod grpc_error_status;
+pub mod id_in_place_of_name;
 pub mod ids;
+pub mod mdm_history_position;
 pub mod pb;
-pub mod pg;
+pub mod pg_config;
 pub mod rebuild_policy;
-pub mod status;
 #[cfg(any(test, feature = "testing"))]
-pub mod testing;
+pub mod test_seed;
 pub mod tree;

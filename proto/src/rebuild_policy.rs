@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use crate::{pb, pg::MalformedMessage};
+use crate::{pb, pg_config::MalformedMessage};
 
 /// When the resync rate limit applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

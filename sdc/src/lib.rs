@@ -5,11 +5,11 @@
 //! encryption), [`daemon`] (the process), [`metrics`].
 
 pub mod block;
-mod cipher;
 pub mod daemon;
 pub mod engine;
 pub mod metrics;
 pub mod nbd;
 mod testing;
+mod volume_encryption;
 
 mod socket_buffers;

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use pflex_common::telemetry::metrics::{Readings, VOLUME};
 use pflex_proto::ids::VolumeId;
 
-use crate::engine::{metered_backend::Usage, volume::Statistics};
+use crate::engine::{qos_and_stats_backend::Usage, volume::Statistics};
 
 pflex_common::instruments! {
     /// Metrics of a client (SDC).
@@ -70,9 +70,9 @@ pub(crate) fn publish_mapping(readings: &mut Readings<'_>, volume: VolumeId, usa
 }
 
 /// Publishes the process-wide metrics.
-pub(crate) fn publish_process(readings: &mut Readings<'_>, connections: usize, unreached: usize) {
+pub(crate) fn publish_process(readings: &mut Readings<'_>, connections: usize, unreachable: usize) {
     readings.put(&CONNECTIONS, [], to_i64(connections));
-    readings.put(&SERVERS_UNREACHED, [], to_i64(unreached));
+    readings.put(&SERVERS_UNREACHED, [], to_i64(unreachable));
 }
 
 fn to_i64(value: usize) -> i64 {

@@ -31,8 +31,8 @@ pub(crate) fn poll_fill<R: AsyncRead>(
     needed: usize,
 ) -> Poll<io::Result<usize>> {
     let missing = needed.saturating_sub(input.len());
-    let room = input.capacity() - input.len();
-    if room < missing.max(MIN_READ_SIZE) {
+    let spare = input.capacity() - input.len();
+    if spare < missing.max(MIN_READ_SIZE) {
         input.reserve(missing.max(READ_SIZE));
     }
     poll_read_buf(io, context, input)

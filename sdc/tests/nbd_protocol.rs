@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use pflex_proto::ids::{ByteCount, ByteOffset};
 use pflex_sdc::block::MemoryExports;
-use pflex_sdc::nbd::request::{Cookie, encode_header};
-use pflex_sdc::nbd::wire::{
+use pflex_sdc::nbd::protocol_constants::{
     ErrorCode, OPTION_MAGIC, SIMPLE_REPLY_MAGIC, STRUCTURED_REPLY_MAGIC, chunk, command, option,
 };
+use pflex_sdc::nbd::request::{Cookie, encode_header};
 use pflex_sdc::nbd::{NbdServer, ServerLimits};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

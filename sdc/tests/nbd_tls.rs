@@ -11,7 +11,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use authority::TestCa;
-use pflex_common::tls::{self, ClientCertificates};
+use pflex_common::tls_pem_files::{self, ClientCertificates};
 use pflex_proto::ids::ByteCount;
 use pflex_sdc::block::MemoryExports;
 use pflex_sdc::nbd::{NbdServer, ServerLimits};
@@ -25,7 +25,8 @@ async fn start(dir: &Path, clients: ClientCertificates) -> (u16, DropGuard) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let exports = Arc::new(MemoryExports::default().with("demo", ByteCount(SIZE), false));
-    let server = NbdServer::new(exports, ServerLimits::default()).with_tls(tls::server(dir, clients).unwrap());
+    let server =
+        NbdServer::new(exports, ServerLimits::default()).with_tls(tls_pem_files::server(dir, clients).unwrap());
     let shutdown = CancellationToken::new();
     tokio::spawn(server.serve_tcp(listener, shutdown.clone()));
     (port, shutdown.drop_guard())
@@ -45,13 +46,14 @@ fn uri(port: u16, certificates: &Path) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_with_a_certificate_are_served_and_others_are_not() {
     let dir = tempfile::tempdir().unwrap();
-    let (server, client, stranger) = (dir.path().join("server"), dir.path().join("client"), dir.path().join("other"));
-    let authority = TestCa::new();
-    authority.sign(&server, "server");
-    authority.sign(&client, "client");
+    let (server, client, foreign_client) =
+        (dir.path().join("server"), dir.path().join("client"), dir.path().join("other"));
+    let ca = TestCa::new();
+    ca.sign(&server, "server");
+    ca.sign(&client, "client");
     // This client trusts the server, but its certificate is from another CA.
-    TestCa::new().sign(&stranger, "client");
-    std::fs::copy(client.join("ca-cert.pem"), stranger.join("ca-cert.pem")).unwrap();
+    TestCa::new().sign(&foreign_client, "client");
+    std::fs::copy(client.join("ca-cert.pem"), foreign_client.join("ca-cert.pem")).unwrap();
     let (port, _server) = start(&server, ClientCertificates::Required).await;
 
     let info = run("nbdinfo", &["--json", &uri(port, &client)]).await.unwrap();
@@ -78,7 +80,7 @@ async fn clients_with_a_certificate_are_served_and_others_are_not() {
     .await;
     assert!(compared.as_ref().is_ok_and(|said| said.contains("identical")), "{compared:?}");
 
-    assert!(run("nbdinfo", &[&uri(port, &stranger)]).await.is_err(), "a certificate of somebody else");
+    assert!(run("nbdinfo", &[&uri(port, &foreign_client)]).await.is_err(), "a certificate of somebody else");
     assert!(run("nbdinfo", &[&format!("nbd://localhost:{port}/demo")]).await.is_err(), "in plain text");
     let mut plain = nbd::Client::greet(TcpStream::connect(("127.0.0.1", port)).await.unwrap(), 3).await;
     for option in [nbd::OPT_LIST, nbd::OPT_GO] {
@@ -100,9 +102,9 @@ async fn clients_with_a_certificate_are_served_and_others_are_not() {
 async fn without_verification_any_client_is_served_over_tls_alone() {
     let dir = tempfile::tempdir().unwrap();
     let (server, client) = (dir.path().join("server"), dir.path().join("client"));
-    let authority = TestCa::new();
-    authority.sign(&server, "server");
-    authority.sign(&client, "client");
+    let ca = TestCa::new();
+    ca.sign(&server, "server");
+    ca.sign(&client, "client");
     for name in ["client-cert.pem", "client-key.pem"] {
         std::fs::remove_file(client.join(name)).unwrap();
     }
@@ -119,9 +121,9 @@ async fn without_verification_any_client_is_served_over_tls_alone() {
 async fn tls_1_2_is_accepted_beside_1_3_and_nothing_older() {
     let dir = tempfile::tempdir().unwrap();
     let (server, client) = (dir.path().join("server"), dir.path().join("client"));
-    let authority = TestCa::new();
-    authority.sign(&server, "server");
-    authority.sign(&client, "client");
+    let ca = TestCa::new();
+    ca.sign(&server, "server");
+    ca.sign(&client, "client");
     let (port, _server) = start(&server, ClientCertificates::Required).await;
     let image = format!("driver=nbd,host=localhost,port={port},export=demo,tls-creds=tls0");
     for (version, is_accepted) in [("1.3", true), ("1.2", true), ("1.1", false)] {

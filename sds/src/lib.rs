@@ -4,15 +4,15 @@
 //! loop), `admission` (authorisation of IO), [`replication`] (the protocol between replicas, without I/O), [`store`]
 //! (journal, chunks, checksums), [`device`] (files and disks).
 
-mod admission;
+mod checksummed_payload;
 pub mod daemon;
 pub mod device;
+mod io_authorization;
 pub mod metrics;
-mod payload;
 pub mod replication;
 pub mod store;
 mod worker;
 
-pub use payload::Payload;
+pub use checksummed_payload::Payload;
 #[doc(hidden)]
 pub use worker::decodes_replication;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use pflex_common::{
-    clock::MonotonicTime,
+    monotonic_and_log_time::MonotonicTime,
     telemetry::metrics::{Observer, Readings, observe},
 };
 use pflex_proto::ids::DeviceId;
@@ -95,7 +95,7 @@ fn read(readings: &mut Readings<'_>, device: DeviceId, counters: &DeviceCounters
     let id: &dyn fmt::Display = &device;
     let count = |counter: &AtomicU64| counter.load(Relaxed);
     let level = |counter: &AtomicU64| saturating_i64(counter.load(Relaxed));
-    let groups = |counter: &AtomicU32| i64::from(counter.load(Relaxed));
+    let pg_count = |counter: &AtomicU32| i64::from(counter.load(Relaxed));
 
     readings.put(&IO_DURATION, [id, &"read"], counters.read_latency.snapshot());
     readings.put(&IO_DURATION, [id, &"write"], counters.write_latency.snapshot());
@@ -117,10 +117,10 @@ fn read(readings: &mut Readings<'_>, device: DeviceId, counters: &DeviceCounters
     readings.put(&CHECKPOINTS, [id], count(&counters.checkpoints));
     readings.put(&CHECKPOINT_BACKLOG, [id], level(&counters.checkpoint_backlog));
 
-    readings.put(&GROUPS, [id, &"primary"], groups(&counters.pgs_primary));
-    readings.put(&GROUPS, [id, &"backup"], groups(&counters.pgs_secondary));
-    readings.put(&GROUPS, [id, &"joining"], groups(&counters.pgs_joining));
-    readings.put(&GROUPS_STUCK, [id], groups(&counters.stuck_pgs));
+    readings.put(&GROUPS, [id, &"primary"], pg_count(&counters.pgs_primary));
+    readings.put(&GROUPS, [id, &"backup"], pg_count(&counters.pgs_secondary));
+    readings.put(&GROUPS, [id, &"joining"], pg_count(&counters.pgs_joining));
+    readings.put(&GROUPS_STUCK, [id], pg_count(&counters.stuck_pgs));
 
     readings.put(&RESYNC_SENT, [id], count(&counters.resync_sent_bytes));
     readings.put(&RESYNC_LEFT, [id], level(&counters.resync_left_bytes));

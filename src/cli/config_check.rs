@@ -9,7 +9,7 @@ use crate::{
     error::{Exit, Failure},
     global_options::Options,
     output::{self, Document, Format, Record},
-    text_file,
+    text_file_errors,
 };
 
 #[derive(Subcommand, Debug)]
@@ -36,13 +36,14 @@ pub(super) fn run(verb: Verb, options: &Options) -> Result<Exit, Failure> {
     let Verb::Check { files, role, strict } = verb;
     let (mut exit, mut lines, mut rows) = (Exit::Done, String::new(), Vec::new());
     for path in &files {
-        let (role, problems) = check(path, &text_file::read("configuration", path)?, role);
+        let (role, problems) = check(path, &text_file_errors::read("configuration", path)?, role);
         let file = path.display().to_string();
         for problem in &problems {
             let severity = if problem.is_warning { "warning" } else { "error" };
-            let place = problem.line.map_or_else(|| file.clone(), |line| format!("{file}:{line}"));
-            lines += &format!("{place}: {severity}: {problem}\n");
-            let row = Record::new(place).hidden("file", &file).hidden("line", problem.line).hidden("key", &problem.key);
+            let location = problem.line.map_or_else(|| file.clone(), |line| format!("{file}:{line}"));
+            lines += &format!("{location}: {severity}: {problem}\n");
+            let row =
+                Record::new(location).hidden("file", &file).hidden("line", problem.line).hidden("key", &problem.key);
             rows.push(row.hidden("severity", severity).hidden("message", &problem.message));
         }
         match role.filter(|_| problems.iter().all(|problem| problem.is_warning && !strict)) {

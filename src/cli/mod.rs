@@ -27,15 +27,15 @@ use pflex_common::net::TlsContext;
 use uuid::Uuid;
 
 use crate::{
-    cluster_selection::{Target, TopTarget},
     daemon,
     error::{Exit, Failure},
     global_options::Options,
     local,
+    mdm_and_context_flags::{Target, TopTarget},
     mdm_client::{DEFAULT_TIMEOUT, Session},
     output::{self, Document, Format},
     setup,
-    trace::Trace,
+    trace_context::Trace,
 };
 
 /// Software-defined block storage: replicated volumes on the disks of ordinary servers.
@@ -83,7 +83,7 @@ enum Command {
     FaultSet(topology::fault_set::Args),
     /// Inspect and recover placement groups (PGs), a pool's units of replication.
     #[command(after_help = "Example:\n  pflex pg list --unhealthy")]
-    Pg(pool::pg::Args),
+    Pg(pool::pg_list_and_promote::Args),
     /// Manage storage servers; with --config, run one.
     Sds(topology::sds::Args),
     /// Manage the servers' disks.
@@ -104,7 +104,7 @@ enum Command {
     Schedule(snapshot::schedule::Args),
     /// Monitor and throttle the rebuild of replicas.
     #[command(after_help = "Example:\n  pflex rebuild list --watch")]
-    Rebuild(pool::rebuild::Args),
+    Rebuild(pool::rebuild_status_and_rate::Args),
     /// Manage key-value labels on volumes and other objects.
     #[command(after_help = "Example:\n  pflex label set volume db owner=billing")]
     Label(label::Args),
@@ -112,19 +112,19 @@ enum Command {
     #[command(after_help = "Example:\n  pflex token list")]
     Token(auth::io_token::Args),
     /// Show the health of each component.
-    Health(health::components::Args),
+    Health(health::component_status::Args),
     /// Show all objects of the cluster as a tree.
     Topology(topology::tree_view::Args),
     /// Show the event log: what happened, who did it, and when.
     #[command(after_help = "Example:\n  pflex event list --since 1h")]
-    Event(health::event::Args),
+    Event(health::audit_events::Args),
     /// List and acknowledge alerts, and configure notifications.
     #[command(after_help = "Example:\n  pflex alert list")]
     Alert(health::alert::Args),
     /// Explain why an object is in its current state.
     Why(health::why::Args),
     /// Show the cluster's limits and their current usage.
-    Limits(health::limits::Args),
+    Limits(health::limit_usage::Args),
     /// Show and change runtime settings.
     #[command(after_help = "Example:\n  pflex settings list")]
     Settings(settings::Args),
@@ -221,7 +221,9 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::FaultSet(args) => {
             done(env(args.target).block_on(async |env| topology::fault_set::run(args.verb, env).await))
         }
-        Command::Pg(args) => done(env(args.target).block_on(async |env| pool::pg::run(args.verb, env).await)),
+        Command::Pg(args) => {
+            done(env(args.target).block_on(async |env| pool::pg_list_and_promote::run(args.verb, env).await))
+        }
         Command::Device(args) => {
             done(env(args.target).block_on(async |env| topology::device::run(args.verb, env).await))
         }
@@ -230,16 +232,20 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::Schedule(args) => {
             done(env(args.target).block_on(async |env| snapshot::schedule::run(args.verb, env).await))
         }
-        Command::Rebuild(args) => done(env(args.target).block_on(async |env| pool::rebuild::run(args.verb, env).await)),
+        Command::Rebuild(args) => {
+            done(env(args.target).block_on(async |env| pool::rebuild_status_and_rate::run(args.verb, env).await))
+        }
         Command::Label(args) => done(env(args.target).block_on(async |env| label::run(args.verb, env).await)),
         Command::Token(args) => done(env(args.target).block_on(async |env| auth::io_token::run(args.verb, env).await)),
-        Command::Event(args) => done(env(args.target).block_on(async |env| health::event::run(args.verb, env).await)),
+        Command::Event(args) => {
+            done(env(args.target).block_on(async |env| health::audit_events::run(args.verb, env).await))
+        }
         Command::Alert(args) => {
             done(env(args.target).block_on(async |env| health::alert::run(args.verb, args.console, env).await))
         }
         Command::Why(args) => done(env(args.target.clone()).block_on(async |env| health::why::run(args, env).await)),
         Command::Limits(args) => {
-            done(env(args.target.clone()).block_on(async |env| health::limits::run(args, env).await))
+            done(env(args.target.clone()).block_on(async |env| health::limit_usage::run(args, env).await))
         }
         Command::LogLevel(args) => done(env(args.target.clone()).block_on(async |env| log_level::run(args, env).await)),
         Command::Settings(args) => done(env(args.target).block_on(async |env| settings::run(args.verb, env).await)),
@@ -256,7 +262,7 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::User(args) => done(env(args.target).block_on(async |env| auth::user::run(args.verb, env).await)),
         Command::Key(args) => done(env(args.target).block_on(async |env| auth::api_key::run(args.verb, env).await)),
         Command::Health(args) => {
-            done(env(args.target.clone()).block_on(async |env| health::components::run(args, env).await))
+            done(env(args.target.clone()).block_on(async |env| health::component_status::run(args, env).await))
         }
     }
 }
@@ -324,7 +330,7 @@ mod tests {
 
     /// Every help text has examples that parse, including one of its own command.
     #[test]
-    fn every_command_has_an_example_that_can_be_typed() {
+    fn every_command_has_an_example_that_parses() {
         fn check(command: &clap::Command, path: &str) {
             let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
             let examples = examples(&help);
@@ -347,7 +353,7 @@ mod tests {
 
     /// Verbs with the same name take the same standard flags in every command.
     #[test]
-    fn verbs_of_a_kind_have_the_flags_of_their_kind() {
+    fn verbs_with_the_same_name_have_the_same_standard_flags() {
         fn check(command: &clap::Command, path: &str) {
             let verbs: Vec<_> = command.get_subcommands().collect();
             if !verbs.is_empty() {

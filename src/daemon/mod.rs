@@ -4,13 +4,13 @@
 //! flags, the pid file, logging, signals and the exit status.
 
 pub(crate) mod config_check;
-mod config_keys;
+mod config_overrides;
 mod exit_status;
-mod join;
-mod legacy_keys;
+mod join_with_token;
+mod legacy_config_keys;
+mod list_config_keys;
 mod pid_file;
-mod role;
-mod settings;
+mod roles_and_package_paths;
 mod systemd_notify;
 
 use std::{error::Error, path::PathBuf, time::Duration};
@@ -24,20 +24,20 @@ use pflex_common::{
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{
-    cluster_selection::Target,
     error::{Exit, Failure},
+    mdm_and_context_flags::Target,
 };
+pub(crate) use config_overrides::{PID_FILE, Settings, set_certificate_dir};
 use exit_status::fatal_error;
-use join::{DeviceArgs, JoinArgs};
-pub(crate) use join::{MDM_API_PORT, MDM_RAFT_PORT, make_private};
+use join_with_token::{DeviceArgs, JoinArgs};
+pub(crate) use join_with_token::{MDM_API_PORT, MDM_RAFT_PORT, make_private};
 pub(crate) use pflex_credentials::{Certificates, RENEWAL_DUE};
 use pflex_mdm::{
     daemon::{DaemonError, MdmConfig, MdmConfigFile},
     raft::StoreError,
 };
 pub(crate) use pid_file::{PidFile, RunningDaemon};
-pub(crate) use role::Role;
-pub(crate) use settings::{PID_FILE, Settings, set_certificate_dir};
+pub(crate) use roles_and_package_paths::Role;
 
 /// Flags of each daemon. Every key of the file can be given by `--set KEY=VALUE` or by a variable `PFLEX_<KIND>_<KEY>`.
 #[derive(clap::Args, Debug)]
@@ -103,7 +103,7 @@ pub(crate) struct MgmtArgs {
 }
 
 pub(crate) fn mgmt(args: MgmtArgs) -> Result<(), Failure> {
-    let args = join::join_if_needed(ProcessRole::Mgmt, args.daemon, &args.join, &DeviceArgs::default())?;
+    let args = join_with_token::join_if_needed(ProcessRole::Mgmt, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<pflex_mgmt::ConfigFile>("mgmt", &args, None)?;
     let (tls, _running) = start(&args, &settings)?;
     let file: pflex_mgmt::ConfigFile = settings.parse()?;
@@ -113,7 +113,7 @@ pub(crate) fn mgmt(args: MgmtArgs) -> Result<(), Failure> {
 }
 
 pub(crate) fn mdm(args: MdmArgs) -> Result<(), Failure> {
-    let args = join::join_if_needed(ProcessRole::Mdm, args.daemon, &args.join, &DeviceArgs::default())?;
+    let args = join_with_token::join_if_needed(ProcessRole::Mdm, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<MdmConfigFile>("mdm", &args, None)?;
     let (tls, _running) = start(&args, &settings)?;
     let file: MdmConfigFile = settings.parse()?;
@@ -134,22 +134,25 @@ pub(crate) fn init_mdm(who: &str, file: MdmConfigFile) -> Result<(), Failure> {
 }
 
 pub(crate) fn sds(args: SdsArgs, target: Target) -> Result<(), Failure> {
-    let args = join::join_if_needed(ProcessRole::Sds, args.daemon, &args.join, &args.devices)?;
+    let args = join_with_token::join_if_needed(ProcessRole::Sds, args.daemon, &args.join, &args.devices)?;
     let settings = Settings::load::<pflex_sds::daemon::ConfigFile>("sds", &args, target.mdm.clone())?;
     let (tls, _running) = start(&args, &settings)?;
     let (config, name) = (sds_config(&settings)?, settings.parse::<pflex_sds::daemon::ConfigFile>()?.name);
     serve(&settings, &tls, name, async |shutdown| {
-        let (ask, asked) = tokio::sync::mpsc::channel(1);
+        let (reload_sender, reload_requests) = tokio::sync::mpsc::channel(1);
         // If the SIGHUP handler cannot be installed, the storage server runs but cannot reload its configuration.
         if let Ok(mut hangups) = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()) {
-            tokio::spawn(async move { while hangups.recv().await.is_some() && ask.send(()).await.is_ok() {} });
+            tokio::spawn(
+                async move { while hangups.recv().await.is_some() && reload_sender.send(()).await.is_ok() {} },
+            );
         }
         let read = move || {
             let settings = Settings::load::<pflex_sds::daemon::ConfigFile>("sds", &args, target.mdm.clone())
                 .and_then(|settings| sds_config(&settings));
             settings.map_err(|failure| failure.to_string())
         };
-        pflex_sds::daemon::run(config, tls.clone(), pflex_sds::daemon::Reload::new(asked, read), shutdown).await
+        pflex_sds::daemon::run(config, tls.clone(), pflex_sds::daemon::Reload::new(reload_requests, read), shutdown)
+            .await
     })
 }
 
@@ -159,7 +162,7 @@ fn sds_config(settings: &Settings) -> Result<pflex_sds::daemon::SdsConfig, Failu
 }
 
 pub(crate) fn sdc(args: SdcArgs, target: Target) -> Result<(), Failure> {
-    let args = join::join_if_needed(ProcessRole::Sdc, args.daemon, &args.join, &DeviceArgs::default())?;
+    let args = join_with_token::join_if_needed(ProcessRole::Sdc, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<pflex_sdc::daemon::ConfigFile>("sdc", &args, target.mdm)?;
     let (tls, _running) = start(&args, &settings)?;
     let file: pflex_sdc::daemon::ConfigFile = settings.parse()?;

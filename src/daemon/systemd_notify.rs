@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use pflex_common::{shutdown::Shutdown, startup};
+use pflex_common::{readiness_signal, shutdown::Shutdown};
 use sd_notify::NotifyState;
 
 /// Pings per systemd watchdog period, so that two may be late.
@@ -14,7 +14,7 @@ const PINGS_PER_PERIOD: u32 = 3;
 /// Reports readiness and shutdown to systemd, and feeds its watchdog until the runtime stops.
 pub(super) async fn run(shutdown: Shutdown) {
     let phases = async {
-        if shutdown.run_until_cancelled(startup::listening()).await.is_some() {
+        if shutdown.run_until_cancelled(readiness_signal::listening()).await.is_some() {
             send(NotifyState::Ready);
         }
         shutdown.cancelled().await;

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::layout::{Layout, Process};
+use super::names_dirs_ports::{Layout, Process};
 use crate::{
     daemon::RunningDaemon,
     error::{Exit, Failure},
@@ -203,7 +203,7 @@ fn exit_of(code: Option<i32>) -> Exit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::local::layout::{DirectoryNumbering, Kind};
+    use crate::local::names_dirs_ports::{DirectoryNumbering, Kind};
 
     #[test]
     fn the_last_error_line_comes_from_this_run() {

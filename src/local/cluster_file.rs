@@ -34,8 +34,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
-    layout::{Counts, DirectoryNumbering, Layout, Process},
-    plan::Plan,
+    names_dirs_ports::{Counts, DirectoryNumbering, Layout, Process},
+    startup_plan::Plan,
 };
 use crate::error::{Exit, Failure, one_line};
 
@@ -175,9 +175,9 @@ impl ClusterFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::local::layout::Kind;
+    use crate::local::names_dirs_ports::Kind;
 
-    fn marker() -> ClusterFile {
+    fn sample_file() -> ClusterFile {
         let counts = Counts { mdm: 3, sds: 2, sdc: 1 };
         let plan = Plan { counts, port_offset: 5, device_size_bytes: 1 << 30, devices: 2 };
         ClusterFile::new(&plan, Uuid::new_v4)
@@ -187,7 +187,7 @@ mod tests {
     fn what_was_saved_is_loaded() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(ClusterFile::load(dir.path()).unwrap(), None);
-        let mut cluster_file = marker();
+        let mut cluster_file = sample_file();
         let layout = cluster_file.layout(dir.path().to_owned());
         cluster_file.set_created(layout.process(Kind::Sds, 2));
         cluster_file.otlp = Some("http://collector:4317".to_owned());

@@ -12,13 +12,13 @@ use rustix::process::Signal;
 use super::{
     child_processes, cluster_dir,
     cluster_file::{self, ClusterFile},
-    contexts,
+    context_names,
     dir_lock::DirLock,
-    layout::{Kind, Layout, Process},
+    names_dirs_ports::{Kind, Layout, Process},
 };
 use crate::{
+    cluster_context::{self, ContextFile},
     confirm::{ConfirmArgs, confirm_local},
-    context::{self, ContextFile},
     error::{Exit, Failure},
     global_options::Options,
     units::format_duration,
@@ -114,12 +114,12 @@ fn wipe(layout: &Layout, cluster_file: &ClusterFile, processes: &[Process]) -> R
     let path = layout.dir().join(cluster_file::FILE);
     fs::remove_file(&path).map_err(|error| Failure::io(format!("remove {}", path.display()), error))?;
     // Removing the cluster from the user's context file is best effort: its data is already gone.
-    if let Ok(path) = context::path()
+    if let Ok(path) = cluster_context::path()
         && path.exists()
     {
         let default = cluster_dir(None).ok();
-        drop(ContextFile::change(&path, |file| {
-            contexts::remove_contexts(file, default.as_deref(), layout.dir(), &members)
+        drop(ContextFile::update(&path, |file| {
+            context_names::remove_contexts(file, default.as_deref(), layout.dir(), &members)
         }));
     }
     Ok(())

@@ -1,30 +1,30 @@
 //! `pflex up` and `pflex down`: a whole cluster on this host, each daemon a process of its own.
 //!
-//! Reading order: [`plan`] (desired state), [`layout`] and [`cluster_file`] (paths, ports and persisted state), [`up`]
-//! with [`configs`], [`child_processes`], [`populate`] and [`contexts`], then [`down`].
+//! Reading order: [`startup_plan`] (desired state), [`names_dirs_ports`] and [`cluster_file`] (paths, ports and persisted state), [`up`]
+//! with [`generate_configs`], [`child_processes`], [`create_initial_objects`] and [`context_names`], then [`down`].
 //!
 //! A cluster lives in one directory. Nothing outside it is written but its context in the user's context file.
 
 mod child_processes;
 mod cluster_file;
-mod configs;
-mod console;
-mod contexts;
+mod context_names;
+mod create_initial_objects;
 mod dir_lock;
 mod down;
-mod layout;
-mod plan;
-mod populate;
+mod generate_configs;
+mod names_dirs_ports;
 mod port_check;
+mod start_console;
+mod startup_plan;
 mod up;
 
 use std::path::PathBuf;
 
-pub(crate) use contexts::{console_of, directory_of, directory_warning};
+pub(crate) use context_names::{console_of, directory_of, directory_warning};
 pub(crate) use down::{DownArgs, down};
 pub(crate) use up::{UpArgs, up};
 
-use crate::{context::xdg_dir, error::Failure};
+use crate::{cluster_context::xdg_dir, error::Failure};
 
 /// Returns `--dir` or `~/.local/share/pflex/local`, made absolute because daemons have another working directory.
 fn cluster_dir(flag: Option<PathBuf>) -> Result<PathBuf, Failure> {

@@ -11,7 +11,7 @@ use std::{
 
 use pflex_common::net::Endpoint;
 
-use super::layout::Process;
+use super::names_dirs_ports::Process;
 use crate::error::{Exit, Failure};
 
 /// How long the kernel may take to release the ports of a killed process.
@@ -93,7 +93,7 @@ fn listening_inodes(table: &str, port: u16) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::local::layout::{DirectoryNumbering, Kind, Layout};
+    use crate::local::names_dirs_ports::{DirectoryNumbering, Kind, Layout};
 
     #[test]
     fn a_taken_port_names_the_process_that_has_it() {

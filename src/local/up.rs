@@ -19,25 +19,25 @@ use super::{
     child_processes::{self, Children},
     cluster_dir,
     cluster_file::ClusterFile,
-    configs, console,
-    contexts::{self, ContextSwitch},
+    context_names::{self, ContextSwitch},
+    create_initial_objects::{self, StartupWaiter},
     dir_lock::DirLock,
-    down,
-    layout::{Counts, DirectoryNumbering, Kind, Layout, Process},
-    plan::{Plan, UpFlags, parse_device_size, plan},
-    populate::{self, StartupWaiter},
-    port_check,
+    down, generate_configs,
+    names_dirs_ports::{Counts, DirectoryNumbering, Kind, Layout, Process},
+    port_check, start_console,
+    startup_plan::{Plan, UpFlags, parse_device_size, plan},
 };
 use crate::{
-    cluster_selection::Target,
-    context::{self, ContextFile},
+    cluster_context::{self, ContextFile},
     daemon,
     error::{Exit, Failure},
     global_options::Options,
-    logins, mdm_address_cache,
+    mdm_address_cache,
+    mdm_and_context_flags::Target,
     mdm_client::{DEFAULT_TIMEOUT, Session},
     output::{self, Document, Format, Record},
-    trace::Trace,
+    saved_logins,
+    trace_context::Trace,
     units::format_size,
 };
 
@@ -129,7 +129,7 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
     let context = up.write_context();
     let console = match args.no_mgmt {
         true => None,
-        false => console::start(&up.layout, &up.cluster_file, &mut up.children, &up.session).await,
+        false => start_console::start(&up.layout, &up.cluster_file, &mut up.children, &up.session).await,
     };
     up.print(&status, context, console, options.output.unwrap_or(Format::Table))?;
     let lost =
@@ -249,21 +249,21 @@ impl Up {
         let whole = self.mdms_without_store.is_empty();
         let session = self.session.clone();
         let counts = self.plan.counts;
-        let quorum = |status: &ClusterStatus| if whole { populate::check_quorum(status) } else { Ok(()) };
+        let quorum = |status: &ClusterStatus| if whole { create_initial_objects::check_quorum(status) } else { Ok(()) };
         self.waiter(deadline).until(&session, quorum).await?;
         self.has_quorum = true;
         if complete {
             self.skip_removed(&session).await?;
         } else {
-            populate::create_domain(&session).await?;
+            create_initial_objects::create_domain(&session).await?;
         }
         // Register the new servers and clients: all of them in a new cluster, or those that `--sds` and `--sdc` add.
         let new = |process: &Process| !complete || !self.cluster_file.is_created(*process);
         for process in self.to_start.iter().filter(|process| new(process)) {
             match process.kind {
                 Kind::Mdm | Kind::Mgmt => {}
-                Kind::Sds => populate::create_sds(&session, process.name()).await?,
-                Kind::Sdc => populate::create_sdc(&session, process.name()).await?,
+                Kind::Sds => create_initial_objects::create_sds(&session, process.name()).await?,
+                Kind::Sdc => create_initial_objects::create_sdc(&session, process.name()).await?,
             }
         }
         let new: Vec<_> =
@@ -281,29 +281,30 @@ impl Up {
         let opened = self.waiter(deadline).until_answering(&started, &tls).await?;
         self.waiter(deadline).until_serving(&session, &servers, &opened).await?;
         if !complete {
-            populate::create_pool(&session, counts.sds).await?;
-            populate::create_volume(&session, clients.first().cloned()).await?;
-            populate::require_authentication(&session).await?;
+            create_initial_objects::create_pool(&session, counts.sds).await?;
+            create_initial_objects::create_volume(&session, clients.first().cloned()).await?;
+            create_initial_objects::require_authentication(&session).await?;
         }
-        let short = if complete { populate::unrecoverable_pools(&session).await? } else { BTreeSet::new() };
+        let undersized_pools =
+            if complete { create_initial_objects::unrecoverable_pools(&session).await? } else { BTreeSet::new() };
         let own = [servers, clients.clone()].concat();
-        let well = |status: &ClusterStatus| {
-            populate::check_all_active(status, &clients)?;
+        let check_ready = |status: &ClusterStatus| {
+            create_initial_objects::check_all_active(status, &clients)?;
             match (whole, complete) {
                 (false, _) => Ok(()),
-                (true, false) => populate::check_healthy(status),
+                (true, false) => create_initial_objects::check_healthy(status),
                 // An existing cluster may have faults that `up` cannot fix.
-                (true, true) => populate::check_own_health(status, &own, &short),
+                (true, true) => create_initial_objects::check_own_health(status, &own, &undersized_pools),
             }
         };
-        let status = self.waiter(deadline).until(&session, well).await?;
-        if whole && let Err(why) = populate::check_healthy(&status) {
+        let status = self.waiter(deadline).until(&session, check_ready).await?;
+        if whole && let Err(why) = create_initial_objects::check_healthy(&status) {
             eprintln!("warning: all processes of this directory are running, but the cluster is {why}");
         }
         if !complete {
             if counts.sdc > 0 {
                 let address = self.nbd_address();
-                self.waiter(deadline).until_open(address, populate::VOLUME).await?;
+                self.waiter(deadline).until_open(address, create_initial_objects::VOLUME).await?;
             }
             self.cluster_file.complete = true;
             self.cluster_file.save(self.layout.dir())?;
@@ -314,7 +315,7 @@ impl Up {
     /// Marks servers and clients that were removed from the cluster as never to be started, even if the name is added
     /// again: the cluster does not know their devices, and wiping those is the operator's decision.
     async fn skip_removed(&mut self, session: &Session) -> Result<(), Failure> {
-        let existing = populate::existing_components(session).await?;
+        let existing = create_initial_objects::existing_components(session).await?;
         for process in self.layout.processes(self.plan.counts) {
             let known = process.kind == Kind::Mdm || existing.contains(&process.name());
             if known || !self.cluster_file.is_created(process) || self.cluster_file.is_removed(process) {
@@ -339,10 +340,10 @@ impl Up {
         self.cluster_file.save(self.layout.dir())?;
         for process in self.to_start.clone() {
             if !self.layout.config_file(process).exists() {
-                configs::write(&self.layout, &self.cluster_file, process)?;
+                generate_configs::write(&self.layout, &self.cluster_file, process)?;
             }
             if process.kind == Kind::Mdm && !self.cluster_file.is_created(process) {
-                let file = configs::mdm(&self.layout, &self.cluster_file, process);
+                let file = generate_configs::mdm(&self.layout, &self.cluster_file, process);
                 daemon::init_mdm(&process.to_string(), file)?;
                 self.record_created(process)?;
             }
@@ -404,7 +405,7 @@ impl Up {
         let mdm = self.layout.mdm_members(self.plan.counts.mdm);
         mdm_address_cache::forget_others(self.cluster_file.cluster_id, &mdm);
         if !self.cluster_file.complete {
-            logins::forget_stale(&mdm);
+            saved_logins::forget_stale(&mdm);
         }
     }
 
@@ -412,9 +413,9 @@ impl Up {
     fn write_context(&self) -> Option<String> {
         let members = self.layout.mdm_members(self.plan.counts.mdm);
         let default = cluster_dir(None).ok();
-        let entered = context::path().and_then(|path| {
-            ContextFile::change(&path, |file| {
-                contexts::make_current(file, default.as_deref(), self.layout.dir(), &members)
+        let entered = cluster_context::path().and_then(|path| {
+            ContextFile::update(&path, |file| {
+                context_names::make_current(file, default.as_deref(), self.layout.dir(), &members)
             })
         });
         let ContextSwitch { name, previous } = match entered {
@@ -451,7 +452,7 @@ impl Up {
         let members: Vec<_> =
             status.members.iter().map(|member| format!("mdm {} at {}", member.id, address(member.id))).collect();
         let counts = self.plan.counts;
-        let uri = (counts.sdc > 0).then(|| self.layout.nbd_uri(populate::VOLUME));
+        let uri = (counts.sdc > 0).then(|| self.layout.nbd_uri(create_initial_objects::VOLUME));
         let record = Record::new(self.cluster_file.cluster_id)
             .column("cluster_id", "CLUSTER", self.cluster_file.cluster_id.to_string())
             .column("dir", "DIRECTORY", self.layout.dir().display().to_string())
@@ -464,7 +465,11 @@ impl Up {
             .column("members", "MEMBERS", members)
             .column("servers", "SERVERS", self.names(Kind::Sds))
             .column("clients", "CLIENTS", self.names(Kind::Sdc))
-            .column("volume", "VOLUME", format!("{} ({})", populate::VOLUME, format_size(populate::VOLUME_BYTES)))
+            .column(
+                "volume",
+                "VOLUME",
+                format!("{} ({})", create_initial_objects::VOLUME, format_size(create_initial_objects::VOLUME_BYTES)),
+            )
             .column("nbd_uri", "NBD", uri)
             .column("console", "CONSOLE", console)
             .column("context", "CONTEXT", context);

@@ -1,6 +1,6 @@
 //! CSV by RFC 4180: a header of keys, then the raw values. Lists are joined by blanks, absent values are empty.
 
-use pflex_common::csv::{self, LineEnding};
+use pflex_common::display::csv::{self, LineEnding};
 
 use super::record::{Record, Value};
 use crate::units::format_time;

@@ -3,9 +3,9 @@
 //! It automates the manual steps: `cluster init` or `--join` as the service account, moving the configuration to
 //! `/etc/pflex`, and `systemctl enable --now`. Completed steps are skipped, so an interrupted run can be repeated.
 
+mod install_restored_ca;
 mod service_account;
 mod systemd_unit;
-mod trust_ca;
 
 use std::{
     fs,
@@ -18,11 +18,11 @@ use clap::Subcommand;
 use pflex_common::net::Endpoint;
 
 use crate::{
-    context::{self, ContextFile},
+    cluster_context::{self, ContextFile},
     daemon::{Role, Settings, config_check::unreachable_name},
     error::{Exit, Failure},
     global_options::Options,
-    text_file,
+    text_file_errors,
     units::{parse_host, parse_size},
 };
 use service_account::Account;
@@ -91,7 +91,7 @@ pub(crate) struct Join {
 
 pub(crate) fn run(verb: Verb, options: &Options) -> Result<(), Failure> {
     let (role, join, more) = match verb {
-        Verb::Trust { file } => return trust_ca::install(&file),
+        Verb::Trust { file } => return install_restored_ca::install(&file),
         Verb::GrantDisks => return systemd_unit::grant_disks(),
         Verb::Mounts { role } => return systemd_unit::print_mounts(role),
         Verb::Init { address } => {
@@ -108,7 +108,7 @@ pub(crate) fn run(verb: Verb, options: &Options) -> Result<(), Failure> {
     };
     let mut words = vec![role.to_string(), "--no-start".to_owned()];
     words.extend(join.address.as_deref().map(address_flag).transpose()?.into_iter().chain(more));
-    set_up(role, &words, Some(&text_file::secret(&join.join)?), options)
+    set_up(role, &words, Some(&text_file_errors::secret(&join.join)?), options)
 }
 
 /// Validates the address before the join token is used up, and returns its flag.
@@ -167,15 +167,15 @@ fn enrol(role: Role, account: &Account, words: &[String], token: Option<&str>) -
     let token = token.map(|token| account.secret_file(token)).transpose().map_err(failed)?;
     command.args(token.as_ref().map(|file| format!("--join=file:{}", file.path().display())));
     let output = account.run_as(&mut command).output().map_err(failed)?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     if output.status.success() {
         // Omit the configuration's path from the child's output: the file is about to move.
-        said.lines().for_each(|line| eprintln!("{}", line.split("; its configuration").next().unwrap_or(line)));
+        stderr.lines().for_each(|line| eprintln!("{}", line.split("; its configuration").next().unwrap_or(line)));
         return Ok(());
     }
     let exits = [Exit::Usage, Exit::NotFound, Exit::Conflict, Exit::NotAllowed, Exit::Unreachable, Exit::TimedOut];
     let exit = exits.into_iter().find(|exit| output.status.code() == Some(*exit as i32));
-    Err(Failure::new(exit.unwrap_or(Exit::Failed), said.trim_start_matches("error: ")))
+    Err(Failure::new(exit.unwrap_or(Exit::Failed), stderr.trim_start_matches("error: ")))
 }
 
 /// Adds the cluster to root's contexts. An MDM's certificate lets root in without a password, so other daemons on an
@@ -187,7 +187,9 @@ fn add_context(role: Role, settings: &Settings) -> Result<(), Failure> {
     let mut mdm = settings.mdms();
     let own = settings.listener("api").map(|(_, api)| api).filter(|api| !api.is_wildcard() && !mdm.contains(api));
     mdm.extend(own);
-    if let Some(before) = ContextFile::change(&context::path()?, |file| file.set_secured(CONTEXT, mdm, tls.into()))? {
+    if let Some(before) =
+        ContextFile::update(&cluster_context::path()?, |file| file.set_secured(CONTEXT, mdm, tls.into()))?
+    {
         eprintln!("commands now go to this cluster; use `--context {before}` for the previous one");
     }
     Ok(())

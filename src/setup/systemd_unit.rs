@@ -91,6 +91,6 @@ async fn is_healthy(endpoint: &Endpoint, tls: &TlsContext) -> bool {
 pub(super) fn systemctl(words: &[&str]) -> Result<(), String> {
     let output = Command::new("systemctl").arg("--quiet").args(words).output();
     let output = output.map_err(|error| format!("cannot run systemctl: {error}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    if output.status.success() { Ok(()) } else { Err(format!("systemctl failed: {}", said.trim())) }
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    if output.status.success() { Ok(()) } else { Err(format!("systemctl failed: {}", stderr.trim())) }
 }

@@ -130,10 +130,10 @@ impl Browser {
     /// Returns the page's accessibility violations, one line each, for the rules with this tag (empty for all).
     /// axe-core must be loaded in the page.
     pub(crate) fn violations(&self, tag: &str) -> Vec<String> {
-        let judge = "const rules = arguments[0] ? {runOnly: [arguments[0]]} : {};
+        let run_axe = "const rules = arguments[0] ? {runOnly: [arguments[0]]} : {};
             return axe.run(document, {...rules, resultTypes: ['violations']}).then(found => found.violations.flatMap(
             rule => rule.nodes.map(node => `${rule.id}: ${node.target.join(' ')}: ${node.failureSummary}`)))";
-        let found = self.script(judge, &[tag]);
+        let found = self.script(run_axe, &[tag]);
         let found = found.as_array().expect("axe-core returns a list").iter();
         found.map(|line| line.as_str().unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")).collect()
     }

@@ -41,8 +41,8 @@ pub(crate) fn in_memory(pid: u32, forms: &[Vec<u8>]) -> bool {
 
 /// Whether one of `forms` is in a file below `dir`. The scan is retried if a file vanishes during it.
 pub(crate) fn in_files(dir: &Path, forms: &[Vec<u8>]) -> bool {
-    let mut looks = (0..100).map(|_| scan_dir(dir, forms));
-    looks.find_map(Result::ok).expect("files vanished during each of 100 scans")
+    let mut scans = (0..100).map(|_| scan_dir(dir, forms));
+    scans.find_map(Result::ok).expect("files vanished during each of 100 scans")
 }
 
 fn scan_dir(dir: &Path, forms: &[Vec<u8>]) -> io::Result<bool> {
@@ -71,8 +71,8 @@ fn scan_range(start: u64, end: u64, forms: &[Vec<u8>], read: &mut impl FnMut(u64
     let mut buffer = vec![0; longest + READ_SIZE];
     let (mut at, mut kept, mut searched, mut found) = (start, 0, 0, false);
     while at < end {
-        let room = usize::try_from(end - at).map_or(READ_SIZE, |left| left.min(READ_SIZE));
-        let got = read(at, &mut buffer[kept..kept + room]);
+        let length = usize::try_from(end - at).map_or(READ_SIZE, |left| left.min(READ_SIZE));
+        let got = read(at, &mut buffer[kept..kept + length]);
         if got == 0 {
             break;
         }
@@ -85,6 +85,6 @@ fn scan_range(start: u64, end: u64, forms: &[Vec<u8>], read: &mut impl FnMut(u64
     (searched, found)
 }
 
-fn contains(hay: &[u8], forms: &[Vec<u8>]) -> bool {
-    forms.iter().any(|form| memchr::memmem::find(hay, form).is_some())
+fn contains(haystack: &[u8], forms: &[Vec<u8>]) -> bool {
+    forms.iter().any(|form| memchr::memmem::find(haystack, form).is_some())
 }

@@ -50,10 +50,10 @@ pub(crate) fn expect_static_data(disk: &mut NbdClient, chunks: u64) {
 }
 
 /// Writes and reads back until `stop` is set. Every operation must succeed and every block must match.
-fn write_until(over: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
+fn write_until(stop: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
     let mut disk = disk(cluster);
     for n in 1_u64.. {
-        if n > 1 && over.load(Ordering::Relaxed) {
+        if n > 1 && stop.load(Ordering::Relaxed) {
             return;
         }
         // Spread the writes over all chunks of the range, so that every PG gets IO.
@@ -66,11 +66,11 @@ fn write_until(over: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
 
 /// Runs `what` with a background writer, which is stopped even if `what` panics.
 pub(crate) fn under_io<T: Send>(cluster: &Cluster, what: impl FnOnce() -> T + Send) -> T {
-    let (over, done) = (AtomicBool::new(false), AtomicU64::new(0));
+    let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
     let result = std::thread::scope(|scope| {
-        let writer = scope.spawn(|| write_until(&over, &done, cluster));
+        let writer = scope.spawn(|| write_until(&stop, &done, cluster));
         let result = scope.spawn(what).join();
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         match (result, writer.join()) {
             (Ok(result), Ok(())) => result,
             (Err(panic), _) | (_, Err(panic)) => std::panic::resume_unwind(panic),

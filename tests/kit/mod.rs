@@ -71,7 +71,7 @@ impl Cluster {
             let size = if counts.contains("--device-size") { "" } else { "--device-size 1GiB" };
             let output = cluster.run(&format!("up --no-mgmt {counts} {size}"), &flags);
             // Detect a port conflict. The second message appears if the port was taken between the check and the bind.
-            let is_taken = |said: String| said.contains("is taken") || said.contains("Address already in use");
+            let is_taken = |printed: String| printed.contains("is taken") || printed.contains("Address already in use");
             if output.status.code() == Some(4) && is_taken(stderr(&output)) {
                 // The configurations written so far contain the conflicting ports, so retry in a new directory.
                 cluster.home = tempfile::tempdir().expect("a temporary directory");
@@ -96,8 +96,8 @@ impl Cluster {
     /// Runs a command that must exit with `status`, and returns its stdout.
     pub(crate) fn expect(&self, status: i32, words: &str) -> String {
         let output = self.run(words, &[]);
-        let said = String::from_utf8_lossy(&output.stdout);
-        assert_eq!(output.status.code(), Some(status), "pflex {words}: {}{said}", stderr(&output));
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(output.status.code(), Some(status), "pflex {words}: {}{printed}", stderr(&output));
         String::from_utf8(output.stdout).expect("data is UTF-8")
     }
 

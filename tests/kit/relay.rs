@@ -25,7 +25,7 @@ const SMALL_PACKET: usize = 1_400;
 /// The faults currently injected into the link.
 #[derive(Default)]
 struct Faults {
-    is_silent: AtomicBool,
+    drops_all: AtomicBool,
     drops_large: AtomicBool,
 }
 
@@ -39,16 +39,17 @@ pub(crate) struct Relay {
 
 impl Relay {
     /// Relays from a free port to `target`.
-    pub(crate) fn to(target: SocketAddr, renamed: Vec<(SocketAddr, SocketAddr)>) -> Self {
+    pub(crate) fn to(target: SocketAddr, rewrites: Vec<(SocketAddr, SocketAddr)>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let relay =
             Self { address: listener.local_addr().expect("the listener has an address"), faults: Arc::default() };
         // In replies, the target's own address is replaced with the relay's, too.
-        let renamed = renamed.into_iter().chain([(target, relay.address)]);
-        let renamed: AddressRewrites = Arc::new(renamed.map(|(from, to)| (from.to_string(), to.to_string())).collect());
+        let rewrites = rewrites.into_iter().chain([(target, relay.address)]);
+        let rewrites: AddressRewrites =
+            Arc::new(rewrites.map(|(from, to)| (from.to_string(), to.to_string())).collect());
         assert!(
-            renamed.iter().all(|(from, to)| from.len() == to.len()),
-            "a rewrite must not change message lengths: {renamed:?}"
+            rewrites.iter().all(|(from, to)| from.len() == to.len()),
+            "a rewrite must not change message lengths: {rewrites:?}"
         );
         let faults = Arc::clone(&relay.faults);
         // The relay's thread runs until the test process exits.
@@ -57,9 +58,9 @@ impl Relay {
                 let Ok(server) = TcpStream::connect(target) else { continue };
                 let (Ok(from), Ok(to)) = (client.try_clone(), server.try_clone()) else { continue };
                 let (there, back) = (Arc::clone(&faults), Arc::clone(&faults));
-                let renamed = Arc::clone(&renamed);
+                let rewrites = Arc::clone(&rewrites);
                 thread::spawn(move || pump(from, to, &there, &AddressRewrites::default()));
-                thread::spawn(move || pump(server, client, &back, &renamed));
+                thread::spawn(move || pump(server, client, &back, &rewrites));
             }
         });
         relay
@@ -70,8 +71,8 @@ impl Relay {
     }
 
     /// Stops forwarding, or resumes it with the data that was held back.
-    pub(crate) fn drop_all_packets(&self, silent: bool) {
-        self.faults.is_silent.store(silent, Ordering::Relaxed);
+    pub(crate) fn drop_all_packets(&self, drops: bool) {
+        self.faults.drops_all.store(drops, Ordering::Relaxed);
     }
 
     /// An MTU black hole: a connection stalls at its first large write, and new connections work until theirs.
@@ -81,7 +82,7 @@ impl Relay {
 }
 
 /// Forwards bytes in one direction until either side closes.
-fn pump(mut from: TcpStream, mut to: TcpStream, faults: &Faults, renamed: &AddressRewrites) {
+fn pump(mut from: TcpStream, mut to: TcpStream, faults: &Faults, rewrites: &AddressRewrites) {
     drop(from.set_read_timeout(Some(PAUSE)));
     drop(to.set_nodelay(true));
     let (mut buffer, mut held) = (vec![0; 1 << 16], Vec::new());
@@ -96,14 +97,15 @@ fn pump(mut from: TcpStream, mut to: TcpStream, faults: &Faults, renamed: &Addre
             Err(_ended) => break,
         };
         let is_dropped = || held.len() > SMALL_PACKET && faults.drops_large.load(Ordering::Relaxed);
-        while faults.is_silent.load(Ordering::Relaxed) || is_dropped() {
+        while faults.drops_all.load(Ordering::Relaxed) || is_dropped() {
             thread::sleep(PAUSE);
         }
-        for (from, to) in renamed.iter() {
+        for (from, to) in rewrites.iter() {
             let found: Vec<_> = memchr::memmem::find_iter(&held, from.as_bytes()).collect();
             found.into_iter().for_each(|at| held[at..at + to.len()].copy_from_slice(to.as_bytes()));
         }
-        let rest = if is_whole { Vec::new() } else { held.split_off(held.len() - partial_address_len(&held, renamed)) };
+        let rest =
+            if is_whole { Vec::new() } else { held.split_off(held.len() - partial_address_len(&held, rewrites)) };
         if to.write_all(&held).is_err() {
             break;
         }
@@ -114,9 +116,9 @@ fn pump(mut from: TcpStream, mut to: TcpStream, faults: &Faults, renamed: &Addre
 }
 
 /// Returns the length of the suffix of `bytes` that could be the start of an address.
-fn partial_address_len(bytes: &[u8], renamed: &AddressRewrites) -> usize {
+fn partial_address_len(bytes: &[u8], rewrites: &AddressRewrites) -> usize {
     let longest = |(from, _): &(String, String)| {
         (1..from.len().min(bytes.len() + 1)).rev().find(|length| bytes.ends_with(&from.as_bytes()[..*length]))
     };
-    renamed.iter().filter_map(longest).max().unwrap_or(0)
+    rewrites.iter().filter_map(longest).max().unwrap_or(0)
 }

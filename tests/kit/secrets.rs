@@ -16,7 +16,7 @@ use pflex_proto::{
 use super::{Cluster, io::TIMEOUT};
 
 /// A fake storage server without devices, registered only to fetch the secrets that sign IO tokens.
-pub(crate) struct Spy {
+pub(crate) struct FakeServer {
     runtime: tokio::runtime::Runtime,
     client: MdmClient,
     id: u32,
@@ -24,7 +24,7 @@ pub(crate) struct Spy {
     pub(crate) cluster: ClusterId,
 }
 
-impl Spy {
+impl FakeServer {
     pub(crate) fn register(cluster: &Cluster) -> Self {
         cluster.expect(0, "sds add spy --domain default");
         let runtime = tokio::runtime::Runtime::new().expect("threads");

@@ -123,19 +123,19 @@ impl Program {
         Self(program)
     }
 
-    fn command(&self, story: &str, config: &Path) -> Command {
+    fn command(&self, scenario: &str, config: &Path) -> Command {
         let mut command = Command::new(&self.0);
-        command.arg(story).arg(config).env_clear();
+        command.arg(scenario).arg(config).env_clear();
         command
     }
 
-    fn start(&self, story: &str, config: &Path) -> Running {
-        Running(self.command(story, config).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap())
+    fn start(&self, scenario: &str, config: &Path) -> Running {
+        Running(self.command(scenario, config).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap())
     }
 
-    fn expect_failure(&self, story: &str, config: &Path, result: &str, text: &str) {
-        let said = stderr(&self.command(story, config).output().unwrap());
-        assert!(said.contains(&format!(" is {result}, not 0")) && said.contains(text), "{said}");
+    fn expect_failure(&self, scenario: &str, config: &Path, result: &str, text: &str) {
+        let printed = stderr(&self.command(scenario, config).output().unwrap());
+        assert!(printed.contains(&format!(" is {result}, not 0")) && printed.contains(text), "{printed}");
     }
 }
 

@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf};
 use pflex::{Client, Request};
 use pflex_common::{
     net::{Endpoint, TlsContext, fetch_page, tls_context::DataPlaneMode},
-    tls::{CA_CERTIFICATE, SERVER_CERTIFICATE, SERVER_KEY},
+    tls_pem_files::{CA_CERTIFICATE, SERVER_CERTIFICATE, SERVER_KEY},
 };
 use pflex_proto::ids::ByteOffset;
 use pflex_sdc::block::Durability;

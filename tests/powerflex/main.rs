@@ -3,9 +3,9 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod client;
-mod guards;
 #[path = "../kit/mod.rs"]
 mod kit;
+mod safety_warnings;
 mod schedules;
 
 use std::thread;

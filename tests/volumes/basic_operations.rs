@@ -200,7 +200,7 @@ fn a_schedule_takes_its_volumes_as_a_group_once_though_the_leader_dies_at_the_ti
 }
 
 #[test]
-fn the_copies_of_a_pool_change_under_io() {
+fn the_replica_count_of_a_pool_changes_under_io() {
     let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 1");
     write_static_data(&mut disk(&cluster), 32);
     cluster.expect(0, "snapshot create demo@a");

@@ -16,7 +16,7 @@ use crate::{
         Cluster, Daemon,
         io::{BLOCK, MIB, TIMEOUT, eventually, number, wait_for_json},
     },
-    random::used,
+    random_operations::used,
     refused,
 };
 
@@ -30,7 +30,7 @@ const ENOSPC: u32 = 28;
 
 #[test]
 fn capacity_figures_agree_with_the_model() {
-    let seed = pflex_proto::testing::seed_from_env().unwrap_or(SEED);
+    let seed = pflex_proto::test_seed::seed_from_env().unwrap_or(SEED);
     let mut random = StdRng::seed_from_u64(seed);
     let (cluster, mut rack) = start(&mut random);
     let chains = POOLS.map(|pool| run_random_operations(&cluster, pool, &mut random));

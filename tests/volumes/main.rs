@@ -4,18 +4,18 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod allocation_model;
-mod backups;
 mod basic_operations;
 mod capacity;
+mod content_model;
+mod diff_and_incremental_export;
 mod dry_runs;
-mod export_import;
+mod interrupted_export_import;
 #[path = "../kit/mod.rs"]
 mod kit;
-mod lost_mdms;
-mod model;
-mod random;
+mod random_operations;
+mod recovery_from_mdm_loss;
 mod schedules;
-mod user_input;
+mod size_and_time_input;
 
 use kit::{Cluster, io::disk_of, stderr};
 use pflex_jepsen::nbd::NbdClient;

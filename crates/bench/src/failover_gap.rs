@@ -14,7 +14,7 @@ use pflex_common::net::Endpoint;
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use crate::{LoadArgs, target::Client};
+use crate::{LoadArgs, pflex_or_etcd_client::Client};
 
 /// Delay between a benchmark client's writes, far shorter than the failover gap that is measured.
 const PAUSE: Duration = Duration::from_millis(5);

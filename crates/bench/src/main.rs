@@ -7,12 +7,12 @@
 //! `latency`, `failover_gap` (the cost of a leader's death), `fill` (many objects), `fleet` (many servers and clients
 //! that send heartbeats and renew tokens).
 
+mod bulk_create;
+mod closed_loop_load;
 mod failover_gap;
-mod fill;
 mod fleet;
 mod latency;
-mod load;
-mod target;
+mod pflex_or_etcd_client;
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ enum Command {
     /// Writes for a while and prints the longest time between two acknowledgements.
     Gap(LoadArgs),
     /// Creates pools and volumes as fast as possible.
-    Fill(fill::FillArgs),
+    Fill(bulk_create::FillArgs),
     /// Simulated storage servers and clients that send heartbeats and health reports, watch the map and renew tokens.
     Fleet(fleet::FleetArgs),
 }
@@ -82,11 +82,11 @@ async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     anyhow::ensure!(!args.at.is_empty(), "give the members' addresses with --at");
     let line = match args.command {
-        Command::Writes(load) => load::run(load::Kind::Write, &load, args.at).await?,
-        Command::Reads(load) => load::run(load::Kind::Read, &load, args.at).await?,
-        Command::Empty(load) => load::run(load::Kind::Empty, &load, args.at).await?,
+        Command::Writes(load) => closed_loop_load::run(closed_loop_load::Kind::Write, &load, args.at).await?,
+        Command::Reads(load) => closed_loop_load::run(closed_loop_load::Kind::Read, &load, args.at).await?,
+        Command::Empty(load) => closed_loop_load::run(closed_loop_load::Kind::Empty, &load, args.at).await?,
         Command::Gap(load) => failover_gap::run(&load, args.at).await?,
-        Command::Fill(fill) => fill::run(&fill, args.at).await?,
+        Command::Fill(fill) => bulk_create::run(&fill, args.at).await?,
         Command::Fleet(fleet) => fleet::run(&fleet, args.at).await?,
     };
     println!("{line}");

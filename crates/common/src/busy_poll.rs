@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::task::Context;
 use std::time::Duration;
 
-use crate::clock::MonotonicTime;
+use crate::monotonic_and_log_time::MonotonicTime;
 
 /// The default of the setting `busy_poll_us`: how long an idle thread polls before it sleeps.
 pub const BUSY_POLL_US: u64 = 100;
@@ -114,9 +114,9 @@ mod tests {
 
     /// Simulates a wait from `from` to `to`; returns the microseconds spent polling.
     fn wait(busy: &mut BusyPoll, from: u64, to: u64) -> u64 {
-        let looked = (from..to).take_while(|now| busy.should_poll(at(*now))).count();
+        let polls = (from..to).take_while(|now| busy.should_poll(at(*now))).count();
         busy.record_work(at(to));
-        looked as u64
+        polls as u64
     }
 
     #[test]
@@ -129,8 +129,8 @@ mod tests {
     #[test]
     fn long_waits_stop_polling_and_a_short_one_resumes_it() {
         let mut busy = BusyPoll::new(MAX_POLL);
-        let looked: Vec<_> = (0..5).map(|n| wait(&mut busy, n * 1_000, n * 1_000 + 500)).collect();
-        assert_eq!(looked, [100, 100, 100, 0, 0]);
+        let polls: Vec<_> = (0..5).map(|n| wait(&mut busy, n * 1_000, n * 1_000 + 500)).collect();
+        assert_eq!(polls, [100, 100, 100, 0, 0]);
         assert_eq!(wait(&mut busy, 10_000, 10_050), 0, "the wait slept, and was too short to resume polling");
         assert_eq!(wait(&mut busy, 11_000, 11_050), 50);
     }

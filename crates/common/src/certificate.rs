@@ -74,8 +74,8 @@ impl FromStr for ProcessRole {
     type Err = ParseRoleError;
 
     fn from_str(text: &str) -> Result<Self, ParseRoleError> {
-        let parts = [Self::Mdm, Self::Sds, Self::Sdc, Self::Mgmt];
-        parts.into_iter().find(|part| part.as_str() == text).ok_or_else(|| ParseRoleError(text.to_owned()))
+        let roles = [Self::Mdm, Self::Sds, Self::Sdc, Self::Mgmt];
+        roles.into_iter().find(|role| role.as_str() == text).ok_or_else(|| ParseRoleError(text.to_owned()))
     }
 }
 
@@ -106,13 +106,13 @@ impl FromStr for ProcessIdentity {
 
     fn from_str(text: &str) -> Result<Self, ParseIdentityError> {
         let parsed = text.strip_prefix(SCHEME).and_then(|rest| {
-            let mut parts = rest.split('/');
-            let cluster = ClusterId(Uuid::try_parse(parts.next()?).ok()?);
-            let (role, id) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
-            parts.next().is_none().then_some(Self { cluster, role, id })
+            let mut roles = rest.split('/');
+            let cluster = ClusterId(Uuid::try_parse(roles.next()?).ok()?);
+            let (role, id) = (roles.next()?.parse().ok()?, roles.next()?.parse().ok()?);
+            roles.next().is_none().then_some(Self { cluster, role, id })
         });
         // Accept only the canonical spelling of the identity URI, which is all that the built-in CA issues.
-        parsed.filter(|member| member.to_string() == text).ok_or_else(|| ParseIdentityError(text.to_owned()))
+        parsed.filter(|identity| identity.to_string() == text).ok_or_else(|| ParseIdentityError(text.to_owned()))
     }
 }
 
@@ -137,7 +137,7 @@ pub(crate) fn has_unknown_identity(certificate: &CertificateDer<'_>) -> bool {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeafCertificate {
     /// The process that the certificate names; `None` for a certificate from the operator's own CA.
-    pub member: Option<ProcessIdentity>,
+    pub identity: Option<ProcessIdentity>,
     /// Start of the validity period, in milliseconds since 1970.
     pub not_before_ms: u64,
     /// End of the validity period, in milliseconds since 1970.
@@ -156,7 +156,7 @@ impl LeafCertificate {
         let ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000);
         let names = parsed.subject_alternative_name().ok()?;
         Some(Self {
-            member: ProcessIdentity::from_certificate(&der),
+            identity: ProcessIdentity::from_certificate(&der),
             not_before_ms: ms(parsed.validity().not_before.timestamp()),
             not_after_ms: ms(parsed.validity().not_after.timestamp()),
             public_key: parsed.public_key().subject_public_key.data.to_vec(),
@@ -188,14 +188,14 @@ pub fn fingerprint(pem: &str) -> Option<Fingerprint> {
 
 /// Returns the built-in cluster CAs in a PEM file, each as PEM, by cluster id and CA generation.
 pub fn cluster_cas(pem: &str) -> BTreeMap<(ClusterId, u32), String> {
-    let authority = |block: &str| {
+    let parse_ca = |block: &str| {
         let der = CertificateDer::from_pem_slice(block.as_bytes()).ok()?;
         let (_, parsed) = parse_x509_certificate(&der).ok().filter(|(_, it)| it.subject() == it.issuer())?;
         let name = parsed.subject().iter_common_name().next()?.as_str().ok()?;
         let (cluster, generation) = name.strip_prefix("pflex ")?.split_once(" authority ")?;
         Some(((ClusterId(cluster.parse().ok()?), generation.parse().ok()?), format!("{}\n", block.trim())))
     };
-    pem.split_inclusive("-----END CERTIFICATE-----").filter_map(authority).collect()
+    pem.split_inclusive("-----END CERTIFICATE-----").filter_map(parse_ca).collect()
 }
 
 #[cfg(test)]
@@ -204,10 +204,10 @@ mod tests {
 
     #[test]
     fn only_the_canonical_identity_uri_parses() {
-        let member = ProcessIdentity { cluster: ClusterId(Uuid::from_u128(7)), role: ProcessRole::Sds, id: 3 };
-        let text = member.to_string();
+        let identity = ProcessIdentity { cluster: ClusterId(Uuid::from_u128(7)), role: ProcessRole::Sds, id: 3 };
+        let text = identity.to_string();
         assert_eq!(text, "pflex://00000000-0000-0000-0000-000000000007/sds/3");
-        assert_eq!(text.parse(), Ok(member));
+        assert_eq!(text.parse(), Ok(identity));
         for bad in [
             "",
             "pflex://",

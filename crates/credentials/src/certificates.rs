@@ -15,12 +15,12 @@ use std::{
 
 use pflex_common::{
     certificate::LeafCertificate,
-    clock::{rfc3339, wall_ms},
     durable_file::{self, DurableError},
     input::text_file,
     mdm::{CallTimeouts, MdmClient, MdmError},
+    monotonic_and_log_time::{rfc3339, wall_ms},
     net::{Endpoint, TlsContext, tls_context::TlsMode},
-    tls::{CA_CERTIFICATE, SERVER_CERTIFICATE, SERVER_KEY, TlsError},
+    tls_pem_files::{CA_CERTIFICATE, SERVER_CERTIFICATE, SERVER_KEY, TlsError},
 };
 use pflex_proto::pb::{self, AuthoritiesRequest, ReissueRequest, RenewRequest, joining_client::JoiningClient};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
@@ -105,8 +105,8 @@ impl Certificates {
 
     /// Loads the process's private key, generating one if there is none.
     pub fn load_or_create_key(&self) -> Result<KeyPair, CertificateError> {
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.0);
-        made.map_err(|error| CertificateError::Io(format!("create {}", self.0.display()), error))?;
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.0);
+        created.map_err(|error| CertificateError::Io(format!("create {}", self.0.display()), error))?;
         let path = self.0.join(SERVER_KEY);
         let broken = |error| CertificateError::Key(path.clone(), error);
         if path.exists() {
@@ -132,7 +132,7 @@ impl Certificates {
 
     /// Whether the certificate is from the cluster's CA, and expired or not valid yet at this wall-clock time.
     pub fn is_out_of_date(&self, now_ms: u64) -> bool {
-        self.leaf().is_some_and(|leaf| leaf.member.is_some() && !leaf.is_valid_at(now_ms))
+        self.leaf().is_some_and(|leaf| leaf.identity.is_some() && !leaf.is_valid_at(now_ms))
     }
 
     /// Persists the certificates issued by the cluster.
@@ -159,27 +159,27 @@ impl Certificates {
         let text = durable_file::read_if_exists(&path).map_err(|error| format!("{error}: {}", error.io()))?;
         match text.as_deref().map(String::from_utf8_lossy).as_deref().map(str::trim) {
             None | Some(NONE) => Ok(None),
-            Some(word) => word.parse().map(Some).map_err(|error| format!("{}: {error}", path.display())),
+            Some(mode_name) => mode_name.parse().map(Some).map_err(|error| format!("{}: {error}", path.display())),
         }
     }
 
     /// Persists the TLS mode so that it survives a restart.
-    pub(crate) fn save_mode(&self, encryption: Option<TlsMode>) -> Result<(), DurableError> {
-        let word = encryption.map_or(NONE, TlsMode::as_str);
-        durable_file::replace_private(&self.0.join(MODE_FILE), format!("{word}\n").as_bytes())
+    pub(crate) fn save_mode(&self, mode: Option<TlsMode>) -> Result<(), DurableError> {
+        let mode_name = mode.map_or(NONE, TlsMode::as_str);
+        durable_file::replace_private(&self.0.join(MODE_FILE), format!("{mode_name}\n").as_bytes())
     }
 
     /// Installs these certificates in the given mode for new connections. A console needs only the CAs.
     pub(crate) fn install_into(
         &self,
         tls: &TlsContext,
-        encryption: Option<TlsMode>,
+        mode: Option<TlsMode>,
         is_console: bool,
     ) -> Result<(), TlsError> {
-        match encryption {
+        match mode {
             None => tls.clear(),
-            Some(encryption) if is_console => tls.trust_ca_in_mode(&self.0, encryption)?,
-            Some(encryption) => tls.install(&self.0, encryption)?,
+            Some(mode) if is_console => tls.trust_ca_in_mode(&self.0, mode)?,
+            Some(mode) => tls.install(&self.0, mode)?,
         }
         Ok(())
     }
@@ -187,12 +187,12 @@ impl Certificates {
     /// Renews the certificate whenever it is due, for the life of the process. Externally issued certificates are left
     /// alone.
     pub(crate) async fn run_renewal(dir: PathBuf, kind: &'static str, mdm: Vec<Endpoint>, tls: TlsContext) {
-        if tls.member().is_none() || mdm.is_empty() {
+        if tls.process_identity().is_none() || mdm.is_empty() {
             return;
         }
         let (certificates, client) = (Self(dir), MdmClient::new(kind, mdm.clone(), &tls));
         // A separate client, whose connections present the certificate even to a local MDM.
-        let showing = MdmClient::new(kind, mdm.clone(), &tls.presenting_certificate());
+        let presenting_client = MdmClient::new(kind, mdm.clone(), &tls.presenting_certificate());
         let anonymous = MdmClient::new(kind, mdm, &tls.anonymous());
         let (mut shown, mut was_out_of_date, mut next) = (certificates.read_chain(), false, Instant::now());
         loop {
@@ -217,7 +217,7 @@ impl Certificates {
                         if matches!(error, RenewError::Mdm(MdmError::Refused(_))) { RETRY } else { RETRY_REISSUE }
                     }
                 },
-                Duration::ZERO => match certificates.renew(&showing).await {
+                Duration::ZERO => match certificates.renew(&presenting_client).await {
                     Ok(()) => {
                         tracing::info!("certificate renewed");
                         MAX_CHECK_INTERVAL
@@ -250,10 +250,10 @@ impl Certificates {
     /// Updates the trusted CAs from the cluster. A certificate from a new CA is requested later, once all peers trust
     /// it.
     async fn update_cas(&self, client: &MdmClient) -> Result<(), RenewError> {
-        let asked = client.read(CallTimeouts::within(MDM_TIMEOUT), |connection| async move {
+        let response = client.read(CallTimeouts::within(MDM_TIMEOUT), |connection| async move {
             JoiningClient::new(connection).authorities(AuthoritiesRequest { stale: true }).await
         });
-        let trusted: String = asked.await?.authorities.into_iter().map(|authority| authority.certificate).collect();
+        let trusted: String = response.await?.authorities.into_iter().map(|ca| ca.certificate).collect();
         let path = self.0.join(CA_CERTIFICATE);
         if trusted.is_empty() || durable_file::read_if_exists(&path)?.as_deref() == Some(trusted.as_bytes()) {
             return Ok(());
@@ -266,10 +266,10 @@ impl Certificates {
 
     /// Saves the CAs and brings the renewal forward. The renewal time is written first: after a crash in between, the
     /// CAs still differ and the update is repeated.
-    fn save_cas(&self, authorities: &str, now_ms: u64) -> Result<(), DurableError> {
+    fn save_cas(&self, cas: &str, now_ms: u64) -> Result<(), DurableError> {
         let wait = u64::try_from(self.due_in(now_ms).min(CA_PROPAGATION_TIME).as_millis()).unwrap_or_default();
         durable_file::replace_private(&self.0.join(DUE), now_ms.saturating_add(wait).to_string().as_bytes())?;
-        durable_file::replace_private(&self.0.join(CA_CERTIFICATE), authorities.as_bytes())
+        durable_file::replace_private(&self.0.join(CA_CERTIFICATE), cas.as_bytes())
     }
 
     /// Returns the time until renewal; zero if unknown. [`DUE`] may have been written under a wrong clock, so it never
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_due_at_two_thirds_of_its_life_and_one_of_unknown_age_at_once() {
+    fn renewal_is_due_at_two_thirds_of_the_lifetime_or_at_once_if_unknown() {
         let dir = tempfile::tempdir().unwrap();
         let certificates = Certificates::in_data_dir(dir.path());
         assert_eq!(certificates.due_in(1), Duration::ZERO);

@@ -9,11 +9,11 @@ use pflex_common::{
     durable_file::DurableError,
     mdm::{CallTimeouts, MdmClient, MdmError},
     net::{Endpoint, TlsContext, tls_context::TlsMode},
-    tls::TlsError,
+    tls_pem_files::TlsError,
 };
 use pflex_proto::{
+    grpc_error_status::Reason,
     pb::{ComponentKind, FollowReply, FollowRequest, joining_client::JoiningClient},
-    status::Reason,
 };
 
 use crate::{CertificateError, Certificates, TlsSettings};
@@ -38,8 +38,8 @@ pub fn maintain(
     if let Some(tls) = tls {
         tokio::spawn(Certificates::run_renewal(tls.dir.clone(), kind, mdm.clone(), context.clone()));
     }
-    if let Some(following) = TlsMigration::new(kind, name, mdm, data_dir, tls, context) {
-        tokio::spawn(following.run());
+    if let Some(migration) = TlsMigration::new(kind, name, mdm, data_dir, tls, context) {
+        tokio::spawn(migration.run());
     }
 }
 
@@ -99,7 +99,7 @@ impl TlsMigration {
     /// Polls the cluster for the TLS mode to use, for the life of the process.
     async fn run(self) {
         let client = MdmClient::new(self.name.clone(), self.mdm.clone(), &self.context);
-        let mut renews = self.context.member().is_some();
+        let mut renews = self.context.process_identity().is_some();
         loop {
             let wait = match self.step(&client).await {
                 Ok(wait) => wait,
@@ -110,7 +110,7 @@ impl TlsMigration {
                     if error.is_unauthorized() { RETRY_UNKNOWN_PROCESS } else { RETRY }
                 }
             };
-            if !renews && self.context.member().is_some() {
+            if !renews && self.context.process_identity().is_some() {
                 renews = true;
                 let dir = self.certificates.dir().to_owned();
                 tokio::spawn(Certificates::run_renewal(dir, self.kind_name(), self.mdm.clone(), self.context.clone()));
@@ -161,11 +161,11 @@ impl TlsMigration {
             configured: self.configured,
             public_key,
         };
-        let asked = client.read(CallTimeouts::within(MDM_TIMEOUT), |connection| {
+        let response = client.read(CallTimeouts::within(MDM_TIMEOUT), |connection| {
             let request = request.clone();
             async move { JoiningClient::new(connection).follow(request).await }
         });
-        asked.await
+        response.await
     }
 
     const fn kind_name(&self) -> &'static str {
@@ -182,8 +182,8 @@ fn requested_mode(reply: &FollowReply) -> Option<TlsMode> {
     TlsMode::from_message(reply.encryption())
 }
 
-const fn describe_mode(encryption: Option<TlsMode>) -> &'static str {
-    match encryption {
+const fn describe_mode(mode: Option<TlsMode>) -> &'static str {
+    match mode {
         None => "TLS migration undone: this process uses plaintext with other hosts again",
         Some(TlsMode::Accept) => "TLS migration: this process accepts TLS",
         Some(TlsMode::Use) => "TLS migration: this process uses TLS with other hosts",

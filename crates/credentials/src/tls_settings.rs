@@ -7,7 +7,7 @@ use pflex_common::{
         TlsContext,
         tls_context::{DataPlaneMode, TlsMode},
     },
-    tls::TlsError,
+    tls_pem_files::TlsError,
 };
 
 use crate::Certificates;
@@ -48,7 +48,7 @@ impl TlsKeys {
             (None, Some(_)) => return Err(format!("`{TLS_MODE}` requires `{TLS_CERTIFICATES}`")),
             (Some(dir), mode) => Some(TlsSettings {
                 dir: dir.into(),
-                encryption: mode.unwrap_or(TlsMode::Require),
+                mode: mode.unwrap_or(TlsMode::Require),
                 configured: true,
                 trust_loopback: true,
             }),
@@ -73,7 +73,7 @@ pub struct TlsSettings {
     /// The certificate directory.
     pub dir: PathBuf,
     /// The TLS mode.
-    pub encryption: TlsMode,
+    pub mode: TlsMode,
     /// Whether the configuration names the certificates; otherwise they came from a TLS migration.
     pub configured: bool,
     /// Whether root and this process's user need no credentials on loopback. If false, certificates are needed inside
@@ -92,11 +92,7 @@ pub fn tls_context(
 ) -> Result<TlsContext, TlsError> {
     let context = TlsContext::new(data_plane, settings.is_none_or(|tls| tls.trust_loopback));
     if let Some(tls) = settings {
-        Certificates::at(tls.dir.clone()).install_into(
-            &context,
-            Some(tls.encryption),
-            !tls.configured && kind == "mgmt",
-        )?;
+        Certificates::at(tls.dir.clone()).install_into(&context, Some(tls.mode), !tls.configured && kind == "mgmt")?;
     }
     Ok(context)
 }
@@ -105,12 +101,7 @@ impl TlsSettings {
     /// Loads the settings persisted by a TLS migration (`pflex cluster secure`), if any.
     fn load_persisted(data_dir: &Path) -> Result<Option<Self>, String> {
         let certificates = Certificates::in_data_dir(data_dir);
-        let tls = |encryption| Self {
-            dir: certificates.dir().to_owned(),
-            encryption,
-            configured: false,
-            trust_loopback: true,
-        };
+        let tls = |mode| Self { dir: certificates.dir().to_owned(), mode, configured: false, trust_loopback: true };
         Ok(certificates.load_mode()?.map(tls))
     }
 }

@@ -14,7 +14,7 @@ use std::{
 use futures::FutureExt as _;
 use pflex_sdc::{
     block::{Export, ExportInfo, Payload},
-    engine::metered_backend::MeteredBackend,
+    engine::qos_and_stats_backend::MeteredBackend,
 };
 use tokio::sync::Notify;
 

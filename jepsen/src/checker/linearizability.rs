@@ -10,8 +10,8 @@
 use std::collections::{BTreeSet, HashSet};
 
 use super::{
-    finding::Finding,
-    operations::{Entry, Position, Register, Step},
+    pair_operations::{Entry, Position, Register, Step},
+    violations::Finding,
 };
 use crate::history::Value;
 

@@ -1,22 +1,22 @@
 //! The consistency checkers. They read only the history, and know nothing about the product.
 //!
-//! [`operations`] pairs invocations with completions, and reports reads that no order can explain: torn blocks and
+//! [`pair_operations`] pairs invocations with completions, and reports reads that no order can explain: torn blocks and
 //! values that were never written. [`stale_reads`] reports stale reads and lost acknowledged writes, each with the
 //! write that proves it. [`linearizability`] is the full linearizability check. The first two give fast, readable
 //! diagnoses of histories that are not linearizable.
 //!
 //! Each block is checked separately, because linearizability is a local property (Herlihy and Wing 1990, theorem 1).
 
-mod finding;
 mod linearizability;
-mod operations;
+mod pair_operations;
 mod stale_reads;
+mod violations;
 
 #[cfg(test)]
 mod tests;
 
-pub use finding::Finding;
-pub use operations::{HistoryError, Operation, Outcome};
+pub use pair_operations::{HistoryError, Operation, Outcome};
+pub use violations::Finding;
 
 use crate::history::{Action, Event};
 
@@ -44,7 +44,7 @@ pub struct Report {
 /// # Errors
 /// If the history is malformed, such as a completion without an invocation.
 pub fn check(events: &[Event]) -> Result<Report, HistoryError> {
-    let all = operations::pair(events)?;
+    let all = pair_operations::pair(events)?;
     let mut report = Report { operations: all.len(), ..Report::default() };
     for operation in &all {
         match (&operation.outcome, operation.action) {
@@ -57,8 +57,8 @@ pub fn check(events: &[Event]) -> Result<Report, HistoryError> {
             report.longest_us = report.longest_us.max(operation.took_us);
         }
     }
-    for block in operations::by_block(all) {
-        let (register, mut broken) = operations::register_history(block);
+    for block in pair_operations::by_block(all) {
+        let (register, mut broken) = pair_operations::register_history(block);
         report.findings.append(&mut broken);
         report.findings.extend(stale_reads::check(&register));
         report.findings.extend(linearizability::check(&register).err());

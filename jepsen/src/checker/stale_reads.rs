@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 
 use super::{
-    finding::Finding,
-    operations::{Entry, Position, Register, Step},
+    pair_operations::{Entry, Position, Register, Step},
+    violations::Finding,
 };
 use crate::history::Value;
 

@@ -6,7 +6,7 @@ use proptest::{
 };
 
 use super::{
-    operations::{Register, by_block, pair, register_history},
+    pair_operations::{Register, by_block, pair, register_history},
     *,
 };
 use crate::history::{Block, Content, OperationId, ProcessId, Value, What};
@@ -101,7 +101,7 @@ fn a_read_during_a_write_sees_either_and_then_never_the_older() {
 }
 
 #[test]
-fn writes_side_by_side_end_in_one_order_for_all_readers() {
+fn concurrent_writes_have_one_order_for_all_readers() {
     let mut script = Script::default();
     let (one, two) = (script.begin_write(1), script.begin_write(2));
     script.acknowledge(one);
@@ -165,7 +165,7 @@ fn a_lost_write_is_found_also_where_nothing_was_there_before() {
 }
 
 #[test]
-fn a_write_that_comes_back_from_the_dead_is_found() {
+fn a_replayed_write_is_found() {
     // A replay of an acknowledged write must not overwrite a newer one.
     let mut script = Script::default();
     script.write(1);
@@ -244,8 +244,8 @@ fn brute_force(all: &[Operation]) -> bool {
     fn search(all: &[Operation], placed: u32, value: Value) -> bool {
         let left = |index: usize| placed & (1 << index) == 0;
         // Operations of unknown outcome may be linearised but need not be; failed ones must not be.
-        let mut owed = (0..all.len()).filter(|index| left(*index) && matches!(all[*index].outcome, Outcome::Ok(_)));
-        if owed.next().is_none() {
+        let mut required = (0..all.len()).filter(|index| left(*index) && matches!(all[*index].outcome, Outcome::Ok(_)));
+        if required.next().is_none() {
             return true;
         }
         (0..all.len()).filter(|index| left(*index)).any(|index| {
@@ -277,13 +277,13 @@ fn tiny() -> impl Strategy<Value = Vec<Event>> {
             let mut script = Script::default();
             let mut begun = std::collections::HashMap::new();
             for index in order {
-                let (is_write, seen, fate) = kinds[index];
+                let (is_write, seen, outcome_kind) = kinds[index];
                 let Some(op) = begun.get(&index).copied() else {
                     let action = if is_write { Action::Write(Value(index as u64 + 1)) } else { Action::Read };
                     begun.insert(index, script.begin(action));
                     continue;
                 };
-                match (fate, is_write) {
+                match (outcome_kind, is_write) {
                     (0, _) => script.mark_unknown(op),
                     (1, true) => script.push(What::Fail { op, why: "refused".into() }),
                     (_, true) => script.acknowledge(op),

@@ -1,16 +1,16 @@
 //! A cluster of real processes in one directory, driven by `pflex` commands, with faults injected by signals.
 //!
 //! By default `pflex up` creates and restarts the cluster, and single processes are started the way `up` would start
-//! them. Alternatively each process runs in its own network namespace ([`hosts`]), and the cluster is set up with an
+//! them. Alternatively each process runs in its own network namespace ([`multi_host_setup`]), and the cluster is set up with an
 //! operator's commands. Signals are sent through a pidfd that was verified against the pid file and the command line
-//! ([`process`]), so no other process is ever hit. Dropping a [`Cluster`] kills all its processes and removes its
+//! ([`process_signals`]), so no other process is ever hit. Dropping a [`Cluster`] kills all its processes and removes its
 //! directory, unless the logs are to be kept.
 
-mod admin;
-mod hosts;
+mod admin_cli_runner;
+mod multi_host_setup;
 pub mod port;
 mod port_offset;
-pub mod process;
+pub mod process_signals;
 
 use std::{
     collections::BTreeSet,
@@ -22,8 +22,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub use admin::Admin;
-pub use process::{Process, Role};
+pub use admin_cli_runner::Admin;
+pub use process_signals::{Process, Role};
 use rustix::process::Signal;
 
 use crate::{
@@ -133,10 +133,10 @@ impl Cluster {
         let mut cluster =
             Self { spec, port_offset: 0, children: Vec::new(), expected: BTreeSet::new(), keep: false, network: None };
         if cluster.spec.hosts {
-            let founded = cluster.bootstrap_on_hosts().and_then(|()| cluster.cap_readmission_backoff());
+            let bootstrapped = cluster.bootstrap_on_hosts().and_then(|()| cluster.cap_readmission_backoff());
             // If the network was never created, there are no logs worth keeping.
-            cluster.keep = founded.is_err() && cluster.network.is_some();
-            return founded.map(|()| cluster);
+            cluster.keep = bootstrapped.is_err() && cluster.network.is_some();
+            return bootstrapped.map(|()| cluster);
         }
         for attempt in 0..MAX_PORT_ATTEMPTS {
             cluster.port_offset = port_offset::offset(cluster.spec.seed, attempt);
@@ -226,7 +226,7 @@ impl Cluster {
         found.iter().try_for_each(|(process, one)| self.wait_until_gone(*process, one))
     }
 
-    fn wait_until_gone(&mut self, process: Process, found: &process::Running) -> Result<(), ClusterError> {
+    fn wait_until_gone(&mut self, process: Process, found: &process_signals::Running) -> Result<(), ClusterError> {
         let gone = found.wait(EXIT_TIMEOUT).map_err(failed(format!("wait for {process}")))?;
         self.reap();
         if gone { Ok(()) } else { Err(ClusterError::DidNotExit(process)) }
@@ -283,11 +283,11 @@ impl Cluster {
         self.reap();
         let started: BTreeSet<_> = self.children.iter().map(|(process, _)| *process).collect();
         let gone = |process: &Process| !started.contains(process) && self.find(*process).is_none();
-        let fallen: Vec<_> = self.expected.iter().copied().filter(gone).collect();
-        for process in &fallen {
+        let crashed: Vec<_> = self.expected.iter().copied().filter(gone).collect();
+        for process in &crashed {
             self.expected.remove(process);
         }
-        fallen.into_iter().map(|process| (process, self.last_lines(process))).collect()
+        crashed.into_iter().map(|process| (process, self.last_lines(process))).collect()
     }
 
     /// Returns the panic messages in all logs.
@@ -321,8 +321,8 @@ impl Cluster {
     /// If the query fails.
     pub fn down_servers(&self) -> Result<Vec<String>, ClusterError> {
         let rows = self.rows("sds list -o json --timeout 5s", &[])?;
-        let lost = rows.iter().filter(|row| row["alive"] != true);
-        Ok(lost.filter_map(|row| Some(row["name"].as_str()?.to_owned())).collect())
+        let down = rows.iter().filter(|row| row["alive"] != true);
+        Ok(down.filter_map(|row| Some(row["name"].as_str()?.to_owned())).collect())
     }
 
     /// Returns the chunks of a volume for which `server` has an in-sync replica.
@@ -339,8 +339,9 @@ impl Cluster {
         Ok(held.filter_map(|row| row["chunk"].as_u64()).collect())
     }
 
-    fn rows(&self, words: &str, more: &[&str]) -> Result<Vec<serde_json::Value>, ClusterError> {
-        serde_json::from_str(&self.expect(words, more)?).map_err(|error| failed(format!("read {words}"))(error.into()))
+    fn rows(&self, subcommand: &str, more: &[&str]) -> Result<Vec<serde_json::Value>, ClusterError> {
+        serde_json::from_str(&self.expect(subcommand, more)?)
+            .map_err(|error| failed(format!("read {subcommand}"))(error.into()))
     }
 
     /// Checks the cluster's health with `status --check`.
@@ -359,16 +360,16 @@ impl Cluster {
         self.wait_for(limit, || self.health(), stop)
     }
 
-    /// Polls `ask` until it succeeds, for at most `limit` or until `stop` returns true.
+    /// Polls `probe` until it succeeds, for at most `limit` or until `stop` returns true.
     fn wait_for(
         &self,
         limit: Duration,
-        ask: impl Fn() -> Result<(), ClusterError>,
+        probe: impl Fn() -> Result<(), ClusterError>,
         stop: &dyn Fn() -> bool,
     ) -> Result<(), ClusterError> {
         let started = Instant::now();
         loop {
-            match ask() {
+            match probe() {
                 Ok(()) => return Ok(()),
                 Err(error) if started.elapsed() > limit || stop() => return Err(error),
                 Err(_) => thread::sleep(POLL_INTERVAL),
@@ -385,22 +386,23 @@ impl Cluster {
     ///
     /// # Errors
     /// If the command cannot be run or exits with an error.
-    pub fn expect(&self, words: &str, more: &[&str]) -> Result<String, ClusterError> {
-        let output = self.pflex(words, more).map_err(failed(format!("run pflex {words}")))?;
+    pub fn expect(&self, subcommand: &str, more: &[&str]) -> Result<String, ClusterError> {
+        let output = self.pflex(subcommand, more).map_err(failed(format!("run pflex {subcommand}")))?;
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
         // `status --check` reports problems on stdout.
-        let said = [&output.stderr[..], &output.stdout[..]].map(|text| String::from_utf8_lossy(text).trim().to_owned());
+        let messages =
+            [&output.stderr[..], &output.stdout[..]].map(|text| String::from_utf8_lossy(text).trim().to_owned());
         Err(ClusterError::Command {
-            command: [&[words], more].concat().join(" "),
+            command: [&[subcommand], more].concat().join(" "),
             status: output.status.code(),
-            stderr: said.join("\n").trim().to_owned(),
+            stderr: messages.join("\n").trim().to_owned(),
         })
     }
 
-    fn pflex(&self, words: &str, more: &[&str]) -> io::Result<Output> {
-        self.admin().0.args(words.split_whitespace()).args(more).stdin(Stdio::null()).output()
+    fn pflex(&self, subcommand: &str, more: &[&str]) -> io::Result<Output> {
+        self.admin().0.args(subcommand.split_whitespace()).args(more).stdin(Stdio::null()).output()
     }
 
     /// Returns a handle with which another thread can run `pflex` commands.
@@ -432,8 +434,8 @@ impl Cluster {
         }
     }
 
-    fn find(&self, process: Process) -> Option<process::Running> {
-        process::Running::find(&self.process_dir(process).join("pid"), &self.config_file(process))
+    fn find(&self, process: Process) -> Option<process_signals::Running> {
+        process_signals::Running::find(&self.process_dir(process).join("pid"), &self.config_file(process))
     }
 
     fn process_dir(&self, process: Process) -> PathBuf {

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
 use super::{
     port,
-    process::{Process, Role},
+    process_signals::{Process, Role},
 };
 
 /// The start of Linux's ephemeral port range (`net.ipv4.ip_local_port_range`).
@@ -20,9 +20,9 @@ const STRIDE: u64 = 1_237;
 
 /// Returns the port offset for one attempt. The pid is mixed in, so that concurrent runs start at different offsets.
 pub(super) fn offset(seed: u64, attempt: u16) -> u16 {
-    let place =
+    let position =
         seed.wrapping_add(u64::from(std::process::id()).wrapping_mul(131)).wrapping_add(STRIDE * u64::from(attempt));
-    MIN_OFFSET + (place % u64::from(MAX_OFFSET - MIN_OFFSET)) as u16
+    MIN_OFFSET + (position % u64::from(MAX_OFFSET - MIN_OFFSET)) as u16
 }
 
 /// Returns the NBD address of the SDC with this index.

@@ -57,24 +57,24 @@ mod tests {
     fn end(op: u64, at_us: u64) -> Event {
         Event { at_us, what: What::Ok { op: OperationId(op), content: None } }
     }
-    fn of(events: &[Event], from_us: u64) -> u128 {
+    fn longest_stall(events: &[Event], from_us: u64) -> u128 {
         stall(events, from_us, 100).longest.as_micros()
     }
 
     #[test]
     fn an_operation_in_flight_counts() {
-        assert_eq!(of(&[begin(1, 10), end(1, 20), begin(2, 30)], 0), 70);
+        assert_eq!(longest_stall(&[begin(1, 10), end(1, 20), begin(2, 30)], 0), 70);
     }
 
     #[test]
     fn earlier_operations_do_not_count() {
         let events = [begin(1, 0), end(1, 40), begin(2, 41), end(2, 55), begin(3, 60), end(3, 62)];
-        assert_eq!(of(&events, 50), 5);
-        assert_eq!(of(&events, 0), 40);
+        assert_eq!(longest_stall(&events, 50), 5);
+        assert_eq!(longest_stall(&events, 0), 40);
     }
 
     #[test]
-    fn an_error_is_no_answer() {
+    fn a_failed_operation_is_reported_as_an_error() {
         let failed = Event { at_us: 7, what: What::Fail { op: OperationId(1), why: "EIO".into() } };
         let events = [begin(1, 1), failed];
         assert_eq!(stall(&events, 5, 100).errors, ["EIO"]);

@@ -50,33 +50,33 @@ impl<'a> Nemesis<'a> {
         for (at_ms, edge) in round.timeline() {
             self.sleep_until(started + Duration::from_millis(at_ms));
             let (Edge::Begin(index) | Edge::End(index)) = edge;
-            let hurt = &round.faults[index];
-            if let Fault::Network(cut) = hurt.fault {
+            let scheduled = &round.faults[index];
+            if let Fault::Network(network_fault) = scheduled.fault {
                 broken[index] = match edge {
-                    Edge::Begin(_) => self.links(&cut, hurt.target),
+                    Edge::Begin(_) => self.links(&network_fault, scheduled.target),
                     Edge::End(_) => Vec::new(),
                 };
                 let word = if matches!(edge, Edge::Begin(_)) { "begins" } else { "is over" };
                 self.cluster.set_broken(&broken.concat())?;
-                self.recorder.fault(format!("{hurt}: {word}"));
+                self.recorder.fault(format!("{scheduled}: {word}"));
                 continue;
             }
-            match (edge, hurt.target) {
+            match (edge, scheduled.target) {
                 (Edge::Begin(_), Target::All) => {
-                    self.recorder.fault(hurt.to_string());
+                    self.recorder.fault(scheduled.to_string());
                     self.cluster.kill_all()?;
                 }
                 (Edge::End(_), Target::All) => self.heal()?,
                 (Edge::Begin(_), Target::Leader | Target::Sds(_) | Target::Sdc(_)) => {
                     // Skip this fault if another fault of the round already has the same victim.
-                    victims[index] = self.victim(hurt.target).filter(|victim| !victims.contains(&Some(*victim)));
+                    victims[index] = self.victim(scheduled.target).filter(|victim| !victims.contains(&Some(*victim)));
                     if let Some(victim) = victims[index] {
-                        self.begin(hurt.fault, victim)?;
+                        self.begin(scheduled.fault, victim)?;
                     }
                 }
                 (Edge::End(_), Target::Leader | Target::Sds(_) | Target::Sdc(_)) => {
                     if let Some(victim) = victims[index] {
-                        self.end(hurt.fault, victim)?;
+                        self.end(scheduled.fault, victim)?;
                     }
                 }
             }
@@ -88,7 +88,7 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    fn links(&self, cut: &NetworkFault, target: Target) -> Vec<Link> {
+    fn links(&self, network_fault: &NetworkFault, target: Target) -> Vec<Link> {
         let all = self.cluster.processes();
         let victims: Vec<_> = match target {
             Target::All => all.clone(),
@@ -97,7 +97,7 @@ impl<'a> Nemesis<'a> {
         if let (Target::Leader, Some(leader)) = (target, victims.first()) {
             self.recorder.fault(format!("the leader is {leader}"));
         }
-        cut.links(&victims, &all)
+        network_fault.links(&victims, &all)
     }
 
     fn victim(&self, target: Target) -> Option<Process> {
@@ -182,12 +182,12 @@ impl<'a> Nemesis<'a> {
 
     /// Records the processes that exited unexpectedly, and returns whether there were any.
     fn record_crashes(&mut self) -> bool {
-        let fallen = self.cluster.take_crashed();
-        for (process, words) in &fallen {
+        let crashed = self.cluster.take_crashed();
+        for (process, log_tail) in &crashed {
             self.recorder.fault(format!("{process} exited unexpectedly"));
-            self.failures.push(format!("{process} exited unexpectedly; the end of its log:\n{words}"));
+            self.failures.push(format!("{process} exited unexpectedly; the end of its log:\n{log_tail}"));
         }
-        !fallen.is_empty()
+        !crashed.is_empty()
     }
 
     pub(crate) fn cluster(&self) -> &Cluster {

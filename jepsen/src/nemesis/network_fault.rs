@@ -73,7 +73,7 @@ pub struct NetworkFault {
     /// The affected service port; `None` affects all traffic.
     pub port: Option<u16>,
     /// What becomes of the packets.
-    pub fate: PacketAction,
+    pub action: PacketAction,
 }
 
 /// One direction of one broken link.
@@ -86,18 +86,18 @@ pub struct Link {
     /// The affected service port; `None` affects all traffic.
     pub port: Option<u16>,
     /// What becomes of the packets.
-    pub fate: PacketAction,
+    pub action: PacketAction,
 }
 
 impl NetworkFault {
     /// Creates a fault that drops all packets between each victim and these peers.
     pub const fn from(peers: Peers) -> Self {
-        Self { peers, direction: Direction::Both, port: None, fate: PacketAction::Dropped }
+        Self { peers, direction: Direction::Both, port: None, action: PacketAction::Dropped }
     }
 
     /// Returns the links that this fault breaks for `victims`, without duplicates.
     pub fn links(&self, victims: &[Process], all: &[Process]) -> Vec<Link> {
-        let link = |from, to| Link { from, to, port: self.port, fate: self.fate };
+        let link = |from, to| Link { from, to, port: self.port, action: self.action };
         let mut links = Vec::new();
         for &victim in victims {
             for &other in all.iter().filter(|other| **other != victim && self.peers.include(**other, victim, all)) {
@@ -125,8 +125,8 @@ impl Peers {
             Self::Machine(index) => other.role != Role::Sdc && other.index == index,
             Self::Across(side) => side.has(victim) != side.has(other),
             Self::NoNeighbour { step } => {
-                let place = |process| all.iter().position(|one| *one == process);
-                let (Some(from), Some(to)) = (place(victim), place(other)) else { return true };
+                let ring_index = |process| all.iter().position(|one| *one == process);
+                let (Some(from), Some(to)) = (ring_index(victim), ring_index(other)) else { return true };
                 let step = usize::from(step);
                 (from + step) % all.len() != to && (to + step) % all.len() != from
             }
@@ -137,7 +137,7 @@ impl Peers {
 impl NetworkFault {
     /// Returns a human-readable description of this fault applied to `victim`.
     pub fn describe(&self, victim: &dyn fmt::Display) -> String {
-        let fate = match self.fate {
+        let action = match self.action {
             PacketAction::Dropped => "cut".to_owned(),
             PacketAction::Refused => "reject".to_owned(),
             PacketAction::Reset => "reset".to_owned(),
@@ -146,9 +146,9 @@ impl NetworkFault {
         let port = self.port.map(|port| format!(" of port {port}")).unwrap_or_default();
         let with = self.peers;
         match self.direction {
-            Direction::Both => format!("{fate}{port} between {victim} and {with}"),
-            Direction::Out => format!("{fate}{port} from {victim} to {with}"),
-            Direction::In => format!("{fate}{port} to {victim} from {with}"),
+            Direction::Both => format!("{action}{port} between {victim} and {with}"),
+            Direction::Out => format!("{action}{port} from {victim} to {with}"),
+            Direction::In => format!("{action}{port} to {victim} from {with}"),
         }
     }
 }
@@ -187,12 +187,12 @@ mod tests {
     }
 
     #[test]
-    fn one_way_is_one_way() {
-        let cut =
+    fn a_one_way_fault_breaks_only_that_direction() {
+        let fault =
             |direction| NetworkFault { direction, ..NetworkFault::from(Peers::One(sds(1))) }.links(&[sds(0)], &ALL);
-        assert_eq!(text(&cut(Direction::Out)), "sds1>sds2");
-        assert_eq!(text(&cut(Direction::In)), "sds2>sds1");
-        assert_eq!(text(&cut(Direction::Both)), "sds1>sds2 sds2>sds1");
+        assert_eq!(text(&fault(Direction::Out)), "sds1>sds2");
+        assert_eq!(text(&fault(Direction::In)), "sds2>sds1");
+        assert_eq!(text(&fault(Direction::Both)), "sds1>sds2 sds2>sds1");
     }
 
     #[test]
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_without_mdms_keeps_everybody_else() {
+    fn a_server_partitioned_from_the_mdms_keeps_its_other_links() {
         let links = NetworkFault { direction: Direction::In, ..NetworkFault::from(Peers::Every(Role::Mdm)) }
             .links(&[sds(0)], &ALL);
         assert_eq!(text(&links), "mdm1>sds1 mdm2>sds1 mdm3>sds1");
@@ -211,8 +211,8 @@ mod tests {
 
     #[test]
     fn a_machine_is_partitioned_in_one_direction() {
-        let cut = NetworkFault { direction: Direction::In, ..NetworkFault::from(Peers::Machine(1)) };
-        let links = cut.links(&[mdm(0), sds(0)], &ALL);
+        let fault = NetworkFault { direction: Direction::In, ..NetworkFault::from(Peers::Machine(1)) };
+        let links = fault.links(&[mdm(0), sds(0)], &ALL);
         assert_eq!(text(&links), "mdm2>mdm1 mdm2>sds1 sds2>mdm1 sds2>sds1");
     }
 
@@ -233,7 +233,7 @@ mod tests {
                 assert_eq!(links.iter().filter(|link| link.to == one).count(), ALL.len() - 3, "step {step}, {one}");
             }
         }
-        let cut = text(&NetworkFault::from(Peers::NoNeighbour { step: 1 }).links(&ALL, &ALL));
-        assert!(!cut.contains("mdm1>mdm2") && !cut.contains("sdc1>mdm1") && cut.contains("mdm1>mdm3"), "{cut}");
+        let fault = text(&NetworkFault::from(Peers::NoNeighbour { step: 1 }).links(&ALL, &ALL));
+        assert!(!fault.contains("mdm1>mdm2") && !fault.contains("sdc1>mdm1") && fault.contains("mdm1>mdm3"), "{fault}");
     }
 }

@@ -72,8 +72,8 @@ impl Round {
 
     /// Returns the starts and ends of all faults, sorted by time.
     pub(super) fn timeline(&self) -> Vec<(u64, Edge)> {
-        let edges = |(index, hurt): (usize, &ScheduledFault)| {
-            [(hurt.from_ms, Edge::Begin(index)), (hurt.until_ms, Edge::End(index))]
+        let edges = |(index, scheduled): (usize, &ScheduledFault)| {
+            [(scheduled.from_ms, Edge::Begin(index)), (scheduled.until_ms, Edge::End(index))]
         };
         let mut all: Vec<_> = self.faults.iter().enumerate().flat_map(edges).collect();
         all.sort_unstable();
@@ -86,7 +86,7 @@ impl fmt::Display for ScheduledFault {
         match self.fault {
             Fault::Kill => write!(f, "kill {}", self.target),
             Fault::Pause => write!(f, "pause {}", self.target),
-            Fault::Network(cut) => f.write_str(&cut.describe(&self.target)),
+            Fault::Network(partition) => f.write_str(&partition.describe(&self.target)),
         }
     }
 }
@@ -172,21 +172,21 @@ impl Schedule {
             10 => (Target::All, Peers::NoNeighbour { step: self.random.random_range(1..4) }, None, Direction::Both),
             _ => {
                 let percent = self.random.random_range(1..40);
-                let cut = NetworkFault {
+                let partition = NetworkFault {
                     peers: Peers::All,
                     direction: Direction::Both,
                     port: None,
-                    fate: PacketAction::Lost { percent },
+                    action: PacketAction::Lost { percent },
                 };
                 let target =
                     *[Target::All, Target::Sds(sds), Target::Leader].choose(&mut self.random).expect("not empty");
-                return self.schedule_fault(Fault::Network(cut), target);
+                return self.schedule_fault(Fault::Network(partition), target);
             }
         };
         // No `PacketAction::Reset`: TCP resets are indistinguishable from a dead process, and the product makes no
         // promise there.
-        let fate = if self.random.random_bool(0.25) { PacketAction::Refused } else { PacketAction::Dropped };
-        self.schedule_fault(Fault::Network(NetworkFault { peers, direction, port, fate }), target)
+        let action = if self.random.random_bool(0.25) { PacketAction::Refused } else { PacketAction::Dropped };
+        self.schedule_fault(Fault::Network(NetworkFault { peers, direction, port, action }), target)
     }
 }
 
@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_seed_is_one_schedule() {
+    fn the_seed_determines_the_schedule() {
         let rounds = |seed| Schedule::new(seed, 3, 2, true).take(50).collect::<Vec<_>>();
         assert_eq!(rounds(7), rounds(7));
         assert_ne!(rounds(7), rounds(8));
@@ -239,25 +239,26 @@ mod tests {
 
     #[test]
     fn a_round_hits_at_most_one_server_and_one_other_process_unless_rough() {
-        let servers = |round: &Round| round.faults.iter().filter(|hurt| matches!(hurt.target, Target::Sds(_))).count();
+        let servers =
+            |round: &Round| round.faults.iter().filter(|scheduled| matches!(scheduled.target, Target::Sds(_))).count();
         for seed in 0..20 {
             let rounds: Vec<_> = Schedule::new(seed, 3, 2, false).take(100).collect();
             assert_eq!(rounds.len(), 100, "seed {seed}");
             for round in rounds {
                 assert!(servers(&round) <= 1 && round.faults.len() - servers(&round) <= 1, "seed {seed}: {round:?}");
-                let everybody = round.faults.iter().any(|hurt| hurt.target == Target::All);
-                assert!(!everybody || round.faults.len() == 1, "seed {seed}: {round:?}");
+                let hits_all = round.faults.iter().any(|scheduled| scheduled.target == Target::All);
+                assert!(!hits_all || round.faults.len() == 1, "seed {seed}: {round:?}");
             }
         }
         assert!(Schedule::new(1, 3, 2, true).take(100).any(|round| servers(&round) == 2));
     }
 
     #[test]
-    fn on_hosts_links_break_in_every_way_and_nobody_kills_all() {
-        let hurts: Vec<_> =
+    fn on_hosts_every_network_fault_occurs_and_kill_all_never_does() {
+        let all_faults: Vec<_> =
             Schedule::new(5, 3, 2, false).on_hosts().take(5_000).flat_map(|round| round.faults).collect();
-        assert!(!hurts.iter().any(|hurt| (hurt.fault, hurt.target) == (Fault::Kill, Target::All)));
-        let said: Vec<_> = hurts.iter().map(ToString::to_string).collect();
+        assert!(!all_faults.iter().any(|hurt| (hurt.fault, hurt.target) == (Fault::Kill, Target::All)));
+        let descriptions: Vec<_> = all_faults.iter().map(ToString::to_string).collect();
         for what in [
             "cut of port 8002 between the leader and each mdm",
             "reject from sds1 to sds2",
@@ -267,7 +268,7 @@ mod tests {
             " % between all and all others",
             "kill the leader",
         ] {
-            assert!(said.iter().any(|text| text.contains(what)), "never: {what}");
+            assert!(descriptions.iter().any(|text| text.contains(what)), "never: {what}");
         }
         assert!(
             !Schedule::new(5, 3, 2, false)

@@ -5,9 +5,9 @@
 //! The machine's own network is not touched: no interface, route or rule connects it to these namespaces, and the
 //! addresses are valid only inside them. Requires root, and Debian's `iproute2` and `nftables`.
 //!
-//! A [`guard`] process removes a [`Network`] however its creator exits.
+//! A [`namespace_cleanup`] process removes a [`Network`] however its creator exits.
 
-mod guard;
+mod namespace_cleanup;
 mod rules;
 
 use std::{
@@ -17,7 +17,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use guard::{Guard, Run};
+use namespace_cleanup::{Guard, Run};
 pub use rules::{Host, PacketAction, Rule};
 
 /// The host name of the router's namespace.
@@ -39,12 +39,12 @@ pub enum NetworkError {
         source: io::Error,
     },
     /// A program exited with an error. Without root, or in an unprivileged container, the very first command fails.
-    #[error("`{command}` failed: {said}")]
+    #[error("`{command}` failed: {stderr}")]
     Refused {
         /// The command line.
         command: String,
         /// The program's stderr.
-        said: String,
+        stderr: String,
     },
     /// The test network has too few addresses for this many hosts.
     #[error("cannot create {0} test hosts; the maximum is {MAX_HOSTS}")]
@@ -71,7 +71,7 @@ impl Network {
         if names.len() > MAX_HOSTS {
             return Err(NetworkError::TooMany(names.len()));
         }
-        guard::remove_leftovers()?;
+        namespace_cleanup::remove_leftovers()?;
         let run = Run::new();
         let all = || names.iter().map(String::as_str).chain([ROUTER]).map(|name| run.namespace(name));
         // Start the cleanup process before creating any network namespace, so that no signal can leak one.
@@ -89,10 +89,10 @@ impl Network {
     /// The reason why it does not.
     pub fn is_allowed() -> Result<(), NetworkError> {
         let network = Self::create(vec!["a".to_owned(), "b".to_owned()])?;
-        let fates =
+        let actions =
             [PacketAction::Dropped, PacketAction::Refused, PacketAction::Reset, PacketAction::Lost { percent: 50 }];
-        let rule = |fate| Rule { from: Host(0), to: Host(1), port: Some(1), fate };
-        network.set_rules(&fates.map(rule))
+        let rule = |action| Rule { from: Host(0), to: Host(1), port: Some(1), action };
+        network.set_rules(&actions.map(rule))
     }
 
     /// Sets up addresses and routes. Each host has one veth link to the router, which uses one address for all of them.
@@ -168,7 +168,7 @@ fn run_with_input(command: &mut Command, input: &str) -> Result<(), NetworkError
     if output.status.success() {
         return Ok(());
     }
-    Err(NetworkError::Refused { command: text, said: String::from_utf8_lossy(&output.stderr).trim().to_owned() })
+    Err(NetworkError::Refused { command: text, stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned() })
 }
 
 fn words(command: &Command) -> Vec<String> {

@@ -46,7 +46,7 @@ pub struct Rule {
     /// If set, matches only TCP packets with this source or destination port.
     pub port: Option<u16>,
     /// What happens to matching packets.
-    pub fate: PacketAction,
+    pub action: PacketAction,
 }
 
 /// Returns the `nft` script that replaces all rules with these. The first matching rule decides.
@@ -56,7 +56,7 @@ pub(super) fn table(rules: &[Rule]) -> String {
     text += "    type filter hook forward priority 0; policy accept;\n";
     for rule in rules {
         let (from, to) = (rule.from.address(), rule.to.address());
-        let fate = match rule.fate {
+        let action = match rule.action {
             PacketAction::Dropped => "drop".to_owned(),
             PacketAction::Refused => "reject".to_owned(),
             PacketAction::Reset => "meta l4proto tcp reject with tcp reset".to_owned(),
@@ -67,7 +67,7 @@ pub(super) fn table(rules: &[Rule]) -> String {
             Some(port) => vec![format!("tcp dport {port} "), format!("tcp sport {port} ")],
         };
         for service in services {
-            writeln!(text, "    ip saddr {from} ip daddr {to} {service}{fate}")
+            writeln!(text, "    ip saddr {from} ip daddr {to} {service}{action}")
                 .expect("writing to a string does not fail");
         }
     }
@@ -86,13 +86,13 @@ mod tests {
 
     #[test]
     fn a_rule_is_for_one_direction_of_one_link() {
-        let rule = Rule { from: Host(0), to: Host(4), port: None, fate: PacketAction::Dropped };
+        let rule = Rule { from: Host(0), to: Host(4), port: None, action: PacketAction::Dropped };
         assert_eq!(lines(&[rule]), ["ip saddr 10.77.0.1 ip daddr 10.77.0.5 drop"]);
     }
 
     #[test]
-    fn a_service_is_cut_whoever_of_the_two_has_it() {
-        let rule = Rule { from: Host(1), to: Host(0), port: Some(8002), fate: PacketAction::Refused };
+    fn a_port_rule_matches_source_and_destination_port() {
+        let rule = Rule { from: Host(1), to: Host(0), port: Some(8002), action: PacketAction::Refused };
         let link = "ip saddr 10.77.0.2 ip daddr 10.77.0.1";
         assert_eq!(lines(&[rule]), [format!("{link} tcp dport 8002 reject"), format!("{link} tcp sport 8002 reject")]);
     }

@@ -28,7 +28,7 @@ for line in sys.stdin:
 
 struct Peer {
     child: Child,
-    said: BufReader<ChildStdout>,
+    stdout: BufReader<ChildStdout>,
 }
 
 impl Peer {
@@ -40,8 +40,8 @@ impl Peer {
             .stdout(Stdio::piped())
             .spawn()
             .expect("python3 is installed");
-        let said = BufReader::new(child.stdout.take().expect("piped"));
-        let mut peer = Self { child, said };
+        let stdout = BufReader::new(child.stdout.take().expect("piped"));
+        let mut peer = Self { child, stdout };
         assert_eq!(peer.next_line(), "ready");
         peer
     }
@@ -54,7 +54,7 @@ impl Peer {
     /// Waits for the peer's next line of output.
     fn next_line(&mut self) -> String {
         let mut line = String::new();
-        self.said.read_line(&mut line).expect("text");
+        self.stdout.read_line(&mut line).expect("text");
         line.trim().to_owned()
     }
 }
@@ -81,11 +81,11 @@ const A: Host = Host(0);
 const B: Host = Host(1);
 
 #[test]
-fn a_cut_direction_lets_nothing_through_until_it_is_healed() {
+fn a_blocked_direction_drops_everything_until_healed() {
     let Some((network, mut a, mut b)) = two_hosts() else { return };
     a.send("send", B, "before");
     assert_eq!(b.next_line(), "before");
-    network.set_rules(&[Rule { from: A, to: B, port: None, fate: PacketAction::Dropped }]).unwrap();
+    network.set_rules(&[Rule { from: A, to: B, port: None, action: PacketAction::Dropped }]).unwrap();
     a.send("send", B, "cut");
     b.send("send", A, "other-direction");
     assert_eq!(a.next_line(), "other-direction");
@@ -100,8 +100,8 @@ fn a_cut_direction_lets_nothing_through_until_it_is_healed() {
 #[test]
 fn a_rejected_service_is_refused_and_others_are_served() {
     let Some((network, mut a, _b)) = two_hosts() else { return };
-    for fate in [PacketAction::Refused, PacketAction::Reset] {
-        network.set_rules(&[Rule { from: A, to: B, port: Some(8002), fate }]).unwrap();
+    for action in [PacketAction::Refused, PacketAction::Reset] {
+        network.set_rules(&[Rule { from: A, to: B, port: Some(8002), action }]).unwrap();
         a.send("connect", B, "8002");
         assert_eq!(a.next_line(), "ConnectionRefusedError");
         a.send("connect", B, "8001");
@@ -115,7 +115,7 @@ fn a_rejected_service_is_refused_and_others_are_served() {
 #[test]
 fn a_lossy_link_loses_a_share() {
     let Some((network, mut a, mut b)) = two_hosts() else { return };
-    network.set_rules(&[Rule { from: A, to: B, port: None, fate: PacketAction::Lost { percent: 50 } }]).unwrap();
+    network.set_rules(&[Rule { from: A, to: B, port: None, action: PacketAction::Lost { percent: 50 } }]).unwrap();
     for _ in 0..100 {
         a.send("send", B, "some");
     }
@@ -142,7 +142,7 @@ fn nothing_stays_of_a_run_that_ended_or_was_killed() {
     // Simulate a network namespace left by a run that was killed together with its cleanup process.
     let killed = network_of_a_dead_run();
     assert!(exists(&killed));
-    guard::remove_leftovers().unwrap();
+    namespace_cleanup::remove_leftovers().unwrap();
     assert!(!exists(&killed));
 }
 

@@ -1,10 +1,10 @@
 //! Named network partition scenarios, each with the behaviour that the product must show while real clients read and
-//! write. [`context`] provides the steps and assertions that they are written in.
+//! write. [`scenario_steps`] provides the steps and assertions that they are written in.
 //!
 //! A scenario breaks links, waits for the expected state, heals the network, and waits until the cluster is healthy.
 //! The clients' history is checked with the rest of the run.
 
-mod context;
+mod scenario_steps;
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::{
     nemesis::{Direction, NetworkFault, Peers, Side},
     network::PacketAction,
 };
-pub use context::{Outcome, ScenarioContext};
+pub use scenario_steps::{Outcome, ScenarioContext};
 
 /// One network partition scenario.
 #[derive(Clone, Copy, Debug)]
@@ -85,95 +85,103 @@ impl Scenario {
     }
 }
 
-fn raft_links(scene: &mut ScenarioContext<'_, '_>, fate: PacketAction) -> Result<(), ClusterError> {
-    let old = scene.leader()?;
-    scene.partition(
+fn raft_links(context: &mut ScenarioContext<'_, '_>, action: PacketAction) -> Result<(), ClusterError> {
+    let old = context.leader()?;
+    context.partition(
         &[old],
-        &NetworkFault { port: Some(port::RAFT), fate, ..NetworkFault::from(Peers::Every(Role::Mdm)) },
+        &NetworkFault { port: Some(port::RAFT), action, ..NetworkFault::from(Peers::Every(Role::Mdm)) },
     )?;
-    scene.expect_eventually("another MDM is the leader", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
-    scene.expect_throughout(LONG, "all servers are active", |cluster| {
-        cluster.down_servers().is_ok_and(|lost| lost.is_empty())
+    context
+        .expect_eventually("another MDM is the leader", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
+    context.expect_throughout(LONG, "all servers are active", |cluster| {
+        cluster.down_servers().is_ok_and(|down| down.is_empty())
     });
-    scene.expect_io_continues();
+    context.expect_io_continues();
     Ok(())
 }
 
-fn one_way(scene: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
-    let deaf = scene.server(0);
-    scene.partition(
-        &[deaf],
-        &NetworkFault { direction: Direction::In, ..NetworkFault::from(Peers::One(scene.server(1))) },
+fn one_way(context: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
+    let receiver = context.server(0);
+    context.partition(
+        &[receiver],
+        &NetworkFault { direction: Direction::In, ..NetworkFault::from(Peers::One(context.server(1))) },
     )?;
-    scene.hold_for(SHORT);
-    scene.expect_io_continues();
+    context.hold_for(SHORT);
+    context.expect_io_continues();
     Ok(())
 }
 
-fn one_way_machines(scene: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
-    let heard = scene.leader()?.index;
-    let deaf = (heard + 1) % 3;
-    let cut = NetworkFault { direction: Direction::In, ..NetworkFault::from(Peers::Machine(heard)) };
-    scene.partition(&[Process { role: Role::Mdm, index: deaf }, scene.server(deaf)], &cut)?;
-    scene.hold_for(LONG);
-    scene.expect_io_continues();
+fn one_way_machines(context: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
+    let leader_index = context.leader()?.index;
+    let receiver = (leader_index + 1) % 3;
+    let fault = NetworkFault { direction: Direction::In, ..NetworkFault::from(Peers::Machine(leader_index)) };
+    context.partition(&[Process { role: Role::Mdm, index: receiver }, context.server(receiver)], &fault)?;
+    context.hold_for(LONG);
+    context.expect_io_continues();
     Ok(())
 }
 
-fn data_rejected(scene: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
-    let (one, other) = (scene.server(1), scene.server(2));
-    scene.partition(
+fn data_rejected(context: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
+    let (one, other) = (context.server(1), context.server(2));
+    context.partition(
         &[one],
-        &NetworkFault { port: Some(port::DATA), fate: PacketAction::Refused, ..NetworkFault::from(Peers::One(other)) },
+        &NetworkFault {
+            port: Some(port::DATA),
+            action: PacketAction::Refused,
+            ..NetworkFault::from(Peers::One(other))
+        },
     )?;
-    scene.expect_throughout(SHORT, "all servers are active", |cluster| {
-        cluster.down_servers().is_ok_and(|lost| lost.is_empty())
+    context.expect_throughout(SHORT, "all servers are active", |cluster| {
+        cluster.down_servers().is_ok_and(|down| down.is_empty())
     });
-    scene.expect_io_continues();
+    context.expect_io_continues();
     Ok(())
 }
 
-fn client_reaches_one(scene: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
-    let (client, reached) = (scene.client(), scene.server(2));
-    let held = scene.blocks_of(reached)?;
-    scene.partition(&[client], &NetworkFault::from(Peers::AllBut(reached)))?;
-    scene.expect_eventually("status names the client", |cluster| {
-        cluster.health().is_err_and(|complaint| complaint.to_string().contains(&client.to_string()))
+fn client_reaches_one(context: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
+    let (client, reached) = (context.client(), context.server(2));
+    let held = context.blocks_of(reached)?;
+    context.partition(&[client], &NetworkFault::from(Peers::AllBut(reached)))?;
+    context.expect_eventually("status names the client", |cluster| {
+        cluster.health().is_err_and(|error| error.to_string().contains(&client.to_string()))
     });
     // Use a separate reader: all clients may by now be stuck on blocks that are unreachable.
-    scene.expect_readable(&held);
+    context.expect_readable(&held);
     Ok(())
 }
 
-fn server_without_mdms(scene: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
-    let server = scene.server(0);
-    scene.partition(&[server], &NetworkFault::from(Peers::Every(Role::Mdm)))?;
-    scene.expect_eventually("the server is down", |cluster| {
-        cluster.down_servers().is_ok_and(|lost| lost == [server.to_string()])
+fn server_without_mdms(context: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
+    let server = context.server(0);
+    context.partition(&[server], &NetworkFault::from(Peers::Every(Role::Mdm)))?;
+    context.expect_eventually("the server is down", |cluster| {
+        cluster.down_servers().is_ok_and(|down| down == [server.to_string()])
     });
-    scene.hold_for(SHORT);
-    scene.expect_io_continues();
+    context.hold_for(SHORT);
+    context.expect_io_continues();
     Ok(())
 }
 
-fn minority(scene: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
-    let old = scene.leader()?;
+fn minority(context: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
+    let old = context.leader()?;
     let side = Side { mdms: 1 << old.index, servers: 0b010, clients: 0 };
-    scene.partition_in_two(side)?;
-    scene.expect_eventually("another MDM is the leader", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
-    scene.expect_eventually("the server is down", |cluster| cluster.down_servers().is_ok_and(|lost| lost == ["sds2"]));
-    scene.hold_for(SHORT);
+    context.partition_in_two(side)?;
+    context
+        .expect_eventually("another MDM is the leader", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
+    context
+        .expect_eventually("the server is down", |cluster| cluster.down_servers().is_ok_and(|down| down == ["sds2"]));
+    context.hold_for(SHORT);
     // Two stalls: the leader election, then the new leader's grace period before it declares the server down.
-    scene.expect_io_continues_after(2);
+    context.expect_io_continues_after(2);
     Ok(())
 }
 
-fn client_in_minority(scene: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
-    let old = scene.leader()?;
-    scene.partition_in_two(Side { mdms: 1 << old.index, servers: 0b001, clients: 0b1 })?;
-    scene.expect_eventually("another MDM is the leader", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
-    scene.hold_for(LONG);
-    scene.expect_no_io_errors();
+fn client_in_minority(context: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterError> {
+    let old = context.leader()?;
+    context.partition_in_two(Side { mdms: 1 << old.index, servers: 0b001, clients: 0b1 })?;
+    context
+        .expect_eventually("another MDM is the leader", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
+    context.hold_for(LONG);
+    context.expect_no_io_errors();
     Ok(())
 }
 

@@ -5,8 +5,8 @@
 //! unchanged, although neighbouring snapshots have been deleted and merged. A failed command must create either all
 //! snapshots of the group or none.
 
-mod chain;
 mod consistency;
+mod dependent_writes;
 
 use std::{
     sync::{
@@ -23,7 +23,7 @@ use crate::{
     nbd::{Address, NbdClient},
     workload::{BLOCK_BYTES, stamp},
 };
-use chain::{CELLS, Cell, Chain, VOLUME_BYTES};
+use dependent_writes::{CELLS, Cell, Chain, VOLUME_BYTES};
 
 const VOLUMES: [&str; 2] = ["chain-a", "chain-b"];
 const CHAINS: u64 = 3;
@@ -70,8 +70,8 @@ impl SnapshotWorkload {
         let servers = cluster.create_volume(VOLUMES[1], VOLUME_BYTES)?;
         let (admin, recorder, stop) = (cluster.admin(), Arc::clone(recorder), Arc::new(AtomicBool::new(false)));
         let chains = (0..CHAINS).map(Chain::new).collect();
-        let taker = Snapshotter { admin, recorder, servers, chains, method, seed, stop: Arc::clone(&stop) };
-        Ok(Self { stop, thread: thread::spawn(move || taker.run()) })
+        let snapshotter = Snapshotter { admin, recorder, servers, chains, method, seed, stop: Arc::clone(&stop) };
+        Ok(Self { stop, thread: thread::spawn(move || snapshotter.run()) })
     }
 
     /// Stops after the snapshot in progress, verifies the remaining snapshots once more, and returns the results.
@@ -99,35 +99,35 @@ struct Snapshotter {
 
 impl Snapshotter {
     fn run(&self) -> SnapshotReport {
-        let (mut tally, done) = (SnapshotReport::default(), AtomicBool::new(false));
+        let (mut report, done) = (SnapshotReport::default(), AtomicBool::new(false));
         thread::scope(|scope| {
             for chain in &self.chains {
                 scope.spawn(|| chain.write_until(&done, &self.servers, self.seed));
             }
-            let outcome = self.take_until_stopped(scope, &mut tally.verified);
-            tally.violations.extend(outcome.err());
+            let outcome = self.take_until_stopped(scope, &mut report.verified);
+            report.violations.extend(outcome.err());
             done.store(true, Ordering::SeqCst);
         });
-        tally
+        report
     }
 
     /// Takes, checks and deletes snapshots until stopped. Returns at the first violation, keeping the snapshot for
     /// inspection.
-    fn take_until_stopped<'s>(&'s self, scope: &'s Scope<'s, '_>, judged: &mut usize) -> Result<(), String> {
-        let (mut kept, mut retiring) = (Vec::new(), Vec::new());
+    fn take_until_stopped<'s>(&'s self, scope: &'s Scope<'s, '_>, verified: &mut usize) -> Result<(), String> {
+        let (mut retained, mut retiring) = (Vec::new(), Vec::new());
         let joined = |thread: ScopedJoinHandle<'s, Result<(), String>>| {
             thread.join().expect("deleting a snapshot does not panic")
         };
         for round in 0_usize.. {
             if let Some(group) = self.take(VOLUMES.map(|volume| format!("{volume}@s{round}")))? {
-                *judged += 1;
-                kept.push(group);
+                *verified += 1;
+                retained.push(group);
             }
             if self.stop.load(Ordering::SeqCst) {
                 break;
             }
-            if kept.len() > RETAINED_GROUPS {
-                let group = kept.remove(round % kept.len());
+            if retained.len() > RETAINED_GROUPS {
+                let group = retained.remove(round % retained.len());
                 // Delete in the background: unmapping takes a second, during which faults would hit no snapshot
                 // creation.
                 retiring.push(scope.spawn(move || self.is_unchanged(&group).and_then(|()| self.delete(&group))));
@@ -137,10 +137,10 @@ impl Snapshotter {
             }
         }
         retiring.into_iter().try_for_each(joined)?;
-        if *judged == 0 {
+        if *verified == 0 {
             return Err("no snapshot could be taken".to_owned());
         }
-        kept.iter().try_for_each(|group| self.is_unchanged(group))
+        retained.iter().try_for_each(|group| self.is_unchanged(group))
     }
 
     fn take(&self, names: [String; 2]) -> Result<Option<Group>, String> {

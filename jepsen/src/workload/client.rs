@@ -62,17 +62,17 @@ impl Client {
             return;
         }
         let block = Block(self.random.random_range(0..self.load.blocks));
-        let sound = if self.random.random_range(0..100) < WRITES_PERCENT {
+        let is_usable = if self.random.random_range(0..100) < WRITES_PERCENT {
             self.write(&mut connection, block)
         } else {
             self.read(&mut connection, block)
         };
-        if sound {
+        if is_usable {
             self.connection = Some(connection);
         }
-        let most = self.load.max_think_time.as_micros() as u64;
-        if most > 0 {
-            thread::sleep(Duration::from_micros(self.random.random_range(0..=most)));
+        let max_us = self.load.max_think_time.as_micros() as u64;
+        if max_us > 0 {
+            thread::sleep(Duration::from_micros(self.random.random_range(0..=max_us)));
         }
     }
 

@@ -21,8 +21,8 @@ const _: () = assert!(STAMP_BYTES * STAMPS == BLOCK_BYTES);
 pub fn write(run: u64, block: Block, value: Value) -> [u8; BLOCK_BYTES] {
     let mut data = [0; BLOCK_BYTES];
     for stamp in data.chunks_exact_mut(STAMP_BYTES) {
-        for (place, word) in stamp.chunks_exact_mut(8).zip([MAGIC, run, block.0, value.0]) {
-            place.copy_from_slice(&word.to_le_bytes());
+        for (field, word) in stamp.chunks_exact_mut(8).zip([MAGIC, run, block.0, value.0]) {
+            field.copy_from_slice(&word.to_le_bytes());
         }
     }
     data
@@ -57,12 +57,12 @@ pub fn read(run: u64, block: Block, data: &[u8; BLOCK_BYTES]) -> Content {
 fn parse(run: u64, block: Block, stamp: &[u8]) -> Result<Value, String> {
     let mut words = stamp.chunks_exact(8).map(|word| u64::from_le_bytes(word.try_into().expect("eight bytes")));
     let mut next = || words.next().expect("a stamp has four words");
-    let (magic, its_run, its_block, value) = (next(), next(), Block(next()), Value(next()));
+    let (magic, stamp_run, stamp_block, value) = (next(), next(), Block(next()), Value(next()));
     match () {
         () if stamp.iter().all(|byte| *byte == 0) => Ok(Value::INITIAL),
         () if magic != MAGIC => Err(format!("no stamp ({magic:#018x}...)")),
-        () if its_run != run => Err(format!("value {value} of another run")),
-        () if its_block != block => Err(format!("value {value} of block {}", its_block.0)),
+        () if stamp_run != run => Err(format!("value {value} of another run")),
+        () if stamp_block != block => Err(format!("value {value} of block {}", stamp_block.0)),
         () => Ok(value),
     }
 }

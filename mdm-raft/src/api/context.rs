@@ -6,11 +6,11 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{clock::wall_ms, shutdown::Shutdown, telemetry::logs::Reporter};
+use pflex_common::{monotonic_and_log_time::wall_ms, shutdown::Shutdown, telemetry::logs::Reporter};
 use pflex_proto::{
+    grpc_error_status::{self, LeaderHint, Reason},
     ids::{ClientId, ClientSequence, ClusterId, LogTime, Revision},
     pb::{Addresses, RequestId},
-    status::{self, LeaderHint, Reason},
 };
 use ring::hmac;
 use serde::{Deserialize, Serialize};
@@ -19,12 +19,11 @@ use tonic::{Status, service::Interceptor};
 
 use super::{
     auth::{denied_requests::DeniedRequests, login_throttle::LoginThrottle},
-    convert::SoftState,
-    dry_run, error,
+    auth_deadline_middleware, dry_run, error,
     map_watch::MapFeed,
-    middleware,
-    recovery::{forced_promotion::Freezes, rollback_detection::RollbackDetector},
+    recovery::{forced_promotion_wait::Freezes, rollback_detection::RollbackDetector},
     snapshot::{barrier::ServerStreams, schedules::Schedules},
+    state_to_protobuf::SoftState,
     tls::migration_state::TlsMigration,
     volume::temporary_mappings::TemporaryMappings,
 };
@@ -234,14 +233,14 @@ impl Api {
             Some(_) | None => Command::internal(wall_ms(), body),
         };
         let command = EncodedCommand::from(command);
-        let (deadline, mut pause) = (Instant::now() + TRANSFER_WAIT, QUORUM_ACK_BACKOFF);
+        let (deadline, mut backoff) = (Instant::now() + TRANSFER_WAIT, QUORUM_ACK_BACKOFF);
         let outcome = loop {
-            middleware::check_deadline()?;
+            auth_deadline_middleware::check_deadline()?;
             match self.0.group.propose(command.clone()).await {
                 Ok(outcome) => break outcome,
                 // Nothing was appended to the Raft log, so a retry is safe.
                 Err(ProposeError::NotLeader { leader: None, .. }) => {
-                    self.wait_for_election(deadline, &mut pause).await?
+                    self.wait_for_election(deadline, &mut backoff).await?
                 }
                 Err(error) => return Err(error::from_propose(error)),
             }
@@ -250,9 +249,10 @@ impl Api {
         match outcome.result {
             Some(Answer::Error(refusal)) => Err(error::from_rejection(&refusal)),
             Some(answer) => Ok((revision, answer)),
-            None => {
-                Err(status::status(Reason::Internal, "internal error: the command was applied but returned no result"))
-            }
+            None => Err(grpc_error_status::status(
+                Reason::Internal,
+                "internal error: the command was applied but returned no result",
+            )),
         }
     }
 
@@ -266,7 +266,7 @@ impl Api {
         match request {
             Some(id) if id.client_id != 0 => self.propose(Some(id), body).await,
             Some(_) | None if dry_run::is_active() => self.propose(None, body).await,
-            Some(_) | None => Err(status::status(
+            Some(_) | None => Err(grpc_error_status::status(
                 Reason::Invalid,
                 "the request has no session; open one with Sessions.OpenClient and send its id and a sequence \
                      number",
@@ -276,16 +276,18 @@ impl Api {
 
     /// Reads the state: linearizably, or from this MDM's local copy if `stale` is set.
     pub(crate) async fn read<T>(&self, stale: bool, f: impl FnOnce(&State) -> T) -> Result<(Revision, T), Status> {
-        let Ok(_place) = self.0.reads.try_acquire() else { return Err(error::too_many_reads()) };
+        let Ok(_slot) = self.0.reads.try_acquire() else { return Err(error::too_many_reads()) };
         if stale {
             return Ok(self.0.group.read_stale(f));
         }
-        let (deadline, mut pause) = (Instant::now() + TRANSFER_WAIT, QUORUM_ACK_BACKOFF);
+        let (deadline, mut backoff) = (Instant::now() + TRANSFER_WAIT, QUORUM_ACK_BACKOFF);
         loop {
-            middleware::check_deadline()?;
+            auth_deadline_middleware::check_deadline()?;
             match self.0.group.read_barrier().await {
                 Ok(()) => return Ok(self.0.group.read_stale(f)),
-                Err(ReadError::NotLeader { leader: None, .. }) => self.wait_for_election(deadline, &mut pause).await?,
+                Err(ReadError::NotLeader { leader: None, .. }) => {
+                    self.wait_for_election(deadline, &mut backoff).await?
+                }
                 Err(error) => return Err(error::from_read(error)),
             }
         }
@@ -311,7 +313,7 @@ impl Api {
 
     /// Returns the log time (the Raft log's clock) from which servers extrapolate to expire IO tokens (S20). It is
     /// valid only on a leader in contact with a quorum, so leadership is checked after the clock is read.
-    pub(crate) fn stamp(&self, term: u64) -> Result<LogTime, Status> {
+    pub(crate) fn leader_log_time(&self, term: u64) -> Result<LogTime, Status> {
         let now = self.log_time();
         if self.require_leader()? == term { Ok(now) } else { Err(self.not_leader()) }
     }
@@ -319,24 +321,24 @@ impl Api {
     pub(crate) fn not_leader(&self) -> Status {
         let view = self.0.group.leader().get();
         let (id, address) = view.leader.filter(|_| !view.is_leader).map(|l| (l.id, l.api_address)).unzip();
-        status::not_leader(&LeaderHint { id, address, term: view.term })
+        grpc_error_status::not_leader(&LeaderHint { id, address, term: view.term })
     }
 
     /// Waits until `deadline` for a leader. Returns `Ok` if this MDM is elected, so that the request is retried here. A
     /// leadership transfer takes tens of milliseconds, less than the backoff of a client that searches for the leader.
-    async fn wait_for_election(&self, deadline: Instant, pause: &mut Duration) -> Result<(), Status> {
+    async fn wait_for_election(&self, deadline: Instant, backoff: &mut Duration) -> Result<(), Status> {
         let me = self.0.group.identity().node;
         let mut leader = self.0.group.leader();
-        let named =
+        let elected =
             leader.wait_for(|view| view.is_leader || view.leader.as_ref().is_some_and(|leader| leader.id != me));
-        let leading = matches!(tokio::time::timeout_at(deadline, named).await, Ok(Ok(view)) if view.is_leader);
+        let leading = matches!(tokio::time::timeout_at(deadline, elected).await, Ok(Ok(view)) if view.is_leader);
         if !leading || Instant::now() >= deadline {
             return Err(self.not_leader());
         }
         // Elected, but not yet acknowledged by a quorum. Many requests may wait here, so back off exponentially to
         // avoid monopolizing the Raft thread.
-        tokio::time::sleep(*pause).await;
-        *pause *= 2;
+        tokio::time::sleep(*backoff).await;
+        *backoff *= 2;
         Ok(())
     }
 
@@ -351,7 +353,7 @@ impl Api {
             "this MDM predates a restore: it has cluster generation {ours} and the caller has seen {theirs}; \
                  stop this MDM"
         );
-        Err(status::status(Reason::OlderGeneration, what))
+        Err(grpc_error_status::status(Reason::OlderGeneration, what))
     }
 
     /// Returns the interceptor that checks that a caller belongs to this cluster.
@@ -378,15 +380,15 @@ pub(crate) struct ClusterGuard {
 
 impl Interceptor for ClusterGuard {
     fn call(&mut self, request: tonic::Request<()>) -> Result<tonic::Request<()>, Status> {
-        match request.metadata().get(status::CLUSTER_ID) {
+        match request.metadata().get(grpc_error_status::CLUSTER_ID) {
             Some(theirs) if theirs.as_bytes() != self.cluster.as_bytes() => {
                 let theirs = String::from_utf8_lossy(theirs.as_bytes()).chars().take(40).collect::<String>();
                 let what =
                     format!("wrong cluster: this is cluster {}, but the caller belongs to {theirs}", self.cluster);
-                Err(status::status(Reason::WrongCluster, what))
+                Err(grpc_error_status::status(Reason::WrongCluster, what))
             }
             Some(_) | None => {
-                let generation = request.metadata().get(status::CLUSTER_GENERATION);
+                let generation = request.metadata().get(grpc_error_status::CLUSTER_GENERATION);
                 let generation = generation.and_then(|value| value.to_str().ok()?.parse().ok());
                 self.api.check_generation(generation.unwrap_or(0))?;
                 self.api.check_caller_history(request.metadata())?;

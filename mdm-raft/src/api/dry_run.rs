@@ -1,11 +1,11 @@
-//! Dry runs (`pflex_proto::dry_run`): a request takes its real path, with the caller's real role, up to its first
+//! Dry runs (`pflex_proto::dry_run_path_prefix`): a request takes its real path, with the caller's real role, up to its first
 //! change.
 //!
 //! There [`Api::propose`] applies the command to a scratch copy of the state instead of appending it to the log. The
 //! handler then gets an error in either case, the real refusal or [`passed`], so nothing that would follow the change
 //! runs.
 //!
-//! **Invariant:** a method in [`METHODS`] changes things only through `Api::propose` or after [`stop`], and in the task
+//! **Invariant:** a method in [`METHODS`] changes things only through `Api::propose` or after [`stop_if_dry_run`], and in the task
 //! of its request, because the mark of a dry run is local to that task.
 
 use std::{
@@ -14,11 +14,11 @@ use std::{
     task::{Context, Poll},
 };
 
-use pflex_common::clock::wall_ms;
+use pflex_common::monotonic_and_log_time::wall_ms;
 use pflex_proto::{
-    dry_run::PREFIX,
+    dry_run_path_prefix::PREFIX,
+    grpc_error_status::{self, Reason},
     ids::Revision,
-    status::{self, Reason},
 };
 use tokio::sync::Mutex;
 use tonic::{
@@ -127,7 +127,7 @@ pub(super) fn is_active() -> bool {
 }
 
 /// Ends a dry run successfully; does nothing in a real request. Call it before a change that is not a Raft command.
-pub(super) fn stop() -> Result<(), Status> {
+pub(super) fn stop_if_dry_run() -> Result<(), Status> {
     if is_active() { Err(passed()) } else { Ok(()) }
 }
 
@@ -147,7 +147,7 @@ impl Api {
                 state.apply(revision, api.log_time(), &Command::internal(wall_ms(), body)).outcome.result
             })
         });
-        let answer = applied.await.map_err(|error| status::status(Reason::Internal, error.to_string()))?;
+        let answer = applied.await.map_err(|error| grpc_error_status::status(Reason::Internal, error.to_string()))?;
         if let Some(Answer::Error(refusal)) = answer {
             return Err(error::from_rejection(&refusal));
         }

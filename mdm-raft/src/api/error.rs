@@ -1,6 +1,6 @@
-//! Converts state machine rejections and Raft errors to `pflex_proto::status`.
+//! Converts state machine rejections and Raft errors to `pflex_proto::grpc_error_status`.
 
-use pflex_proto::status::{self, LeaderHint, Reason};
+use pflex_proto::grpc_error_status::{self, LeaderHint, Reason};
 use tonic::Status;
 
 use crate::{
@@ -28,19 +28,19 @@ pub(super) fn from_rejection(error: &proto::Error) -> Status {
         ErrorCode::OutcomeForgotten => Reason::OutcomeForgotten,
         ErrorCode::NoCapacity => Reason::NoCapacity,
         ErrorCode::ReportFirst => Reason::ReportFirst,
-        ErrorCode::NotBootstrapped => return status::overloaded(message, BOOTSTRAP_RETRY_MS),
+        ErrorCode::NotBootstrapped => return grpc_error_status::overloaded(message, BOOTSTRAP_RETRY_MS),
         ErrorCode::Unspecified => Reason::Internal,
     };
-    status::status(reason, message)
+    grpc_error_status::status(reason, message)
 }
 
 pub(super) fn from_propose(error: ProposeError) -> Status {
     let message = error.to_string();
     match error {
         ProposeError::NotLeader { leader, term } => not_leader(leader, term),
-        ProposeError::Busy => status::overloaded(message, BUSY_RETRY_MS),
-        ProposeError::TooLarge { .. } => status::status(Reason::Invalid, message),
-        ProposeError::Unknown { .. } => status::status(Reason::UnknownOutcome, message),
+        ProposeError::Busy => grpc_error_status::overloaded(message, BUSY_RETRY_MS),
+        ProposeError::TooLarge { .. } => grpc_error_status::status(Reason::Invalid, message),
+        ProposeError::Unknown { .. } => grpc_error_status::status(Reason::UnknownOutcome, message),
     }
 }
 
@@ -48,28 +48,28 @@ pub(super) fn from_read(error: ReadError) -> Status {
     let message = error.to_string();
     match error {
         ReadError::NotLeader { leader, term } => not_leader(leader, term),
-        ReadError::Unconfirmed { .. } => status::status(Reason::NoQuorum, message),
+        ReadError::Unconfirmed { .. } => grpc_error_status::status(Reason::NoQuorum, message),
     }
 }
 
 fn not_leader(leader: Option<LeaderInfo>, term: u64) -> Status {
     let (id, address) = leader.map(|leader| (leader.id, leader.api_address)).unzip();
-    status::not_leader(&LeaderHint { id, address, term })
+    grpc_error_status::not_leader(&LeaderHint { id, address, term })
 }
 
 /// Returns the error for reaching the limit of concurrent reads.
 pub(super) fn too_many_reads() -> Status {
-    status::overloaded("this MDM is overloaded (too many reads in flight); retry later", BUSY_RETRY_MS)
+    grpc_error_status::overloaded("this MDM is overloaded (too many reads in flight); retry later", BUSY_RETRY_MS)
 }
 
 /// Returns the error for a request that arrives before the cluster's first command.
 pub(super) fn not_bootstrapped() -> Status {
-    status::overloaded("the cluster is not bootstrapped yet", BOOTSTRAP_RETRY_MS)
+    grpc_error_status::overloaded("the cluster is not bootstrapped yet", BOOTSTRAP_RETRY_MS)
 }
 
 /// A lookup by name that found nothing.
 pub(super) fn not_found(kind: &str, name: &str) -> Status {
-    status::status(
+    grpc_error_status::status(
         Reason::NotFound,
         format!("{kind} {name}: there is no {kind} with this name; see `pflex {kind} list`"),
     )
@@ -77,5 +77,5 @@ pub(super) fn not_found(kind: &str, name: &str) -> Status {
 
 /// Returns the error for a result whose type does not match the command, which is a bug.
 pub(super) fn unexpected_result() -> Status {
-    status::status(Reason::Internal, "internal error: the command returned a result of the wrong type")
+    grpc_error_status::status(Reason::Internal, "internal error: the command returned a result of the wrong type")
 }

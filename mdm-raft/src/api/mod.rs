@@ -8,29 +8,29 @@
 
 mod admin;
 mod auth;
-mod background_jobs;
+mod auth_deadline_middleware;
 mod cluster;
 pub(crate) mod context;
-pub(crate) mod convert;
 mod dry_run;
 mod error;
+mod exactly_once_sessions;
 mod health;
 mod map_watch;
-mod middleware;
 mod pagination;
 mod pg_reconfiguration;
+mod rebuild_and_snapshot_lists;
 mod recovery;
-mod sessions;
 mod snapshot;
+pub(crate) mod state_to_protobuf;
 mod tls;
 mod topology;
 mod volume;
 
+use auth_deadline_middleware::RequestMiddleware;
 pub use context::{Api, Limits};
 use dry_run::DryRuns;
 pub use map_watch::MapFeed;
 use map_watch::MapService;
-use middleware::RequestMiddleware;
 
 use pflex_proto::{
     auth::roles,

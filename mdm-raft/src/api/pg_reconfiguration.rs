@@ -7,7 +7,7 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{Api, convert, error};
+use super::{Api, error, state_to_protobuf};
 use crate::command::{Answer, Body, proto};
 
 #[tonic::async_trait]
@@ -53,8 +53,8 @@ impl Placement for Api {
             .map(|result| PgProposalResult {
                 accepted: result.accepted,
                 why: result.why,
-                made: result.current.as_ref().filter(|_| result.accepted).and_then(|made| self.pg_if_current(made)),
-                current: result.current.as_ref().map(convert::pg_config),
+                made: result.current.as_ref().filter(|_| result.accepted).and_then(|config| self.pg_if_current(config)),
+                current: result.current.as_ref().map(state_to_protobuf::pg_config),
             })
             .collect();
         Ok(Response::new(ReconfigureReply { revision: revision.get(), results }))
@@ -64,8 +64,10 @@ impl Placement for Api {
 impl Api {
     /// Returns the full PG row for the partial configuration in a command's result, or `None` if a newer epoch has
     /// replaced it.
-    fn pg_if_current(&self, made: &proto::PgConfig) -> Option<pb::Pg> {
-        let id = PgId { pool: PoolId(made.pool_id), index: PgIndex(made.index) };
-        self.read_local(|state| state.pg(id).filter(|pg| pg.config.epoch.get() == made.epoch).map(convert::pg))
+    fn pg_if_current(&self, config: &proto::PgConfig) -> Option<pb::Pg> {
+        let id = PgId { pool: PoolId(config.pool_id), index: PgIndex(config.index) };
+        self.read_local(|state| {
+            state.pg(id).filter(|pg| pg.config.epoch.get() == config.epoch).map(state_to_protobuf::pg)
+        })
     }
 }

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     ids::{DeviceId, FaultSetId, LogTime, PgId},
     pb::{self, topology_server::Topology},
-    status::{self, Reason},
 };
 use tonic::{Request, Response, Status};
 
-use super::{Api, convert, error};
+use super::{Api, error, state_to_protobuf};
 use crate::{
     command::{Body, proto},
     placement::{self, Candidate, Plan, ReplicaSet},
@@ -75,7 +75,7 @@ impl Topology for Api {
         let pb::AssignDeviceRequest { request, device_id, pool, if_not_exists } = request.into_inner();
         let body = Body::AssignDevice(proto::AssignDevice { device_id, pool, if_not_exists });
         self.propose_once(request, body).await?;
-        let row = self.read_local(|state| state.device(DeviceId(device_id)).map(convert::device));
+        let row = self.read_local(|state| state.device(DeviceId(device_id)).map(state_to_protobuf::device));
         Ok(Response::new(row.unwrap_or(pb::Device { id: device_id, ..pb::Device::default() })))
     }
 
@@ -93,11 +93,11 @@ impl Topology for Api {
         request: Request<pb::PlanRebalanceRequest>,
     ) -> Result<Response<pb::PlanRebalanceReply>, Status> {
         let pb::PlanRebalanceRequest { stale, pool } = request.into_inner();
-        let facts = self.device_facts();
+        let device_reports = self.device_reports();
         let (revision, inputs) = self
             .read(stale, |state| {
                 let row = state.pool_by_name(&pool).ok_or_else(|| error::not_found("pool", &pool))?;
-                let space = state.pool_space(row, &facts);
+                let space = state.pool_space(row, &device_reports);
                 let bytes_per_replica = space.is_measured.then(|| space.used.get() / u64::from(row.pg_count));
                 Ok::<_, Status>(RebalanceInputs { bytes_per_replica, ..RebalanceInputs::read(state, row) })
             })
@@ -108,13 +108,14 @@ impl Topology for Api {
         let copies = (inputs.replica_sets.len() * inputs.copies) as u32;
         // Planning thousands of PGs over hundreds of devices is slow, so keep it off the async workers.
         let plan = tokio::task::spawn_blocking(move || inputs.plan()).await;
-        let plan = plan.map_err(|why| status::status(Reason::Internal, why.to_string()))?.ok_or_else(|| {
-            let what = format!(
-                "cannot plan a rebalance of pool {pool}: it has fewer servers (or fault sets) with a device in \
+        let plan =
+            plan.map_err(|why| grpc_error_status::status(Reason::Internal, why.to_string()))?.ok_or_else(|| {
+                let what = format!(
+                    "cannot plan a rebalance of pool {pool}: it has fewer servers (or fault sets) with a device in \
                      service than copies"
-            );
-            status::status(Reason::Precondition, what)
-        })?;
+                );
+                grpc_error_status::status(Reason::Precondition, what)
+            })?;
         let step = |step: &placement::Move| pb::CopyMove {
             pg: Some(pb::PgId { pool_id: pgs[step.pg].pool.get(), index: pgs[step.pg].index.get() }),
             from_device_id: step.from.get(),
@@ -152,8 +153,8 @@ impl Topology for Api {
         if !cancel {
             self.check_fit(Operation::Evacuate { sds: &sds, device: DeviceId(device_id) }).await?;
         }
-        let facts = self.device_facts();
-        let used = self.read_local(|state| pool_usage(state, &facts));
+        let device_reports = self.device_reports();
+        let used = self.read_local(|state| pool_usage(state, &device_reports));
         let body = Body::Drain(proto::Drain { sds: sds.clone(), device_id, cancel, used });
         self.propose_once(request, body).await?;
         self.show_drain(Request::new(pb::ShowDrainRequest { stale: false, sds, device_id })).await
@@ -186,8 +187,8 @@ impl Topology for Api {
         if protected {
             self.check_fit(Operation::Evacuate { sds: &sds, device: DeviceId(0) }).await?;
         }
-        let facts = self.device_facts();
-        let used = if protected { self.read_local(|state| pool_usage(state, &facts)) } else { Vec::new() };
+        let device_reports = self.device_reports();
+        let used = if protected { self.read_local(|state| pool_usage(state, &device_reports)) } else { Vec::new() };
         let enter = proto::EnterMaintenance { name: sds.clone(), protected, used, prepared: false };
         self.propose_once(request, Body::EnterMaintenance(enter)).await?;
         Ok(Response::new(self.read_local(|state| maintenance_reply(state, &sds))))
@@ -226,14 +227,14 @@ struct RebalanceInputs {
 impl RebalanceInputs {
     fn read(state: &State, pool: &Pool) -> Self {
         let candidates = state.candidates_after_maintenance(pool.id);
-        let able: BTreeSet<DeviceId> = candidates.iter().map(|candidate| candidate.device).collect();
+        let eligible: BTreeSet<DeviceId> = candidates.iter().map(|candidate| candidate.device).collect();
         Self {
             pgs: state.pgs_of(pool.id).map(|pg| pg.id).collect(),
             replica_sets: state.pgs_of(pool.id).map(|pg| pg.final_replicas().collect()).collect(),
             copies: pool.copies as usize,
             out_of_service: state
                 .all_devices()
-                .filter(|device| device.pool == Some(pool.id) && !able.contains(&device.id))
+                .filter(|device| device.pool == Some(pool.id) && !eligible.contains(&device.id))
                 .map(|device| device.id)
                 .collect(),
             candidates,
@@ -248,9 +249,9 @@ impl RebalanceInputs {
 
 /// Returns the bytes used by all replicas of each pool whose devices have reported. The command uses them to check
 /// capacity again when it is applied.
-fn pool_usage(state: &State, facts: &DeviceReports) -> Vec<proto::PoolUse> {
+fn pool_usage(state: &State, device_reports: &DeviceReports) -> Vec<proto::PoolUse> {
     let row = |pool: &Pool| {
-        let space = state.pool_space(pool, facts);
+        let space = state.pool_space(pool, device_reports);
         let bytes = space.used.get().saturating_mul(pool.copies.into());
         space.is_measured.then_some(proto::PoolUse { pool_id: pool.id.get(), bytes })
     };

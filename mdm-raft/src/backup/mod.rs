@@ -112,8 +112,8 @@ mod tests {
         let (bytes, _) = file();
         for length in 0..bytes.len() {
             let error = read(&bytes[..length]).unwrap_err();
-            let said = matches!(error, BackupError::Truncated { at } if at <= length as u64);
-            assert!(said, "truncated at {length}: {error}");
+            let is_reported = matches!(error, BackupError::Truncated { at } if at <= length as u64);
+            assert!(is_reported, "truncated at {length}: {error}");
         }
         let longer = [bytes.as_slice(), b"x"].concat();
         assert!(matches!(read(&longer), Err(BackupError::Damaged { .. })));

@@ -4,15 +4,15 @@
 //! They are protobuf messages because they are persisted and read by later versions. Only `state::apply` defines their
 //! meaning. API services create commands with a client session, and the leader creates its own without one.
 
-mod id_references;
-pub mod release_versions;
+mod id_in_name_fields;
+pub mod version_by_release;
 
 use std::fmt;
 
 use pflex_proto::ids::{ClientId, ClientSequence, Revision};
 
 pub use crate::pb::pflex::mdm::log::v1 as proto;
-pub use id_references::PROPERTIES_VERSION;
+pub use id_in_name_fields::PROPERTIES_VERSION;
 pub use proto::{Command, ErrorCode, Outcome, command::Body, outcome::Result as Answer};
 
 /// The newest command version this binary applies.

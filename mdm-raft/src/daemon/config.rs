@@ -116,7 +116,7 @@ pub struct MdmConfig {
     pub(super) initial_members: BTreeMap<MdmId, MdmNode>,
     pub(super) apis: Vec<Endpoint>,
     pub(super) limits: Limits,
-    pub(super) links: FaultInjector,
+    pub(super) fault_injector: FaultInjector,
 }
 
 impl TryFrom<MdmConfigFile> for MdmConfig {
@@ -158,7 +158,7 @@ impl TryFrom<MdmConfigFile> for MdmConfig {
             initial_members: members,
             apis: own.peers.iter().map(Endpoint::wildcard_to_loopback).collect(),
             limits: file.limits,
-            links: FaultInjector::default(),
+            fault_injector: FaultInjector::default(),
         })
     }
 }
@@ -171,8 +171,8 @@ impl MdmConfig {
 
     /// Sets the Raft link hooks, for fault injection.
     #[must_use]
-    pub fn with_links(self, links: FaultInjector) -> Self {
-        Self { links, ..self }
+    pub fn with_fault_injector(self, fault_injector: FaultInjector) -> Self {
+        Self { fault_injector, ..self }
     }
 
     /// Returns whether this MDM bootstraps the Raft group. Exactly one must: the initial member with the lowest id.
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_file_is_taken_and_survives_json() {
+    fn a_valid_file_is_accepted_and_round_trips_through_json() {
         let config = MdmConfig::try_from(file()).unwrap();
         assert!(!config.bootstraps());
         assert_eq!(config.listen_api.port(), 8_001);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_named() {
+    fn inconsistent_settings_are_reported() {
         let refused = |change: fn(&mut MdmConfigFile)| {
             let mut file = file();
             change(&mut file);
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_listens_everywhere_is_found_on_its_host() {
+    fn a_wildcard_listener_advertises_the_loopback_address() {
         let mut file = file();
         file.members.iter_mut().for_each(|member| member.api = Endpoint::new("0.0.0.0", 8_001));
         let config = MdmConfig::try_from(file).unwrap();

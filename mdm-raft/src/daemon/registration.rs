@@ -3,9 +3,9 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use pflex_common::{
-    clock::wall_ms,
-    host,
+    host_info,
     mdm::{CallTimeouts, MdmClient},
+    monotonic_and_log_time::wall_ms,
     net::Endpoint,
     shutdown::Shutdown,
 };
@@ -46,7 +46,7 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
         process_id: process_id.clone(),
         addresses: Some(announcement.addresses),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        host: Some(host::info()),
+        host: Some(host_info::info()),
         cluster_id: announcement.cluster.as_bytes().to_vec(),
         ..RegisterRequest::default()
     };
@@ -56,12 +56,12 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
         process_id,
         ..HealthReport::default()
     };
-    let patience = CallTimeouts::within(Duration::from_secs(5));
+    let timeouts = CallTimeouts::within(Duration::from_secs(5));
     let work = async {
         wait_for_membership(&group, &client).await;
         // Registering again is harmless, so this needs no exactly-once session.
         while let Err(error) = client
-            .read(patience, |connection| {
+            .read(timeouts, |connection| {
                 let register = register.clone();
                 async move { DiscoveryClient::new(connection).register(register).await }
             })
@@ -73,9 +73,9 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
         loop {
             wait_for_membership(&group, &client).await;
             let disk = disk_shortage(&group).await;
-            let sent = client.read(patience, |connection| {
+            let sent = client.read(timeouts, |connection| {
                 let report =
-                    HealthReport { metrics: host::process_metrics(), wall_ms: wall_ms(), disk, ..report.clone() };
+                    HealthReport { metrics: host_info::process_metrics(), wall_ms: wall_ms(), disk, ..report.clone() };
                 async move { LivenessClient::new(connection).report(report).await }
             });
             if let Err(error) = sent.await {

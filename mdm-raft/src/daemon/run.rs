@@ -17,8 +17,9 @@ use pflex_common::{
 use pflex_proto::pb::ComponentKind;
 
 use super::{
-    MdmConfig, auto_add_node, certificate_renewal, join, readdress,
+    MdmConfig, change_member_addresses, init_joining_store,
     registration::{Announcement, announce},
+    renew_own_certificate, request_raft_membership,
 };
 use crate::{
     api::{self, Api, MapFeed},
@@ -123,13 +124,14 @@ async fn open(config: &MdmConfig, tls: &TlsContext) -> Result<RaftGroup, DaemonE
     let listen_raft = resolve(&config.listen_raft).await?;
     let open = || {
         let proposals = config.limits.proposals;
-        let links = config.links.clone();
-        let group = GroupConfig { proposals, links, ..GroupConfig::new(config.cluster, config.id, listen_raft, tls) };
+        let fault_injector = config.fault_injector.clone();
+        let group =
+            GroupConfig { proposals, fault_injector, ..GroupConfig::new(config.cluster, config.id, listen_raft, tls) };
         RaftGroup::open(&config.dir, group)
     };
     let group = match open().await {
         Err(OpenError::Store(StoreError::Missing { .. })) if config.store.is_none() => {
-            join::make_store(config, tls).await?;
+            init_joining_store::make_store(config, tls).await?;
             open().await?
         }
         other => other?,
@@ -145,9 +147,9 @@ async fn open(config: &MdmConfig, tls: &TlsContext) -> Result<RaftGroup, DaemonE
 
 async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Result<(), DaemonError> {
     let listener = listen("client API", &config.listen_api).await?;
-    pflex_common::startup::announce_listening();
+    pflex_common::readiness_signal::announce_listening();
     bootstrap_if_needed(config, group).await?;
-    readdress::warn_on_address_mismatch(config, group).await;
+    change_member_addresses::warn_on_address_mismatch(config, group).await;
 
     // The API's shutdown signal. It fires only after the leadership transfer, so that clients are served without a gap.
     let serving = Shutdown::new();
@@ -164,11 +166,11 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
         serving.clone(),
     );
     let routes = api::routes(&api).await?;
-    tokio::spawn(certificate_renewal::run(config.clone(), api.clone(), serving.clone()));
+    tokio::spawn(renew_own_certificate::run(config.clone(), api.clone(), serving.clone()));
     let reconciling = reconciler::run(config.cluster, group.clone(), liveness, api.reports().clone(), serving.clone());
     tokio::spawn(reconciling);
     tokio::spawn(announce(announcement(config), group.clone(), serving.clone()));
-    tokio::spawn(auto_add_node::request_membership(config.clone(), group.clone(), serving.clone()));
+    tokio::spawn(request_raft_membership::request_membership(config.clone(), group.clone(), serving.clone()));
 
     let _published = metrics::publish(api.clone());
     let connections = ConnectionLimits::new(config.limits.connections);
@@ -194,7 +196,7 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
         ended = &mut server => return ended.map_or(Ok(()), |served| Ok(served?)),
         () = shutdown.cancelled() => {}
     }
-    group.hand_over().await;
+    group.transfer_leadership_away().await;
     serving.cancel();
     // Wait only briefly for requests in flight, so that an open client connection cannot block shutdown.
     match tokio::time::timeout(DRAIN_TIMEOUT, &mut server).await {
@@ -208,12 +210,12 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
 
 /// Answers `GET /health`: healthy if this MDM is a member and in contact with a quorum.
 fn health(group: &RaftGroup) -> Health {
-    let (standing, silence, failed) = (group.member_status(), group.since_quorum_contact(), group.status().failed);
+    let (member_status, silence, failed) = (group.member_status(), group.since_quorum_contact(), group.status().failed);
     let quorum = match &failed {
         Some(why) => format!("Raft has stopped: {why}"),
         None => format!("last contact with a quorum {} ago", format_duration(silence)),
     };
-    Health::default().check("membership", standing == MemberStatus::Member, standing.text()).check(
+    Health::default().check("membership", member_status == MemberStatus::Member, member_status.text()).check(
         "quorum",
         failed.is_none() && silence < QUORUM_CONTACT_TIMEOUT,
         quorum,

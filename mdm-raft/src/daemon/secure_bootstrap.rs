@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use pflex_common::{
     certificate::{ProcessIdentity, ProcessRole},
-    clock::wall_ms,
+    monotonic_and_log_time::wall_ms,
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::{ids::MdmId, pb::Certificates};
@@ -71,9 +71,9 @@ pub async fn bootstrap_secured(
     init(config)?;
 
     // Listen on an ephemeral loopback port: there are no peers yet.
-    let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let group =
-        RaftGroup::open(&config.dir, GroupConfig::new(config.cluster, config.id, nowhere, &TlsContext::plaintext()));
+        RaftGroup::open(&config.dir, GroupConfig::new(config.cluster, config.id, loopback, &TlsContext::plaintext()));
     let group = group.await.map_err(DaemonError::from)?;
     let founding = proto::Founding {
         authority: Some(proto::MakeAuthority {
@@ -138,4 +138,4 @@ pub(super) fn now() -> OffsetDateTime {
 }
 
 /// The first MDM of a cluster.
-pub const FIRST: MdmId = MdmId(1);
+pub const FIRST_MDM: MdmId = MdmId(1);

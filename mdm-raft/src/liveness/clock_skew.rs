@@ -27,22 +27,22 @@ impl ClockSamples {
         self.0.push_back(ahead);
     }
 
-    /// Compares the component's clock skew with the last recorded value, `known`. Returns `Some(Some(ms))` for a new
+    /// Compares the component's clock skew with the last recorded value, `recorded`. Returns `Some(Some(ms))` for a new
     /// skew, `Some(None)` if the clock is correct again, and `None` if nothing changed. A tolerance of 0 disables the
     /// check.
-    pub(super) fn skew_change(&self, tolerance_ms: u64, known: Option<i64>) -> Option<Option<i64>> {
+    pub(super) fn skew_change(&self, tolerance_ms: u64, recorded: Option<i64>) -> Option<Option<i64>> {
         if tolerance_ms == 0 {
-            return known.map(|_| None);
+            return recorded.map(|_| None);
         }
         let ahead = self.0.iter().copied().max()?;
-        let beyond = ahead.unsigned_abs();
+        let skew = ahead.unsigned_abs();
         let is_sure = ahead > 0 || self.0.len() == SAMPLES;
-        if beyond > tolerance_ms && is_sure {
-            let said_already = known.is_some_and(|known| known.signum() == ahead.signum());
-            return (!said_already).then_some(Some(ahead));
+        if skew > tolerance_ms && is_sure {
+            let already_reported = recorded.is_some_and(|recorded| recorded.signum() == ahead.signum());
+            return (!already_reported).then_some(Some(ahead));
         }
-        let right = beyond <= tolerance_ms.saturating_mul(CLEAR_THRESHOLD_QUARTERS) / 4 && self.0.len() == SAMPLES;
-        (right && known.is_some()).then_some(None)
+        let is_correct = skew <= tolerance_ms.saturating_mul(CLEAR_THRESHOLD_QUARTERS) / 4 && self.0.len() == SAMPLES;
+        (is_correct && recorded.is_some()).then_some(None)
     }
 }
 
@@ -55,14 +55,14 @@ mod tests {
 
     /// Feeds in the reports in order and returns the result after each.
     fn skew_changes(reports: &[i64]) -> Vec<Option<Option<i64>>> {
-        let (mut samples, mut known) = (ClockSamples::default(), None);
-        let say = |ahead: &i64| {
+        let (mut samples, mut recorded) = (ClockSamples::default(), None);
+        let record = |ahead: &i64| {
             samples.record(NOW.checked_add_signed(*ahead).unwrap(), NOW);
-            let said = samples.skew_change(TOLERANCE, known);
-            known = said.unwrap_or(known);
-            said
+            let change = samples.skew_change(TOLERANCE, recorded);
+            recorded = change.unwrap_or(recorded);
+            change
         };
-        reports.iter().map(say).collect()
+        reports.iter().map(record).collect()
     }
 
     #[test]
@@ -81,12 +81,12 @@ mod tests {
 
     #[test]
     fn a_skew_warning_clears_after_three_reports_with_hysteresis() {
-        let (ahead, right) = (Some(Some(9_000)), Some(None));
-        assert_eq!(skew_changes(&[9_000, 10, 10, 10, 10]), [ahead, None, None, right, None]);
+        let (ahead, is_correct) = (Some(Some(9_000)), Some(None));
+        assert_eq!(skew_changes(&[9_000, 10, 10, 10, 10]), [ahead, None, None, is_correct, None]);
         assert_eq!(skew_changes(&[9_000, 1_600, 1_900, 1_501, 1_500, 1_500]), [ahead, None, None, None, None, None]);
         assert_eq!(
             skew_changes(&[9_000, 0, 0, -9_000, -9_000, -9_000]),
-            [ahead, None, None, right, None, Some(Some(-9_000))]
+            [ahead, None, None, is_correct, None, Some(Some(-9_000))]
         );
     }
 

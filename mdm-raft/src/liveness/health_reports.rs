@@ -11,7 +11,7 @@ use std::{
 
 use pflex_proto::ids::{ProcessId, SdcId};
 
-use super::{Condition, Stall, clock_skew::ClockSamples};
+use super::{ProgressReport, Stall, clock_skew::ClockSamples};
 use crate::state::model::{Component, Kind, Status, UnreachableServer};
 
 /// The maximum number of metrics kept per report; components send about a dozen.
@@ -80,7 +80,7 @@ struct Report {
     clock: ClockSamples,
     /// The servers that a client cannot reach; `None` before its first report.
     unreachable_servers: Option<Vec<UnreachableServer>>,
-    condition: Condition,
+    progress: ProgressReport,
     /// The number of health reports since the last metrics sample.
     reports: u32,
     longest_gap: Duration,
@@ -98,7 +98,7 @@ impl Report {
             metrics,
             clock,
             unreachable_servers: None,
-            condition: Condition::default(),
+            progress: ProgressReport::default(),
             reports: 0,
             longest_gap,
         }
@@ -128,17 +128,17 @@ impl ReportTable {
     ) -> Vec<ReportedStatus> {
         let known: BTreeMap<Component, ProcessId> = registered.iter().copied().collect();
         self.0.retain(|component, _| known.contains_key(component));
-        let verdict = |(component, process): (Component, ProcessId)| {
+        let status_of = |(component, process): (Component, ProcessId)| {
             let report = self.0.entry(component).or_insert_with(|| Report::new(now));
             // A new process registered, which counts as a sign of life until its first report arrives.
             if report.process.is_some_and(|before| before != process) {
-                (report.at, report.has_reported, report.condition) = (now, true, Condition::default());
+                (report.at, report.has_reported, report.progress) = (now, true, ProgressReport::default());
             }
             report.process = Some(process);
             let status = timeouts.status_after(report.silence(now), report.next);
             ReportedStatus { component, status, has_reported: report.has_reported }
         };
-        known.into_iter().map(verdict).collect()
+        known.into_iter().map(status_of).collect()
     }
 
     fn sample(&mut self, now: Instant) -> Vec<ReportingStats> {
@@ -174,17 +174,17 @@ impl Reports {
     }
 
     /// Stores the progress information from a component's latest report.
-    pub(crate) fn record_condition(&self, component: Component, condition: Condition) {
+    pub(crate) fn record_progress(&self, component: Component, progress: ProgressReport) {
         if let Some(report) = self.table().0.get_mut(&component) {
-            report.condition = condition;
+            report.progress = progress;
         }
     }
 
     /// The conditions of the components that reported less than `max_age` ago.
-    pub(crate) fn conditions(&self, max_age: Duration) -> BTreeMap<Component, Condition> {
-        let (board, now) = (self.table(), Instant::now());
-        let recent = board.0.iter().filter(|(_, report)| report.silence(now) < max_age);
-        recent.map(|(component, report)| (*component, report.condition.clone())).collect()
+    pub(crate) fn progress_reports(&self, max_age: Duration) -> BTreeMap<Component, ProgressReport> {
+        let (table, now) = (self.table(), Instant::now());
+        let recent = table.0.iter().filter(|(_, report)| report.silence(now) < max_age);
+        recent.map(|(component, report)| (*component, report.progress.clone())).collect()
     }
 
     /// The leader's latest stall warnings; none on other MDMs.
@@ -198,8 +198,8 @@ impl Reports {
 
     /// Returns the unreachable servers of each client that has reported in this leader term.
     pub(crate) fn unreachable_servers(&self) -> BTreeMap<SdcId, Vec<UnreachableServer>> {
-        let board = self.table();
-        let clients = board.0.iter().filter(|(component, _)| component.kind == Kind::Sdc);
+        let table = self.table();
+        let clients = table.0.iter().filter(|(component, _)| component.kind == Kind::Sdc);
         clients.filter_map(|(client, report)| Some((SdcId(client.id), report.unreachable_servers.clone()?))).collect()
     }
 
@@ -209,11 +209,11 @@ impl Reports {
         tolerance_ms: u64,
         known: impl Fn(Component) -> Option<i64>,
     ) -> Vec<(Component, Option<i64>)> {
-        let board = self.table();
-        let judged = |(component, report): (&Component, &Report)| {
+        let table = self.table();
+        let change = |(component, report): (&Component, &Report)| {
             Some((*component, report.clock.skew_change(tolerance_ms, known(*component))?))
         };
-        board.0.iter().filter_map(judged).collect()
+        table.0.iter().filter_map(change).collect()
     }
 
     /// Stores a health report, replacing the component's previous one.
@@ -228,8 +228,8 @@ impl Reports {
 
     /// Returns the time since the component's last report, or `None` if it has sent none in this leader term.
     pub(crate) fn silence(&self, component: Component) -> Option<Duration> {
-        let board = self.table();
-        board.0.get(&component).filter(|report| report.has_reported).map(|report| report.silence(Instant::now()))
+        let table = self.table();
+        table.0.get(&component).filter(|report| report.has_reported).map(|report| report.silence(Instant::now()))
     }
 
     /// Each metric summed over all components, in whole numbers.
@@ -279,10 +279,10 @@ mod tests {
         ProcessId::from_bytes([n; 16])
     }
 
-    fn status_at(board: &mut ReportTable, now: Instant, n: u8) -> (Status, bool) {
-        let verdicts = board.statuses(now, &[(SDC, process(n))], TIMEOUTS);
-        assert_eq!(verdicts.len(), 1);
-        (verdicts[0].status, verdicts[0].has_reported)
+    fn status_at(table: &mut ReportTable, now: Instant, n: u8) -> (Status, bool) {
+        let statuses = table.statuses(now, &[(SDC, process(n))], TIMEOUTS);
+        assert_eq!(statuses.len(), 1);
+        (statuses[0].status, statuses[0].has_reported)
     }
 
     #[test]
@@ -307,40 +307,40 @@ mod tests {
     fn a_component_without_a_report_to_the_new_leader_is_not_assumed_healthy() {
         let start = Instant::now();
         let at = |s| start + Duration::from_secs(s);
-        let mut board = ReportTable::default();
-        assert_eq!(status_at(&mut board, at(0), 1), (Status::Active, false), "nothing is known yet");
-        assert_eq!(status_at(&mut board, at(70), 1), (Status::Down, false), "silence is known");
-        board.record(at(71), SDC, BTreeMap::new(), None);
-        assert_eq!(status_at(&mut board, at(72), 1), (Status::Active, true));
-        assert_eq!(status_at(&mut board, at(102), 1), (Status::Stale, true));
-        board.reset(at(103));
-        assert_eq!(status_at(&mut board, at(104), 1), (Status::Active, false), "a new term restarts the timer");
+        let mut table = ReportTable::default();
+        assert_eq!(status_at(&mut table, at(0), 1), (Status::Active, false), "nothing is known yet");
+        assert_eq!(status_at(&mut table, at(70), 1), (Status::Down, false), "silence is known");
+        table.record(at(71), SDC, BTreeMap::new(), None);
+        assert_eq!(status_at(&mut table, at(72), 1), (Status::Active, true));
+        assert_eq!(status_at(&mut table, at(102), 1), (Status::Stale, true));
+        table.reset(at(103));
+        assert_eq!(status_at(&mut table, at(104), 1), (Status::Active, false), "a new term restarts the timer");
     }
 
     #[test]
     fn a_new_process_does_not_inherit_the_timeout_of_its_predecessor() {
         let start = Instant::now();
         let at = |s| start + Duration::from_secs(s);
-        let mut board = ReportTable::default();
-        board.record(at(0), SDC, BTreeMap::new(), None);
-        assert_eq!(status_at(&mut board, at(61), 1), (Status::Down, true));
-        assert_eq!(status_at(&mut board, at(62), 2), (Status::Active, true), "it has just registered");
-        assert_eq!(status_at(&mut board, at(92), 2), (Status::Stale, true), "and never reported");
+        let mut table = ReportTable::default();
+        table.record(at(0), SDC, BTreeMap::new(), None);
+        assert_eq!(status_at(&mut table, at(61), 1), (Status::Down, true));
+        assert_eq!(status_at(&mut table, at(62), 2), (Status::Active, true), "it has just registered");
+        assert_eq!(status_at(&mut table, at(92), 2), (Status::Stale, true), "and never reported");
     }
 
     #[test]
     fn a_sample_counts_reports_and_remembers_the_longest_gap() {
         let start = Instant::now();
         let at = |s| start + Duration::from_secs(s);
-        let mut board = ReportTable::default();
-        [0, 10, 35, 45].into_iter().for_each(|s| board.record(at(s), SDC, BTreeMap::new(), None));
+        let mut table = ReportTable::default();
+        [0, 10, 35, 45].into_iter().for_each(|s| table.record(at(s), SDC, BTreeMap::new(), None));
         let s = Duration::from_secs;
         assert_eq!(
-            board.sample(at(50)),
+            table.sample(at(50)),
             [ReportingStats { component: SDC, reports: 4, longest_gap: s(25), silent: s(5) }]
         );
         assert_eq!(
-            board.sample(at(110)),
+            table.sample(at(110)),
             [ReportingStats { component: SDC, reports: 0, longest_gap: s(65), silent: s(65) }]
         );
     }

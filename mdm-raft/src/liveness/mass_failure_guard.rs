@@ -65,12 +65,12 @@ impl MassFailureGuard {
             self.silent.entry(*sds).or_insert(now);
         }
         let total = alive.iter().chain(self.silent.keys()).collect::<BTreeSet<_>>().len();
-        let losing = self.silent.len();
-        let too_many = (losing * 2 > total).then_some(MassFailure { silent: losing, total });
-        if too_many.is_none() {
+        let failed = self.silent.len();
+        let mass_failure = (failed * 2 > total).then_some(MassFailure { silent: failed, total });
+        if mass_failure.is_none() {
             self.held_since = None;
         }
-        too_many
+        mass_failure
     }
 
     /// Decides what to do with timed-out SDSs after the last scan found a mass failure.

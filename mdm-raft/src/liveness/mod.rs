@@ -8,20 +8,20 @@
 //! This module takes no action: `reconciler` turns its findings into commands.
 
 mod clock_skew;
-mod device_state;
+mod device_io_progress;
 pub(crate) mod health_reports;
 pub(crate) mod mass_failure_guard;
 pub(crate) mod progress_timers;
 mod shared_tracker;
 pub(crate) mod slow_disks;
-mod stall;
+mod stall_conditions;
 pub(crate) mod tracker;
 
 pub use health_reports::Reports;
 pub use shared_tracker::Liveness;
 
-pub(crate) use device_state::{DeviceHeartbeat, NoSpaceReplicas, ReportedScrub, Resync};
+pub(crate) use device_io_progress::{DeviceHeartbeat, NoSpaceReplicas, ReportedScrub, Resync};
 pub(crate) use health_reports::MAX_METRICS;
 pub(crate) use shared_tracker::StreamId;
-pub(crate) use stall::{Condition, Stall};
+pub(crate) use stall_conditions::{ProgressReport, Stall};
 pub(crate) use tracker::{ParsedHeartbeat, ProcessStatus};

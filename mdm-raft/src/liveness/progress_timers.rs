@@ -7,18 +7,18 @@ use std::{collections::BTreeMap, time::Duration};
 /// A follower is timed against the newest position at the moment it fell behind. One that is always a little behind a
 /// busy cluster keeps reaching its target; one that stands still, or crawls, does not.
 #[derive(Debug)]
-pub(crate) struct Lag<K> {
+pub(crate) struct LagTimers<K> {
     /// The map revision or Raft log index that each lagging process has to reach, and when that target was set.
     targets: BTreeMap<K, (u64, Duration)>,
 }
 
-impl<K> Default for Lag<K> {
+impl<K> Default for LagTimers<K> {
     fn default() -> Self {
         Self { targets: BTreeMap::new() }
     }
 }
 
-impl<K: Ord + Copy> Lag<K> {
+impl<K: Ord + Copy> LagTimers<K> {
     /// Records the positions of all followers. Returns those that are behind, each with its position and how long it
     /// has lagged.
     pub(crate) fn observe(
@@ -43,17 +43,17 @@ pub(crate) type Counters = [u64; 3];
 
 /// How long the counters of each job have not changed.
 #[derive(Debug)]
-pub(crate) struct Idle<K> {
+pub(crate) struct IdleTimers<K> {
     last_change: BTreeMap<K, (Counters, Duration)>,
 }
 
-impl<K> Default for Idle<K> {
+impl<K> Default for IdleTimers<K> {
     fn default() -> Self {
         Self { last_change: BTreeMap::new() }
     }
 }
 
-impl<K: Ord + Copy> Idle<K> {
+impl<K: Ord + Copy> IdleTimers<K> {
     /// Records the counters of all jobs that should advance, and returns how long each has been idle.
     pub(crate) fn observe(
         &mut self,
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn a_follower_that_trails_a_busy_cluster_does_not_lag_and_one_that_stops_or_crawls_does() {
-        let mut lag = Lag::default();
+        let mut lag = LagTimers::default();
         let mut behind = Vec::new();
         for second in 1..=60 {
             let newest = 1_000 + second * 100;
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_job_is_idle_since_its_last_change_or_its_last_pause() {
-        let mut idle = Idle::default();
+        let mut idle = IdleTimers::default();
         idle.observe(s(0), [(1, [0, 0, 0]), (2, [0, 0, 0]), (3, [0, 0, 0])]);
         idle.observe(s(10), [(1, [0, 0, 0]), (2, [0, 0, 1])]);
         let seen = idle.observe(s(30), [(1, [0, 0, 0]), (2, [0, 0, 1]), (3, [0, 0, 0])]);

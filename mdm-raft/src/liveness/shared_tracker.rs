@@ -16,7 +16,7 @@ use pflex_proto::{
 use tokio::sync::watch;
 
 use super::{
-    device_state::{NoSpaceReplicas, ReportedScrub, Resync},
+    device_io_progress::{NoSpaceReplicas, ReportedScrub, Resync},
     slow_disks::DiskLatency,
     tracker::{ParsedHeartbeat, ProcessStatus, RegisteredSds, ScanResult, Thresholds, Tracker},
 };
@@ -59,8 +59,8 @@ impl Liveness {
         StreamId(self.0.next_stream.fetch_add(1, Ordering::Relaxed))
     }
 
-    pub(crate) fn record_heartbeat(&self, stream: StreamId, heard: &ParsedHeartbeat) {
-        self.tracker().record_heartbeat(Instant::now(), stream, heard);
+    pub(crate) fn record_heartbeat(&self, stream: StreamId, heartbeat: &ParsedHeartbeat) {
+        self.tracker().record_heartbeat(Instant::now(), stream, heartbeat);
         self.0.heartbeats.send_modify(|count| *count += 1);
     }
 
@@ -121,7 +121,7 @@ impl Liveness {
     }
 
     /// Returns the devices' reported free space and usage, from which pool capacity is computed.
-    pub(crate) fn device_facts(&self) -> DeviceReports {
+    pub(crate) fn device_reports(&self) -> DeviceReports {
         let spaces = self.tracker().free_space(Instant::now());
         DeviceReports { spaces, counts: self.usage().clone() }
     }
@@ -168,8 +168,13 @@ impl Liveness {
         self.tracker().record_connection_refused(sds, process);
     }
 
-    pub(crate) fn scan(&self, known: &[RegisteredSds], thresholds: &Thresholds, is_confirming: bool) -> ScanResult {
-        self.tracker().scan(Instant::now(), known, thresholds, is_confirming)
+    pub(crate) fn scan(
+        &self,
+        registered: &[RegisteredSds],
+        thresholds: &Thresholds,
+        is_confirming: bool,
+    ) -> ScanResult {
+        self.tracker().scan(Instant::now(), registered, thresholds, is_confirming)
     }
 
     fn usage(&self) -> MutexGuard<'_, BTreeMap<DeviceId, Arc<DeviceCensus>>> {

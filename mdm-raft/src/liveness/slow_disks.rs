@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use pflex_proto::ids::{DeviceId, Incarnation, PoolId};
 
 /// Consecutive ten-second windows needed to mark a disk slow, or to clear that mark.
-const STRIKES: i8 = 3;
+const CONSECUTIVE_WINDOWS: i8 = 3;
 /// A disk's slow mark expires after this many consecutive windows in which the disk or its peers were too idle to
 /// compare.
 const EXPIRY_WINDOWS: u16 = 60;
@@ -48,7 +48,7 @@ pub(crate) type SlowDiskChange = (DeviceId, Option<String>);
 struct DiskHistory {
     counters: DiskLatency,
     /// Consecutive slow windows if positive, consecutive normal windows if negative.
-    strikes: i8,
+    streak: i8,
     /// Ten-second windows since the disk's latency was last compared with its peers'.
     idle_windows: u16,
 }
@@ -64,45 +64,46 @@ impl SlowDiskDetector {
     pub(crate) fn close_window(
         &mut self,
         disks: &BTreeMap<DeviceId, DiskLatency>,
-        placed: &BTreeMap<DeviceId, RecordedDisk>,
+        recorded: &BTreeMap<DeviceId, RecordedDisk>,
     ) -> Vec<SlowDiskChange> {
         self.history.retain(|id, _| disks.contains_key(id));
         let mut means: BTreeMap<PoolId, Vec<(DeviceId, u64)>> = BTreeMap::new();
         for (id, disk) in disks {
-            let Some(RecordedDisk { pool, .. }) = placed.get(id) else { continue };
-            let seen = self.history.entry(*id).or_insert(DiskHistory { counters: *disk, strikes: 0, idle_windows: 0 });
-            let same_incarnation = seen.counters.incarnation == disk.incarnation && disk.ios >= seen.counters.ios;
-            let ios = disk.ios.saturating_sub(seen.counters.ios);
+            let Some(RecordedDisk { pool, .. }) = recorded.get(id) else { continue };
+            let history =
+                self.history.entry(*id).or_insert(DiskHistory { counters: *disk, streak: 0, idle_windows: 0 });
+            let same_incarnation = history.counters.incarnation == disk.incarnation && disk.ios >= history.counters.ios;
+            let ios = disk.ios.saturating_sub(history.counters.ios);
             if same_incarnation && ios >= MIN_IOS {
-                means.entry(*pool).or_default().push((*id, disk.us.saturating_sub(seen.counters.us) / ios));
+                means.entry(*pool).or_default().push((*id, disk.us.saturating_sub(history.counters.us) / ios));
             }
-            seen.counters = *disk;
-            seen.idle_windows = seen.idle_windows.saturating_add(1);
+            history.counters = *disk;
+            history.idle_windows = history.idle_windows.saturating_add(1);
         }
         let mut findings = Vec::new();
         for of_pool in means.values().filter(|of_pool| of_pool.len() > MIN_PEERS) {
             for (id, mean) in of_pool {
                 let peers = median(of_pool.iter().filter(|(peer, _)| peer != id).map(|(_, mean)| *mean));
                 let slow = *mean >= MIN_SLOW_US && *mean >= peers.saturating_mul(FACTOR);
-                let known = placed.get(id).is_some_and(|placed| placed.slow);
-                let Some(seen) = self.history.get_mut(id) else { continue };
-                seen.idle_windows = 0;
-                seen.strikes = match (slow, seen.strikes) {
-                    (true, strikes) => strikes.max(0).saturating_add(1),
-                    (false, strikes) => strikes.min(0).saturating_sub(1),
+                let is_marked_slow = recorded.get(id).is_some_and(|recorded| recorded.slow);
+                let Some(history) = self.history.get_mut(id) else { continue };
+                history.idle_windows = 0;
+                history.streak = match (slow, history.streak) {
+                    (true, streak) => streak.max(0).saturating_add(1),
+                    (false, streak) => streak.min(0).saturating_sub(1),
                 };
-                if seen.strikes >= STRIKES && !known {
+                if history.streak >= CONSECUTIVE_WINDOWS && !is_marked_slow {
                     let why = format!("its average disk latency is {}, against {} for its peers", ms(*mean), ms(peers));
                     findings.push((*id, Some(why)));
-                } else if seen.strikes <= -STRIKES && known {
+                } else if history.streak <= -CONSECUTIVE_WINDOWS && is_marked_slow {
                     findings.push((*id, None));
                 }
             }
         }
         // Expire the slow mark of idle disks: they delay no IO, and their old latency is outdated.
-        for (id, seen) in &mut self.history {
-            if seen.idle_windows >= EXPIRY_WINDOWS && placed.get(id).is_some_and(|placed| placed.slow) {
-                (seen.strikes, seen.idle_windows) = (0, 0);
+        for (id, history) in &mut self.history {
+            if history.idle_windows >= EXPIRY_WINDOWS && recorded.get(id).is_some_and(|recorded| recorded.slow) {
+                (history.streak, history.idle_windows) = (0, 0);
                 findings.push((*id, None));
             }
         }
@@ -158,25 +159,25 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_much_slower_than_its_peers_for_three_windows_is_found_and_so_is_its_end() {
+    fn three_windows_mark_a_disk_slow_and_three_clear_it() {
         let mut pool = Pool::with_disks(4);
-        let (slow, well) = ([(100, 800), (100, 900), (30, 25_000), (100, 700)], [(100, 900); 4]);
+        let (slow, normal) = ([(100, 800), (100, 900), (30, 25_000), (100, 700)], [(100, 900); 4]);
         for _ in 0..2 {
             assert_eq!(pool.window(&slow), []);
             assert_eq!(pool.window(&slow), []);
-            assert_eq!(pool.window(&well), [], "two slow windows are not enough");
+            assert_eq!(pool.window(&normal), [], "two slow windows are not enough");
         }
         assert_eq!((pool.window(&slow), pool.window(&slow)), (vec![], vec![]));
         let why = "its average disk latency is 25.0 ms, against 0.8 ms for its peers";
         assert_eq!(pool.window(&slow), [(DeviceId(3), Some(why.to_owned()))]);
         assert_eq!(pool.window(&slow), [], "reported only once");
-        assert_eq!((pool.window(&well), pool.window(&slow)), (vec![], vec![]));
-        assert_eq!((pool.window(&well), pool.window(&well)), (vec![], vec![]));
-        assert_eq!(pool.window(&well), [(DeviceId(3), None)]);
+        assert_eq!((pool.window(&normal), pool.window(&slow)), (vec![], vec![]));
+        assert_eq!((pool.window(&normal), pool.window(&normal)), (vec![], vec![]));
+        assert_eq!(pool.window(&normal), [(DeviceId(3), None)]);
     }
 
     #[test]
-    fn a_slow_disk_that_is_not_used_any_more_is_not_slow_for_ever() {
+    fn the_finding_of_an_idle_slow_disk_expires() {
         let mut pool = Pool::with_disks(4);
         let slow = [(100, 800), (100, 900), (30, 25_000), (100, 700)];
         let found: Vec<_> = (0..3).flat_map(|_| pool.window(&slow)).collect();
@@ -205,9 +206,9 @@ mod tests {
             "one peer is too few to compare with"
         );
         let mut pool = Pool::with_disks(4);
-        for life in 2..9 {
+        for incarnation in 2..9 {
             let disk = pool.disks.get_mut(&DeviceId(3)).unwrap();
-            *disk = DiskLatency { incarnation: Incarnation(life), ios: 0, us: 0 };
+            *disk = DiskLatency { incarnation: Incarnation(incarnation), ios: 0, us: 0 };
             let slow = [(100, 800), (100, 900), (30, 90_000), (100, 700)];
             assert_eq!(pool.window(&slow), [], "a new incarnation resets the counters");
         }

@@ -10,9 +10,9 @@
 //! `primary_balance` (choice of primaries), `primary_reachability` (moving primaries off devices that clients cannot
 //! reach).
 
+mod device_replica_quota;
 mod primary_balance;
 mod primary_reachability;
-mod quota;
 mod rebalance;
 mod rebalance_plan;
 mod rebuild_targets;
@@ -72,41 +72,41 @@ pub fn place(pool: PoolId, pg_count: u32, copies: usize, candidates: &[Candidate
     if copies == 0 {
         return None;
     }
-    let quotas = quota::quotas(pg_count, copies, &devices, &BTreeMap::new())?;
+    let quotas = device_replica_quota::quotas(pg_count, copies, &devices, &BTreeMap::new())?;
 
     // Index by position in `devices` for speed: the inner loop runs PGs x replicas x devices times inside one apply.
     let quotas: Vec<u32> = devices.iter().map(|candidate| count(&quotas, candidate.device)).collect();
-    let mut owed = quotas.clone();
-    let mut together = vec![0_u32; devices.len() * devices.len()];
-    let mut groups: Vec<ReplicaSet> = Vec::with_capacity(pg_count as usize);
+    let mut deficit = quotas.clone();
+    let mut shared_pgs = vec![0_u32; devices.len() * devices.len()];
+    let mut replica_sets: Vec<ReplicaSet> = Vec::with_capacity(pg_count as usize);
     for index in 0..pg_count {
         let mut chosen: Vec<usize> = Vec::with_capacity(copies);
         while chosen.len() < copies {
-            let shared = |at: usize| -> u32 { chosen.iter().map(|other| together[at * devices.len() + other]).sum() };
+            let shared = |at: usize| -> u32 { chosen.iter().map(|other| shared_pgs[at * devices.len() + other]).sum() };
             let key = |at: usize| {
                 // Fractions of the quota in units of 1/2^20. Integers keep the result identical on every MDM.
-                let part = |n: u32| (u64::from(n) << 20) / u64::from(quotas[at].max(1));
+                let fraction = |n: u32| (u64::from(n) << 20) / u64::from(quotas[at].max(1));
                 let hash = tie_breaker(pool, index, devices[at].device);
-                (owed[at] == 0, part(shared(at)), std::cmp::Reverse(part(owed[at])), hash, at)
+                (deficit[at] == 0, fraction(shared(at)), std::cmp::Reverse(fraction(deficit[at])), hash, at)
             };
             let free = (0..devices.len()).filter(|at| chosen.iter().all(|c| devices[*c].domain != devices[*at].domain));
             let best = free.min_by_key(|at| key(*at)).expect("there are at least as many fault domains as copies");
             for other in &chosen {
-                together[best * devices.len() + other] += 1;
-                together[other * devices.len() + best] += 1;
+                shared_pgs[best * devices.len() + other] += 1;
+                shared_pgs[other * devices.len() + best] += 1;
             }
-            owed[best] = owed[best].saturating_sub(1);
+            deficit[best] = deficit[best].saturating_sub(1);
             chosen.push(best);
         }
-        groups.push(chosen.into_iter().map(|at| devices[at].device).collect());
+        replica_sets.push(chosen.into_iter().map(|at| devices[at].device).collect());
     }
-    for step in rebalance(&groups, copies, &devices)? {
-        if let Some(copy) = groups[step.pg].iter_mut().find(|device| **device == step.from) {
-            *copy = step.to;
+    for step in rebalance(&replica_sets, copies, &devices)? {
+        if let Some(replica) = replica_sets[step.pg].iter_mut().find(|device| **device == step.from) {
+            *replica = step.to;
         }
     }
-    primary_balance::spread_primaries(&mut groups);
-    Some(groups)
+    primary_balance::spread_primaries(&mut replica_sets);
+    Some(replica_sets)
 }
 
 /// Returns the number of distinct fault domains among `candidates`.

@@ -30,9 +30,9 @@ pub fn balance_primaries(replica_sets: &[ReplicaSet], max_moves: usize) -> Vec<(
     let mut changed: BTreeSet<usize> = BTreeSet::new();
     while changed.len() < max_moves {
         let Some(path) = shares.next_path(&after).filter(|path| !path.is_empty()) else { break };
-        for (group, device) in path {
-            shares.assign(&mut after, group, device);
-            changed.insert(group);
+        for (pg, device) in path {
+            shares.assign(&mut after, pg, device);
+            changed.insert(pg);
         }
     }
     let moved = |at: usize| (after[at].first() != replica_sets[at].first()).then_some((at, *after[at].first()?));
@@ -46,8 +46,8 @@ pub(super) fn spread_primaries(replica_sets: &mut [ReplicaSet]) {
     // the bound only guards against a bug.
     for _ in 0..replica_sets.len() {
         let Some(path) = shares.next_path(replica_sets) else { return };
-        for (group, device) in path {
-            shares.assign(replica_sets, group, device);
+        for (pg, device) in path {
+            shares.assign(replica_sets, pg, device);
         }
     }
 }
@@ -62,9 +62,9 @@ struct PrimaryShares {
 impl PrimaryShares {
     fn unassigned(replica_sets: &[ReplicaSet]) -> Self {
         let mut owed = BTreeMap::new();
-        for group in replica_sets {
-            for device in group {
-                *owed.entry(*device).or_default() += PRIMARY_UNIT / group.len() as u32;
+        for pg in replica_sets {
+            for device in pg {
+                *owed.entry(*device).or_default() += PRIMARY_UNIT / pg.len() as u32;
             }
         }
         Self { owed, primary_of: BTreeMap::new() }
@@ -73,8 +73,8 @@ impl PrimaryShares {
     /// Starts from the current primaries.
     fn from_current(replica_sets: &[ReplicaSet]) -> Self {
         let mut shares = Self::unassigned(replica_sets);
-        for (at, group) in replica_sets.iter().enumerate() {
-            if let Some(primary) = group.first() {
+        for (at, pg) in replica_sets.iter().enumerate() {
+            if let Some(primary) = pg.first() {
                 shares.primary_of.entry(*primary).or_default().insert(at);
             }
         }
@@ -84,18 +84,18 @@ impl PrimaryShares {
     /// Starts by making each PG's least loaded replica its primary. This is nearly balanced, so few paths are needed.
     fn new(replica_sets: &mut [ReplicaSet]) -> Self {
         let mut shares = Self::unassigned(replica_sets);
-        for (at, group) in replica_sets.iter_mut().enumerate() {
+        for (at, pg) in replica_sets.iter_mut().enumerate() {
             // Pick the lowest ratio of primary roles to share, cross-multiplied to stay in integers. Ties keep the
             // current primary.
-            let least = (0..group.len()).min_by(|a, b| {
+            let least = (0..pg.len()).min_by(|a, b| {
                 let part = |at: &usize, other: &usize| {
-                    u64::from(shares.primary_count(group[*at])) * u64::from(count(&shares.owed, group[*other]))
+                    u64::from(shares.primary_count(pg[*at])) * u64::from(count(&shares.owed, pg[*other]))
                 };
                 part(a, b).cmp(&part(b, a)).then_with(|| a.cmp(b))
             });
             let Some(least) = least else { continue };
-            group.swap(0, least);
-            shares.primary_of.entry(group[0]).or_default().insert(at);
+            pg.swap(0, least);
+            shares.primary_of.entry(pg[0]).or_default().insert(at);
         }
         shares
     }
@@ -121,18 +121,22 @@ impl PrimaryShares {
     /// Returns the shortest augmenting path, as (PG, new primary), that takes a primary role from a device above its
     /// share or gives one to a device below its share.
     fn next_path(&self, replica_sets: &[ReplicaSet]) -> Option<Vec<(usize, DeviceId)>> {
-        let mut able = Vec::new();
+        let mut donors = Vec::new();
         for device in self.owed.keys().copied() {
             let (primaries, (low, high)) = (self.primary_count(device), self.share(device));
             if primaries > high {
                 return self.path(replica_sets, &[device], |to| self.primary_count(to) < self.share(to).1);
             }
             if primaries > low {
-                able.push(device);
+                donors.push(device);
             }
         }
-        let wanting = |device| self.primary_count(device) < self.share(device).0;
-        if self.owed.keys().any(|device| wanting(*device)) { self.path(replica_sets, &able, wanting) } else { None }
+        let is_below_share = |device| self.primary_count(device) < self.share(device).0;
+        if self.owed.keys().any(|device| is_below_share(*device)) {
+            self.path(replica_sets, &donors, is_below_share)
+        } else {
+            None
+        }
     }
 
     fn path(
@@ -145,13 +149,13 @@ impl PrimaryShares {
         // primary.
         let mut reached: BTreeMap<DeviceId, (usize, DeviceId)> = BTreeMap::new();
         let mut queue: VecDeque<DeviceId> = from.iter().copied().collect();
-        while let Some(giver) = queue.pop_front() {
-            for group in self.primary_of.get(&giver).into_iter().flatten() {
-                for device in &replica_sets[*group][1..] {
+        while let Some(source) = queue.pop_front() {
+            for pg in self.primary_of.get(&source).into_iter().flatten() {
+                for device in &replica_sets[*pg][1..] {
                     if from.contains(device) || reached.contains_key(device) {
                         continue;
                     }
-                    reached.insert(*device, (*group, giver));
+                    reached.insert(*device, (*pg, source));
                     if wanted(*device) {
                         return Some(trace(&reached, *device));
                     }
@@ -162,12 +166,12 @@ impl PrimaryShares {
         None
     }
 
-    fn assign(&mut self, replica_sets: &mut [ReplicaSet], group: usize, device: DeviceId) {
-        let copies = &mut replica_sets[group];
-        let Some(at) = copies.iter().position(|copy| *copy == device) else { return };
-        self.primary_of.entry(copies[0]).or_default().remove(&group);
-        copies.swap(0, at);
-        self.primary_of.entry(device).or_default().insert(group);
+    fn assign(&mut self, replica_sets: &mut [ReplicaSet], pg: usize, device: DeviceId) {
+        let replicas = &mut replica_sets[pg];
+        let Some(at) = replicas.iter().position(|replica| *replica == device) else { return };
+        self.primary_of.entry(replicas[0]).or_default().remove(&pg);
+        replicas.swap(0, at);
+        self.primary_of.entry(device).or_default().insert(pg);
     }
 }
 
@@ -175,9 +179,9 @@ impl PrimaryShares {
 fn trace(reached: &BTreeMap<DeviceId, (usize, DeviceId)>, to: DeviceId) -> Vec<(usize, DeviceId)> {
     let mut path = Vec::new();
     let mut at = to;
-    while let Some((group, giver)) = reached.get(&at) {
-        path.push((*group, at));
-        at = *giver;
+    while let Some((pg, source)) = reached.get(&at) {
+        path.push((*pg, at));
+        at = *source;
     }
     path
 }
@@ -187,21 +191,21 @@ mod tests {
     use rand::{RngExt as _, seq::SliceRandom as _};
 
     use super::*;
-    use crate::testing::{Seeds, rng};
+    use crate::test_seeds::{Seeds, rng};
 
     fn replica_sets(all: &[&[u32]]) -> Vec<ReplicaSet> {
-        all.iter().map(|group| group.iter().copied().map(DeviceId).collect()).collect()
+        all.iter().map(|pg| pg.iter().copied().map(DeviceId).collect()).collect()
     }
 
     #[test]
     fn a_returning_device_gets_its_share_of_primaries_with_minimal_moves() {
         // Device 3 was down, so devices 1 and 2 hold all primary roles.
         let mut now = replica_sets(&[&[1, 3], &[1, 3], &[1, 2], &[1, 2], &[2, 3], &[2, 3], &[2, 1], &[2, 1]]);
-        let given = balance_primaries(&now, 100);
-        assert!(given.iter().all(|(_, to)| *to == DeviceId(3)) && given.len() == 2, "{given:?}");
-        for (group, to) in given {
-            let at = now[group].iter().position(|device| *device == to).unwrap();
-            now[group].swap(0, at);
+        let moves = balance_primaries(&now, 100);
+        assert!(moves.iter().all(|(_, to)| *to == DeviceId(3)) && moves.len() == 2, "{moves:?}");
+        for (pg, to) in moves {
+            let at = now[pg].iter().position(|device| *device == to).unwrap();
+            now[pg].swap(0, at);
         }
         assert_eq!(balance_primaries(&now, 100), [], "the result is stable");
     }
@@ -214,8 +218,8 @@ mod tests {
             [],
             "no other replica is eligible"
         );
-        let given = balance_primaries(&replica_sets(&[&[1, 2], &[1, 2]]), 100);
-        assert_eq!(given.len(), 1, "a device without primaries gets its share");
+        let moves = balance_primaries(&replica_sets(&[&[1, 2], &[1, 2]]), 100);
+        assert_eq!(moves.len(), 1, "a device without primaries gets its share");
     }
 
     #[test]
@@ -234,13 +238,13 @@ mod tests {
             let max_moves = rng.random_range(1..=16);
             let mut polls = 0;
             loop {
-                let given = balance_primaries(&now, max_moves);
-                if given.is_empty() {
+                let moves = balance_primaries(&now, max_moves);
+                if moves.is_empty() {
                     break;
                 }
-                for (group, to) in given {
-                    let at = now[group].iter().position(|device| *device == to).expect("a primary must hold a replica");
-                    now[group].swap(0, at);
+                for (pg, to) in moves {
+                    let at = now[pg].iter().position(|device| *device == to).expect("a primary must hold a replica");
+                    now[pg].swap(0, at);
                 }
                 polls += 1;
                 assert!(polls <= now.len(), "seed {seed}: the balancing does not converge");

@@ -31,30 +31,35 @@ pub fn reachable_primaries(
     unreachable: &UnreachableCounts,
     max_moves: usize,
 ) -> Vec<(usize, DeviceId)> {
-    let missing = |device: &DeviceId| unreachable.get(device).copied().unwrap_or_default();
-    let mut led: BTreeMap<DeviceId, usize> = BTreeMap::new();
-    let mut held: BTreeMap<DeviceId, usize> = BTreeMap::new();
-    for group in replica_sets {
-        if let Some(primary) = group.first() {
-            *led.entry(*primary).or_default() += 1;
+    let unreachable_count = |device: &DeviceId| unreachable.get(device).copied().unwrap_or_default();
+    let mut primary_counts: BTreeMap<DeviceId, usize> = BTreeMap::new();
+    let mut replica_counts: BTreeMap<DeviceId, usize> = BTreeMap::new();
+    for replicas in replica_sets {
+        if let Some(primary) = replicas.first() {
+            *primary_counts.entry(*primary).or_default() += 1;
         }
-        group.iter().for_each(|device| *held.entry(*device).or_default() += 1);
+        replicas.iter().for_each(|device| *replica_counts.entry(*device).or_default() += 1);
     }
     let copies = replica_sets.iter().map(Vec::len).max().unwrap_or(1).max(1);
     let mut moves = Vec::new();
-    for (at, group) in replica_sets.iter().enumerate() {
-        let Some((primary, others)) = group.split_first() else { continue };
-        let primary_count = |device: &DeviceId| led.get(device).copied().unwrap_or(0);
-        let has_room = |device: &&DeviceId| {
-            let share = held.get(device).copied().unwrap_or(0).div_ceil(copies);
+    for (at, replicas) in replica_sets.iter().enumerate() {
+        let Some((primary, others)) = replicas.split_first() else { continue };
+        let primary_count = |device: &DeviceId| primary_counts.get(device).copied().unwrap_or(0);
+        let is_below_limit = |device: &&DeviceId| {
+            let share = replica_counts.get(device).copied().unwrap_or(0).div_ceil(copies);
             primary_count(device) < MAX_SHARE_MULTIPLE * share
         };
-        let better = others.iter().filter(|device| missing(device).now < missing(primary).now).filter(has_room);
-        let Some(to) = better.min_by_key(|device| (missing(device), primary_count(device), **device)).copied() else {
+        let better = others
+            .iter()
+            .filter(|device| unreachable_count(device).now < unreachable_count(primary).now)
+            .filter(is_below_limit);
+        let Some(to) =
+            better.min_by_key(|device| (unreachable_count(device), primary_count(device), **device)).copied()
+        else {
             continue;
         };
-        *led.entry(*primary).or_default() -= 1;
-        *led.entry(to).or_default() += 1;
+        *primary_counts.entry(*primary).or_default() -= 1;
+        *primary_counts.entry(to).or_default() += 1;
         moves.push((at, to));
         if moves.len() >= max_moves {
             break;
@@ -68,7 +73,7 @@ mod tests {
     use super::*;
 
     fn replica_sets(of: &[&[u32]]) -> Vec<ReplicaSet> {
-        of.iter().map(|group| group.iter().copied().map(DeviceId).collect()).collect()
+        of.iter().map(|replicas| replicas.iter().copied().map(DeviceId).collect()).collect()
     }
 
     fn unreachable_counts(of: &[(u32, usize)]) -> UnreachableCounts {
@@ -85,8 +90,8 @@ mod tests {
                 return round;
             }
             for (at, to) in moves {
-                let place = replica_sets[at].iter().position(|device| *device == to).unwrap();
-                replica_sets[at].swap(0, place);
+                let position = replica_sets[at].iter().position(|device| *device == to).unwrap();
+                replica_sets[at].swap(0, position);
             }
         }
         panic!("the moves do not converge")
@@ -97,19 +102,16 @@ mod tests {
 
     #[test]
     fn primaries_leave_only_the_device_that_a_client_cannot_reach() {
-        let mut groups = replica_sets(PAIRS);
-        assert_eq!(reachable_primaries(&groups, &unreachable_counts(&[]), 9), []);
-        assert_eq!(
-            reachable_primaries(&groups, &unreachable_counts(&[(2, 1)]), 9),
-            [(1, DeviceId(1)), (2, DeviceId(3))]
-        );
-        assert_eq!(reachable_primaries(&groups, &unreachable_counts(&[(2, 1)]), 1).len(), 1, "a few at a time");
+        let mut sets = replica_sets(PAIRS);
+        assert_eq!(reachable_primaries(&sets, &unreachable_counts(&[]), 9), []);
+        assert_eq!(reachable_primaries(&sets, &unreachable_counts(&[(2, 1)]), 9), [(1, DeviceId(1)), (2, DeviceId(3))]);
+        assert_eq!(reachable_primaries(&sets, &unreachable_counts(&[(2, 1)]), 1).len(), 1, "a few at a time");
         // The client reaches only device 1. PGs without a replica there keep their primary.
-        converge(&mut groups, &unreachable_counts(&[(2, 1), (3, 1)]));
-        let leading: Vec<_> = groups.iter().map(|group| group[0].get()).collect();
-        assert_eq!(leading, [1, 1, 2, 3, 1, 1]);
+        converge(&mut sets, &unreachable_counts(&[(2, 1), (3, 1)]));
+        let primaries: Vec<_> = sets.iter().map(|replicas| replicas[0].get()).collect();
+        assert_eq!(primaries, [1, 1, 2, 3, 1, 1]);
         assert_eq!(
-            reachable_primaries(&groups, &unreachable_counts(&[(1, 1), (2, 1), (3, 1)]), 9),
+            reachable_primaries(&sets, &unreachable_counts(&[(1, 1), (2, 1), (3, 1)]), 9),
             [],
             "a client that reaches no server moves no primary"
         );
@@ -118,7 +120,7 @@ mod tests {
             (DeviceId(3), UnreachableCount { now: 0, recently: 1 }),
         ]);
         assert_eq!(
-            reachable_primaries(&groups, &again, 9),
+            reachable_primaries(&sets, &again, 9),
             [(2, DeviceId(3))],
             "a recently unreachable device is preferred to an unreachable one"
         );
@@ -126,25 +128,25 @@ mod tests {
 
     #[test]
     fn clients_with_opposite_reachability_move_no_primaries() {
-        let mut groups = replica_sets(PAIRS);
-        assert_eq!(converge(&mut groups, &unreachable_counts(&[(1, 1), (2, 1)])), 2, "away from both to device 3");
-        assert!(groups.iter().all(|group| group[0] == DeviceId(3) || !group.contains(&DeviceId(3))));
-        assert_eq!(groups[0][0], DeviceId(1), "either primary is unreachable for one client");
+        let mut sets = replica_sets(PAIRS);
+        assert_eq!(converge(&mut sets, &unreachable_counts(&[(1, 1), (2, 1)])), 2, "away from both to device 3");
+        assert!(sets.iter().all(|group| group[0] == DeviceId(3) || !group.contains(&DeviceId(3))));
+        assert_eq!(sets[0][0], DeviceId(1), "either primary is unreachable for one client");
         assert_eq!(
-            converge(&mut groups, &unreachable_counts(&[(1, 1), (2, 2)])),
+            converge(&mut sets, &unreachable_counts(&[(1, 1), (2, 2)])),
             1,
             "the device that fewer clients miss becomes primary"
         );
-        assert_eq!(groups[1][0], DeviceId(1));
+        assert_eq!(sets[1][0], DeviceId(1));
     }
 
     #[test]
     fn no_device_gets_more_than_twice_its_share_of_primaries() {
         // Twelve PGs with three replicas on four devices: each device has nine replicas and three primary roles.
         let mut replica_sets: Vec<ReplicaSet> =
-            (0..12_u32).map(|n| (0..3).map(|copy| DeviceId((n + copy) % 4 + 1)).collect()).collect();
+            (0..12_u32).map(|n| (0..3).map(|replica| DeviceId((n + replica) % 4 + 1)).collect()).collect();
         converge(&mut replica_sets, &unreachable_counts(&[(2, 1), (3, 1), (4, 1)]));
-        let led = replica_sets.iter().filter(|group| group[0] == DeviceId(1)).count();
-        assert_eq!(led, 6, "out of its nine replicas");
+        let primary_counts = replica_sets.iter().filter(|replicas| replicas[0] == DeviceId(1)).count();
+        assert_eq!(primary_counts, 6, "out of its nine replicas");
     }
 }

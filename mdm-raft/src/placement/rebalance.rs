@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use pflex_proto::ids::DeviceId;
 
-use super::{Candidate, FaultDomain, ReplicaSet, count, pair, quota};
+use super::{Candidate, FaultDomain, ReplicaSet, count, device_replica_quota, pair};
 
 /// The move of one PG's replica from one device to another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -29,16 +29,16 @@ pub fn rebalance(replica_sets: &[ReplicaSet], copies: usize, candidates: &[Candi
     for device in replica_sets.iter().flatten() {
         *now.entry(*device).or_default() += 1;
     }
-    let quotas = quota::quotas(replica_sets.len() as u32, copies, candidates, &now)?;
-    let mut table = Planner::new(replica_sets, candidates, quotas, now);
-    table.separate_fault_domains();
+    let quotas = device_replica_quota::quotas(replica_sets.len() as u32, copies, candidates, &now)?;
+    let mut planner = Planner::new(replica_sets, candidates, quotas, now);
+    planner.separate_fault_domains();
     let mut stuck = BTreeSet::new();
-    while let Some(from) = table.most_overloaded(&stuck) {
-        if !table.relieve(from) {
+    while let Some(from) = planner.most_overloaded(&stuck) {
+        if !planner.relieve(from) {
             stuck.insert(from);
         }
     }
-    Some(table.moves())
+    Some(planner.moves())
 }
 
 struct Planner<'a> {
@@ -60,7 +60,7 @@ impl<'a> Planner<'a> {
         quotas: BTreeMap<DeviceId, u32>,
         load: BTreeMap<DeviceId, u32>,
     ) -> Self {
-        let mut table = Self {
+        let mut planner = Self {
             before,
             replica_sets: before.to_vec(),
             domains: candidates.iter().map(|c| (c.device, c.domain)).collect(),
@@ -69,15 +69,15 @@ impl<'a> Planner<'a> {
             pgs_by_device: BTreeMap::new(),
             shared_pgs: BTreeMap::new(),
         };
-        for (at, group) in before.iter().enumerate() {
-            for (position, device) in group.iter().enumerate() {
-                table.pgs_by_device.entry(*device).or_default().insert(at);
-                for other in &group[..position] {
-                    *table.shared_pgs.entry(pair(*device, *other)).or_default() += 1;
+        for (at, pg) in before.iter().enumerate() {
+            for (position, device) in pg.iter().enumerate() {
+                planner.pgs_by_device.entry(*device).or_default().insert(at);
+                for other in &pg[..position] {
+                    *planner.shared_pgs.entry(pair(*device, *other)).or_default() += 1;
                 }
             }
         }
-        table
+        planner
     }
 
     fn load(&self, device: DeviceId) -> u32 {
@@ -104,9 +104,9 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether the PG's replica may move from `from` to `to` without sharing a fault domain with another (I5).
-    fn may_move(&self, group: usize, from: DeviceId, to: DeviceId) -> bool {
+    fn may_move(&self, pg: usize, from: DeviceId, to: DeviceId) -> bool {
         let Some(domain) = self.domains.get(&to) else { return false };
-        let copies = &self.replica_sets[group];
+        let copies = &self.replica_sets[pg];
         !copies.contains(&to)
             && copies.iter().filter(|device| **device != from).all(|device| self.domains.get(device) != Some(domain))
     }
@@ -115,8 +115,8 @@ impl<'a> Planner<'a> {
     fn separate_fault_domains(&mut self) {
         for at in 0..self.replica_sets.len() {
             let mut seen = BTreeSet::new();
-            let group = self.replica_sets[at].clone();
-            for device in group {
+            let pg = self.replica_sets[at].clone();
+            for device in pg {
                 let Some(domain) = self.domains.get(&device) else { continue };
                 if seen.insert(*domain) {
                     continue;
@@ -150,10 +150,10 @@ impl<'a> Planner<'a> {
     fn direct_move(&self, from: DeviceId) -> Option<Move> {
         let targets: Vec<DeviceId> =
             self.quotas.keys().copied().filter(|device| self.is_under_quota(*device)).collect();
-        let moves = self.pgs_by_device.get(&from)?.iter().flat_map(|group| {
-            let allowed: Vec<_> = targets.iter().copied().filter(|to| self.may_move(*group, from, *to)).collect();
+        let moves = self.pgs_by_device.get(&from)?.iter().flat_map(|pg| {
+            let allowed: Vec<_> = targets.iter().copied().filter(|to| self.may_move(*pg, from, *to)).collect();
             let choices = allowed.len();
-            allowed.into_iter().map(move |to| (choices, Move { pg: *group, from, to }))
+            allowed.into_iter().map(move |to| (choices, Move { pg: *pg, from, to }))
         });
         let best = moves.min_by_key(|(choices, step)| {
             let others = self.replica_sets[step.pg].iter().filter(|device| **device != from);
@@ -166,17 +166,17 @@ impl<'a> Planner<'a> {
     /// Returns the shortest chain in which each device passes one replica to the next, ending at a device under its
     /// quota.
     fn chain(&self, from: DeviceId) -> Option<Vec<Move>> {
-        let mut came: BTreeMap<DeviceId, Move> = BTreeMap::new();
+        let mut reached: BTreeMap<DeviceId, Move> = BTreeMap::new();
         let mut queue = VecDeque::from([from]);
-        while let Some(giver) = queue.pop_front() {
-            for group in self.pgs_by_device.get(&giver).into_iter().flatten() {
+        while let Some(source) = queue.pop_front() {
+            for pg in self.pgs_by_device.get(&source).into_iter().flatten() {
                 for to in self.quotas.keys().copied() {
-                    if to == from || came.contains_key(&to) || !self.may_move(*group, giver, to) {
+                    if to == from || reached.contains_key(&to) || !self.may_move(*pg, source, to) {
                         continue;
                     }
-                    came.insert(to, Move { pg: *group, from: giver, to });
+                    reached.insert(to, Move { pg: *pg, from: source, to });
                     if self.is_under_quota(to)
-                        && let Some(path) = self.path(&came, from, to)
+                        && let Some(path) = self.path(&reached, from, to)
                     {
                         return Some(path);
                     }
@@ -189,11 +189,11 @@ impl<'a> Planner<'a> {
 
     /// Returns the chain that ends at `to`, or `None` if it moves the same PG twice: each move was only validated on
     /// its own.
-    fn path(&self, came: &BTreeMap<DeviceId, Move>, from: DeviceId, to: DeviceId) -> Option<Vec<Move>> {
+    fn path(&self, reached: &BTreeMap<DeviceId, Move>, from: DeviceId, to: DeviceId) -> Option<Vec<Move>> {
         let mut path = Vec::new();
         let mut at = to;
         while at != from {
-            let step = *came.get(&at)?;
+            let step = *reached.get(&at)?;
             path.push(step);
             at = step.from;
         }
@@ -204,8 +204,8 @@ impl<'a> Planner<'a> {
     fn apply(&mut self, step: Move) {
         let Move { pg, from, to } = step;
         let copies = &mut self.replica_sets[pg];
-        let Some(place) = copies.iter().position(|device| *device == from) else { return };
-        copies[place] = to;
+        let Some(position) = copies.iter().position(|device| *device == from) else { return };
+        copies[position] = to;
         for other in self.replica_sets[pg].iter().filter(|device| **device != to) {
             *self.shared_pgs.entry(pair(from, *other)).or_default() -= 1;
             *self.shared_pgs.entry(pair(to, *other)).or_default() += 1;
@@ -220,9 +220,9 @@ impl<'a> Planner<'a> {
     fn moves(&self) -> Vec<Move> {
         let mut moves = Vec::new();
         for (pg, (before, after)) in self.before.iter().zip(&self.replica_sets).enumerate() {
-            let gone = before.iter().filter(|device| !after.contains(device));
-            let come = after.iter().filter(|device| !before.contains(device));
-            moves.extend(gone.zip(come).map(|(from, to)| Move { pg, from: *from, to: *to }));
+            let removed = before.iter().filter(|device| !after.contains(device));
+            let added = after.iter().filter(|device| !before.contains(device));
+            moves.extend(removed.zip(added).map(|(from, to)| Move { pg, from: *from, to: *to }));
         }
         moves
     }

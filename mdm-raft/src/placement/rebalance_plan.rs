@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pflex_proto::ids::DeviceId;
 
-use super::{Candidate, Move, ReplicaSet, count, quota, rebalance};
+use super::{Candidate, Move, ReplicaSet, count, device_replica_quota, rebalance};
 
 /// What a rebalance would do.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,7 +25,7 @@ pub struct Plan {
 /// Returns `None` if there are fewer fault domains than `copies`.
 pub fn plan(replica_sets: &[ReplicaSet], copies: usize, candidates: &[Candidate]) -> Option<Plan> {
     let before = loads(replica_sets);
-    let quotas = quota::quotas(replica_sets.len() as u32, copies, candidates, &before)?;
+    let quotas = device_replica_quota::quotas(replica_sets.len() as u32, copies, candidates, &before)?;
     let mut moves = rebalance(replica_sets, copies, candidates)?;
     moves.sort();
     let mut after = before.clone();
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
     use crate::{
         placement::{FaultDomain, place},
-        testing::{Seeds, rng},
+        test_seeds::{Seeds, rng},
     };
 
     fn devices(sizes: &[u64]) -> Vec<Candidate> {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use pflex_proto::ids::{DeviceId, PoolId};
 
-use super::{Candidate, FaultDomain, Move, ReplicaSet, quota, tie_breaker};
+use super::{Candidate, FaultDomain, Move, ReplicaSet, device_replica_quota, tie_breaker};
 
 /// Failed `assign_by_chain` searches after which no more are tried, because each scans all assigned replicas.
 const MAX_FAILED_SEARCHES: u32 = 32;
@@ -33,32 +33,32 @@ pub fn choose_targets(
     domains: &BTreeMap<DeviceId, FaultDomain>,
     displaced: &[DisplacedReplica],
 ) -> Vec<Move> {
-    let mut table = Planner::new(pool, replica_sets, copies, candidates);
-    let mut needs: Vec<TargetRequest> = Vec::with_capacity(displaced.len());
+    let mut planner = Planner::new(pool, replica_sets, copies, candidates);
+    let mut requests: Vec<TargetRequest> = Vec::with_capacity(displaced.len());
     let mut seen = BTreeSet::new();
     for replica in displaced {
-        let need = table.target_request(replica_sets, domains, *replica);
-        if need.choices > 0 && seen.insert(replica.pg) {
-            needs.push(need);
+        let request = planner.target_request(replica_sets, domains, *replica);
+        if request.choices > 0 && seen.insert(replica.pg) {
+            requests.push(request);
         }
     }
     // Assign the replicas with the fewest possible targets first, before those targets fill up.
-    needs.sort_by_key(|need| (need.choices, need.replica));
-    let mut vain = 0;
-    for at in 0..needs.len() {
-        let best = table.best_target(&needs[at]);
-        if table.deficit(best) > 0 || vain == MAX_FAILED_SEARCHES {
-            table.assign(&needs, at, best);
-        } else if !table.assign_by_chain(&needs, at) {
-            vain += 1;
-            table.assign(&needs, at, best);
+    requests.sort_by_key(|request| (request.choices, request.replica));
+    let mut failed_searches = 0;
+    for at in 0..requests.len() {
+        let best = planner.best_target(&requests[at]);
+        if planner.deficit(best) > 0 || failed_searches == MAX_FAILED_SEARCHES {
+            planner.assign(&requests, at, best);
+        } else if !planner.assign_by_chain(&requests, at) {
+            failed_searches += 1;
+            planner.assign(&requests, at, best);
         }
     }
-    let target_of = |(need, target): (&TargetRequest, &Option<usize>)| {
-        let to = table.devices[(*target)?].device;
-        Some(Move { pg: need.replica.pg, from: need.replica.from, to })
+    let target_of = |(request, target): (&TargetRequest, &Option<usize>)| {
+        let to = planner.devices[(*target)?].device;
+        Some(Move { pg: request.replica.pg, from: request.replica.from, to })
     };
-    let mut moves: Vec<Move> = needs.iter().zip(&table.targets).filter_map(target_of).collect();
+    let mut moves: Vec<Move> = requests.iter().zip(&planner.targets).filter_map(target_of).collect();
     moves.sort();
     moves
 }
@@ -98,8 +98,8 @@ impl Planner {
             devices.iter().enumerate().map(|(index, c)| (c.device, index)).collect();
         let n = devices.len();
         let (mut load, mut shared_pgs) = (vec![0; n], vec![0; n * n]);
-        for group in replica_sets {
-            let here: Vec<usize> = group.iter().filter_map(|device| index_of.get(device).copied()).collect();
+        for replicas in replica_sets {
+            let here: Vec<usize> = replicas.iter().filter_map(|device| index_of.get(device).copied()).collect();
             for (position, one) in here.iter().enumerate() {
                 load[*one] += 1;
                 for other in &here[..position] {
@@ -111,7 +111,8 @@ impl Planner {
         let now = devices.iter().zip(&load).map(|(candidate, load)| (candidate.device, *load)).collect();
         // With fewer fault domains than replicas some PGs can still be repaired, so cap the count for the quotas.
         let copies = copies.min(super::fault_domains(&devices));
-        let quotas = quota::quotas(replica_sets.len() as u32, copies, &devices, &now).unwrap_or_default();
+        let quotas =
+            device_replica_quota::quotas(replica_sets.len() as u32, copies, &devices, &now).unwrap_or_default();
         let quotas = devices.iter().map(|candidate| super::count(&quotas, candidate.device)).collect();
         Self {
             pool,
@@ -133,21 +134,21 @@ impl Planner {
     ) -> TargetRequest {
         let others: Vec<DeviceId> =
             replica_sets[replica.pg].iter().copied().filter(|device| *device != replica.from).collect();
-        let mut need = TargetRequest {
+        let mut request = TargetRequest {
             replica,
             used_domains: others.iter().filter_map(|device| domains.get(device).copied()).collect(),
             peers: others.iter().filter_map(|device| self.index_of.get(device).copied()).collect(),
             choices: 0,
         };
-        need.choices = self.allowed(&need).count();
-        need
+        request.choices = self.allowed_targets(&request).count();
+        request
     }
 
     /// Iterates over the devices that may take the replica (I5).
-    fn allowed<'a>(&'a self, need: &'a TargetRequest) -> impl Iterator<Item = usize> + 'a {
+    fn allowed_targets<'a>(&'a self, request: &'a TargetRequest) -> impl Iterator<Item = usize> + 'a {
         let free = |at: &usize| {
             let candidate = &self.devices[*at];
-            candidate.device != need.replica.from && !need.used_domains.contains(&candidate.domain)
+            candidate.device != request.replica.from && !request.used_domains.contains(&candidate.domain)
         };
         (0..self.devices.len()).filter(free)
     }
@@ -158,33 +159,35 @@ impl Planner {
 
     /// Returns the best target. Among devices below their quota: the fewest PGs shared with the other replicas, then
     /// the largest deficit, both relative to the quota. If all are full: the one that would exceed its quota the least.
-    fn best_target(&self, need: &TargetRequest) -> usize {
+    fn best_target(&self, request: &TargetRequest) -> usize {
         let n = self.devices.len();
         let key = |at: usize| {
             // Fractions of the quota in units of 1/2^20, to stay in integers.
-            let part = |count: u32| (u64::from(count) << 20) / u64::from(self.quotas[at].max(1));
-            let shared = part(need.peers.iter().map(|peer| self.shared_pgs[at * n + peer]).sum());
-            let hash = tie_breaker(self.pool, need.replica.pg as u32, self.devices[at].device);
+            let fraction = |count: u32| (u64::from(count) << 20) / u64::from(self.quotas[at].max(1));
+            let shared = fraction(request.peers.iter().map(|peer| self.shared_pgs[at * n + peer]).sum());
+            let hash = tie_breaker(self.pool, request.replica.pg as u32, self.devices[at].device);
             match self.deficit(at) {
-                0 => (true, part(self.load[at] + 1), shared, hash),
-                owed => (false, shared, u64::MAX - part(owed), hash),
+                0 => (true, fraction(self.load[at] + 1), shared, hash),
+                deficit => (false, shared, u64::MAX - fraction(deficit), hash),
             }
         };
-        self.allowed(need).min_by_key(|at| key(*at)).expect("only replicas with an allowed target are considered")
+        self.allowed_targets(request)
+            .min_by_key(|at| key(*at))
+            .expect("only replicas with an allowed target are considered")
     }
 
     /// Assigns a lost replica to device `to`, undoing its previous assignment if it has one.
-    fn assign(&mut self, needs: &[TargetRequest], need: usize, to: usize) {
+    fn assign(&mut self, requests: &[TargetRequest], request: usize, to: usize) {
         let n = self.devices.len();
-        self.targets.resize(self.targets.len().max(need + 1), None);
-        let before = self.targets[need].replace(to);
+        self.targets.resize(self.targets.len().max(request + 1), None);
+        let before = self.targets[request].replace(to);
         if let Some(before) = before {
-            self.assigned[before].remove(&need);
+            self.assigned[before].remove(&request);
             self.load[before] -= 1;
         }
-        self.assigned[to].insert(need);
+        self.assigned[to].insert(request);
         self.load[to] += 1;
-        for peer in &needs[need].peers {
+        for peer in &requests[request].peers {
             for (device, more) in before.map(|before| (before, false)).into_iter().chain([(to, true)]) {
                 for at in [device * n + peer, peer * n + device] {
                     if more { self.shared_pgs[at] += 1 } else { self.shared_pgs[at] -= 1 }
@@ -195,14 +198,15 @@ impl Planner {
 
     /// Assigns a lost replica by the shortest chain in which each device passes on one newly assigned replica, ending
     /// at a device below its quota. Returns `false` if there is no such chain.
-    fn assign_by_chain(&mut self, needs: &[TargetRequest], need: usize) -> bool {
+    fn assign_by_chain(&mut self, requests: &[TargetRequest], request: usize) -> bool {
         // Breadth-first search. For each device reached: the lost replica that would move to it.
-        let mut reached: BTreeMap<usize, usize> = self.allowed(&needs[need]).map(|to| (to, need)).collect();
+        let mut reached: BTreeMap<usize, usize> =
+            self.allowed_targets(&requests[request]).map(|to| (to, request)).collect();
         let mut queue: VecDeque<usize> = reached.keys().copied().collect();
         let mut end = None;
-        while let Some(giver) = queue.pop_front().filter(|_| end.is_none()) {
-            for passed in &self.assigned[giver] {
-                for to in self.allowed(&needs[*passed]) {
+        while let Some(source) = queue.pop_front().filter(|_| end.is_none()) {
+            for passed in &self.assigned[source] {
+                for to in self.allowed_targets(&requests[*passed]) {
                     if reached.contains_key(&to) {
                         continue;
                     }
@@ -215,18 +219,18 @@ impl Planner {
             }
         }
         if let Some(end) = end {
-            self.apply_chain(needs, &reached, need, end);
+            self.apply_chain(requests, &reached, request, end);
         }
         end.is_some()
     }
 
     /// Applies a chain of reassignments backwards from `end`: each lost replica moves to the device that the one
     /// handled before it has vacated.
-    fn apply_chain(&mut self, needs: &[TargetRequest], reached: &BTreeMap<usize, usize>, first: usize, end: usize) {
+    fn apply_chain(&mut self, requests: &[TargetRequest], reached: &BTreeMap<usize, usize>, first: usize, end: usize) {
         let mut to = end;
         while let Some(passed) = reached.get(&to).copied() {
             let left = self.targets.get(passed).copied().flatten();
-            self.assign(needs, passed, to);
+            self.assign(requests, passed, to);
             match left {
                 Some(left) if passed != first => to = left,
                 Some(_) | None => return,

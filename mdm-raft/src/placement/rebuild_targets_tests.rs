@@ -6,10 +6,10 @@ use pflex_proto::ids::{DeviceId, PoolId};
 use rand::RngExt as _;
 
 use super::{
-    Candidate, DisplacedReplica, FaultDomain, Move, ReplicaSet, choose_targets, place, quota,
+    Candidate, DisplacedReplica, FaultDomain, Move, ReplicaSet, choose_targets, device_replica_quota, place,
     tests::{equal_devices, moved, servers, share},
 };
-use crate::testing::{Seeds, rng};
+use crate::test_seeds::{Seeds, rng};
 
 const POOL: PoolId = PoolId(1);
 const PG_COUNT: u32 = 256;
@@ -99,14 +99,14 @@ fn only_lost_replicas_move_and_each_gets_a_separate_fault_domain() {
         let Some(mut degraded) = DegradedPool::random(seed) else { continue };
         degraded.heal(seed);
         let free: BTreeSet<FaultDomain> = degraded.alive.iter().map(|candidate| candidate.domain).collect();
-        for orphan in degraded.displaced_replicas() {
-            let others = degraded.replica_sets[orphan.pg].iter().filter(|device| **device != orphan.from);
+        for displaced in degraded.displaced_replicas() {
+            let others = degraded.replica_sets[displaced.pg].iter().filter(|device| **device != displaced.from);
             let taken: BTreeSet<FaultDomain> = others.map(|device| degraded.domains[device]).collect();
-            assert!(free.is_subset(&taken), "seed {seed}: {orphan:?} had a possible target");
+            assert!(free.is_subset(&taken), "seed {seed}: {displaced:?} had a possible target");
         }
         healed += u32::from(degraded.displaced_replicas().is_empty());
     }
-    assert!(healed > 0 || pflex_proto::testing::seed_from_env().is_some(), "no pool was ever fully rebuilt");
+    assert!(healed > 0 || pflex_proto::test_seed::seed_from_env().is_some(), "no pool was ever fully rebuilt");
 }
 
 /// No device gets much more than its quota if the remaining fault domains exceed the replica count by two or more,
@@ -123,7 +123,8 @@ fn target_devices_stay_close_to_their_quota() {
         let before = share(&degraded.replica_sets, Clone::clone);
         degraded.heal(seed);
         let after = share(&degraded.replica_sets, Clone::clone);
-        let quotas = quota::quotas(PG_COUNT, degraded.copies, &degraded.alive, &before).expect("enough domains");
+        let quotas =
+            device_replica_quota::quotas(PG_COUNT, degraded.copies, &degraded.alive, &before).expect("enough domains");
         // Skip pools with a device so large that it belongs in every PG. Live replicas do not move to make way for it,
         // so other devices have to take more.
         if quotas.values().any(|quota| *quota == PG_COUNT) {
@@ -136,7 +137,7 @@ fn target_devices_stay_close_to_their_quota() {
             assert!(load(&after) <= most, "seed {seed}: {device} has {} of a share of {quota}", load(&after));
         }
     }
-    assert!(checked > 0 || pflex_proto::testing::seed_from_env().is_some(), "every pool was skipped");
+    assert!(checked > 0 || pflex_proto::test_seed::seed_from_env().is_some(), "every pool was skipped");
 }
 
 #[test]
@@ -146,8 +147,8 @@ fn a_rebuild_is_spread_over_all_other_servers() {
     let domains = devices.iter().map(|c| (c.device, c.domain)).collect();
     let mut degraded = DegradedPool { copies: 2, replica_sets, alive: devices[1..].to_vec(), domains };
     let plan = degraded.plan(&degraded.domains);
-    let takers: BTreeSet<DeviceId> = plan.iter().map(|step| step.to).collect();
-    assert_eq!(takers.len(), 11, "{plan:?}");
+    let targets: BTreeSet<DeviceId> = plan.iter().map(|step| step.to).collect();
+    assert_eq!(targets.len(), 11, "{plan:?}");
     degraded.heal(0);
     assert!(degraded.displaced_replicas().is_empty());
 }
@@ -161,7 +162,8 @@ fn the_checker_catches_a_planner_that_ignores_fault_domains() {
     });
     let found: Vec<String> = plans.collect();
     assert!(
-        found.iter().any(|fault| fault.contains("one fault domain")) || pflex_proto::testing::seed_from_env().is_some(),
+        found.iter().any(|fault| fault.contains("one fault domain"))
+            || pflex_proto::test_seed::seed_from_env().is_some(),
         "{found:?}"
     );
 }

@@ -6,7 +6,7 @@ use pflex_proto::ids::{ByteCount, DeviceId, FaultSetId, PoolId, SdsId};
 use rand::RngExt as _;
 
 use super::{Candidate, FaultDomain, Move, ReplicaSet, place, rebalance};
-use crate::testing::{Seeds, rng};
+use crate::test_seeds::{Seeds, rng};
 
 const GIB: u64 = 1 << 30;
 
@@ -17,11 +17,11 @@ pub(super) fn equal_devices(n: u32) -> Vec<Candidate> {
 }
 
 pub(super) fn share(
-    groups: &[Vec<DeviceId>],
+    pgs: &[Vec<DeviceId>],
     copies: impl Fn(&Vec<DeviceId>) -> Vec<DeviceId>,
 ) -> BTreeMap<DeviceId, u32> {
     let mut counts = BTreeMap::new();
-    for device in groups.iter().flat_map(copies) {
+    for device in pgs.iter().flat_map(copies) {
         *counts.entry(device).or_default() += 1;
     }
     counts
@@ -31,9 +31,9 @@ pub(super) fn share(
 fn equal_devices_get_equal_shares_of_replicas_and_primaries() {
     for n in 2..=16 {
         for copies in 1..=n.min(4) as usize {
-            let groups = place(PoolId(1), 128, copies, &equal_devices(n)).expect("enough devices");
-            let all = share(&groups, Clone::clone);
-            let first = share(&groups, |group| vec![group[0]]);
+            let pgs = place(PoolId(1), 128, copies, &equal_devices(n)).expect("enough devices");
+            let all = share(&pgs, Clone::clone);
+            let first = share(&pgs, |replicas| vec![replicas[0]]);
             for counts in [&all, &first] {
                 let (least, most) = (counts.values().min().unwrap(), counts.values().max().unwrap());
                 assert_eq!(counts.len(), n as usize, "{n} devices, {copies} copies: all are used");
@@ -45,8 +45,8 @@ fn equal_devices_get_equal_shares_of_replicas_and_primaries() {
 
 #[test]
 fn peers_of_a_device_share_its_pgs() {
-    let groups = place(PoolId(1), 256, 2, &equal_devices(8)).expect("enough devices");
-    let peers: BTreeSet<_> = groups.iter().filter(|g| g.contains(&DeviceId(1))).flatten().collect();
+    let pgs = place(PoolId(1), 256, 2, &equal_devices(8)).expect("enough devices");
+    let peers: BTreeSet<_> = pgs.iter().filter(|g| g.contains(&DeviceId(1))).flatten().collect();
     assert_eq!(peers.len(), 8, "a lost device is rebuilt from every other one");
 }
 
@@ -58,11 +58,11 @@ fn every_other_server_helps_to_rebuild_one_also_where_sizes_differ() {
         .zip(sizes)
         .map(|(candidate, size)| Candidate { capacity: ByteCount(size * GIB), ..candidate })
         .collect();
-    let groups = place(PoolId(1), 512, 2, &devices).expect("enough devices");
+    let pgs = place(PoolId(1), 512, 2, &devices).expect("enough devices");
     for (lost, size) in devices.iter().zip(sizes) {
-        let peers = share(&groups, |group| {
-            let with = group.contains(&lost.device);
-            group.iter().copied().filter(|device| with && *device != lost.device).collect()
+        let peers = share(&pgs, |replicas| {
+            let with = replicas.contains(&lost.device);
+            replicas.iter().copied().filter(|device| with && *device != lost.device).collect()
         });
         let all: u32 = peers.values().sum();
         for (other, other_size) in devices.iter().zip(sizes).filter(|(other, _)| other.device != lost.device) {
@@ -104,21 +104,21 @@ fn random_clusters_keep_replicas_apart_and_shares_fair() {
                 Candidate { device: DeviceId(i), domain, capacity: ByteCount(rng.random_range(1..=4) * GIB) }
             })
             .collect();
-        let Some(groups) = place(PoolId(3), pg_count, copies, &devices) else {
+        let Some(pgs) = place(PoolId(3), pg_count, copies, &devices) else {
             assert!(super::fault_domains(&devices) < copies, "seed {seed}: placed nothing without need");
             continue;
         };
-        assert_eq!(Some(&groups), place(PoolId(3), pg_count, copies, &devices).as_ref(), "seed {seed}: same again");
+        assert_eq!(Some(&pgs), place(PoolId(3), pg_count, copies, &devices).as_ref(), "seed {seed}: same again");
         let by_id: BTreeMap<_, _> = devices.iter().map(|c| (c.device, c)).collect();
-        assert!(!groups.is_empty(), "seed {seed}");
-        for group in &groups {
-            let domains: BTreeSet<_> = group.iter().map(|d| by_id[d].domain).collect();
-            assert_eq!(domains.len(), copies, "seed {seed}: two replicas in one fault domain: {group:?}");
+        assert!(!pgs.is_empty(), "seed {seed}");
+        for replicas in &pgs {
+            let domains: BTreeSet<_> = replicas.iter().map(|d| by_id[d].domain).collect();
+            assert_eq!(domains.len(), copies, "seed {seed}: two replicas in one fault domain: {replicas:?}");
         }
         // With one replica, fault domains impose no limit, so shares follow capacity up to rounding.
         if copies == 1 {
             let total: u64 = devices.iter().map(|c| c.capacity.get()).sum();
-            for (device, n) in share(&groups, Clone::clone) {
+            for (device, n) in share(&pgs, Clone::clone) {
                 let fair = f64::from(pg_count) * by_id[&device].capacity.get() as f64 / total as f64;
                 assert!((f64::from(n) - fair).abs() < 2.0, "seed {seed}: {device} has {n}, fair is {fair}");
             }
@@ -139,7 +139,7 @@ pub(super) fn servers(rng: &mut rand_chacha::ChaCha8Rng, count: u32) -> Vec<Cand
 }
 
 /// Returns each device's ideal replica count: proportional to capacity, with a domain capped at one replica per PG.
-fn ideal(groups: usize, copies: usize, devices: &[Candidate]) -> BTreeMap<DeviceId, f64> {
+fn ideal(pgs: usize, copies: usize, devices: &[Candidate]) -> BTreeMap<DeviceId, f64> {
     let mut full: BTreeSet<FaultDomain> = BTreeSet::new();
     loop {
         let free: f64 = devices.iter().filter(|c| !full.contains(&c.domain)).map(|c| c.capacity.get() as f64).sum();
@@ -156,7 +156,7 @@ fn ideal(groups: usize, copies: usize, devices: &[Candidate]) -> BTreeMap<Device
                 .iter()
                 .map(|c| {
                     let (of, part) = if full.contains(&c.domain) { (weight(c.domain), 1.0) } else { (free, left) };
-                    (c.device, groups as f64 * part * c.capacity.get() as f64 / of)
+                    (c.device, pgs as f64 * part * c.capacity.get() as f64 / of)
                 })
                 .collect();
         }
@@ -164,24 +164,24 @@ fn ideal(groups: usize, copies: usize, devices: &[Candidate]) -> BTreeMap<Device
     }
 }
 
-pub(super) fn moved(groups: &[ReplicaSet], moves: &[Move]) -> Vec<ReplicaSet> {
-    let mut groups = groups.to_vec();
+pub(super) fn moved(pgs: &[ReplicaSet], moves: &[Move]) -> Vec<ReplicaSet> {
+    let mut pgs = pgs.to_vec();
     for step in moves {
-        let copy = groups[step.pg].iter_mut().find(|device| **device == step.from);
-        *copy.expect("a move starts at an existing replica") = step.to;
+        let replica = pgs[step.pg].iter_mut().find(|device| **device == step.from);
+        *replica.expect("a move starts at an existing replica") = step.to;
     }
-    groups
+    pgs
 }
 
 #[track_caller]
-fn assert_good(groups: &[ReplicaSet], copies: usize, devices: &[Candidate], why: &str) {
+fn assert_good(pgs: &[ReplicaSet], copies: usize, devices: &[Candidate], why: &str) {
     let by_id: BTreeMap<_, _> = devices.iter().map(|c| (c.device, c.domain)).collect();
-    for group in groups {
-        let domains: BTreeSet<_> = group.iter().filter_map(|device| by_id.get(device)).collect();
-        assert_eq!(domains.len(), copies, "{why}: {group:?}");
+    for replicas in pgs {
+        let domains: BTreeSet<_> = replicas.iter().filter_map(|device| by_id.get(device)).collect();
+        assert_eq!(domains.len(), copies, "{why}: {replicas:?}");
     }
-    let shares = share(groups, Clone::clone);
-    for (device, fair) in ideal(groups.len(), copies, devices) {
+    let shares = share(pgs, Clone::clone);
+    for (device, fair) in ideal(pgs.len(), copies, devices) {
         let n = f64::from(shares.get(&device).copied().unwrap_or(0));
         // Allow five per cent, or one replica for rounding.
         assert!((n - fair).abs() <= (fair * 0.05).max(1.0 + 1e-6), "{why}: device {device} has {n}, ideal {fair:.2}");
@@ -196,14 +196,17 @@ fn shares_follow_capacity_from_3_to_512_servers() {
             let devices = servers(&mut rng, count);
             let copies = rng.random_range(1..=3_usize).min(count as usize - 1);
             // Use enough PGs to give each device a few dozen replicas.
-            let groups = (count * 16).next_power_of_two().clamp(64, 4_096);
-            let placed = place(PoolId(1), groups, copies, &devices).expect("enough domains");
+            let pgs = (count * 16).next_power_of_two().clamp(64, 4_096);
+            let placed = place(PoolId(1), pgs, copies, &devices).expect("enough domains");
             assert_good(&placed, copies, &devices, &format!("seed {seed}, {count} servers, {copies} copies"));
             assert_eq!(rebalance(&placed, copies, &devices), Some(Vec::new()), "seed {seed}: nothing is left to move");
-            let (held, led) = (share(&placed, Clone::clone), share(&placed, |group| vec![group[0]]));
+            let (held, primaries) = (share(&placed, Clone::clone), share(&placed, |replicas| vec![replicas[0]]));
             for (device, held) in held {
-                let (led, fair) = (led.get(&device).copied().unwrap_or(0), f64::from(held) / copies as f64);
-                assert!((f64::from(led) - fair).abs() < 1.0, "seed {seed}: {device} is primary for {led} of {held}");
+                let (primaries, fair) = (primaries.get(&device).copied().unwrap_or(0), f64::from(held) / copies as f64);
+                assert!(
+                    (f64::from(primaries) - fair).abs() < 1.0,
+                    "seed {seed}: {device} is primary for {primaries} of {held}"
+                );
             }
         }
     }
@@ -217,8 +220,8 @@ fn adding_and_removing_servers_moves_close_to_the_minimum() {
         let count = rng.random_range(4..=48_u32);
         let copies = rng.random_range(1..=3_usize).min(count as usize - 2);
         let mut devices = servers(&mut rng, count);
-        let groups = place(PoolId(1), 512, copies, &devices).expect("enough domains");
-        let before = share(&groups, Clone::clone);
+        let pgs = place(PoolId(1), 512, copies, &devices).expect("enough domains");
+        let before = share(&pgs, Clone::clone);
         let what = if rng.random_bool(0.5) {
             let capacity = ByteCount(rng.random_range(1..=4) * GIB);
             let new = DeviceId(count + 1);
@@ -228,13 +231,13 @@ fn adding_and_removing_servers_moves_close_to_the_minimum() {
             devices.remove(rng.random_range(0..devices.len()));
             "removed"
         };
-        let Some(moves) = rebalance(&groups, copies, &devices) else { continue };
+        let Some(moves) = rebalance(&pgs, copies, &devices) else { continue };
         checked += 1;
         let why = format!("seed {seed}, {count} servers, {copies} copies, one {what}");
-        let after = moved(&groups, &moves);
+        let after = moved(&pgs, &moves);
         assert_good(&after, copies, &devices, &why);
         // Lower bound on the moves: the replicas above each device's ideal share, rounded up.
-        let fair = ideal(groups.len(), copies, &devices);
+        let fair = ideal(pgs.len(), copies, &devices);
         let least: f64 = before
             .iter()
             .map(|(device, n)| (f64::from(*n) - fair.get(device).copied().unwrap_or(0.0).ceil()).max(0.0))
@@ -243,22 +246,22 @@ fn adding_and_removing_servers_moves_close_to_the_minimum() {
         // is then too low, so allow twice as many moves.
         let crowded = devices.iter().any(|c| {
             let domain = devices.iter().filter(|other| other.domain == c.domain).map(|other| fair[&other.device]);
-            domain.sum::<f64>() > 0.5 * groups.len() as f64
+            domain.sum::<f64>() > 0.5 * pgs.len() as f64
         });
         let most = least * if crowded { 2.0 } else { 1.2 } + devices.len() as f64;
         assert!(moves.len() as f64 <= most, "{why}: {} moves, at least {least:.1}", moves.len());
     }
-    assert!(checked > 0 || pflex_proto::testing::seed_from_env().is_some(), "every pool was skipped");
+    assert!(checked > 0 || pflex_proto::test_seed::seed_from_env().is_some(), "every pool was skipped");
 }
 
 #[test]
 fn replicas_that_share_a_new_fault_set_are_separated() {
     let mut devices = equal_devices(6);
-    let groups = place(PoolId(1), 64, 2, &devices).expect("enough devices");
+    let pgs = place(PoolId(1), 64, 2, &devices).expect("enough devices");
     for candidate in &mut devices[..2] {
         candidate.domain = FaultDomain::Set(FaultSetId(1));
     }
-    let moves = rebalance(&groups, 2, &devices).expect("five domains are enough");
+    let moves = rebalance(&pgs, 2, &devices).expect("five domains are enough");
     assert!(!moves.is_empty());
-    assert_good(&moved(&groups, &moves), 2, &devices, "servers 1 and 2 share a rack");
+    assert_good(&moved(&pgs, &moves), 2, &devices, "servers 1 and 2 share a rack");
 }

@@ -9,35 +9,35 @@
 //! - the log is purged only up to a durable snapshot;
 //! - nothing is retried after a failed sync: the process stops.
 
-pub mod codec;
+mod abort_on_store_failure;
 mod disk_space;
 mod durable_fs;
 mod error;
-mod fatal;
 pub mod group;
 pub mod log_store;
-pub mod log_time;
 pub mod network;
-mod offline_store;
-mod restore;
+mod offline_address_change;
+pub mod openraft_types;
+pub mod record_codec;
+pub mod replicated_clock;
 pub mod snapshot;
 mod stage_timings;
 pub mod state_store;
+mod store_from_backup;
 mod store_identity;
 #[cfg(test)]
 mod tests;
-pub mod types;
 
+pub use abort_on_store_failure::{FatalHook, stop_process};
 pub use disk_space::{DiskSpace, SpaceLevel};
 pub use error::StoreError;
-pub use fatal::{FatalHook, stop_process};
 pub use group::{
     Committed, Group as RaftGroup, GroupConfig, GroupStatus, LeaderInfo, LeaderView, MemberStatus, MembershipError,
     OpenError, ProposeError, ReadError, Role,
 };
 pub use network::fault_injection::FaultInjector;
-pub use offline_store::OfflineStore;
+pub use offline_address_change::OfflineStore;
+pub(crate) use openraft_types::EncodedCommand;
+pub use openraft_types::MdmNode;
 pub use stage_timings::StageLatencies;
 pub use store_identity::StoreIdentity;
-pub(crate) use types::EncodedCommand;
-pub use types::MdmNode;

@@ -10,9 +10,9 @@ use std::{
     time::Instant,
 };
 
-use pflex_common::{
+use pflex_common::telemetry::{
     histogram::Histogram,
-    telemetry::trace::{ActiveSpan, Context, FinishedSpan, Kind, export_span, should_export},
+    trace::{ActiveSpan, Context, FinishedSpan, Kind, export_span, should_export},
 };
 use pflex_proto::ids::MdmId;
 
@@ -60,23 +60,23 @@ struct Milestones(Mutex<VecDeque<(u64, Instant)>>);
 
 impl Milestones {
     fn reached(&self, index: u64, at: Instant) {
-        let mut noted = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut records = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // A new leader may have truncated the Raft log.
-        while noted.back().is_some_and(|(last, _)| *last >= index) {
-            noted.pop_back();
+        while records.back().is_some_and(|(last, _)| *last >= index) {
+            records.pop_back();
         }
-        if noted.len() == MAX_RECORDS {
-            noted.pop_front();
+        if records.len() == MAX_RECORDS {
+            records.pop_front();
         }
-        noted.push_back((index, at));
+        records.push_back((index, at));
     }
 
     /// Returns when the stage reached `index`, or `None` if it has not or the record was evicted.
     fn covering(&self, index: u64) -> Option<Instant> {
-        let noted = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let first = noted.partition_point(|(last, _)| *last < index);
-        let known = first > 0 || noted.len() < MAX_RECORDS;
-        noted.get(first).filter(|_| known).map(|(_, at)| *at)
+        let records = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let first = records.partition_point(|(last, _)| *last < index);
+        let known = first > 0 || records.len() < MAX_RECORDS;
+        records.get(first).filter(|_| known).map(|(_, at)| *at)
     }
 }
 
@@ -127,7 +127,7 @@ impl StageTimings {
 
     fn emit_spans(&self, proposal: Context, index: u64) {
         let Some(written) = self.0.written.covering(index) else { return };
-        let part = |parent: Context, name: &'static str, from: Instant, to: Option<Instant>, attributes| {
+        let emit = |parent: Context, name: &'static str, from: Instant, to: Option<Instant>, attributes| {
             // Sample the child with its proposal, so that a slow proposal has all its child spans, however short they
             // are.
             let (context, took) = (parent.child().with_sampling(), to?.saturating_duration_since(from));
@@ -137,16 +137,16 @@ impl StageTimings {
             Some(context)
         };
         let committed = self.0.committed.covering(index);
-        if let Some(commit) = part(proposal, "raft commit", written, committed, Vec::new()) {
-            part(commit, "raft append", written, self.0.synced.covering(index), Vec::new());
+        if let Some(commit) = emit(proposal, "raft commit", written, committed, Vec::new()) {
+            emit(commit, "raft append", written, self.0.synced.covering(index), Vec::new());
             let peers = self.0.acknowledged.lock().unwrap_or_else(PoisonError::into_inner).clone();
             for (peer, acknowledged) in peers {
                 let attributes = vec![("pflex.mdm.id", peer.to_string())];
-                part(commit, "raft replicate", written, acknowledged.covering(index), attributes);
+                emit(commit, "raft replicate", written, acknowledged.covering(index), attributes);
             }
         }
         if let Some(committed) = committed {
-            part(proposal, "raft apply", committed, self.0.applied.covering(index), Vec::new());
+            emit(proposal, "raft apply", committed, self.0.applied.covering(index), Vec::new());
         }
     }
 }

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn any_changed_byte_is_damage_and_a_newer_format_is_said_to_be_newer() {
+    fn corruption_and_a_newer_format_are_reported_separately() {
         let dir = tempfile::tempdir().unwrap();
         let text = render(identity(), Phase::Ready);
         for at in 0..text.len() {

@@ -17,8 +17,8 @@ use crate::{
     raft::RaftGroup,
     state::{
         State,
-        limits::MAX_MOVES,
         model::{Device, JobKind, Pg, Pool, Setting},
+        object_limits::MAX_MOVES,
     },
 };
 
@@ -47,7 +47,7 @@ pub(crate) struct MoveInputs {
     /// The number of moves that the open rebalance job has yet to start.
     planned: Option<u32>,
     /// The number of resyncs in which each device is the source or the target; `max_resyncs` is the limit.
-    busy: BTreeMap<DeviceId, u32>,
+    resync_counts: BTreeMap<DeviceId, u32>,
     max_resyncs: u32,
 }
 
@@ -83,15 +83,15 @@ impl MoveInputs {
         if !drains && balance.is_none() {
             return None;
         }
-        let places = state.replica_targets(id, now);
-        if places.suspension().is_some() {
+        let targets = state.replica_targets(id, now);
+        if targets.suspension().is_some() {
             return None;
         }
         let mut draining = Vec::new();
         for device in state.draining_in(id) {
-            for (group, pg) in state.pgs_of(id).enumerate().filter(|(_, pg)| pg.replicas.contains(&device.id)) {
-                if pg.leaving.is_none() && state.drain_blocker(pg, device, &places).is_none() {
-                    draining.push(DisplacedReplica { pg: group, from: device.id });
+            for (pg_index, pg) in state.pgs_of(id).enumerate().filter(|(_, pg)| pg.replicas.contains(&device.id)) {
+                if pg.leaving.is_none() && state.drain_blocker(pg, device, &targets).is_none() {
+                    draining.push(DisplacedReplica { pg: pg_index, from: device.id });
                 }
             }
         }
@@ -103,12 +103,12 @@ impl MoveInputs {
             replica_sets: state.pgs_of(id).map(|pg| pg.final_replicas().collect()).collect(),
             can_move: state.pgs_of(id).map(|pg| pg.leaving.is_none() && pg.is_fully_redundant()).collect(),
             domains: devices.iter().filter_map(|d| Some((d.id, state.sds(d.sds)?.fault_domain()))).collect(),
-            candidates: places.candidates,
-            out_of_space: places.out_of_space,
+            candidates: targets.candidates,
+            out_of_space: targets.out_of_space,
             draining,
             balance,
             planned: state.open_job(id, JobKind::Rebalance).map(|job| job.planned),
-            busy: resync_counts(state, id),
+            resync_counts: resync_counts(state, id),
             max_resyncs: u32::try_from(state.settings().get(Setting::MovesPerDevice)).unwrap_or(u32::MAX),
         })
     }
@@ -127,13 +127,13 @@ impl MoveInputs {
             return None;
         }
         // The devices that stay in the pool. Matches `State::candidates` when no server is in maintenance.
-        let stay = || devices.iter().filter(|device| device.draining.is_none());
+        let remaining = || devices.iter().filter(|device| device.draining.is_none());
         // A drain takes priority, even while it is blocked, for example by maintenance.
         let leaves = |device: &&&Device| {
             device.draining.is_some()
-                && state.pgs_of(pool.id).any(|pg| pg.final_replicas().any(|place| place == device.id))
+                && state.pgs_of(pool.id).any(|pg| pg.final_replicas().any(|target| target == device.id))
         };
-        if stay().any(|device| state.is_in_maintenance(device.sds))
+        if remaining().any(|device| state.is_in_maintenance(device.sds))
             || state.missing_in(pool.id).is_some()
             || devices.iter().any(|device| leaves(&device))
         {
@@ -141,7 +141,7 @@ impl MoveInputs {
         }
         let shape = (
             state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default(),
-            stay()
+            remaining()
                 .filter(|device| device.alive)
                 // A full device has weight 0, so that the pool's balance is checked again when it has space again.
                 .map(|d| (d.id, if d.out_of_space_until(now).is_some() { 0 } else { d.capacity.get() }))
@@ -150,17 +150,17 @@ impl MoveInputs {
         if !wanted && balancer.is_balanced(pool.id, &shape) {
             return None;
         }
-        let calm = state.pgs_of(pool.id).all(|pg| pg.config.primary.is_some())
+        let is_stable = state.pgs_of(pool.id).all(|pg| pg.config.primary.is_some())
             && shape.1.iter().all(|(device, _)| balancer.is_stable(*device));
-        calm.then_some(shape)
+        is_stable.then_some(shape)
     }
 
     /// Returns the next command, or `None` if nothing can move now, and whether the pool is balanced.
     pub(crate) fn command(&self) -> (Option<Body>, bool) {
         if !self.draining.is_empty() {
             let Self { pool, copies, replica_sets, candidates, out_of_space, domains, draining, .. } = self;
-            let has_room = |candidate: &&Candidate| !out_of_space.contains(&candidate.device);
-            let candidates: Vec<Candidate> = candidates.iter().filter(has_room).copied().collect();
+            let has_space = |candidate: &&Candidate| !out_of_space.contains(&candidate.device);
+            let candidates: Vec<Candidate> = candidates.iter().filter(has_space).copied().collect();
             let moves = placement::choose_targets(*pool, replica_sets, *copies, &candidates, domains, draining);
             let moves = self.within_resync_limits(moves);
             return (self.message(proto::MoveKind::Drain, &moves, 0), false);
@@ -172,63 +172,64 @@ impl MoveInputs {
         // Full devices stay in the plan so that they keep their replicas; only moves to them are dropped.
         let mut all = plan.map(|plan| plan.moves).unwrap_or_default();
         all.retain(|step| !self.out_of_space.contains(&step.to));
-        let (total, even) = (all.len(), all.is_empty());
+        let (total, is_balanced) = (all.len(), all.is_empty());
         let moves = self.within_resync_limits(all);
         let left = u32::try_from(total - moves.len()).unwrap_or(u32::MAX);
         // A command without moves tells the open rebalance job that no moves remain.
-        let over = even && self.planned.is_some_and(|planned| planned > 0);
+        let is_finished = is_balanced && self.planned.is_some_and(|planned| planned > 0);
         let body = self.message(proto::MoveKind::Balance, &moves, left);
-        let closing =
-            || rebuild::message(self.pool, proto::MoveKind::Balance, &[], |at| (self.pgs[at].0, self.pgs[at].1), 0);
-        (body.or_else(|| over.then(closing)), even)
+        let closing = || {
+            rebuild::move_command(self.pool, proto::MoveKind::Balance, &[], |at| (self.pgs[at].0, self.pgs[at].1), 0)
+        };
+        (body.or_else(|| is_finished.then(closing)), is_balanced)
     }
 
     /// Selects the moves that can start now without exceeding any device's limit of concurrent resyncs.
     fn within_resync_limits(&self, moves: Vec<placement::Move>) -> Vec<placement::Move> {
-        let mut busy = self.busy.clone();
-        let mut begun = Vec::new();
-        let mut groups = BTreeSet::new();
+        let mut resyncs = self.resync_counts.clone();
+        let mut started = Vec::new();
+        let mut pgs = BTreeSet::new();
         for step in moves {
             let Some(primary) = self.pgs[step.pg].2 else { continue };
-            let free = |device| busy.get(&device).copied().unwrap_or(0) < self.max_resyncs;
-            if begun.len() < MAX_MOVES
+            let free = |device| resyncs.get(&device).copied().unwrap_or(0) < self.max_resyncs;
+            if started.len() < MAX_MOVES
                 && self.can_move[step.pg]
                 && free(primary)
                 && free(step.to)
-                && groups.insert(step.pg)
+                && pgs.insert(step.pg)
             {
-                *busy.entry(primary).or_default() += 1;
-                *busy.entry(step.to).or_default() += 1;
-                begun.push(step);
+                *resyncs.entry(primary).or_default() += 1;
+                *resyncs.entry(step.to).or_default() += 1;
+                started.push(step);
             }
         }
-        begun
+        started
     }
 
     fn message(&self, kind: proto::MoveKind, moves: &[placement::Move], left: u32) -> Option<Body> {
-        let of = |group: usize| (self.pgs[group].0, self.pgs[group].1);
-        (!moves.is_empty()).then(|| rebuild::message(self.pool, kind, moves, of, left))
+        let of = |pg_index: usize| (self.pgs[pg_index].0, self.pgs[pg_index].1);
+        (!moves.is_empty()).then(|| rebuild::move_command(self.pool, kind, moves, of, left))
     }
 }
 
 /// Counts the resyncs, of any cause, in which each device is the source or the target.
 fn resync_counts(state: &State, pool: PoolId) -> BTreeMap<DeviceId, u32> {
-    let mut busy = BTreeMap::new();
-    let mut fills = |pg: &Pg| {
+    let mut resyncs = BTreeMap::new();
+    let mut count_resyncs = |pg: &Pg| {
         for device in state.joiners(pg) {
             for id in pg.config.primary.into_iter().chain([device.id]) {
-                *busy.entry(id).or_default() += 1;
+                *resyncs.entry(id).or_default() += 1;
             }
         }
     };
-    state.pgs_of(pool).for_each(&mut fills);
-    busy
+    state.pgs_of(pool).for_each(&mut count_resyncs);
+    resyncs
 }
 
 /// Returns the drain and rebalance commands to propose now. Planning runs on a blocking thread.
-pub(super) async fn commands(group: &RaftGroup, balancer: &mut BalancerState) -> Vec<Body> {
-    let now = group.log_time();
-    let moving = group.read_stale(|state| MoveInputs::all(state, balancer, now)).1;
+pub(super) async fn commands(pg_index: &RaftGroup, balancer: &mut BalancerState) -> Vec<Body> {
+    let now = pg_index.log_time();
+    let moving = pg_index.read_stale(|state| MoveInputs::all(state, balancer, now)).1;
     if moving.is_empty() {
         return Vec::new();
     }
@@ -240,8 +241,8 @@ pub(super) async fn commands(group: &RaftGroup, balancer: &mut BalancerState) ->
         Vec::new()
     });
     let mut bodies = Vec::new();
-    for ((body, even), pool, shape) in planned {
-        if let Some(shape) = shape.filter(|_| even) {
+    for ((body, is_balanced), pool, shape) in planned {
+        if let Some(shape) = shape.filter(|_| is_balanced) {
             balancer.mark_balanced(pool, shape);
         }
         bodies.extend(body);

@@ -6,7 +6,7 @@ use pflex_proto::ids::{DeviceId, Incarnation, ProcessId, SdsId};
 use crate::{
     command::{Answer, Body, Outcome, proto},
     liveness::tracker::LivenessVerdict,
-    state::limits::MAX_VERDICTS,
+    state::object_limits::MAX_VERDICTS,
 };
 
 use proto::sds_verdict::Verdict as Judged;
@@ -86,7 +86,7 @@ mod tests {
     };
 
     fn timeout_verdicts(n: u32) -> Vec<LivenessVerdict> {
-        let known: Vec<RegisteredSds> = (1..=n)
+        let servers: Vec<RegisteredSds> = (1..=n)
             .map(|n| RegisteredSds {
                 sds: SdsId(n),
                 process: ProcessId::from_bytes([1; 16]),
@@ -99,9 +99,9 @@ mod tests {
             .collect();
         let (start, thresholds) = (Instant::now(), Thresholds::from_settings(&Settings::default()));
         let mut tracker = Tracker::default();
-        let mut look = |ms| tracker.scan(start + Duration::from_millis(ms), &known, &thresholds, true).verdicts;
-        (0..3_000).step_by(500).for_each(|ms| assert!(look(ms).is_empty()));
-        look(3_000)
+        let mut scan_at = |ms| tracker.scan(start + Duration::from_millis(ms), &servers, &thresholds, true).verdicts;
+        (0..3_000).step_by(500).for_each(|ms| assert!(scan_at(ms).is_empty()));
+        scan_at(3_000)
     }
 
     #[test]

@@ -11,17 +11,17 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{clock::wall_ms, net::Endpoint, shutdown::Shutdown};
+use pflex_common::{monotonic_and_log_time::wall_ms, net::Endpoint, shutdown::Shutdown};
 use pflex_proto::ids::{ClusterId, DeviceId, LogTime, SdsId};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::time::MissedTickBehavior;
 
 use super::{
-    client_reachability, drain_and_rebalance,
+    drain_and_rebalance,
     failure_detection::{describe_verdicts, log_results, verdict_commands},
-    health,
-    leadership_mark::MarkRenewal,
-    maintenance, pool_fullness, primary_balance, rebuild, scrub,
+    finish_maintenance_entry, health_transitions, pool_fullness, primary_balance, rebuild,
+    renew_history_marker::MarkRenewal,
+    scrub, unreachable_servers,
 };
 use crate::{
     command::{Body, Command, proto},
@@ -57,7 +57,7 @@ pub async fn run(cluster: ClusterId, group: RaftGroup, liveness: Liveness, repor
                 liveness: liveness.clone(),
                 reports: reports.clone(),
                 probing: Arc::default(),
-                held: AtomicBool::new(false),
+                is_guard_holding: AtomicBool::new(false),
             };
             tokio::select! {
                 () = worker.run_as_leader() => {}
@@ -80,7 +80,7 @@ struct Reconciler {
     /// The SDSs with a probe in flight; at most one probe each.
     probing: Arc<Mutex<BTreeSet<SdsId>>>,
     /// Whether the mass-failure guard delayed declaring servers down in the last poll (S23).
-    held: AtomicBool,
+    is_guard_holding: AtomicBool,
 }
 
 impl Reconciler {
@@ -90,22 +90,22 @@ impl Reconciler {
         // When many servers time out at once, the leader delays declaring them down, and its successor confirms. A
         // leader must not take its own delay for a predecessor's, which would lift this mass-failure guard.
         let (began, mut held_here) = (self.group.log_time(), false);
-        let mut leadership = MarkRenewal::new();
-        let mut slowness = SlowDiskDetector::default();
+        let mut mark_renewal = MarkRenewal::new();
+        let mut slow_disks = SlowDiskDetector::default();
         for tick in 0_u32.. {
             ticks.tick().await;
             if self.group.read_stale(|state| state.cluster().is_none()).1 {
                 self.bootstrap().await;
                 continue;
             }
-            self.propose_all(leadership.command_if_due(&self.group).into_iter().collect()).await;
+            self.propose_all(mark_renewal.command_if_due(&self.group).into_iter().collect()).await;
             self.probe();
             let now = self.group.log_time();
-            let (_, (known, settings, hold)) =
+            let (_, (servers, settings, hold)) =
                 self.group.read_stale(|state| (registered_sds(state, now), state.settings(), state.eviction_hold()));
             let is_confirming = !held_here && hold.is_some_and(|hold| hold.caused_leadership(began, now));
-            let findings = self.liveness.scan(&known, &Thresholds::from_settings(&settings), is_confirming);
-            self.held.store(findings.held.is_some(), Ordering::Relaxed);
+            let findings = self.liveness.scan(&servers, &Thresholds::from_settings(&settings), is_confirming);
+            self.is_guard_holding.store(findings.held.is_some(), Ordering::Relaxed);
             self.propose_all(verdict_commands(findings.verdicts)).await;
             if let Some(held) = findings.held.filter(|_| findings.should_transfer) {
                 held_here = true;
@@ -113,20 +113,20 @@ impl Reconciler {
             }
             if tick % REPORT_TICKS == 0 {
                 let health = [
-                    health::transitions(&self.group, &self.reports),
-                    health::clock_skew_command(&self.group, &self.reports),
-                    client_reachability::transitions(&self.group, &self.reports),
-                    pool_fullness::transitions(&self.group, &self.liveness.device_facts()),
-                    health::sample(&self.group, &self.reports, &self.liveness),
+                    health_transitions::transitions(&self.group, &self.reports),
+                    health_transitions::clock_skew_command(&self.group, &self.reports),
+                    unreachable_servers::transitions(&self.group, &self.reports),
+                    pool_fullness::transitions(&self.group, &self.liveness.device_reports()),
+                    health_transitions::sample(&self.group, &self.reports, &self.liveness),
                 ];
                 self.propose_all(health.into_iter().flatten().collect()).await;
-                self.propose_all(self.rotation().into_iter().collect()).await;
+                self.propose_all(self.next_rotation_step().into_iter().collect()).await;
                 let disks = self.liveness.faults();
                 let scrubs = self.group.read_stale(|state| scrub::commands(state, now, &disks)).1;
                 self.propose_all(scrubs).await;
             }
             if tick % DISK_TICKS == 0 {
-                let findings = slowness.close_window(&self.liveness.disks(), &self.recorded_disks());
+                let findings = slow_disks.close_window(&self.liveness.disks(), &self.recorded_disks());
                 let judge = |(device, why): (DeviceId, Option<String>)| {
                     let why = why.unwrap_or_default();
                     Body::JudgeDisk(proto::JudgeDisk { device_id: device.get(), why })
@@ -141,31 +141,31 @@ impl Reconciler {
     async fn plan_placement(&self) {
         let mut polls = tokio::time::interval(rebuild::POLL_INTERVAL);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut looked = primary_balance::BalancerState::default();
+        let mut balancer = primary_balance::BalancerState::default();
         loop {
             polls.tick().await;
             // Plan nothing while the mass-failure guard holds: silent servers may be down, or this leader may be
             // partitioned.
-            if !self.held.load(Ordering::Relaxed) {
+            if !self.is_guard_holding.load(Ordering::Relaxed) {
                 self.propose_all(rebuild::commands(&self.group).await).await;
                 self.propose_all(rebuild::out_of_space_commands(&self.group, self.liveness.no_space()).await).await;
-                self.propose_all(primary_balance::commands(&self.group, &mut looked)).await;
-                self.propose_all(drain_and_rebalance::commands(&self.group, &mut looked).await).await;
-                self.propose_all(self.group.read_stale(maintenance::commands).1).await;
+                self.propose_all(primary_balance::commands(&self.group, &mut balancer)).await;
+                self.propose_all(drain_and_rebalance::commands(&self.group, &mut balancer).await).await;
+                self.propose_all(self.group.read_stale(finish_maintenance_entry::commands).1).await;
             }
         }
     }
 
     /// Returns the pool and the slow flag of each live device.
     fn recorded_disks(&self) -> BTreeMap<DeviceId, RecordedDisk> {
-        let (_, placed) = self.group.read_stale(|state| {
+        let (_, disks) = self.group.read_stale(|state| {
             let in_service = state.all_devices().filter(|device| device.alive);
-            let placed = in_service.filter_map(|device| {
+            let disks = in_service.filter_map(|device| {
                 Some((device.id, RecordedDisk { pool: device.pool?, slow: device.slow.is_some() }))
             });
-            placed.collect()
+            disks.collect()
         });
-        placed
+        disks
     }
 
     /// Records that implausibly many SDSs are silent, and transfers leadership to an MDM that may still reach them.
@@ -177,7 +177,7 @@ impl Reconciler {
         );
         let node_id = self.group.identity().node.get();
         self.propose_all(vec![Body::HoldEvictions(proto::HoldEvictions { node_id, why })]).await;
-        self.group.hand_over().await;
+        self.group.transfer_leadership_away().await;
     }
 
     /// Proposes a new cluster's id and first secret. The state machine rejects a second bootstrap.
@@ -193,7 +193,7 @@ impl Reconciler {
     }
 
     /// Returns the next step of the rotation of the IO token signing secret, if one is running and ready to advance.
-    fn rotation(&self) -> Option<Body> {
+    fn next_rotation_step(&self) -> Option<Body> {
         let now = self.group.log_time();
         let step = self.group.read_stale(|state| {
             if let Some(key) = state.next_key() {
@@ -211,10 +211,10 @@ impl Reconciler {
         let proposals = bodies.into_iter().map(|body| async {
             let description = describe(&body);
             let quiet = matches!(body, Body::RecordSample(_) | Body::BeginLeadership(_));
-            let judged = describe_verdicts(&body);
+            let verdict_lines = describe_verdicts(&body);
             match self.group.propose(Command::internal(wall_ms(), body)).await {
                 Ok(outcome) => match outcome.error() {
-                    None if !judged.is_empty() => log_results(&judged, &outcome),
+                    None if !verdict_lines.is_empty() => log_results(&verdict_lines, &outcome),
                     None if quiet => tracing::debug!("{description}"),
                     None => tracing::info!("{description}"),
                     // The state changed, for example because a newer process registered. The next tick decides again.

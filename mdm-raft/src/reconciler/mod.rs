@@ -20,17 +20,17 @@
 //! Only the leader decides. Each verdict takes effect as a logged command that names the process concerned, so a late
 //! verdict cannot affect that process's successor.
 
-mod client_reachability;
 pub(crate) mod drain_and_rebalance;
 mod failure_detection;
-mod health;
-mod leadership_mark;
+pub(crate) mod finish_maintenance_entry;
+mod health_transitions;
 mod main_loop;
-pub(crate) mod maintenance;
 pub(crate) mod pool_fullness;
 pub(crate) mod primary_balance;
 pub(crate) mod rebuild;
+mod renew_history_marker;
 pub(crate) mod scrub;
 pub mod snapshot;
+mod unreachable_servers;
 
 pub use main_loop::run;

@@ -7,16 +7,16 @@ use crate::{
     raft::RaftGroup,
     state::{
         DeviceReports, State,
-        limits::MAX_BATCH,
         model::{FullnessWarning, PlacementProblem, Pool},
+        object_limits::MAX_BATCH,
     },
 };
 
 /// Returns a command for the pools whose fullness level or placement problem has changed.
-pub(super) fn transitions(group: &RaftGroup, facts: &DeviceReports) -> Option<Body> {
+pub(super) fn transitions(group: &RaftGroup, device_reports: &DeviceReports) -> Option<Body> {
     let now = group.log_time();
     let (mut pools, mut places) =
-        group.read_stale(|state| (fullness_changes(state, facts), placement_changes(state, now))).1;
+        group.read_stale(|state| (fullness_changes(state, device_reports), placement_changes(state, now))).1;
     pools.truncate(MAX_BATCH);
     places.truncate(MAX_BATCH);
     (!pools.is_empty() || !places.is_empty()).then_some(Body::JudgeRoom(proto::JudgeRoom { pools, places }))
@@ -26,11 +26,11 @@ pub(super) fn transitions(group: &RaftGroup, facts: &DeviceReports) -> Option<Bo
 pub(crate) fn placement_changes(state: &State, now: LogTime) -> Vec<proto::PoolPlaces> {
     let differs = |pool: &Pool| {
         let found = state.placement_problem(pool, now);
-        let (no_place, copies) = (found.map(|(no_place, _)| no_place), found.map_or(0, |(_, copies)| copies));
-        let row = |no_place: Option<PlacementProblem>| no_place.map_or(0, |no_place| no_place as u32);
-        (no_place != pool.placement_problem).then(|| proto::PoolPlaces {
+        let (problem, copies) = (found.map(|(problem, _)| problem), found.map_or(0, |(_, copies)| copies));
+        let row = |problem: Option<PlacementProblem>| problem.map_or(0, |problem| problem as u32);
+        (problem != pool.placement_problem).then(|| proto::PoolPlaces {
             pool_id: pool.id.get(),
-            no_place: row(no_place),
+            no_place: row(problem),
             copies,
         })
     };
@@ -38,16 +38,16 @@ pub(crate) fn placement_changes(state: &State, now: LogTime) -> Vec<proto::PoolP
 }
 
 /// Returns the pools whose fullness level has changed. A pool with no reporting device keeps its level.
-fn fullness_changes(state: &State, facts: &DeviceReports) -> Vec<proto::PoolRoom> {
+fn fullness_changes(state: &State, device_reports: &DeviceReports) -> Vec<proto::PoolRoom> {
     let differs = |pool: &Pool| {
-        let now = state.pool_space(pool, facts).fullness;
-        let stage = |filling: Option<FullnessWarning>| filling.map(|filling| filling.stage);
+        let now = state.pool_space(pool, device_reports).fullness;
+        let stage = |warning: Option<FullnessWarning>| warning.map(|warning| warning.stage);
         (stage(now) != stage(pool.fullness)).then(|| proto::PoolRoom {
             pool_id: pool.id.get(),
-            stage: now.map_or(0, |filling| filling.stage as u32),
-            percent: now.map_or(0, |filling| filling.percent),
-            device_id: now.map_or(0, |filling| filling.device.get()),
-            writable_bytes: now.map_or(0, |filling| filling.writable.get()),
+            stage: now.map_or(0, |warning| warning.stage as u32),
+            percent: now.map_or(0, |warning| warning.percent),
+            device_id: now.map_or(0, |warning| warning.device.get()),
+            writable_bytes: now.map_or(0, |warning| warning.writable.get()),
         })
     };
     state.all_pools().filter_map(differs).collect()

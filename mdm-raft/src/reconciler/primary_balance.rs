@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{DeviceId, Incarnation, LogTime, Member, PoolId, Revision};
 
-use super::{client_reachability::Reachability, drain_and_rebalance::PoolShape};
+use super::{drain_and_rebalance::PoolShape, unreachable_servers::Reachability};
 use crate::{
     command::{Body, proto},
     placement::{self, ReplicaSet, UnreachableCounts},
@@ -44,15 +44,16 @@ impl BalancerState {
     /// Returns the devices that have been up long enough to receive primaries or replicas.
     pub(crate) fn stable_devices(&mut self, state: &State, now: LogTime) -> BTreeSet<DeviceId> {
         let serves = |device: &&Device| device.alive && !state.is_in_maintenance(device.sds);
-        self.up_since
-            .retain(|id, (life, _)| state.device(*id).filter(serves).is_some_and(|device| device.incarnation == *life));
+        self.up_since.retain(|id, (incarnation, _)| {
+            state.device(*id).filter(serves).is_some_and(|device| device.incarnation == *incarnation)
+        });
         let wait = state.settings().get(Setting::LeadReturn);
-        let settled = |device: &&Device| {
+        let is_stable = |device: &&Device| {
             let (_, since) = *self.up_since.entry(device.id).or_insert((device.incarnation, now));
-            let stayed = now.get().saturating_sub(since.get());
-            stayed >= wait.saturating_mul(1 + u64::from(state.sds_failure_counts(device.sds)[1]))
+            let uptime = now.get().saturating_sub(since.get());
+            uptime >= wait.saturating_mul(1 + u64::from(state.sds_failure_counts(device.sds)[1]))
         };
-        state.all_devices().filter(serves).filter(settled).map(|device| device.id).collect()
+        state.all_devices().filter(serves).filter(is_stable).map(|device| device.id).collect()
     }
 
     /// Returns whether the device had been up long enough at the last poll.
@@ -96,9 +97,9 @@ impl BalancerState {
             if self.primaries_balanced.get(&pool.id) == Some(&changed) {
                 continue;
             }
-            let missed = self.reachability.unreachable_counts(state, pool.id);
-            let (moves, into_reach) = match reachability_moves(state, pool, &missed) {
-                moves if moves.is_empty() => (balancing_moves(state, pool, &self.eligible, &missed), false),
+            let unreachable = self.reachability.unreachable_counts(state, pool.id);
+            let (moves, into_reach) = match reachability_moves(state, pool, &unreachable) {
+                moves if moves.is_empty() => (balancing_moves(state, pool, &self.eligible, &unreachable), false),
                 moves => (moves, true),
             };
             if moves.is_empty() {
@@ -115,25 +116,26 @@ fn balancing_moves(
     state: &State,
     pool: &Pool,
     eligible: &BTreeSet<DeviceId>,
-    missed: &UnreachableCounts,
+    unreachable: &UnreachableCounts,
 ) -> Vec<proto::LeadMove> {
-    let missing = |device: &DeviceId| missed.get(device).copied().unwrap_or_default();
+    let unreachable_count = |device: &DeviceId| unreachable.get(device).copied().unwrap_or_default();
     plan(state, pool, placement::balance_primaries, |pg| {
         let mut copies = primary_candidates(state, pg, eligible);
         // Never move a primary, just for balance, to a device that fewer clients can reach.
-        let most = copies.first().map_or_else(Default::default, missing);
-        copies.retain(|device| missing(device) <= most);
+        let limit = copies.first().map_or_else(Default::default, unreachable_count);
+        copies.retain(|device| unreachable_count(device) <= limit);
         copies
     })
 }
 
 /// Plans moves of primaries to servers that clients can reach. IO is at stake, so this waits neither for resyncs nor
 /// for device uptime.
-fn reachability_moves(state: &State, pool: &Pool, missed: &UnreachableCounts) -> Vec<proto::LeadMove> {
-    if missed.is_empty() {
+fn reachability_moves(state: &State, pool: &Pool, unreachable: &UnreachableCounts) -> Vec<proto::LeadMove> {
+    if unreachable.is_empty() {
         return Vec::new();
     }
-    let in_reach = |groups: &[ReplicaSet], most| placement::reachable_primaries(groups, missed, most);
+    let in_reach =
+        |replica_sets: &[ReplicaSet], limit| placement::reachable_primaries(replica_sets, unreachable, limit);
     plan(state, pool, in_reach, |pg| {
         let serves = |member: &&Member| {
             state.is_alive(member) && !state.is_in_maintenance(member.sds) && !state.is_draining(member.device)
@@ -152,14 +154,14 @@ fn plan(
     copies: impl Fn(&Pg) -> ReplicaSet,
 ) -> Vec<proto::LeadMove> {
     let pgs: Vec<&Pg> = state.pgs_of(pool.id).filter(|pg| pg.config.primary.is_some()).collect();
-    let groups: Vec<ReplicaSet> = pgs.iter().map(|pg| copies(pg)).collect();
-    let most = MAX_MOVES_PER_POLL.max(pgs.len() / MOVE_FRACTION_DIVISOR);
+    let replica_sets: Vec<ReplicaSet> = pgs.iter().map(|pg| copies(pg)).collect();
+    let limit = MAX_MOVES_PER_POLL.max(pgs.len() / MOVE_FRACTION_DIVISOR);
     let step = |(at, to): (usize, DeviceId)| proto::LeadMove {
         index: pgs[at].id.index.get(),
         expected_epoch: pgs[at].config.epoch.get(),
         to_device_id: to.get(),
     };
-    plan(&groups, most).into_iter().map(step).collect()
+    plan(&replica_sets, limit).into_iter().map(step).collect()
 }
 
 /// Returns a PG's primary, followed by the candidates to replace it. There are none during a resync, which a move would
@@ -167,10 +169,10 @@ fn plan(
 fn primary_candidates(state: &State, pg: &Pg, eligible: &BTreeSet<DeviceId>) -> ReplicaSet {
     let primary = pg.config.primary;
     let others = pg.config.in_sync.iter().filter(|member| Some(member.device) != primary);
-    let takes = |device: &DeviceId| {
+    let is_eligible = |device: &DeviceId| {
         eligible.contains(device) && !state.is_draining(*device) && state.joiners(pg).next().is_none()
     };
-    primary.into_iter().chain(others.map(|member| member.device).filter(takes)).collect()
+    primary.into_iter().chain(others.map(|member| member.device).filter(is_eligible)).collect()
 }
 
 /// Returns the primary moves to propose now.

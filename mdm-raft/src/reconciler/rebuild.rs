@@ -20,7 +20,7 @@ use crate::{
     liveness::NoSpaceReplicas,
     placement::{self, Candidate, DisplacedReplica, FaultDomain, ReplicaSet},
     raft::RaftGroup,
-    state::{RebuildOutlook, ReplicaTargets, State, limits::MAX_MOVES},
+    state::{RebuildOutlook, ReplicaTargets, State, object_limits::MAX_MOVES},
 };
 
 /// The poll interval.
@@ -39,7 +39,7 @@ pub(crate) struct RebuildInputs {
     displaced: Vec<DisplacedReplica>,
     /// Only for `out_of_space`: targets of live moves, which are cancelled and not retargeted.
     to_cancel: Vec<DisplacedReplica>,
-    known: BTreeSet<DeviceId>,
+    known_full: BTreeSet<DeviceId>,
     kind: proto::MoveKind,
 }
 
@@ -47,21 +47,25 @@ impl RebuildInputs {
     /// Collects the pools with replicas that are due for a rebuild.
     pub(crate) fn all(state: &State, now: LogTime) -> Vec<Self> {
         // Usually no PG is degraded, and this costs one summary lookup per pool.
-        let lacking = state.all_pools().filter(|pool| {
+        let degraded = state.all_pools().filter(|pool| {
             let lost = |device: &DeviceId| state.device(*device).is_some_and(|device| !device.alive);
             state.missing_in(pool.id).is_some_and(|missing| missing.by_device.keys().any(lost))
         });
-        lacking.filter_map(|pool| Self::for_pool(state, pool.id, now)).collect()
+        degraded.filter_map(|pool| Self::for_pool(state, pool.id, now)).collect()
     }
 
     fn for_pool(state: &State, pool: PoolId, now: LogTime) -> Option<Self> {
-        let places = state.replica_targets(pool, now);
+        let targets = state.replica_targets(pool, now);
         let mut displaced = Vec::new();
-        for (group, pg) in state.pgs_of(pool).enumerate() {
-            let due = |device: &&DeviceId| state.rebuild_outlook(pg, **device, &places) == Some(RebuildOutlook::Due);
-            displaced.extend(pg.replicas.iter().filter(due).map(|from| DisplacedReplica { pg: group, from: *from }));
+        for (pg_index, pg) in state.pgs_of(pool).enumerate() {
+            let due = |device: &&DeviceId| state.rebuild_outlook(pg, **device, &targets) == Some(RebuildOutlook::Due);
+            displaced.extend(pg.replicas.iter().filter(due).map(|from| DisplacedReplica { pg: pg_index, from: *from }));
         }
-        if displaced.is_empty() { None } else { Self::planned(state, pool, &places, displaced, proto::MoveKind::Lost) }
+        if displaced.is_empty() {
+            None
+        } else {
+            Self::with_displaced(state, pool, &targets, displaced, proto::MoveKind::Lost)
+        }
     }
 
     /// Collects the pools with replicas whose target device is out of space, as reported by their primaries.
@@ -72,35 +76,35 @@ impl RebuildInputs {
     }
 
     fn out_of_space_in(state: &State, pool: PoolId, refused: &NoSpaceReplicas, now: LogTime) -> Option<Self> {
-        let mut places = state.replica_targets(pool, now);
-        if places.suspension().is_some() {
+        let mut targets = state.replica_targets(pool, now);
+        if targets.suspension().is_some() {
             return None;
         }
         // A device that is too full for one replica is no target for the others either.
-        places.out_of_space.extend(refused.iter().map(|(_, device)| *device));
-        let (mut displaced, mut nowhere) = (Vec::new(), Vec::new());
-        for (group, pg) in state.pgs_of(pool).enumerate() {
+        targets.out_of_space.extend(refused.iter().map(|(_, device)| *device));
+        let (mut displaced, mut without_target) = (Vec::new(), Vec::new());
+        for (pg_index, pg) in state.pgs_of(pool).enumerate() {
             for from in state.joiners(pg).map(|device| device.id).filter(|from| refused.contains(&(pg.id, *from))) {
-                let goes_nowhere = pg.move_target() == Some(from);
-                let list = if goes_nowhere { &mut nowhere } else { &mut displaced };
-                list.push(DisplacedReplica { pg: group, from });
+                let is_move_target = pg.move_target() == Some(from);
+                let list = if is_move_target { &mut without_target } else { &mut displaced };
+                list.push(DisplacedReplica { pg: pg_index, from });
             }
         }
-        if displaced.is_empty() && nowhere.is_empty() {
+        if displaced.is_empty() && without_target.is_empty() {
             return None;
         }
-        let mut planned = Self::planned(state, pool, &places, displaced, proto::MoveKind::NoRoom)?;
+        let mut planned = Self::with_displaced(state, pool, &targets, displaced, proto::MoveKind::NoRoom)?;
         // Report a full device only once: skip those already recorded as full.
         let known = |from: DeviceId| state.device(from).is_some_and(|row| row.out_of_space_until(now).is_some());
-        planned.to_cancel = nowhere;
-        planned.known = planned.displaced.iter().map(|replica| replica.from).filter(|from| known(*from)).collect();
+        planned.to_cancel = without_target;
+        planned.known_full = planned.displaced.iter().map(|replica| replica.from).filter(|from| known(*from)).collect();
         Some(planned)
     }
 
-    fn planned(
+    fn with_displaced(
         state: &State,
         pool: PoolId,
-        places: &ReplicaTargets,
+        targets: &ReplicaTargets,
         displaced: Vec<DisplacedReplica>,
         kind: proto::MoveKind,
     ) -> Option<Self> {
@@ -111,10 +115,10 @@ impl RebuildInputs {
             pgs: state.pgs_of(pool).map(|pg| (pg.id.index, pg.config.epoch, pg.config.in_sync.len())).collect(),
             replica_sets: state.pgs_of(pool).map(|pg| pg.replicas.clone()).collect(),
             domains: devices.filter_map(|d| Some((d.id, state.sds(d.sds)?.fault_domain()))).collect(),
-            candidates: places.with_space(),
+            candidates: targets.with_space(),
             displaced,
             to_cancel: Vec::new(),
-            known: BTreeSet::new(),
+            known_full: BTreeSet::new(),
             kind,
         })
     }
@@ -124,33 +128,33 @@ impl RebuildInputs {
         let Self { pool, copies, replica_sets, candidates, domains, displaced, .. } = self;
         let mut moves = placement::choose_targets(*pool, replica_sets, *copies, candidates, domains, displaced);
         if self.kind == proto::MoveKind::NoRoom {
-            let nowhere =
+            let without_target =
                 |replica: &DisplacedReplica| placement::Move { pg: replica.pg, from: replica.from, to: DeviceId(0) };
             let unplaced = |replica: &&DisplacedReplica| {
                 // Skip a PG that already has a move in this command, which will change its epoch.
-                let goes = moves.iter().any(|step| step.pg == replica.pg);
-                !goes && !self.known.contains(&replica.from)
+                let has_move = moves.iter().any(|step| step.pg == replica.pg);
+                !has_move && !self.known_full.contains(&replica.from)
             };
-            let stay: Vec<_> = displaced.iter().filter(unplaced).chain(&self.to_cancel).map(nowhere).collect();
+            let stay: Vec<_> = displaced.iter().filter(unplaced).chain(&self.to_cancel).map(without_target).collect();
             moves.extend(stay);
         }
         moves.sort_by_key(|step| (self.pgs[step.pg].2, *step));
         moves.truncate(MAX_MOVES);
-        let of = |group: usize| (self.pgs[group].0, self.pgs[group].1);
-        (!moves.is_empty()).then(|| message(*pool, self.kind, &moves, of, 0))
+        let index_and_epoch = |pg_index: usize| (self.pgs[pg_index].0, self.pgs[pg_index].1);
+        (!moves.is_empty()).then(|| move_command(*pool, self.kind, &moves, index_and_epoch, 0))
     }
 }
 
 /// Builds a `MoveCopies` command. Each move carries its PG's index and the epoch that the planner saw.
-pub(super) fn message(
+pub(super) fn move_command(
     pool: PoolId,
     kind: proto::MoveKind,
     moves: &[placement::Move],
-    of: impl Fn(usize) -> (PgIndex, Epoch),
+    index_and_epoch: impl Fn(usize) -> (PgIndex, Epoch),
     left: u32,
 ) -> Body {
     let step = |step: &placement::Move| {
-        let (index, epoch) = of(step.pg);
+        let (index, epoch) = index_and_epoch(step.pg);
         proto::CopyMove {
             index: index.get(),
             expected_epoch: epoch.get(),
@@ -164,18 +168,18 @@ pub(super) fn message(
 
 /// Returns the rebuild commands to propose now. Planning thousands of PGs is slow, so it runs on a blocking thread and
 /// does not delay failure detection.
-pub(super) async fn commands(group: &RaftGroup) -> Vec<Body> {
-    let now = group.log_time();
-    plan(group.read_stale(|state| RebuildInputs::all(state, now)).1).await
+pub(super) async fn commands(pg_index: &RaftGroup) -> Vec<Body> {
+    let now = pg_index.log_time();
+    plan(pg_index.read_stale(|state| RebuildInputs::all(state, now)).1).await
 }
 
 /// Like `commands`, for replicas whose target device is out of space.
-pub(super) async fn out_of_space_commands(group: &RaftGroup, refused: NoSpaceReplicas) -> Vec<Body> {
+pub(super) async fn out_of_space_commands(pg_index: &RaftGroup, refused: NoSpaceReplicas) -> Vec<Body> {
     if refused.is_empty() {
         return Vec::new();
     }
-    let now = group.log_time();
-    plan(group.read_stale(|state| RebuildInputs::out_of_space(state, &refused, now)).1).await
+    let now = pg_index.log_time();
+    plan(pg_index.read_stale(|state| RebuildInputs::out_of_space(state, &refused, now)).1).await
 }
 
 async fn plan(unplaced: Vec<RebuildInputs>) -> Vec<Body> {

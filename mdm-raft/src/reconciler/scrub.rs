@@ -65,14 +65,14 @@ fn scrub_command(
     // Without a live device nothing was scrubbed, so the scrub must not end.
     devices.peek()?;
     for device in devices {
-        let (_, part) = disks.get(&device.id)?;
-        if part.pass != running.pass || !part.done || part.as_of < newest {
+        let (_, reported) = disks.get(&device.id)?;
+        if reported.pass != running.pass || !reported.done || reported.as_of < newest {
             return None;
         }
-        found.chunks += part.found.chunks;
-        found.bad_blocks += part.found.bad_blocks;
-        found.mismatches += part.found.mismatches;
-        found.unreadable_chunks += part.found.unreadable_chunks;
+        found.chunks += reported.found.chunks;
+        found.bad_blocks += reported.found.bad_blocks;
+        found.mismatches += reported.found.mismatches;
+        found.unreadable_chunks += reported.found.unreadable_chunks;
     }
     Some(Body::EndScrub(proto::EndScrub { pool_id: pool.id.get(), pass: running.pass, found: Some(found) }))
 }

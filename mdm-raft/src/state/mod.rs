@@ -15,20 +15,20 @@ mod apply;
 mod auth;
 mod capacity;
 mod check;
-pub mod limits;
+mod client_reachability;
+pub mod db_tables;
 mod map_events;
 pub mod model;
 mod name_index;
+pub mod object_limits;
 mod object_lookup;
 mod pg_activation;
 mod pool_totals;
 mod query;
-mod reachability;
 mod rebuild;
 pub mod recovery;
 pub mod rows;
 mod snapshot;
-pub mod table;
 #[cfg(test)]
 mod tests;
 mod tracked_table;
@@ -44,6 +44,7 @@ pub use auth::{
 pub use capacity::{
     Allocation, DeviceReports, DeviceSpace, DoesNotFit, Operation, PoolHeadroom, PoolSpace, VolumeUsage,
 };
+pub use db_tables::{RowChange, Table};
 pub use map_events::{MapChange, MapEvent, ObjectRef};
 pub use query::{PgState, PoolUsage};
 pub use rebuild::{
@@ -51,7 +52,6 @@ pub use rebuild::{
     replica_targets::{MoveSuspension, RebuildOutlook, ReplicaTargets},
 };
 pub use recovery::restore_backup::{RestoreError, RestoredState};
-pub use table::{RowChange, Table};
 pub use tracked_table::Tracked;
 pub use why::{Cause, Explanation};
 
@@ -67,7 +67,7 @@ use self::{
     rows::{
         RowError,
         cluster::{ConfigKey, ConfigRow},
-        snapshot::LayersRow,
+        snapshot::SnapshotsRowKind,
     },
 };
 use crate::command::Outcome;
@@ -174,7 +174,7 @@ impl State {
 
     fn load_row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), RowError> {
         match table {
-            Table::Config if rows::properties::is_key(key) => self.properties.load(key, value),
+            Table::Config if rows::labels_and_access_limits::is_key(key) => self.properties.load(key, value),
             Table::Config => self.config.load(key, value),
             Table::Secrets => self.secrets.load(key, value),
             Table::Sessions => self.sessions.load(key, value),
@@ -193,12 +193,12 @@ impl State {
             Table::ComponentHealth => self.health.load(key, value),
             Table::Replicas => self.pgs.load(key, value),
             Table::Volumes => self.volumes.load(key, value),
-            Table::Snapshots => match LayersRow::from_key(key)? {
-                LayersRow::Tree => self.trees.load(key, value),
-                LayersRow::Barrier => self.barriers.load(key, value),
-                LayersRow::Policy => self.policies.load(key, value),
-                LayersRow::ReportedTree => self.reported_trees.load(key, value),
-                LayersRow::Catalog => self.catalog_parts.load(key, value),
+            Table::Snapshots => match SnapshotsRowKind::from_key(key)? {
+                SnapshotsRowKind::Tree => self.trees.load(key, value),
+                SnapshotsRowKind::Barrier => self.barriers.load(key, value),
+                SnapshotsRowKind::Policy => self.policies.load(key, value),
+                SnapshotsRowKind::ReportedTree => self.reported_trees.load(key, value),
+                SnapshotsRowKind::Catalog => self.catalog_parts.load(key, value),
             },
             Table::RebuildJobs => self.jobs.load(key, value),
             Table::VolumeMappings => self.mappings.load(key, value),

@@ -1,6 +1,6 @@
 //! Objects of any kind by name or by id, and their properties.
 
-use pflex_proto::{id_reference, ids::VolumeId, pb::EntityKind};
+use pflex_proto::{id_in_place_of_name, ids::VolumeId, pb::EntityKind};
 
 use super::{
     State,
@@ -10,7 +10,7 @@ use super::{
 impl State {
     /// Looks up an object by name or by `id:N`.
     pub fn entity(&self, kind: EntityKind, name: &str) -> Option<Entity> {
-        let id = id_reference::id_of(name).or_else(|| self.id_of_name(kind, name))?;
+        let id = id_in_place_of_name::id_of(name).or_else(|| self.id_of_name(kind, name))?;
         Some(Entity { kind, id }).filter(|entity| self.entity_name(*entity).is_some())
     }
 
@@ -32,7 +32,7 @@ impl State {
 
     /// Resolves `id:N` to the object's name. Names and unknown ids are returned unchanged.
     pub fn resolve(&self, kind: EntityKind, name: &str) -> String {
-        id_reference::id_of(name)
+        id_in_place_of_name::id_of(name)
             .and_then(|id| self.entity_name(Entity { kind, id }))
             .unwrap_or_else(|| name.to_owned())
     }

@@ -89,11 +89,11 @@ impl Pg {
     /// Prunes the set of replicas that lost unflushed writes (S14). In-sync replicas of a served PG are the new
     /// baseline, and incomplete replicas are irrelevant.
     pub(super) fn prune_lost_unflushed(&mut self) {
-        let mut forgot = std::mem::take(&mut self.lost_unflushed);
-        forgot.retain(|device| match self.config.member(*device) {
+        let mut lost_unflushed = std::mem::take(&mut self.lost_unflushed);
+        lost_unflushed.retain(|device| match self.config.member(*device) {
             Some(_in_sync) => self.config.primary.is_none(),
             None => self.is_complete_on(*device),
         });
-        self.lost_unflushed = forgot;
+        self.lost_unflushed = lost_unflushed;
     }
 }

@@ -9,11 +9,11 @@ use pflex_proto::ids::{
 
 use super::{
     State,
-    limits::OVERCOMMIT_RATIO,
     model::{
         ClusterMetrics, Component, Device, Domain, Event, FaultSet, Health, HeartbeatLog, IoToken, Kind, Mapping, Node,
         NodeMetadata, Pg, Pool, Registration, RejectedTokens, Sdc, Sds, Secret, TokenChain, Volume,
     },
+    object_limits::OVERCOMMIT_RATIO,
 };
 use crate::placement::Candidate;
 
@@ -389,7 +389,7 @@ impl State {
     }
 
     /// Returns the senders of rejected IO tokens, most recent first.
-    pub fn bad_tokens_newest_first(&self) -> Vec<&RejectedTokens> {
+    pub fn rejected_tokens_newest_first(&self) -> Vec<&RejectedTokens> {
         let mut rows: Vec<_> = self.bad_tokens.values().collect();
         rows.sort_by_key(|row| std::cmp::Reverse(row.last));
         rows

@@ -7,8 +7,8 @@ use std::{
 };
 
 use super::{
+    db_tables::{RowChange, Table},
     rows::{Row, RowError},
-    table::{RowChange, Table},
 };
 
 /// The rows of one table, ordered by key.

@@ -5,7 +5,6 @@
 
 mod auth;
 mod health;
-mod layer_support;
 mod maintenance;
 mod map_watch;
 mod membership;
@@ -14,5 +13,6 @@ mod rebuild;
 mod recovery;
 mod registration;
 mod requests;
+mod snapshot_capability_flag;
 mod testing;
 mod topology;

@@ -2,11 +2,11 @@
 
 use pflex_common::{map::ClusterMap, mdm::MdmError};
 use pflex_proto::{
+    grpc_error_status::Reason,
     pb::{
         ListRebuildsRequest, ListRequest, MaintenanceRequest, Sds, admin_client::AdminClient,
         topology_client::TopologyClient, work_client::WorkClient,
     },
-    status::Reason,
 };
 
 use crate::testing::{
@@ -27,11 +27,11 @@ async fn maintain(cluster: &Cluster, sds: &str, enter: bool) -> Result<(), MdmEr
 
 async fn listed(cluster: &Cluster, name: &str) -> Sds {
     let message = ListRequest { name: name.to_owned(), stale: false };
-    let asked = cluster.client.read(TIMEOUT, |connection| {
+    let query = cluster.client.read(TIMEOUT, |connection| {
         let message = message.clone();
         async move { AdminClient::new(connection).list_sds(message).await }
     });
-    asked.await.unwrap().sds.remove(0).sds.unwrap()
+    query.await.unwrap().sds.remove(0).sds.unwrap()
 }
 
 fn has_primaries(map: &ClusterMap, sds: u32) -> bool {

@@ -17,11 +17,11 @@ use pflex_common::{
 };
 use pflex_mdm::daemon::DaemonError;
 use pflex_proto::{
+    grpc_error_status::Reason,
     pb::{
         AddNodeRequest, ChangeMembersReply, ClusterStatusRequest, ComponentKind, IdentifyRequest, RemoveNodeRequest,
         ReplaceNodeRequest, cluster_client::ClusterClient,
     },
-    status::Reason,
 };
 
 use super::testing::mdm_cluster::{Cluster, TIMEOUT};
@@ -92,27 +92,27 @@ async fn a_member_cannot_be_added_again_at_another_address() {
     cluster.add(2, &endpoint(api(2))).await.expect("it votes already");
     let elsewhere = cluster.add(2, &endpoint(api(3))).await.unwrap_err();
     assert_eq!(elsewhere.reason(), Some(Reason::Precondition), "{elsewhere}");
-    let nobody = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let nobody = cluster.add(2, &endpoint(nobody.to_string())).await.unwrap_err();
-    assert!(nobody.to_string().contains("no MDM responds"), "{nobody}");
+    let unreachable = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let unreachable = cluster.add(2, &endpoint(unreachable.to_string())).await.unwrap_err();
+    assert!(unreachable.to_string().contains("no MDM responds"), "{unreachable}");
 }
 
 /// A background task that writes until it is stopped; every write must succeed.
 struct Writer {
-    over: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
     written: Arc<AtomicU64>,
     task: tokio::task::JoinHandle<Duration>,
 }
 
 impl Writer {
     fn start(cluster: &Arc<Cluster>) -> Self {
-        let (over, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let (should_stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let task = tokio::spawn({
-            let (cluster, over, written) = (Arc::clone(cluster), over.clone(), written.clone());
+            let (cluster, should_stop, written) = (Arc::clone(cluster), should_stop.clone(), written.clone());
             async move {
                 let mut longest = Duration::ZERO;
                 for number in 0.. {
-                    if over.load(Ordering::Relaxed) {
+                    if should_stop.load(Ordering::Relaxed) {
                         break;
                     }
                     let began = Instant::now();
@@ -124,11 +124,11 @@ impl Writer {
                 longest
             }
         });
-        Self { over, written, task }
+        Self { should_stop, written, task }
     }
 
     async fn stop(self) -> (u64, Duration) {
-        self.over.store(true, Ordering::Relaxed);
+        self.should_stop.store(true, Ordering::Relaxed);
         let longest = self.task.await.unwrap();
         (self.written.load(Ordering::Relaxed), longest)
     }
@@ -152,7 +152,7 @@ async fn three_become_five_and_three_again_while_a_client_writes() {
     let writer = Writer::start(&cluster);
     for id in [4, 5] {
         let api = cluster.join(id);
-        until_it_answers(&api).await;
+        wait_until_reachable(&api).await;
         cluster.add(id, &api).await.unwrap();
         // A retry, as after a lost reply, changes nothing.
         cluster.add(id, &api).await.unwrap();
@@ -186,14 +186,14 @@ async fn a_member_that_lost_its_store_comes_back_under_a_new_id_only() {
     assert!(matches!(error, DaemonError::IdTaken { .. }), "{error}");
 
     // An MDM that cannot reach the cluster at startup does start, but the leader refuses its unknown store.
-    let stranger = cluster.join_without_peers(lost);
-    until_it_answers(&stranger).await;
-    let refused = cluster.add(lost, &stranger).await.unwrap_err();
+    let foreign = cluster.join_without_peers(lost);
+    wait_until_reachable(&foreign).await;
+    let refused = cluster.add(lost, &foreign).await.unwrap_err();
     assert_eq!(refused.reason(), Some(Reason::AlreadyExists), "{refused}");
     cluster.take_member(lost).stop().await;
 
     let api = cluster.join(4);
-    until_it_answers(&api).await;
+    wait_until_reachable(&api).await;
     cluster.replace(lost, 4, &api).await.unwrap();
     let expected: BTreeSet<u64> = (1..=4).filter(|id| *id != lost).collect();
     assert_eq!(cluster.voters().await, expected);
@@ -207,10 +207,10 @@ async fn a_member_that_lost_its_store_comes_back_under_a_new_id_only() {
 async fn a_removed_member_is_notified_and_does_not_disrupt_the_cluster() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.status().await.leader;
-    let gone = leader % 3 + 1;
-    cluster.remove(gone, false).await.unwrap();
+    let removed_id = leader % 3 + 1;
+    cluster.remove(removed_id, false).await.unwrap();
     let term = cluster.status().await.term;
-    let removed = cluster.take_member(gone);
+    let removed = cluster.take_member(removed_id);
     let mut client = ClusterClient::new(removed.api().channel(&TlsContext::plaintext()));
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
@@ -237,12 +237,12 @@ async fn a_removed_member_is_notified_and_does_not_disrupt_the_cluster() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_membership_changes_are_refused_and_change_nothing() {
     let cluster = Cluster::start(3).await;
-    let nobody = Endpoint::new("127.0.0.1", 1);
+    let unreachable = Endpoint::new("127.0.0.1", 1);
     let reason = |outcome: Result<(), MdmError>| outcome.unwrap_err().reason().unwrap();
-    assert_eq!(reason(cluster.add(4, &nobody).await), Reason::Precondition);
-    assert_eq!(reason(cluster.add(0, &nobody).await), Reason::Invalid);
+    assert_eq!(reason(cluster.add(4, &unreachable).await), Reason::Precondition);
+    assert_eq!(reason(cluster.add(0, &unreachable).await), Reason::Invalid);
     let api = cluster.join(4);
-    until_it_answers(&api).await;
+    wait_until_reachable(&api).await;
     assert_eq!(reason(cluster.add(5, &api).await), Reason::Precondition, "it is mdm 4");
     assert_eq!(reason(cluster.replace(9, 4, &api).await), Reason::NotFound);
     assert_eq!(reason(cluster.replace(4, 4, &api).await), Reason::Invalid);
@@ -271,7 +271,7 @@ async fn clients_follow_the_members() {
     let watcher = map::watch(cluster.client.clone(), ComponentKind::Sdc, 1, shutdown.clone());
     for id in [4, 5, 6] {
         let api = cluster.join(id);
-        until_it_answers(&api).await;
+        wait_until_reachable(&api).await;
         cluster.replace(id - 3, id, &api).await.unwrap();
         cluster.take_member(id - 3).stop().await;
     }
@@ -286,7 +286,7 @@ async fn clients_follow_the_members() {
     cluster.stop().await;
 }
 
-pub(crate) async fn until_it_answers(api: &Endpoint) {
+pub(crate) async fn wait_until_reachable(api: &Endpoint) {
     let mut client = ClusterClient::new(api.channel(&TlsContext::plaintext()));
     let deadline = Instant::now() + Duration::from_secs(20);
     while client.identify(IdentifyRequest {}).await.is_err() {
@@ -333,16 +333,16 @@ async fn a_clean_shutdown_of_the_leader_fails_no_request() {
 async fn an_id_belongs_to_one_store_for_ever() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.status().await.leader;
-    let gone = leader % 3 + 1;
-    cluster.remove(gone, false).await.unwrap();
-    let kept = cluster.take_member(gone);
+    let removed_id = leader % 3 + 1;
+    cluster.remove(removed_id, false).await.unwrap();
+    let kept = cluster.take_member(removed_id);
     // A different store cannot use the id of a removed member.
-    let stranger = cluster.join(gone);
-    until_it_answers(&stranger).await;
-    assert_eq!(cluster.add(gone, &stranger).await.unwrap_err().reason(), Some(Reason::AlreadyExists));
-    cluster.take_member(gone).stop().await;
+    let foreign = cluster.join(removed_id);
+    wait_until_reachable(&foreign).await;
+    assert_eq!(cluster.add(removed_id, &foreign).await.unwrap_err().reason(), Some(Reason::AlreadyExists));
+    cluster.take_member(removed_id).stop().await;
     // The original store can rejoin under that id.
-    cluster.add(gone, &kept.api()).await.unwrap();
+    cluster.add(removed_id, &kept.api()).await.unwrap();
     assert_eq!(cluster.voters().await, [1, 2, 3].into());
     cluster.members.lock().unwrap().push(kept);
     cluster.stop().await;

@@ -2,12 +2,12 @@
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
+    grpc_error_status::Reason,
     ids::{PgId, PgIndex},
     pb::{
         ComponentKind, ListRequest, MapUpdate, Pool, RegisterReply, RegisterRequest, SetPgCountRequest,
         admin_client::AdminClient, discovery_client::DiscoveryClient,
     },
-    status::Reason,
 };
 use uuid::Uuid;
 
@@ -20,11 +20,11 @@ use crate::{
 };
 
 async fn set_pg_count(cluster: &Cluster, pool: &str, pg_count: u32) -> Result<Pool, MdmError> {
-    let doubled = cluster.client.write(TIMEOUT, |connection, request| {
+    let split = cluster.client.write(TIMEOUT, |connection, request| {
         let message = SetPgCountRequest { request: Some(request), pool: pool.to_owned(), pg_count };
         async move { AdminClient::new(connection).set_pg_count(message).await }
     });
-    doubled.await
+    split.await
 }
 
 async fn register_sdc(cluster: &Cluster, name: &str, follows_doubling: bool) -> Result<RegisterReply, MdmError> {
@@ -74,8 +74,8 @@ async fn a_watcher_gets_the_pool_and_all_its_pgs_in_one_update() {
 
     // Repeat the request in a new session, as a caller would that never got the first reply.
     assert_eq!(set_pg_count(&cluster, "p", 1_024).await.unwrap(), pool);
-    for (asked, reason) in [(512, Reason::Invalid), (4_096, Reason::Invalid), (8_192, Reason::LimitReached)] {
-        assert_eq!(set_pg_count(&cluster, "p", asked).await.unwrap_err().reason(), Some(reason), "{asked}");
+    for (query, reason) in [(512, Reason::Invalid), (4_096, Reason::Invalid), (8_192, Reason::LimitReached)] {
+        assert_eq!(set_pg_count(&cluster, "p", query).await.unwrap_err().reason(), Some(reason), "{query}");
     }
     assert_eq!(set_pg_count(&cluster, "q", 16).await.unwrap_err().reason(), Some(Reason::NotFound));
     cluster.stop().await;
@@ -89,21 +89,21 @@ async fn the_pool_counts_devices_that_have_not_applied_the_split() {
     let (_one, two) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
     cluster.create_volume("v", GIB).await.unwrap();
     wait_for_pending_devices(&cluster, 0).await;
-    two.behavior.send_modify(|says| says.stuck = true);
+    two.behavior.send_modify(|behavior| behavior.stuck = true);
     set_pg_count(&cluster, "p", 16).await.unwrap();
     // The other server applies the split soon, but the stuck one never does.
     wait_for_pending_devices(&cluster, 1).await;
     assert_eq!(devices_pending_split(&cluster).await, 1);
-    two.behavior.send_modify(|says| says.stuck = false);
+    two.behavior.send_modify(|behavior| behavior.stuck = false);
     wait_for_pending_devices(&cluster, 0).await;
     cluster.stop().await;
 }
 
 async fn devices_pending_split(cluster: &Cluster) -> u32 {
-    let asked = cluster.client.read(TIMEOUT, |connection| async move {
+    let query = cluster.client.read(TIMEOUT, |connection| async move {
         AdminClient::new(connection).list_pools(ListRequest::default()).await
     });
-    asked.await.unwrap().pools[0].devices_to_follow
+    query.await.unwrap().pools[0].devices_to_follow
 }
 
 async fn wait_for_pending_devices(cluster: &Cluster, devices: u32) {

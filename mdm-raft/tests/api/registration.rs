@@ -2,11 +2,11 @@
 
 use pflex_common::{mdm::MdmError, net::TlsContext};
 use pflex_proto::{
+    grpc_error_status::Reason,
     pb::{
         ClusterMap, ComponentKind, MapUpdate, RegisterReply, RegisterRequest, WatchRequest,
         discovery_client::DiscoveryClient, map_client::MapClient, watch_reply::Event,
     },
-    status::Reason,
 };
 use uuid::Uuid;
 
@@ -44,19 +44,19 @@ async fn map_of(cluster: &Cluster, at_least: u64) -> Vec<String> {
         .await
         .unwrap()
         .into_inner();
-    let (mut told, mut revision) = (Vec::new(), 0);
+    let (mut received, mut revision) = (Vec::new(), 0);
     loop {
         let reply = stream.message().await.unwrap().unwrap();
         for update in reply.updates {
             revision = update.revision;
-            told.push(format!("{:?}", MapUpdate { revision: 0, ..update }));
+            received.push(format!("{:?}", MapUpdate { revision: 0, ..update }));
         }
         match reply.event {
             Some(Event::Full(map)) => {
                 revision = map.revision;
-                told.push(format!("{:?}", ClusterMap { revision: 0, ..map }));
+                received.push(format!("{:?}", ClusterMap { revision: 0, ..map }));
             }
-            Some(Event::Progress(_)) if revision >= at_least => return told,
+            Some(Event::Progress(_)) if revision >= at_least => return received,
             Some(Event::Progress(_)) | None => {}
         }
     }
@@ -74,10 +74,10 @@ async fn an_introduction_changes_nothing_and_a_registration_without_devices_does
     for introduce in [true, false] {
         let refused = register(&cluster, ComponentKind::Sds, "s1", introduce).await.unwrap_err();
         assert_eq!(refused.reason(), Some(Reason::Precondition));
-        let said = refused.to_string();
+        let message = refused.to_string();
         assert!(
-            said.contains("is already active at 127.0.0.1:") && said.contains("a clone or has a duplicate name"),
-            "{said}"
+            message.contains("is already active at 127.0.0.1:") && message.contains("a clone or has a duplicate name"),
+            "{message}"
         );
     }
     let id = one.id;

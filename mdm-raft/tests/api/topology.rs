@@ -2,11 +2,11 @@
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
+    grpc_error_status::Reason,
     pb::{
         CreateFaultSetRequest, DeleteRequest, ListRequest, PlanRebalanceReply, PlanRebalanceRequest,
         RemoveDeviceRequest, RenameKind, RenameObjectRequest, topology_client::TopologyClient,
     },
-    status::Reason,
 };
 
 use crate::testing::{
@@ -16,11 +16,11 @@ use crate::testing::{
 
 async fn plan(cluster: &Cluster, pool: &str) -> Result<PlanRebalanceReply, MdmError> {
     let message = PlanRebalanceRequest { stale: false, pool: pool.to_owned() };
-    let asked = cluster.client.read(TIMEOUT, |connection| {
+    let query = cluster.client.read(TIMEOUT, |connection| {
         let message = message.clone();
         async move { TopologyClient::new(connection).plan_rebalance(message).await }
     });
-    asked.await
+    query.await
 }
 
 async fn rename(cluster: &Cluster, kind: RenameKind, name: &str, new_name: &str) -> Result<(), MdmError> {

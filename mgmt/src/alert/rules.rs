@@ -77,28 +77,28 @@ const HOUR_MS: u64 = 3_600_000;
 const CERTIFICATE_WARNING_MS: u64 = 21 * 24 * HOUR_MS;
 
 /// Evaluates all alert rules on one cluster poll. `was_open` tells whether an alert is already open, for hysteresis.
-pub(crate) fn findings(reading: &ClusterPoll, was_open: impl Fn(Rule, &str) -> bool) -> Vec<Finding> {
+pub(crate) fn findings(poll: &ClusterPoll, was_open: impl Fn(Rule, &str) -> bool) -> Vec<Finding> {
     let mut found: Vec<Finding> = Vec::new();
-    found.extend(check_quorum(reading));
-    found.extend(reading.servers.iter().filter_map(check_server));
-    found.extend(reading.clients.iter().filter_map(check_client));
-    for pool in &reading.pools {
-        found.extend(check_redundancy(reading, pool));
+    found.extend(check_quorum(poll));
+    found.extend(poll.servers.iter().filter_map(check_server));
+    found.extend(poll.clients.iter().filter_map(check_client));
+    for pool in &poll.pools {
+        found.extend(check_redundancy(poll, pool));
         found.extend(check_capacity(pool, &was_open));
         found.extend(check_scrub(pool));
     }
-    found.extend(check_rebuilds(reading));
-    found.extend(check_audit_log(reading));
-    found.extend(check_schedules(reading));
-    add_reasons(reading, &mut found);
+    found.extend(check_rebuilds(poll));
+    found.extend(check_audit_log(poll));
+    found.extend(check_schedules(poll));
+    add_reasons(poll, &mut found);
     // Clock and certificate findings are added last, so that they do not hide other health reasons of the same object.
-    found.extend(check_clocks(reading));
-    found.extend(reading.certificates.known.iter().filter_map(|one| check_certificate(one, reading.taken_at_ms)));
+    found.extend(check_clocks(poll));
+    found.extend(poll.certificates.known.iter().filter_map(|one| check_certificate(one, poll.taken_at_ms)));
     found
 }
 
-fn check_schedules(reading: &ClusterPoll) -> impl Iterator<Item = Finding> {
-    let reasons = reading.status.reasons.iter().filter(|reason| reason.object.starts_with("schedule "));
+fn check_schedules(poll: &ClusterPoll) -> impl Iterator<Item = Finding> {
+    let reasons = poll.status.reasons.iter().filter(|reason| reason.object.starts_with("schedule "));
     reasons.map(|reason| finding(Rule::Schedule, &reason.object, Severity::Warning, &reason.why))
 }
 
@@ -108,8 +108,8 @@ fn is_clock_skew(reason: &Reason) -> bool {
     reason.why.starts_with("its clock is ")
 }
 
-fn check_clocks(reading: &ClusterPoll) -> impl Iterator<Item = Finding> {
-    let reasons = reading.status.reasons.iter().filter(|reason| is_clock_skew(reason));
+fn check_clocks(poll: &ClusterPoll) -> impl Iterator<Item = Finding> {
+    let reasons = poll.status.reasons.iter().filter(|reason| is_clock_skew(reason));
     reasons.map(|reason| finding(Rule::Clock, &reason.object, Severity::Warning, &reason.why))
 }
 
@@ -139,23 +139,23 @@ fn check_certificate(one: &Certificate, now_ms: u64) -> Option<Finding> {
 
 /// Turns the MDM's health reasons into alert findings. If an object already has a finding, that covers one reason; if
 /// the object has more reasons, such as remedies, they are all appended to the finding's text.
-fn add_reasons(reading: &ClusterPoll, found: &mut Vec<Finding>) {
+fn add_reasons(poll: &ClusterPoll, found: &mut Vec<Finding>) {
     let planned = |object: &str| {
-        let servers = reading.servers.iter().filter_map(|row| row.sds.as_ref());
+        let servers = poll.servers.iter().filter_map(|row| row.sds.as_ref());
         let mut planned = servers.filter(|sds| sds.maintenance_since_ms.is_some());
         planned.any(|sds| object.strip_prefix("sds ") == Some(&sds.name))
     };
     let mut of_objects: BTreeMap<&str, Vec<&Reason>> = BTreeMap::new();
-    for reason in reading.status.reasons.iter().filter(|reason| reason.severity != "info" && !is_clock_skew(reason)) {
+    for reason in poll.status.reasons.iter().filter(|reason| reason.severity != "info" && !is_clock_skew(reason)) {
         if !planned(&reason.object) {
             of_objects.entry(&reason.object).or_default().push(reason);
         }
     }
     for (object, reasons) in of_objects {
         let text = reasons.iter().map(|reason| reason.why.as_str()).collect::<Vec<_>>().join("; ");
-        let said = found.iter().filter(|finding| finding.object == object).count();
+        let existing = found.iter().filter(|finding| finding.object == object).count();
         match found.iter_mut().find(|finding| finding.object == object) {
-            Some(finding) if reasons.len() > said => {
+            Some(finding) if reasons.len() > existing => {
                 finding.text = format!("{}. The cluster also reports: {text}", finding.text)
             }
             Some(_) => {}
@@ -171,8 +171,8 @@ fn finding(rule: Rule, object: impl Into<String>, severity: Severity, text: impl
     Finding { rule, object: object.into(), severity, text: text.into() }
 }
 
-fn check_quorum(reading: &ClusterPoll) -> Option<Finding> {
-    let voters: Vec<_> = reading.status.members.iter().filter(|member| member.role != "learner").collect();
+fn check_quorum(poll: &ClusterPoll) -> Option<Finding> {
+    let voters: Vec<_> = poll.status.members.iter().filter(|member| member.role != "learner").collect();
     let up = voters.iter().filter(|member| member.state == "up").count();
     let majority = voters.len() / 2 + 1;
     // A single-MDM cluster is deliberate and raises no alert.
@@ -202,19 +202,19 @@ fn check_server(row: &SdsRow) -> Option<Finding> {
 
 fn check_client(row: &SdcRow) -> Option<Finding> {
     let sdc = row.sdc.as_ref()?;
-    let silent = row.status == "DOWN" || row.status == "STALE";
-    (silent && row.volumes > 0).then(|| {
+    let is_unresponsive = row.status == "DOWN" || row.status == "STALE";
+    (is_unresponsive && row.volumes > 0).then(|| {
         let (state, volumes) = (state_label(&row.status), row.volumes);
         let text = format!("client is {state} and has {volumes} mapped volumes; check its process, host and network");
         finding(Rule::Client, format!("sdc {}", sdc.name), Severity::Warning, text)
     })
 }
 
-fn check_redundancy(reading: &ClusterPoll, row: &PoolRow) -> Option<Finding> {
+fn check_redundancy(poll: &ClusterPoll, row: &PoolRow) -> Option<Finding> {
     let pool = row.pool.as_ref()?;
     let object = format!("pool {}", pool.name);
     let all = pool.pg_count;
-    let single = reading.single_replica_pgs.get(&pool.id).copied().unwrap_or(0);
+    let single = poll.single_replica_pgs.get(&pool.id).copied().unwrap_or(0);
     if row.pgs_unavailable > 0 {
         let text = format!(
             "{} of {all} placement groups are unavailable: no in-sync replica is in service, so their IO is \
@@ -278,10 +278,10 @@ fn check_scrub(row: &PoolRow) -> Option<Finding> {
     })
 }
 
-fn check_rebuilds(reading: &ClusterPoll) -> impl Iterator<Item = Finding> {
+fn check_rebuilds(poll: &ClusterPoll) -> impl Iterator<Item = Finding> {
     // Only rebuilds can raise a "stuck" alert: drains and rebalances are requested by an operator and may legitimately
     // wait.
-    let rebuilds = reading.rebuilds.iter().filter(|job| job.kind == "rebuild" && job.state == "waiting");
+    let rebuilds = poll.rebuilds.iter().filter(|job| job.kind == "rebuild" && job.state == "waiting");
     let stuck = rebuilds.filter(|rebuild| rebuild.state_ms > STUCK_MS);
     stuck.map(|rebuild| {
         let waits_for =
@@ -293,11 +293,11 @@ fn check_rebuilds(reading: &ClusterPoll) -> impl Iterator<Item = Finding> {
     })
 }
 
-fn check_audit_log(reading: &ClusterPoll) -> Option<Finding> {
-    (reading.audit_broken_at > 0).then(|| {
+fn check_audit_log(poll: &ClusterPoll) -> Option<Finding> {
+    (poll.audit_broken_at > 0).then(|| {
         let text = format!(
             "the token audit log was altered: its hash chain breaks at record {}; see `pflex token audit`",
-            reading.audit_broken_at
+            poll.audit_broken_at
         );
         finding(Rule::Audit, "token audit", Severity::Critical, text)
     })
@@ -326,8 +326,8 @@ mod tests {
         SdsRow { sds: Some(sds), status: "ACTIVE".into(), ..Default::default() }
     }
 
-    fn found(reading: &ClusterPoll) -> Vec<(Rule, Severity)> {
-        findings(reading, |_, _| false).into_iter().map(|finding| (finding.rule, finding.severity)).collect()
+    fn found(poll: &ClusterPoll) -> Vec<(Rule, Severity)> {
+        findings(poll, |_, _| false).into_iter().map(|finding| (finding.rule, finding.severity)).collect()
     }
 
     fn with_pool(pool: PoolRow) -> ClusterPoll {
@@ -360,8 +360,8 @@ mod tests {
     fn test_auto_resolve_on_recovery() {
         let mut tracker = AlertTracker::new(Vec::new(), 1);
         let mut settle = |alive, now| {
-            let reading = ClusterPoll { servers: vec![sds(alive)], ..ClusterPoll::default() };
-            let found = findings(&reading, |rule, object| tracker.is_open(rule, object));
+            let poll = ClusterPoll { servers: vec![sds(alive)], ..ClusterPoll::default() };
+            let found = findings(&poll, |rule, object| tracker.is_open(rule, object));
             tracker.apply_findings(found, now)
         };
         assert!(matches!(&settle(false, 1)[..], [AlertChange::Raised(_)]));
@@ -404,15 +404,15 @@ mod tests {
 
     #[test]
     fn a_quorum_without_a_member_to_spare_is_at_risk() {
-        let reading = |up: usize, all: usize| {
+        let poll = |up: usize, all: usize| {
             let member =
                 |n| ClusterMember { state: if n < up { "up" } else { "unreachable" }.into(), ..Default::default() };
-            let mut reading = ClusterPoll::default();
-            reading.status.members = (0..all).map(member).collect();
-            reading
+            let mut poll = ClusterPoll::default();
+            poll.status.members = (0..all).map(member).collect();
+            poll
         };
-        assert_eq!([(1, 1), (3, 3), (4, 5)].map(|(up, all)| found(&reading(up, all)).len()), [0, 0, 0]);
-        assert_eq!([(2, 3), (3, 5)].map(|(up, all)| found(&reading(up, all)).len()), [1, 1]);
+        assert_eq!([(1, 1), (3, 3), (4, 5)].map(|(up, all)| found(&poll(up, all)).len()), [0, 0, 0]);
+        assert_eq!([(2, 3), (3, 5)].map(|(up, all)| found(&poll(up, all)).len()), [1, 1]);
     }
 
     #[test]
@@ -433,40 +433,39 @@ mod tests {
 
     #[test]
     fn health_reasons_without_a_rule_become_alerts() {
-        let mut reading = ClusterPoll { servers: vec![sds(false)], ..ClusterPoll::default() };
+        let mut poll = ClusterPoll { servers: vec![sds(false)], ..ClusterPoll::default() };
         let reason =
             |object: &str, severity: &str| Reason { object: object.into(), severity: severity.into(), why: "x".into() };
-        reading.status.reasons =
+        poll.status.reasons =
             vec![reason("sds s1", "warning"), reason("device 3", "critical"), reason("mdm 1", "info")];
-        assert_eq!(found(&reading), [(Rule::Server, Severity::Warning), (Rule::Reason, Severity::Critical)]);
-        reading.status.reasons.push(reason("sds s1", "warning"));
-        let said = findings(&reading, |_, _| false);
+        assert_eq!(found(&poll), [(Rule::Server, Severity::Warning), (Rule::Reason, Severity::Critical)]);
+        poll.status.reasons.push(reason("sds s1", "warning"));
+        let existing = findings(&poll, |_, _| false);
         assert!(
-            said[0].text.ends_with("The cluster also reports: x; x"),
+            existing[0].text.ends_with("The cluster also reports: x; x"),
             "a second reason is not lost: {}",
-            said[0].text
+            existing[0].text
         );
-        reading.servers[0].sds.as_mut().unwrap().maintenance_since_ms = Some(1);
-        assert_eq!(found(&reading), [(Rule::Reason, Severity::Critical)], "what was announced is no alert");
+        poll.servers[0].sds.as_mut().unwrap().maintenance_since_ms = Some(1);
+        assert_eq!(found(&poll), [(Rule::Reason, Severity::Critical)], "what was announced is no alert");
     }
 
     #[test]
     fn a_schedule_that_cannot_run_is_one_alert_with_its_cause() {
-        let mut reading = ClusterPoll::default();
+        let mut poll = ClusterPoll::default();
         let why = "the limit of 126 snapshots is reached";
-        reading.status.reasons =
-            vec![Reason { object: "schedule s".into(), severity: "warning".into(), why: why.into() }];
-        assert_eq!(found(&reading), [(Rule::Schedule, Severity::Warning)]);
-        assert_eq!(findings(&reading, |_, _| false)[0].text, why);
+        poll.status.reasons = vec![Reason { object: "schedule s".into(), severity: "warning".into(), why: why.into() }];
+        assert_eq!(found(&poll), [(Rule::Schedule, Severity::Warning)]);
+        assert_eq!(findings(&poll, |_, _| false)[0].text, why);
     }
 
     #[test]
     fn clock_skew_has_its_own_alert() {
-        let mut reading = ClusterPoll { servers: vec![sds(false)], ..ClusterPoll::default() };
+        let mut poll = ClusterPoll { servers: vec![sds(false)], ..ClusterPoll::default() };
         let reason = |why: &str| Reason { object: "sds s1".into(), severity: "warning".into(), why: why.into() };
-        reading.status.reasons = vec![reason("it is lost"), reason("its clock is 3.0 s ahead of the leader's")];
-        assert_eq!(found(&reading), [(Rule::Server, Severity::Warning), (Rule::Clock, Severity::Warning)]);
-        assert!(!findings(&reading, |_, _| false)[0].text.contains("clock"), "each is said once");
+        poll.status.reasons = vec![reason("it is lost"), reason("its clock is 3.0 s ahead of the leader's")];
+        assert_eq!(found(&poll), [(Rule::Server, Severity::Warning), (Rule::Clock, Severity::Warning)]);
+        assert!(!findings(&poll, |_, _| false)[0].text.contains("clock"), "each is said once");
     }
 
     #[test]

@@ -53,10 +53,10 @@ impl Certificates {
         self.unseen.as_ref().is_none_or(|unseen| unseen.contains(object))
     }
 
-    pub(super) fn apply_scan(&mut self, looks: Vec<(String, ProbeResult)>) {
+    pub(super) fn apply_scan(&mut self, results: Vec<(String, ProbeResult)>) {
         let before = std::mem::take(&mut self.known).into_iter().map(|one| (one.object.clone(), one));
         let (mut before, mut unseen): (BTreeMap<_, _>, _) = (before.collect(), BTreeSet::new());
-        for (object, seen) in looks {
+        for (object, seen) in results {
             match (seen, before.remove(&object)) {
                 (ProbeResult::Certificate { from_ms, until_ms }, _) => {
                     self.known.push(Certificate { object, from_ms, until_ms })
@@ -98,15 +98,15 @@ impl CertificateReader {
     }
 
     /// Returns the latest certificate scan's results, and starts a new scan if one is due.
-    pub(crate) async fn latest(&mut self, reading: &ClusterPoll) -> Certificates {
+    pub(crate) async fn latest(&mut self, poll: &ClusterPoll) -> Certificates {
         if let Some(looking) = self.scan_task.take_if(|looking| looking.is_finished())
-            && let Ok(looks) = looking.await
+            && let Ok(results) = looking.await
         {
-            self.latest.apply_scan(looks);
+            self.latest.apply_scan(results);
         }
         if self.scan_task.is_none() && self.last_scan.is_none_or(|at| at.elapsed() >= SCAN_INTERVAL) {
             self.last_scan = Some(Instant::now());
-            let mut ports = ports(reading);
+            let mut ports = ports(poll);
             ports.push(self.own_port.clone());
             self.scan_task = Some(tokio::spawn(probe_all(ports, self.tls.clone())));
         }
@@ -115,12 +115,12 @@ impl CertificateReader {
 }
 
 /// Returns one port of each MDM, server and client, at which its TLS certificate is probed.
-fn ports(reading: &ClusterPoll) -> Vec<(String, Endpoint)> {
-    let members = reading.status.members.iter();
+fn ports(poll: &ClusterPoll) -> Vec<(String, Endpoint)> {
+    let members = poll.status.members.iter();
     let members = members.map(|member| (format!("mdm {}", member.id), member.addresses.as_ref().map(|at| &at.api)));
-    let servers = reading.servers.iter().filter_map(|row| row.sds.as_ref());
+    let servers = poll.servers.iter().filter_map(|row| row.sds.as_ref());
     let servers = servers.map(|sds| (format!("sds {}", sds.name), sds.addresses.as_ref().map(|at| &at.management)));
-    let clients = reading.clients.iter().filter_map(|row| row.sdc.as_ref());
+    let clients = poll.clients.iter().filter_map(|row| row.sdc.as_ref());
     let clients = clients.map(|sdc| (format!("sdc {}", sdc.name), sdc.addresses.as_ref().map(|at| &at.management)));
     let all = members.chain(servers).chain(clients);
     all.filter_map(|(object, address)| Some((object, address?.parse().ok()?))).take(MAX_PORTS).collect()
@@ -128,17 +128,19 @@ fn ports(reading: &ClusterPoll) -> Vec<(String, Endpoint)> {
 
 async fn probe_all(ports: Vec<(String, Endpoint)>, tls: TlsContext) -> Vec<(String, ProbeResult)> {
     let tls = &tls;
-    let looks = ports.into_iter().map(|(object, endpoint)| async move { (object, probe_port(&endpoint, tls).await) });
-    stream::iter(looks).buffer_unordered(MAX_CONCURRENT_PROBES).collect().await
+    let results = ports.into_iter().map(|(object, endpoint)| async move { (object, probe_port(&endpoint, tls).await) });
+    stream::iter(results).buffer_unordered(MAX_CONCURRENT_PROBES).collect().await
 }
 
 async fn probe_port(endpoint: &Endpoint, tls: &TlsContext) -> ProbeResult {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let look = Arc::new(RecordingVerifier { provider, presented: Mutex::default() });
-    let greeted = tokio::time::timeout(PROBE_TIMEOUT, handshake(endpoint, &look, tls)).await;
+    let recorder = Arc::new(RecordingVerifier { provider, presented: Mutex::default() });
+    let greeted = tokio::time::timeout(PROBE_TIMEOUT, handshake(endpoint, &recorder, tls)).await;
     // A presented certificate counts even if the connection then failed.
-    if let Some(shown) = look.presented.lock().expect("no code panics while it holds this lock").take() {
-        let Ok((_, certificate)) = parse_x509_certificate(&shown) else { return ProbeResult::NoTls };
+    if let Some(presented_certificate) =
+        recorder.presented.lock().expect("no code panics while it holds this lock").take()
+    {
+        let Ok((_, certificate)) = parse_x509_certificate(&presented_certificate) else { return ProbeResult::NoTls };
         let ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000);
         let validity = certificate.validity();
         return ProbeResult::Certificate {
@@ -154,9 +156,10 @@ async fn probe_port(endpoint: &Endpoint, tls: &TlsContext) -> ProbeResult {
 }
 
 /// Completes a TLS handshake and closes. The peer would record an aborted handshake as a rejected caller.
-async fn handshake(endpoint: &Endpoint, look: &Arc<RecordingVerifier>, tls: &TlsContext) -> io::Result<()> {
-    let config = ClientConfig::builder_with_provider(Arc::clone(&look.provider)).with_safe_default_protocol_versions();
-    let verifier = Arc::clone(look) as Arc<dyn ServerCertVerifier>;
+async fn handshake(endpoint: &Endpoint, recorder: &Arc<RecordingVerifier>, tls: &TlsContext) -> io::Result<()> {
+    let config =
+        ClientConfig::builder_with_provider(Arc::clone(&recorder.provider)).with_safe_default_protocol_versions();
+    let verifier = Arc::clone(recorder) as Arc<dyn ServerCertVerifier>;
     let config = config.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = config.with_no_client_auth();
     // Some ports require a client certificate of the cluster.
@@ -180,13 +183,14 @@ struct RecordingVerifier {
 impl ServerCertVerifier for RecordingVerifier {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        presented_certificate: &CertificateDer<'_>,
         _: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        *self.presented.lock().expect("no code panics while it holds this lock") = Some(shown.clone().into_owned());
+        *self.presented.lock().expect("no code panics while it holds this lock") =
+            Some(presented_certificate.clone().into_owned());
         Ok(ServerCertVerified::assertion())
     }
 
@@ -260,15 +264,16 @@ mod tests {
 
     #[test]
     fn a_port_that_does_not_answer_keeps_its_certificate() {
-        let (mut certificates, shown) = (Certificates::default(), ProbeResult::Certificate { from_ms: 1, until_ms: 2 });
-        let looks = |one, other| vec![("sds s1".to_owned(), one), ("sds s2".to_owned(), other)];
+        let (mut certificates, presented_certificate) =
+            (Certificates::default(), ProbeResult::Certificate { from_ms: 1, until_ms: 2 });
+        let results = |one, other| vec![("sds s1".to_owned(), one), ("sds s2".to_owned(), other)];
         let unknown = |certificates: &Certificates| ["sds s1", "sds s2"].map(|object| certificates.is_unknown(object));
         assert_eq!(unknown(&certificates), [true, true], "nobody has looked");
-        certificates.apply_scan(looks(shown, ProbeResult::NoResponse));
+        certificates.apply_scan(results(presented_certificate, ProbeResult::NoResponse));
         assert_eq!((certificates.known.len(), unknown(&certificates)), (1, [false, true]));
-        certificates.apply_scan(looks(ProbeResult::NoResponse, ProbeResult::NoTls));
+        certificates.apply_scan(results(ProbeResult::NoResponse, ProbeResult::NoTls));
         assert_eq!((certificates.known.len(), unknown(&certificates)), (1, [false, false]));
-        certificates.apply_scan(looks(ProbeResult::NoTls, ProbeResult::NoTls));
+        certificates.apply_scan(results(ProbeResult::NoTls, ProbeResult::NoTls));
         assert_eq!((certificates.known.len(), unknown(&certificates)), (0, [false, false]));
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pflex_common::net::TlsContext;
 use pflex_proto::pb::{SdsRow, SdsStats, SdsStatsRequest, sds_management_client::SdsManagementClient};
 
-use super::management_ports::ManagementPorts;
+use super::query_management_ports::ManagementPorts;
 use crate::formatting;
 
 /// The maximum number of servers in a cluster.
@@ -24,8 +24,8 @@ impl DeviceUsageReader {
     pub(super) async fn read(&mut self, servers: &[SdsRow], tls: &TlsContext) -> DeviceUsage {
         let alive = servers.iter().filter_map(|row| row.sds.as_ref()).filter(|sds| sds.alive);
         let components = alive.filter_map(|sds| Some((sds.name.as_str(), sds.addresses.as_ref()?)));
-        let ask = async |channel| SdsManagementClient::new(channel).stats(SdsStatsRequest {}).await;
-        let answers = self.ports.query(components, tls, ask).await;
+        let fetch_stats = async |channel| SdsManagementClient::new(channel).stats(SdsStatsRequest {}).await;
+        let answers = self.ports.query(components, tls, fetch_stats).await;
         answers.replies.iter().flat_map(|(_, stats)| usage_percentages(stats)).collect()
     }
 }

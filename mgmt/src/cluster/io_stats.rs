@@ -5,10 +5,10 @@ use std::{
     sync::Arc,
 };
 
-use pflex_common::{histogram::Snapshot, net::TlsContext};
+use pflex_common::{net::TlsContext, telemetry::histogram::Snapshot};
 use pflex_proto::pb::{Latency, SdcRow, SdcStats, SdcStatsRequest, sdc_management_client::SdcManagementClient};
 
-use super::management_ports::{ManagementPorts, QueryResults};
+use super::query_management_ports::{ManagementPorts, QueryResults};
 
 /// Maximum number of clients polled; totals omit the rest.
 const MAX_CLIENTS: usize = 1_024;
@@ -65,8 +65,8 @@ impl IoReader {
     pub(crate) async fn read(&mut self, clients: &[SdcRow], tls: &TlsContext) -> IoTotals {
         let active = clients.iter().filter(|row| row.status == "ACTIVE").filter_map(|row| row.sdc.as_ref());
         let components = active.filter_map(|sdc| Some((sdc.name.as_str(), sdc.addresses.as_ref()?)));
-        let ask = async |channel| SdcManagementClient::new(channel).stats(SdcStatsRequest {}).await;
-        let answers = self.ports.query(components, tls, ask).await;
+        let fetch_stats = async |channel| SdcManagementClient::new(channel).stats(SdcStatsRequest {}).await;
+        let answers = self.ports.query(components, tls, fetch_stats).await;
         if self.latencies.len() > MAX_HISTOGRAMS {
             self.latencies.clear();
         }
@@ -95,14 +95,14 @@ impl IoReader {
         io.busiest.truncate(BUSIEST_VOLUMES);
         // Latency histograms are cumulative. A volume's first one covers an unknown interval, so it only serves as the
         // baseline for the next poll.
-        let lately = volumes.filter_map(|(name, volume)| {
+        let recent = volumes.filter_map(|(name, volume)| {
             let now =
                 merge_histograms(volume.latencies.iter().filter(|latency| latency.of != "flush").map(to_histogram));
             let before = self.latencies.insert((name.clone(), volume.name.clone()), now.clone())?;
             Some(now.since(&before))
         });
-        let lately = merge_histograms(lately);
-        (io.p50_us, io.p99_us) = (lately.quantile_us(0.5), lately.quantile_us(0.99));
+        let recent = merge_histograms(recent);
+        (io.p50_us, io.p99_us) = (recent.quantile_us(0.5), recent.quantile_us(0.99));
         io
     }
 }

@@ -7,7 +7,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use pflex_common::mdm::MdmError;
-use pflex_proto::status::Reason;
+use pflex_proto::grpc_error_status::Reason;
 use serde_json::json;
 
 use super::object_id::Kind;

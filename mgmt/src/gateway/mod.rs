@@ -1,8 +1,8 @@
 //! The REST API of a Dell PowerFlex gateway, so that automation written for one works with this cluster
 //! (`docs/powerflex.md`).
 //!
-//! Reading order: without I/O [`error`], [`object_id`], [`name_encoding`], [`params`], [`route`] and [`token`]; then
-//! [`login`], [`request_context`] (one request of one user), [`read`] and [`change`].
+//! Reading order: without I/O [`error`], [`object_id`], [`base64_names`], [`params`], [`route`] and [`signed_login_token`]; then
+//! [`login_cache`], [`request_context`] (one request of one user), [`read`] and [`change`].
 //!
 //! Invariants:
 //! - Objects are read from the MDM leader and changed by id, with the token of the user. The gateway keeps no copy of
@@ -11,17 +11,17 @@
 //!   are named in a `Warning` header.
 //! - Every error is JSON.
 
+mod base64_names;
 mod change;
 mod error;
-mod login;
-mod name_encoding;
+mod login_cache;
 mod object_id;
 mod params;
+mod pending_unmaps;
 mod read;
 mod request_context;
-mod revocations;
 mod route;
-mod token;
+mod signed_login_token;
 
 use std::sync::Arc;
 
@@ -54,8 +54,8 @@ pub(crate) struct Gateway {
     version: String,
     /// The id of the PowerFlex System object (the cluster), cached after the first read.
     system_id: OnceCell<object_id::Id>,
-    logins: login::Logins,
-    revocations: revocations::Revocations,
+    logins: login_cache::Logins,
+    revocations: pending_unmaps::Revocations,
     requests: Semaphore,
 }
 
@@ -64,8 +64,8 @@ impl Gateway {
         Self {
             version,
             system_id: OnceCell::new(),
-            logins: login::Logins::new(),
-            revocations: revocations::Revocations::default(),
+            logins: login_cache::Logins::new(),
+            revocations: pending_unmaps::Revocations::default(),
             requests: Semaphore::new(MAX_REQUESTS),
         }
     }
@@ -92,7 +92,7 @@ async fn handle_request(app: Arc<App>, client: RemoteClient, request: Request) -
     let route = Route::parse(&head.method, head.uri.path())?;
     // goscaleio, Dell's Go client, sends a body with some GETs; it is ignored.
     let params = if head.method.is_safe() { Params::default() } else { Params::parse(&body)? };
-    let (user, secret) = login::credentials(&head.headers).unwrap_or_default();
+    let (user, secret) = login_cache::credentials(&head.headers).unwrap_or_default();
     let admit = async || {
         let call = logins.authenticate(&app, &secret).await?;
         TcpPeer::mark_authenticated(&head.extensions);
@@ -103,7 +103,7 @@ async fn handle_request(app: Arc<App>, client: RemoteClient, request: Request) -
         Route::RestLogin => {
             let token =
                 logins.login(&app, params.require("username")?, params.require("password")?, client.address).await?;
-            let expires_in = token::LIFETIME_MS / 1_000;
+            let expires_in = signed_login_token::LIFETIME_MS / 1_000;
             json!({ "access_token": token, "refresh_token": token, "token_type": "Bearer", "expires_in": expires_in })
         }
         Route::Logout => logins.logout(&app, &secret).await.map(|()| json!({}))?,

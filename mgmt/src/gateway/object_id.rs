@@ -7,7 +7,7 @@
 use std::fmt;
 
 use pflex_common::registration::quoted;
-use pflex_proto::{id_reference, pb::EntityKind};
+use pflex_proto::{id_in_place_of_name, pb::EntityKind};
 use serde::{Serialize, Serializer};
 
 use super::{Error, Result, error::Code};
@@ -117,7 +117,7 @@ pub(super) struct Id {
 impl Id {
     /// Formats the id as an object reference for MDM requests.
     pub(super) fn reference(self) -> String {
-        id_reference::by_id(self.number)
+        id_in_place_of_name::by_id(self.number)
     }
 
     pub(super) fn has_number(self, number: impl Into<u64>) -> bool {

@@ -10,7 +10,7 @@ use std::{
 use serde_json::{Map, Value};
 
 use super::{
-    Error, Result, name_encoding,
+    Error, Result, base64_names,
     object_id::{Id, Kind},
 };
 use crate::web::unknown_fields;
@@ -90,7 +90,7 @@ impl Params {
 
     /// Reads an object name from the request and converts it from its PowerFlex form to its pflex form.
     pub(super) fn name(&self, key: &str) -> Result<Option<String>> {
-        self.get::<String>(key)?.map(|text| name_encoding::to_cluster_name(&text)).transpose()
+        self.get::<String>(key)?.map(|text| base64_names::to_cluster_name(&text)).transpose()
     }
 
     /// Reads a value that must be one of `words`, ignoring case.

@@ -4,12 +4,12 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use pflex_common::mdm::CallTimeouts;
 use pflex_proto::{
+    grpc_error_status::Reason,
     pb::{
         self, ListRequest, UserRole, admin_client::AdminClient, cluster_client::ClusterClient,
         insight_client::InsightClient, properties_client::PropertiesClient, snapshots_client::SnapshotsClient,
         topology_client::TopologyClient,
     },
-    status::Reason,
 };
 use tokio::sync::OwnedRwLockReadGuard;
 

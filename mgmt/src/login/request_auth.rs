@@ -13,7 +13,7 @@ use tokio::sync::OwnedRwLockReadGuard;
 use super::session::{Session, Tokens};
 use crate::{
     cluster::{Caller, explain, is_logged_out},
-    web::{App, TcpPeer, api::error_response},
+    web::{App, TcpPeer, json_csv_api::error_response},
 };
 
 /// HTTP header that marks a page's automatic refresh, which does not reset the session's idle timeout.
@@ -79,11 +79,11 @@ impl Viewer {
 
     async fn from_token(app: &App, token: &str) -> Result<Option<Self>, String> {
         let Ok(token) = token.parse() else { return Ok(None) };
-        let program = app.sessions.api_client(&token).await;
+        let api_client = app.sessions.api_client(&token).await;
         let is_unresponsive = app.monitor.view().unresponsive.is_some();
-        let who = program.identify(is_unresponsive).await.map_err(|error| explain(&error))?;
+        let who = api_client.identify(is_unresponsive).await.map_err(|error| explain(&error))?;
         Ok(who.map(|(name, role)| {
-            let caller = program.caller();
+            let caller = api_client.caller();
             Self { name, role, caller, session: None, is_live: false, _token_guard: None }
         }))
     }
@@ -99,13 +99,13 @@ impl FromRequestParts<Arc<App>> for Viewer {
             Some(token) => Self::from_token(app, token.trim()).await,
             None => Self::from_session(app, &parts.headers, !is_live).await,
         };
-        let is_program = parts.uri.path().starts_with("/api/");
+        let is_api_request = parts.uri.path().starts_with("/api/");
         match found {
             Ok(Some(viewer)) => {
                 TcpPeer::mark_authenticated(&parts.extensions);
                 Ok(viewer)
             }
-            Ok(None) if is_program => Err(error_response(
+            Ok(None) if is_api_request => Err(error_response(
                 StatusCode::UNAUTHORIZED,
                 "log in, or send an API key or login token as `Authorization: Bearer`",
             )),
@@ -114,7 +114,7 @@ impl FromRequestParts<Arc<App>> for Viewer {
                 let next = parts.uri.path_and_query().map_or("/", |path| path.as_str());
                 Err(Redirect::to(&format!("/login?next={}", crate::web::percent_encode(next))).into_response())
             }
-            Err(why) if is_program => Err(error_response(StatusCode::SERVICE_UNAVAILABLE, &why)),
+            Err(why) if is_api_request => Err(error_response(StatusCode::SERVICE_UNAVAILABLE, &why)),
             Err(why) => Err(crate::web::page::layout::error_page(
                 StatusCode::SERVICE_UNAVAILABLE,
                 "The cluster is not responding",

@@ -106,8 +106,8 @@ impl Session {
     /// can be inspected. Call this while holding the guard from [`caller`](Self::caller).
     pub(crate) async fn is_still_valid(&self) -> bool {
         // A page's requests arrive together; the lock lets one session check with the cluster serve them all.
-        let mut asked = self.last_checked.lock().await;
-        if asked.is_some_and(|at| at.elapsed() < RECHECK_INTERVAL) {
+        let mut last_checked = self.last_checked.lock().await;
+        if last_checked.is_some_and(|at| at.elapsed() < RECHECK_INTERVAL) {
             return true;
         }
         match mdm_read!(self.caller.clone().with_deadline(WHO_AM_I_TIMEOUT), UsersClient.who_am_i(WhoAmIRequest {})) {
@@ -118,7 +118,7 @@ impl Session {
             Ok(_) => {}
             Err(error) => tracing::debug!("cannot confirm user {} with the cluster: {error}", self.user),
         }
-        *asked = Some(Instant::now());
+        *last_checked = Some(Instant::now());
         true
     }
 
@@ -144,14 +144,14 @@ impl Session {
         let mut renewed = false;
         if is_old(&tokens) && !is_unresponsive {
             drop(tokens);
-            let mut alone = self.tokens.write().await;
+            let mut write_guard = self.tokens.write().await;
             // Another request may have renewed the access token while this one waited for the lock.
-            if is_old(&alone) {
-                *alone = self.renew(&alone).await?;
-                self.caller.set_token(&alone.access).await;
+            if is_old(&write_guard) {
+                *write_guard = self.renew(&write_guard).await?;
+                self.caller.set_token(&write_guard.access).await;
                 renewed = true;
             }
-            drop(alone);
+            drop(write_guard);
             tokens = Arc::clone(&self.tokens).read_owned().await;
         }
         Ok((self.caller.clone(), tokens, renewed))
@@ -160,7 +160,7 @@ impl Session {
     async fn renew(&self, old: &Tokens) -> Result<Tokens, MdmError> {
         let request = RefreshRequest { refresh_token: old.refresh.clone() };
         let reply = mdm_read!(self.caller, UsersClient.refresh(request))?;
-        tokens(&reply, &old.refresh).ok_or_else(|| MdmError::Refused(Box::new(no_token())))
+        tokens(&reply, &old.refresh).ok_or_else(|| MdmError::Refused(Box::new(missing_token_error())))
     }
 
     pub(crate) fn set_notice(&self, notice: Notice) {
@@ -181,6 +181,6 @@ pub(super) fn tokens(reply: &LoginReply, known: &str) -> Option<Tokens> {
 }
 
 /// Returns the error for a login reply without a readable token, as another release may send.
-pub(super) fn no_token() -> Status {
+pub(super) fn missing_token_error() -> Status {
     Status::internal("the cluster's login reply has no token that this console can read")
 }

@@ -22,7 +22,7 @@ use ring::digest::{SHA256, digest};
 use tokio::sync::Semaphore;
 use tonic::Code;
 
-use super::session::{Session, no_token, tokens};
+use super::session::{Session, missing_token_error, tokens};
 use crate::{
     cluster::{Caller, explain, is_logged_out, mdm_read},
     formatting,
@@ -80,8 +80,8 @@ impl ApiClient {
     /// unresponsive, returns the last known identity so that the outage can be inspected.
     pub(crate) async fn identify(&self, is_unresponsive: bool) -> Result<Option<(String, UserRole)>, MdmError> {
         let before = self.identity().clone();
-        let short = self.caller.clone().with_deadline(UNRESPONSIVE_TIMEOUT);
-        let caller = if is_unresponsive && before.is_some() { &short } else { &self.caller };
+        let short_deadline_caller = self.caller.clone().with_deadline(UNRESPONSIVE_TIMEOUT);
+        let caller = if is_unresponsive && before.is_some() { &short_deadline_caller } else { &self.caller };
         let now = match mdm_read!(caller, UsersClient.who_am_i(WhoAmIRequest {})) {
             Ok(who) if who.role() == UserRole::Unspecified => None,
             Ok(who) => Some((who.name.clone(), who.role())),
@@ -159,7 +159,8 @@ impl Sessions {
             None => LoginError::Unreachable(explain(&error)),
         })?;
         let (cookie, now_ms) = (random(), formatting::now_ms());
-        let tokens = tokens(&reply, "").ok_or_else(|| LoginError::Refused(no_token().message().to_owned()))?;
+        let tokens =
+            tokens(&reply, "").ok_or_else(|| LoginError::Refused(missing_token_error().message().to_owned()))?;
         let row = SessionRow {
             hash: hash(&cookie),
             user: reply.user,
@@ -254,24 +255,24 @@ impl Sessions {
 
     /// Returns the cached API client for this bearer token, creating it if needed.
     pub(crate) async fn api_client(&self, token: &Bearer) -> ApiClient {
-        let known = |programs: &mut Vec<(Bearer, ApiClient)>| {
-            let at = programs.iter().position(|(known, _)| known == token)?;
+        let known = |clients: &mut Vec<(Bearer, ApiClient)>| {
+            let at = clients.iter().position(|(known, _)| known == token)?;
             // Move the API client to the most recently used end of the cache.
-            let found = programs.remove(at);
-            let program = found.1.clone();
-            programs.push(found);
-            Some(program)
+            let found = clients.remove(at);
+            let client = found.1.clone();
+            clients.push(found);
+            Some(client)
         };
-        if let Some(program) = known(&mut self.api_clients()) {
-            return program;
+        if let Some(client) = known(&mut self.api_clients()) {
+            return client;
         }
-        let program = ApiClient { caller: Caller::for_user(self.client(), token).await, identity: Arc::default() };
-        let mut programs = self.api_clients();
-        if programs.len() >= MAX_API_CLIENTS {
-            programs.remove(0);
+        let client = ApiClient { caller: Caller::for_user(self.client(), token).await, identity: Arc::default() };
+        let mut clients = self.api_clients();
+        if clients.len() >= MAX_API_CLIENTS {
+            clients.remove(0);
         }
-        programs.push((token.clone(), program.clone()));
-        program
+        clients.push((token.clone(), client.clone()));
+        client
     }
 
     /// Creates an MDM client. Each console user gets a separate one, because cluster events attribute an MDM client's
@@ -320,7 +321,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_restart_logs_nobody_out_and_an_idle_session_ends() {
+    async fn sessions_survive_a_restart_and_expire_when_idle() {
         let store = Store::in_memory();
         let now_ms = formatting::now_ms();
         store.put_session(row("busy", now_ms - 50_000)).await.unwrap();

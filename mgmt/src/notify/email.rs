@@ -421,11 +421,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_is_trusted_by_its_certificate() {
-        let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-        let key = rustls::pki_types::PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
+        let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        let key = rustls::pki_types::PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-        let tls = tls.with_no_client_auth().with_single_cert(vec![made.cert.der().clone()], key).unwrap();
+        let tls = tls.with_no_client_auth().with_single_cert(vec![generated.cert.der().clone()], key).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = format!("localhost:{}", listener.local_addr().unwrap().port());
         tokio::spawn(async move {
@@ -437,9 +437,9 @@ mod tests {
             }
         });
         let mail = mail(&server, Encryption::Tls, "a@example.org").unwrap();
-        let stranger = send(&mail, &[], &sample_notification("pool a"), &mut Outcomes::default()).await.err().unwrap();
-        assert!(stranger.why.contains("certificate"), "{}", stranger.why);
-        let known = ureq::tls::Certificate::from_der(made.cert.der()).to_owned();
+        let untrusted = send(&mail, &[], &sample_notification("pool a"), &mut Outcomes::default()).await.err().unwrap();
+        assert!(untrusted.why.contains("certificate"), "{}", untrusted.why);
+        let known = ureq::tls::Certificate::from_der(generated.cert.der()).to_owned();
         assert!(send(&mail, &[known], &sample_notification("pool a"), &mut Outcomes::default()).await.is_ok());
     }
 

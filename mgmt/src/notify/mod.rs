@@ -175,7 +175,7 @@ impl Notifier {
         let (hook, for_hook) = mpsc::channel(MAX_QUEUED);
         let (mail, for_mail) = mpsc::channel(MAX_QUEUED);
         let console = Arc::clone(&self.name);
-        let sorting = async move {
+        let dispatching = async move {
             while let Some(change) = changes.recv().await {
                 let (event, alert) = match change {
                     AlertChange::Raised(alert) => ("raised", alert),
@@ -196,7 +196,7 @@ impl Notifier {
             }
         };
         tokio::join!(
-            sorting,
+            dispatching,
             self.deliver_all(NotificationChannel::Webhook, for_hook),
             self.deliver_all(NotificationChannel::Email, for_mail)
         );

@@ -121,11 +121,11 @@ mod tests {
         let alert = sample_notification("sds s1").alert.unwrap();
         // Store the alert as resolved before delivery starts, so that the retry is sure to see it. The first attempt
         // does not read the store.
-        let over = Alert { resolved_at_ms: Some(1), ..alert.clone() };
-        store.put_alerts(vec![over.clone()]).await.unwrap();
+        let resolved = Alert { resolved_at_ms: Some(1), ..alert.clone() };
+        store.put_alerts(vec![resolved.clone()]).await.unwrap();
         sender.send(AlertChange::Raised(alert)).await.unwrap();
         assert!(bodies.recv().await.unwrap().contains("raised"));
-        sender.send(AlertChange::Resolved(over)).await.unwrap();
+        sender.send(AlertChange::Resolved(resolved)).await.unwrap();
         assert!(bodies.recv().await.unwrap().contains("resolved"));
         // The first retry delay has passed by then.
         tokio::time::sleep(std::time::Duration::from_millis(1_500)).await;

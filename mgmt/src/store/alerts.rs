@@ -32,8 +32,8 @@ impl Store {
 
     /// Whether the alert is stored as resolved.
     pub(crate) async fn is_resolved(&self, id: u64) -> Result<bool, StoreError> {
-        let over = "id = ? AND resolved_at_ms IS NOT NULL";
-        self.run(move |connection| Ok(!select(connection, over, [signed(id)])?.is_empty())).await
+        let condition = "id = ? AND resolved_at_ms IS NOT NULL";
+        self.run(move |connection| Ok(!select(connection, condition, [signed(id)])?.is_empty())).await
     }
 
     /// Inserts or updates alerts, and prunes old resolved ones.

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_migrations_are_valid_and_the_file_is_its_owners_alone() {
+    fn the_migrations_are_valid_and_the_file_is_owner_only() {
         Migrations::from_slice(MIGRATIONS).validate().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b");

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_session_is_there_until_it_is_deleted() {
+    async fn a_session_is_stored_until_it_is_deleted() {
         let store = Store::in_memory();
         let row = SessionRow {
             hash: [7; 32],

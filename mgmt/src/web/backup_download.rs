@@ -13,7 +13,7 @@ use maud::{Markup, html};
 use pflex_proto::pb::{BackupRequest, cluster_client::ClusterClient};
 use tonic::Status;
 
-use super::{App, api::error_response, page::lists_and_forms::status_of_error};
+use super::{App, json_csv_api::error_response, page::lists_and_forms::mdm_error_status};
 use crate::{
     cluster::{explain, mdm_read},
     formatting,
@@ -40,7 +40,7 @@ pub(super) fn download_link() -> Markup {
 pub(super) async fn download(_: State<Arc<App>>, viewer: Viewer) -> Response {
     let parts = match mdm_read!(viewer.caller, ClusterClient.backup(BackupRequest::default())) {
         Ok(parts) => parts,
-        Err(error) => return error_response(status_of_error(&error), &explain(&error)),
+        Err(error) => return error_response(mdm_error_status(&error), &explain(&error)),
     };
     let parts = stream::try_unfold(parts, async |mut parts| {
         let part = tokio::time::timeout(STREAM_TIMEOUT, parts.message()).await;

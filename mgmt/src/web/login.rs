@@ -11,7 +11,7 @@ use axum::{
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use super::{App, page::layout::shell, security::RemoteClient};
+use super::{App, headers_and_conn_limits::RemoteClient, page::layout::shell};
 use crate::login::{Credentials, LoginError, Viewer, is_same_origin};
 
 /// Login parameters, from a link or the form.
@@ -30,19 +30,19 @@ pub(super) async fn login_page(
     State(app): State<Arc<App>>,
     browser: RemoteClient,
     headers: HeaderMap,
-    Query(asked): Query<LoginParams>,
+    Query(params): Query<LoginParams>,
 ) -> Response {
-    if !asked.code.is_empty() && is_same_origin(&headers) {
-        return start_session(&app, browser, asked).await;
+    if !params.code.is_empty() && is_same_origin(&headers) {
+        return start_session(&app, browser, params).await;
     }
-    Html(form(&asked, None).into_string()).into_response()
+    Html(form(&params, None).into_string()).into_response()
 }
 
 pub(super) async fn login(
     State(app): State<Arc<App>>,
     browser: RemoteClient,
     headers: HeaderMap,
-    Form(asked): Form<LoginParams>,
+    Form(params): Form<LoginParams>,
 ) -> Response {
     if !is_same_origin(&headers) {
         return super::page::layout::error_page(
@@ -51,22 +51,22 @@ pub(super) async fn login(
             "This login came from another site. Open the console directly.",
         );
     }
-    start_session(&app, browser, asked).await
+    start_session(&app, browser, params).await
 }
 
-async fn start_session(app: &App, browser: RemoteClient, asked: LoginParams) -> Response {
-    let with = if asked.code.is_empty() {
-        Credentials::Password { user: asked.user.trim().to_owned(), password: asked.password.clone() }
+async fn start_session(app: &App, browser: RemoteClient, params: LoginParams) -> Response {
+    let with = if params.code.is_empty() {
+        Credentials::Password { user: params.user.trim().to_owned(), password: params.password.clone() }
     } else {
-        Credentials::Code(asked.code.clone())
+        Credentials::Code(params.code.clone())
     };
     match app.sessions.login(&app.mdm, with, browser.address).await {
         Ok(cookie) => {
             // Prevents open redirects: `//host` and `/\host` are not local paths, and browsers strip tabs and newlines.
-            let is_path = asked.next.starts_with('/')
-                && !asked.next[1..].starts_with(['/', '\\'])
-                && !asked.next.contains(char::is_control);
-            let next = if is_path { asked.next.as_str() } else { "/" };
+            let is_path = params.next.starts_with('/')
+                && !params.next[1..].starts_with(['/', '\\'])
+                && !params.next.contains(char::is_control);
+            let next = if is_path { params.next.as_str() } else { "/" };
             with_cookie(Redirect::to(next).into_response(), browser, &format!("{}={cookie}", app.cookie))
         }
         Err(error) => {
@@ -76,7 +76,7 @@ async fn start_session(app: &App, browser: RemoteClient, asked: LoginParams) -> 
                     StatusCode::SERVICE_UNAVAILABLE
                 }
             };
-            (status, Html(form(&LoginParams { code: String::new(), ..asked }, Some(&error.to_string())).into_string()))
+            (status, Html(form(&LoginParams { code: String::new(), ..params }, Some(&error.to_string())).into_string()))
                 .into_response()
         }
     }

@@ -2,16 +2,16 @@
 //! content.
 
 mod action;
-pub(crate) mod api;
 mod assets;
 mod backup_download;
+mod headers_and_conn_limits;
+mod health_and_metrics;
+pub(crate) mod json_csv_api;
 mod lists;
 mod live_updates;
 mod login;
 mod openapi;
 pub(crate) mod page;
-mod security;
-mod telemetry;
 pub(crate) mod unknown_fields;
 
 use std::{fmt::Write as _, net::IpAddr, sync::Arc};
@@ -34,10 +34,10 @@ use crate::{
     notify::Notifier,
     store::Store,
 };
+pub(crate) use headers_and_conn_limits::{Connections, RemoteClient, TcpPeer};
+pub(crate) use health_and_metrics::health;
 use lists::List;
 pub(crate) use live_updates::MAX_STREAMS;
-pub(crate) use security::{Connections, RemoteClient, TcpPeer};
-pub(crate) use telemetry::health;
 
 /// Maximum size of a form or JSON body.
 const MAX_BODY_BYTES: usize = 64 << 10;
@@ -68,7 +68,7 @@ pub(crate) fn router(app: Arc<App>) -> Router {
         .fallback(fallback)
         .layer(middleware::from_fn(unknown_fields::warn_of_unknown_parameters))
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
-        .layer(middleware::map_response(security::harden))
+        .layer(middleware::map_response(headers_and_conn_limits::harden))
         .with_state(app)
 }
 
@@ -78,7 +78,7 @@ async fn fallback(State(app): State<Arc<App>>, client: RemoteClient, request: Re
     if gateway::is_gateway_path(path) {
         gateway::serve(app, client, request).await
     } else if path.starts_with("/api/") {
-        api::error_response(StatusCode::NOT_FOUND, "no such API path; see /api/v1/openapi.json")
+        json_csv_api::error_response(StatusCode::NOT_FOUND, "no such API path; see /api/v1/openapi.json")
     } else {
         page::layout::error_page(StatusCode::NOT_FOUND, "Page not found", "The console has no page at this address.")
     }
@@ -108,22 +108,22 @@ fn routes() -> Routes {
         .route("/live", get(live_updates::stream_updates))
         .route("/do/{list}/{verb}", post(page::lists_and_forms::perform))
         .route("/assets/{name}", get(assets::asset))
-        .route("/health", get(telemetry::serve_health))
-        .route("/metrics", get(telemetry::metrics))
-        .route("/api/v1/status", get(api::status))
-        .route("/api/v1/samples", get(api::samples))
-        .route("/api/v1/why", get(api::why))
-        .route("/api/v1/volumes/busiest", get(api::busiest))
-        .route("/api/v1/tokens/audit", get(api::audit))
+        .route("/health", get(health_and_metrics::serve_health))
+        .route("/metrics", get(health_and_metrics::metrics))
+        .route("/api/v1/status", get(json_csv_api::status))
+        .route("/api/v1/samples", get(json_csv_api::samples))
+        .route("/api/v1/why", get(json_csv_api::why))
+        .route("/api/v1/volumes/busiest", get(json_csv_api::busiest))
+        .route("/api/v1/tokens/audit", get(json_csv_api::audit))
         .route(backup_download::PATH, get(backup_download::download))
         .route("/api/v1/openapi.json", get(async || axum::Json(openapi::document())))
-        .route(ACTION, post(api::perform));
+        .route(ACTION, post(json_csv_api::perform));
     for list in List::ALL {
         routes = routes
             .route(list.path(), get(move |app, viewer, query| page::lists_and_forms::list(list, app, viewer, query)))
             .route(
                 &format!("/api/v1{}", list.path()),
-                get(move |app, viewer, query| api::list(list, app, viewer, query)),
+                get(move |app, viewer, query| json_csv_api::list(list, app, viewer, query)),
             );
         if let Some(noun) = list.noun() {
             let page = move |app, viewer, name| page::object_detail::object(list, noun, app, viewer, name);

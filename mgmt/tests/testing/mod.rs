@@ -17,11 +17,11 @@ use pflex_common::{
 use pflex_mgmt::ConfigFile;
 use pflex_proto::{
     auth::bearer::Bearer,
+    grpc_error_status::{Reason, status},
     pb::{
         users_server::{Users, UsersServer},
         *,
     },
-    status::{Reason, status},
 };
 use tokio::{net::TcpListener, task::spawn_blocking};
 use tokio_stream::wrappers::TcpListenerStream;

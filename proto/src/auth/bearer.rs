@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        #![proptest_config(crate::testing::proptest_config())]
+        #![proptest_config(crate::test_seed::proptest_config())]
 
         #[test]
         fn a_token_is_read_as_it_was_written(id: u64, secret: [u8; 32]) {

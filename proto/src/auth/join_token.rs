@@ -66,8 +66,8 @@ impl FromStr for JoinToken {
     type Err = ParseJoinTokenError;
 
     fn from_str(text: &str) -> Result<Self, ParseJoinTokenError> {
-        let (secret, authority) = text.split_once('.').ok_or(ParseJoinTokenError)?;
-        Ok(Self { secret: secret.parse().map_err(|_| ParseJoinTokenError)?, ca_fingerprint: authority.parse()? })
+        let (secret, fingerprint) = text.split_once('.').ok_or(ParseJoinTokenError)?;
+        Ok(Self { secret: secret.parse().map_err(|_| ParseJoinTokenError)?, ca_fingerprint: fingerprint.parse()? })
     }
 }
 
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        #![proptest_config(crate::testing::proptest_config())]
+        #![proptest_config(crate::test_seed::proptest_config())]
 
         #[test]
         fn a_token_is_read_as_it_was_written(id: u64, secret: [u8; 32], certificate: Vec<u8>) {

@@ -5,17 +5,17 @@
 //! request ends with a 16-byte MAC over header and body under the session key (see `auth::io_token`), and carries a
 //! strictly increasing sequence number, so a captured request cannot be replayed. Replies may arrive in any order.
 
-mod layers;
+mod diff_and_copy_requests;
 
-pub use self::layers::{CHANGES_SINCE, ChangesRequest, CopyRequest, ExecutedWrite};
+pub use self::diff_and_copy_requests::{CHANGES_SINCE, ChangesRequest, CopyRequest, ExecutedWrite};
 use crate::{
+    block_and_chunk_sizes::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE},
     codec::{CodecError, Reader, Wire},
-    geometry::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE},
     ids::{
         ChunkId, ClusterId, DeviceId, Epoch, Generation, Incarnation, LogTime, Member, OperationId, PgId, ProcessId,
         SdcId, SessionId, Version, VolatilityId, VolumeId,
     },
-    pg::PgConfig,
+    pg_config::PgConfig,
     wire_enum, wire_fields,
 };
 

@@ -10,13 +10,13 @@
 //! number. A layer number that a tree does not know is newer than that version of the tree.
 
 mod protobuf;
-mod volume_move;
+mod volume_move_state;
 
 use std::collections::BTreeSet;
 
-pub use self::volume_move::Move;
+pub use self::volume_move_state::Move;
 use crate::{
-    geometry::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE},
+    block_and_chunk_sizes::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE},
     ids::{ByteOffset, ChunkIndex, LayerId},
 };
 
@@ -42,9 +42,9 @@ pub struct Tree {
     /// The snapshot tree's layers that are still in use, in ascending order.
     pub live: Vec<Node>,
     /// The ranges of retired layers (those of deleted snapshots and clones), in ascending order and without overlaps.
-    pub gone: Vec<RetiredRange>,
+    pub retired: Vec<RetiredRange>,
     /// The offsets beyond which shrunk volumes no longer see older layers, in ascending order of `under`.
-    pub ends: Vec<ShrinkBoundary>,
+    pub boundaries: Vec<ShrinkBoundary>,
 }
 
 /// A layer of a snapshot tree that is still in use, and its parent.
@@ -129,7 +129,7 @@ pub struct Merge {
 pub struct View {
     /// The visible layer numbers as inclusive ranges, newest first.
     ranges: Vec<(LayerId, LayerId)>,
-    ends: Vec<ShrinkBoundary>,
+    boundaries: Vec<ShrinkBoundary>,
 }
 
 impl Default for Tree {
@@ -142,7 +142,7 @@ impl Tree {
     /// Creates the snapshot tree of a single volume whose writable layer is layer 0.
     pub fn new() -> Self {
         let root = Node { layer: LayerId(0), below: None };
-        Self { runs: 1, since: 0, live: vec![root], gone: Vec::new(), ends: Vec::new() }
+        Self { runs: 1, since: 0, live: vec![root], retired: Vec::new(), boundaries: Vec::new() }
     }
 
     /// Adds a head layer on top of the live layer `below`. It gets the next number if that is free and in the same run;
@@ -170,7 +170,7 @@ impl Tree {
             below.0.checked_add(1).map(LayerId).filter(|next| next.0 % RUN_LENGTH != 0 && run_of(*next) >= self.since);
         let layer = match next.filter(|next| self.resolve(*next) == LayerResolution::Newer) {
             Some(next) => next,
-            None if self.gone.len() + self.ends.len() >= MAX_RECORDS => return Err(TreeError::TooManyRecords),
+            None if self.retired.len() + self.boundaries.len() >= MAX_RECORDS => return Err(TreeError::TooManyRecords),
             None => {
                 let first = self.runs.checked_mul(RUN_LENGTH).ok_or(TreeError::NumbersExhausted)?;
                 self.runs += 1;
@@ -190,51 +190,52 @@ impl Tree {
         if self.node(under).is_none() {
             return Err(TreeError::NotLive { layer: under });
         }
-        if self.gone.len() + self.ends.len() >= MAX_RECORDS {
+        if self.retired.len() + self.boundaries.len() >= MAX_RECORDS {
             return Err(TreeError::TooManyRecords);
         }
-        let at = self.ends.partition_point(|end| end.under <= under);
-        self.ends.insert(at, ShrinkBoundary { under, from });
+        let at = self.boundaries.partition_point(|end| end.under <= under);
+        self.boundaries.insert(at, ShrinkBoundary { under, from });
         Ok(())
     }
 
-    /// Retires the layers that are not in `has`, the set of layers in use, where possible: a layer without children
+    /// Retires the layers that are not in `in_use`, the set of layers in use, where possible: a layer without children
     /// becomes unreferenced, and a layer with one child is merged into that child.
-    pub fn retire_unused(&mut self, has: &BTreeSet<LayerId>) {
-        while let Some((node, into)) = self.live.iter().find_map(|node| Some((*node, self.merge_target(node, has)?))) {
+    pub fn retire_unused(&mut self, in_use: &BTreeSet<LayerId>) {
+        while let Some((node, into)) = self.live.iter().find_map(|node| Some((*node, self.merge_target(node, in_use)?)))
+        {
             self.live.retain(|other| other.layer != node.layer);
             for other in self.live.iter_mut().filter(|other| other.below == Some(node.layer)) {
                 other.below = node.below;
             }
-            for gone in self.gone.iter_mut().filter(|gone| gone.into == Some(node.layer)) {
-                gone.into = into;
+            for range in self.retired.iter_mut().filter(|range| range.into == Some(node.layer)) {
+                range.into = into;
             }
-            let at = self.gone.partition_point(|gone| gone.first < node.layer);
-            self.gone.insert(at, RetiredRange { first: node.layer, last: node.layer, into });
+            let at = self.retired.partition_point(|range| range.first < node.layer);
+            self.retired.insert(at, RetiredRange { first: node.layer, last: node.layer, into });
         }
         self.close_runs();
-        self.gone.dedup_by(|next, gone| {
-            let joins = gone.last.0.checked_add(1) == Some(next.first.0) && gone.into == next.into;
+        self.retired.dedup_by(|next, range| {
+            let joins = range.last.0.checked_add(1) == Some(next.first.0) && range.into == next.into;
             if joins {
-                gone.last = next.last;
+                range.last = next.last;
             }
             joins
         });
-        let ends = std::mem::take(&mut self.ends);
-        let matters = |end: &ShrinkBoundary| {
+        let ends = std::mem::take(&mut self.boundaries);
+        let is_needed = |end: &ShrinkBoundary| {
             // A shrink boundary is redundant if a later one of the same live layer hides at least as much.
             let hidden = |later: &&ShrinkBoundary| later.under > end.under && later.from <= end.from;
-            let counts = self.resolve(end.under);
-            counts != LayerResolution::Unreferenced
-                && !ends.iter().filter(hidden).any(|later| self.resolve(later.under) == counts)
+            let resolution = self.resolve(end.under);
+            resolution != LayerResolution::Unreferenced
+                && !ends.iter().filter(hidden).any(|later| self.resolve(later.under) == resolution)
         };
-        self.ends = ends.iter().filter(|end| matters(end)).copied().collect();
+        self.boundaries = ends.iter().filter(|end| is_needed(end)).copied().collect();
     }
 
     /// Returns `None` if the snapshot layer must stay. Otherwise returns `Some` of the child that it merges into, if it
     /// has one.
-    fn merge_target(&self, node: &Node, has: &BTreeSet<LayerId>) -> Option<Option<LayerId>> {
-        if has.contains(&node.layer) {
+    fn merge_target(&self, node: &Node, in_use: &BTreeSet<LayerId>) -> Option<Option<LayerId>> {
+        if in_use.contains(&node.layer) {
             return None;
         }
         let mut above = self.live.iter().filter(|other| other.below == Some(node.layer));
@@ -247,14 +248,14 @@ impl Tree {
     /// Extends the last record of each run without live layers to the end of the run, whose numbers will never be used.
     /// It can then coalesce with the next run's record. Otherwise each deleted clone would leave a record for ever.
     fn close_runs(&mut self) {
-        for index in 0..self.gone.len() {
-            let last = self.gone[index].last;
+        for index in 0..self.retired.len() {
+            let last = self.retired[index].last;
             let run = run_of(last);
             let end = LayerId(run * RUN_LENGTH + (RUN_LENGTH - 1));
-            let follows = self.gone.get(index + 1).is_some_and(|next| next.first <= end);
-            let lives = self.live.iter().any(|node| run_of(node.layer) == run);
-            if run >= self.since && !follows && !lives {
-                self.gone[index].last = end;
+            let follows = self.retired.get(index + 1).is_some_and(|next| next.first <= end);
+            let has_live_layer = self.live.iter().any(|node| run_of(node.layer) == run);
+            if run >= self.since && !follows && !has_live_layer {
+                self.retired[index].last = end;
             }
         }
     }
@@ -264,8 +265,8 @@ impl Tree {
         if self.node(layer).is_some() {
             return LayerResolution::Live(layer);
         }
-        let at = self.gone.partition_point(|gone| gone.last < layer);
-        match self.gone.get(at).filter(|gone| gone.first <= layer) {
+        let at = self.retired.partition_point(|range| range.last < layer);
+        match self.retired.get(at).filter(|range| range.first <= layer) {
             Some(RetiredRange { into: Some(into), .. }) => LayerResolution::Live(*into),
             Some(RetiredRange { into: None, .. }) => LayerResolution::Unreferenced,
             None => LayerResolution::Newer,
@@ -274,10 +275,10 @@ impl Tree {
 
     /// Returns the layers and shrink boundaries that are visible from the live layer `head`.
     pub fn view(&self, head: LayerId) -> View {
-        let way: BTreeSet<_> = self.chain(head).collect();
-        let gone = self.gone.iter().filter(|gone| gone.into.is_some_and(|into| way.contains(&into)));
-        let mut ranges: Vec<_> = gone.map(|gone| (gone.first, gone.last)).collect();
-        ranges.extend(way.iter().map(|layer| (*layer, *layer)));
+        let chain_layers: BTreeSet<_> = self.chain(head).collect();
+        let range = self.retired.iter().filter(|range| range.into.is_some_and(|into| chain_layers.contains(&into)));
+        let mut ranges: Vec<_> = range.map(|range| (range.first, range.last)).collect();
+        ranges.extend(chain_layers.iter().map(|layer| (*layer, *layer)));
         ranges.sort_unstable_by(|a, b| b.cmp(a));
         ranges.dedup_by(|lower, upper| {
             let joins = lower.1.0 + 1 == upper.0.0;
@@ -286,8 +287,8 @@ impl Tree {
             }
             joins
         });
-        let mut view = View { ranges, ends: Vec::new() };
-        view.ends = self.ends.iter().filter(|end| view.contains(end.under)).copied().collect();
+        let mut view = View { ranges, boundaries: Vec::new() };
+        view.boundaries = self.boundaries.iter().filter(|end| view.contains(end.under)).copied().collect();
         view
     }
 
@@ -295,23 +296,23 @@ impl Tree {
     /// it is fully merged.
     pub fn next_merge(&self, present: &[LayerId], chunk: ChunkIndex) -> Option<Merge> {
         present.iter().enumerate().find_map(|(index, from)| {
-            let living = match self.resolve(*from) {
+            let live_layer = match self.resolve(*from) {
                 LayerResolution::Newer => return None,
                 LayerResolution::Unreferenced => return Some(Merge { from: *from, into: None, end: 0 }),
-                LayerResolution::Live(living) => living,
+                LayerResolution::Live(live_layer) => live_layer,
             };
-            let same = |layer: &LayerId| self.resolve(*layer) == LayerResolution::Live(living);
+            let same = |layer: &LayerId| self.resolve(*layer) == LayerResolution::Live(live_layer);
             // Ignore the shrink boundaries of other volumes that also saw this layer.
-            let ends = self.ends.iter().filter(|end| end.under > *from && same(&end.under));
+            let ends = self.boundaries.iter().filter(|end| end.under > *from && same(&end.under));
             let end_in = |end: &ShrinkBoundary| blocks_before(end.from, chunk);
             if let Some(into) = present[index + 1..].iter().find(|layer| same(layer)) {
                 let end = ends.filter(|end| end.under <= *into).map(end_in).min().unwrap_or(BLOCKS_PER_CHUNK as u16);
                 return Some(Merge { from: *from, into: Some(*into), end });
             }
             // With no layer to merge into, the layer keeps its number, unless a shrink boundary cuts into this chunk.
-            let cuts: Vec<_> = ends.filter(|end| end_in(end) < BLOCKS_PER_CHUNK as u16).collect();
-            let end = cuts.iter().map(|end| end_in(end)).min()?;
-            Some(Merge { from: *from, into: cuts.last().map(|end| end.under), end })
+            let cutting: Vec<_> = ends.filter(|end| end_in(end) < BLOCKS_PER_CHUNK as u16).collect();
+            let end = cutting.iter().map(|end| end_in(end)).min()?;
+            Some(Merge { from: *from, into: cutting.last().map(|end| end.under), end })
         })
     }
 
@@ -333,7 +334,7 @@ impl Tree {
 impl View {
     /// Whether the data of `layer` at volume offset `at` is visible, unless a newer layer covers it.
     pub fn sees(&self, layer: LayerId, at: ByteOffset) -> bool {
-        self.contains(layer) && !self.ends.iter().any(|end| end.under > layer && end.from <= at)
+        self.contains(layer) && !self.boundaries.iter().any(|end| end.under > layer && end.from <= at)
     }
 
     /// Returns how many leading blocks of `layer` are visible in the chunk `chunk`.
@@ -341,7 +342,7 @@ impl View {
         if !self.contains(layer) {
             return 0;
         }
-        let ends = self.ends.iter().filter(|end| end.under > layer);
+        let ends = self.boundaries.iter().filter(|end| end.under > layer);
         ends.map(|end| blocks_before(end.from, chunk)).min().unwrap_or(BLOCKS_PER_CHUNK as u16)
     }
 
@@ -361,6 +362,6 @@ fn blocks_before(at: ByteOffset, chunk: ChunkIndex) -> u16 {
     at.0.saturating_sub(start).div_ceil(u64::from(BLOCK_SIZE)).min(u64::from(BLOCKS_PER_CHUNK)) as u16
 }
 
+mod data_plane_encoding;
 #[cfg(test)]
 mod tests;
-mod wire_format;

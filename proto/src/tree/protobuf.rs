@@ -5,17 +5,17 @@ use super::{Node, RUN_LENGTH, RetiredRange, ShrinkBoundary, Tree, run_of};
 use crate::{
     ids::{ByteOffset, LayerId, PoolId, Revision, VtreeId},
     pb,
-    pg::MalformedMessage,
+    pg_config::MalformedMessage,
 };
 
 impl Tree {
     /// Converts the tree to protobuf, adding its id, its pool and the revision that last changed it.
     pub fn to_message(&self, id: VtreeId, pool: PoolId, changed: Revision) -> pb::Tree {
         let node = |node: &Node| pb::LivingLayer { layer: node.layer.0, below: node.below.map(|below| below.0) };
-        let gone = |gone: &RetiredRange| pb::GoneLayers {
-            first: gone.first.0,
-            last: gone.last.0,
-            into: gone.into.map(|into| into.0),
+        let range = |range: &RetiredRange| pb::GoneLayers {
+            first: range.first.0,
+            last: range.last.0,
+            into: range.into.map(|into| into.0),
         };
         pb::Tree {
             id: id.0,
@@ -24,8 +24,12 @@ impl Tree {
             runs: self.runs,
             since: self.since,
             live: self.live.iter().map(node).collect(),
-            gone: self.gone.iter().map(gone).collect(),
-            ends: self.ends.iter().map(|end| pb::LayersEnd { under: end.under.0, from_byte: end.from.0 }).collect(),
+            gone: self.retired.iter().map(range).collect(),
+            ends: self
+                .boundaries
+                .iter()
+                .map(|end| pb::LayersEnd { under: end.under.0, from_byte: end.from.0 })
+                .collect(),
             moving: None,
         }
     }
@@ -35,28 +39,28 @@ impl Tree {
     /// # Errors
     /// The name of the invalid field, and the layer concerned.
     pub fn check(&self) -> Result<(), (&'static str, LayerId)> {
-        let given = |layer: LayerId| run_of(layer) < self.runs;
-        let alive = |layer: LayerId| self.node(layer).is_some();
+        let is_allocated = |layer: LayerId| run_of(layer) < self.runs;
+        let is_live = |layer: LayerId| self.node(layer).is_some();
         for (at, node) in self.live.iter().enumerate() {
-            if !given(node.layer) || self.live.get(at + 1).is_some_and(|next| next.layer <= node.layer) {
+            if !is_allocated(node.layer) || self.live.get(at + 1).is_some_and(|next| next.layer <= node.layer) {
                 return Err(("live", node.layer));
             }
-            if node.below.is_some_and(|below| below >= node.layer || !alive(below)) {
+            if node.below.is_some_and(|below| below >= node.layer || !is_live(below)) {
                 return Err(("live.below", node.layer));
             }
         }
-        for (at, gone) in self.gone.iter().enumerate() {
-            let overlaps = self.gone.get(at + 1).is_some_and(|next| next.first <= gone.last);
-            let next = self.live.partition_point(|node| node.layer < gone.first);
-            let lives = self.live.get(next).is_some_and(|node| node.layer <= gone.last);
-            if gone.last < gone.first || !given(gone.last) || overlaps || lives {
-                return Err(("gone", gone.first));
+        for (at, range) in self.retired.iter().enumerate() {
+            let overlaps = self.retired.get(at + 1).is_some_and(|next| next.first <= range.last);
+            let next = self.live.partition_point(|node| node.layer < range.first);
+            let contains_live = self.live.get(next).is_some_and(|node| node.layer <= range.last);
+            if range.last < range.first || !is_allocated(range.last) || overlaps || contains_live {
+                return Err(("gone", range.first));
             }
-            if gone.into.is_some_and(|into| !alive(into)) {
-                return Err(("gone.into", gone.first));
+            if range.into.is_some_and(|into| !is_live(into)) {
+                return Err(("gone.into", range.first));
             }
         }
-        match self.ends.windows(2).find(|two| two[1].under < two[0].under) {
+        match self.boundaries.windows(2).find(|two| two[1].under < two[0].under) {
             Some(two) => Err(("ends", two[1].under)),
             None => Ok(()),
         }
@@ -68,18 +72,18 @@ impl TryFrom<&pb::Tree> for Tree {
 
     fn try_from(message: &pb::Tree) -> Result<Self, MalformedMessage> {
         let node = |node: &pb::LivingLayer| Node { layer: LayerId(node.layer), below: node.below.map(LayerId) };
-        let gone = |gone: &pb::GoneLayers| RetiredRange {
-            first: LayerId(gone.first),
-            last: LayerId(gone.last),
-            into: gone.into.map(LayerId),
+        let range = |range: &pb::GoneLayers| RetiredRange {
+            first: LayerId(range.first),
+            last: LayerId(range.last),
+            into: range.into.map(LayerId),
         };
         let end = |end: &pb::LayersEnd| ShrinkBoundary { under: LayerId(end.under), from: ByteOffset(end.from_byte) };
         let tree = Self {
             runs: message.runs,
             since: message.since,
             live: message.live.iter().map(node).collect(),
-            gone: message.gone.iter().map(gone).collect(),
-            ends: message.ends.iter().map(end).collect(),
+            retired: message.gone.iter().map(range).collect(),
+            boundaries: message.ends.iter().map(end).collect(),
         };
         // With more runs, layer numbers would overflow `u32`.
         if tree.runs > u32::MAX / RUN_LENGTH + 1 {
@@ -109,7 +113,7 @@ mod tests {
     #[test]
     fn a_tree_round_trips() {
         let tree = tree();
-        assert!(!tree.gone.is_empty() && !tree.ends.is_empty() && tree.live.len() > 2, "{tree:?}");
+        assert!(!tree.retired.is_empty() && !tree.boundaries.is_empty() && tree.live.len() > 2, "{tree:?}");
         let message = tree.to_message(VtreeId(7), PoolId(2), Revision(9));
         assert_eq!((message.id, message.pool_id, message.changed), (7, 2, 9));
         assert_eq!(Tree::try_from(&message).expect("the tree is valid"), tree);

@@ -39,7 +39,7 @@ struct World {
 #[derive(Clone, Copy, PartialEq)]
 enum Planted {
     Nothing,
-    NoEnds,
+    NoShrinkBoundaries,
     /// Treats layers that the tree does not know as unreferenced, and drops them.
     DropsNewerLayers,
 }
@@ -72,9 +72,9 @@ impl World {
     fn change(&mut self, change: impl FnOnce(&mut Tree, &mut Vec<Volume>)) {
         let mut tree = self.trees.last().unwrap().clone();
         change(&mut tree, &mut self.volumes);
-        let has: BTreeSet<_> = self.volumes.iter().map(|volume| volume.head).collect();
-        tree.retire_unused(&has);
-        check(&tree, &has);
+        let in_use: BTreeSet<_> = self.volumes.iter().map(|volume| volume.head).collect();
+        tree.retire_unused(&in_use);
+        check(&tree, &in_use);
         self.trees.push(tree);
     }
 
@@ -88,8 +88,8 @@ impl World {
                 let stamp = if self.random.random_ratio(1, 4) { 0 } else { self.stamp };
                 self.volumes[which].blocks.insert(block, stamp);
                 let (chunk, block) = locate_block(block);
-                for copy in &mut self.replicas {
-                    copy.entry(chunk).or_default().entry(volume.head).or_default().insert(block, stamp);
+                for replica in &mut self.replicas {
+                    replica.entry(chunk).or_default().entry(volume.head).or_default().insert(block, stamp);
                 }
             }
             9..12 if !volume.frozen && self.volumes.len() < 12 => self.change(|tree, volumes| {
@@ -117,12 +117,12 @@ impl World {
     fn merge_somewhere(&mut self) {
         let old = self.random.random_range(0..self.trees.len());
         let mut tree = self.trees[old].clone();
-        if self.planted == Planted::NoEnds {
-            tree.ends.clear();
+        if self.planted == Planted::NoShrinkBoundaries {
+            tree.boundaries.clear();
         }
-        let copy = self.random.random_range(0..self.replicas.len());
+        let replica = self.random.random_range(0..self.replicas.len());
         for chunk in 0..CHUNKS {
-            let Some(layers) = self.replicas[copy].get_mut(&chunk) else { continue };
+            let Some(layers) = self.replicas[replica].get_mut(&chunk) else { continue };
             for _ in 0..self.random.random_range(0..6) {
                 let present: Vec<_> = layers.keys().copied().collect();
                 if self.planted == Planted::DropsNewerLayers {
@@ -138,9 +138,9 @@ impl World {
         let tree = self.trees.last().unwrap();
         for volume in &self.volumes {
             let view = tree.view(volume.head);
-            for (copy, block) in self.replicas.iter().flat_map(|copy| BLOCKS.map(|block| (copy, block))) {
+            for (replica, block) in self.replicas.iter().flat_map(|replica| BLOCKS.map(|block| (replica, block))) {
                 let (chunk, inside) = locate_block(block);
-                let mut layers = copy.get(&chunk).into_iter().flatten().rev();
+                let mut layers = replica.get(&chunk).into_iter().flatten().rev();
                 let found = layers.find_map(|(layer, blocks)| {
                     let sees = view.sees(*layer, at(block));
                     assert_eq!(sees, inside < view.blocks(*layer, ChunkIndex(chunk)));
@@ -157,16 +157,18 @@ impl World {
     }
 }
 
-fn check(tree: &Tree, has: &BTreeSet<LayerId>) {
+fn check(tree: &Tree, in_use: &BTreeSet<LayerId>) {
     assert!(tree.live.is_sorted_by(|a, b| a.layer < b.layer));
-    assert!(tree.gone.is_sorted_by(|a, b| a.last < b.first) && tree.gone.iter().all(|gone| gone.first <= gone.last));
+    assert!(
+        tree.retired.is_sorted_by(|a, b| a.last < b.first) && tree.retired.iter().all(|gone| gone.first <= gone.last)
+    );
     for node in &tree.live {
         assert!(node.below.is_none_or(|below| below < node.layer && tree.node(below).is_some()));
         let above = tree.live.iter().filter(|other| other.below == Some(node.layer)).count();
-        assert!(has.contains(&node.layer) || above > 1, "layer {} should be retired", node.layer);
-        assert!(tree.gone.iter().all(|gone| node.layer < gone.first || node.layer > gone.last));
+        assert!(in_use.contains(&node.layer) || above > 1, "layer {} should be retired", node.layer);
+        assert!(tree.retired.iter().all(|gone| node.layer < gone.first || node.layer > gone.last));
     }
-    assert!(tree.gone.iter().filter_map(|gone| gone.into).all(|into| tree.node(into).is_some()));
+    assert!(tree.retired.iter().filter_map(|gone| gone.into).all(|into| tree.node(into).is_some()));
 }
 
 fn run(seed: u64, planted: Planted) -> Result<(), String> {
@@ -178,8 +180,8 @@ fn run(seed: u64, planted: Planted) -> Result<(), String> {
     // A fully merged replica keeps only layers that resolve to live ones, whatever its merge history.
     let tree = world.trees.last().unwrap().clone();
     assert_eq!(Tree::from_bytes(&tree.to_bytes()), Ok(tree.clone()), "the tree round-trips");
-    for copy in &mut world.replicas {
-        for (chunk, layers) in copy {
+    for replica in &mut world.replicas {
+        for (chunk, layers) in replica {
             while let Some(step) = tree.next_merge(&layers.keys().copied().collect::<Vec<_>>(), ChunkIndex(*chunk)) {
                 merge(layers, step);
             }
@@ -192,13 +194,13 @@ fn run(seed: u64, planted: Planted) -> Result<(), String> {
 
 #[test]
 fn every_volume_shows_what_was_written_to_it_however_replicas_merge() {
-    let one = crate::testing::seed_from_env();
+    let one = crate::test_seed::seed_from_env();
     let seeds = one.map_or(0..250, |seed| seed..seed + 1);
     for seed in seeds {
         let result = std::panic::catch_unwind(|| run(seed, Planted::Nothing));
         assert!(matches!(result, Ok(Ok(()))), "PFLEX_SEED={seed} fails: {result:?}");
     }
-    for planted in [Planted::NoEnds, Planted::DropsNewerLayers] {
+    for planted in [Planted::NoShrinkBoundaries, Planted::DropsNewerLayers] {
         assert!((0..200).any(|seed| run(seed, planted).is_err()), "the planted bug was not detected");
     }
 }
@@ -218,7 +220,7 @@ fn deleted_clones_and_snapshots_leave_few_records() {
         assert_eq!(tree.resolve(snapshot), LayerResolution::Live(head));
         assert_eq!(tree.resolve(clone), LayerResolution::Unreferenced);
     }
-    assert!(tree.gone.len() < 10, "{} records", tree.gone.len());
+    assert!(tree.retired.len() < 10, "{} records", tree.retired.len());
     assert_eq!(tree.resolve(LayerId(0)), LayerResolution::Live(head));
 }
 

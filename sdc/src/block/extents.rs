@@ -39,10 +39,10 @@ impl Extents {
         if length == 0 || self.full {
             return;
         }
-        let has_place = self.list.len() < self.limit;
+        let below_limit = self.list.len() < self.limit;
         match self.list.last_mut() {
             Some(last) if last.state == state => last.length.0 += length,
-            Some(_) | None if has_place => self.list.push(Extent { length: ByteCount(length), state }),
+            Some(_) | None if below_limit => self.list.push(Extent { length: ByteCount(length), state }),
             Some(_) | None => self.full = true,
         }
     }

@@ -218,7 +218,7 @@ impl ConfigFile {
             return Err(ConfigError::SocketPath(path_length));
         }
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        let unasked = (processors / 2).clamp(1, MAX_DEFAULT_THREADS);
+        let default_threads = (processors / 2).clamp(1, MAX_DEFAULT_THREADS);
         let [nbd, control, management] = resolve_ports([
             PortConfig { advertised: self.nbd, listen: self.listen_nbd },
             PortConfig { advertised: self.control, listen: self.listen_control },
@@ -237,7 +237,7 @@ impl ConfigFile {
             management,
             io_deadline: Duration::from_secs(self.io_deadline_s),
             full_wait: Duration::from_secs(self.full_wait_s),
-            data_threads: if self.data_threads == 0 { unasked } else { self.data_threads },
+            data_threads: if self.data_threads == 0 { default_threads } else { self.data_threads },
             busy_poll: Duration::from_micros(self.busy_poll_us),
         };
         if self.nbd_require_tls && config.serves_other_hosts_in_plain_text() {

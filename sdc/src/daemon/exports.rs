@@ -9,21 +9,21 @@ use std::time::Duration;
 use pflex_common::map::{Access, ClusterMap, Limits, VolumeInfo, Watcher};
 use pflex_common::shutdown::Shutdown;
 use pflex_proto::auth::io_token::TokenMode;
-use pflex_proto::id_reference;
+use pflex_proto::id_in_place_of_name;
 use pflex_proto::ids::{SdcId, VolumeEpoch, VolumeId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::volume_keys::WrappingKeys;
+use super::wrapping_key_reload::WrappingKeys;
 use crate::{
     block::{Export, ExportInfo, ExportSummary, Exports, MINIMUM_BLOCK_SIZE, OpenError},
-    cipher::{SECTOR, VolumeCipher},
     engine::{
         Engine, TokenKeeper, VolumeSpec,
-        chunk_layout::Layout,
-        metered_backend::{MeteredBackend, Usage},
+        qos_and_stats_backend::{MeteredBackend, Usage},
+        split_into_chunks::Layout,
     },
+    volume_encryption::{SECTOR, VolumeCipher},
 };
 
 /// How long to wait for an unknown export name to appear: the cluster map reaches this client shortly after `volume
@@ -94,14 +94,14 @@ impl MappedVolumes {
     /// Applies a cluster map. Routes to the primaries are updated first, so that a new volume is usable at once.
     pub fn apply_map(&self, map: Option<&ClusterMap>) {
         let Some(map) = map else { return };
-        let mut followed = self.last_map.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_map = self.last_map.lock().unwrap_or_else(PoisonError::into_inner);
         // MDMs restored from a backup lack newer volumes until the servers have reported them (S19). Keep the exports
         // meanwhile; their IO waits.
         let keeps_exports = map.recovering && !self.read().is_empty();
-        let listed = if keeps_exports { &*followed } else { map };
+        let listed = if keeps_exports { &*last_map } else { map };
         let map = &ClusterMap { volumes: listed.volumes.clone(), pools: listed.pools.clone(), ..map.clone() };
-        let before = std::mem::replace(&mut *followed, map.clone());
-        drop(followed);
+        let before = std::mem::replace(&mut *last_map, map.clone());
+        drop(last_map);
         let same_routes =
             map.pgs.is_same(&before.pgs) && map.devices.is_same(&before.devices) && map.sds.is_same(&before.sds);
         if !same_routes {
@@ -305,7 +305,7 @@ impl Exports for MappedVolumes {
     fn base_snapshot(&self, export: &ExportInfo, snapshot: &str) -> Option<VolumeId> {
         let (map, tree) = (self.map(), self.find(&export.name)?.spec.layout.vtree);
         let volume = export.name.rsplit_once('@').map_or(export.name.as_str(), |(volume, _)| volume);
-        let base = match id_reference::id_of(snapshot) {
+        let base = match id_in_place_of_name::id_of(snapshot) {
             Some(id) => map.volumes.get(&VolumeId(id))?.as_ref(),
             None => map.volume_named(&format!("{volume}@{snapshot}")).or_else(|| map.volume_named(snapshot))?,
         };

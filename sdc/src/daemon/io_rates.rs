@@ -40,18 +40,18 @@ impl Rates {
     }
 
     fn record_sample(&self, now: Instant, seen: HashMap<VolumeId, Counters>) {
-        let mut looks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if looks.len() >= MAX_SAMPLES {
-            looks.pop_front();
+        let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if samples.len() >= MAX_SAMPLES {
+            samples.pop_front();
         }
-        looks.push_back((now, seen));
+        samples.push_back((now, seen));
     }
 
     /// Returns a volume's per-second rates given its current counters. A volume absent from the oldest sample starts at
     /// zero.
     pub(super) fn per_second(&self, volume: VolumeId, counters: Counters, now: Instant) -> [f64; 4] {
-        let looks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some((began, seen)) = looks.front() else { return [0.0; 4] };
+        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some((began, seen)) = samples.front() else { return [0.0; 4] };
         let before = seen.get(&volume).copied().unwrap_or_default();
         let seconds = now.duration_since(*began).max(PERIOD).as_secs_f64();
         std::array::from_fn(|nth| counters[nth].saturating_sub(before[nth]) as f64 / seconds)

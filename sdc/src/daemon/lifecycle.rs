@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use pflex_common::clock::MonotonicTime;
 use pflex_common::map;
 use pflex_common::mdm::MdmClient;
+use pflex_common::monotonic_and_log_time::MonotonicTime;
 use pflex_common::net::{self, TlsContext};
 use pflex_common::registration::Takeover;
 use pflex_common::shutdown::Shutdown;
 use pflex_common::telemetry;
-use pflex_common::tls::{self, ClientCertificates};
+use pflex_common::tls_pem_files::{self, ClientCertificates};
 use pflex_proto::ids::{ProcessId, SdcId};
 use pflex_proto::pb::ComponentKind;
 use tokio::net::{TcpListener, UnixListener};
@@ -23,12 +23,13 @@ use tracing::{info, warn};
 
 use super::{
     Embedding, MappedVolumes, NbdTls, SdcConfig, SdcError,
-    data_plane::DataPlane,
-    exports, io_rates, management_api,
+    cluster_id_and_boot_count::State,
+    detect_unreachable_sds, exports, io_rates,
+    io_runtime_and_ports::DataPlane,
+    management_api,
     mdm_requests::{self, Addresses},
-    offline_cache, reachability,
-    state_file::State,
-    volume_keys::WrappingKeys,
+    offline_cache,
+    wrapping_key_reload::WrappingKeys,
 };
 use crate::{
     engine::{Engine, Identity, IoTimeouts, Routes, TokenKeeper, UnflushedMarks},
@@ -55,7 +56,7 @@ pub(super) async fn serve(
     // Only after the directory is locked: a refused second client must not rename the process's telemetry.
     telemetry::set_attribute(telemetry::INSTANCE, &config.name);
     let certificates = config.nbd_tls.as_ref().map(|NbdTls { certificates, verify_clients }| {
-        tls::server(
+        tls_pem_files::server(
             certificates,
             if *verify_clients { ClientCertificates::Required } else { ClientCertificates::NotRequested },
         )
@@ -73,12 +74,12 @@ pub(super) async fn serve(
         None => DataPlane::start(config.data_threads)?,
     };
     let Ports { nbd, unix, management, control } = Ports::bind(&config, &data, embedding.is_none()).await?;
-    pflex_common::startup::announce_listening();
+    pflex_common::readiness_signal::announce_listening();
     let addresses = Addresses::bound(&config, nbd.as_ref(), &control, &management);
 
     // Persist the MDM members: the configured ones may all have been replaced by the next start.
-    let memory = config.data_dir.join("mdms");
-    let client = MdmClient::with_members_file(format!("sdc {}", config.name), config.mdm.clone(), memory, &tls);
+    let members_file = config.data_dir.join("mdms");
+    let client = MdmClient::with_members_file(format!("sdc {}", config.name), config.mdm.clone(), members_file, &tls);
     let (health, health_service) = management_api::health().await;
     let reporter = telemetry::logs::Reporter::new(ComponentKind::Sdc, config.name.clone(), config.mdm.clone(), &tls);
     let management_task = tokio::spawn(management_api::serve_health(
@@ -129,7 +130,7 @@ pub(super) async fn serve(
     let server = nbd_server(&config, &tls, certificates, Arc::clone(&volumes));
     let rates = io_rates::Rates::default();
     others.push(tokio::spawn(rates.clone().sample_periodically(Arc::clone(&volumes), shutdown.clone())));
-    let told = management_api::Management {
+    let management_service = management_api::Management {
         volumes: Arc::clone(&volumes),
         nbd: server.clone(),
         sdc: identity.sdc,
@@ -138,11 +139,11 @@ pub(super) async fn serve(
         started: Instant::now(),
         unreachable,
     };
-    let _published = told.publish();
+    let _published = management_service.publish();
     others.push(tokio::spawn(management_api::serve(
         net::incoming(management, &tls),
         health_service,
-        told,
+        management_service,
         shutdown.clone(),
     )));
 
@@ -301,7 +302,7 @@ struct Tasks {
     /// The task that registers again after a cluster restore. Yields the state that holds the data directory's lock.
     generations: JoinHandle<State>,
     /// The servers that this client does not reach.
-    unreachable: watch::Receiver<reachability::UnreachableServers>,
+    unreachable: watch::Receiver<detect_unreachable_sds::UnreachableServers>,
     others: Vec<JoinHandle<()>>,
 }
 
@@ -327,13 +328,13 @@ impl TaskInputs {
             let idle = idle.clone();
             async move { keeper.run(source, idle).await }
         });
-        let (missing, unreached) = watch::channel(reachability::UnreachableServers::default());
+        let (unreachable_sender, unreachable) = watch::channel(detect_unreachable_sds::UnreachableServers::default());
         let reporting = mdm_requests::HealthReportTask {
             client: client.clone(),
             identity,
             name: config.name.clone(),
             volumes: Arc::clone(&volumes),
-            unreachable: unreached.clone(),
+            unreachable: unreachable.clone(),
             map: watcher.clone(),
         };
         let registrations = mdm_requests::Reregistration {
@@ -350,12 +351,17 @@ impl TaskInputs {
         let cache_writer = tokio::spawn(cache_writer.run(watcher.clone(), idle.clone()));
         let reports = tokio::spawn(reporting.run(shutdown.clone()));
         let engine = Arc::clone(volumes.engine());
-        let reaching = tokio::spawn(reachability::monitor(engine, watcher.clone(), missing, shutdown.clone()));
-        let following = tokio::spawn(exports::follow(volumes, watcher, idle.clone()));
+        let reachability_task = tokio::spawn(detect_unreachable_sds::monitor(
+            engine,
+            watcher.clone(),
+            unreachable_sender,
+            shutdown.clone(),
+        ));
+        let exports_task = tokio::spawn(exports::follow(volumes, watcher, idle.clone()));
         Tasks {
             generations,
-            unreachable: unreached,
-            others: vec![ended, tokens, cache_writer, reports, reaching, following],
+            unreachable,
+            others: vec![ended, tokens, cache_writer, reports, reachability_task, exports_task],
         }
     }
 }

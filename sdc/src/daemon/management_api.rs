@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use pflex_common::histogram::{Histogram, Snapshot};
 use pflex_common::net::Incoming;
 use pflex_common::shutdown::Shutdown;
+use pflex_common::telemetry::histogram::{Histogram, Snapshot};
 use pflex_common::telemetry::http_pages::{Health as HealthChecks, Pages};
 use pflex_common::telemetry::logs;
 use pflex_common::telemetry::metrics::{Observer, observe};
@@ -21,9 +21,9 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::server::HealthReporter;
 use tracing::error;
 
-use super::{MappedVolumes, io_rates::Rates, reachability::UnreachableServers};
+use super::{MappedVolumes, detect_unreachable_sds::UnreachableServers, io_rates::Rates};
 use crate::{
-    engine::{Volume, metered_backend::Usage},
+    engine::{Volume, qos_and_stats_backend::Usage},
     metrics,
     nbd::NbdServer,
 };
@@ -65,8 +65,8 @@ pub(super) async fn serve(
     shutdown: Shutdown,
 ) {
     let pages = Pages::new({
-        let (resumed, missing) = (Arc::clone(&management.resumed), management.unreachable.clone());
-        move || health_checks(resumed.load(Ordering::Relaxed), &missing.borrow())
+        let (resumed, unreachable) = (Arc::clone(&management.resumed), management.unreachable.clone());
+        move || health_checks(resumed.load(Ordering::Relaxed), &unreachable.borrow())
     });
     let management = SdcManagementServer::new(management);
     let reflection = tonic_reflection::server::Builder::configure().register_encoded_file_descriptor_set(DESCRIPTORS);
@@ -83,20 +83,20 @@ pub(super) async fn serve(
 }
 
 /// Builds the `GET /health` result: whether the SDC has registered, and whether every SDS that IO needs is reachable.
-fn health_checks(resumed: bool, missing: &UnreachableServers) -> HealthChecks {
+fn health_checks(resumed: bool, unreachable: &UnreachableServers) -> HealthChecks {
     let cluster = if resumed {
         "no MDM has answered since the start; running from the cached map and tokens"
     } else {
         "registered"
     };
-    let servers = match missing.len() {
+    let servers = match unreachable.len() {
         0 => "all servers needed for IO are reachable".to_owned(),
         _ => {
-            let names = missing.keys().map(ToString::to_string).collect::<Vec<_>>();
+            let names = unreachable.keys().map(ToString::to_string).collect::<Vec<_>>();
             format!("IO is waiting for unreachable servers: {}", names.join(", "))
         }
     };
-    HealthChecks::default().check("cluster", !resumed, cluster).check("servers", missing.is_empty(), servers)
+    HealthChecks::default().check("cluster", !resumed, cluster).check("servers", unreachable.is_empty(), servers)
 }
 
 /// The management service and the state that it reports.
@@ -113,7 +113,7 @@ pub(super) struct Management {
 impl Management {
     /// Publishes the same counters as metrics, for as long as the observer is kept.
     pub(super) fn publish(&self) -> Observer {
-        let (volumes, nbd, missing) = (Arc::clone(&self.volumes), self.nbd.clone(), self.unreachable.clone());
+        let (volumes, nbd, unreachable) = (Arc::clone(&self.volumes), self.nbd.clone(), self.unreachable.clone());
         observe(move |readings| {
             for volume in volumes.engine().volumes() {
                 metrics::publish_volume(readings, volume.id(), volume.statistics(), volume.writes_in_flight());
@@ -121,8 +121,8 @@ impl Management {
             for (volume, (usage, _)) in volumes.usage() {
                 metrics::publish_mapping(readings, volume, &usage);
             }
-            let unreached = missing.borrow().len();
-            metrics::publish_process(readings, nbd.connections(), unreached);
+            let unreachable_count = unreachable.borrow().len();
+            metrics::publish_process(readings, nbd.connections(), unreachable_count);
         })
     }
 

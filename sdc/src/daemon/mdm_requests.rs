@@ -7,14 +7,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use pflex_common::clock::{MonotonicTime, wall_ms};
-use pflex_common::host;
+use pflex_common::host_info;
 use pflex_common::map;
 use pflex_common::mdm::{CallTimeouts, MdmClient, MdmError};
+use pflex_common::monotonic_and_log_time::{MonotonicTime, wall_ms};
 use pflex_common::net::Endpoint;
 use pflex_common::registration::{self, RegistrationError, Takeover, advertised_address};
 use pflex_common::shutdown::Shutdown;
 use pflex_proto::auth::io_token::{KEY_SIZE, Rights, TokenKey};
+use pflex_proto::grpc_error_status::Reason;
 use pflex_proto::ids::{ClusterGeneration, ClusterId, ProcessId, SdcId, VolumeId};
 use pflex_proto::pb::discovery_client::DiscoveryClient;
 use pflex_proto::pb::liveness_client::LivenessClient;
@@ -23,22 +24,21 @@ use pflex_proto::pb::{
     self, ComponentKind, HealthReport, IoPlan, IssueTokensReply, IssueTokensRequest, Metric, PlannedToken,
     RegisterRequest,
 };
-use pflex_proto::status::Reason;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use super::{
     MappedVolumes, SdcConfig, SdcError,
+    cluster_id_and_boot_count::State,
+    detect_unreachable_sds::{self, UnreachableServers},
     offline_cache::CacheWriter,
-    reachability::{self, UnreachableServers},
-    state_file::State,
 };
 use crate::engine::{
     Engine, Identity,
     tokens::{
         TokenSource, VolumeToken,
-        per_io::{Plan, TokenResult},
+        single_use_tokens::{Plan, TokenResult},
     },
 };
 
@@ -150,7 +150,7 @@ fn register_request(config: &SdcConfig, state: &State, process: ProcessId, addre
         cluster_id: Vec::new(),
         cluster_generation: 0,
         introduce: false,
-        host: Some(host::info()),
+        host: Some(host_info::info()),
         registrations_seen: state.registrations(),
         follows_doubling: true,
         follows_layers: true,
@@ -267,7 +267,7 @@ impl LeaderTokens {
 
 impl TokenSource for LeaderTokens {
     async fn issue(&self, volumes: &[VolumeId]) -> anyhow::Result<Vec<VolumeToken>> {
-        let asked = MonotonicTime::now();
+        let requested_at = MonotonicTime::now();
         let reply = self.request_tokens(volumes.iter().map(|volume| volume.0).collect(), Vec::new()).await?;
         for refusal in &reply.refused {
             warn!(volume = refusal.volume_id, why = refusal.why, "the MDM refused an IO token for a volume");
@@ -278,7 +278,7 @@ impl TokenSource for LeaderTokens {
             Ok(VolumeToken { volume: VolumeId(token.volume_id), signed: token.token, key: TokenKey::from_bytes(key) })
         });
         let issued = issued.collect::<anyhow::Result<Vec<_>>>()?;
-        self.cache_writer.record_tokens(&issued, asked);
+        self.cache_writer.record_tokens(&issued, requested_at);
         Ok(issued)
     }
 
@@ -331,7 +331,7 @@ impl HealthReportTask {
                 Ok(()) = self.unreachable.changed() => {}
                 () = self.volumes.locked_changed(&locked) => {}
             }
-            let missing = self.unreachable.borrow_and_update().clone();
+            let unreachable = self.unreachable.borrow_and_update().clone();
             let before = std::mem::replace(&mut locked, self.volumes.locked());
             for (volume, why) in locked.iter().filter(|(volume, _)| !before.contains_key(volume)) {
                 warn!(%volume, "cannot open a mapped volume: {why}");
@@ -358,8 +358,11 @@ impl HealthReportTask {
             };
             let call = |connection| {
                 // Build the health report for each attempt, since it may have waited for an MDM leader.
-                let report =
-                    HealthReport { wall_ms: wall_ms(), unreached: reachability::report(&missing), ..report.clone() };
+                let report = HealthReport {
+                    wall_ms: wall_ms(),
+                    unreached: detect_unreachable_sds::report(&unreachable),
+                    ..report.clone()
+                };
                 async move { LivenessClient::new(connection).report(report).await }
             };
             tokio::select! {
@@ -416,5 +419,5 @@ fn metrics(volumes: &MappedVolumes) -> Vec<Metric> {
         metric("pflex.sdc.retries", retries),
         metric("pflex.sdc.errors", errors),
     ];
-    own.into_iter().chain(host::process_metrics()).collect()
+    own.into_iter().chain(host_info::process_metrics()).collect()
 }

@@ -8,17 +8,17 @@
 //! run until then, because a primary may move or a token may expire. Every cause of shutdown (a signal, takeover by
 //! another process, a refused registration) follows this order.
 
+mod cluster_id_and_boot_count;
 mod config;
-mod data_plane;
+mod detect_unreachable_sds;
 mod exports;
 mod io_rates;
+mod io_runtime_and_ports;
 mod lifecycle;
 mod management_api;
 mod mdm_requests;
 mod offline_cache;
-mod reachability;
-mod state_file;
-mod volume_keys;
+mod wrapping_key_reload;
 
 use std::io;
 use std::path::PathBuf;
@@ -27,12 +27,12 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use pflex_common::net::{self, TlsContext};
 use pflex_common::shutdown::Shutdown;
-use pflex_common::tls::TlsError;
+use pflex_common::tls_pem_files::TlsError;
 use pflex_proto::ids::ClusterId;
 
+pub use cluster_id_and_boot_count::StateError;
 pub use config::{ConfigError, ConfigFile, NbdTls, SdcConfig};
 pub use exports::MappedVolumes;
-pub use state_file::StateError;
 
 /// A fatal SDC error.
 #[derive(Debug, thiserror::Error)]
@@ -75,7 +75,7 @@ pub enum SdcError {
     },
     /// The configured volume key file cannot be loaded.
     #[error(transparent)]
-    VolumeKey(#[from] pflex_common::volume_key::KeyError),
+    VolumeKey(#[from] pflex_common::volume_wrapping_keys::KeyError),
     /// The MDM permanently refuses this client.
     #[error("the MDM refuses client {name}: {why}")]
     Refused {

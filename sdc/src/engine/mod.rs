@@ -1,10 +1,10 @@
 //! The IO engine: exposes the cluster's volumes as [block devices](crate::block::BlockBackend).
 //!
-//! A request is split by chunk ([`chunk_layout`]). Overlapping writes are serialised and given operation ids
-//! ([`write_tracker`]). Each part is sent to the primary of its placement group ([`routes`]) over the single connection
+//! A request is split by chunk ([`split_into_chunks`]). Overlapping writes are serialised and given operation ids
+//! ([`overlapping_write_order`]). Each part is sent to the primary of its placement group ([`pg_routing_table`]) over the single connection
 //! to that device ([`link`]), in a session opened with a token ([`tokens`]). Failed attempts are retried until the IO
-//! deadline ([`retry_policy`], [`volume`]). Devices that stall IO are tracked for reporting ([`io_stalls`]). A
-//! mapping's IOPS and bandwidth limits are applied before anything is sent ([`metered_backend`], [`throttle`]).
+//! deadline ([`retry_policy`], [`volume`]). Devices that stall IO are tracked for reporting ([`stalled_devices`]). A
+//! mapping's IOPS and bandwidth limits are applied before anything is sent ([`qos_and_stats_backend`], [`throttle`]).
 //!
 //! Safety properties, and where they are enforced:
 //! - No write executes twice: each part keeps its operation id across retries (S7, `write_tracker`).
@@ -13,18 +13,18 @@
 //! - No corrupt data is returned: every read is verified against the checksums that the client computed at write time
 //!   (`volume`).
 
-pub mod chunk_layout;
-pub mod in_flight;
-pub mod io_stalls;
+pub mod in_flight_io_age;
 pub mod link;
-pub mod metered_backend;
+pub mod overlapping_write_order;
+pub mod persisted_unflushed_pgs;
+pub mod pg_routing_table;
+pub mod qos_and_stats_backend;
 pub mod retry_policy;
-pub mod routes;
+pub mod split_into_chunks;
+pub mod stalled_devices;
 pub mod throttle;
 pub mod tokens;
-pub mod unflushed_marks;
 pub mod volume;
-pub mod write_tracker;
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -34,9 +34,9 @@ use std::time::Duration;
 
 use pflex_proto::ids::{ClusterId, DeviceId, Generation, ProcessId, SdcId, VolumeId};
 
-pub use routes::Routes;
+pub use persisted_unflushed_pgs::UnflushedMarks;
+pub use pg_routing_table::Routes;
 pub use tokens::{TokenKeeper, TokenSource, VolumeAuth};
-pub use unflushed_marks::UnflushedMarks;
 pub use volume::{Volume, VolumeSpec};
 
 /// The identity of this SDC process.
@@ -105,10 +105,10 @@ pub struct Engine {
     timeouts: IoTimeouts,
     routes: Arc<Routes>,
     generations: Arc<Generations>,
-    operations: write_tracker::OperationIds,
+    operations: overlapping_write_order::OperationIds,
     marks: UnflushedMarks,
     links: RwLock<HashMap<DeviceId, link::Link>>,
-    stalls: Arc<io_stalls::IoStalls>,
+    stalls: Arc<stalled_devices::IoStalls>,
     volumes: Mutex<HashMap<VolumeId, Arc<Volume>>>,
     runtime: tokio::runtime::Handle,
 }
@@ -122,7 +122,7 @@ impl Engine {
             timeouts,
             routes,
             generations: Arc::new(Generations::new(identity)),
-            operations: write_tracker::OperationIds::new(identity.boot),
+            operations: overlapping_write_order::OperationIds::new(identity.boot),
             marks,
             links: RwLock::default(),
             stalls: Arc::default(),
@@ -213,7 +213,7 @@ impl Engine {
     }
 
     /// Returns the record of devices on which IO is stalled.
-    pub fn stalls(&self) -> &io_stalls::IoStalls {
+    pub fn stalls(&self) -> &stalled_devices::IoStalls {
         &self.stalls
     }
 

@@ -22,8 +22,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures::{Stream, stream::FuturesUnordered};
 use pflex_common::busy_poll::BusyPoll;
-use pflex_common::clock::MonotonicTime;
 use pflex_common::display::{format_duration, size::format_size};
+use pflex_common::monotonic_and_log_time::MonotonicTime;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, Sleep};
 use tokio_rustls::TlsAcceptor;
@@ -32,11 +32,11 @@ use tracing::{debug, error, warn};
 
 use super::{
     handshake::{NegotiatedOptions, Tls},
+    handshake_driver::{Negotiated, negotiate},
     memory_budget::{Account, Budget},
-    negotiation::{Negotiated, negotiate},
+    protocol_constants::{BASE_ALLOCATION_ID, ErrorCode, SINCE_ID, Violation},
     reply::{Failure, Reply},
     request::{self, Command, Parsed, ReplyKind, Request},
-    wire::{BASE_ALLOCATION_ID, ErrorCode, SINCE_ID, Violation},
 };
 use crate::{
     block::{BlockBackend, ByteRange, Export, Exports, Extent, ExtentState, IoError, Payload},
@@ -110,7 +110,7 @@ where
     A: Fn() -> Option<P>,
 {
     let Service { exports, handshake_timeout, budget, busy_poll, shutdown, tls, evicted, admit } = service;
-    let means = (budget, BusyPoll::new(busy_poll));
+    let resources = (budget, BusyPoll::new(busy_poll));
     let bounds =
         HandshakeLimits { until: Instant::now() + handshake_timeout, handshake_timeout, shutdown: &shutdown, evicted };
     let mut input = BytesMut::new();
@@ -120,7 +120,7 @@ where
         (Negotiated::Closed, _) => Ok(()),
         (Negotiated::Opened(export, agreed, _place), _) => {
             debug!(export = export.info.name, mode = ?agreed.mode, "export opened");
-            Transmission::new(stream, input, export, agreed, means).run(&shutdown).await
+            Transmission::new(stream, input, export, agreed, resources).run(&shutdown).await
         }
         (Negotiated::StartTls(_), None) => unreachable!("STARTTLS is accepted only if TLS is configured"),
         (Negotiated::StartTls(handshake), Some(acceptor)) => {
@@ -135,7 +135,7 @@ where
                 return Ok(());
             };
             debug!(export = export.info.name, mode = ?agreed.mode, "export opened over TLS");
-            Transmission::new(stream, input, export, agreed, means).run(&shutdown).await
+            Transmission::new(stream, input, export, agreed, resources).run(&shutdown).await
         }
     }
 }
@@ -173,7 +173,7 @@ enum CommandOutput {
 /// A finished request and its outcome.
 struct Completion {
     reply: Reply,
-    answer: ReplyKind,
+    reply_kind: ReplyKind,
     weight: usize,
     outcome: Result<CommandOutput, IoError>,
 }
@@ -194,7 +194,7 @@ enum Intake {
 /// A validated request that is admitted to run.
 struct AdmittedRequest {
     reply: Reply,
-    answer: ReplyKind,
+    reply_kind: ReplyKind,
     command: Command,
 }
 
@@ -274,8 +274,8 @@ where
                     self.stop(intake);
                 }
                 let mut progress = self.poll_fill(context)?;
-                while let Some(AdmittedRequest { reply, answer, command }) = self.next_to_start(context)? {
-                    futures.push(execute(Arc::clone(&self.export.backend), self.agreed, reply, answer, command));
+                while let Some(AdmittedRequest { reply, reply_kind, command }) = self.next_to_start(context)? {
+                    futures.push(execute(Arc::clone(&self.export.backend), self.agreed, reply, reply_kind, command));
                 }
                 while let Poll::Ready(Some(done)) = Pin::new(&mut futures).poll_next(context) {
                     self.finish(done);
@@ -436,7 +436,7 @@ where
                 self.input = BytesMut::from(&self.input[..]);
             }
             self.needed = request::header_size(self.agreed.mode);
-            let Request { cookie, offset, answer, command } = request;
+            let Request { cookie, offset, reply_kind, command } = request;
             let reply = Reply { mode: self.agreed.mode, cookie, offset };
             let command = match command {
                 Ok(Command::Disconnect) => {
@@ -447,15 +447,17 @@ where
                 checked => checked,
             };
             match command {
-                Ok(Command::Nothing) => self.write_reply(reply, answer, Ok(CommandOutput::Payload(Payload::default()))),
+                Ok(Command::Nothing) => {
+                    self.write_reply(reply, reply_kind, Ok(CommandOutput::Payload(Payload::default())))
+                }
                 Err(refused) => reply.failed(&mut self.output, &refused.into()),
                 Ok(command) if self.try_reserve(context, command.buffer_bytes()) => {
                     self.running += 1;
                     self.running_bytes += command.buffer_bytes();
-                    return Ok(Some(AdmittedRequest { reply, answer, command }));
+                    return Ok(Some(AdmittedRequest { reply, reply_kind, command }));
                 }
                 Ok(command) => {
-                    self.blocked = Some(Request { cookie, offset, answer, command: Ok(command) });
+                    self.blocked = Some(Request { cookie, offset, reply_kind, command: Ok(command) });
                     return Ok(None);
                 }
             }
@@ -474,7 +476,7 @@ where
             return;
         }
         let export = &self.export.info.name;
-        let outcome = match (done.outcome, done.answer) {
+        let outcome = match (done.outcome, done.reply_kind) {
             (Ok(CommandOutput::Payload(payload)), ReplyKind::Data { length, .. }) if payload.len() != length => {
                 error!(export, asked = length, got = payload.len(), "the backend returned a read of the wrong length");
                 Err(ErrorCode::Eio.into())
@@ -490,12 +492,12 @@ where
                 Err(Failure { code, why: reason.to_string().into() })
             }
         };
-        self.write_reply(done.reply, done.answer, outcome);
+        self.write_reply(done.reply, done.reply_kind, outcome);
     }
 
-    fn write_reply(&mut self, reply: Reply, answer: ReplyKind, outcome: Result<CommandOutput, Failure>) {
+    fn write_reply(&mut self, reply: Reply, reply_kind: ReplyKind, outcome: Result<CommandOutput, Failure>) {
         let output = &mut self.output;
-        match (outcome, answer) {
+        match (outcome, reply_kind) {
             (Err(failure), _) => reply.failed(output, &failure),
             (Ok(CommandOutput::Payload(payload)), ReplyKind::Data { whole, .. }) => reply.data(output, payload, whole),
             (Ok(CommandOutput::Extents(extents)), ReplyKind::Extents) => reply.extents(output, &extents),
@@ -509,7 +511,7 @@ async fn execute<B: BlockBackend>(
     backend: Arc<B>,
     agreed: NegotiatedOptions,
     reply: Reply,
-    answer: ReplyKind,
+    reply_kind: ReplyKind,
     command: Command,
 ) -> Completion {
     let weight = command.buffer_bytes();
@@ -524,12 +526,12 @@ async fn execute<B: BlockBackend>(
         Command::BlockStatus(range, max) => {
             // Boxed, so that this large future does not enlarge the future of every read and write.
             let extents = Box::pin(block_status(&*backend, agreed, range, max)).await;
-            return Completion { reply, answer, weight, outcome: extents.map(CommandOutput::Extents) };
+            return Completion { reply, reply_kind, weight, outcome: extents.map(CommandOutput::Extents) };
         }
         // `next_to_start` handles empty requests and disconnects, so neither gets here.
         Command::Nothing | Command::Disconnect => Ok(Payload::default()),
     };
-    Completion { reply, answer, weight, outcome: outcome.map(CommandOutput::Payload) }
+    Completion { reply, reply_kind, weight, outcome: outcome.map(CommandOutput::Payload) }
 }
 
 /// Returns the extents of each negotiated metadata context, about `max` in total.

@@ -10,13 +10,13 @@
 //! supported, and are refused as the specification requires.
 
 pub mod handshake;
+pub mod protocol_constants;
 pub mod request;
 pub mod server;
-pub mod wire;
 
 mod connection;
+mod handshake_driver;
 mod memory_budget;
-mod negotiation;
 mod reply;
 
 pub use connection::ConnectionError;

@@ -13,11 +13,11 @@ use std::borrow::Cow;
 use pflex_proto::ids::ByteOffset;
 
 use super::{
-    request::Cookie,
-    wire::{
+    protocol_constants::{
         BASE_ALLOCATION_ID, EXTENDED_REPLY_MAGIC, ErrorCode, MAXIMUM_STRING, Mode, SIMPLE_REPLY_MAGIC,
         STRUCTURED_REPLY_MAGIC, chunk, state,
     },
+    request::Cookie,
 };
 use crate::{
     block::{Extent, ExtentState, Payload, Piece},

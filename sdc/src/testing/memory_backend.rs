@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
-use pflex_proto::geometry::BLOCK_SIZE;
+use pflex_proto::block_and_chunk_sizes::BLOCK_SIZE;
 use pflex_proto::ids::{ByteCount, ByteOffset};
 use tokio_util::sync::CancellationToken;
 

@@ -19,7 +19,7 @@ fn connect(client: &Client) -> VolumeBackend {
 fn flushed(cluster: &FakeCluster) -> Vec<(u32, u64)> {
     let mut flushes = std::mem::take(&mut cluster.shared().flushes);
     flushes.sort_unstable();
-    flushes.into_iter().map(|(pg, memory)| (pg.index.0, memory.0)).collect()
+    flushes.into_iter().map(|(pg, volatility)| (pg.index.0, volatility.0)).collect()
 }
 
 #[tokio::test]
@@ -65,10 +65,10 @@ async fn a_flush_of_lost_writes_fails_and_closes_all_connections() {
     assert!(other.flush().await.is_err(), "a flush on another old connection fails too");
     assert!(client.volume.flush().await.is_err());
 
-    let anew = connect(&client);
-    anew.flush().await.unwrap();
-    anew.write(ByteOffset(0), vec![2; 4096].into(), Durability::Policy).await.unwrap();
-    anew.flush().await.unwrap();
+    let reconnected = connect(&client);
+    reconnected.flush().await.unwrap();
+    reconnected.write(ByteOffset(0), vec![2; 4096].into(), Durability::Policy).await.unwrap();
+    reconnected.flush().await.unwrap();
     assert_eq!(flushed(&cluster).iter().map(|(_, memory)| *memory).collect::<Vec<_>>(), [2]);
 }
 

@@ -19,10 +19,10 @@ use fake_sds::{FakeCluster, Faults, PG_COUNT, POOL, Shared};
 use pflex_common::map::Limits;
 use pflex_proto::ids::{ByteOffset, ClusterId, DeviceId, LayerId, ProcessId, SdcId, TokenId, VolumeId, VtreeId};
 use pflex_sdc::block::{BlockBackend, ByteRange, Durability, Extent, ExtentState, IoError, ZeroOptions};
-use pflex_sdc::engine::chunk_layout::Layout;
-use pflex_sdc::engine::metered_backend::{MeteredBackend, Usage};
+use pflex_sdc::engine::qos_and_stats_backend::{MeteredBackend, Usage};
+use pflex_sdc::engine::split_into_chunks::Layout;
 use pflex_sdc::engine::tokens::VolumeToken;
-use pflex_sdc::engine::tokens::per_io::{Plan, TokenResult};
+use pflex_sdc::engine::tokens::single_use_tokens::{Plan, TokenResult};
 use pflex_sdc::engine::volume::{AdmitAll, VolumeBackend};
 use pflex_sdc::engine::{Engine, Identity, IoTimeouts, TokenKeeper, TokenSource, UnflushedMarks, VolumeSpec};
 use rand::{RngExt, SeedableRng};
@@ -225,11 +225,11 @@ async fn an_expired_token_is_replaced_and_the_session_renewed() {
     cluster.shared().oldest_token = TokenId(3);
     cluster.shared().faults.break_before = 1000;
     let writing = client.write(0, pattern(4096, 2));
-    let mending = async {
+    let recovery = async {
         tokio::time::sleep(Duration::from_millis(50)).await;
         cluster.shared().faults.break_before = 0;
     };
-    let (written, ()) = tokio::join!(writing, mending);
+    let (written, ()) = tokio::join!(writing, recovery);
     written.unwrap();
 }
 
@@ -306,14 +306,14 @@ async fn allocation_is_reported_as_the_primaries_know_it() {
     let client = client(&cluster, timeouts());
     client.write((1 << 20) - BLOCK, vec![1; 2 * BLOCK as usize]).await.unwrap();
     let range = ByteRange::new(100, (40 << 20) + 5);
-    let told = |extents: Vec<Extent>| extents.into_iter().map(|e| (e.state, e.length.0)).collect::<Vec<_>>();
-    let extents = told(client.volume.extents(range, 100).await.unwrap());
+    let reported = |extents: Vec<Extent>| extents.into_iter().map(|e| (e.state, e.length.0)).collect::<Vec<_>>();
+    let extents = reported(client.volume.extents(range, 100).await.unwrap());
     let before = (1 << 20) - BLOCK - 100;
     let after = range.length.0 - before - 2 * BLOCK;
     let (data, hole) = (ExtentState::Data, ExtentState::Hole);
     assert_eq!(extents, [(hole, before), (data, 2 * BLOCK), (hole, after)], "neighbours in two chunks are one extent");
-    assert_eq!(told(client.volume.extents(range, 1).await.unwrap()), [(hole, before)]);
-    let long = told(client.volume.extents(ByteRange::new(0, 1 << 50), 100).await.unwrap());
+    assert_eq!(reported(client.volume.extents(range, 1).await.unwrap()), [(hole, before)]);
+    let long = reported(client.volume.extents(ByteRange::new(0, 1 << 50), 100).await.unwrap());
     assert!(
         long.iter().map(|(_, length)| length).sum::<u64>() >= 1 << 30,
         "a long range is answered in part, and in time"
@@ -349,12 +349,12 @@ async fn an_unanswered_query_of_many_chunks_has_one_deadline() {
     cluster.promote(None);
     cluster.publish();
     let started = tokio::time::Instant::now();
-    let told = client.volume.extents(ByteRange::new(5, 1 << 30), 100).await.unwrap();
+    let reported = client.volume.extents(ByteRange::new(5, 1 << 30), 100).await.unwrap();
     let took = started.elapsed();
     assert!(took >= timeouts().io_deadline && took < timeouts().io_deadline + Duration::from_secs(1), "{took:?}");
     assert!(
-        matches!(told[..], [Extent { state: ExtentState::Data, length }] if length.0 + 1 >= (1 << 30) - 5),
-        "{told:?}"
+        matches!(reported[..], [Extent { state: ExtentState::Data, length }] if length.0 + 1 >= (1 << 30) - 5),
+        "{reported:?}"
     );
 }
 
@@ -406,7 +406,7 @@ async fn overlapping_writes_of_this_client_over_a_chunk_border_are_not_mixed() {
 
 /// A connection closes while its writes are delayed; another connection then writes the same bytes successfully.
 #[tokio::test]
-async fn a_write_that_was_held_back_never_comes_after_a_later_one_of_the_same_bytes() {
+async fn a_delayed_write_never_overwrites_a_later_one() {
     for hangs_up in [false, true] {
         let cluster = FakeCluster::start(1, 1).await;
         let client = client(&cluster, timeouts());

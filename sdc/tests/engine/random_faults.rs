@@ -82,7 +82,7 @@ async fn work(client: Arc<Client>, worker: u64, mut random: ChaCha8Rng) -> usize
 }
 
 fn seed() -> u64 {
-    pflex_proto::testing::seed_from_env().unwrap_or_else(|| rand::rng().random())
+    pflex_proto::test_seed::seed_from_env().unwrap_or_else(|| rand::rng().random())
 }
 
 /// Whether a planted bug is detected. Detection depends on a real-time race, which a single run may miss.

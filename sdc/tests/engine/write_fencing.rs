@@ -1,7 +1,7 @@
 //! Fencing of abandoned writes: later overlapping writes wait until the abandoned one can no longer execute.
 
 use pflex_proto::{
-    geometry::{CHUNK_SIZE, pg_of},
+    block_and_chunk_sizes::{CHUNK_SIZE, pg_of},
     ids::ChunkIndex,
 };
 

@@ -26,9 +26,9 @@ async fn a_range_that_nothing_was_written_to_is_trimmed_and_zeroed_without_a_wri
     let cluster = cluster_with_version(ZEROS_SINCE).await;
     let client = client(&cluster, timeouts());
     // The largest range of one query, and a larger one: with extended headers, NBD can trim a whole volume at once.
-    for (length, questions) in [((4 << 30) - BLOCK, 2), (1 << 40, 2 * 256)] {
+    for (length, queries) in [((4 << 30) - BLOCK, 2), (1 << 40, 2 * 256)] {
         client.volume.trim(ByteRange::new(5 * BLOCK, length), Durability::Stable).await.unwrap();
-        assert_eq!(take_counts(&cluster), (questions, Vec::new()));
+        assert_eq!(take_counts(&cluster), (queries, Vec::new()));
     }
     client.volume.write_zeroes(ByteRange::new(777, 100 * MIB), HOLES).await.unwrap();
     assert_eq!(take_counts(&cluster), (2, Vec::new()), "not even where the range ends inside a block");
@@ -65,8 +65,8 @@ async fn an_older_release_is_sent_writes_and_moved_primaries_are_found() {
     let cluster = cluster_with_version(ZEROS_SINCE - 1).await;
     let older = client(&cluster, timeouts());
     older.volume.trim(ByteRange::new(0, 50 * MIB), Durability::Policy).await.unwrap();
-    let (questions, writes) = take_counts(&cluster);
-    assert_eq!((questions, writes.len()), (0, 50), "an older release");
+    let (queries, writes) = take_counts(&cluster);
+    assert_eq!((queries, writes.len()), (0, 50), "an older release");
 
     let cluster = cluster_with_version(ZEROS_SINCE).await;
     let client = client(&cluster, timeouts());

@@ -208,9 +208,9 @@ async fn export_name_sends_124_zeroes_unless_they_were_agreed_away() {
     for (flags, rest) in [(1, 10 + 124), (3, 10)] {
         let mut client = Client::greet(server.stream().await, flags).await;
         client.send_option(OPT_EXPORT_NAME, b"demo").await;
-        let mut told = vec![0; rest];
-        client.stream.read_exact(&mut told).await.unwrap();
-        assert!(told[..8] == SIZE.to_be_bytes() && told[10..].iter().all(|byte| *byte == 0));
+        let mut received = vec![0; rest];
+        client.stream.read_exact(&mut received).await.unwrap();
+        assert!(received[..8] == SIZE.to_be_bytes() && received[10..].iter().all(|byte| *byte == 0));
         assert_eq!(client.read(0, 512).await, vec![0; 512], "nothing lies between");
     }
 }

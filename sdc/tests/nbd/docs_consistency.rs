@@ -47,7 +47,7 @@ fn each_test_that_the_document_names_exists() {
 fn the_documents_table_of_differences_is_the_tests_own() {
     let listed: &[(&str, &str, &str, &str)] = &include!("differences.in");
     let mut expected: Vec<_> =
-        listed.iter().map(|(peer, step, says, why)| format!("| {peer} | {step} | {says} | {why} |")).collect();
+        listed.iter().map(|(peer, step, reply, why)| format!("| {peer} | {step} | {reply} | {why} |")).collect();
     let document = read("../docs/nbd.md");
     let is_row = |line: &&str| line.starts_with("| qemu-nbd |") || line.starts_with("| nbdkit |");
     let mut rows: Vec<_> = document.lines().filter(is_row).map(str::to_owned).collect();

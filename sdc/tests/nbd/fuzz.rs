@@ -50,7 +50,7 @@ fn conversation(random: &mut ChaCha8Rng) -> Vec<u8> {
 
 #[tokio::test]
 async fn no_bytes_a_client_can_send_disturb_another_one() {
-    let seed: u64 = pflex_proto::testing::seed_from_env().unwrap_or_else(|| rand::rng().random());
+    let seed: u64 = pflex_proto::test_seed::seed_from_env().unwrap_or_else(|| rand::rng().random());
     println!("PFLEX_SEED={seed}");
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let server = Server::start(ServerLimits::default(), 10).await;

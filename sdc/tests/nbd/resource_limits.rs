@@ -113,13 +113,13 @@ async fn clients_that_never_read_are_bounded_and_hold_up_nobody() {
         assert_eq!(writer.write(at << 20, &[5; 1 << 20]).await, 0);
     }
     let before = resident_bytes();
-    let mut deaf = Vec::new();
+    let mut non_readers = Vec::new();
     for _ in 0..10 {
         let mut client = server.open(Form::Simple).await;
         for _ in 0..10 {
             client.send(READ, 0, 0, 32 << 20, &[]).await;
         }
-        deaf.push(client);
+        non_readers.push(client);
     }
     // Small requests do not use the shared memory pool.
     let mut small = server.open(Form::Structured).await;

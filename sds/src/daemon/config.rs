@@ -230,8 +230,8 @@ mod tests {
         assert!(matches!(ConfigFile { device: vec![], ..file() }.validate(), Err(ConfigError::Devices(0))));
         let small = DeviceFile { size_bytes: 4096, ..device("/d") };
         assert!(matches!(ConfigFile { device: vec![small], ..file() }.validate(), Err(ConfigError::TooSmall { .. })));
-        let sleepless = ConfigFile { busy_poll_us: Some(10_001), ..file() };
-        assert!(matches!(sleepless.validate(), Err(ConfigError::BusyPoll(10_001))));
+        let excessive_polling = ConfigFile { busy_poll_us: Some(10_001), ..file() };
+        assert!(matches!(excessive_polling.validate(), Err(ConfigError::BusyPoll(10_001))));
         let twice = vec![device("/d"), device("/d")];
         assert!(matches!(ConfigFile { device: twice, ..file() }.validate(), Err(ConfigError::DuplicateDevice(_))));
     }

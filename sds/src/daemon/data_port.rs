@@ -39,11 +39,11 @@ pub(super) async fn run(server: Arc<Server>, listener: TcpListener) {
                 let Some(slot) = slots.acquire(peer.ip().to_canonical()) else { continue };
                 let server = Arc::clone(&server);
                 tokio::spawn(async move {
-                    let greeted = tokio::select! {
-                        greeted = handshake(&server, stream) => greeted,
+                    let claimed = tokio::select! {
+                        claimed = handshake(&server, stream) => claimed,
                         () = slot.ended() => Err(anyhow::anyhow!("dropped: too many connections await a handshake")),
                     };
-                    match greeted {
+                    match claimed {
                         Ok(()) => {}
                         // An authentication failure needs an operator; other errors are normal when processes start and
                         // stop.
@@ -70,10 +70,12 @@ fn is_forbidden(error: &anyhow::Error) -> bool {
 
 /// Returns whether a certificate's identity matches the one claimed in the `Hello`. A client posing as a replica could
 /// write anything.
-fn identity_matches(member: &ProcessIdentity, greeted: &Peer) -> bool {
-    let (part, id) = match greeted {
+fn identity_matches(member: &ProcessIdentity, claimed: &Peer) -> bool {
+    let (part, id) = match claimed {
         Peer::Sdc { sdc, .. } => (ProcessRole::Sdc, sdc.get()),
-        Peer::Replication(copy) | Peer::Lease(copy) | Peer::Move(copy) => (ProcessRole::Sds, copy.sds.get()),
+        Peer::Replication(replica) | Peer::Lease(replica) | Peer::Move(replica) => {
+            (ProcessRole::Sds, replica.sds.get())
+        }
     };
     (member.role, member.id) == (part, id.into())
 }
@@ -124,12 +126,12 @@ mod tests {
     #[test]
     fn a_certificate_matches_only_its_own_identity() {
         let certified = |role, id| ProcessIdentity { cluster: ClusterId::default(), role, id };
-        let copy = ids::Member { device: DeviceId(7), sds: SdsId(2), incarnation: Incarnation(1) };
+        let replica = ids::Member { device: DeviceId(7), sds: SdsId(2), incarnation: Incarnation(1) };
         let client = Peer::Sdc { sdc: SdcId(2), process: ProcessId::default() };
-        for greeted in [Peer::Replication(copy), Peer::Lease(copy), Peer::Move(copy)] {
-            assert!(identity_matches(&certified(ProcessRole::Sds, 2), &greeted));
-            assert!(!identity_matches(&certified(ProcessRole::Sds, 7), &greeted), "another server");
-            assert!(!identity_matches(&certified(ProcessRole::Sdc, 2), &greeted), "a client cannot act as a replica");
+        for claimed in [Peer::Replication(replica), Peer::Lease(replica), Peer::Move(replica)] {
+            assert!(identity_matches(&certified(ProcessRole::Sds, 2), &claimed));
+            assert!(!identity_matches(&certified(ProcessRole::Sds, 7), &claimed), "another server");
+            assert!(!identity_matches(&certified(ProcessRole::Sdc, 2), &claimed), "a client cannot act as a replica");
         }
         assert!(identity_matches(&certified(ProcessRole::Sdc, 2), &client));
         assert!(

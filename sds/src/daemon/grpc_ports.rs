@@ -14,7 +14,7 @@ use tracing::error;
 
 use super::{
     Server,
-    health::{self, ManagementService},
+    health_report_and_stats::{self, ManagementService},
 };
 
 /// Concurrent gRPC requests per connection. The control and management ports serve only small requests.
@@ -102,7 +102,7 @@ pub(super) async fn serve(
     let routes = |health| Routes::new(health).add_service(reflection());
     let pages = Pages::new({
         let server = Arc::downgrade(&server);
-        move || server.upgrade().map(|server| health::check(&server)).unwrap_or_default()
+        move || server.upgrade().map(|server| health_report_and_stats::check(&server)).unwrap_or_default()
     });
     let tls = server.client.tls().clone();
     let managed = routes(health.clone()).add_service(SdsManagementServer::new(ManagementService(server)));

@@ -18,17 +18,17 @@ use std::{
 };
 
 use pflex_common::{
-    clock::{LogTimeFollower, MonotonicTime},
     mdm::{CallTimeouts, MdmError},
+    monotonic_and_log_time::{LogTimeFollower, MonotonicTime},
 };
 use pflex_proto::{
     auth::io_token::{KEY_SIZE, Secret},
+    grpc_error_status::{self, Reason},
     ids::{DeviceId, KeyId, LogTime, PgId},
     pb::{
         Beat, BeatReply, CopyWithoutRoom, DeviceBeat, KeysReply, KeysRequest, liveness_client::LivenessClient,
         tokens_client::TokensClient,
     },
-    status::{self, Reason},
 };
 use rand::RngExt as _;
 use tokio::sync::mpsc;
@@ -38,7 +38,7 @@ use tracing::{debug, warn};
 
 use super::Server;
 use crate::{
-    admission::MAX_STAMP_DELAY,
+    io_authorization::MAX_STAMP_DELAY,
     worker::{Command, ScrubOrder},
 };
 
@@ -103,7 +103,7 @@ async fn stream_with_retry(server: Arc<Server>) {
             Err(error) => error,
         };
         debug!(%endpoint, error = error.message(), "heartbeat stream ended");
-        if status::reason(&error) == Some(Reason::StaleEpoch) && is_superseded(&server).await {
+        if grpc_error_status::reason(&error) == Some(Reason::StaleEpoch) && is_superseded(&server).await {
             server.takeover.declare(error.message().to_owned());
             return;
         }
@@ -130,18 +130,18 @@ async fn run_stream(
     let mut client = LivenessClient::new(connection.clone());
     let (heartbeats, queue) = mpsc::channel(4);
     let answered = Arc::new(LastAnswered(AtomicU64::new(now_ms())));
-    let silent = |_| Status::deadline_exceeded("the MDM leader did not respond in time");
+    let timed_out = |_| Status::deadline_exceeded("the MDM leader did not respond in time");
     let mut last = MonotonicTime::now();
     // Name this server in the request that opens the stream. That request is sent on its own, so the MDM leader learns
     // of the server even if no heartbeat gets through.
     let mut request = tonic::Request::new(ReceiverStream::new(queue));
-    request.metadata_mut().insert(status::SDS_ID, server.id.0.into());
-    let opened = tokio::time::timeout(REPLY_TIMEOUT, client.beats(request)).await.map_err(silent)?;
+    request.metadata_mut().insert(grpc_error_status::SDS_ID, server.id.0.into());
+    let opened = tokio::time::timeout(REPLY_TIMEOUT, client.beats(request)).await.map_err(timed_out)?;
     let mut replies = opened?.into_inner();
     let _stops_with_us =
         StopOnDrop(tokio::spawn(send_heartbeats(Arc::clone(server), heartbeats, Arc::clone(&answered))));
     server.leader.send_replace(Some(connection));
-    while let Some(reply) = tokio::time::timeout(REPLY_TIMEOUT, replies.message()).await.map_err(silent)?? {
+    while let Some(reply) = tokio::time::timeout(REPLY_TIMEOUT, replies.message()).await.map_err(timed_out)?? {
         let BeatReply { log_time_ms, term, newest_key_id, key_ids, scrubs, beat_sent_ms, .. } = reply;
         let at = MonotonicTime::now();
         if max_stamp_age(at, std::mem::replace(&mut last, at), beat_sent_ms) > MAX_STAMP_DELAY {
@@ -210,7 +210,7 @@ impl LastAnswered {
 async fn send_heartbeats(server: Arc<Server>, heartbeats: mpsc::Sender<Beat>, answered: Arc<LastAnswered>) {
     let (mut before, mut complained, mut next_padded_ms) = (0, false, 0);
     loop {
-        let (confirmed, sick) = (server.confirmed_revision(), server.down_devices());
+        let (confirmed, down) = (server.confirmed_revision(), server.down_devices());
         let sent_ms = now_ms();
         // Only the regular heartbeats are padded. The extra ones, which confirm cluster map changes up to fifty times a
         // second, stay small.
@@ -244,7 +244,7 @@ async fn send_heartbeats(server: Arc<Server>, heartbeats: mpsc::Sender<Beat>, an
                     break;
                 }
                 () = tokio::time::sleep(CONFIRM_POLL) => {
-                    if server.confirmed_revision() > confirmed || server.down_devices() != sick {
+                    if server.confirmed_revision() > confirmed || server.down_devices() != down {
                         break;
                     }
                     let overdue = u128::from(now_ms().saturating_sub(sent_ms)) >= REPLY_DUE.as_millis();
@@ -260,16 +260,16 @@ async fn send_heartbeats(server: Arc<Server>, heartbeats: mpsc::Sender<Beat>, an
 
 fn device_heartbeat(device: &crate::worker::DeviceHandle) -> DeviceBeat {
     let now = MonotonicTime::now();
-    let sick = device.counters.failure_reason(now);
+    let down = device.counters.failure_reason(now);
     let (disk_ios, disk_us) = device.counters.meter.completed();
     DeviceBeat {
         device_id: device.own.device.0,
         incarnation: device.own.incarnation.0,
         completed_ios: device.counters.progress(),
         waiting: device.counters.is_io_waiting(now),
-        failed: sick.is_some(),
+        failed: down.is_some(),
         // For a device that has not failed, any problem that impairs it.
-        why: sick.or_else(|| device.counters.warning()).unwrap_or_default(),
+        why: down.or_else(|| device.counters.warning()).unwrap_or_default(),
         resync_left_bytes: device.counters.resync_left_bytes.load(Ordering::Relaxed),
         resync_sent_bytes: device.counters.resync_sent_bytes.load(Ordering::Relaxed),
         disk_ios,
@@ -291,8 +291,9 @@ fn device_heartbeat(device: &crate::worker::DeviceHandle) -> DeviceBeat {
         used_bytes: Some(device.counters.used_bytes.load(Ordering::Relaxed)),
         unreadable_chunks: device.counters.unreadable_chunks.load(Ordering::Relaxed),
         no_room: {
-            let copy = |(pg, device): (PgId, DeviceId)| CopyWithoutRoom { pg: Some(pg.into()), device_id: device.0 };
-            device.counters.blocked_resyncs().into_iter().map(copy).collect()
+            let blocked_resync =
+                |(pg, device): (PgId, DeviceId)| CopyWithoutRoom { pg: Some(pg.into()), device_id: device.0 };
+            device.counters.blocked_resyncs().into_iter().map(blocked_resync).collect()
         },
     }
 }
@@ -379,7 +380,7 @@ mod tests {
     }
 
     fn stale() -> Status {
-        status::status(Reason::StaleEpoch, "sds 1: this process is not the one that registered last")
+        grpc_error_status::status(Reason::StaleEpoch, "sds 1: this process is not the one that registered last")
     }
 
     #[tonic::async_trait]
@@ -405,7 +406,7 @@ mod tests {
             if self.keys_asked.fetch_add(1, Ordering::Relaxed) < self.registered_for {
                 return Ok(Response::new(KeysReply::default()));
             }
-            Err(status::status(Reason::NotAllowed, "sds 1: only its registered process gets the keys"))
+            Err(grpc_error_status::status(Reason::NotAllowed, "sds 1: only its registered process gets the keys"))
         }
 
         async fn issue(&self, _: Request<pb::IssueTokensRequest>) -> Result<Response<pb::IssueTokensReply>, Status> {

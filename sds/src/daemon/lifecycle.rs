@@ -8,9 +8,9 @@ use std::{
 };
 
 use pflex_common::{
-    clock::MonotonicTime,
     map,
     mdm::{CallTimeouts, MdmClient},
+    monotonic_and_log_time::MonotonicTime,
     net::{self, TlsContext},
     registration::{Takeover, advertised_address},
     shutdown::Shutdown,
@@ -26,13 +26,13 @@ use tracing::info;
 
 use super::{
     ExitReason, Reload, ReopenState, SdsConfig, SdsError, Server,
-    cluster_identity::Identity,
+    cluster_id_file::Identity,
     data_port,
-    devices::{self, hot_add, inventory, reopen, start_data_thread, watchdog},
-    grpc_ports, health, heartbeat, mdm_reports,
+    devices::{self, hot_add, inventory, reopen_after_write_error, start_data_thread, watchdog},
+    grpc_ports, health_report_and_stats, heartbeat, mdm_reports,
     recovery::map_catalog,
     registration::{self, Registration},
-    snapshot_barrier,
+    snapshot_barrier_relay,
 };
 use crate::{
     metrics,
@@ -62,7 +62,7 @@ pub(super) async fn serve(
     telemetry::set_attribute(telemetry::INSTANCE, &config.name);
     let process = ProcessId(uuid::Uuid::new_v4());
     let ports = Ports::bind(&config).await?;
-    pflex_common::startup::announce_listening();
+    pflex_common::readiness_signal::announce_listening();
     let LocalState { mut identity, client, without_dir } = LocalState::load(&config, tls, to_reinitialize).await?;
     let addresses = ports.addresses(&config);
     let registration = Registration { config: &config, client: &client, process, addresses, offered_to: 0.into() };
@@ -109,7 +109,7 @@ pub(super) async fn serve(
     let watcher = map::watch(server.client.clone(), ComponentKind::Sds, id.0, until);
     let watcher = map_catalog::CatalogWriter::new(&config.data_dir, id, (generation, registered)).spawn(watcher);
     let tasks = start_tasks(&server, &watcher, ports.data, report_queue);
-    let newcomers = hot_add::HotAdd {
+    let device_adder = hot_add::HotAdd {
         server: &server,
         config: &config,
         meta,
@@ -123,18 +123,18 @@ pub(super) async fn serve(
         to_reinitialize,
     };
     let reporter = telemetry::logs::Reporter::new(ComponentKind::Sds, config.name.clone(), config.mdm.clone(), tls);
-    let planes = grpc_ports::serve(Arc::clone(&server), reporter, ports.control, ports.management).await;
-    let planes = planes.map_err(SdsError::Threads)?;
+    let grpc = grpc_ports::serve(Arc::clone(&server), reporter, ports.control, ports.management).await;
+    let grpc = grpc.map_err(SdsError::Threads)?;
     let mut reopen_reason = None;
     let superseded = tokio::select! {
         () = shutdown.cancelled() => None,
-        why = reopen::wait_until_needed(&server, backoff) => {
+        why = reopen_after_write_error::wait_until_needed(&server, backoff) => {
             reopen_reason = Some(ExitReason::PgsStuck(why));
             None
         }
         () = server.takeover.declared() => server.takeover.why().map(ToOwned::to_owned),
         () = server.restored.cancelled() => None,
-        why = newcomers.run(reload) => {
+        why = device_adder.run(reload) => {
             reopen_reason = Some(ExitReason::DevicesAvailable(why));
             None
         }
@@ -143,7 +143,7 @@ pub(super) async fn serve(
         hand_over_pgs(&server).await;
     }
     drop(watching);
-    StopReasons { reopen_reason, superseded }.shut_down(&server, &shutdown, tasks, planes).await
+    StopReasons { reopen_reason, superseded }.shut_down(&server, &shutdown, tasks, grpc).await
 }
 
 /// The listeners of the process, which are bound before anything else happens.
@@ -182,10 +182,10 @@ struct LocalState {
 }
 
 impl LocalState {
-    async fn load(config: &SdsConfig, tls: &TlsContext, emptied: &BTreeSet<DeviceUuid>) -> Result<Self, SdsError> {
-        let looking = (config.clone(), emptied.clone());
-        let looking = tokio::task::spawn_blocking(move || devices::without_data_dir(&looking.0, &looking.1));
-        let without_dir = looking.await.expect("inspecting the devices does not panic");
+    async fn load(config: &SdsConfig, tls: &TlsContext, reinitialize: &BTreeSet<DeviceUuid>) -> Result<Self, SdsError> {
+        let inspection = (config.clone(), reinitialize.clone());
+        let inspection = tokio::task::spawn_blocking(move || devices::without_data_dir(&inspection.0, &inspection.1));
+        let without_dir = inspection.await.expect("inspecting the devices does not panic");
         let name = format!("sds {}", config.name);
         let (identity, client) = match &without_dir {
             // The MDM client persists the list of MDMs, because all configured ones may have been replaced by the next
@@ -207,9 +207,10 @@ async fn open(
     registration: &Registration<'_>,
     identity: &mut Identity,
     without_dir: Option<devices::Devices>,
-    emptied: &BTreeSet<DeviceUuid>,
+    reinitialize: &BTreeSet<DeviceUuid>,
 ) -> Result<(ClusterId, SdsId, devices::Devices, registration::RegisteredDevices), SdsError> {
-    let context = devices::OpenContext { to_reinitialize: emptied.clone(), ..registration.introduce(identity).await? };
+    let context =
+        devices::OpenContext { to_reinitialize: reinitialize.clone(), ..registration.introduce(identity).await? };
     let devices = match without_dir {
         None => devices::open_all(registration.config, &context).await?,
         Some(refused) => refused,
@@ -245,11 +246,11 @@ fn start_tasks(
         tasks.spawn(start_data_thread::feed_maps(Arc::clone(server), device.clone(), watcher.clone()));
     }
     tasks.spawn(watchdog::run(Arc::clone(server)));
-    tasks.spawn(health::sample_rates(Arc::clone(server)));
+    tasks.spawn(health_report_and_stats::sample_rates(Arc::clone(server)));
     tasks.spawn(data_port::run(Arc::clone(server), data));
     tasks.spawn(heartbeat::run(Arc::clone(server)));
-    tasks.spawn(snapshot_barrier::run(Arc::clone(server)));
-    tasks.spawn(health::report(Arc::clone(server)));
+    tasks.spawn(snapshot_barrier_relay::run(Arc::clone(server)));
+    tasks.spawn(health_report_and_stats::report(Arc::clone(server)));
     tasks.spawn(mdm_reports::run(Arc::clone(server), reports));
     tasks
 }
@@ -294,7 +295,7 @@ impl StopReasons {
         server: &Server,
         shutdown: &Shutdown,
         mut tasks: JoinSet<()>,
-        planes: [grpc_ports::GrpcPort; 2],
+        grpc: [grpc_ports::GrpcPort; 2],
     ) -> Result<ExitReason, SdsError> {
         let Self { reopen_reason, superseded } = self;
         // Stop the data threads before closing the listeners: a refused connection is taken as proof that this server
@@ -318,7 +319,7 @@ impl StopReasons {
             true => tokio::time::timeout(CLOSE_TIMEOUT, stopping).await.is_ok(),
         };
         tasks.shutdown().await;
-        for plane in planes {
+        for plane in grpc {
             plane.close().await;
         }
         if let Some(why) = superseded {

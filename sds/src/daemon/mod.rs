@@ -5,18 +5,18 @@
 //! S2) before it is registered. Its data thread starts with the id that the MDM assigned. If the MDMs are not up yet,
 //! the process waits for them.
 
-mod cluster_identity;
+mod cluster_id_file;
 mod config;
 mod data_port;
 mod devices;
 mod grpc_ports;
-mod health;
+mod health_report_and_stats;
 mod heartbeat;
 mod lifecycle;
 mod mdm_reports;
 mod recovery;
 mod registration;
-mod snapshot_barrier;
+mod snapshot_barrier_relay;
 
 use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc, time::Instant};
 
@@ -175,7 +175,7 @@ struct ReopenState {
     entries: Vec<DeviceFile>,
     /// Devices to reinitialise as empty if they lack acknowledged data.
     to_reinitialize: BTreeSet<DeviceUuid>,
-    backoff: devices::reopen::ReopenBackoff,
+    backoff: devices::reopen_after_write_error::ReopenBackoff,
 }
 
 /// Runs an SDS until `shutdown`. Each `reload` request adds the devices that are new in the configuration.
@@ -194,14 +194,14 @@ pub fn run(
         warn!("benchmark build: authorisation is disabled, so any client can read and write every volume");
     }
     Box::pin(async move {
-        let mut carried = ReopenState {
+        let mut reopen_state = ReopenState {
             entries: config.devices.clone(),
             to_reinitialize: BTreeSet::new(),
-            backoff: devices::reopen::ReopenBackoff::default(),
+            backoff: devices::reopen_after_write_error::ReopenBackoff::default(),
         };
         loop {
-            config.devices.clone_from(&carried.entries);
-            match lifecycle::serve(config.clone(), &tls, &mut reload, shutdown.clone(), &mut carried).await? {
+            config.devices.clone_from(&reopen_state.entries);
+            match lifecycle::serve(config.clone(), &tls, &mut reload, shutdown.clone(), &mut reopen_state).await? {
                 ExitReason::Stopped => return Ok(()),
                 ExitReason::DevicesAvailable(why) => {
                     warn!(sds = %config.name, why, "trying again to open the refused devices");

@@ -9,19 +9,19 @@ use std::{
 };
 
 use pflex_common::{
-    host,
+    host_info,
     mdm::{MdmClient, MdmError},
     registration::{self, Registered, RegistrationError},
 };
 use pflex_proto::{
-    geometry::CHUNK_SIZE,
+    block_and_chunk_sizes::CHUNK_SIZE,
     ids::{ClusterGeneration, DeviceId, DeviceUuid, Incarnation, ProcessId, Revision, SdsId},
     pb::{self, ComponentKind, KnownDevice, RegisterRequest, RegisteredDevice},
 };
 
 use super::{
     SdsConfig, SdsError,
-    cluster_identity::Identity,
+    cluster_id_file::Identity,
     devices::{MdmDeviceRecord, OpenContext, OpenDevice},
     recovery::{map_catalog, report_pg_configs::Reporter},
 };
@@ -53,8 +53,8 @@ fn row(OpenDevice { file, store, opened }: &OpenDevice) -> RegisteredDevice {
         path: file.path.display().to_string(),
         empty: opened.reinitialized,
         pool: file.pool.clone(),
-        pg_count: opened.pg_count.map_or(0, |sorting| sorting.pg_count),
-        sorted_pool_id: opened.pg_count.map_or(0, |sorting| sorting.pool.0),
+        pg_count: opened.pg_count.map_or(0, |count| count.pg_count),
+        sorted_pool_id: opened.pg_count.map_or(0, |count| count.pool.0),
     }
 }
 
@@ -77,7 +77,7 @@ impl Registration<'_> {
         let introduced = self.introduction(identity).await;
         let Registered { cluster, reply } = introduced.map_err(|error| self.to_sds_error(error))?;
         identity.save_cluster(cluster)?;
-        let life = |device: KnownDevice| {
+        let to_record = |device: KnownDevice| {
             // Device records with an invalid uuid are skipped: they match no device here.
             let mdm_records = MdmDeviceRecord {
                 incarnation: Incarnation(device.incarnation),
@@ -86,7 +86,7 @@ impl Registration<'_> {
             };
             Some((DeviceUuid::from_slice(&device.uuid).ok()?, mdm_records))
         };
-        let mdm_records = reply.devices.into_iter().filter_map(life).collect();
+        let mdm_records = reply.devices.into_iter().filter_map(to_record).collect();
         let removed_below = DeviceId(reply.removed_below);
         let removed_above = (reply.removed_above != 0).then_some(DeviceId(reply.removed_above));
         Ok(OpenContext {
@@ -239,7 +239,7 @@ impl Registration<'_> {
             addresses: Some(self.addresses.clone()),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             introduce: devices.is_none(),
-            host: Some(host::info()),
+            host: Some(host_info::info()),
             registrations_seen: 0,
             devices: devices.unwrap_or_default(),
             cluster_id: Vec::new(),

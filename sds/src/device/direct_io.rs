@@ -136,8 +136,8 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let direct = DirectIo::open(file.path()).unwrap();
         let is_memory = rustix::fs::fstatfs(&file).unwrap().f_type == libc::TMPFS_MAGIC;
-        let tells = preadv2(&file, &mut [IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT).is_ok();
-        (direct.file.is_some() && !is_memory && tells).then_some((file, direct))
+        let supports_nowait = preadv2(&file, &mut [IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT).is_ok();
+        (direct.file.is_some() && !is_memory && supports_nowait).then_some((file, direct))
     }
 
     fn pattern(length: usize) -> Bytes {
@@ -149,10 +149,10 @@ mod tests {
         let Some((file, direct)) = on_a_disk() else { return };
         let bytes = pattern(LARGE + ALIGNMENT + 1);
         let aligned = bytes.as_ptr().align_offset(ALIGNMENT);
-        for cuts in [&[aligned, aligned + LARGE][..], &[aligned + 1, aligned + 1 + LARGE], &[0, 7, LARGE]] {
-            let pieces: Vec<_> = cuts.windows(2).map(|cut| bytes.slice(cut[0]..cut[1])).collect();
+        for boundaries in [&[aligned, aligned + LARGE][..], &[aligned + 1, aligned + 1 + LARGE], &[0, 7, LARGE]] {
+            let pieces: Vec<_> = boundaries.windows(2).map(|range| bytes.slice(range[0]..range[1])).collect();
             assert!(direct.try_write(0, &pieces).unwrap());
-            assert!(std::fs::read(&file).unwrap() == pieces.concat(), "split at {cuts:?}");
+            assert!(std::fs::read(&file).unwrap() == pieces.concat(), "split at {boundaries:?}");
         }
         for (offset, length) in [(0, LARGE - ALIGNMENT), (512, LARGE), (0, LARGE + 512)] {
             assert!(!direct.try_write(offset, &[bytes.slice(..length)]).unwrap(), "{length} bytes at {offset}");

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{clock::MonotonicTime, histogram::Histogram};
+use pflex_common::{monotonic_and_log_time::MonotonicTime, telemetry::histogram::Histogram};
 
 use super::{Completion, Device, DiskLayout, Op, OpKind};
 
@@ -68,8 +68,8 @@ impl LatencyMeter {
 
     /// Returns the age of the oldest foreground operation in flight.
     pub fn oldest_in_flight(&self, now: MonotonicTime) -> Option<Duration> {
-        let under_way = self.in_flight.lock().unwrap_or_else(PoisonError::into_inner);
-        under_way.first_key_value().map(|(_, begun)| now.since(*begun))
+        let in_flight = self.in_flight.lock().unwrap_or_else(PoisonError::into_inner);
+        in_flight.first_key_value().map(|(_, begun)| now.since(*begun))
     }
 }
 

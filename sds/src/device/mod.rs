@@ -10,14 +10,14 @@
 //! failed.
 
 mod aligned_buffer;
+pub mod detect_thin_provisioning;
 mod direct_io;
-mod file;
+mod file_or_disk_backend;
 mod gpt_label;
 mod latency_metrics;
-pub mod raw_disk;
+pub mod raw_disk_claim;
 #[cfg(test)]
 pub mod testing;
-pub mod thin_detection;
 mod thread_pool;
 mod uring;
 
@@ -35,10 +35,10 @@ pub use self::testing::{
 };
 pub use self::{
     aligned_buffer::AlignedBuffer,
-    file::{FileConfig, FileDevice},
+    file_or_disk_backend::{FileConfig, FileDevice},
     gpt_label::Label,
     latency_metrics::{LatencyMeter, TimedDevice},
-    raw_disk::DiskLayout,
+    raw_disk_claim::DiskLayout,
 };
 
 /// Durable writes start and end on multiples of this: the unit of direct IO and of untorn writes.

@@ -121,7 +121,7 @@ pub enum Body<D> {
         /// The chunk.
         chunk: ChunkId,
         /// The primary's chunk version and the blocks in which the receiver differs.
-        image: ChunkDelta<D>,
+        delta: ChunkDelta<D>,
         /// The primary's records of the client operations that wrote this chunk, which detect resent writes.
         operations: Vec<OperationEntry>,
     },
@@ -154,7 +154,7 @@ pub enum Body<D> {
         /// The chunk.
         chunk: ChunkId,
         /// The primary's chunk version and the blocks in which the receiver differs.
-        image: ChunkDelta<D>,
+        delta: ChunkDelta<D>,
     },
     /// Reply to `SyncChunk`: the replica under resync has persisted the chunk's blocks.
     ChunkSynced {

@@ -5,7 +5,7 @@
 //! comments cite each rule at its code. [`Pg::handle`] takes the time and one [`Event`] and appends [`Effect`]s. The
 //! caller, called the driver, owns sockets, timers and the store. `testing::sim` runs whole clusters from a seed.
 //!
-//! Reading order: [`types`], [`event`], [`effect`], [`message`], then [`pg_replica`] and the roles it dispatches to.
+//! Reading order: [`types`], [`input_events`], [`output_effects`], [`message`], then [`pg_replica`] and the roles it dispatches to.
 //!
 //! **Invariant:** this module uses no socket, file, clock or randomness.
 //!
@@ -13,19 +13,19 @@
 
 mod backoff;
 pub mod capacity;
-pub mod effect;
-pub mod event;
+pub mod input_events;
 pub mod limits;
 pub mod message;
+pub mod output_effects;
 mod persist_before_send;
 mod pg_replica;
 mod pg_split;
 mod primary;
 pub mod read_leases;
 mod rebuild;
-mod replica_state;
 mod scrub;
 mod secondary;
+mod shared_role_state;
 pub mod snapshot_layers;
 mod testing;
 pub mod types;
@@ -34,9 +34,9 @@ mod write_deduplication;
 #[cfg(test)]
 mod tests;
 
-pub use effect::Effect;
-pub use event::{ClientFlush, ClientRead, ClientWrite, Event};
+pub use input_events::{ClientFlush, ClientRead, ClientWrite, Event};
 pub use message::{Body, Message};
+pub use output_effects::Effect;
 pub use pg_replica::{Pg, PgStatus, RoleName};
 pub use read_leases::{LeaseGrant, LeaseRequest, Leases};
 pub use rebuild::resync_source::ResyncDemand;

@@ -8,9 +8,9 @@ use pflex_proto::ids::{ChunkId, Epoch, Member, PgId, Sequence, Version};
 
 use super::{
     capacity::block_reservations::ReservedBlocks,
-    effect::Effect,
-    event::Event,
+    input_events::Event,
     message::{Body, Message},
+    output_effects::Effect,
     persist_before_send::SendGate,
     primary::{Phase, Primary, in_flight_writes::WriteWindow},
     read_leases::{Leases, failover_wait::LeaseWaits},
@@ -18,8 +18,8 @@ use super::{
         resync_source::{Resync, ResyncDemand},
         resync_target::{Joiner, cannot_apply},
     },
-    replica_state::{Cx, ReplicaState},
     secondary::Secondary,
+    shared_role_state::{Cx, ReplicaState},
     snapshot_layers::MAX_DIVERGENCE,
     testing::injected_bugs::{Bug, InjectedBug},
     types::{
@@ -128,7 +128,7 @@ impl<D: Clone> Pg<D> {
             last: recovered.highest.max(recovered.watermark),
             committed: recovered.watermark,
             floor: recovered.highest.max(recovered.watermark),
-            mark_volatility: recovered.mark_volatility,
+            watermark_volatility: recovered.watermark_volatility,
             issued: EffectTicket(0),
             applied: EffectTicket(0),
             durable: EffectTicket(0),
@@ -245,9 +245,9 @@ impl<D: Clone> Pg<D> {
         self.base.operations.snapshot()
     }
 
-    /// Drops the operation records of clients for which `gone` is true, because their volumes were deleted.
-    pub fn forget_clients(&mut self, gone: impl Fn(ClientKey) -> bool) {
-        self.base.operations.forget(gone);
+    /// Drops the operation records of clients for which `is_deleted` is true, because their volumes were deleted.
+    pub fn forget_clients(&mut self, is_deleted: impl Fn(ClientKey) -> bool) {
+        self.base.operations.forget(is_deleted);
     }
 
     /// Handles one event and appends the resulting effects to `out`, in order.
@@ -302,8 +302,8 @@ impl<D: Clone> Pg<D> {
                     base.send(cx, primary, Body::Sums { round, chunk, sums });
                 }
             }
-            (Event::DeltaRead { round, chunk, image }, Role::Primary(primary)) => {
-                primary.on_delta(base, cx, round, chunk, image);
+            (Event::DeltaRead { round, chunk, delta }, Role::Primary(primary)) => {
+                primary.on_delta(base, cx, round, chunk, delta);
             }
             (Event::UnreadableFound { round, chunk, version, blocks }, Role::Primary(primary)) => {
                 primary.on_found(base, cx, (round, chunk), version, blocks);

@@ -12,12 +12,12 @@ use pflex_proto::ids::{ChunkId, PgId};
 
 use super::{
     capacity::block_reservations::ReservedBlocks,
-    effect::Effect,
+    output_effects::Effect,
     persist_before_send::SendGate,
     pg_replica::{Pg, Role, leave_role},
     primary::Primary,
     read_leases::{Leases, failover_wait::LeaseWaits},
-    replica_state::{Cx, ReplicaState},
+    shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
     types::{CoreConfig, EffectTicket, Time},
 };
@@ -36,14 +36,14 @@ impl<D: Clone> Pg<D> {
         self.base.clear_gates();
     }
 
-    /// Returns the state machine of PG `into`, which takes the chunks for which `goes` is true. All of this PG's store
+    /// Returns the state machine of PG `into`, which takes the chunks for which `is_moved` is true. All of this PG's store
     /// effects must be durable.
-    pub fn split_off(&mut self, into: PgId, goes: impl Fn(ChunkId) -> bool) -> Self {
+    pub fn split_off(&mut self, into: PgId, is_moved: impl Fn(ChunkId) -> bool) -> Self {
         let base = &mut self.base;
         let injected = |bug| base.injected.is(bug);
         debug_assert!(matches!(self.role, Role::Outside) || injected(Bug::SplitKeepsRole), "paused");
         let mut operations = base.operations.clone();
-        operations.retain_chunks(|chunk| goes(chunk) && !injected(Bug::SplitForgetsOperations));
+        operations.retain_chunks(|chunk| is_moved(chunk) && !injected(Bug::SplitForgetsOperations));
         let (mut last, mut floor, mut config) = (base.last, base.floor, base.config.clone());
         if injected(Bug::SplitForgetsOrder) {
             (last, floor) = (base.committed, base.committed);
@@ -53,7 +53,7 @@ impl<D: Clone> Pg<D> {
         }
         let lease_waits =
             if injected(Bug::SplitForgetsGrants) { LeaseWaits::new(Time(0)) } else { base.lease_waits.clone() };
-        base.operations.retain_chunks(|chunk| !goes(chunk));
+        base.operations.retain_chunks(|chunk| !is_moved(chunk));
         let child = ReplicaState {
             id: into,
             own: base.own,
@@ -62,7 +62,7 @@ impl<D: Clone> Pg<D> {
             operations,
             last,
             committed: base.committed,
-            mark_volatility: base.mark_volatility,
+            watermark_volatility: base.watermark_volatility,
             floor,
             issued: EffectTicket(0),
             applied: EffectTicket(0),

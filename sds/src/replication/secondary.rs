@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use pflex_proto::ids::{ChunkId, Member, Sequence};
 
 use super::{
-    effect::Effect,
     limits::LIST_PAGE,
     message::Body,
-    replica_state::{Cx, ReplicaState},
+    output_effects::Effect,
+    shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
     types::{ChunkEntry, OrderedWrite, Round},
 };
@@ -96,7 +96,7 @@ impl Secondary {
                 }
                 cx.emit(Effect::ReadSums { round, chunk, tree });
             }
-            Body::Fix { round, chunk, image, operations }
+            Body::Fix { round, chunk, delta, operations }
                 if round == self.round && (!self.opened || self.repairing == Some(chunk)) =>
             {
                 self.compared.remove(&chunk);
@@ -108,9 +108,9 @@ impl Secondary {
                 } else {
                     operations
                 };
-                base.observe_version(image.version);
+                base.observe_version(delta.version);
                 let ticket = base.ticket();
-                cx.emit(Effect::FixChunk { ticket, chunk, image, operations });
+                cx.emit(Effect::FixChunk { ticket, chunk, delta, operations });
                 base.send_when_durable(cx, self.primary, Body::Fixed { round, chunk });
             }
             Body::Open { round, last, operations } if round == self.round => {

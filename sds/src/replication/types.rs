@@ -2,8 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use pflex_proto::block_and_chunk_sizes::{BLOCK_SIZE, CHUNK_SIZE};
 use pflex_proto::frame::TraceBytes;
-use pflex_proto::geometry::{BLOCK_SIZE, CHUNK_SIZE};
 use pflex_proto::ids::{
     ChunkId, DeviceId, Epoch, LayerId, Member, OperationId, PgId, SdcId, Sequence, Version, VolatilityId, VolumeId,
 };
@@ -196,7 +196,7 @@ pub struct Recovered {
     pub watermark: Sequence,
     /// The volatility id under which the watermark was persisted. That id changes when the PG may have lost writes,
     /// which invalidates the watermark (S25).
-    pub mark_volatility: VolatilityId,
+    pub watermark_volatility: VolatilityId,
     /// The table of executed client operations, which detects resent writes.
     pub operations: OperationSnapshot,
 }

@@ -84,7 +84,7 @@ impl OperationTable {
     pub(super) fn replace_chunk(&mut self, chunk: ChunkId, entries: &[OperationEntry]) {
         for known in self.clients.values_mut() {
             let before = known.executed.len();
-            known.executed.retain(|_, (_, of)| *of != chunk);
+            known.executed.retain(|_, (_, written)| *written != chunk);
             self.executed -= before - known.executed.len();
         }
         self.insert(entries);
@@ -106,17 +106,17 @@ impl OperationTable {
         self.insert(&snapshot.entries);
     }
 
-    /// Keeps only the records of chunks for which `here` is true.
-    pub(super) fn retain_chunks(&mut self, here: impl Fn(ChunkId) -> bool) {
+    /// Keeps only the records of chunks for which `is_kept` is true.
+    pub(super) fn retain_chunks(&mut self, is_kept: impl Fn(ChunkId) -> bool) {
         for known in self.clients.values_mut() {
-            known.executed.retain(|_, (_, chunk)| here(*chunk));
+            known.executed.retain(|_, (_, chunk)| is_kept(*chunk));
         }
         self.executed = self.clients.values().map(|known| known.executed.len()).sum();
     }
 
-    /// Drops the operation records of the clients for which `gone` is true.
-    pub(super) fn forget(&mut self, gone: impl Fn(ClientKey) -> bool) {
-        self.clients.retain(|client, _| !gone(*client));
+    /// Drops the operation records of the clients for which `is_deleted` is true.
+    pub(super) fn forget(&mut self, is_deleted: impl Fn(ClientKey) -> bool) {
+        self.clients.retain(|client, _| !is_deleted(*client));
         self.executed = self.clients.values().map(|known| known.executed.len()).sum();
     }
 

@@ -93,7 +93,7 @@ pub enum OpenError {
     #[error("not formatted because {risk}, or set `allow_thin = true` in its `[[device]]` entry")]
     Thin {
         /// Why the space is not guaranteed.
-        risk: crate::device::thin_detection::SpaceRisk,
+        risk: crate::device::detect_thin_provisioning::SpaceRisk,
     },
     /// The device was written by a later release, in a format that this one cannot read.
     #[error("the device has format {found}, but this release supports up to {known}; upgrade pflex on this server")]

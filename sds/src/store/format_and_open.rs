@@ -22,8 +22,8 @@ use pflex_proto::{
 
 use super::{
     Geometry, MetaTable, Store, Superblock,
-    chunk_state::Chunk,
     error::OpenError,
+    in_memory_chunk::Chunk,
     journal::{
         checkpoint::{Checkpoint, device_row},
         replay::{Recovered, codec, inconsistent, pg_of_key},
@@ -33,7 +33,7 @@ use super::{
     layers::{BlockMapping, slot_allocator::SlotAllocator},
     meta::{Batch, MetaStore, commit_blocking, pg_configs::PersistedConfig},
     pg_split::{PoolPgCount, PoolSplits},
-    pg_state::Pg,
+    pg_write_tracking::Pg,
     read::ReadPins,
     space_allocator::UnitAllocator,
     types::{ChunkState, PgReport},

@@ -22,15 +22,15 @@
 //! `format_and_open`, `mutations`, `write_pipeline`, `read`, `pg_split`; then `layers` for snapshots.
 
 mod block_bitmap;
-mod chunk_state;
 mod error;
 mod format_and_open;
+mod in_memory_chunk;
 mod journal;
 mod layers;
 mod meta;
 mod mutations;
 mod pg_split;
-mod pg_state;
+mod pg_write_tracking;
 mod read;
 mod space_allocator;
 mod superblock;
@@ -47,22 +47,13 @@ use std::{
 };
 
 use pflex_proto::{
-    geometry::{BLOCK_SIZE, CHUNK_SIZE},
+    block_and_chunk_sizes::{BLOCK_SIZE, CHUNK_SIZE},
     ids::{ChunkId, PgId},
 };
 use tokio::sync::mpsc;
 
 #[cfg(test)]
 pub use self::meta::MemoryMeta;
-use self::{
-    chunk_state::Chunk,
-    journal::ring_buffer::{Position, Ring},
-    meta::Table as MetaTable,
-    pg_split::PoolSplits,
-    pg_state::Pg,
-    space_allocator::UnitAllocator,
-    write_pipeline::{Event, Pipeline},
-};
 pub use self::{
     error::{ApplyError, MetaError, OpenError, Poison, ReadError},
     format_and_open::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect},
@@ -75,6 +66,15 @@ pub use self::{
     read::Read,
     superblock::{Geometry, Superblock},
     types::*,
+};
+use self::{
+    in_memory_chunk::Chunk,
+    journal::ring_buffer::{Position, Ring},
+    meta::Table as MetaTable,
+    pg_split::PoolSplits,
+    pg_write_tracking::Pg,
+    space_allocator::UnitAllocator,
+    write_pipeline::{Event, Pipeline},
 };
 use crate::device::{Device, LatencyMeter};
 

@@ -8,8 +8,8 @@ use pflex_proto::ids::{ChunkId, OperationId, PgId, Sequence, Version, Volatility
 use super::{
     DirtyKey, DropProgress, Stats, Store,
     block_bitmap::BlockSet,
-    chunk_state::{Chunk, Pending, Stable},
     error::ApplyError,
+    in_memory_chunk::{Chunk, Pending, Stable},
     journal::{
         record::{Kind, MAX_OPERATIONS, Record},
         ring_buffer::{HEADER_BYTES, MAX_GROUP_BYTES, Ring},
@@ -163,11 +163,11 @@ impl Store {
         Ok(chunks.len())
     }
 
-    /// Drops the operation ids of clients for which `gone` is true, because their volumes are deleted. The next
+    /// Drops the operation ids of clients for which `is_deleted` is true, because their volumes are deleted. The next
     /// checkpoint persists this; after an earlier crash the ids reappear and are dropped again.
-    pub fn forget_clients(&mut self, gone: impl Fn(Client) -> bool) {
+    pub fn forget_clients(&mut self, is_deleted: impl Fn(Client) -> bool) {
         for (pg, entry) in &mut self.pgs {
-            if entry.visible.forget(&gone) | entry.durable.forget(&gone) {
+            if entry.visible.forget(&is_deleted) | entry.durable.forget(&is_deleted) {
                 self.dirty.mark(DirtyKey::Pg(*pg), self.pipeline.folded);
             }
         }

@@ -14,8 +14,8 @@ use std::{
 };
 
 use pflex_proto::{
+    block_and_chunk_sizes::pg_of,
     codec::{CodecError, Reader, Wire},
-    geometry::pg_of,
     ids::{ChunkId, PgId, PgIndex, PoolId},
     wire_fields,
 };
@@ -26,7 +26,7 @@ use super::{
     error::Poison,
     journal::checkpoint::device_row,
     meta::{Batch, Table, pg_configs::PersistedConfig},
-    pg_state,
+    pg_write_tracking,
     types::{ChunkState, Durable},
 };
 
@@ -81,7 +81,7 @@ pub(super) struct PoolSplits(Vec<PoolSplit>);
 
 impl PoolSplits {
     pub(super) fn get(&self, pool: PoolId) -> Option<PoolSplit> {
-        self.0.iter().find(|sorted| sorted.into.pool == pool).copied()
+        self.0.iter().find(|split| split.into.pool == pool).copied()
     }
 
     pub(super) fn last(&self) -> Option<PoolSplit> {
@@ -90,24 +90,24 @@ impl PoolSplits {
 
     /// Returns a chunk's current PG. Metadata rows and journal records from before a PG split name the parent PG.
     pub(super) fn pg_of(&self, pg: PgId, chunk: ChunkId) -> PgId {
-        self.get(pg.pool).map_or(pg, |sorted| sorted.into.pg_of(pg, chunk))
+        self.get(pg.pool).map_or(pg, |split| split.into.pg_of(pg, chunk))
     }
 
     /// Returns the number of the last journal record before the latest PG split, a lower bound for record numbering
     /// after recovery.
     pub(super) fn newest_record(&self) -> u64 {
-        self.0.iter().map(|sorted| sorted.before - 1).max().unwrap_or_default()
+        self.0.iter().map(|split| split.before - 1).max().unwrap_or_default()
     }
 
-    /// Returns a copy of this list of PG splits with `sorted` as the last entry, without the pools for which `is_here`
+    /// Returns a copy of this list of PG splits with `split` as the last entry, without the pools for which `is_here`
     /// is false.
-    fn with(&self, sorted: PoolSplit, is_here: impl Fn(PoolId) -> bool) -> Self {
-        let others = self.0.iter().filter(|other| other.into.pool != sorted.into.pool && is_here(other.into.pool));
+    fn with(&self, split: PoolSplit, is_here: impl Fn(PoolId) -> bool) -> Self {
+        let others = self.0.iter().filter(|other| other.into.pool != split.into.pool && is_here(other.into.pool));
         let others: Vec<_> = others.copied().collect();
         // Drop the oldest pools beyond the limit. This is not expected, because a former pool's stale replicas are
         // removed after a minute.
         let too_many = (others.len() + 1).saturating_sub(MAX_POOLS);
-        Self(others.into_iter().skip(too_many).chain([sorted]).collect())
+        Self(others.into_iter().skip(too_many).chain([split]).collect())
     }
 
     /// Appends the pools' PG splits to the device's metadata row and returns the row format that they require.
@@ -120,7 +120,7 @@ impl PoolSplits {
             }
             all => {
                 (all.len() as u32).encode(out);
-                all.iter().for_each(|sorted| sorted.encode(out));
+                all.iter().for_each(|split| split.encode(out));
                 3
             }
         }
@@ -143,27 +143,27 @@ impl Wire for PoolSplit {
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let sorted = Self { into: reader.get()?, before: reader.get()? };
-        if !sorted.into.pg_count.is_power_of_two() {
-            let value = u64::from(sorted.into.pg_count);
+        let split = Self { into: reader.get()?, before: reader.get()? };
+        if !split.into.pg_count.is_power_of_two() {
+            let value = u64::from(split.into.pg_count);
             return Err(CodecError::BadTag { what: "number of placement groups", value });
         }
-        if sorted.before == 0 {
+        if split.before == 0 {
             return Err(CodecError::BadTag { what: "first record after a PG split", value: 0 });
         }
-        Ok(sorted)
+        Ok(split)
     }
 }
 
 impl Store {
     /// Returns the device's current pool and its PG count, or `None` if not recorded yet.
     pub fn pg_count(&self) -> Option<PoolPgCount> {
-        self.splits.last().map(|sorted| sorted.into)
+        self.splits.last().map(|split| split.into)
     }
 
     /// Returns the PG count of `pool` on this device, or `None` if not recorded yet.
     pub fn pg_count_of(&self, pool: PoolId) -> Option<PoolPgCount> {
-        self.splits.get(pool).map(|sorted| sorted.into)
+        self.splits.get(pool).map(|split| split.into)
     }
 
     /// Iterates over the PGs that have any state in this store.
@@ -201,22 +201,24 @@ impl Store {
         let mut durable = Vec::new();
         self.checkpoint.set_paused(true);
         std::future::poll_fn(|context| self.poll_quiesced(context, &mut durable)).await?;
-        let sorted = PoolSplit { into, before: self.pipeline.records() };
-        let sorted = self.splits.with(sorted, |pool| self.pgs.keys().any(|pg| pg.pool == pool));
+        let split = PoolSplit { into, before: self.pipeline.records() };
+        let split = self.splits.with(split, |pool| self.pgs.keys().any(|pg| pg.pool == pool));
         let tables = self.split_tables(into, from);
         let mut rows = Vec::with_capacity(tables.len() + configs.len() + 1);
         for (id, table) in &tables {
             let record = self.pgs.get(id).or_else(|| self.pgs.get(&parent_pg(*id, from))).map_or(0, |pg| pg.record);
-            rows.push((Table::Pgs, pg_state::row_key(*id), Some(table.encode_row(record))));
+            rows.push((Table::Pgs, pg_write_tracking::row_key(*id), Some(table.encode_row(record))));
         }
         #[cfg(test)]
-        if super::tests::is_planted(super::tests::Bug::SplitCountAlone) {
+        if super::tests::is_injected(super::tests::Bug::SplitCountAlone) {
             rows.clear();
         }
         rows.extend(
-            configs.iter().map(|(id, known)| (Table::Configs, pg_state::row_key(*id), Some(known.encode_row()))),
+            configs
+                .iter()
+                .map(|(id, known)| (Table::Configs, pg_write_tracking::row_key(*id), Some(known.encode_row()))),
         );
-        let row = device_row(self.superblock.generation, self.ring.tail, &sorted);
+        let row = device_row(self.superblock.generation, self.ring.tail, &split);
         rows.push((Table::Devices, Vec::new(), Some(row)));
         let (sender, committed) = oneshot::channel();
         self.commit(Batch { rows }, Box::new(move |result| drop(sender.send(result))));
@@ -228,7 +230,7 @@ impl Store {
         if let Some(poison) = &self.poison {
             return Err(poison.clone());
         }
-        self.splits = sorted;
+        self.splits = split;
         self.reassign_chunks(into, from, tables);
         self.checkpoint.set_paused(false);
         self.advance();
@@ -245,7 +247,7 @@ impl Store {
                 Poll::Ready(Ok(more)) => durable.extend(more),
                 Poll::Ready(Err(poison)) => return Poll::Ready(Err(poison)),
                 #[cfg(test)]
-                Poll::Pending if super::tests::is_planted(super::tests::Bug::SplitDuringCheckpoint) => {
+                Poll::Pending if super::tests::is_injected(super::tests::Bug::SplitDuringCheckpoint) => {
                     return Poll::Ready(Ok(()));
                 }
                 Poll::Pending if self.is_quiesced() => return Poll::Ready(Ok(())),
@@ -256,7 +258,7 @@ impl Store {
 
     /// Builds the operation table of each PG after the split. Nothing is pending, so the visible and durable tables are
     /// equal. A child PG that already exists keeps its own table and only gains the chunks.
-    fn split_tables(&self, into: PoolPgCount, from: u32) -> BTreeMap<PgId, pg_state::Operations> {
+    fn split_tables(&self, into: PoolPgCount, from: u32) -> BTreeMap<PgId, pg_write_tracking::Operations> {
         let mut tables = BTreeMap::new();
         for (id, entry) in self.pgs.iter().filter(|(id, _)| id.pool == into.pool) {
             let children = into.children(*id, from).filter(|child| !self.pgs.contains_key(child));
@@ -269,14 +271,14 @@ impl Store {
         tables
     }
 
-    fn reassign_chunks(&mut self, into: PoolPgCount, from: u32, tables: BTreeMap<PgId, pg_state::Operations>) {
+    fn reassign_chunks(&mut self, into: PoolPgCount, from: u32, tables: BTreeMap<PgId, pg_write_tracking::Operations>) {
         for (id, table) in tables {
             self.space.release(id);
             match self.pgs.get_mut(&id) {
                 Some(entry) => (entry.visible, entry.durable) = (table.clone(), table),
                 None => {
                     let record = self.pgs.get(&parent_pg(id, from)).map_or(0, |whole| whole.record);
-                    self.pgs.insert(id, pg_state::Pg::new(record, table));
+                    self.pgs.insert(id, pg_write_tracking::Pg::new(record, table));
                 }
             }
         }

@@ -17,14 +17,14 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use pflex_proto::{data::BLOCK_WORDS, geometry::BLOCK_SIZE, ids::ChunkId};
+use pflex_proto::{block_and_chunk_sizes::BLOCK_SIZE, data::BLOCK_WORDS, ids::ChunkId};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
     Store,
     block_bitmap::{BlockSet, zeros},
-    chunk_state::{BlockSource, assemble},
     error::{Poison, ReadError},
+    in_memory_chunk::{BlockSource, assemble},
     journal::record::UnitId,
     types::{BlockRange, Checksums, ChunkState, ReadData, zero_checksums},
     write_pipeline::Event,
@@ -86,7 +86,7 @@ impl Drop for ReadPin {
         // Wake the store if it waits for reads to end. This pin already counts as released (`Weak::upgrade` fails), so
         // a waiter that sets the flag and then checks again cannot miss the wake-up.
         if self.awaited.load(Ordering::SeqCst) {
-            drop(self.sender.send(Event::ReaderGone));
+            drop(self.sender.send(Event::ReadFinished));
         }
     }
 }

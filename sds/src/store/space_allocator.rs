@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{ChunkId, PgId};
 
-use super::{chunk_state::Freed, journal::record::UnitId};
+use super::{in_memory_chunk::Freed, journal::record::UnitId};
 
 /// Free 1 MiB units to keep preallocated in the file system beyond the reserved ones. Exceeds the number of chunks
 /// created during one preallocation: the data thread takes 64 requests before it sees the completion.
@@ -94,8 +94,8 @@ impl UnitAllocator {
 
     /// Returns the number of units that are neither used nor reserved, and not known to lack file system space.
     pub(super) fn available(&self) -> usize {
-        let hoped = if self.fs_full { 0 } else { self.unbacked.len() + self.preallocating() };
-        (self.free.len() + hoped).saturating_sub(self.reserved_count + self.for_slots)
+        let unconfirmed = if self.fs_full { 0 } else { self.unbacked.len() + self.preallocating() };
+        (self.free.len() + unconfirmed).saturating_sub(self.reserved_count + self.for_slots)
     }
 
     /// Whether at most `1 / divisor` of the device's 1 MiB units are left for client writes, which may not use the
@@ -204,8 +204,8 @@ impl UnitAllocator {
 
     /// Returns the first unit and the count of the next file system preallocation, or `None` if none is due.
     pub(super) fn next_preallocation(&mut self) -> Option<(UnitId, u32)> {
-        let vain = self.fs_full && !self.retry;
-        if self.backing.is_some() || vain {
+        let is_futile = self.fs_full && !self.retry;
+        if self.backing.is_some() || is_futile {
             return None;
         }
         let first = self.used_unbacked.first().copied();
@@ -264,11 +264,11 @@ impl UnitAllocator {
     /// its PG this replica; writing without space would fail the whole device.
     fn cancel_unbacked_reservations(&mut self) {
         while self.reserved_count > self.free.len() {
-            let Some(mut group) = self.reserved.last_entry() else { return };
-            group.get_mut().pop_last();
+            let Some(mut pg_entry) = self.reserved.last_entry() else { return };
+            pg_entry.get_mut().pop_last();
             self.reserved_count -= 1;
-            if group.get().is_empty() {
-                group.remove();
+            if pg_entry.get().is_empty() {
+                pg_entry.remove();
             }
         }
     }
@@ -289,14 +289,14 @@ mod tests {
         ChunkId { index: pflex_proto::ids::ChunkIndex(index), ..ChunkId::default() }
     }
 
-    /// Runs all due preallocations with file system space for `room` units. Returns whether it was newly found full.
-    fn preallocate(space: &mut UnitAllocator, mut room: u32) -> bool {
-        let mut news = false;
+    /// Runs all due preallocations with file system space for `fs_free` units. Returns whether it was newly found full.
+    fn preallocate(space: &mut UnitAllocator, mut fs_free: u32) -> bool {
+        let mut became_full = false;
         while let Some((_, count)) = space.next_preallocation() {
-            news |= space.on_preallocated(count <= room);
-            room -= if count <= room { count } else { 0 };
+            became_full |= space.on_preallocated(count <= fs_free);
+            fs_free -= if count <= fs_free { count } else { 0 };
         }
-        news
+        became_full
     }
 
     #[test]
@@ -414,11 +414,11 @@ mod tests {
     #[test]
     fn unbacked_reservations_are_cancelled_when_the_file_system_is_full() {
         let mut space = UnitAllocator::new(100, true, std::iter::empty()).unwrap();
-        let group = |index| PgId { index: pflex_proto::ids::PgIndex(index), ..PgId::default() };
-        (0..20).for_each(|index| assert!(space.reserve(group(index % 3), id(index.into()), 0)));
+        let pg_entry = |index| PgId { index: pflex_proto::ids::PgIndex(index), ..PgId::default() };
+        (0..20).for_each(|index| assert!(space.reserve(pg_entry(index % 3), id(index.into()), 0)));
         assert!(preallocate(&mut space, 4), "news");
         assert_eq!((space.reserved(), space.available()), (4, 0));
-        let taken = (0..20).filter(|index| space.allocate(group(index % 3), id(u64::from(*index))).is_some());
+        let taken = (0..20).filter(|index| space.allocate(pg_entry(index % 3), id(u64::from(*index))).is_some());
         assert_eq!(taken.count(), 4, "only reservations with preallocated units remain");
         assert!(space.used_unbacked.is_empty());
         assert_eq!((space.reserved(), space.reserved.len()), (0, 0));

@@ -10,8 +10,8 @@
 //! On a raw disk, copy 0 shares its block with the start of the disk's [`Label`], which the checksum covers too.
 
 use pflex_proto::{
+    block_and_chunk_sizes::CHUNK_SIZE,
     codec::{CodecError, Reader, Wire},
-    geometry::CHUNK_SIZE,
     ids::{ClusterId, DeviceId, DeviceUuid, Incarnation, SdsId},
 };
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use pflex_proto::{
-    geometry::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
+    block_and_chunk_sizes::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
     ids::{ChunkId, LayerId, OperationId, PgId, SdcId, Sequence, Version, VolatilityId, VolumeId},
 };
 

@@ -12,7 +12,7 @@ use std::{
 };
 
 use pflex_proto::{
-    geometry::BLOCK_SIZE,
+    block_and_chunk_sizes::BLOCK_SIZE,
     ids::{ChunkId, PgId},
 };
 use tokio::sync::mpsc;
@@ -20,8 +20,8 @@ use tokio::sync::mpsc;
 use super::{
     DirtyKey, Stats, Store,
     block_bitmap::BlockSet,
-    chunk_state::Freed,
     error::{MetaError, Poison},
+    in_memory_chunk::Freed,
     journal::{
         record::{Kind, Record, UnitId},
         ring_buffer::{self, HEADER_BYTES, Identity, MAX_GROUP_BYTES, Position, Ring},
@@ -42,12 +42,12 @@ pub(super) enum Event {
     DataSynced(Result<(), DeviceError>),
     CheckpointWritten(Result<(), DeviceError>),
     MetaCommitted(Result<(), MetaError>),
-    MarksCommitted(Result<(), MetaError>),
-    Noted(Result<(), MetaError>),
+    WatermarksCommitted(Result<(), MetaError>),
+    ProgressCommitted(Result<(), MetaError>),
     Discarded(UnitId),
     Preallocated(Result<(), DeviceError>),
-    Moving(Box<Relocation>),
-    ReaderGone,
+    RelocationRead(Box<Relocation>),
+    ReadFinished,
 }
 
 /// A change on its way through the write pipeline to the journal.
@@ -273,15 +273,15 @@ impl Store {
                     tracing::warn!(device = %self.superblock.uuid, %error, "the device's file system is full");
                 }
             }
-            Event::Moving(moving) => self.move_block(*moving),
-            Event::ReaderGone | Event::MarksCommitted(Ok(())) | Event::Noted(Ok(())) => {}
+            Event::RelocationRead(moving) => self.move_block(*moving),
+            Event::ReadFinished | Event::WatermarksCommitted(Ok(())) | Event::ProgressCommitted(Ok(())) => {}
             Event::GroupWritten(Err(error)) => self.fail("a journal write", error),
             Event::Placed(_, Err(error)) => self.fail("a data write", error),
             Event::DataSynced(Err(error)) => self.fail("a data flush", error),
             Event::CheckpointWritten(Err(error)) => self.fail("a checkpoint write", error),
-            Event::MetaCommitted(Err(error)) | Event::MarksCommitted(Err(error)) | Event::Noted(Err(error)) => {
-                self.fail("a metadata commit", error)
-            }
+            Event::MetaCommitted(Err(error))
+            | Event::WatermarksCommitted(Err(error))
+            | Event::ProgressCommitted(Err(error)) => self.fail("a metadata commit", error),
         }
         self.advance();
     }
@@ -390,7 +390,7 @@ impl Store {
         }
         let blocks = BlockSet::from_range(run.blocks);
         #[cfg(test)]
-        if super::tests::is_planted(super::tests::Bug::OverwriteReferenced) {
+        if super::tests::is_injected(super::tests::Bug::OverwriteReferenced) {
             return chunk.stable.unit;
         }
         if earlier().next().is_some() || chunk.stable.written.intersects(&blocks) {
@@ -455,13 +455,13 @@ impl Store {
         if self.pipeline.in_flight.is_some() || self.pipeline.journal.is_empty() {
             return;
         }
-        let (mut works, mut bytes, mut promised) = (Vec::new(), HEADER_BYTES, 0);
+        let (mut works, mut bytes, mut reserved) = (Vec::new(), HEADER_BYTES, 0);
         while let Some((work, placed)) = self.pipeline.journal.front() {
             let size = work.record.encoded_bytes(placed.is_some());
             if bytes + size > MAX_GROUP_BYTES {
                 break;
             }
-            (bytes, promised) = (bytes + size, promised + work.ring_bytes);
+            (bytes, reserved) = (bytes + size, reserved + work.ring_bytes);
             works.extend(self.pipeline.journal.pop_front());
         }
         let mut buffer = AlignedBuffer::with_capacity(bytes);
@@ -477,7 +477,7 @@ impl Store {
         }
         debug_assert_eq!(buffer.len(), bytes, "encoded_bytes agrees with the encoding");
         let group_bytes = bytes.next_multiple_of(crate::device::ALIGNMENT) as u64;
-        let (at, offset) = self.ring.allocate(group_bytes, promised);
+        let (at, offset) = self.ring.allocate(group_bytes, reserved);
         let first_record = self.pipeline.next_record;
         self.pipeline.next_record += works.len() as u64;
         let identity = Identity {
@@ -547,7 +547,7 @@ impl Store {
         for quarantined in std::mem::take(&mut self.space.quarantine) {
             let Freed { unit, discard, ref slots } = quarantined.freed;
             #[cfg(test)]
-            if super::tests::is_planted(super::tests::Bug::SkipQuarantine) {
+            if super::tests::is_injected(super::tests::Bug::SkipQuarantine) {
                 if slots.as_ref().is_none_or(|slots| self.packed.deallocate(unit, slots)) {
                     self.space.deallocate(unit, false);
                 }
@@ -566,7 +566,7 @@ impl Store {
                 let sender = self.sender.clone();
                 // A discard that fails costs nothing but space on a sparse file.
                 let done = move |_: Outcome| drop(sender.send(Event::Discarded(unit)));
-                let length = u64::from(pflex_proto::geometry::CHUNK_SIZE);
+                let length = u64::from(pflex_proto::block_and_chunk_sizes::CHUNK_SIZE);
                 self.device.submit(Op::Discard { offset, length }, Box::new(done));
             } else {
                 self.space.deallocate(unit, false);
@@ -581,7 +581,7 @@ impl Store {
         let Some((first, count)) = self.space.next_preallocation() else { return };
         let geometry = &self.superblock.geometry;
         let offset = geometry.unit_offset(first.0);
-        let length = u64::from(count) * u64::from(pflex_proto::geometry::CHUNK_SIZE);
+        let length = u64::from(count) * u64::from(pflex_proto::block_and_chunk_sizes::CHUNK_SIZE);
         let sender = self.sender.clone();
         let done = move |outcome: Outcome| drop(sender.send(Event::Preallocated(outcome.map(drop))));
         self.device.submit(Op::Allocate { offset, length }, Box::new(done));

@@ -3,13 +3,13 @@
 use std::{collections::HashMap, sync::Arc};
 
 use bytes::BytesMut;
-use pflex_common::{clock::MonotonicTime, map::ClusterMap, net::data_connection::DetachedStream};
+use pflex_common::{map::ClusterMap, monotonic_and_log_time::MonotonicTime, net::data_connection::DetachedStream};
 use pflex_proto::{
     auth::io_token::Secret,
     data::Hello,
     ids::{DeviceId, Epoch, LogTime, Member, PgId},
     pb::{BadTokens, CutOrder, DataQuery, LayersReport, TokenUse},
-    pg::PgConfig,
+    pg_config::PgConfig,
 };
 use tokio::sync::{mpsc, oneshot};
 

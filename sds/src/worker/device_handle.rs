@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{clock::MonotonicTime, display::format_duration, histogram::Histogram};
+use pflex_common::{display::format_duration, monotonic_and_log_time::MonotonicTime, telemetry::histogram::Histogram};
 use pflex_proto::{
     ids::{DeviceId, Member, PgId, Revision},
     pb::{DeviceCensus, DeviceLayers, DeviceRates},
@@ -164,18 +164,18 @@ impl DeviceCounters {
         Revision(self.confirmed.load(Ordering::Acquire))
     }
 
-    pub(super) fn set_resync_error(&self, trouble: Option<String>) {
-        let mut said = self.resync_error.lock().unwrap_or_else(PoisonError::into_inner);
-        if *said != trouble {
-            if let Some(why) = &trouble {
+    pub(super) fn set_resync_error(&self, error: Option<String>) {
+        let mut current = self.resync_error.lock().unwrap_or_else(PoisonError::into_inner);
+        if *current != error {
+            if let Some(why) = &error {
                 tracing::warn!(why, "resync is stuck; retrying with backoff");
             }
-            *said = trouble;
+            *current = error;
         }
     }
 
-    pub(super) fn set_blocked_resyncs(&self, copies: Vec<(PgId, DeviceId)>) {
-        *self.blocked_resyncs.lock().unwrap_or_else(PoisonError::into_inner) = copies;
+    pub(super) fn set_blocked_resyncs(&self, resyncs: Vec<(PgId, DeviceId)>) {
+        *self.blocked_resyncs.lock().unwrap_or_else(PoisonError::into_inner) = resyncs;
     }
 
     /// Returns the resyncs from this device that are blocked by lack of space, as (PG, target device).
@@ -197,7 +197,7 @@ impl DeviceCounters {
 
     /// Returns the number of PGs that are unavailable until this device is reopened; `None` if there are none.
     pub(crate) fn stuck_pg_count(&self) -> Option<u32> {
-        Some(self.stuck_pgs.load(Ordering::Relaxed)).filter(|groups| *groups > 0)
+        Some(self.stuck_pgs.load(Ordering::Relaxed)).filter(|count| *count > 0)
     }
 
     /// Returns why the device is out of service; `None` if it is healthy.
@@ -272,15 +272,18 @@ mod tests {
         let counters = DeviceCounters::new(meter);
         let start = MonotonicTime::now().since_boot();
         let after = |ms| MonotonicTime::from_start(start + Duration::from_millis(ms));
-        let told = |ms| (counters.is_io_waiting(after(ms)), counters.failure_reason(after(ms)).is_some());
+        let state_after = |ms| (counters.is_io_waiting(after(ms)), counters.failure_reason(after(ms)).is_some());
         run(device.as_ref(), Op::Sync).unwrap();
-        assert_eq!((told(60_000), counters.progress()), ((false, false), 1));
+        assert_eq!((state_after(60_000), counters.progress()), ((false, false), 1));
         faulty.inject(Fault { kind: OpKind::Sync, after: 0, within: None, effect: FaultEffect::Delay });
         device.submit(Op::Sync, Box::new(drop));
-        assert_eq!([told(500), told(5_000), told(20_000)], [(false, false), (true, false), (true, true)]);
+        assert_eq!(
+            [state_after(500), state_after(5_000), state_after(20_000)],
+            [(false, false), (true, false), (true, true)]
+        );
         assert_eq!(counters.progress(), 1, "the hung operation adds no progress");
         faulty.release();
-        assert_eq!((told(20_000), counters.progress()), ((false, false), 2));
+        assert_eq!((state_after(20_000), counters.progress()), ((false, false), 2));
     }
 }
 
@@ -292,8 +295,8 @@ mod stuck_tests {
 
     use super::*;
     use crate::{
+        checksummed_payload::Payload,
         device::{Fault, FaultEffect, FaultyDevice, OpKind},
-        payload::Payload,
         replication::{ClientKey, ClientWrite, CoreConfig, Event, Extent, RequestId, WriteKind},
         worker::{event_loop::Worker, testing},
     };

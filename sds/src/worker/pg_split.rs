@@ -13,7 +13,7 @@ use pflex_common::map::PoolInfo;
 use pflex_proto::ids::PgId;
 
 use super::{
-    pg::apply_configs::ConfigStager, recovery::persisted_configs::PersistedConfigs, scrub_scheduler::ScrubScheduler,
+    pg::apply_configs::ConfigStager, recovery::persist_pg_configs::PersistedConfigs, scrub_scheduler::ScrubScheduler,
     shared_env::Env,
 };
 use crate::store::{self, PersistedConfig, PoolPgCount, Store};
@@ -46,8 +46,8 @@ pub(super) struct PendingSplit {
 
 impl PendingSplit {
     /// Returns whether the PGs should stop serving now, so that the split can run.
-    const fn is_due(&self, quiet: bool, rounds: u64) -> bool {
-        quiet || rounds >= self.deadline_checkpoint
+    const fn is_due(&self, is_idle: bool, rounds: u64) -> bool {
+        is_idle || rounds >= self.deadline_checkpoint
     }
 }
 
@@ -98,7 +98,7 @@ impl PgSplit {
     pub(super) fn next_step(&mut self, store: &Store) -> Option<SplitStep> {
         let pending = self.pending.filter(|_| store.poison().is_none())?;
         if pending.paused {
-            return Some(SplitStep::AwaitRest);
+            return Some(SplitStep::AwaitQuiescence);
         }
         if !pending.is_due(store.is_checkpoint_idle(), store.stats().checkpoints) {
             return None;
@@ -108,7 +108,7 @@ impl PgSplit {
     }
 
     /// Ends the wait of the paused PGs once all their changes are durable. Returns the split to execute.
-    pub(super) fn take_if_at_rest(&mut self, store: &Store) -> Option<PoolPgCount> {
+    pub(super) fn take_if_quiesced(&mut self, store: &Store) -> Option<PoolPgCount> {
         self.pending.take_if(|_| store.is_quiesced()).map(|pending| pending.into)
     }
 }
@@ -118,22 +118,22 @@ impl PgSplit {
 pub(super) enum SplitStep {
     PausePgs,
     /// The PGs are paused, and their changes must become durable.
-    AwaitRest,
+    AwaitQuiescence,
 }
 
 /// Compares PG counts for the device's pool, and for former pools whose replicas it still stores, since it may
 /// rejoin them.
 pub(super) fn compare_pg_counts(env: &Env, store: &Store) -> PgCountComparison {
-    let said = |pool: &PoolInfo| PoolPgCount { pool: pool.id, pg_count: pool.pg_count };
+    let in_map = |pool: &PoolInfo| PoolPgCount { pool: pool.id, pg_count: pool.pg_count };
     let others = env
         .map
         .pools
         .values()
-        .map(said)
+        .map(in_map)
         .filter(|into| store.pg_count_of(into.pool).is_some_and(|known| known.pg_count < into.pg_count));
     let pool = env.map.devices.get(&env.own.device).and_then(|device| device.pool);
     let Some(pool) = pool.and_then(|pool| env.map.pools.get(&pool)) else { return PgCountComparison::Equal };
-    let into = said(pool);
+    let into = in_map(pool);
     match (store.pg_count_of(pool.id), others.min_by_key(|other| other.pool == pool.id)) {
         (Some(known), _) if known.pg_count > into.pg_count => PgCountComparison::OldMap,
         (_, Some(first)) => PgCountComparison::Split(first),
@@ -207,7 +207,7 @@ mod tests {
     use futures::FutureExt as _;
     use pflex_common::map::ClusterMap;
     use pflex_proto::{
-        geometry::pg_of,
+        block_and_chunk_sizes::pg_of,
         ids::{DeviceId, Member, SdsId, Sequence, VolatilityId, *},
         pb,
     };
@@ -269,7 +269,7 @@ mod tests {
     /// Returns a map in which all PGs are in sync on devices 1 and 2 in this epoch, with device 1 as primary.
     fn map(count: u32, epoch: u64, own: Member) -> ClusterMap {
         let member = |device: u32, incarnation| pb::Member { device_id: device, sds_id: device, incarnation };
-        let group = |index| pb::Pg {
+        let pg_message = |index| pb::Pg {
             id: Some(pg(index).into()),
             epoch,
             primary_device_id: 1,
@@ -286,7 +286,7 @@ mod tests {
             revision: epoch,
             pools: vec![pb::Pool { id: 1, pg_count: count, first_pg_count: 2, copies: 2, ..Default::default() }],
             devices: vec![device(1), device(2)],
-            pgs: (0..count).map(group).collect(),
+            pgs: (0..count).map(pg_message).collect(),
             ..Default::default()
         })
         .unwrap()
@@ -302,7 +302,7 @@ mod tests {
 
     #[tokio::test]
     async fn child_pgs_inherit_their_parents_state_including_a_partial_deletion() {
-        let double = async {
+        let run_split = async {
             let (device, meta) = disk().await;
             let (config, _reports) = testing::config(device.clone(), &meta);
             let (_commands, commands) = tokio::sync::mpsc::channel(1);
@@ -376,12 +376,12 @@ mod tests {
             apply_map(&mut worker, map(16, 10, own)).await;
             assert_eq!((worker.env.counters.warning(), worker.pgs[&pg(0)].core.status().epoch), (None, Epoch(10)));
         };
-        tokio::task::LocalSet::new().run_until(double).await;
+        tokio::task::LocalSet::new().run_until(run_split).await;
     }
 
     #[tokio::test]
     async fn a_slow_disk_keeps_serving_until_it_can_split_and_the_loop_stays_responsive() {
-        let double = async {
+        let run_split = async {
             let (device, meta) = disk().await;
             let device = FaultyDevice::new(device);
             let delay = |kind| device.inject(Fault { kind, after: 0, within: None, effect: FaultEffect::Delay });
@@ -391,7 +391,7 @@ mod tests {
             let own = worker.env.own;
             apply_map(&mut worker, map(2, 4, own)).await;
             let role = |worker: &Worker| worker.pgs[&pg(0)].core.status().role;
-            let count = |worker: &Worker| worker.store.pg_count().map(|sorting| sorting.pg_count);
+            let count = |worker: &Worker| worker.store.pg_count().map(|recorded| recorded.pg_count);
             let change = |worker: &mut Worker, sequence| {
                 let n = (1..=CHUNKS).find(|n| pg_of(VtreeId(5), ChunkIndex(*n), 2).0 == 0).unwrap();
                 // A write small enough that its data goes into the journal.
@@ -438,12 +438,12 @@ mod tests {
             worker.run_cores();
             assert_eq!((count(&worker), worker.pgs[&pg(0)].core.status().epoch), (Some(8), Epoch(6)));
         };
-        tokio::task::LocalSet::new().run_until(double).await;
+        tokio::task::LocalSet::new().run_until(run_split).await;
     }
 
     #[tokio::test]
     async fn a_disk_that_is_never_idle_is_still_split() {
-        let double = async {
+        let run_split = async {
             let (device, meta) = disk().await;
             let (config, _reports) = testing::config(device, &meta);
             let (_commands, commands) = tokio::sync::mpsc::channel(1);
@@ -461,6 +461,6 @@ mod tests {
                 "another map does not restart the wait"
             );
         };
-        tokio::task::LocalSet::new().run_until(double).await;
+        tokio::task::LocalSet::new().run_until(run_split).await;
     }
 }

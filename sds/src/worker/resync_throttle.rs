@@ -16,7 +16,7 @@ use std::{
 };
 
 use pflex_proto::{
-    geometry::CHUNK_SIZE,
+    block_and_chunk_sizes::CHUNK_SIZE,
     ids::PgId,
     rebuild_policy::{RebuildMode, RebuildPolicy},
 };
@@ -69,10 +69,10 @@ impl ResyncThrottle {
         }
     }
 
-    /// Returns how many of the device's `of` units are withheld from clients, so that replicas lost elsewhere can be
+    /// Returns how many of the device's `total_units` units are withheld from clients, so that replicas lost elsewhere can be
     /// rebuilt here.
-    pub(super) fn spare_units(&self, of: u32) -> usize {
-        (u64::from(of) * u64::from(self.policy.spare_percent) / 100) as usize
+    pub(super) fn spare_units(&self, total_units: u32) -> usize {
+        (u64::from(total_units) * u64::from(self.policy.spare_percent) / 100) as usize
     }
 
     /// Returns how many of the store's units are withheld from clients.
@@ -131,13 +131,13 @@ impl ResyncThrottle {
             RebuildMode::FavorAppIo => busy,
         };
         self.refill(now, limited);
-        let most = match (limited, busy) {
+        let limit = match (limited, busy) {
             (true, _) => self.policy.concurrency,
             (false, true) => MAX_CHUNKS_WITH_CLIENT_IO,
             (false, false) => RebuildPolicy::MAX_CONCURRENCY,
         };
         let spent = limited && self.policy.bytes_per_second > 0 && self.credit < 0.0;
-        if self.policy.paused || spent || self.in_flight >= most as usize {
+        if self.policy.paused || spent || self.in_flight >= limit as usize {
             return None;
         }
         let after = (Bound::Excluded(self.last), Bound::Unbounded);
@@ -160,9 +160,10 @@ impl ResyncThrottle {
         let passed = now.since(self.refilled).as_secs_f64();
         self.refilled = now;
         let rate = self.policy.bytes_per_second as f64;
-        let most = rate * BURST.as_secs_f64();
-        let owes = limited && rate > 0.0;
-        self.credit = if owes { (self.credit + rate * passed).min(most) } else { self.credit.clamp(0.0, most) };
+        let limit = rate * BURST.as_secs_f64();
+        let is_rate_limited = limited && rate > 0.0;
+        self.credit =
+            if is_rate_limited { (self.credit + rate * passed).min(limit) } else { self.credit.clamp(0.0, limit) };
     }
 }
 

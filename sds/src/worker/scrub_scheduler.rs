@@ -12,7 +12,7 @@ use std::{
 };
 
 use pflex_proto::{
-    geometry::CHUNK_SIZE,
+    block_and_chunk_sizes::CHUNK_SIZE,
     ids::{ChunkId, PgId},
 };
 
@@ -209,10 +209,10 @@ impl ScrubScheduler {
         if let Some((pg, _)) = self.current.take() {
             self.done.insert(pg);
         }
-        let leads = |(pg, replica): (&PgId, &super::pg::local_replica::LocalReplica)| {
+        let is_primary_here = |(pg, replica): (&PgId, &super::pg::local_replica::LocalReplica)| {
             (replica.core.is_serving() && !self.done.contains(pg)).then_some(*pg)
         };
-        if let Some(pg) = pgs.iter().filter_map(leads).min() {
+        if let Some(pg) = pgs.iter().filter_map(is_primary_here).min() {
             let chunks = store.versions(pg, None);
             self.current = Some((pg, chunks.into_iter().map(|entry| entry.chunk).collect()));
         }
@@ -270,14 +270,14 @@ impl ScrubScheduler {
         // The new primary reports the unreadable chunks of a PG that has moved. A new epoch with the same primary
         // changes nothing, nor does the core's lack of a role during a PG split.
         let Env { map, own, .. } = env;
-        let is_primary = |config: &std::sync::Arc<pflex_proto::pg::PgConfig>| config.primary == Some(own.device);
+        let is_primary = |config: &std::sync::Arc<pflex_proto::pg_config::PgConfig>| config.primary == Some(own.device);
         self.unreadable.retain(|_, pg| map.pgs.get(pg).is_none_or(is_primary));
         let pass = self.order.map_or(0, |order| order.pass);
         // Until the store has been split as the map says, look up the parent PG.
         let whole = |pg: PgId| store.pg_count_of(pg.pool).map_or(pg, |known| parent_pg(pg, known.pg_count));
         // Take the primaries from the cluster map, not from the local replicas' roles: a heartbeat's scrub status
         // refers to the map revision that it confirms.
-        let open = |(pg, config): (&PgId, &std::sync::Arc<pflex_proto::pg::PgConfig>)| {
+        let open = |(pg, config): (&PgId, &std::sync::Arc<pflex_proto::pg_config::PgConfig>)| {
             config.primary == Some(own.device) && !self.done.contains(&whole(*pg))
         };
         let done = pass > 0 && self.remaining_chunks() == 0 && !map.pgs.iter().any(open);
@@ -318,7 +318,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        payload::Payload,
+        checksummed_payload::Payload,
         replication::{self, Effect, EffectTicket, Extent, LayerBlock, Round, Sums, WriteKind},
         store::Geometry,
         worker::{event_loop::Worker, scrub_scheduler::ScrubScheduler, testing},

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use pflex_common::{
-    clock::{LogTimeFollower, MonotonicTime},
     map::ClusterMap,
+    monotonic_and_log_time::{LogTimeFollower, MonotonicTime},
 };
 use pflex_proto::ids::{ClusterId, DeviceId, Member};
 use tokio::sync::mpsc;
 
 use super::{commands_and_reports::Report, device_handle::DeviceCounters};
 use crate::{
-    admission::{AuthContext, LeaderTime},
+    io_authorization::{AuthContext, LeaderTime},
     replication::Time,
 };
 

@@ -7,10 +7,10 @@ use super::user::role_name;
 use crate::{
     cli::{CommandEnv, Target},
     error::{Exit, Failure},
-    logins::{self, Login},
     mdm_client::{Freshness, mdm_read},
     output::{Document, Record},
     password::PasswordArgs,
+    saved_logins::{self, Login},
 };
 
 #[derive(clap::Args, Debug)]
@@ -53,7 +53,7 @@ pub(crate) async fn login(args: LoginArgs, env: &CommandEnv) -> Result<(), Failu
         .user
         .or_else(here)
         .ok_or_else(|| Failure::new(Exit::Usage, "no user name given and USER is not set; run `pflex login NAME`"))?;
-    let password = args.password.ask(&user)?;
+    let password = args.password.read(&user)?;
     // Bypasses `mdm_read!`, which would send the credentials of the previous login.
     let request = LoginRequest { user: user.clone(), password, ..LoginRequest::default() };
     let reply = session.mdm().read(session.call_timeouts(), |connection| {
@@ -61,7 +61,7 @@ pub(crate) async fn login(args: LoginArgs, env: &CommandEnv) -> Result<(), Failu
         async move { UsersClient::new(connection).login(request).await }
     });
     let reply = reply.await.map_err(|error| failure(&format!("log in as {user}"), error))?;
-    logins::store(Login::new(&reply, session.mdm().members()))?;
+    saved_logins::store(Login::new(&reply, session.mdm().members()))?;
     eprintln!("logged in as {}, {}", reply.user, role_name(reply.role));
     Ok(())
 }
@@ -69,14 +69,14 @@ pub(crate) async fn login(args: LoginArgs, env: &CommandEnv) -> Result<(), Failu
 pub(crate) async fn logout(args: LogoutArgs, env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
     let members = session.mdm().members();
-    let Some(login) = logins::find(&members)? else {
+    let Some(login) = saved_logins::find(&members)? else {
         return Err(Failure::new(Exit::NotFound, "you are not logged in to this cluster"));
     };
     let user = if args.everywhere { login.user.clone() } else { String::new() };
     let request = LogoutRequest { refresh_token: login.refresh_token, user };
     let reply = mdm_read!(session, "log out", Freshness::Linearizable, UsersClient.logout(request));
     // Delete the saved login even if the logout request failed.
-    logins::forget(&members)?;
+    saved_logins::forget(&members)?;
     let ended = reply?.ended;
     eprintln!("logged out{}", if ended > 1 { format!(" of {ended} sessions") } else { String::new() });
     Ok(())

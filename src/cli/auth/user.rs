@@ -114,7 +114,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Create { name, role, password, if_not_exists } => {
             let exists = if_not_exists && rows(&session, fresh).await?.iter().any(|user| user.name == name);
             if !exists {
-                let password = password.ask_new(&name)?;
+                let password = password.read_new(&name)?;
                 let role = role.to_proto().into();
                 let request = CreateUserRequest { request: None, name: name.clone(), password, role };
                 mdm_write!(session, &format!("create user {name}"), UsersClient.create_user(request))?;
@@ -142,8 +142,8 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Passwd { name, password } => {
             // Administrators do not need the old password; the cluster requires it from everyone else.
-            let old_password = if is_admin(&session).await? { String::new() } else { password.ask(&name)? };
-            let new = Some(password.ask_new(&name)?);
+            let old_password = if is_admin(&session).await? { String::new() } else { password.read(&name)? };
+            let new = Some(password.read_new(&name)?);
             let request =
                 ChangeUserRequest { name: name.clone(), password: new, old_password, ..ChangeUserRequest::default() };
             mdm_write!(session, &format!("change the password of {name}"), UsersClient.change_user(request))?;

@@ -108,10 +108,10 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     match verb {
         Verb::Create { role, ttl, name, domain, fault_set, if_not_exists } => {
             let name = name.unwrap_or_default();
-            let is_it = |token: &&JoinTokenRow| {
+            let is_match = |token: &&JoinTokenRow| {
                 token.kind() == role.kind() && token.name == name && token.used_by.is_empty() && token.valid_ms > 0
             };
-            if if_not_exists && let Some(token) = rows(&session, Freshness::Linearizable).await?.iter().find(is_it) {
+            if if_not_exists && let Some(token) = rows(&session, Freshness::Linearizable).await?.iter().find(is_match) {
                 return env.print(&Document::One(record(token)));
             }
             let request = CreateJoinTokenRequest {
@@ -162,8 +162,8 @@ pub(super) async fn certify(role: RoleArg, name: &str, dir: &Path, env: &Command
     let (kind, name) = (role.kind().into(), name.to_owned());
     // The process must exist, so that a typo does not add a new one. Consoles are not in the topology.
     let request = TopologyRequest { stale: false };
-    let known = mdm_read!(session, &what, Freshness::Linearizable, DiscoveryClient.topology(request))?.components;
-    if role != RoleArg::Mgmt && !known.iter().any(|component| component.kind == kind && component.name == name) {
+    let topology = mdm_read!(session, &what, Freshness::Linearizable, DiscoveryClient.topology(request))?.components;
+    if role != RoleArg::Mgmt && !topology.iter().any(|component| component.kind == kind && component.name == name) {
         return Err(Failure::new(Exit::NotFound, format!("{what}: the cluster has no {role} of this name")));
     }
     let request =

@@ -60,8 +60,8 @@ impl MdmFile {
         drop(self.tls.as_deref().map(|dir| tls.trust_ca(dir)));
         for mdm in &self.peers {
             let mut client = ClusterClient::new(mdm.channel_to(ExpectedPeer::role(ProcessRole::Mdm), &tls));
-            let asked = client.status(ClusterStatusRequest { stale: true });
-            let answer = tokio::time::timeout(STATUS_TIMEOUT, asked).await;
+            let call = client.status(ClusterStatusRequest { stale: true });
+            let answer = tokio::time::timeout(STATUS_TIMEOUT, call).await;
             if answer.is_ok_and(|answer| answer.is_ok_and(|status| status.into_inner().leader != 0)) {
                 return Some(mdm);
             }

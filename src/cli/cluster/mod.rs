@@ -1,13 +1,13 @@
 //! `pflex cluster`: MDM membership, cluster creation, security, backup and restore.
 
-mod bootstrap;
+mod add_remove_mdm;
+mod change_mdm_addresses;
+mod enable_auth_and_tls;
+mod init_secure_cluster;
 mod init_store;
 mod join_token;
 mod mdm_config;
-mod members;
-mod readdress;
 mod recovery;
-mod secure;
 mod tls;
 mod upgrade_check;
 
@@ -21,9 +21,10 @@ use crate::{
     mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{self, Document, Format, Record, Value},
 };
-use bootstrap::NewCluster;
+use add_remove_mdm::{Addresses, MembershipChange};
+use change_mdm_addresses::MemberAddressArg;
 use clap::Subcommand;
-use members::{Addresses, MembershipChange};
+use init_secure_cluster::NewCluster;
 use pflex_proto::{
     ids::ClusterId,
     pb::{
@@ -31,7 +32,6 @@ use pflex_proto::{
         SnapshotRequest, TransferLeaderRequest, cluster_client::ClusterClient,
     },
 };
-use readdress::MemberAddressArg;
 
 /// Default timeout for operations that transfer the whole MDM state or wait for every process.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
@@ -280,7 +280,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             };
         }
         Verb::Readdress { members, config, dry_run } => {
-            return readdress::readdress(env, &config, members, dry_run);
+            return change_mdm_addresses::readdress(env, &config, members, dry_run);
         }
         other => other,
     };
@@ -334,14 +334,16 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             recovery::backup::back_up(env, &file, fresh).await
         }
         Verb::AddNode { id, addresses, dry_run } => {
-            members::run(env, MembershipChange::add(id, &addresses), dry_run).await
+            add_remove_mdm::run(env, MembershipChange::add(id, &addresses), dry_run).await
         }
-        Verb::RemoveNode { id, force, confirm } => members::remove(env, RemoveNodeRequest { id, force }, confirm).await,
+        Verb::RemoveNode { id, force, confirm } => {
+            add_remove_mdm::remove(env, RemoveNodeRequest { id, force }, confirm).await
+        }
         Verb::ReplaceNode { old, id, addresses, dry_run } => {
-            members::run(env, MembershipChange::replace(old, id, &addresses), dry_run).await
+            add_remove_mdm::run(env, MembershipChange::replace(old, id, &addresses), dry_run).await
         }
         Verb::UpgradeCheck(args) => upgrade_check::run(args, env).await,
-        Verb::Secure { undo, dry_run } => secure::secure(env, undo, dry_run).await,
+        Verb::Secure { undo, dry_run } => enable_auth_and_tls::secure(env, undo, dry_run).await,
         Verb::RotateSecret => {
             let what = "rotate the secret that signs IO tokens";
             let reply = mdm_write!(session, what, ClusterClient.rotate_secret(RotateSecretRequest { request: None }))?;

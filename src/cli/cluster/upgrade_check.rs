@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_mdm::command::release_versions::{LAST_UNRECORDED_VERSION, command_version_of};
+use pflex_mdm::command::version_by_release::{LAST_UNRECORDED_VERSION, command_version_of};
 use pflex_proto::pb::{ClusterStatus, ComponentKind, Pool, admin_client::AdminClient};
 
 use super::{CommandEnv, LONG_TIMEOUT, fetch_status};

@@ -10,7 +10,7 @@ use crate::{
     error::{Exit, Failure},
     output::{Document, Record},
     password::PasswordArgs,
-    text_file,
+    text_file_errors,
 };
 
 const LIST: &str = "list alerts";
@@ -137,7 +137,7 @@ impl Mail {
     /// Builds the SMTP settings request for the web console's API, prompting for the password if a user is given.
     fn to_json(&self) -> Result<Json, Failure> {
         let password = match (&self.user, &self.server) {
-            (Some(user), Some(server)) if !user.is_empty() => self.password.ask(&format!("{user} at {server}"))?,
+            (Some(user), Some(server)) if !user.is_empty() => self.password.read(&format!("{user} at {server}"))?,
             _ => String::new(),
         };
         let fields = [
@@ -172,10 +172,10 @@ pub(crate) async fn run(verb: Verb, console: Option<String>, env: &CommandEnv) -
             view.show(env, history).await
         }
         Verb::Acknowledge { ids } => {
-            let known = fetch_alerts(&console).await?;
+            let all_alerts = fetch_alerts(&console).await?;
             // Check every alert id first, so that one bad id does not leave only some of the alerts acknowledged.
             for id in &ids {
-                if !is_open(&&find_alert(&known, *id)?) {
+                if !is_open(&&find_alert(&all_alerts, *id)?) {
                     return Err(Failure::new(
                         Exit::Conflict,
                         format!("cannot acknowledge alert {id}: it is already resolved"),
@@ -191,7 +191,7 @@ pub(crate) async fn run(verb: Verb, console: Option<String>, env: &CommandEnv) -
         Verb::Test => send_test_notifications(&console).await,
         Verb::Webhook { url, format, off: _ } => {
             let given = url.unwrap_or_default();
-            let url = text_file::secret(&given)?;
+            let url = text_file_errors::secret(&given)?;
             if url.is_empty() && !given.trim().is_empty() {
                 return Err(Failure::new(Exit::Usage, format!("set the webhook: `{given}` has no URL"))
                     .remedy("to disable the webhook, use --off"));

@@ -1,9 +1,9 @@
 //! Commands that show and explain the cluster's health: status, components, alerts, events and limits.
 
 pub(super) mod alert;
+pub(super) mod audit_events;
 pub(super) mod component_columns;
-pub(super) mod components;
-pub(super) mod event;
-pub(super) mod limits;
+pub(super) mod component_status;
+pub(super) mod limit_usage;
 pub(super) mod status;
 pub(super) mod why;

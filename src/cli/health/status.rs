@@ -179,18 +179,18 @@ fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colou
         rows.any(|row| row.name == server.name && row.status == "NEVER-SEEN")
     };
     let never_started = server_names(servers.iter().filter(|server| !server.alive).filter(never_seen));
-    let lost = server_names(servers.iter().filter(|server| !server.alive && !never_seen(server)));
+    let down = server_names(servers.iter().filter(|server| !server.alive && !never_seen(server)));
     let suspect_names = server_names(servers.iter().filter(|server| server.alive && has_health_reason(status, server)));
-    let alive = servers.len() - lost.len() - never_started.len() - suspect_names.len();
+    let alive = servers.len() - down.len() - never_started.len() - suspect_names.len();
     let list = |what: &str, names: &[&str]| {
         if names.is_empty() { String::new() } else { format!("; {what}: {}", names.join(", ")) }
     };
     let maintained = server_names(servers.iter().filter(|server| server.maintenance_since_ms.is_some()));
     let prepares = |server: &&Sds| server.maintenance_since_ms.is_none() && server.protected_since_ms.is_some();
     let prepared = list("entering maintenance", &server_names(servers.iter().filter(prepares)));
-    let (all, lost, suspect_names) = (servers.len(), list("down", &lost), list("suspect", &suspect_names));
+    let (all, down, suspect_names) = (servers.len(), list("down", &down), list("suspect", &suspect_names));
     let (maintained, never_started) = (list("in maintenance", &maintained), list("never seen", &never_started));
-    line("servers", format!("{alive} of {all} active{lost}{never_started}{suspect_names}{prepared}{maintained}"));
+    line("servers", format!("{alive} of {all} active{down}{never_started}{suspect_names}{prepared}{maintained}"));
     let clients: Vec<_> = status.components.iter().filter(|row| row.kind() == ComponentKind::Sdc).collect();
     let active = clients.iter().filter(|client| client.status == "ACTIVE").count();
     line("clients", format!("{active} of {} active", clients.len()));
@@ -212,11 +212,11 @@ fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colou
         line("io", client_line(client));
     }
     for component in status.components.iter().filter(|component| component.status != "ACTIVE") {
-        let heard = component_columns::last_seen(component);
-        let heard = if heard.is_empty() { heard } else { format!(", last seen {heard}") };
+        let last_seen = component_columns::last_seen(component);
+        let last_seen = if last_seen.is_empty() { last_seen } else { format!(", last seen {last_seen}") };
         line(
             "inactive",
-            format!("{} is {}{heard}", component_columns::display_name(component), state_label(&component.status)),
+            format!("{} is {}{last_seen}", component_columns::display_name(component), state_label(&component.status)),
         );
     }
     for component in status.components.iter().filter(|component| component_columns::is_flapping(component)) {
@@ -260,7 +260,7 @@ fn render_health(status: &ClusterStatus, colours: bool) -> String {
 }
 
 fn client_line(client: &ClientIo) -> String {
-    let sum = |of: fn(&pflex_proto::pb::VolumeStats) -> u64| client.stats.volumes.iter().map(of).sum::<u64>();
+    let sum = |field: fn(&pflex_proto::pb::VolumeStats) -> u64| client.stats.volumes.iter().map(field).sum::<u64>();
     let longest_us = client.stats.volumes.iter().map(|volume| volume.longest_stall_us).max().unwrap_or(0);
     format!(
         "{}: {} reads ({}), {} writes ({}), {} in flight, {} retries, {} errors, longest stall {}",
@@ -365,10 +365,10 @@ mod tests {
 
     #[test]
     fn health_comes_first_and_its_reasons_next() {
-        let lost = Sds { name: "sds1".into(), ..Sds::default() };
+        let down = Sds { name: "sds1".into(), ..Sds::default() };
         let alive = Sds { name: "sds2".into(), alive: true, ..Sds::default() };
         let mut status = status();
-        let screen = render_status(&status, &[lost, alive.clone()], &[], false);
+        let screen = render_status(&status, &[down, alive.clone()], &[], false);
         let mut lines = screen.lines();
         assert_eq!(lines.next(), Some("health:    degraded"));
         assert_eq!(lines.next().map(str::trim), Some("warning: sds sds1: it is down"));
@@ -382,12 +382,12 @@ mod tests {
         let awaits = ClusterStatus { components: vec![row], ..status.clone() };
         let awaits = super::render_status(&awaits, &[added, alive.clone()], &[], false);
         assert!(awaits.contains("1 of 2 active; never seen: sds3"), "{awaits}");
-        let silent = Sds { name: "sds1".into(), ..alive.clone() };
+        let unresponsive = Sds { name: "sds1".into(), ..alive.clone() };
         let in_maintenance = Sds { maintenance_since_ms: Some(1), ..alive.clone() };
         let in_maintenance = super::render_status(&status, &[in_maintenance], &[], false);
         assert!(in_maintenance.contains("in maintenance: sds2"), "{in_maintenance}");
         status.reasons[0].why = "it does not answer".into();
-        let screen = super::render_status(&status, &[silent, alive], &[], false);
+        let screen = super::render_status(&status, &[unresponsive, alive], &[], false);
         assert!(screen.contains("1 of 2 active; suspect: sds1"), "{screen}");
     }
 

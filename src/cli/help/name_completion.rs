@@ -11,7 +11,7 @@ use crate::{
     cli::{Target, shared::name_lookup::list_all},
     error::Failure,
     mdm_client::{Freshness, Session, mdm_read},
-    trace::Trace,
+    trace_context::Trace,
 };
 
 /// Timeout for fetching names for shell completion: enough for a healthy cluster, short enough for typing.
@@ -40,19 +40,19 @@ impl NameKind {
     }
 }
 
-fn fetch_candidates(of: NameKind) -> Vec<String> {
+fn fetch_candidates(kind: NameKind) -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let tls = TlsContext::plaintext();
     let (Ok(runtime), Ok(members)) = (runtime, target(std::env::args()).members(&tls)) else { return Vec::new() };
     let random = uuid::Uuid::new_v4();
     let session = Session::for_members(members, TIMEOUT, Trace::new(random.as_u128(), random.as_u64_pair().0), &tls);
-    let answer = runtime.block_on(async { tokio::time::timeout(TIMEOUT, names(&session, of)).await });
+    let answer = runtime.block_on(async { tokio::time::timeout(TIMEOUT, names(&session, kind)).await });
     answer.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-async fn names(session: &Session, of: NameKind) -> Result<Vec<String>, Failure> {
+async fn names(session: &Session, kind: NameKind) -> Result<Vec<String>, Failure> {
     let (what, request) = ("complete", list_all(STALE));
-    Ok(match of {
+    Ok(match kind {
         NameKind::Domains => {
             let rows = mdm_read!(session, what, STALE, AdminClient.list_domains(request))?.domains;
             rows.into_iter().map(|row| row.name).collect()

@@ -1,9 +1,9 @@
 //! `pflex pool`: manages storage pools, which provide volumes with capacity and redundancy.
 
-pub(super) mod pg;
+pub(super) mod pg_list_and_promote;
 pub(super) mod pg_split;
 pub(super) mod rebalance;
-pub(super) mod rebuild;
+pub(super) mod rebuild_status_and_rate;
 pub(super) mod scrub;
 pub(super) mod set_copies;
 
@@ -16,8 +16,8 @@ use super::{
     CommandEnv, Target,
     help::name_completion::NameKind,
     shared::{
+        generic_subcommands::{self, ObjectKind},
         name_lookup::{Names, freshness},
-        object_verbs::{self, ObjectKind},
         watch_flags::ViewArgs,
     },
 };
@@ -171,27 +171,27 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 if_not_exists,
             };
             mdm_write!(session, &what, AdminClient.create_pool(request))?;
-            object_verbs::print::<Pools>(env, &session, &name).await
+            generic_subcommands::print::<Pools>(env, &session, &name).await
         }
-        Verb::List { view } => object_verbs::list::<Pools>(env, &session, &view).await,
-        Verb::Show { name, view } => object_verbs::show::<Pools>(env, &session, &name, &view).await,
+        Verb::List { view } => generic_subcommands::list::<Pools>(env, &session, &view).await,
+        Verb::Show { name, view } => generic_subcommands::show::<Pools>(env, &session, &name, &view).await,
         Verb::Rename { name, new_name } => {
-            object_verbs::rename::<Pools>(env, &session, RenameKind::Pool, &name, &new_name).await
+            generic_subcommands::rename::<Pools>(env, &session, RenameKind::Pool, &name, &new_name).await
         }
         Verb::SetPgs { name, count } => {
             pg_split::run(env, &session, &name, count).await?;
-            object_verbs::print::<Pools>(env, &session, &name).await
+            generic_subcommands::print::<Pools>(env, &session, &name).await
         }
         Verb::SetCopies { name, how } => {
             set_copies::run(env, &session, &name, how).await?;
-            object_verbs::print::<Pools>(env, &session, &name).await
+            generic_subcommands::print::<Pools>(env, &session, &name).await
         }
         Verb::Rebalance { name, how } => rebalance::run(env, &session, &name, &how).await,
         Verb::Scrub { name, wait } => {
             scrub::run(env, &session, &name, wait).await?;
-            object_verbs::print::<Pools>(env, &session, &name).await
+            generic_subcommands::print::<Pools>(env, &session, &name).await
         }
-        Verb::Delete { name, confirm } => object_verbs::remove::<Pools>(&session, &name, confirm).await,
+        Verb::Delete { name, confirm } => generic_subcommands::remove::<Pools>(&session, &name, confirm).await,
     }
 }
 

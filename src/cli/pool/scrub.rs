@@ -67,7 +67,7 @@ pub(crate) fn columns(record: Record, scrub: Option<&PoolScrub>) -> Record {
         Some(_) => "done",
     };
     let time = |ms: Option<u64>| ms.map_or(Value::Null, Value::Time);
-    let count = |of: fn(&PoolScrub) -> u64| scrub.map(of);
+    let count = |field: fn(&PoolScrub) -> u64| scrub.map(field);
     record
         .wide("scrub", "SCRUB", state)
         .detail("scrub_pass", "SCRUB PASS", count(|scrub| scrub.pass))

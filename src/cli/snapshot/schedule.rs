@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal as _};
 
 use clap::Subcommand;
-use pflex_common::clock::wall_ms;
+use pflex_common::monotonic_and_log_time::wall_ms;
 use pflex_mdm::state::model;
 use pflex_proto::pb::{
     AssignScheduleRequest, Calendar, DeleteRequest, DeleteScheduleRequest, ListRequest, Schedule, SchedulePreview,
@@ -15,8 +15,8 @@ use crate::{
         CommandEnv, Target,
         help::name_completion::NameKind,
         shared::{
+            generic_subcommands::{self, ObjectKind},
             name_lookup::{expect_one, freshness, list_named},
-            object_verbs::{self, ObjectKind},
             watch_flags::ViewArgs,
         },
     },
@@ -185,11 +185,13 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             name
         }
         Verb::Unassign { volumes } => return assign(&session, "", volumes).await,
-        Verb::List { view } => return object_verbs::list::<Schedules>(env, &session, &view).await,
-        Verb::Show { name, view } => return object_verbs::show::<Schedules>(env, &session, &name, &view).await,
-        Verb::Delete { name, confirm } => return object_verbs::remove::<Schedules>(&session, &name, confirm).await,
+        Verb::List { view } => return generic_subcommands::list::<Schedules>(env, &session, &view).await,
+        Verb::Show { name, view } => return generic_subcommands::show::<Schedules>(env, &session, &name, &view).await,
+        Verb::Delete { name, confirm } => {
+            return generic_subcommands::remove::<Schedules>(&session, &name, confirm).await;
+        }
     };
-    object_verbs::print::<Schedules>(env, &session, &changed).await
+    generic_subcommands::print::<Schedules>(env, &session, &changed).await
 }
 
 /// Changes a snapshot schedule and returns whether it did. Only a change that deletes snapshots must be confirmed.

@@ -4,13 +4,13 @@
 //! collection continues. Files are collected by name, never by directory, and everything passes through [`redact`].
 
 mod archive;
-mod cluster;
-mod host;
+mod collect_cluster_state;
+mod collect_host_info;
 mod redact;
 
 use std::{path::PathBuf, process::Stdio, time::Duration};
 
-use pflex_common::clock::wall_ms;
+use pflex_common::monotonic_and_log_time::wall_ms;
 use tokio::process::Command;
 
 use super::{CommandEnv, Target};
@@ -48,8 +48,8 @@ pub(super) struct Args {
 
 pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     let mut archive = Archive::create(&args.file)?;
-    host::collect(&mut archive, &args, env).await?;
-    cluster::collect(&mut archive, args.since, env).await?;
+    collect_host_info::collect(&mut archive, &args, env).await?;
+    collect_cluster_state::collect(&mut archive, args.since, env).await?;
     let (bytes, missing) = archive.finish()?;
     if !missing.is_empty() {
         eprintln!("some parts could not be collected; missing.txt in the archive says why");

@@ -49,8 +49,8 @@ async fn server_records(row: &SdsRow, tls: &TlsContext) -> Vec<Record> {
 fn record(sds: &str, device: &DeviceStats) -> Record {
     let rates = device.rates.unwrap_or_default();
     let per_second = |bytes: f64| format!("{}/s", format_size(bytes as u64));
-    let p = |of: &str, part: f64| quantile(&device.latencies, of, part).map_or(Value::Null, Value::from);
-    let fill = match device.journal_bytes {
+    let p = |operation: &str, part: f64| quantile(&device.latencies, operation, part).map_or(Value::Null, Value::from);
+    let journal_percent = match device.journal_bytes {
         0 => 0,
         bytes => device.journal_used_bytes.saturating_mul(100) / bytes,
     };
@@ -74,15 +74,15 @@ fn record(sds: &str, device: &DeviceStats) -> Record {
         .hidden("resync_bytes_per_second", rates.resync_bytes_per_second.round() as u64)
         .column("used_bytes", "USED", Value::Bytes(device.used_bytes))
         .column("capacity_bytes", "CAPACITY", Value::Bytes(device.capacity_bytes))
-        .wide("journal_percent", "JOURNAL %", fill)
+        .wide("journal_percent", "JOURNAL %", journal_percent)
         .column("why", "PROBLEM", &device.why)
 }
 
 /// The latency quantile `part` of `operation`, in microseconds, since the process started.
-pub(crate) fn quantile(latencies: &[Latency], of: &str, part: f64) -> Option<u64> {
-    let found = latencies.iter().find(|latency| latency.of == of)?;
+pub(crate) fn quantile(latencies: &[Latency], operation: &str, part: f64) -> Option<u64> {
+    let found = latencies.iter().find(|latency| latency.of == operation)?;
     let buckets = found.buckets.iter().map(|bucket| (bucket.most_us, bucket.count)).collect();
-    pflex_common::histogram::Snapshot { sum_us: found.sum_us, buckets }.quantile_us(part)
+    pflex_common::telemetry::histogram::Snapshot { sum_us: found.sum_us, buckets }.quantile_us(part)
 }
 
 #[cfg(test)]

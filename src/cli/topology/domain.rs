@@ -8,8 +8,8 @@ use crate::{
         CommandEnv, Target,
         help::name_completion::NameKind,
         shared::{
+            generic_subcommands::{self, ObjectKind},
             name_lookup::freshness,
-            object_verbs::{self, ObjectKind},
             watch_flags::ViewArgs,
         },
     },
@@ -76,14 +76,14 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("create domain {name}");
             let request = CreateDomainRequest { request: None, name: name.clone(), if_not_exists };
             mdm_write!(session, &what, AdminClient.create_domain(request))?;
-            object_verbs::print::<Domains>(env, &session, &name).await
+            generic_subcommands::print::<Domains>(env, &session, &name).await
         }
-        Verb::List { view } => object_verbs::list::<Domains>(env, &session, &view).await,
-        Verb::Show { name, view } => object_verbs::show::<Domains>(env, &session, &name, &view).await,
+        Verb::List { view } => generic_subcommands::list::<Domains>(env, &session, &view).await,
+        Verb::Show { name, view } => generic_subcommands::show::<Domains>(env, &session, &name, &view).await,
         Verb::Rename { name, new_name } => {
-            object_verbs::rename::<Domains>(env, &session, RenameKind::Domain, &name, &new_name).await
+            generic_subcommands::rename::<Domains>(env, &session, RenameKind::Domain, &name, &new_name).await
         }
-        Verb::Delete { name, confirm } => object_verbs::remove::<Domains>(&session, &name, confirm).await,
+        Verb::Delete { name, confirm } => generic_subcommands::remove::<Domains>(&session, &name, confirm).await,
     }
 }
 

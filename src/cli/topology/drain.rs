@@ -103,11 +103,11 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarge
 }
 
 pub(crate) fn progress(reply: &DrainReply) -> String {
-    let copies =
+    let replicas =
         if reply.copies_left == 1 { "1 replica".to_owned() } else { format!("{} replicas", reply.copies_left) };
     match reply.waits_for.as_slice() {
-        [] => format!("{copies} left"),
-        waits => format!("{copies} left ({})", waits.join("; ")),
+        [] => format!("{replicas} left"),
+        waits => format!("{replicas} left ({})", waits.join("; ")),
     }
 }
 

@@ -11,8 +11,8 @@ use crate::{
         CommandEnv, Target,
         help::name_completion::NameKind,
         shared::{
+            generic_subcommands::{self, ObjectKind},
             name_lookup::{Names, freshness},
-            object_verbs::{self, ObjectKind},
             watch_flags::ViewArgs,
         },
     },
@@ -83,14 +83,14 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let domain = domain.unwrap_or_default();
             let request = CreateFaultSetRequest { request: None, name: name.clone(), domain, if_not_exists };
             mdm_write!(session, &what, TopologyClient.create_fault_set(request))?;
-            object_verbs::print::<FaultSets>(env, &session, &name).await
+            generic_subcommands::print::<FaultSets>(env, &session, &name).await
         }
-        Verb::List { view } => object_verbs::list::<FaultSets>(env, &session, &view).await,
-        Verb::Show { name, view } => object_verbs::show::<FaultSets>(env, &session, &name, &view).await,
+        Verb::List { view } => generic_subcommands::list::<FaultSets>(env, &session, &view).await,
+        Verb::Show { name, view } => generic_subcommands::show::<FaultSets>(env, &session, &name, &view).await,
         Verb::Rename { name, new_name } => {
-            object_verbs::rename::<FaultSets>(env, &session, RenameKind::FaultSet, &name, &new_name).await
+            generic_subcommands::rename::<FaultSets>(env, &session, RenameKind::FaultSet, &name, &new_name).await
         }
-        Verb::Delete { name, confirm } => object_verbs::remove::<FaultSets>(&session, &name, confirm).await,
+        Verb::Delete { name, confirm } => generic_subcommands::remove::<FaultSets>(&session, &name, confirm).await,
     }
 }
 

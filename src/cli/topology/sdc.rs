@@ -15,8 +15,8 @@ use crate::{
         health::component_columns,
         help::name_completion::NameKind,
         shared::{
+            generic_subcommands::{self, ObjectKind},
             name_lookup::freshness,
-            object_verbs::{self, ObjectKind},
             watch_flags::ViewArgs,
         },
         volume::wait_for_revocation,
@@ -113,31 +113,31 @@ pub(crate) enum Verb {
 pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
     match verb {
-        Verb::List { view } => object_verbs::list::<Clients>(env, &session, &view).await,
-        Verb::Show { name, view } => object_verbs::show::<Clients>(env, &session, &name, &view).await,
+        Verb::List { view } => generic_subcommands::list::<Clients>(env, &session, &view).await,
+        Verb::Show { name, view } => generic_subcommands::show::<Clients>(env, &session, &name, &view).await,
         Verb::Stats { name, view } => sdc_stats::show(env, &session, name, &view).await,
         Verb::Add { name, if_not_exists } => {
             let what = format!("add client {name}");
             let request = CreateSdcRequest { request: None, name: name.clone(), if_not_exists };
             mdm_write!(session, &what, AdminClient.create_sdc(request))?;
-            object_verbs::print::<Clients>(env, &session, &name).await
+            generic_subcommands::print::<Clients>(env, &session, &name).await
         }
         Verb::Approve { name } => {
             let request = ApproveSdcRequest { request: None, name: name.clone(), approved: true };
             mdm_write!(session, &format!("approve client {name}"), AdminClient.approve_sdc(request))?;
-            object_verbs::print::<Clients>(env, &session, &name).await
+            generic_subcommands::print::<Clients>(env, &session, &name).await
         }
         Verb::Revoke { name, wait } => {
             let (started, what) = (Instant::now(), format!("revoke client {name}"));
             let request = ApproveSdcRequest { request: None, name: name.clone(), approved: false };
             let reply = mdm_write!(session, &what, AdminClient.approve_sdc(request))?;
             wait_for_revocation(&session, &what, ("revoked", "its IO"), started, &reply, wait).await?;
-            object_verbs::print::<Clients>(env, &session, &name).await
+            generic_subcommands::print::<Clients>(env, &session, &name).await
         }
         Verb::Rename { name, new_name } => {
-            object_verbs::rename::<Clients>(env, &session, RenameKind::Sdc, &name, &new_name).await
+            generic_subcommands::rename::<Clients>(env, &session, RenameKind::Sdc, &name, &new_name).await
         }
-        Verb::Remove { name, confirm } => object_verbs::remove::<Clients>(&session, &name, confirm).await,
+        Verb::Remove { name, confirm } => generic_subcommands::remove::<Clients>(&session, &name, confirm).await,
     }
 }
 

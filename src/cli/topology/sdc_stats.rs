@@ -48,7 +48,7 @@ pub(crate) async fn connections(session: &Session, volume: &str, sdc: &str) -> O
     let ProbeResult::Serving(stats) = daemon_probe::client(endpoint, PROBE_TIMEOUT, session.tls()).await else {
         return None;
     };
-    let id = pflex_proto::id_reference::id_of(volume);
+    let id = pflex_proto::id_in_place_of_name::id_of(volume);
     Some(stats.volumes.iter().find(|row| row.name == volume || Some(row.volume_id) == id)?.connections)
 }
 
@@ -66,7 +66,7 @@ async fn client_records(row: &SdcRow, tls: &TlsContext) -> Vec<Record> {
 
 fn record(sdc: &str, volume: &VolumeStats) -> Record {
     let per_second = |bytes: f64| format!("{}/s", format_size(bytes as u64));
-    let p = |of: &str, part: f64| quantile(&volume.latencies, of, part).map_or(Value::Null, Value::from);
+    let p = |operation: &str, part: f64| quantile(&volume.latencies, operation, part).map_or(Value::Null, Value::from);
     // An absent IOPS or bandwidth limit is printed as null, because 0 could be read as "nothing allowed".
     let limit = |value: u64| Some(value).filter(|value| *value > 0);
     Record::new(&volume.name)

@@ -12,8 +12,8 @@ use crate::{
         health::component_columns,
         help::name_completion::NameKind,
         shared::{
+            generic_subcommands::{self, ObjectKind},
             name_lookup::{Names, freshness},
-            object_verbs::{self, ObjectKind},
             watch_flags::ViewArgs,
         },
     },
@@ -107,27 +107,27 @@ pub(crate) enum Verb {
 pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
     match verb {
-        Verb::List { view } => object_verbs::list::<Servers>(env, &session, &view).await,
-        Verb::Show { name, view } => object_verbs::show::<Servers>(env, &session, &name, &view).await,
+        Verb::List { view } => generic_subcommands::list::<Servers>(env, &session, &view).await,
+        Verb::Show { name, view } => generic_subcommands::show::<Servers>(env, &session, &name, &view).await,
         Verb::Add { name, domain, fault_set, if_not_exists } => {
             let what = format!("add server {name}");
             let fault_set = fault_set.unwrap_or_default();
             let request = CreateSdsRequest { request: None, name: name.clone(), domain, fault_set, if_not_exists };
             mdm_write!(session, &what, AdminClient.create_sds(request))?;
-            object_verbs::print::<Servers>(env, &session, &name).await
+            generic_subcommands::print::<Servers>(env, &session, &name).await
         }
         Verb::Rename { name, new_name } => {
-            object_verbs::rename::<Servers>(env, &session, RenameKind::Sds, &name, &new_name).await
+            generic_subcommands::rename::<Servers>(env, &session, RenameKind::Sds, &name, &new_name).await
         }
         Verb::Maintenance { verb } => {
             let name = maintenance::run(verb, env, &session).await?;
-            object_verbs::print::<Servers>(env, &session, &name).await
+            generic_subcommands::print::<Servers>(env, &session, &name).await
         }
         Verb::Drain { name, how } => {
             drain::run(env, &session, &drain::DrainTarget::Sds(name.clone()), &how).await?;
-            object_verbs::print::<Servers>(env, &session, &name).await
+            generic_subcommands::print::<Servers>(env, &session, &name).await
         }
-        Verb::Remove { name, confirm } => object_verbs::remove::<Servers>(&session, &name, confirm).await,
+        Verb::Remove { name, confirm } => generic_subcommands::remove::<Servers>(&session, &name, confirm).await,
     }
 }
 

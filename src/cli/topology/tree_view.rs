@@ -152,7 +152,7 @@ async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
             }
             node.children.push(pool_node);
         }
-        let mut alone = Vec::new();
+        let mut without_fault_set = Vec::new();
         let mut by_set: Vec<(u32, Node)> = sets
             .iter()
             .filter(|set| set.domain_id == domain.id)
@@ -174,11 +174,11 @@ async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
             }));
             match by_set.iter_mut().find(|(id, _)| *id == sds.fault_set_id) {
                 Some((_, set)) => set.children.push(server),
-                None => alone.push(server),
+                None => without_fault_set.push(server),
             }
         }
         node.children.extend(by_set.into_iter().map(|(_, set)| set));
-        node.children.extend(alone);
+        node.children.extend(without_fault_set);
         root.children.push(node);
     }
     root.children.extend(of_kind(ComponentKind::Sdc).map(|row| Node::component("sdc", row)));

@@ -13,7 +13,7 @@ use super::{
     Progress,
     export_format::{self, Header, MAX_RECORD, Origin, Writer},
     find_base_snapshot,
-    nbd::{BATCH, Disk},
+    nbd_client::{BATCH, Disk},
     read_only_snapshot,
     sdc_connection::{Client, ClientArgs},
 };

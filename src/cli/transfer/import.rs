@@ -11,7 +11,7 @@ use std::{
 
 use pflex_common::registration::is_legal_name;
 use pflex_proto::{
-    id_reference::by_id,
+    id_in_place_of_name::by_id,
     pb::{
         self, Access, EntityKind, Volume, admin_client::AdminClient, properties_client::PropertiesClient,
         relocation_client::RelocationClient, snapshots_client::SnapshotsClient,
@@ -21,12 +21,12 @@ use pflex_proto::{
 
 use super::{
     FRESH, Progress,
+    abandoned_import_cleanup::{self, PREFIX, TARGET_LABEL},
     export::origin,
     export_format::{Header, Origin},
-    import_chain::{self, ExportFile},
-    nbd::{BATCH, Disk},
+    incremental_import_chain::{self, ExportFile},
+    nbd_client::{BATCH, Disk},
     sdc_connection::{Client, ClientArgs},
-    unfinished_imports::{self, PREFIX, TARGET_LABEL},
 };
 use crate::{
     cli::{help::name_completion::NameKind, snapshot, volume::new_key},
@@ -59,14 +59,14 @@ pub(in crate::cli) struct Args {
 
 pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume, Failure> {
     let Args { name, files, pool, key_file, client } = args;
-    let chain = import_chain::read(files, &name).await?;
+    let chain = incremental_import_chain::read(files, &name).await?;
     let client = Client::choose(session, client).await?;
-    unfinished_imports::remove_abandoned(session, &name).await?;
+    abandoned_import_cleanup::remove_abandoned(session, &name).await?;
     let volume = create(session, &chain[0].header, pool, key_file.as_deref()).await?;
     let mut is_complete = false;
     let import = async {
         label(session, &volume, TARGET_LABEL, &name).await?;
-        unfinished_imports::yield_to_earlier(session, &name, &volume).await?;
+        abandoned_import_cleanup::yield_to_earlier(session, &name, &volume).await?;
         write_chain(session, &client, volume.clone(), chain).await?;
         is_complete = true;
         let request = pb::RenameRequest { request: None, name: by_id(volume.id), new_name: name.clone() };
@@ -83,15 +83,17 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume,
         Ok(imported) => {
             eprintln!("imported {name}");
             // Fetch the volume again, because the MDM's reply to the rename still lists the import's temporary mapping.
-            Ok(unfinished_imports::find(session, imported.id).await.ok().flatten().unwrap_or(imported))
+            Ok(abandoned_import_cleanup::find(session, imported.id).await.ok().flatten().unwrap_or(imported))
         }
         Err(failure) if is_complete => {
             Err(failure.add_remedy(Some(format!("the data is in volume {} ({})", by_id(volume.id), volume.name))))
         }
-        Err(failure) => Err(failure.add_remedy(Some(match unfinished_imports::discard(session, volume.id).await {
-            Ok(()) => "nothing was imported".to_owned(),
-            Err(_) => format!("volume {} is left over until the next import of {name}", volume.name),
-        }))),
+        Err(failure) => {
+            Err(failure.add_remedy(Some(match abandoned_import_cleanup::discard(session, volume.id).await {
+                Ok(()) => "nothing was imported".to_owned(),
+                Err(_) => format!("volume {} is left over until the next import of {name}", volume.name),
+            })))
+        }
     }
 }
 

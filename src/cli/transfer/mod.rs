@@ -3,16 +3,16 @@
 //! The CLI has no data path of its own. It maps the volume temporarily to a storage client and uses that client's NBD
 //! server, so tokens, limits and encryption apply as for any application.
 
+mod abandoned_import_cleanup;
+mod cleanup_on_signal;
 pub(super) mod export;
 mod export_format;
 pub(super) mod import;
-mod import_chain;
-pub(crate) mod nbd;
+mod incremental_import_chain;
+pub(crate) mod nbd_client;
 mod sdc_connection;
-mod signals;
 pub(super) mod snapshot_diff;
 mod temporary_mapping;
-mod unfinished_imports;
 
 use std::{
     io::{self, IsTerminal as _},

@@ -7,9 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::{tls, volume_key::is_key_refusal};
+use pflex_common::{tls_pem_files, volume_wrapping_keys::is_key_refusal};
 use pflex_proto::{
-    id_reference::by_id,
+    id_in_place_of_name::by_id,
     pb::{Access, Sdc, SdcRow, Volume, admin_client::AdminClient},
 };
 use tokio::net::{TcpStream, UnixStream};
@@ -18,7 +18,7 @@ use tokio_rustls::{
     rustls::{self, ClientConfig, pki_types::ServerName},
 };
 
-use super::{FRESH, nbd::Disk, temporary_mapping};
+use super::{FRESH, nbd_client::Disk, temporary_mapping};
 use crate::{
     cli::{help::name_completion::NameKind, shared::name_lookup::list_named},
     error::{Exit, Failure},
@@ -61,7 +61,7 @@ impl<'a> Client<'a> {
             |row: &SdcRow| row.sdc.iter().flat_map(|sdc| &sdc.addresses).any(|at| at.nbd.is_empty());
         rows.retain(|row| !is_in_application(row));
         if rows.len() > 1 {
-            let here = pflex_common::host::name();
+            let here = pflex_common::host_info::name();
             let is_here =
                 |row: &SdcRow| row.component.iter().flat_map(|it| &it.host).any(|host| host.host_name == here);
             rows.retain(|row| row.status == "ACTIVE" && is_here(row));
@@ -147,12 +147,15 @@ impl<'a> Client<'a> {
 /// Loads TLS certificates from `dir`, with the file names that QEMU and libnbd use.
 fn connector(dir: &Path) -> Result<TlsConnector, Box<dyn std::error::Error>> {
     let versions = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let builder =
-        versions.with_protocol_versions(&[&rustls::version::TLS13])?.with_root_certificates(tls::load_cas(dir)?);
+    let builder = versions
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .with_root_certificates(tls_pem_files::load_cas(dir)?);
     let certificate = dir.join("client-cert.pem");
     let config = if certificate.exists() {
-        builder
-            .with_client_auth_cert(tls::certificates(&certificate)?, tls::private_key(&dir.join("client-key.pem"))?)?
+        builder.with_client_auth_cert(
+            tls_pem_files::certificates(&certificate)?,
+            tls_pem_files::private_key(&dir.join("client-key.pem"))?,
+        )?
     } else {
         builder.with_no_client_auth()
     };

@@ -4,7 +4,7 @@ use std::{io, ops::Range};
 
 use super::{
     Progress, find_base_snapshot,
-    nbd::Disk,
+    nbd_client::Disk,
     read_only_snapshot,
     sdc_connection::{Client, ClientArgs},
 };

@@ -6,14 +6,14 @@
 use std::time::Duration;
 
 use pflex_proto::{
-    id_reference::by_id,
+    id_in_place_of_name::by_id,
     pb::{
         Access, AcquireMappingRequest, MapVolumeRequest, MappingHolder, Sdc, UnmapVolumeRequest, Volume,
         admin_client::AdminClient, temporary_mappings_client::TemporaryMappingsClient,
     },
 };
 
-use super::{FRESH, signals::Signals};
+use super::{FRESH, cleanup_on_signal::Signals};
 use crate::{
     error::{Exit, Failure},
     mdm_client::{Session, mdm_read, mdm_write},

@@ -1,14 +1,14 @@
 //! `pflex volume`: manages volumes and their mappings to clients.
 
-mod access_limit;
-mod chunks;
-mod map_wait;
+mod chunk_placement;
+mod map_and_access_limit;
 mod output_record;
+mod risky_config_warnings;
 mod rotate_key;
 pub(super) mod space_usage;
 mod unmap;
 mod volume_move;
-mod warnings;
+mod wait_until_mapped;
 
 use std::{
     path::{Path, PathBuf},
@@ -18,7 +18,7 @@ use std::{
 use clap::{Subcommand, ValueEnum};
 use pflex_common::{
     input::NewSize,
-    volume_key::{ClientKey, KeyError, KeyRing},
+    volume_wrapping_keys::{ClientKey, KeyError, KeyRing},
 };
 use pflex_proto::pb::{
     CloneVolumeRequest, CreateVolumeRequest, DeleteRequest, LimitMappingRequest, MapVolumeIfRequest, RenameRequest,
@@ -230,7 +230,7 @@ pub(super) enum Verb {
     RotateKey(rotate_key::Args),
     /// Show the placement of a volume's chunks.
     #[command(after_help = "Example:\n  pflex volume chunks db --first 0 --count 16")]
-    Chunks(chunks::Args),
+    Chunks(chunk_placement::Args),
 }
 
 pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
@@ -256,7 +256,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let volume = mdm_write!(session, &what, AdminClient.create_volume(request))?;
             check_size(&what, &volume, size)?;
             keys.map_or(Ok(()), |keys| check_key(&what, &volume, &keys))?;
-            warnings::warn_if_overcommitted(&session, &volume).await;
+            risky_config_warnings::warn_if_overcommitted(&session, &volume).await;
             print(env, &session, &volume).await
         }
         Verb::Clone { source, name } => {
@@ -264,7 +264,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 (snapshot::with_barrier_timeout(env, &session), format!("clone {source} as volume {name}"));
             let request = CloneVolumeRequest { request: None, source, name };
             let volume = mdm_write!(session, &what, SnapshotsClient.clone_volume(request))?;
-            warnings::warn_if_overcommitted(&session, &volume).await;
+            risky_config_warnings::warn_if_overcommitted(&session, &volume).await;
             print(env, &session, &volume).await
         }
         Verb::Move(args) => volume_move::move_volume(env, &session, args).await,
@@ -312,16 +312,16 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 exclusive,
                 ..Default::default()
             };
-            let reply = access_limit::map(&session, &what, request, access).await?;
+            let reply = map_and_access_limit::map(&session, &what, request, access).await?;
             unmap::wait_for_revocation(&session, &what, ("mapped read-only", "writes"), started, &reply, wait).await?;
             let volume = reply.volume.unwrap_or_default();
             if wait {
-                map_wait::wait(&session, &what, &volume, &sdc).await?;
+                wait_until_mapped::wait(&session, &what, &volume, &sdc).await?;
             }
-            warnings::warn_shared(&volume);
+            risky_config_warnings::warn_shared(&volume);
             print(env, &session, &volume).await
         }
-        Verb::AccessLimit { volume, limit } => access_limit::limit(env, &session, volume, limit).await,
+        Verb::AccessLimit { volume, limit } => map_and_access_limit::limit(env, &session, volume, limit).await,
         Verb::Limits { volume, sdc, iops, bandwidth } => {
             let what = format!("limit volume {volume} at {sdc}");
             let request =
@@ -352,7 +352,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             print(env, &session, &import::run(args, &snapshot::with_barrier_timeout(env, &session)).await?).await
         }
         Verb::RotateKey(args) => rotate_key::run(args, env, &session).await,
-        Verb::Chunks(args) => chunks::run(args, env, &session).await,
+        Verb::Chunks(args) => chunk_placement::run(args, env, &session).await,
     }
 }
 
@@ -385,7 +385,7 @@ async fn resize(
     };
     let Some(volume) = volume else { return Ok(()) };
     if size > before {
-        warnings::warn_if_overcommitted(session, &volume).await;
+        risky_config_warnings::warn_if_overcommitted(session, &volume).await;
     }
     print(env, session, &volume).await
 }
@@ -409,14 +409,14 @@ fn check_key(what: &str, volume: &Volume, keys: &KeyRing) -> Result<(), Failure>
 }
 
 /// With `--if-not-exists`, an existing volume of another size is an error, so that a script does not continue with it.
-fn check_size(what: &str, volume: &Volume, asked: u64) -> Result<(), Failure> {
-    if volume.size_bytes == asked {
+fn check_size(what: &str, volume: &Volume, requested_bytes: u64) -> Result<(), Failure> {
+    if volume.size_bytes == requested_bytes {
         return Ok(());
     }
     // Print exact byte counts if the two sizes differ so little that they round to the same text.
-    let (actual, requested) = match (format_size(volume.size_bytes), format_size(asked)) {
+    let (actual, requested) = match (format_size(volume.size_bytes), format_size(requested_bytes)) {
         (actual, requested) if actual != requested => (actual, requested),
-        _ => (format!("{} bytes", volume.size_bytes), format!("{asked} bytes")),
+        _ => (format!("{} bytes", volume.size_bytes), format!("{requested_bytes} bytes")),
     };
     Err(Failure::new(Exit::Conflict, format!("{what}: the volume exists with {actual}, not {requested}"))
         .remedy("choose another name, or use `pflex volume resize`"))

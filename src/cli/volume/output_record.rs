@@ -1,6 +1,6 @@
 //! The output record of a volume.
 
-use pflex_common::safety_warnings;
+use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{Access, Mapping, TokenMode, Volume};
 
 use crate::{

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::safety_warnings;
+use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{MappingReply, UnmapVolumeRequest, admin_client::AdminClient};
 
 use super::{CommandEnv, print};

@@ -1,10 +1,10 @@
 //! Checks a daemon's configuration without starting it.
 //!
-//! The check uses the daemon's own parser, so the two cannot disagree. [`key_lines`] finds line numbers, [`problem`]
+//! The check uses the daemon's own parser, so the two cannot disagree. [`key_line_numbers`] finds line numbers, [`problem_messages`]
 //! formats errors, and [`warnings`] reports valid settings that look wrong on this host.
 
-mod key_lines;
-mod problem;
+mod key_line_numbers;
+mod problem_messages;
 mod warnings;
 
 use std::{fmt, path::Path};
@@ -13,10 +13,10 @@ use pflex_mdm::daemon::{MdmConfig, MdmConfigFile};
 use serde::de::DeserializeOwned;
 use toml::Table;
 
-use super::{Role, Settings, config_keys};
-pub(super) use key_lines::KeyLines;
-pub(crate) use problem::Problem;
-pub(super) use problem::deserialize_table;
+use super::{Role, Settings, list_config_keys};
+pub(super) use key_line_numbers::KeyLines;
+pub(crate) use problem_messages::Problem;
+pub(super) use problem_messages::deserialize_table;
 pub(crate) use warnings::unreachable_name;
 
 /// Returns all problems in `text`, the content of `path`, and the role, which is guessed if none is given.
@@ -61,10 +61,10 @@ fn guess_role(path: &Path, table: &Table) -> Option<Role> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let known = |role| {
         let keys = match role {
-            Role::Mdm => config_keys::field_names::<MdmConfigFile>(),
-            Role::Sds => config_keys::field_names::<pflex_sds::daemon::ConfigFile>(),
-            Role::Sdc => config_keys::field_names::<pflex_sdc::daemon::ConfigFile>(),
-            Role::Mgmt => config_keys::field_names::<pflex_mgmt::ConfigFile>(),
+            Role::Mdm => list_config_keys::field_names::<MdmConfigFile>(),
+            Role::Sds => list_config_keys::field_names::<pflex_sds::daemon::ConfigFile>(),
+            Role::Sdc => list_config_keys::field_names::<pflex_sdc::daemon::ConfigFile>(),
+            Role::Mgmt => list_config_keys::field_names::<pflex_mgmt::ConfigFile>(),
         };
         keys.iter().filter(|key| table.contains_key(**key)).count()
     };
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_has_its_line_its_key_and_what_would_be_right() {
+    fn a_problem_names_its_line_key_and_fix() {
         for (role, rest, place, advice) in [
             (Role::Sdc, "managment = \"[::1]:1\"", "4 `managment`", "did you mean `management`"),
             (Role::Sdc, "tls-mode = \"use\"", "4 `tls-mode`", "did you mean `tls_mode`"),
@@ -106,15 +106,18 @@ mod tests {
             (Role::Sds, "[[device]]\npath = \"/a\"\nsize_bytes = 16", "6 `device[0].size_bytes`", "at least"),
             (Role::Sds, "[[device]]\npath = \"/a\"\ncontrol = \"a:1\"", "6 `device[0].control`", "above the first"),
         ] {
-            let said = problem_lines(role, rest);
-            assert!(said.len() == 1 && said[0].starts_with(place) && said[0].contains(advice), "{rest}: {said:?}");
+            let reported = problem_lines(role, rest);
+            assert!(
+                reported.len() == 1 && reported[0].starts_with(place) && reported[0].contains(advice),
+                "{rest}: {reported:?}"
+            );
         }
     }
 
     #[test]
     fn several_mistakes_are_reported_at_once() {
-        let said = problem_lines(Role::Sdc, "nbdd = 1\nfull_wait_s = -1\nnbd_own_user_only = \"yes\"");
-        assert_eq!(said.iter().map(|line| &line[..1]).collect::<Vec<_>>(), ["4", "5", "6"]);
+        let reported = problem_lines(Role::Sdc, "nbdd = 1\nfull_wait_s = -1\nnbd_own_user_only = \"yes\"");
+        assert_eq!(reported.iter().map(|line| &line[..1]).collect::<Vec<_>>(), ["4", "5", "6"]);
     }
 
     #[test]

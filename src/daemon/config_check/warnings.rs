@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeMap, fs, net::ToSocketAddrs as _, path::Path};
 
-use pflex_common::{net::Endpoint, tls};
+use pflex_common::{net::Endpoint, tls_pem_files};
 use toml::Value;
 use uuid::Uuid;
 
 use super::{Problem, Settings};
-use crate::daemon::settings::TLS_CERTIFICATES;
+use crate::daemon::config_overrides::TLS_CERTIFICATES;
 
 /// The port keys of all daemons. The prefix `listen_` overrides the bind address.
 const PORTS: [&str; 7] = ["api", "raft", "data", "control", "management", "nbd", "listen"];
@@ -22,7 +22,7 @@ pub(super) fn collect(settings: &Settings) -> Vec<Problem> {
     if cluster.and_then(|id| Uuid::try_parse(id).ok()).is_some_and(|id| id.is_nil()) {
         found.push(("cluster".into(), "this is the example's all-zero id; replace it with your cluster's id".into()));
     }
-    if let Some(error) = settings.tls.as_ref().and_then(|given| tls::load_cas(&given.dir).err()) {
+    if let Some(error) = settings.tls.as_ref().and_then(|given| tls_pem_files::load_cas(&given.dir).err()) {
         found.push((TLS_CERTIFICATES.into(), error.to_string()));
     }
     let warning = |(key, what): Warning| Problem { is_warning: true, ..Problem::at(&settings.source, &key, what) };

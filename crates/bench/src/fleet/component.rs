@@ -26,7 +26,7 @@ use uuid::Uuid;
 
 use super::{
     RETRY_POLICY, SPREAD,
-    streams::{Counts, Streams},
+    request_and_stream_stats::{Counts, Streams},
 };
 
 /// Bytes of each simulated device: enough for any number of volumes.
@@ -124,9 +124,9 @@ impl Component {
 
     /// Runs the component forever. Servers send heartbeats at once, or they would be declared down. The other requests
     /// start, staggered, once the whole fleet has registered, because the benchmark measures the steady state.
-    pub(super) async fn run(&self, counts: &Counts, streams: &Streams, mut whole: watch::Receiver<bool>) {
+    pub(super) async fn run(&self, counts: &Counts, streams: &Streams, mut all_registered: watch::Receiver<bool>) {
         let later = async {
-            if whole.wait_for(|whole| *whole).await.is_ok() {
+            if all_registered.wait_for(|all_registered| *all_registered).await.is_ok() {
                 tokio::time::sleep(SPREAD.mul_f64(f64::from(self.n % STEPS) / f64::from(STEPS))).await;
                 tokio::join!(self.report(counts), self.renew(counts), self.watch(counts, streams));
             }
@@ -158,7 +158,7 @@ impl Component {
         pause: &mut Backoff,
     ) -> Result<(), tonic::Status> {
         let (sender, receiver) = mpsc::channel(1);
-        let beat = Beat {
+        let heartbeat = Beat {
             sds_id: self.id,
             process_id: self.process.clone(),
             devices: vec![DeviceBeat { device_id: self.device, incarnation: self.incarnation, ..Default::default() }],
@@ -166,7 +166,7 @@ impl Component {
         };
         let closed = |_| tonic::Status::unavailable("the stream ended");
         let silent = |_| tonic::Status::deadline_exceeded("the leader is not responding");
-        sender.send(beat.clone()).await.map_err(closed)?;
+        sender.send(heartbeat.clone()).await.map_err(closed)?;
         let mut client = LivenessClient::new(connection);
         let opening = client.beats(ReceiverStream::new(receiver)).timed();
         let mut replies = opening.await.map_err(silent)??.into_inner();
@@ -176,8 +176,9 @@ impl Component {
             streams.record_heartbeat(self.n, reply.term);
             pause.reset();
             tick.tick().await;
-            let beat = Beat { applied_revision: reply.revision, log_time_ms: reply.log_time_ms, ..beat.clone() };
-            sender.send(beat).await.map_err(closed)?;
+            let heartbeat =
+                Beat { applied_revision: reply.revision, log_time_ms: reply.log_time_ms, ..heartbeat.clone() };
+            sender.send(heartbeat).await.map_err(closed)?;
         }
         Ok(())
     }

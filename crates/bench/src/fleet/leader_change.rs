@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use super::{
     RETRY_POLICY,
-    streams::{Counts, CountsSnapshot, Streams},
+    request_and_stream_stats::{Counts, CountsSnapshot, Streams},
 };
 
 /// Polling interval, and so the resolution of the measured times.
@@ -50,30 +50,31 @@ pub(super) async fn observe(
     let revision = status(client).await?.revision;
     let term = streams.term();
     streams.forget_breaks();
-    let asked = Instant::now();
+    let requested_at = Instant::now();
     match how {
         LeaderChange::Transfer => transfer(client).await?,
         LeaderChange::Kill => eprintln!("kill the leader"),
     }
-    let (mut heard, mut watched) = (asked, asked);
+    let (mut heartbeats_back, mut watches_back) = (requested_at, requested_at);
     loop {
         let now = Instant::now();
-        let (unheard, unwatched) = (streams.count_without_heartbeat_after(term), streams.count_without_watch());
-        heard = if unheard > 0 { now } else { heard };
-        watched = if unwatched > 0 { now } else { watched };
-        if unheard == 0 && unwatched == 0 {
+        let (without_heartbeat, without_watch) =
+            (streams.count_without_heartbeat_after(term), streams.count_without_watch());
+        heartbeats_back = if without_heartbeat > 0 { now } else { heartbeats_back };
+        watches_back = if without_watch > 0 { now } else { watches_back };
+        if without_heartbeat == 0 && without_watch == 0 {
             break;
         }
         anyhow::ensure!(
-            now.duration_since(asked) < RECONNECT_TIMEOUT,
-            "after {RECONNECT_TIMEOUT:?}, {unheard} servers have no heartbeat stream and {unwatched} map watches are \
+            now.duration_since(requested_at) < RECONNECT_TIMEOUT,
+            "after {RECONNECT_TIMEOUT:?}, {without_heartbeat} servers have no heartbeat stream and {without_watch} map watches are \
                  missing"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let begin = match how {
-        LeaderChange::Transfer => asked,
-        LeaderChange::Kill => streams.first_break().unwrap_or(asked),
+        LeaderChange::Transfer => requested_at,
+        LeaderChange::Kill => streams.first_break().unwrap_or(requested_at),
     };
     let ms = |at: Instant| at.saturating_duration_since(begin).as_millis();
     let tries = counts.failures.load(Ordering::Relaxed) - before.failures;
@@ -83,7 +84,7 @@ pub(super) async fn observe(
     let events = events_after(client, revision).await?;
     Ok(json!({
         "how": format!("{how:?}").to_lowercase(),
-        "beats_back_ms": ms(heard), "maps_back_ms": ms(watched), "tries_in_vain": tries,
+        "beats_back_ms": ms(heartbeats_back), "maps_back_ms": ms(watches_back), "tries_in_vain": tries,
         "commands": after.revision - revision, "renewals": did.renewals,
         "full_maps": did.full_maps, "map_updates": did.updates, "map_messages": did.messages,
         "events": events, "servers_not_alive": count_down_servers(client).await?,

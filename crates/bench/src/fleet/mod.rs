@@ -8,7 +8,7 @@
 
 mod component;
 mod leader_change;
-mod streams;
+mod request_and_stream_stats;
 
 use std::{
     fs,
@@ -31,7 +31,7 @@ use tokio::{
 use self::{
     component::Component,
     leader_change::LeaderChange,
-    streams::{Counts, CountsSnapshot, Streams},
+    request_and_stream_stats::{Counts, CountsSnapshot, Streams},
 };
 
 const RETRY_POLICY: CallTimeouts = CallTimeouts::within(Duration::from_secs(60));
@@ -73,29 +73,29 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
     let started = Instant::now();
     let mut fleet = JoinSet::new();
     let mut arriving = JoinSet::new();
-    let turn = Arc::new(Semaphore::new(CONCURRENT_REGISTRATIONS));
-    let (all_there, whole) = watch::channel(false);
+    let permits = Arc::new(Semaphore::new(CONCURRENT_REGISTRATIONS));
+    let (registered_sender, all_registered) = watch::channel(false);
     // The control port that all simulated servers share: it accepts the MDM leader's liveness probes and sends nothing.
     let listener = listen("control", &Endpoint::new("127.0.0.1", 0)).await?;
     let control = listener.local_addr()?.to_string();
     fleet.spawn(async move { while listener.accept().await.is_ok() {} });
     for (kind, count) in [(ComponentKind::Sds, args.sds), (ComponentKind::Sdc, args.sdc)] {
         for n in 0..count {
-            let (at, turn, control) = (at.clone(), turn.clone(), control.clone());
+            let (at, permits, control) = (at.clone(), permits.clone(), control.clone());
             arriving.spawn(async move {
-                let _turn = turn.acquire().await?;
+                let _turn = permits.acquire().await?;
                 Component::register(kind, n, at, control).await.with_context(|| format!("{kind:?} {n}"))
             });
         }
         while let Some(component) = arriving.join_next().await {
             let component = component.context("a registration task failed")??;
-            let (counts, streams, whole) = (counts.clone(), streams.clone(), whole.clone());
-            fleet.spawn(async move { component.run(&counts, &streams, whole).await });
+            let (counts, streams, all_registered) = (counts.clone(), streams.clone(), all_registered.clone());
+            fleet.spawn(async move { component.run(&counts, &streams, all_registered).await });
         }
     }
     let arrival = started.elapsed();
     eprintln!("{} servers and {} clients registered in {arrival:.1?}", args.sds, args.sdc);
-    all_there.send_replace(true);
+    registered_sender.send_replace(true);
     settle(&streams).await?;
     let (begin, used_before, term) = (Instant::now(), processor_times(&args.pids)?, streams.term());
     let before = counts.since(&CountsSnapshot::default());
@@ -104,9 +104,10 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
     let cores: Vec<f64> = used.iter().zip(&used_before).map(|(now, then)| (now - then) / wall.as_secs_f64()).collect();
     let same_leader = streams.term() == term;
     let client = MdmClient::new("bench-fleet", at, &TlsContext::plaintext());
-    let hows = (0..args.transfers).map(|_| LeaderChange::Transfer).chain((0..args.kills).map(|_| LeaderChange::Kill));
+    let leader_changes =
+        (0..args.transfers).map(|_| LeaderChange::Transfer).chain((0..args.kills).map(|_| LeaderChange::Kill));
     let mut changes = Vec::new();
-    for how in hows {
+    for how in leader_changes {
         changes.push(leader_change::observe(how, &client, &counts, &streams).await?);
     }
     fleet.abort_all();

@@ -1,6 +1,8 @@
 //! Formats output for people, so that the command line, the console and messages agree.
 
+pub mod csv;
 pub mod escape;
+pub mod safety_warnings;
 pub mod size;
 
 use std::time::Duration;

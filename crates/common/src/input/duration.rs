@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::number::Term;
+use super::decimal_with_unit::Term;
 
 const SECOND_US: u64 = 1_000_000;
 const DAY_US: u64 = 86_400 * SECOND_US;

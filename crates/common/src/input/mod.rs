@@ -5,8 +5,8 @@
 //! key.
 
 mod date;
+mod decimal_with_unit;
 mod duration;
-mod number;
 mod setting;
 mod size;
 pub mod text_file;

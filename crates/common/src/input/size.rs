@@ -2,9 +2,9 @@
 
 use std::str::FromStr;
 
-use pflex_proto::geometry::BLOCK_SIZE;
+use pflex_proto::block_and_chunk_sizes::BLOCK_SIZE;
 
-use super::number::Term;
+use super::decimal_with_unit::Term;
 use crate::display::size::format_size;
 
 const TOO_LARGE: &str = "a size must be below 16EiB";

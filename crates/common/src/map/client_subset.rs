@@ -98,14 +98,14 @@ mod tests {
             ..Default::default()
         };
         let map = ClusterMap::from_full(full).unwrap();
-        let kept = ClusterMap::from_full(map.subset_for(SdcId(6))).unwrap();
-        assert_eq!((kept.volumes.len(), kept.pools.len(), kept.pgs.len(), kept.revision.0), (1, 1, 1, 0));
-        let (before, after) = (map.volume_named("v1").unwrap(), kept.volume_named("v1").unwrap());
+        let subset = ClusterMap::from_full(map.subset_for(SdcId(6))).unwrap();
+        assert_eq!((subset.volumes.len(), subset.pools.len(), subset.pgs.len(), subset.revision.0), (1, 1, 1, 0));
+        let (before, after) = (map.volume_named("v1").unwrap(), subset.volume_named("v1").unwrap());
         assert_eq!(after.mappings, before.mappings[..1]);
         assert_eq!(VolumeInfo { mappings: before.mappings.clone(), ..after.clone() }, *before);
-        assert_eq!(kept.pools.values().next(), map.pools.values().next());
-        assert_eq!(kept.devices.values().next(), map.devices.values().next());
-        assert_eq!(kept.sds.values().next().unwrap().data, map.sds.values().next().unwrap().data);
-        assert_eq!((kept.generation, kept.cluster), (map.generation, map.cluster));
+        assert_eq!(subset.pools.values().next(), map.pools.values().next());
+        assert_eq!(subset.devices.values().next(), map.devices.values().next());
+        assert_eq!(subset.sds.values().next().unwrap().data, map.sds.values().next().unwrap().data);
+        assert_eq!((subset.generation, subset.cluster), (map.generation, map.cluster));
     }
 }

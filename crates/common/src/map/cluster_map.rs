@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use pflex_proto::{
-    geometry::pg_of,
+    block_and_chunk_sizes::pg_of,
     ids::{
         ChunkIndex, ClusterGeneration, ClusterId, DeviceId, DomainId, PgId, PgIndex, PoolId, Revision, SdcId, SdsId,
         VolumeId, VtreeId,
     },
     pb,
-    pg::{MalformedMessage, PgConfig},
+    pg_config::{MalformedMessage, PgConfig},
 };
 
 use super::{DeviceInfo, PoolInfo, SdcInfo, SdsInfo, Table, TableKey, TreeInfo, VolumeInfo, id_ranges};
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_came_back_after_a_restore_is_deleted_when_it_is_removed() {
+    fn a_volume_recovered_after_a_restore_counts_as_deleted_once_removed() {
         let mut map =
             ClusterMap { last_volume: Some(VolumeId(9)), unaccounted: [(VolumeId(2), VolumeId(9))].into(), ..map() };
         map.apply(pb::MapUpdate { revision: 11, volumes: vec![volume(4, "back")], ..Default::default() }).unwrap();

@@ -133,8 +133,8 @@ impl<K: TableKey, V: Clone + PartialEq> Table<K, V> {
             return Vec::new();
         }
         let mut changed = Vec::new();
-        for place in 0..BUCKETS {
-            let at = |table: &Self| table.buckets.get(place).cloned().flatten();
+        for index in 0..BUCKETS {
+            let at = |table: &Self| table.buckets.get(index).cloned().flatten();
             let (now, then) = (at(self), at(before));
             let same = match (&now, &then) {
                 (Some(now), Some(then)) => Arc::ptr_eq(now, then),
@@ -192,8 +192,8 @@ mod tests {
 
     /// Compares with a `BTreeMap` model: versions are independent, and their differences are found.
     #[test]
-    fn versions_are_as_if_each_were_a_copy() {
-        let seed = pflex_proto::testing::seed_from_env().unwrap_or_else(rand::random);
+    fn versions_behave_like_independent_copies() {
+        let seed = pflex_proto::test_seed::seed_from_env().unwrap_or_else(rand::random);
         println!("PFLEX_SEED={seed}");
         let mut rng = StdRng::seed_from_u64(seed);
         let mut versions: Vec<(Table<VolumeId, u64>, BTreeMap<u64, u64>)> = vec![Default::default()];

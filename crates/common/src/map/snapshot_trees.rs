@@ -6,7 +6,7 @@ use std::sync::Arc;
 use pflex_proto::{
     ids::{LayerId, PoolId, Revision, VolumeId, VtreeId},
     pb,
-    pg::MalformedMessage,
+    pg_config::MalformedMessage,
     tree::{Move, Tree},
 };
 

@@ -3,10 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     ids::{ClusterGeneration, Revision},
     pb::{ComponentKind, MapUpdate, WatchReply, WatchRequest, map_client::MapClient, watch_reply::Event},
-    pg::MalformedMessage,
-    status::{self, Reason},
+    pg_config::MalformedMessage,
 };
 use rand::RngExt as _;
 use tokio::sync::watch;
@@ -56,7 +56,7 @@ impl StreamError {
     fn needs_full_map(&self) -> bool {
         match self {
             // This MDM has compacted the missing map updates. Another may have them, but a full map is always correct.
-            Self::Status(status) if status::reason(status) == Some(Reason::Compacted) => true,
+            Self::Status(status) if grpc_error_status::reason(status) == Some(Reason::Compacted) => true,
             // There is no telling which map updates are missing, so a full map is needed.
             Self::Malformed(_) | Self::OutOfOrder { .. } => true,
             Self::Status(_)
@@ -69,12 +69,14 @@ impl StreamError {
     }
 
     fn pause(&self) -> Duration {
-        let asked = match self {
-            Self::Status(status) => status::retry_after_ms(status).map_or(Duration::ZERO, Duration::from_millis),
+        let requested = match self {
+            Self::Status(status) => {
+                grpc_error_status::retry_after_ms(status).map_or(Duration::ZERO, Duration::from_millis)
+            }
             _ => Duration::ZERO,
         };
         // Jitter avoids a thundering herd on the next MDM.
-        asked.max(MIN_BACKOFF).min(MAX_BACKOFF).mul_f64(rand::rng().random_range(0.5..1.5))
+        requested.max(MIN_BACKOFF).min(MAX_BACKOFF).mul_f64(rand::rng().random_range(0.5..1.5))
     }
 }
 
@@ -166,9 +168,10 @@ impl Stream<'_> {
         };
         let (kind, id) = self.component;
         let request = WatchRequest { from_revision, kind: kind.into(), id, cluster_generation };
-        let waits = std::mem::replace(open_timeout, (*open_timeout * 2).min(IDLE_TIMEOUT));
-        let opened =
-            tokio::time::timeout(waits, client.watch(request)).await.map_err(|_| StreamError::IdleTimeout(waits))?;
+        let timeout = std::mem::replace(open_timeout, (*open_timeout * 2).min(IDLE_TIMEOUT));
+        let opened = tokio::time::timeout(timeout, client.watch(request))
+            .await
+            .map_err(|_| StreamError::IdleTimeout(timeout))?;
         *open_timeout = OPEN_TIMEOUT;
         let mut stream = opened?.into_inner();
         loop {
@@ -286,7 +289,7 @@ mod tests {
 
         async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
             if request.get_ref().from_revision != 0 {
-                return Err(status::compacted("list again".to_owned(), Revision(20)));
+                return Err(grpc_error_status::compacted("list again".to_owned(), Revision(20)));
             }
             let full = pb::ClusterMap { cluster_id: vec![1; 16], revision: 20, ..Default::default() };
             let reply = WatchReply { event: Some(Event::Full(full)), ..Default::default() };

@@ -4,9 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use pflex_proto::{
     auth::bearer::AUTHORIZATION,
-    history_position::HistoryPosition,
+    grpc_error_status,
     ids::{ClusterGeneration, ClusterId},
-    status,
+    mdm_history_position::HistoryPosition,
 };
 use tonic::{
     Request, Status,
@@ -14,7 +14,7 @@ use tonic::{
     service::{Interceptor, interceptor::InterceptedService},
 };
 
-use super::secret_guard::SecretGuard;
+use super::plaintext_secret_guard::SecretGuard;
 use crate::telemetry::rpc::InstrumentedChannel;
 
 /// An instrumented channel that adds the client's cluster id to every call.
@@ -29,7 +29,7 @@ pub struct CallMetadata {
     pub(super) timeout: Option<Duration>,
     /// The newest cluster revision that the caller has seen, by which a rolled-back MDM is detected, and the caller's
     /// name.
-    pub(super) followed: Option<(HistoryPosition, Arc<str>)>,
+    pub(super) history_position: Option<(HistoryPosition, Arc<str>)>,
     /// The caller's credential: a login token or an API key.
     pub(super) token: Option<MetadataValue<Ascii>>,
 }
@@ -41,20 +41,20 @@ impl Interceptor for CallMetadata {
         }
         if let Some(cluster) = self.cluster {
             let value = MetadataValue::try_from(cluster.to_string()).expect("a uuid is ASCII");
-            request.metadata_mut().insert(status::CLUSTER_ID, value);
+            request.metadata_mut().insert(grpc_error_status::CLUSTER_ID, value);
         }
         if self.generation != ClusterGeneration(0) {
-            request.metadata_mut().insert(status::CLUSTER_GENERATION, self.generation.0.into());
+            request.metadata_mut().insert(grpc_error_status::CLUSTER_GENERATION, self.generation.0.into());
         }
         if let Some(token) = &self.token {
             request.metadata_mut().insert(AUTHORIZATION, token.clone());
         }
-        if let Some((followed, name)) = &self.followed {
-            let value = MetadataValue::try_from(followed.to_string()).expect("numbers and dots are ASCII");
-            request.metadata_mut().insert(status::FOLLOWED, value);
+        if let Some((position, name)) = &self.history_position {
+            let value = MetadataValue::try_from(position.to_string()).expect("numbers and dots are ASCII");
+            request.metadata_mut().insert(grpc_error_status::HISTORY_POSITION, value);
             // The caller's name is only diagnostic, so it is omitted if it is not a valid header value.
             if let Ok(name) = MetadataValue::try_from(&**name) {
-                request.metadata_mut().insert(status::CALLER, name);
+                request.metadata_mut().insert(grpc_error_status::CALLER, name);
             }
         }
         Ok(request)

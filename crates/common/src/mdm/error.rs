@@ -2,7 +2,7 @@
 
 use std::{error::Error as _, time::Duration};
 
-use pflex_proto::status::{self, Reason};
+use pflex_proto::grpc_error_status::{self, Reason};
 use tonic::Status;
 
 use crate::{display::format_duration, net::CertificateProblem};
@@ -51,7 +51,7 @@ impl MdmError {
     /// Returns the machine-readable reason, if the MDM leader refused the request.
     pub fn reason(&self) -> Option<Reason> {
         match self {
-            Self::Refused(status) => status::reason(status),
+            Self::Refused(status) => grpc_error_status::reason(status),
             Self::NoLeader { .. } | Self::Unknown { .. } => None,
         }
     }

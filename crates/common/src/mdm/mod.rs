@@ -7,10 +7,10 @@
 mod call_metadata;
 mod client;
 mod error;
+mod exactly_once_session;
+mod plaintext_secret_guard;
 mod retry_policy;
 mod rollback_detection;
-mod secret_guard;
-mod session;
 
 pub use call_metadata::Connection;
 pub use client::{CallTimeouts, MdmClient};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pflex_proto::status::{self, Reason};
+use pflex_proto::grpc_error_status::{self, Reason};
 use tonic::{Code, Status};
 
 /// Cap on a server's retry-after delay. No MDM requests more, and a longer one would look like an outage.
@@ -22,10 +22,10 @@ pub(super) enum FailureKind {
 
 /// Classifies `error`. `pause` is the delay used when an overloaded server specifies none.
 pub(super) fn classify(error: &Status, pause: Duration) -> FailureKind {
-    match status::reason(error) {
+    match grpc_error_status::reason(error) {
         Some(Reason::Overloaded) => {
-            let asked = status::retry_after_ms(error).map_or(pause, Duration::from_millis);
-            FailureKind::Overloaded(asked.min(MAX_RETRY_AFTER))
+            let requested = grpc_error_status::retry_after_ms(error).map_or(pause, Duration::from_millis);
+            FailureKind::Overloaded(requested.min(MAX_RETRY_AFTER))
         }
         // Try another MDM: one from before a restore from backup may still be running alongside the restored ones.
         Some(

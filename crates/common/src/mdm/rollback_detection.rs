@@ -14,9 +14,9 @@ use std::{
 };
 
 use pflex_proto::{
-    history_position::{HistoryPosition, ParsePositionError},
+    grpc_error_status::{self, Reason},
     ids::ClusterId,
-    status::{self, Reason},
+    mdm_history_position::{HistoryPosition, ParsePositionError},
 };
 use tokio::sync::Notify;
 use tonic::Status;
@@ -89,7 +89,7 @@ impl History {
 
     /// Logs a refusal by an MDM that was rolled back to before the revision that this process has seen.
     pub(super) fn log_refusal(&self, endpoint: &Endpoint, error: &Status) {
-        if status::reason(error) != Some(Reason::OlderHistory) {
+        if grpc_error_status::reason(error) != Some(Reason::OlderHistory) {
             return;
         }
         let mut state = self.state();
@@ -109,8 +109,8 @@ impl History {
                 let state = self.state();
                 state.cluster.zip(state.newest)
             };
-            if let Some((cluster, followed)) = stored {
-                let (path, line) = (path.clone(), format!("{VERSION} {cluster} {followed}\n"));
+            if let Some((cluster, position)) = stored {
+                let (path, line) = (path.clone(), format!("{VERSION} {cluster} {position}\n"));
                 let written = tokio::task::spawn_blocking(move || durable_file::replace(&path, line.as_bytes())).await;
                 // A failed write of the file is retried when the cluster revision next advances.
                 if let Ok(Err(error)) = written {
@@ -130,21 +130,21 @@ fn load(path: &Path) -> Result<Option<(ClusterId, HistoryPosition)>, String> {
     let Some(content) = durable_file::read_if_exists(path).map_err(|error| error.to_string())? else { return Ok(None) };
     let text = String::from_utf8(content).map_err(|error| error.to_string())?;
     let parts: Vec<&str> = text.split_whitespace().collect();
-    let [version, cluster, followed] = parts[..] else {
+    let [version, cluster, position] = parts[..] else {
         return Err("the file of the last seen cluster revision is damaged".to_owned());
     };
     if version != VERSION {
         return Err(format!("the file has format version {version}, but this release supports only {VERSION}"));
     }
     let cluster = cluster.parse().map_err(|error: uuid::Error| error.to_string())?;
-    Ok(Some((ClusterId(cluster), followed.parse().map_err(|error: ParsePositionError| error.to_string())?)))
+    Ok(Some((ClusterId(cluster), position.parse().map_err(|error: ParsePositionError| error.to_string())?)))
 }
 
 #[cfg(test)]
 mod tests {
     use pflex_proto::{
-        history_position::LeadershipMark,
         ids::{ClusterGeneration, Revision},
+        mdm_history_position::LeadershipMark,
     };
 
     use super::*;
@@ -156,8 +156,8 @@ mod tests {
         HistoryPosition { generation, revision, leadership: LeadershipMark(revision.0 + 7) }
     }
 
-    async fn until_persisted(path: &Path, followed: HistoryPosition) {
-        while load(path).unwrap() != Some((CLUSTER, followed)) {
+    async fn until_persisted(path: &Path, position: HistoryPosition) {
+        while load(path).unwrap() != Some((CLUSTER, position)) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

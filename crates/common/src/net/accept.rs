@@ -29,8 +29,8 @@ use tonic::{codegen::tokio_stream, transport::server::Connected};
 
 use super::{
     connection_slots::{ConnectionSlot, ConnectionSlots},
-    peer::Peer,
-    plaintext_connections::{Registration, Traffic},
+    peer_identity::Peer,
+    plaintext_shutoff::{Registration, Traffic},
     tls_context::TlsContext,
 };
 use crate::telemetry::http_pages::Pages;
@@ -186,7 +186,7 @@ impl Incoming {
         drop(stream.set_nodelay(true));
         let due = Box::pin(tokio::time::sleep(self.limits.handshake_timeout));
         let registration = self.tls.register_plaintext(Some(peer), Traffic::Requests);
-        let peer = self.tls.peer(peer, stream.local_addr().ok()).with_ticket(slot.ticket());
+        let peer = self.tls.peer(peer, stream.local_addr().ok()).with_slot(slot.handle());
         let (stream, preface) = (Stream::Plain(stream), Some((due, PREFACE_BYTES)));
         Some(AcceptedConnection { stream, registration, peer, preface, unread: Vec::new(), slot })
     }

@@ -50,8 +50,8 @@ mod tests {
     use super::*;
 
     fn resolved(ports: [(&str, Option<&str>); 2]) -> [(String, String); 2] {
-        let configured = ports.map(|(told, listen)| PortConfig {
-            advertised: told.parse().unwrap(),
+        let configured = ports.map(|(advertised, listen)| PortConfig {
+            advertised: advertised.parse().unwrap(),
             listen: listen.map(|listen| listen.parse().unwrap()),
         });
         super::resolve_ports(configured).map(|port| (port.listen.to_string(), port.advertised.to_string()))
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn a_wildcard_is_bound_but_never_advertised() {
-        let pair = |listen: &str, told: &str| (listen.to_owned(), told.to_owned());
+        let pair = |listen: &str, advertised: &str| (listen.to_owned(), advertised.to_owned());
         let plain = resolved([("10.0.0.1:1", None), ("h:2", Some("[::]:3"))]);
         assert_eq!(plain, [pair("10.0.0.1:1", "10.0.0.1:1"), pair("[::]:3", "h:2")]);
         let borrowed = resolved([("0.0.0.0:1", None), ("10.0.0.1:2", None)]);

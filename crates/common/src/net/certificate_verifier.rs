@@ -43,25 +43,25 @@ impl ExpectedPeer {
     pub const ANYONE: Self = Self { role: None, id: None };
 
     /// Accepts any process with this role as the peer.
-    pub const fn role(part: ProcessRole) -> Self {
-        Self { role: Some(part), id: None }
+    pub const fn role(role: ProcessRole) -> Self {
+        Self { role: Some(role), id: None }
     }
 
     /// Accepts only the process with this role and id as the peer.
-    pub const fn exactly(part: ProcessRole, id: u64) -> Self {
-        Self { role: Some(part), id: Some(id) }
+    pub const fn exactly(role: ProcessRole, id: u64) -> Self {
+        Self { role: Some(role), id: Some(id) }
     }
 
-    fn matches(self, member: &ProcessIdentity) -> bool {
-        self.role.is_none_or(|part| part == member.role) && self.id.is_none_or(|id| id == member.id)
+    fn matches(self, identity: &ProcessIdentity) -> bool {
+        self.role.is_none_or(|role| role == identity.role) && self.id.is_none_or(|id| id == identity.id)
     }
 }
 
 impl fmt::Display for ExpectedPeer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.role, self.id) {
-            (Some(part), Some(id)) => write!(f, "{part} {id} of this cluster"),
-            (Some(part), None) => write!(f, "an {part} of this cluster"),
+            (Some(role), Some(id)) => write!(f, "{role} {id} of this cluster"),
+            (Some(role), None) => write!(f, "an {role} of this cluster"),
             (None, _) => f.write_str("a process of this cluster"),
         }
     }
@@ -132,15 +132,15 @@ impl TrustStore {
     }
 
     /// Presents no certificate and trusts only the CA with this fingerprint.
-    pub(super) fn pinned(authority: Fingerprint) -> Self {
-        let held = KeyMaterial { key: None, identity: None, anchors: TrustAnchors::Pinned(authority) };
-        Self { provider: Arc::new(rustls::crypto::ring::default_provider()), material: RwLock::new(held) }
+    pub(super) fn pinned(ca: Fingerprint) -> Self {
+        let key_material = KeyMaterial { key: None, identity: None, anchors: TrustAnchors::Pinned(ca) };
+        Self { provider: Arc::new(rustls::crypto::ring::default_provider()), material: RwLock::new(key_material) }
     }
 
     /// Replaces the certificate and CAs for new connections.
     pub(super) fn replace(&self, key: Option<CertifiedKey>, roots: RootCertStore) -> Result<(), VerifierBuilderError> {
-        let held = KeyMaterial::new(key, roots, &self.provider)?;
-        *self.material.write().unwrap_or_else(PoisonError::into_inner) = held;
+        let key_material = KeyMaterial::new(key, roots, &self.provider)?;
+        *self.material.write().unwrap_or_else(PoisonError::into_inner) = key_material;
         Ok(())
     }
 
@@ -208,8 +208,8 @@ impl TrustStore {
 
     /// Returns whether the process belongs to this cluster. A valid signature is not enough if the CA was copied to
     /// another cluster.
-    fn is_same_cluster(&self, member: &ProcessIdentity) -> bool {
-        self.identity().is_none_or(|own| own.cluster == member.cluster)
+    fn is_same_cluster(&self, identity: &ProcessIdentity) -> bool {
+        self.identity().is_none_or(|own| own.cluster == identity.cluster)
     }
 }
 
@@ -306,7 +306,9 @@ impl ClientCertVerifier for ClientVerifier {
         };
         let verified = clients.verify_client_cert(certificate, intermediates, now)?;
         match ProcessIdentity::from_certificate(certificate) {
-            Some(member) if !self.trust.is_same_cluster(&member) => Err(unexpected_peer(member, ExpectedPeer::ANYONE)),
+            Some(identity) if !self.trust.is_same_cluster(&identity) => {
+                Err(unexpected_peer(identity, ExpectedPeer::ANYONE))
+            }
             None if has_unknown_identity(certificate) => Err(CertificateError::InvalidPurpose.into()),
             Some(_) | None => Ok(verified),
         }
@@ -336,8 +338,8 @@ impl ServerCertVerifier for ServerVerifier {
         let algorithms = self.trust.provider.signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, algorithms)?;
         match ProcessIdentity::from_certificate(certificate) {
-            Some(member) if !self.trust.is_same_cluster(&member) || !self.expected.matches(&member) => {
-                return Err(unexpected_peer(member, self.expected));
+            Some(identity) if !self.trust.is_same_cluster(&identity) || !self.expected.matches(&identity) => {
+                return Err(unexpected_peer(identity, self.expected));
             }
             Some(_) => {}
             None if has_unknown_identity(certificate) => return Err(CertificateError::InvalidPurpose.into()),
@@ -359,11 +361,11 @@ mod tests {
     fn both_ends_refuse_bad_certificates_with_the_reason() {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
         let mut roots = RootCertStore::empty();
-        roots.add(authority.der().clone()).unwrap();
+        roots.add(ca.der().clone()).unwrap();
         let trust = Arc::new(TrustStore::new(None, roots).unwrap());
-        let verdicts = |certificate: rcgen::Certificate| {
+        let verify_both = |certificate: rcgen::Certificate| {
             let (address, now) = (ServerName::try_from("host").unwrap(), UnixTime::now());
             let clients = ClientVerifier { trust: Arc::clone(&trust), mandatory: true };
             let servers = ServerVerifier { trust: Arc::clone(&trust), expected: ExpectedPeer::ANYONE };
@@ -380,16 +382,16 @@ mod tests {
             params
         };
         let key = KeyPair::generate().unwrap();
-        assert_eq!(verdicts(of("sds", 2000, 3000).signed_by(&key, &authority).unwrap()), [Ok(()), Ok(())]);
+        assert_eq!(verify_both(of("sds", 2000, 3000).signed_by(&key, &ca).unwrap()), [Ok(()), Ok(())]);
         for (certificate, reason) in [
-            (of("sds", 2000, 2001).signed_by(&key, &authority), "expired"),
-            (of("sds", 2999, 3000).signed_by(&key, &authority), "not valid yet"),
+            (of("sds", 2000, 2001).signed_by(&key, &ca), "expired"),
+            (of("sds", 2999, 3000).signed_by(&key, &ca), "not valid yet"),
             (of("sds", 2000, 3000).self_signed(&key), "BadSignature"),
-            (of("newer", 2000, 3000).signed_by(&key, &authority), "InvalidPurpose"),
+            (of("newer", 2000, 3000).signed_by(&key, &ca), "InvalidPurpose"),
         ] {
-            for verdict in verdicts(certificate.unwrap()) {
-                let said = verdict.unwrap_err().to_string();
-                assert!(said.contains(reason), "{reason}: {said}");
+            for outcome in verify_both(certificate.unwrap()) {
+                let message = outcome.unwrap_err().to_string();
+                assert!(message.contains(reason), "{reason}: {message}");
             }
         }
     }

@@ -32,7 +32,7 @@ pub struct ConnectionSlots(Arc<Mutex<Table>>);
 /// One connection's share of its listener's connection limit, released on drop.
 #[derive(Debug)]
 pub struct ConnectionSlot {
-    ticket: SlotHandle,
+    handle: SlotHandle,
     eviction: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
@@ -94,7 +94,7 @@ impl ConnectionSlots {
         table.update(source, |connections| connections.insert(number, ended.clone()));
         let eviction = Box::pin(ended.clone().cancelled_owned());
         Some(ConnectionSlot {
-            ticket: SlotHandle { slots: self.clone(), source, number, ended, authenticated: Arc::default() },
+            handle: SlotHandle { slots: self.clone(), source, number, ended, authenticated: Arc::default() },
             eviction,
         })
     }
@@ -113,22 +113,22 @@ impl fmt::Debug for ConnectionSlots {
 impl ConnectionSlot {
     /// Completes when the slot is evicted or released. The holder must then close the connection.
     pub fn ended(&self) -> WaitForCancellationFutureOwned {
-        self.ticket.ended.clone().cancelled_owned()
+        self.handle.ended.clone().cancelled_owned()
     }
 
     /// Whether the connection was evicted to make room for another. If not, the task is woken when it is.
     pub(super) fn poll_evicted(&mut self, context: &mut Context<'_>) -> bool {
-        !self.ticket.authenticated.load(Ordering::Relaxed) && self.eviction.as_mut().poll(context).is_ready()
+        !self.handle.authenticated.load(Ordering::Relaxed) && self.eviction.as_mut().poll(context).is_ready()
     }
 
-    pub(super) fn ticket(&self) -> SlotHandle {
-        self.ticket.clone()
+    pub(super) fn handle(&self) -> SlotHandle {
+        self.handle.clone()
     }
 }
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let SlotHandle { slots, source, number, ended, .. } = &self.ticket;
+        let SlotHandle { slots, source, number, ended, .. } = &self.handle;
         let mut table = slots.table();
         if !ended.is_cancelled() {
             ended.cancel();
@@ -188,7 +188,7 @@ mod tests {
     }
 
     fn evicted<const N: usize>(slots: [&ConnectionSlot; N]) -> [bool; N] {
-        slots.map(|slot| slot.ticket.ended.is_cancelled())
+        slots.map(|slot| slot.handle.ended.is_cancelled())
     }
 
     #[test]
@@ -213,12 +213,12 @@ mod tests {
     fn authenticated_connections_are_never_evicted() {
         let slots = ConnectionSlots::with_limits(2, 2);
         let (first, second) = (take(&slots, 1), take(&slots, 1));
-        first.ticket.mark_authenticated();
+        first.handle.mark_authenticated();
         let third = take(&slots, 1);
         assert_eq!(evicted([&first, &second]), [false, true]);
-        second.ticket.mark_authenticated();
-        assert!(!second.ticket.authenticated.load(Ordering::Relaxed), "an evicted slot cannot be authenticated");
-        third.ticket.mark_authenticated();
+        second.handle.mark_authenticated();
+        assert!(!second.handle.authenticated.load(Ordering::Relaxed), "an evicted slot cannot be authenticated");
+        third.handle.mark_authenticated();
         drop(second);
         assert!(slots.acquire([192, 0, 2, 1].into()).is_none());
         drop(first);
@@ -229,7 +229,7 @@ mod tests {
     fn the_descriptor_share_limits_only_unauthenticated_connections() {
         let slots = ConnectionSlots::with_limits(10, 1);
         let known = take(&slots, 1);
-        known.ticket.mark_authenticated();
+        known.handle.mark_authenticated();
         let (older, newer) = (take(&slots, 1), take(&slots, 1));
         assert_eq!(evicted([&known, &older, &newer]), [false, true, false]);
     }

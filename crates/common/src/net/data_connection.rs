@@ -24,7 +24,7 @@ use super::{
     accept::TLS_HANDSHAKE,
     endpoint::{ConnectError, Endpoint, connect_data, server_name, set_data_socket_options},
     integrity_cipher_suite,
-    plaintext_connections::{PlaintextStream, Registration, Traffic},
+    plaintext_shutoff::{PlaintextStream, Registration, Traffic},
     tls_context::{DataPlaneMode, TlsContext},
 };
 use crate::certificate::ProcessIdentity;

@@ -299,10 +299,10 @@ mod tests {
         let refuses = closed.local_addr().unwrap();
         drop(closed);
         // With a full accept queue, the kernel ignores the next connection attempt.
-        let deaf = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-        deaf.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
-        deaf.listen(0).unwrap();
-        let silent = deaf.local_addr().unwrap().as_socket().unwrap();
+        let unresponsive = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        unresponsive.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+        unresponsive.listen(0).unwrap();
+        let silent = unresponsive.local_addr().unwrap().as_socket().unwrap();
         let _fills = std::net::TcpStream::connect(silent).unwrap();
         let connected = connect_any([refuses, silent, good].into_iter()).await.unwrap();
         assert_eq!(connected.peer_addr().unwrap(), good);

@@ -23,7 +23,7 @@ use super::{
     certificate_problem::ObservedConnector,
     certificate_verifier::ExpectedPeer,
     endpoint::{CONNECT_TIMEOUT, Endpoint, server_name},
-    plaintext_connections::{PlaintextStream, Traffic},
+    plaintext_shutoff::{PlaintextStream, Traffic},
     tls_context::TlsContext,
 };
 

@@ -128,24 +128,24 @@ mod tests {
 
     const BLOCK: &[u8] = b"what an application has written";
 
-    fn provider(knows: bool) -> Arc<CryptoProvider> {
+    fn provider(has_suite: bool) -> Arc<CryptoProvider> {
         let mut provider = rustls::crypto::ring::default_provider();
-        if knows {
+        if has_suite {
             provider.cipher_suites.insert(0, suite());
         }
         Arc::new(provider)
     }
 
     /// Returns a client and a server that have completed the handshake.
-    fn connected(client_knows: bool, server_knows: bool) -> (ClientConnection, ServerConnection) {
+    fn connected(client_has_suite: bool, server_has_suite: bool) -> (ClientConnection, ServerConnection) {
         let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["server".to_owned()]).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(cert.der().clone()).unwrap();
-        let config = ServerConfig::builder_with_provider(provider(server_knows)).with_protocol_versions(&[&TLS13]);
+        let config = ServerConfig::builder_with_provider(provider(server_has_suite)).with_protocol_versions(&[&TLS13]);
         let key = signing_key.serialize_der().try_into().unwrap();
         let config = config.unwrap().with_no_client_auth().with_single_cert(vec![cert.der().clone()], key).unwrap();
         let mut server = ServerConnection::new(Arc::new(config)).unwrap();
-        let config = ClientConfig::builder_with_provider(provider(client_knows)).with_protocol_versions(&[&TLS13]);
+        let config = ClientConfig::builder_with_provider(provider(client_has_suite)).with_protocol_versions(&[&TLS13]);
         let config = config.unwrap().with_root_certificates(roots).with_no_client_auth();
         let mut client = ClientConnection::new(Arc::new(config), "server".try_into().unwrap()).unwrap();
         while client.is_handshaking() || server.is_handshaking() {
@@ -199,8 +199,8 @@ mod tests {
 
     #[test]
     fn a_peer_without_the_suite_gets_full_encryption() {
-        for (client_knows, server_knows) in [(true, false), (false, true)] {
-            let (mut client, mut server) = connected(client_knows, server_knows);
+        for (client_has_suite, server_has_suite) in [(true, false), (false, true)] {
+            let (mut client, mut server) = connected(client_has_suite, server_has_suite);
             let sent = send(&mut client);
             assert!(!sent.windows(BLOCK.len()).any(|window| window == BLOCK));
             assert_eq!(receive(&mut server, &sent), Ok(BLOCK.len()));

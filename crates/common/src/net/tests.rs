@@ -22,13 +22,13 @@ use super::{
     Endpoint, ExpectedPeer, TlsContext,
     data_connection::{accept_data, dial_data, peer_identity},
     incoming, listen,
-    plaintext_connections::{PlaintextStream, Traffic},
+    plaintext_shutoff::{PlaintextStream, Traffic},
     tls_context::{DataPlaneMode, TlsMode},
 };
 use crate::{
     certificate::{ProcessIdentity, ProcessRole},
     telemetry::logs,
-    tls::{CA_CERTIFICATE, SERVER_CERTIFICATE, SERVER_KEY},
+    tls_pem_files::{CA_CERTIFICATE, SERVER_CERTIFICATE, SERVER_KEY},
 };
 
 struct TestCa(CertifiedIssuer<'static, KeyPair>);
@@ -57,7 +57,7 @@ fn host(address: &str) -> Vec<SanType> {
     vec![SanType::IpAddress(address.parse().unwrap())]
 }
 
-fn member(cluster: u128, role: ProcessRole, id: u64) -> Vec<SanType> {
+fn identity_names(cluster: u128, role: ProcessRole, id: u64) -> Vec<SanType> {
     let member = ProcessIdentity { cluster: ClusterId(Uuid::from_u128(cluster)), role, id };
     vec![SanType::URI(Ia5String::try_from(member.to_string()).unwrap())]
 }
@@ -90,11 +90,11 @@ async fn call_over(channel: Channel) -> Result<(), String> {
 }
 
 /// Returns both ends of a local connection that poses as a plaintext connection to `remote`.
-async fn plaintext_pair(tls: &TlsContext, remote: &str, carries: Traffic) -> (PlaintextStream<TcpStream>, TcpStream) {
+async fn plaintext_pair(tls: &TlsContext, remote: &str, traffic: Traffic) -> (PlaintextStream<TcpStream>, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     (
-        PlaintextStream::new(near, tls.register_plaintext(remote.parse().ok(), carries)),
+        PlaintextStream::new(near, tls.register_plaintext(remote.parse().ok(), traffic)),
         listener.accept().await.unwrap().0,
     )
 }
@@ -112,19 +112,19 @@ async fn migrate_to_tls(tls: &TlsContext, own: &Path) {
         plaintext_pair(tls, "192.0.2.1:1", Traffic::Blocks).await,
         plaintext_pair(tls, "127.0.0.1:1", Traffic::Requests).await,
     ];
-    for encryption in [TlsMode::Accept, TlsMode::Use] {
-        tls.install(own, encryption).unwrap();
-        assert_eq!(tls.mode(), Some(encryption));
+    for mode in [TlsMode::Accept, TlsMode::Use] {
+        tls.install(own, mode).unwrap();
+        assert_eq!(tls.mode(), Some(mode));
         for connection in &mut open {
-            assert_eq!(read_byte(connection).await, Ok(b'x'), "{encryption:?}");
+            assert_eq!(read_byte(connection).await, Ok(b'x'), "{mode:?}");
         }
     }
     // Closing a plaintext connection also wakes a reader that is blocked on it.
     let (mut waiting, _peer) = plaintext_pair(tls, "192.0.2.1:1", Traffic::Requests).await;
-    let waits = tokio::spawn(async move { waiting.read_u8().await.map_err(|error| error.kind()) });
+    let blocked_read = tokio::spawn(async move { waiting.read_u8().await.map_err(|error| error.kind()) });
     tokio::task::yield_now().await;
     tls.install(own, TlsMode::Require).unwrap();
-    assert_eq!(waits.await.unwrap(), ended);
+    assert_eq!(blocked_read.await.unwrap(), ended);
     let [requests, blocks, inside] = &mut open;
     assert_eq!(read_byte(requests).await, ended);
     assert_eq!(read_byte(inside).await, Ok(b'x'), "loopback connections stay open");
@@ -146,13 +146,13 @@ async fn a_port_accepts_only_its_own_ca_and_local_plaintext() {
 
     call(&address, &tls_only_context(&own).anonymous(), ExpectedPeer::ANYONE).await.unwrap();
     call(&address, &tls_only_context(&own), ExpectedPeer::role(ProcessRole::Mdm)).await.unwrap();
-    let stranger = tls_only_context(&theirs.issue(host("127.0.0.1")));
-    let refused = call(&address, &stranger, ExpectedPeer::ANYONE).await.unwrap_err();
+    let foreign_client = tls_only_context(&theirs.issue(host("127.0.0.1")));
+    let refused = call(&address, &foreign_client, ExpectedPeer::ANYONE).await.unwrap_err();
     assert!(refused.contains("InvalidCertificate"), "{refused}");
-    let strange = theirs.issue(host("127.0.0.1"));
-    fs::copy(own.path().join(CA_CERTIFICATE), strange.path().join(CA_CERTIFICATE)).unwrap();
-    let strange = call(&address, &tls_only_context(&strange), ExpectedPeer::ANYONE).await;
-    assert!(strange.is_err(), "a certificate from another CA is rejected");
+    let foreign = theirs.issue(host("127.0.0.1"));
+    fs::copy(own.path().join(CA_CERTIFICATE), foreign.path().join(CA_CERTIFICATE)).unwrap();
+    let foreign = call(&address, &tls_only_context(&foreign), ExpectedPeer::ANYONE).await;
+    assert!(foreign.is_err(), "a certificate from another CA is rejected");
     // Local plaintext still works.
     call_over(address.channel(&tls)).await.unwrap();
 
@@ -168,13 +168,13 @@ async fn a_port_accepts_only_its_own_ca_and_local_plaintext() {
         tls.reload(own.path()).unwrap();
     };
     replace(host("192.0.2.1"));
-    let client = tls_only_context(&ours.issue(member(1, ProcessRole::Sds, 4)));
+    let client = tls_only_context(&ours.issue(identity_names(1, ProcessRole::Sds, 4)));
     let refused = call(&address, &client, ExpectedPeer::ANYONE).await.unwrap_err();
     assert!(refused.contains("NotValidForName"), "{refused}");
 
     // A built-in-CA certificate is valid at any address, but only for the process that it names.
-    replace(member(1, ProcessRole::Mdm, 2));
-    assert_eq!(tls.member().map(|own| (own.role, own.id)), Some((ProcessRole::Mdm, 2)));
+    replace(identity_names(1, ProcessRole::Mdm, 2));
+    assert_eq!(tls.process_identity().map(|own| (own.role, own.id)), Some((ProcessRole::Mdm, 2)));
     for expected in
         [ExpectedPeer::ANYONE, ExpectedPeer::role(ProcessRole::Mdm), ExpectedPeer::exactly(ProcessRole::Mdm, 2)]
     {
@@ -190,7 +190,7 @@ async fn a_port_accepts_only_its_own_ca_and_local_plaintext() {
     call_over(shown(2)).await.unwrap();
     let refused = call_over(shown(1)).await.unwrap_err();
     assert!(refused.contains("mdm/2, expected "), "{refused}");
-    let elsewhere = tls_only_context(&ours.issue(member(2, ProcessRole::Sds, 4)));
+    let elsewhere = tls_only_context(&ours.issue(identity_names(2, ProcessRole::Sds, 4)));
     assert!(call(&address, &elsewhere, ExpectedPeer::ANYONE).await.is_err(), "of another cluster");
 }
 
@@ -198,7 +198,7 @@ async fn a_port_accepts_only_its_own_ca_and_local_plaintext() {
 async fn two_contexts_in_one_process_each_reach_only_their_own_cluster() {
     let cas = [TestCa::new(), TestCa::new()];
     // Both CAs issue certificates with the same cluster id, so that only the CA tells them apart.
-    let dirs = |part| cas.each_ref().map(|ca| ca.issue(member(1, part, 1)));
+    let dirs = |role| cas.each_ref().map(|ca| ca.issue(identity_names(1, role, 1)));
     let (servers, clients) = (
         dirs(ProcessRole::Sds).each_ref().map(tls_only_context),
         dirs(ProcessRole::Sdc).each_ref().map(tls_only_context),
@@ -216,7 +216,7 @@ async fn two_contexts_in_one_process_each_reach_only_their_own_cluster() {
         assert_eq!(data_client_seen_by(&servers[other], client).await, None);
 
         // Trusting the other CA does not help: that server rejects the client's certificate.
-        let mixed = cas[own].issue(member(1, ProcessRole::Sdc, 1));
+        let mixed = cas[own].issue(identity_names(1, ProcessRole::Sdc, 1));
         fs::write(mixed.path().join(CA_CERTIFICATE), cas[other].0.pem()).unwrap();
         assert!(call(&addresses[other], &tls_only_context(&mixed), ExpectedPeer::ANYONE).await.is_err());
         assert_eq!(data_client_seen_by(&servers[other], &tls_only_context(&mixed)).await, None);

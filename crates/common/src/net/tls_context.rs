@@ -27,13 +27,13 @@ use super::{
     certificate_problem::{CertificateProblem, ProblemLog},
     certificate_verifier::{ExpectedPeer, TrustStore},
     endpoint::Endpoint,
-    peer::Peer,
-    plaintext_connections::{PlaintextStream, Registration, Registry, Traffic},
+    peer_identity::Peer,
+    plaintext_shutoff::{PlaintextStream, Registration, Registry, Traffic},
 };
 use crate::{
     certificate::{LeafCertificate, ProcessIdentity, ProcessRole},
-    clock::wall_ms,
-    tls::{self, TlsError},
+    monotonic_and_log_time::wall_ms,
+    tls_pem_files::{self, TlsError},
 };
 
 /// The stage of a TLS migration.
@@ -126,7 +126,7 @@ impl FromStr for DataPlaneMode {
 
 #[derive(Clone)]
 struct Identity {
-    encryption: TlsMode,
+    mode: TlsMode,
     trust: Arc<TrustStore>,
     /// Accepts TLS connections; `None` for a process that does not listen, such as the CLI.
     acceptor: Option<TlsAcceptor>,
@@ -197,21 +197,15 @@ impl TlsContext {
         Self { client_auth: ClientAuth::Never, ..self.clone() }
     }
 
-    /// Installs the certificate, key and CAs in `dir` (file names as in [`crate::tls`]). The certificate serves as both
+    /// Installs the certificate, key and CAs in `dir` (file names as in [`crate::tls_pem_files`]). The certificate serves as both
     /// client and server certificate. Call again to change the TLS mode at run time.
     ///
     /// # Errors
     /// When a file is missing or invalid.
-    pub fn install(&self, dir: &Path, encryption: TlsMode) -> Result<(), TlsError> {
-        let trust = Arc::new(TrustStore::new(Some(tls::certified_key(dir)?), tls::load_cas(dir)?)?);
+    pub fn install(&self, dir: &Path, mode: TlsMode) -> Result<(), TlsError> {
+        let trust = Arc::new(TrustStore::new(Some(tls_pem_files::certified_key(dir)?), tls_pem_files::load_cas(dir)?)?);
         let acceptor = build_acceptor(&trust).map_err(|source| TlsError::KeyPair { dir: dir.to_owned(), source })?;
-        self.set(Identity {
-            encryption,
-            trust,
-            acceptor: Some(acceptor),
-            uses_tls_locally: false,
-            dir: Some(dir.into()),
-        });
+        self.set(Identity { mode, trust, acceptor: Some(acceptor), uses_tls_locally: false, dir: Some(dir.into()) });
         Ok(())
     }
 
@@ -228,21 +222,21 @@ impl TlsContext {
     ///
     /// # Errors
     /// When the CA file is missing or invalid.
-    pub fn trust_ca_in_mode(&self, dir: &Path, encryption: TlsMode) -> Result<(), TlsError> {
+    pub fn trust_ca_in_mode(&self, dir: &Path, mode: TlsMode) -> Result<(), TlsError> {
         let is_mdm = |key: &CertifiedKey| {
             key.cert
                 .first()
                 .and_then(ProcessIdentity::from_certificate)
-                .is_some_and(|member| member.role == ProcessRole::Mdm)
+                .is_some_and(|process| process.role == ProcessRole::Mdm)
         };
         // An expired certificate of a stopped MDM would fail every handshake, even for a user who is logged in.
-        let leaf = crate::input::text_file::read_pem(&dir.join(tls::SERVER_CERTIFICATE))
+        let leaf = crate::input::text_file::read_pem(&dir.join(tls_pem_files::SERVER_CERTIFICATE))
             .ok()
             .and_then(|chain| LeafCertificate::from_pem(&chain));
         let is_valid = leaf.is_some_and(|leaf| leaf.is_valid_at(wall_ms()));
-        let key = tls::certified_key(dir).ok().filter(|key| is_valid && is_mdm(key));
-        let trust = Arc::new(TrustStore::new(key, tls::load_cas(dir)?)?);
-        self.set(Identity { encryption, trust, acceptor: None, uses_tls_locally: false, dir: None });
+        let key = tls_pem_files::certified_key(dir).ok().filter(|key| is_valid && is_mdm(key));
+        let trust = Arc::new(TrustStore::new(key, tls_pem_files::load_cas(dir)?)?);
+        self.set(Identity { mode, trust, acceptor: None, uses_tls_locally: false, dir: None });
         Ok(())
     }
 
@@ -250,7 +244,7 @@ impl TlsContext {
     /// and knows nothing else about the cluster.
     pub fn pin_ca(&self, ca: Fingerprint) {
         let trust = Arc::new(TrustStore::pinned(ca));
-        self.set(Identity { encryption: TlsMode::Require, trust, acceptor: None, uses_tls_locally: true, dir: None });
+        self.set(Identity { mode: TlsMode::Require, trust, acceptor: None, uses_tls_locally: true, dir: None });
     }
 
     /// Reloads the certificate, key and CAs from `dir`. Existing connections stay open.
@@ -258,7 +252,7 @@ impl TlsContext {
     /// # Errors
     /// When a file is missing or invalid; the previous ones then remain in use.
     pub fn reload(&self, dir: &Path) -> Result<(), TlsError> {
-        let (key, roots) = (tls::certified_key(dir)?, tls::load_cas(dir)?);
+        let (key, roots) = (tls_pem_files::certified_key(dir)?, tls_pem_files::load_cas(dir)?);
         if let Some(identity) = self.current() {
             identity.trust.replace(Some(key), roots)?;
         }
@@ -272,7 +266,7 @@ impl TlsContext {
 
     /// Returns the TLS mode, or `None` without certificates.
     pub fn mode(&self) -> Option<TlsMode> {
-        self.current().map(|identity| identity.encryption)
+        self.current().map(|identity| identity.mode)
     }
 
     /// Returns whether TLS is required with other hosts.
@@ -286,7 +280,7 @@ impl TlsContext {
     }
 
     /// Returns the identity in the certificate; `None` without a certificate or with an externally issued one.
-    pub fn member(&self) -> Option<ProcessIdentity> {
+    pub fn process_identity(&self) -> Option<ProcessIdentity> {
         self.current()?.trust.identity()
     }
 
@@ -331,7 +325,7 @@ impl TlsContext {
         if self.client_auth == ClientAuth::Never {
             return Some(build_client_config(&Arc::new(identity.trust.without_certificate()), expected));
         }
-        let uses_tls = identity.uses_tls_locally || (self.needs_tls(address) && identity.encryption >= TlsMode::Use);
+        let uses_tls = identity.uses_tls_locally || (self.needs_tls(address) && identity.mode >= TlsMode::Use);
         let must_present = self.client_auth == ClientAuth::Always && identity.trust.identity().is_some();
         (uses_tls || must_present).then(|| build_client_config(&identity.trust, expected))
     }
@@ -347,7 +341,7 @@ impl TlsContext {
     /// Returns whether data connections to and from other hosts should use TLS.
     pub(super) fn secures_data(&self) -> bool {
         match self.shared.data_plane {
-            DataPlaneMode::Auto => self.member().is_some(),
+            DataPlaneMode::Auto => self.process_identity().is_some(),
             DataPlaneMode::Tls | DataPlaneMode::Integrity => true,
             DataPlaneMode::Plain => false,
         }
@@ -383,7 +377,7 @@ impl TlsContext {
     }
 
     fn data_client(&self) -> Option<Arc<TrustStore>> {
-        let identity = self.current().filter(|identity| identity.encryption >= TlsMode::Use)?;
+        let identity = self.current().filter(|identity| identity.mode >= TlsMode::Use)?;
         identity.trust.certified_key().map(|_| identity.trust)
     }
 

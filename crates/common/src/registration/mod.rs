@@ -7,20 +7,20 @@
 //! This module does no disk IO: the component itself persists what the reply changes. [`Takeover`] covers what happens
 //! to a registered process when a newer one registers.
 
-mod takeover;
+mod exit_when_superseded;
 
 use std::time::Duration;
 
 use pflex_proto::{
+    grpc_error_status::Reason,
     ids::{ClusterGeneration, ClusterId},
     pb::{RegisterReply, RegisterRequest, discovery_client::DiscoveryClient},
-    status::Reason,
 };
 use rand::RngExt as _;
 use tokio::net::TcpListener;
 use tracing::warn;
 
-pub use takeover::Takeover;
+pub use exit_when_superseded::Takeover;
 
 use crate::{
     mdm::{CallTimeouts, MdmClient, MdmError},
@@ -93,7 +93,7 @@ pub async fn register(
     }
     let cluster_id = cluster.map(|cluster| cluster.as_bytes().to_vec()).unwrap_or_default();
     let request = RegisterRequest { cluster_id, cluster_generation: generation.0, ..request };
-    let mut told = String::new();
+    let mut last_logged = String::new();
     loop {
         let call = |connection, id| {
             let request = RegisterRequest { request: Some(id), ..request.clone() };
@@ -110,9 +110,9 @@ pub async fn register(
             }
         };
         // Log each reason for a failed registration once, not at every attempt.
-        if why != told {
+        if why != last_logged {
             warn!(error = why, "cannot register with the MDM yet; retrying");
-            told = why;
+            last_logged = why;
         }
         let jitter = rand::rng().random_range(Duration::ZERO..RETRY_DELAY / 2);
         tokio::time::sleep(RETRY_DELAY + jitter).await;
@@ -202,12 +202,12 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use pflex_proto::{
+        grpc_error_status,
         pb::{
             OpenClientReply, OpenClientRequest, TopologyReply, TopologyRequest,
             discovery_server::{Discovery, DiscoveryServer},
             sessions_server::{Sessions, SessionsServer},
         },
-        status,
     };
     use tonic::{Request, Response, Status};
 
@@ -263,8 +263,8 @@ mod tests {
         )
         .await;
         serving.abort();
-        let asked = std::mem::take(&mut *mdm.1.lock().unwrap());
-        (outcome, asked)
+        let requests = std::mem::take(&mut *mdm.1.lock().unwrap());
+        (outcome, requests)
     }
 
     fn welcome() -> Result<RegisterReply, Status> {
@@ -272,17 +272,17 @@ mod tests {
     }
 
     fn refusal(reason: Reason) -> Result<RegisterReply, Status> {
-        Err(status::status(reason, "why"))
+        Err(grpc_error_status::status(reason, "why"))
     }
 
     #[tokio::test]
     async fn transient_errors_are_retried() {
         let answers = vec![refusal(Reason::NotFound), refusal(Reason::NotFound), welcome()];
-        let (outcome, asked) = registering(None, answers).await;
+        let (outcome, requests) = registering(None, answers).await;
         assert_eq!(outcome.unwrap().reply.id, 7);
-        assert_eq!(asked.len(), 3);
-        assert!(asked.iter().all(|request| request.cluster_id.is_empty()), "the component has no cluster id yet");
-        let answered = asked.iter().map(|request| request.request.unwrap().sequence).collect::<Vec<_>>();
+        assert_eq!(requests.len(), 3);
+        assert!(requests.iter().all(|request| request.cluster_id.is_empty()), "the component has no cluster id yet");
+        let answered = requests.iter().map(|request| request.request.unwrap().sequence).collect::<Vec<_>>();
         assert_eq!(answered.len(), 3);
         assert!(answered.is_sorted_by(|a, b| a < b), "a definite refusal is followed by a new request: {answered:?}");
     }
@@ -291,11 +291,11 @@ mod tests {
     async fn mdms_of_an_older_generation_are_waited_out() {
         let old = welcome().map(|reply| RegisterReply { cluster_generation: 4, ..reply });
         let newer = welcome().map(|reply| RegisterReply { cluster_generation: 9, ..reply });
-        let (outcome, asked) = registering(None, vec![old, newer]).await;
+        let (outcome, requests) = registering(None, vec![old, newer]).await;
         assert_eq!(outcome.unwrap().reply.cluster_generation, 9);
-        assert!(asked.len() >= 2, "the older MDM's reply is followed by another request");
+        assert!(requests.len() >= 2, "the older MDM's reply is followed by another request");
         assert!(
-            asked.iter().all(|request| request.cluster_generation == 5),
+            requests.iter().all(|request| request.cluster_generation == 5),
             "requests carry the newest generation seen"
         );
     }
@@ -303,13 +303,13 @@ mod tests {
     #[tokio::test]
     async fn permanent_errors_end_the_registration() {
         let ours = ClusterId::from_bytes([1; 16]);
-        let (other, asked) = registering(Some(ours), vec![welcome()]).await;
+        let (other, requests) = registering(Some(ours), vec![welcome()]).await;
         assert!(matches!(other, Err(RegistrationError::OtherCluster { ours: named, .. }) if named == ours));
-        assert_eq!(asked[0].cluster_id, ours.as_bytes());
+        assert_eq!(requests[0].cluster_id, ours.as_bytes());
         for reason in [Reason::Invalid, Reason::NotAllowed] {
-            let (outcome, asked) = registering(None, vec![refusal(reason)]).await;
+            let (outcome, requests) = registering(None, vec![refusal(reason)]).await;
             assert!(matches!(outcome, Err(RegistrationError::Refused { .. })), "{reason:?}");
-            assert_eq!(asked.len(), 1);
+            assert_eq!(requests.len(), 1);
         }
         let (wrong, _) = registering(Some(ours), vec![refusal(Reason::WrongCluster)]).await;
         assert!(matches!(wrong, Err(RegistrationError::OtherCluster { .. })));

@@ -4,21 +4,22 @@
 //! collector, a dedicated thread sends it all three signals ([`export`]); otherwise nothing is buffered for export.
 //! Code that emits telemetry never waits for a consumer.
 
+mod env_settings;
 mod export;
+pub mod histogram;
 pub mod http_pages;
 pub mod logs;
 pub mod metrics;
-mod process;
-mod resource;
+mod otel_resource;
+mod process_metrics;
 pub mod rpc;
-mod settings;
 pub mod trace;
 
 use std::time::Duration;
 
+use env_settings::Settings;
 use export::{Exporter, Exports};
-pub use resource::{CLUSTER, INSTANCE, set_attribute};
-use settings::Settings;
+pub use otel_resource::{CLUSTER, INSTANCE, set_attribute};
 
 /// How long the exporter may take to flush when a daemon exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,7 +28,7 @@ const COMMAND_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the instrument tables that every process has.
 pub fn tables() -> [metrics::Table; 4] {
-    [process::TABLE, rpc::TABLE, logs::TABLE, export::TABLE]
+    [process_metrics::TABLE, rpc::TABLE, logs::TABLE, export::TABLE]
 }
 
 /// A guard that keeps telemetry export running. Dropping it flushes what is queued, with a timeout.
@@ -43,13 +44,13 @@ pub struct Telemetry {
 ///
 /// `PFLEX_LOG` is the log filter (default `info`), and `PFLEX_LOG_FORMAT=json` selects JSON lines.
 pub fn start(service: &str) -> Telemetry {
-    resource::init(service);
-    process::register();
+    otel_resource::init(service);
+    process_metrics::register();
     let settings = Settings::from_environment();
     let exports = Exports::new(&settings);
     logs::start(exports.records.as_ref().map(|(_, queue)| queue.clone()));
-    for complaint in &settings.warnings {
-        tracing::warn!("telemetry: {complaint}");
+    for warning in &settings.warnings {
+        tracing::warn!("telemetry: {warning}");
     }
     Telemetry { exporter: export(&settings, exports), flush_timeout: FLUSH_TIMEOUT }
 }
@@ -58,7 +59,7 @@ pub fn start(service: &str) -> Telemetry {
 pub fn start_command(service: &str) -> Telemetry {
     let settings = Settings { metrics: None, logs: None, ..Settings::from_environment() };
     if !settings.has_no_collector() {
-        resource::init(service);
+        otel_resource::init(service);
     }
     Telemetry { exporter: export(&settings, Exports::new(&settings)), flush_timeout: COMMAND_FLUSH_TIMEOUT }
 }

@@ -9,9 +9,9 @@
 //! The sync mark ([`SyncMark`]) shows whether truncating would drop synced writes. That is tested on a copy, so a
 //! refused database is left unchanged.
 
-mod scan;
-mod sync_mark;
-mod trial_copy;
+mod find_torn_tail;
+mod synced_position;
+mod truncation_dry_run;
 
 use std::{
     fs::File,
@@ -20,13 +20,13 @@ use std::{
 };
 
 use crate::durable_file::DurableError;
+use find_torn_tail::{TailDamage, TornLog};
 use rustix::{
     fs::{FlockOperation, fcntl_lock, flock},
     io::Errno,
 };
-use scan::{TailDamage, TornLog};
-pub use sync_mark::SyncMark;
-use trial_copy::TrialCopy;
+pub use synced_position::SyncMark;
+use truncation_dry_run::TrialCopy;
 
 /// Why a database cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -70,8 +70,8 @@ impl WalError {
 /// # Errors
 /// When it would, or when the files cannot be read.
 pub fn check(database: &Path) -> Result<(), WalError> {
-    scan::check_manifest(database)?;
-    match scan::find_torn_logs(database)?.iter().find(|torn| torn.why == TailDamage::Endless) {
+    find_torn_tail::check_manifest(database)?;
+    match find_torn_tail::find_torn_logs(database)?.iter().find(|torn| torn.why == TailDamage::Endless) {
         Some(torn) => Err(WalError::damaged(database, torn.to_string())),
         None => Ok(()),
     }
@@ -83,8 +83,8 @@ pub fn check(database: &Path) -> Result<(), WalError> {
 /// # Errors
 /// When its files cannot be read or written, or its manifest is damaged.
 pub fn truncate_torn(database: &Path) -> Result<(), WalError> {
-    scan::check_manifest(database)?;
-    scan::find_torn_logs(database)?.iter().try_for_each(truncate_log)
+    find_torn_tail::check_manifest(database)?;
+    find_torn_tail::find_torn_logs(database)?.iter().try_for_each(truncate_log)
 }
 
 /// Truncates the torn write-ahead logs of a database with a [`SyncMark`], provided that no synced write is lost.
@@ -94,20 +94,20 @@ pub fn truncate_torn(database: &Path) -> Result<(), WalError> {
 /// When synced data is missing. The database is then left unchanged.
 pub fn repair<E: From<WalError>>(database: &Path, last_write: impl FnOnce(&Path) -> Result<u64, E>) -> Result<(), E> {
     if !database.join("CURRENT").exists() {
-        return match sync_mark::read(database)? {
+        return match synced_position::read(database)? {
             Some(_) => Err(WalError::damaged(database, "its files are missing".into()).into()),
             None => Ok(()),
         };
     }
-    scan::check_manifest(database)?;
-    if scan::find_torn_logs(database)?.is_empty() {
+    find_torn_tail::check_manifest(database)?;
+    if find_torn_tail::find_torn_logs(database)?.is_empty() {
         return Ok(());
     }
     // If the database is in use, its active write-ahead log only looks torn. Leave it; RocksDB's open reports the held
     // lock.
     let Some(_claim) = lock_database(database).map_err(WalError::io("lock", database))? else { return Ok(()) };
-    let torn = scan::find_torn_logs(database)?;
-    let Some(synced) = sync_mark::read(database)? else {
+    let torn = find_torn_tail::find_torn_logs(database)?;
+    let Some(synced) = synced_position::read(database)? else {
         // The database is from a release that did not record how far it was synced. A short tail is just an interrupted
         // write, but any other damage may have hit synced data.
         return match torn.iter().find(|torn| torn.why != TailDamage::Short) {
@@ -119,7 +119,7 @@ pub fn repair<E: From<WalError>>(database: &Path, last_write: impl FnOnce(&Path)
     let found = last_write(copy.path())?;
     drop(copy);
     if found < synced {
-        let what = format!("{}; {}", torn[0], sync_mark::missing_writes_message(found, synced));
+        let what = format!("{}; {}", torn[0], synced_position::missing_writes_message(found, synced));
         return Err(WalError::damaged(database, what).into());
     }
     Ok(torn.iter().try_for_each(truncate_log)?)
@@ -128,7 +128,7 @@ pub fn repair<E: From<WalError>>(database: &Path, last_write: impl FnOnce(&Path)
 /// Takes both locks that a user of the database holds: the `flock` on the sync mark file, which also excludes this
 /// process, and RocksDB's own, which every release takes. Returns `None` if the database is in use.
 fn lock_database(database: &Path) -> io::Result<Option<[Option<File>; 2]>> {
-    let mark = File::open(database.join(sync_mark::NAME)).ok();
+    let mark = File::open(database.join(synced_position::NAME)).ok();
     let taken = |taken: rustix::io::Result<()>| match taken {
         Ok(()) => Ok(true),
         Err(Errno::AGAIN | Errno::ACCESS) => Ok(false),

@@ -1,17 +1,17 @@
 //! The `Admin` service for operators. Each change is one Raft command. Names are resolved when the command is applied,
 //! so a lookup cannot race with another change.
 
-mod capacity;
-mod lists;
-mod pool_copies;
-mod properties;
+mod labels_and_access_limits;
+mod list_objects;
+mod pool_replica_count;
 mod token_revocation;
+mod usage_and_fit_check;
 mod volumes;
 
 use pflex_proto::pb::{self, RequestId, admin_server::Admin};
 use tonic::{Request, Response, Status};
 
-use super::{Api, convert, error};
+use super::{Api, error, state_to_protobuf};
 use crate::command::{Answer, Body, proto};
 
 /// The default number of copies of a pool.
@@ -49,12 +49,12 @@ impl Admin for Api {
         let id = self.create(request, body).await? as u32;
         // On a late retry of the request the protection domain may already be deleted; then only its id and name are
         // returned.
-        let row = self.read_local(|state| state.domain(id.into()).map(convert::domain));
+        let row = self.read_local(|state| state.domain(id.into()).map(state_to_protobuf::domain));
         Ok(Response::new(row.unwrap_or(pb::Domain { id, name })))
     }
 
     async fn list_domains(&self, request: Request<pb::ListRequest>) -> Result<Response<pb::ListDomainsReply>, Status> {
-        self.domains(request.into_inner()).await.map(Response::new)
+        self.domain_rows(request.into_inner()).await.map(Response::new)
     }
 
     async fn delete_domain(&self, request: Request<pb::DeleteRequest>) -> Result<Response<pb::DeleteReply>, Status> {
@@ -74,12 +74,12 @@ impl Admin for Api {
             if_not_exists: request.if_not_exists,
         });
         let id = self.create(request.request, body).await? as u32;
-        let row = self.read_local(|state| state.pool(id.into()).map(convert::pool));
+        let row = self.read_local(|state| state.pool(id.into()).map(state_to_protobuf::pool));
         Ok(Response::new(row.unwrap_or_else(|| pb::Pool { id, name, ..pb::Pool::default() })))
     }
 
     async fn list_pools(&self, request: Request<pb::ListRequest>) -> Result<Response<pb::ListPoolsReply>, Status> {
-        self.pools(request.into_inner()).await.map(Response::new)
+        self.pool_rows(request.into_inner()).await.map(Response::new)
     }
 
     async fn delete_pool(&self, request: Request<pb::DeleteRequest>) -> Result<Response<pb::DeleteReply>, Status> {
@@ -92,7 +92,7 @@ impl Admin for Api {
         let (_, answer) = self.propose_once(request, body).await?;
         let Answer::Done(proto::Done { id }) = answer else { return Err(error::unexpected_result()) };
         let id = id as u32;
-        let row = self.read_local(|state| state.pool(id.into()).map(convert::pool));
+        let row = self.read_local(|state| state.pool(id.into()).map(state_to_protobuf::pool));
         Ok(Response::new(row.unwrap_or_else(|| pb::Pool { id, name, pg_count, ..pb::Pool::default() })))
     }
 
@@ -104,7 +104,7 @@ impl Admin for Api {
         let pb::CreateSdsRequest { request, name, domain, fault_set, if_not_exists } = request.into_inner();
         let body = Body::CreateSds(proto::CreateSds { name: name.clone(), domain, fault_set, if_not_exists });
         let id = self.create(request, body).await? as u32;
-        let row = self.read_local(|state| state.sds(id.into()).map(convert::sds));
+        let row = self.read_local(|state| state.sds(id.into()).map(state_to_protobuf::sds));
         Ok(Response::new(row.unwrap_or_else(|| pb::Sds { id, name, ..pb::Sds::default() })))
     }
 
@@ -120,12 +120,12 @@ impl Admin for Api {
         let pb::CreateSdcRequest { request, name, if_not_exists } = request.into_inner();
         let body = Body::CreateSdc(proto::CreateSdc { name: name.clone(), if_not_exists });
         let id = self.create(request, body).await? as u32;
-        let row = self.read_local(|state| state.sdc(id.into()).map(convert::sdc));
+        let row = self.read_local(|state| state.sdc(id.into()).map(state_to_protobuf::sdc));
         Ok(Response::new(row.unwrap_or_else(|| pb::Sdc { id, name, ..pb::Sdc::default() })))
     }
 
     async fn list_sdcs(&self, request: Request<pb::ListRequest>) -> Result<Response<pb::ListSdcsReply>, Status> {
-        self.sdcs(request.into_inner()).await.map(Response::new)
+        self.sdc_rows(request.into_inner()).await.map(Response::new)
     }
 
     async fn delete_sdc(&self, request: Request<pb::DeleteRequest>) -> Result<Response<pb::DeleteReply>, Status> {
@@ -144,7 +144,7 @@ impl Admin for Api {
     }
 
     async fn list_volumes(&self, request: Request<pb::ListRequest>) -> Result<Response<pb::ListVolumesReply>, Status> {
-        self.volumes(request.into_inner()).await.map(Response::new)
+        self.volume_rows(request.into_inner()).await.map(Response::new)
     }
 
     async fn rename_volume(&self, request: Request<pb::RenameRequest>) -> Result<Response<pb::Volume>, Status> {
@@ -192,6 +192,6 @@ impl Admin for Api {
     }
 
     async fn list_pgs(&self, request: Request<pb::ListPgsRequest>) -> Result<Response<pb::ListPgsReply>, Status> {
-        self.pgs(request.into_inner()).await.map(Response::new)
+        self.pg_rows(request.into_inner()).await.map(Response::new)
     }
 }

@@ -32,8 +32,8 @@ impl Api {
                 .collect();
             // A server that is down is listed in the result but not waited for.
             let worth_waiting = unconfirmed.iter().any(|(_, alive)| *alive);
-            let next_beat = tokio::time::timeout_at(deadline, heartbeats.changed());
-            if !worth_waiting || !matches!(next_beat.await, Ok(Ok(()))) {
+            let next_heartbeat = tokio::time::timeout_at(deadline, heartbeats.changed());
+            if !worth_waiting || !matches!(next_heartbeat.await, Ok(Ok(()))) {
                 return unconfirmed.into_iter().map(|(name, _)| name).collect();
             }
         }

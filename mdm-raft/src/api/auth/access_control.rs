@@ -13,9 +13,9 @@ use pflex_proto::{
         bearer::{AUTHORIZATION, Bearer},
         roles::{self, RequiredAccess, Role},
     },
+    grpc_error_status::{self, Reason},
     ids::MdmId,
     pb::RequestId,
-    status::{self, Reason},
 };
 use tonic::{
     Status,
@@ -85,15 +85,15 @@ impl Caller {
         match &self.identity {
             CallerIdentity::OpenAccess | CallerIdentity::Host => Some(Role::Admin),
             CallerIdentity::Process { role, .. } => Some(*role),
-            CallerIdentity::Bearer(known) => Some(known.role),
+            CallerIdentity::Bearer(authenticated) => Some(authenticated.role),
             CallerIdentity::Unauthenticated => None,
         }
     }
 
-    /// Returns whether the caller is the kind of component that `need` requires. Without an identity in a certificate
+    /// Returns whether the caller is the kind of component that `access` requires. Without an identity in a certificate
     /// the kind is unknown, so a trusted host or any caller of an open cluster passes.
-    fn is_process(&self, need: RequiredAccess) -> bool {
-        match (&self.identity, need) {
+    fn is_process(&self, access: RequiredAccess) -> bool {
+        match (&self.identity, access) {
             (CallerIdentity::Bearer(_) | CallerIdentity::Unauthenticated, _) => false,
             (CallerIdentity::Process { member, .. }, RequiredAccess::Server) => member.role == ProcessRole::Sds,
             (CallerIdentity::Process { member, .. }, RequiredAccess::Client) => member.role == ProcessRole::Sdc,
@@ -104,7 +104,7 @@ impl Caller {
     /// Returns the logged-in user, or `None` if the caller is not authenticated as a user.
     pub(crate) fn user(&self) -> Option<UserId> {
         match &self.identity {
-            CallerIdentity::Bearer(known) => known.user,
+            CallerIdentity::Bearer(authenticated) => authenticated.user,
             CallerIdentity::OpenAccess
             | CallerIdentity::Host
             | CallerIdentity::Process { .. }
@@ -116,7 +116,7 @@ impl Caller {
     /// who has full rights, so a caller with neither a user nor the admin role is refused.
     pub(crate) fn credential_owner(&self) -> Result<Option<UserId>, Status> {
         match self.user() {
-            None if self.role() != Some(Role::Admin) => Err(status::status(
+            None if self.role() != Some(Role::Admin) => Err(grpc_error_status::status(
                 Reason::NotAllowed,
                 "a process certificate cannot create logins or API keys; log in as a user, or use the admin role",
             )),
@@ -127,7 +127,7 @@ impl Caller {
     /// Returns the credential of the caller's bearer token, if one was presented.
     pub(crate) const fn credential(&self) -> Option<CredentialId> {
         match &self.identity {
-            CallerIdentity::Bearer(known) => Some(known.credential),
+            CallerIdentity::Bearer(authenticated) => Some(authenticated.credential),
             _ => None,
         }
     }
@@ -135,8 +135,12 @@ impl Caller {
     /// Returns the caller's name for the audit log. `claimed` is the caller's unverified description of itself.
     pub(crate) fn name(&self, claimed: String) -> String {
         match &self.identity {
-            CallerIdentity::Bearer(known) if claimed.is_empty() => format!("{} from {}", known.name, self.address),
-            CallerIdentity::Bearer(known) => format!("{} from {} ({claimed})", known.name, self.address),
+            CallerIdentity::Bearer(authenticated) if claimed.is_empty() => {
+                format!("{} from {}", authenticated.name, self.address)
+            }
+            CallerIdentity::Bearer(authenticated) => {
+                format!("{} from {} ({claimed})", authenticated.name, self.address)
+            }
             CallerIdentity::Process { name, .. } if claimed.is_empty() => format!("{name} from {}", self.address),
             CallerIdentity::OpenAccess
             | CallerIdentity::Host
@@ -155,19 +159,19 @@ impl Api {
         extensions: &Extensions,
     ) -> Result<Caller, Status> {
         // An unknown method passes here; its service rejects it with the standard gRPC error.
-        let need = roles::required_access(path).unwrap_or(RequiredAccess::Public);
+        let access = roles::required_access(path).unwrap_or(RequiredAccess::Public);
         let peer = extensions.get::<Peer>();
         let address = format_peer_address(peer);
         if peer.is_some_and(Peer::is_forbidden_plaintext) {
             let what = "this cluster requires TLS from other hosts; join a process with a token from `pflex cluster \
                  join-token create`, or for the command line set PFLEX_TLS to a directory with the CA certificate";
-            return Err(self.audit_denial(&address, status::status(Reason::NotAllowed, what)));
+            return Err(self.audit_denial(&address, grpc_error_status::status(Reason::NotAllowed, what)));
         }
         let identity = match headers.get(AUTHORIZATION) {
             Some(value) => match self.authenticate_bearer(value.to_str().unwrap_or_default()) {
-                Ok(known) => CallerIdentity::Bearer(known),
+                Ok(authenticated) => CallerIdentity::Bearer(authenticated),
                 // A caller with an expired token must still be able to log in again.
-                Err(_) if need == RequiredAccess::Public => CallerIdentity::Unauthenticated,
+                Err(_) if access == RequiredAccess::Public => CallerIdentity::Unauthenticated,
                 Err(refusal) => return Err(self.audit_denial(&address, refusal)),
             },
             // Even a cluster without authentication does not automatically readmit an MDM that an administrator
@@ -175,7 +179,7 @@ impl Api {
             None if self.read_local(|state| !state.requires_authentication() && !was_removed(state, peer)) => {
                 CallerIdentity::OpenAccess
             }
-            None => match peer.and_then(Peer::member) {
+            None => match peer.and_then(Peer::identity) {
                 Some(member) => match self.identify_process(member, path) {
                     Some(process) => process,
                     // The certificate may belong to a process that has only just joined, so only a caught-up leader may
@@ -188,10 +192,10 @@ impl Api {
             },
         };
         let caller = Caller { identity, address };
-        match (need, caller.role()) {
+        match (access, caller.role()) {
             (RequiredAccess::Public, _) => Ok(caller),
             (RequiredAccess::Component | RequiredAccess::Server | RequiredAccess::Client, Some(_))
-                if caller.is_process(need) =>
+                if caller.is_process(access) =>
             {
                 Ok(caller)
             }
@@ -199,21 +203,21 @@ impl Api {
             // The cluster is being restored and does not know this certificate yet. Return a retryable error: a final
             // one would stop the caller, and a server's copy of the metadata (its catalog) may still restore the
             // registration.
-            (_, None) if peer.and_then(Peer::member).is_some() && self.read_local(State::is_recovering) => {
+            (_, None) if peer.and_then(Peer::identity).is_some() && self.read_local(State::is_recovering) => {
                 let what = "the restored cluster does not know this certificate yet; it is waiting for its servers";
-                Err(status::status(Reason::Precondition, what))
+                Err(grpc_error_status::status(Reason::Precondition, what))
             }
             (_, None) => {
                 let what = "authentication required: log in with `pflex login`, set PFLEX_TOKEN to an API key, or run \
                      the command on an MDM's host as the user who runs that MDM";
-                let what = match peer.and_then(Peer::member) {
+                let what = match peer.and_then(Peer::identity) {
                     Some(member) => format!("the certificate is revoked: {}", removed_message(member)),
                     None => what.to_owned(),
                 };
-                Err(self.audit_denial(&caller.address, status::status(Reason::NotLoggedIn, what)))
+                Err(self.audit_denial(&caller.address, grpc_error_status::status(Reason::NotLoggedIn, what)))
             }
-            (need, Some(role)) => {
-                let needed = match need {
+            (access, Some(role)) => {
+                let needed = match access {
                     RequiredAccess::Role(needed) => format!("the {} role", needed.label()),
                     RequiredAccess::Component | RequiredAccess::Public => "a cluster process".to_owned(),
                     RequiredAccess::Server => "a server (SDS) of the cluster".to_owned(),
@@ -227,7 +231,7 @@ impl Api {
                     }
                     _ => format!("{method} requires {needed}; {identity} has the {} role", role.label()),
                 };
-                Err(self.audit_denial(&identity, status::status(Reason::NotAllowed, what)))
+                Err(self.audit_denial(&identity, grpc_error_status::status(Reason::NotAllowed, what)))
             }
         }
     }
@@ -239,7 +243,8 @@ impl Api {
         // (S19).
         let newer_server =
             |state: &State| state.name_of_newer_server(member).filter(|_| path.ends_with("Recovery/ReportCatalog"));
-        let name = self.read_local(|state| state.part_name(member.role, member.id).or_else(|| newer_server(state)))?;
+        let name =
+            self.read_local(|state| state.process_name(member.role, member.id).or_else(|| newer_server(state)))?;
         let is_member = || self.group().status().members.contains_key(&MdmId(member.id));
         let role = match member.role {
             // An MDM that joined with a join token has the admin role only for `AddNode` until it is a Raft member.
@@ -250,18 +255,18 @@ impl Api {
     }
 
     fn authenticate_bearer(&self, header: &str) -> Result<AuthenticatedCaller, Status> {
-        let wrong = |what: &str| status::status(Reason::NotLoggedIn, what);
-        let bearer = Bearer::from_header(header).map_err(|error| wrong(&error.to_string()))?;
+        let unauthenticated = |what: &str| grpc_error_status::status(Reason::NotLoggedIn, what);
+        let bearer = Bearer::from_header(header).map_err(|error| unauthenticated(&error.to_string()))?;
         let (id, hash, now) = (CredentialId(bearer.id()), TokenHash(bearer.hash()), self.log_time());
         match self.read_local(|state| state.authenticate(id, hash, now)) {
-            Ok(known) if !self.has_expired_by_wall_clock(&bearer) => Ok(known),
+            Ok(authenticated) if !self.has_expired_by_wall_clock(&bearer) => Ok(authenticated),
             // Only the leader may reject a bearer token as expired, because the leader's wall clock dated it.
             Ok(_) if self.require_leader().is_err() => Err(self.not_leader()),
-            Ok(_) => Err(wrong(credential_error_text(BearerRejection::Expired))),
+            Ok(_) => Err(unauthenticated(credential_error_text(BearerRejection::Expired))),
             // This MDM may not have applied the login yet, so only a caught-up leader may reject a bearer token as
             // unknown.
             Err(BearerRejection::Unknown) if self.require_caught_up_leader().is_err() => Err(self.not_leader()),
-            Err(flaw) => Err(wrong(credential_error_text(flaw))),
+            Err(rejection) => Err(unauthenticated(credential_error_text(rejection))),
         }
     }
 
@@ -277,7 +282,7 @@ impl Api {
 
     /// Records an authentication or authorization failure for the audit log, and returns `refusal` unchanged.
     pub(in crate::api) fn audit_denial(&self, who: &str, refusal: Status) -> Status {
-        if matches!(status::reason(&refusal), Some(Reason::NotLoggedIn | Reason::NotAllowed)) {
+        if matches!(grpc_error_status::reason(&refusal), Some(Reason::NotLoggedIn | Reason::NotAllowed)) {
             self.denied_requests().record(who, refusal.message());
         }
         refusal
@@ -290,7 +295,7 @@ impl Api {
         match self.read_local(|state| state.session_user(id.client_id.into())) {
             Some(user) if user != caller.user() => {
                 let what = format!("session {} belongs to another user", id.client_id);
-                Err(self.audit_denial(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
+                Err(self.audit_denial(&caller.name(String::new()), grpc_error_status::status(Reason::NotAllowed, what)))
             }
             Some(_) | None => Ok(()),
         }
@@ -299,7 +304,7 @@ impl Api {
 
 /// Whether the caller's certificate is of an MDM that was removed.
 fn was_removed(state: &State, peer: Option<&Peer>) -> bool {
-    let member = peer.and_then(Peer::member).filter(|member| member.role == ProcessRole::Mdm);
+    let member = peer.and_then(Peer::identity).filter(|member| member.role == ProcessRole::Mdm);
     member.is_some_and(|member| state.is_removed_mdm(MdmId(member.id)))
 }
 
@@ -307,8 +312,8 @@ fn format_peer_address(peer: Option<&Peer>) -> String {
     peer.and_then(Peer::address).map_or_else(|| "nowhere".to_owned(), |address| address.to_string())
 }
 
-pub(crate) const fn credential_error_text(flaw: BearerRejection) -> &'static str {
-    match flaw {
+pub(crate) const fn credential_error_text(rejection: BearerRejection) -> &'static str {
+    match rejection {
         BearerRejection::Unknown => "this token is unknown or was revoked; log in again",
         BearerRejection::Expired => "this token has expired; log in again",
         BearerRejection::Disabled => "the token's user is disabled",

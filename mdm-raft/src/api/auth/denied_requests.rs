@@ -12,7 +12,7 @@ use pflex_common::shutdown::Shutdown;
 use crate::{
     api::Api,
     command::{Body, proto},
-    state::limits::MAX_REFUSED_CALLERS,
+    state::object_limits::MAX_REFUSED_CALLERS,
 };
 
 /// The interval between audit events about refused requests.
@@ -36,8 +36,8 @@ impl DeniedRequests {
     }
 
     fn drain(&self) -> Vec<proto::RefusedCaller> {
-        let taken = std::mem::take(&mut *self.lock());
-        taken.into_iter().map(|((who, what), times)| proto::RefusedCaller { who, what, times }).collect()
+        let counts = std::mem::take(&mut *self.lock());
+        counts.into_iter().map(|((who, what), times)| proto::RefusedCaller { who, what, times }).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, String), u64>> {
@@ -75,14 +75,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_of_made_up_callers_is_counted_and_not_kept() {
+    fn a_flood_of_distinct_callers_is_counted_in_bounded_memory() {
         let refusals = DeniedRequests::default();
         for n in 0..10_000 {
             refusals.record(&format!("caller {n}"), "not known");
         }
-        let taken = refusals.drain();
-        assert_eq!(taken.len(), MAX_REFUSED_CALLERS);
-        assert_eq!(taken.iter().map(|caller| caller.times).sum::<u64>(), 10_000);
+        let counts = refusals.drain();
+        assert_eq!(counts.len(), MAX_REFUSED_CALLERS);
+        assert_eq!(counts.iter().map(|caller| caller.times).sum::<u64>(), 10_000);
         assert!(refusals.drain().is_empty());
         refusals.record(&"é".repeat(1_000), "x");
         assert!(refusals.drain()[0].who.len() <= MAX_TEXT_BYTES);

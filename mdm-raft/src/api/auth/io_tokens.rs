@@ -4,6 +4,7 @@
 use pflex_common::certificate::ProcessRole;
 use pflex_proto::{
     auth::io_token::{self, Rights, Secret, Token},
+    grpc_error_status::{self, Reason},
     ids::{ClusterId, KeyId, SdsId, TokenId, VolumeId},
     pb::{
         AckTokensReply, AckTokensRequest, AuditTokensReply, AuditTokensRequest, IoPlan, IssueTokensReply,
@@ -11,7 +12,6 @@ use pflex_proto::{
         RotateSecretReply, RotateSecretRequest, SecretKey, SecretKeyState, TokenRefusal, TokenRow, TokenUse,
         tokens_server::Tokens,
     },
-    status::{self, Reason},
 };
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tonic::{Request, Response, Status};
@@ -37,7 +37,7 @@ impl Tokens for Api {
     async fn issue(&self, request: Request<IssueTokensRequest>) -> Result<Response<IssueTokensReply>, Status> {
         let mut request = request.into_inner();
         self.check_caller_identity(ProcessRole::Sdc, request.sdc_id)?;
-        let unread = if request.encrypts { Vec::new() } else { self.reject_encrypted_volumes(&mut request) };
+        let encrypted = if request.encrypts { Vec::new() } else { self.reject_encrypted_volumes(&mut request) };
         let body = Body::IssueTokens(proto::IssueTokens {
             sdc_id: request.sdc_id,
             process_id: request.process_id,
@@ -61,7 +61,7 @@ impl Tokens for Api {
         let unplanned = planned.iter().filter(|planned| planned.token.is_empty()).count();
         metrics::tokens("operation", planned.len() - unplanned, unplanned);
         let refused = issued.refused.into_iter().map(|r| TokenRefusal { volume_id: r.volume_id, why: r.why });
-        let refused = refused.chain(unread).collect();
+        let refused = refused.chain(encrypted).collect();
         Ok(Response::new(IssueTokensReply { tokens, refused, log_time_ms: self.log_time().get(), planned }))
     }
 
@@ -102,7 +102,7 @@ impl Tokens for Api {
             .await?;
         let what =
             format!("server #{}: only its registered process may fetch token keys; register first", request.sds_id);
-        let keys = keys.ok_or_else(|| status::status(Reason::NotAllowed, what))?;
+        let keys = keys.ok_or_else(|| grpc_error_status::status(Reason::NotAllowed, what))?;
         Ok(Response::new(KeysReply { keys }))
     }
 
@@ -140,7 +140,7 @@ impl Tokens for Api {
         };
         // The audit computes up to a quarter of a million hashes, so keep it off the async workers.
         let audited = tokio::task::spawn_blocking(audit).await;
-        audited.map(Response::new).map_err(|error| status::status(Reason::Internal, error.to_string()))
+        audited.map(Response::new).map_err(|error| grpc_error_status::status(Reason::Internal, error.to_string()))
     }
 }
 
@@ -150,16 +150,22 @@ fn hexadecimal(link: Link) -> String {
 
 impl Api {
     /// Creates a new generation of the IO token signing secret. The leader's reconciler completes the rotation.
-    pub(in crate::api) async fn make_secret(&self, request: RotateSecretRequest) -> Result<RotateSecretReply, Status> {
+    pub(in crate::api) async fn start_secret_rotation(
+        &self,
+        request: RotateSecretRequest,
+    ) -> Result<RotateSecretReply, Status> {
         self.require_leader()?;
         let mut secret = vec![0; SECRET_BYTES];
         let random = SystemRandom::new().fill(&mut secret);
         random.map_err(|_| {
-            status::status(Reason::Internal, "cannot create a secret: the system random number generator failed")
+            grpc_error_status::status(
+                Reason::Internal,
+                "cannot create a secret: the system random number generator failed",
+            )
         })?;
         let rotate = Body::RotateSecret(proto::RotateSecret { secret });
         match self.propose_once(request.request, rotate).await? {
-            (_, Answer::Done(made)) => Ok(RotateSecretReply { key_id: u32::try_from(made.id).unwrap_or(0) }),
+            (_, Answer::Done(created)) => Ok(RotateSecretReply { key_id: u32::try_from(created.id).unwrap_or(0) }),
             _ => Err(error::unexpected_result()),
         }
     }
@@ -168,15 +174,15 @@ impl Api {
     pub(in crate::api) fn key_states(&self, state: &State) -> Vec<SecretKeyState> {
         let (signing, next, retiring) =
             (state.cluster().map(|cluster| cluster.newest_key), state.next_key(), state.retiring_key());
-        let of = |(key, _): (KeyId, &crate::state::model::Secret)| {
-            let (word, waiting_for, until) = match () {
+        let key_state_of = |(key, _): (KeyId, &crate::state::model::Secret)| {
+            let (key_state, waiting_for, until) = match () {
                 () if Some(key) == next => ("next", self.liveness().servers_without_key(state, key), 0),
                 () if Some(key) == signing => ("signing", Vec::new(), 0),
                 () => ("retiring", Vec::new(), retiring.map_or(0, |(_, until)| until.get())),
             };
-            SecretKeyState { key_id: key.get(), state: word.to_owned(), waiting_for, until_log_ms: until }
+            SecretKeyState { key_id: key.get(), state: key_state.to_owned(), waiting_for, until_log_ms: until }
         };
-        state.all_secrets().map(of).collect()
+        state.all_secrets().map(key_state_of).collect()
     }
 }
 

@@ -41,27 +41,27 @@ impl LoginThrottle {
     pub(crate) fn remaining_delay(&self, name: &str, address: Option<IpAddr>, now: Instant) -> Duration {
         sources(name, address)
             .into_iter()
-            .map(|(source, longest)| self.remaining_for(&source, longest, now))
+            .map(|(source, max_delay)| self.remaining_for(&source, max_delay, now))
             .max()
             .unwrap_or_default()
     }
 
-    fn remaining_for(&self, source: &Source, longest: Duration, now: Instant) -> Duration {
-        let Some(wrong) = self.0.get(source) else { return Duration::ZERO };
-        let Some(paid) = wrong.count.checked_sub(FREE_ATTEMPTS) else { return Duration::ZERO };
-        let pause = INITIAL_DELAY.saturating_mul(1 << paid.min(16)).min(longest);
-        pause.saturating_sub(now.saturating_duration_since(wrong.last))
+    fn remaining_for(&self, source: &Source, max_delay: Duration, now: Instant) -> Duration {
+        let Some(failures) = self.0.get(source) else { return Duration::ZERO };
+        let Some(excess) = failures.count.checked_sub(FREE_ATTEMPTS) else { return Duration::ZERO };
+        let delay = INITIAL_DELAY.saturating_mul(1 << excess.min(16)).min(max_delay);
+        delay.saturating_sub(now.saturating_duration_since(failures.last))
     }
 
     pub(crate) fn record_failure(&mut self, name: &str, address: Option<IpAddr>, now: Instant) {
-        self.0.retain(|_, wrong| now.saturating_duration_since(wrong.last) < RESET_AFTER);
+        self.0.retain(|_, failures| now.saturating_duration_since(failures.last) < RESET_AFTER);
         for (source, _) in sources(name, address) {
             if self.0.len() >= MAX_TRACKED && !self.0.contains_key(&source) {
-                let quietest = self.0.iter().min_by_key(|(_, wrong)| wrong.last).map(|(source, _)| source.clone());
-                quietest.map(|source| self.0.remove(&source));
+                let oldest = self.0.iter().min_by_key(|(_, failures)| failures.last).map(|(source, _)| source.clone());
+                oldest.map(|source| self.0.remove(&source));
             }
-            let wrong = self.0.entry(source).or_insert(Failures { count: 0, last: now });
-            *wrong = Failures { count: wrong.count.saturating_add(1), last: now };
+            let failures = self.0.entry(source).or_insert(Failures { count: 0, last: now });
+            *failures = Failures { count: failures.count.saturating_add(1), last: now };
         }
     }
 
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn made_up_names_do_not_fill_the_memory() {
+    fn tracked_names_are_bounded() {
         let (mut throttle, now) = (LoginThrottle::default(), Instant::now());
         for n in 0..MAX_TRACKED as u64 + 100 {
             throttle.record_failure(&format!("user{n}"), HERE, now + Duration::from_millis(n));

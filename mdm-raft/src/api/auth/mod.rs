@@ -1,8 +1,8 @@
 //! Authentication and authorization: access control, users and logins, IO tokens, and audit of denied requests.
 
 pub(super) mod access_control;
-pub(super) mod credential_expiry;
 pub(super) mod denied_requests;
+pub(super) mod end_expired_streams;
 pub(super) mod io_tokens;
 pub(super) mod login_throttle;
 pub(super) mod password_hashing;

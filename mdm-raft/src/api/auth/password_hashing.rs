@@ -7,7 +7,7 @@ use argon2::{
     Argon2, PasswordHash, PasswordVerifier as _,
     password_hash::{PasswordHasher as _, SaltString},
 };
-use pflex_proto::status::{self, Reason};
+use pflex_proto::grpc_error_status::{self, Reason};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
@@ -27,10 +27,11 @@ static DUMMY_HASH: LazyLock<String> = LazyLock::new(|| digest(&rand::random::<[u
 
 /// Checks the password's length and returns the hash to store. `salt` must be random, and the same on a retry.
 pub(crate) async fn hash(password: String, salt: [u8; 16], settings: &Settings) -> Result<String, Status> {
-    let least = settings.get(Setting::PasswordLength);
-    if (password.chars().count() as u64) < least || password.len() > MAX_PASSWORD_BYTES {
-        let what = format!("a password must have at least {least} characters and at most {MAX_PASSWORD_BYTES} bytes");
-        return Err(status::status(Reason::Invalid, what));
+    let min_length = settings.get(Setting::PasswordLength);
+    if (password.chars().count() as u64) < min_length || password.len() > MAX_PASSWORD_BYTES {
+        let what =
+            format!("a password must have at least {min_length} characters and at most {MAX_PASSWORD_BYTES} bytes");
+        return Err(grpc_error_status::status(Reason::Invalid, what));
     }
     run_blocking(move || digest(&salt, &password)).await?.ok_or_else(hashing_failed)
 }
@@ -42,9 +43,9 @@ pub(crate) async fn verify(password: String, stored: Option<String>) -> Result<b
     }
     run_blocking(move || {
         let hash = stored.as_deref().unwrap_or(&DUMMY_HASH);
-        let right = PasswordHash::new(hash)
+        let is_match = PasswordHash::new(hash)
             .is_ok_and(|hash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok());
-        right && stored.is_some()
+        is_match && stored.is_some()
     })
     .await
 }
@@ -55,20 +56,20 @@ fn digest(salt: &[u8; 16], password: &str) -> Option<String> {
 }
 
 async fn run_blocking<T: Send + 'static>(task: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
-    let Ok(place) = QUEUE_SLOTS.try_acquire() else {
-        return Err(status::overloaded("too many logins are in progress; try again", 1_000));
+    let Ok(queue_slot) = QUEUE_SLOTS.try_acquire() else {
+        return Err(grpc_error_status::overloaded("too many logins are in progress; try again", 1_000));
     };
-    let turn = WORKER_SLOTS.acquire().await.map_err(|_| hashing_failed())?;
+    let worker_slot = WORKER_SLOTS.acquire().await.map_err(|_| hashing_failed())?;
     // The hashing task itself holds the concurrency permits, so that a caller cannot free them early by disconnecting.
     let work = move || {
-        let _held = (place, turn);
+        let _held = (queue_slot, worker_slot);
         task()
     };
     tokio::task::spawn_blocking(work).await.map_err(|_| hashing_failed())
 }
 
 fn hashing_failed() -> Status {
-    status::status(Reason::Internal, "the password cannot be hashed")
+    grpc_error_status::status(Reason::Internal, "the password cannot be hashed")
 }
 
 #[cfg(test)]

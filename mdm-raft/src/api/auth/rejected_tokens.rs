@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use pflex_common::certificate::ProcessRole;
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     pb::{
         BadTokens, BadTokensRow, ListBadTokensReply, ListBadTokensRequest, NoteBadTokensReply, NoteBadTokensRequest,
         refused_tokens_server::RefusedTokens,
     },
-    status::{self, Reason},
 };
 use tonic::{Request, Response, Status};
 
@@ -23,7 +23,7 @@ impl RefusedTokens for Api {
     async fn note(&self, request: Request<NoteBadTokensRequest>) -> Result<Response<NoteBadTokensReply>, Status> {
         let request = request.into_inner();
         self.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
-        let sources = request.sources.iter().map(logged).collect::<Result<_, _>>()?;
+        let sources = request.sources.iter().map(to_log_form).collect::<Result<_, _>>()?;
         let note = proto::NoteBadTokens { sds_id: request.sds_id, sources };
         self.propose(request.request, Body::NoteBadTokens(note)).await?;
         Ok(Response::new(NoteBadTokensReply {}))
@@ -31,20 +31,25 @@ impl RefusedTokens for Api {
 
     async fn list(&self, request: Request<ListBadTokensRequest>) -> Result<Response<ListBadTokensReply>, Status> {
         let (_, rows) = self
-            .read(request.into_inner().stale, |state| state.bad_tokens_newest_first().into_iter().map(row).collect())
+            .read(request.into_inner().stale, |state| {
+                state.rejected_tokens_newest_first().into_iter().map(row).collect()
+            })
             .await?;
         Ok(Response::new(ListBadTokensReply { rows, log_time_ms: self.log_time().get() }))
     }
 }
 
-fn logged(source: &BadTokens) -> Result<proto::BadTokens, Status> {
+fn to_log_form(source: &BadTokens) -> Result<proto::BadTokens, Status> {
     let address = match source.address.as_str() {
         "" => Vec::new(),
         address => match address.parse() {
             Ok(IpAddr::V4(v4)) => v4.to_ipv6_mapped().octets().to_vec(),
             Ok(IpAddr::V6(v6)) => v6.octets().to_vec(),
             Err(_) => {
-                return Err(status::status(Reason::Invalid, "the source of rejected tokens is not a valid IP address"));
+                return Err(grpc_error_status::status(
+                    Reason::Invalid,
+                    "the source of rejected tokens is not a valid IP address",
+                ));
             }
         },
     };

@@ -2,12 +2,13 @@
 
 use pflex_common::{
     certificate::{LeafCertificate, ProcessIdentity, ProcessRole},
-    clock::wall_ms,
+    monotonic_and_log_time::wall_ms,
     net::{Peer, TlsContext},
     shutdown::Shutdown,
 };
 use pflex_proto::{
     auth::bearer::{self, Bearer},
+    grpc_error_status::{self, Reason},
     ids::{ClusterId, MdmId, StoreUuid},
     pb::{
         Addresses, Beat, ComponentKind, CreateLoginCodeRequest, EncryptRequest, Encryption, EncryptionWish,
@@ -15,7 +16,6 @@ use pflex_proto::{
         ReissueRequest, ReportGroupsRequest, joining_server::Joining as _, liveness_client::LivenessClient,
         liveness_server::LivenessServer, recovery_server::Recovery as _, users_server::Users as _,
     },
-    status::{self, Reason},
 };
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
@@ -95,9 +95,9 @@ impl Secured {
 
     /// A request to join as `sdc1` with a one-hour join token that was created `ago_ms` ago.
     async fn join_request(&self, ago_ms: u64, secret: [u8; 32], public_key: &[u8]) -> JoinRequest {
-        let (part, hash) = (proto::Part::Sdc.into(), bearer::hash(&secret).to_vec());
+        let (role, hash) = (proto::Part::Sdc.into(), bearer::hash(&secret).to_vec());
         let create =
-            proto::CreateJoinToken { part, hash, name: "sdc1".into(), valid_ms: HOUR_MS, ..Default::default() };
+            proto::CreateJoinToken { part: role, hash, name: "sdc1".into(), valid_ms: HOUR_MS, ..Default::default() };
         let token = Bearer::new(self.apply_backdated(ago_ms, Body::CreateJoinToken(create)).await, secret).to_string();
         JoinRequest { token, kind: ComponentKind::Sdc.into(), public_key: public_key.to_vec(), ..Default::default() }
     }
@@ -117,9 +117,9 @@ impl Secured {
     }
 
     /// Runs admission for a request to `path` from a peer with this component's certificate.
-    fn admits(&self, part: ProcessRole, id: u64, path: &str) -> Result<Caller, Status> {
+    fn admits(&self, role: ProcessRole, id: u64, path: &str) -> Result<Caller, Status> {
         let mut extensions = Extensions::new();
-        extensions.insert(self.peer(part, id));
+        extensions.insert(self.peer(role, id));
         self.api.admit(path, &HeaderMap::new(), &extensions)
     }
 
@@ -143,12 +143,12 @@ async fn a_server_certificate_cannot_create_an_owner_login() {
     let cluster = Secured::start().await;
     let (name, domain) = ("sds1".to_owned(), "default".to_owned());
     cluster.apply(Body::CreateSds(proto::CreateSds { name, domain, ..Default::default() })).await;
-    let code = async |part| {
-        let caller = cluster.admits(part, 1, "/pflex.v1.Users/CreateLoginCode")?;
+    let code = async |role| {
+        let caller = cluster.admits(role, 1, "/pflex.v1.Users/CreateLoginCode")?;
         caller.scope(cluster.api.create_login_code(Request::new(CreateLoginCodeRequest {}))).await
     };
     let refused = code(ProcessRole::Sds).await.unwrap_err();
-    assert_eq!(status::reason(&refused), Some(Reason::NotAllowed), "{refused}");
+    assert_eq!(grpc_error_status::reason(&refused), Some(Reason::NotAllowed), "{refused}");
     // The holder of an MDM's private key needs no password.
     code(ProcessRole::Mdm).await.unwrap();
 }
@@ -163,14 +163,14 @@ async fn a_removed_mdm_is_unauthenticated_until_it_is_added_again() {
         cluster.apply(Body::CloseAccess(proto::CloseAccess { open })).await;
         for path in [ADD_NODE, "/pflex.v1.Joining/Renew", "/pflex.v1.Admin/ListVolumes"] {
             let refused = cluster.admits(ProcessRole::Mdm, 3, path).unwrap_err();
-            assert_eq!(status::reason(&refused), Some(Reason::NotLoggedIn), "{path}: {refused}");
+            assert_eq!(grpc_error_status::reason(&refused), Some(Reason::NotLoggedIn), "{path}: {refused}");
         }
     }
     cluster.apply(Body::CloseAccess(proto::CloseAccess { open: false })).await;
     // Another MDM that is not a member cannot re-add the removed one either.
     let other = cluster.admits(ProcessRole::Mdm, 4, ADD_NODE).unwrap();
     let refused = other.scope(async { cluster.api.check_may_add_member(3) }).await.unwrap_err();
-    assert_eq!(status::reason(&refused), Some(Reason::NotAllowed));
+    assert_eq!(grpc_error_status::reason(&refused), Some(Reason::NotAllowed));
     cluster.record_mdm3(false).await;
     cluster.admits(ProcessRole::Mdm, 3, ADD_NODE).unwrap();
 }
@@ -178,7 +178,7 @@ async fn a_removed_mdm_is_unauthenticated_until_it_is_added_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrently_joining_mdms_get_distinct_ids() {
     let cluster = Secured::start().await;
-    let joins = async |secret: [u8; 32]| {
+    let join_request = async |secret: [u8; 32]| {
         let hash = bearer::hash(&secret).to_vec();
         let create =
             proto::CreateJoinToken { part: proto::Part::Mdm.into(), hash, valid_ms: 60_000, ..Default::default() };
@@ -193,7 +193,7 @@ async fn concurrently_joining_mdms_get_distinct_ids() {
             hosts: Vec::new(),
         }
     };
-    let requests = [joins([1; 32]).await, joins([2; 32]).await, joins([3; 32]).await]
+    let requests = [join_request([1; 32]).await, join_request([2; 32]).await, join_request([3; 32]).await]
         .map(|join| cluster.api.join(Request::new(join)));
     let joined = futures::future::join_all(requests).await;
     let mut ids: Vec<u64> = joined.into_iter().map(|reply| reply.unwrap().into_inner().id).collect();
@@ -204,26 +204,30 @@ async fn concurrently_joining_mdms_get_distinct_ids() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_without_a_token_need_open_access_and_a_running_migration() {
     let cluster = Secured::start().await;
-    let follows = async |name: &str, public_key: Vec<u8>| {
+    let poll_migration = async |name: &str, public_key: Vec<u8>| {
         let (kind, name) = (ComponentKind::Mdm.into(), name.to_owned());
         let request = FollowRequest { kind, name, public_key, ..FollowRequest::default() };
         let reply = cluster.api.follow(Request::new(request)).await?.into_inner();
         Ok::<_, Status>((reply.encryption(), reply.certificates))
     };
-    let wishes = async || {
+    let request_migration = async || {
         let request = EncryptRequest { wish: EncryptionWish::On.into() };
         cluster.api.encrypt(Request::new(request)).await.unwrap().into_inner()
     };
-    for wished in [false, true] {
-        assert_eq!(follows("mdm1", public_key()).await.unwrap(), (Encryption::None, None), "access is closed");
-        if !wished {
-            assert!(wishes().await.processes[0].silent, "polls are ignored while access is closed");
+    for requested in [false, true] {
+        assert_eq!(poll_migration("mdm1", public_key()).await.unwrap(), (Encryption::None, None), "access is closed");
+        if !requested {
+            assert!(request_migration().await.processes[0].silent, "polls are ignored while access is closed");
         }
     }
     cluster.apply(Body::CloseAccess(proto::CloseAccess { open: true })).await;
-    assert_eq!(follows("mdm1", public_key()).await.unwrap(), (Encryption::None, None), "no migration is requested");
-    assert!(!wishes().await.processes[0].silent);
-    let (encryption, given) = follows("mdm1", public_key()).await.unwrap();
+    assert_eq!(
+        poll_migration("mdm1", public_key()).await.unwrap(),
+        (Encryption::None, None),
+        "no migration is requested"
+    );
+    assert!(!request_migration().await.processes[0].silent);
+    let (encryption, given) = poll_migration("mdm1", public_key()).await.unwrap();
     let chain = given.unwrap().chain;
     let named = ProcessIdentity::from_certificate(&CertificateDer::from_pem_slice(chain.as_bytes()).unwrap());
     assert_eq!(
@@ -231,10 +235,10 @@ async fn certificates_without_a_token_need_open_access_and_a_running_migration()
         (Encryption::Accept, Some(ProcessIdentity { cluster: CLUSTER, role: ProcessRole::Mdm, id: 1 }))
     );
 
-    let reason = |refused: Result<_, Status>| refused.err().and_then(|refusal| status::reason(&refusal));
-    assert_eq!(reason(follows("mdm1", vec![4; 9]).await), Some(Reason::Invalid));
-    for nobody in ["mdm2", "mdm", "sds1", ""] {
-        assert_eq!(reason(follows(nobody, public_key()).await), Some(Reason::NotFound), "{nobody}");
+    let reason = |refused: Result<_, Status>| refused.err().and_then(|refusal| grpc_error_status::reason(&refusal));
+    assert_eq!(reason(poll_migration("mdm1", vec![4; 9]).await), Some(Reason::Invalid));
+    for unknown in ["mdm2", "mdm", "sds1", ""] {
+        assert_eq!(reason(poll_migration(unknown, public_key()).await), Some(Reason::NotFound), "{unknown}");
     }
 }
 
@@ -247,8 +251,8 @@ async fn a_server_cannot_send_heartbeats_or_reports_for_another_process() {
     }
     let mut liveness = LivenessClient::new(LivenessServer::new(cluster.api.clone()));
     let as_sds1 = cluster.admits(ProcessRole::Sds, 1, "/pflex.v1.Liveness/Beats").unwrap().scope(async {
-        let beat = Beat { sds_id: 2, process_id: vec![2; 16], ..Beat::default() };
-        let mut answers = liveness.beats(tokio_stream::once(beat)).await.unwrap().into_inner();
+        let heartbeat = Beat { sds_id: 2, process_id: vec![2; 16], ..Beat::default() };
+        let mut answers = liveness.beats(tokio_stream::once(heartbeat)).await.unwrap().into_inner();
         let mut refusals = vec![answers.message().await.unwrap_err()];
         for (kind, id, name) in
             [(ComponentKind::Sds, 2, "sds2"), (ComponentKind::Sdc, 1, "sdc1"), (ComponentKind::Mdm, 1, "mdm1")]
@@ -267,7 +271,7 @@ async fn a_server_cannot_send_heartbeats_or_reports_for_another_process() {
         refusals
     });
     for refusal in as_sds1.await {
-        assert_eq!(status::reason(&refusal), Some(Reason::NotAllowed), "{refusal}");
+        assert_eq!(grpc_error_status::reason(&refusal), Some(Reason::NotAllowed), "{refusal}");
     }
 }
 
@@ -275,18 +279,18 @@ async fn a_server_cannot_send_heartbeats_or_reports_for_another_process() {
 async fn login_throttle_holds_against_concurrent_attempts_and_claimed_addresses() {
     const GUESSES: usize = 12;
     let cluster = Secured::start().await;
-    let guesses = (0..GUESSES).map(|n| {
+    let attempts = (0..GUESSES).map(|n| {
         let (user, password, address) = ("admin".into(), format!("guess number {n}"), format!("192.0.2.{n}"));
         let mut request = Request::new(LoginRequest { user, password, address, code: String::new() });
         request.extensions_mut().insert(cluster.peer(ProcessRole::Sdc, 1));
         cluster.api.login(request)
     });
-    let answers = futures::future::join_all(guesses).await;
-    let put_off =
+    let answers = futures::future::join_all(attempts).await;
+    let throttled =
         answers.into_iter().filter_map(Result::err).filter(|refusal| refusal.message().contains("too many wrong"));
-    assert_ne!(put_off.count(), 0, "none of the {GUESSES} attempts was throttled");
+    assert_ne!(throttled.count(), 0, "none of the {GUESSES} attempts was throttled");
     let names_addresses =
-        [ProcessRole::Sds, ProcessRole::Sdc, ProcessRole::Mgmt].map(|part| cluster.peer(part, 1).may_be_a_console());
+        [ProcessRole::Sds, ProcessRole::Sdc, ProcessRole::Mgmt].map(|role| cluster.peer(role, 1).may_be_a_console());
     assert_eq!(names_addresses, [false, false, true]);
 }
 
@@ -304,12 +308,15 @@ async fn an_expired_certificate_is_reissued_only_for_the_current_key_of_a_curren
     };
     let is_refused = async |certificate, why: &str| {
         let refusal = reissue(certificate).await.unwrap_err();
-        assert!(status::reason(&refusal) == Some(Reason::NotAllowed) && refusal.message().contains(why), "{refusal}");
+        assert!(
+            grpc_error_status::reason(&refusal) == Some(Reason::NotAllowed) && refusal.message().contains(why),
+            "{refusal}"
+        );
     };
     cluster.api.join(Request::new(cluster.join_request(0, [1; 32], &key).await)).await.unwrap();
     let leaf = reissue(expired(&cluster.signer, ProcessRole::Sdc, 1)).await.unwrap();
     assert!(leaf.is_valid_at(wall_ms()));
-    assert_eq!(leaf.member, Some(ProcessIdentity { cluster: CLUSTER, role: ProcessRole::Sdc, id: 1 }));
+    assert_eq!(leaf.identity, Some(ProcessIdentity { cluster: CLUSTER, role: ProcessRole::Sdc, id: 1 }));
     assert_eq!((&leaf.public_key, leaf.hosts), (&key, vec!["node1.test".to_owned()]));
 
     is_refused(expired(&Signer::self_signed(CLUSTER, 1).unwrap(), ProcessRole::Sdc, 1), "not from a CA").await;
@@ -359,7 +366,7 @@ async fn keys_expire_while_the_cluster_is_off() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logins_and_login_codes_expire_while_the_cluster_is_off() {
     let cluster = Secured::start().await;
-    let (access, refresh) = (bearer::with_lifetime([1; 32], crate::state::limits::ACCESS_TOKEN_MS), [2; 32]);
+    let (access, refresh) = (bearer::with_lifetime([1; 32], crate::state::object_limits::ACCESS_TOKEN_MS), [2; 32]);
     for (off_hours, continues) in [(11, true), (13, false)] {
         let (access_hash, refresh_hash) = (bearer::hash(&access).to_vec(), bearer::hash(&refresh).to_vec());
         let open = proto::OpenLogin { access_hash, refresh_hash, from: "test".into(), ..Default::default() };

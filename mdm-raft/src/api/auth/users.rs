@@ -2,15 +2,15 @@
 
 use std::{collections::BTreeMap, net::IpAddr, time::Instant};
 
-use pflex_common::{clock::wall_ms, net::Peer};
+use pflex_common::{monotonic_and_log_time::wall_ms, net::Peer};
 use pflex_proto::{
     auth::{
         bearer::{self, Bearer},
         roles::Role,
     },
+    grpc_error_status::{self, Reason},
     ids::{LogTime, Revision},
     pb::{self, RequestId, users_server::Users},
-    status::{self, Reason},
 };
 use ring::hmac;
 use tonic::{Request, Response, Status};
@@ -24,8 +24,8 @@ use crate::{
     command::{Answer, Body, proto},
     state::{
         AuthenticatedCaller, BearerRejection, State,
-        limits::{ACCESS_TOKEN_MS, LOGIN_CODE_MS, LOGIN_IDLE_MS},
         model::{Credential, CredentialId, CredentialKind, TokenHash, User, UserId},
+        object_limits::{ACCESS_TOKEN_MS, LOGIN_CODE_MS, LOGIN_IDLE_MS},
     },
 };
 
@@ -39,33 +39,35 @@ impl Users for Api {
         let from = address.map_or_else(|| "nowhere".to_owned(), |address| address.to_string());
         // Only the leader has the login throttling state and can create a login.
         self.require_caught_up_leader()?;
-        let (known, code_id) = if code.is_empty() {
+        let (authenticated, code_id) = if code.is_empty() {
             self.check_login_throttle(&user, address)?;
             let found = self.read_local(|state| {
                 let user = state.user_by_name(&user)?;
                 Some((user.clone(), state.password_of(user.id)?.to_owned()))
             });
             let (found, stored) = found.unzip();
-            let right = password_hashing::verify(password, stored).await?;
+            let is_match = password_hashing::verify(password, stored).await?;
             // Check the login throttle again: concurrent attempts all passed the first check.
             self.check_login_throttle(&user, address)?;
-            let Some(found) = found.filter(|found| right && !found.disabled) else {
+            let Some(found) = found.filter(|found| is_match && !found.disabled) else {
                 self.login_throttle().record_failure(&user, address, Instant::now());
                 let who = format!("{} from {from}", pflex_common::registration::quoted(&user));
-                return Err(self.audit_denial(&who, status::status(Reason::NotLoggedIn, "wrong user or password")));
+                return Err(
+                    self.audit_denial(&who, grpc_error_status::status(Reason::NotLoggedIn, "wrong user or password"))
+                );
             };
             self.login_throttle().record_success(&user, address);
             ((found.name, found.role, Some(found.id)), 0)
         } else {
-            let invited =
+            let issuer =
                 self.authenticate_secret(&code, |state, id, hash, now| state.authenticate_login_code(id, hash, now))?;
-            let code_id = invited.credential.0;
-            ((invited.name, invited.role, invited.user), code_id)
+            let code_id = issuer.credential.0;
+            ((issuer.name, issuer.role, issuer.user), code_id)
         };
         let (access, refresh) = (bearer::with_lifetime(rand::random(), ACCESS_TOKEN_MS), rand::random::<[u8; 32]>());
-        let (name, role, user) = known;
+        let (name, role, user) = authenticated;
         let body = Body::OpenLogin(proto::OpenLogin {
-            user_id: raw(user),
+            user_id: user_id_or_zero(user),
             access_hash: bearer::hash(&access).to_vec(),
             refresh_hash: bearer::hash(&refresh).to_vec(),
             code_id,
@@ -85,11 +87,12 @@ impl Users for Api {
     async fn refresh(&self, request: Request<pb::RefreshRequest>) -> Result<Response<pb::LoginReply>, Status> {
         self.require_caught_up_leader()?;
         let token = request.into_inner().refresh_token;
-        let known =
+        let authenticated =
             self.authenticate_secret(&token, |state, id, hash, now| state.authenticate_refresh_token(id, hash, now))?;
         // A bearer token's lifetime counts from the creation of its credential, which here is the login.
-        let age_ms = wall_ms().saturating_sub(known.created_at_ms);
-        let (id, access) = (known.credential.0, bearer::with_lifetime(rand::random(), age_ms + ACCESS_TOKEN_MS));
+        let age_ms = wall_ms().saturating_sub(authenticated.created_at_ms);
+        let (id, access) =
+            (authenticated.credential.0, bearer::with_lifetime(rand::random(), age_ms + ACCESS_TOKEN_MS));
         let body = proto::RefreshLogin { id, access_hash: bearer::hash(&access).to_vec() };
         self.propose(None, Body::RefreshLogin(body)).await?;
         Ok(Response::new(pb::LoginReply {
@@ -97,8 +100,8 @@ impl Users for Api {
             access_ms: ACCESS_TOKEN_MS,
             refresh_token: String::new(),
             session_ms: LOGIN_IDLE_MS,
-            user: known.name,
-            role: known.role.to_message().into(),
+            user: authenticated.name,
+            role: authenticated.role.to_message().into(),
         }))
     }
 
@@ -107,20 +110,20 @@ impl Users for Api {
         self.require_caught_up_leader()?;
         let caller = Caller::current();
         let end = if !user.is_empty() {
-            let meant = self.user_named(&user)?;
-            if caller.user() != Some(meant.id) {
+            let target = self.user_named(&user)?;
+            if caller.user() != Some(target.id) {
                 self.require_admin(&caller)?;
             }
-            proto::EndLogins { id: 0, user_id: meant.id.0 }
+            proto::EndLogins { id: 0, user_id: target.id.0 }
         } else if !refresh_token.is_empty() {
-            let known = self.authenticate_secret(&refresh_token, |state, id, hash, now| {
+            let authenticated = self.authenticate_secret(&refresh_token, |state, id, hash, now| {
                 state.authenticate_refresh_token(id, hash, now)
             })?;
-            proto::EndLogins { id: known.credential.0, user_id: 0 }
-        } else if let CallerIdentity::Bearer(known) = &caller.identity {
-            proto::EndLogins { id: known.credential.0, user_id: 0 }
+            proto::EndLogins { id: authenticated.credential.0, user_id: 0 }
+        } else if let CallerIdentity::Bearer(authenticated) = &caller.identity {
+            proto::EndLogins { id: authenticated.credential.0, user_id: 0 }
         } else {
-            return Err(status::status(Reason::Invalid, "the request does not specify a login to end"));
+            return Err(grpc_error_status::status(Reason::Invalid, "the request does not specify a login to end"));
         };
         match self.propose(None, Body::EndLogins(end)).await? {
             (_, Answer::Done(done)) => {
@@ -137,7 +140,9 @@ impl Users for Api {
         let open = !self.read_local(|state| state.requires_authentication());
         let role = caller.role().map_or(pb::UserRole::Unspecified, Role::to_message).into();
         let (name, access_ms) = match caller.identity {
-            CallerIdentity::Bearer(known) => (known.name, known.until.map_or(0, |until| remaining_ms(until, now))),
+            CallerIdentity::Bearer(authenticated) => {
+                (authenticated.name, authenticated.until.map_or(0, |until| remaining_ms(until, now)))
+            }
             CallerIdentity::Host => ("owner of this host's cluster".to_owned(), 0),
             CallerIdentity::Process { name, .. } => (name, 0),
             CallerIdentity::OpenAccess => ("anybody".to_owned(), 0),
@@ -153,15 +158,18 @@ impl Users for Api {
         let caller = Caller::current();
         // An API key may have a lower role than its user, but a login with a code that it creates would get the user's
         // full role.
-        if let CallerIdentity::Bearer(known) = &caller.identity
-            && self.read_local(|state| state.is_api_key(known.credential))
+        if let CallerIdentity::Bearer(authenticated) = &caller.identity
+            && self.read_local(|state| state.is_api_key(authenticated.credential))
         {
-            return Err(status::status(Reason::NotAllowed, "an API key cannot create a login; log in as a user first"));
+            return Err(grpc_error_status::status(
+                Reason::NotAllowed,
+                "an API key cannot create a login; log in as a user first",
+            ));
         }
         let user =
             caller.credential_owner().map_err(|refusal| self.audit_denial(&caller.name(String::new()), refusal))?;
         let secret = rand::random::<[u8; 32]>();
-        let (user_id, hash) = (raw(user), bearer::hash(&secret).to_vec());
+        let (user_id, hash) = (user_id_or_zero(user), bearer::hash(&secret).to_vec());
         let body = Body::CreateLoginCode(proto::CreateLoginCode { user_id, hash });
         let id = created_id(self.propose(None, body).await?)?;
         let code = Bearer::new(id, secret).to_string();
@@ -172,17 +180,17 @@ impl Users for Api {
         let now = self.log_time();
         let (_, users) = self
             .read(request.into_inner().stale, |state| {
-                let mut held: BTreeMap<UserId, [u32; 2]> = BTreeMap::new();
-                for one in unexpired(state, now) {
-                    let Some(user) = one.user else { continue };
-                    let [logins, keys] = held.entry(user).or_default();
-                    match one.kind {
+                let mut counts: BTreeMap<UserId, [u32; 2]> = BTreeMap::new();
+                for credential in unexpired(state, now) {
+                    let Some(user) = credential.user else { continue };
+                    let [logins, keys] = counts.entry(user).or_default();
+                    match credential.kind {
                         CredentialKind::Login { .. } => *logins += 1,
                         CredentialKind::Key { .. } => *keys += 1,
                         CredentialKind::Code => {}
                     }
                 }
-                state.all_users().map(|user| row(user, held.get(&user.id).copied().unwrap_or_default())).collect()
+                state.all_users().map(|user| row(user, counts.get(&user.id).copied().unwrap_or_default())).collect()
             })
             .await?;
         Ok(Response::new(pb::ListUsersReply { users }))
@@ -212,14 +220,14 @@ impl Users for Api {
                 self.require_admin(&caller)?;
             }
             let stored = self.read_local(|state| state.password_of(user.id).map(ToOwned::to_owned));
-            let right = password_hashing::verify(old_password, stored).await?;
+            let is_match = password_hashing::verify(old_password, stored).await?;
             // Throttle here too, so that a stolen login cannot be used to brute-force the password.
             self.check_login_throttle(&user.name, address)?;
-            if !right {
+            if !is_match {
                 self.login_throttle().record_failure(&user.name, address, Instant::now());
                 return Err(self.audit_denial(
                     &caller.name(String::new()),
-                    status::status(Reason::NotAllowed, "wrong old password"),
+                    grpc_error_status::status(Reason::NotAllowed, "wrong old password"),
                 ));
             }
             self.login_throttle().record_success(&user.name, address);
@@ -263,7 +271,7 @@ impl Users for Api {
         if self.read_local(|state| is_expired_key(state, &name, now)) {
             self.propose(None, Body::DeleteKey(proto::DeleteKey { name: name.clone() })).await?;
         }
-        let (user_id, hash) = (raw(user), bearer::hash(&secret).to_vec());
+        let (user_id, hash) = (user_id_or_zero(user), bearer::hash(&secret).to_vec());
         let body = Body::CreateKey(proto::CreateKey { name, role, user_id, hash, valid_ms });
         let id = created_id(self.propose_once(request, body).await?)?;
         Ok(Response::new(pb::CreateKeyReply { key: Bearer::new(id, secret).to_string() }))
@@ -288,7 +296,7 @@ impl Users for Api {
     }
 
     async fn set_access(&self, request: Request<pb::SetAccessRequest>) -> Result<Response<pb::SetAccessReply>, Status> {
-        let own = request.extensions().get::<Peer>().is_some_and(Peer::is_cluster_process);
+        let is_cluster_process = request.extensions().get::<Peer>().is_some_and(Peer::is_cluster_process);
         let pb::SetAccessRequest { request, open, dry_run } = request.into_inner();
         let (_, (was_open, shut_out)) =
             self.read(false, |state| (!state.requires_authentication(), state.remote_components())).await?;
@@ -301,12 +309,12 @@ impl Users for Api {
                          certificates; run `pflex cluster secure` first",
                     shut_out.len() - 1
                 );
-                return Err(status::status(Reason::Precondition, what));
+                return Err(grpc_error_status::status(Reason::Precondition, what));
             }
-            if !open && !own && !matches!(Caller::current().identity, CallerIdentity::Bearer(_)) {
+            if !open && !is_cluster_process && !matches!(Caller::current().identity, CallerIdentity::Bearer(_)) {
                 let what = "closing access would lock out this caller; log in first, or run the command on an MDM's \
                          host as the user who runs that MDM";
-                return Err(status::status(Reason::Precondition, what));
+                return Err(grpc_error_status::status(Reason::Precondition, what));
             }
             self.propose_once(request, Body::CloseAccess(proto::CloseAccess { open })).await?;
         }
@@ -322,24 +330,25 @@ impl Api {
             return Ok(());
         }
         let what = format!("too many wrong passwords; try again in {} s", wait.as_secs() + 1);
-        Err(status::overloaded(what, u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)))
+        Err(grpc_error_status::overloaded(what, u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)))
     }
 
     /// Authenticates a bearer token that came in the request body rather than in the metadata.
     fn authenticate_secret(
         &self,
         token: &str,
-        look: impl FnOnce(&State, CredentialId, TokenHash, LogTime) -> Result<AuthenticatedCaller, BearerRejection>,
+        authenticate: impl FnOnce(&State, CredentialId, TokenHash, LogTime) -> Result<AuthenticatedCaller, BearerRejection>,
     ) -> Result<AuthenticatedCaller, Status> {
-        let refused =
-            |what: String| self.audit_denial(&Caller::current().address, status::status(Reason::NotLoggedIn, what));
+        let refused = |what: String| {
+            self.audit_denial(&Caller::current().address, grpc_error_status::status(Reason::NotLoggedIn, what))
+        };
         let bearer: Bearer = token.parse().map_err(|error: bearer::ParseBearerError| refused(error.to_string()))?;
         let (id, hash, now) = (CredentialId(bearer.id()), TokenHash(bearer.hash()), self.log_time());
-        let known = match self.read_local(|state| look(state, id, hash, now)) {
+        let authenticated = match self.read_local(|state| authenticate(state, id, hash, now)) {
             Ok(_) if self.has_expired_by_wall_clock(&bearer) => Err(BearerRejection::Expired),
-            known => known,
+            authenticated => authenticated,
         };
-        known.map_err(|flaw| refused(credential_error_text(flaw).to_owned()))
+        authenticated.map_err(|rejection| refused(credential_error_text(rejection).to_owned()))
     }
 
     fn require_admin(&self, caller: &Caller) -> Result<(), Status> {
@@ -348,7 +357,7 @@ impl Api {
         }
         Err(self.audit_denial(
             &caller.name(String::new()),
-            status::status(Reason::NotAllowed, "this requires the admin role"),
+            grpc_error_status::status(Reason::NotAllowed, "this requires the admin role"),
         ))
     }
 
@@ -377,7 +386,7 @@ pub(crate) fn created_id((_, answer): (Revision, Answer)) -> Result<u64, Status>
     }
 }
 
-fn raw(user: Option<UserId>) -> u64 {
+fn user_id_or_zero(user: Option<UserId>) -> u64 {
     user.map_or(0, |user| user.0)
 }
 
@@ -396,12 +405,13 @@ pub(crate) fn is_past(wall_expiry_ms: Option<u64>) -> bool {
 }
 
 fn unexpired(state: &State, now: LogTime) -> impl Iterator<Item = &Credential> {
-    state.unexpired_credentials(now).filter(|one| !is_past(state.credential_wall_expiry(one.id, None)))
+    state.unexpired_credentials(now).filter(|credential| !is_past(state.credential_wall_expiry(credential.id, None)))
 }
 
 /// Whether the API key of this name has expired by the wall clock but not yet by log time (the Raft log's clock).
 fn is_expired_key(state: &State, name: &str, now: LogTime) -> bool {
-    let is_named = |one: &&Credential| matches!(&one.kind, CredentialKind::Key { name: key, .. } if key == name);
+    let is_named =
+        |credential: &&Credential| matches!(&credential.kind, CredentialKind::Key { name: key, .. } if key == name);
     state
         .unexpired_credentials(now)
         .find(is_named)

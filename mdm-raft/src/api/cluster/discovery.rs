@@ -4,17 +4,17 @@ use std::ops::RangeInclusive;
 
 use pflex_common::{display::format_duration, net::Peer};
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     pb::{
         ComponentKind, KnownDevice, RegisterReply, RegisterRequest, TopologyReply, TopologyRequest,
         discovery_server::Discovery,
     },
-    status::{self, Reason},
 };
 use tonic::{Request, Response, Status};
 
 use super::advertised_address::RegistrationOrigin;
 use crate::{
-    api::{Api, convert, error},
+    api::{Api, error, state_to_protobuf},
     command::{Answer, Body, proto},
     liveness::ProcessStatus,
     state::{State, model::Registration},
@@ -28,7 +28,7 @@ impl Discovery for Api {
         let ours = self.cluster();
         if !request.cluster_id.is_empty() && request.cluster_id != ours.as_bytes() {
             let what = format!("{}: its store belongs to another cluster; this is cluster {ours}", request.name);
-            return Err(status::status(Reason::WrongCluster, what));
+            return Err(grpc_error_status::status(Reason::WrongCluster, what));
         }
         self.check_generation(request.cluster_generation)?;
         self.check_registration_identity(request.kind(), &request.name)?;
@@ -37,7 +37,7 @@ impl Discovery for Api {
             if let Some(why) =
                 (RegistrationOrigin { endpoints, mdms: &mdms }).rejection_reason(&request.name, &addresses.data)
             {
-                return Err(status::status(Reason::Invalid, why));
+                return Err(grpc_error_status::status(Reason::Invalid, why));
             }
         }
         if request.kind() == ComponentKind::Sds {
@@ -49,7 +49,7 @@ impl Discovery for Api {
         if request.kind() == ComponentKind::Mdm && !self.is_member_name(&request.name) {
             let what =
                 format!("{} is not a member of this cluster; add it with `pflex cluster add-node`", request.name);
-            return Err(status::status(Reason::Precondition, what));
+            return Err(grpc_error_status::status(Reason::Precondition, what));
         }
         let follows_layers = request.follows_layers && self.all_members_support_layers().await;
         // The API's and the Raft command's component kinds use the same numbers; the state machine rejects an invalid
@@ -58,9 +58,9 @@ impl Discovery for Api {
             kind: request.kind,
             name: request.name,
             process_id: request.process_id,
-            addresses: request.addresses.map(convert::command_addresses),
+            addresses: request.addresses.map(state_to_protobuf::command_addresses),
             version: request.version,
-            host: request.host.map(convert::command_host),
+            host: request.host.map(state_to_protobuf::command_host),
             registrations_seen: request.registrations_seen,
             follows_doubling: request.follows_doubling,
             follows_layers,
@@ -100,7 +100,7 @@ impl Discovery for Api {
     async fn topology(&self, request: Request<TopologyRequest>) -> Result<Response<TopologyReply>, Status> {
         let soft_state = self.soft_state();
         let (revision, components) =
-            self.read(request.into_inner().stale, |state| convert::components(state, &soft_state)).await?;
+            self.read(request.into_inner().stale, |state| state_to_protobuf::components(state, &soft_state)).await?;
         Ok(Response::new(TopologyReply {
             cluster_id: self.cluster().as_bytes().to_vec(),
             revision: revision.get(),
@@ -132,20 +132,20 @@ impl Api {
             })
         });
         let Some((sds, alive, process, address, settings)) = known else { return Ok(()) };
-        let same_place = request.addresses.as_ref().is_some_and(|own| own.control == address);
+        let same_address = request.addresses.as_ref().is_some_and(|own| own.control == address);
         let what = match self.liveness().process_status(&settings, sds, process) {
-            ProcessStatus::Alive(quiet) => format!(
+            ProcessStatus::Alive(silence) => format!(
                 "is already active at {address} (last heartbeat {} ago), so this one is a clone or has a \
                      duplicate name; give it its own name and devices, or stop the other server first to replace \
                      it",
-                format_duration(quiet)
+                format_duration(silence)
             ),
-            ProcessStatus::Unknown if alive && !same_place => {
+            ProcessStatus::Unknown if alive && !same_address => {
                 format!("may still be active at {address}; the new MDM leader will know within seconds, so retry")
             }
             ProcessStatus::Unknown | ProcessStatus::Dead => return Ok(()),
         };
-        Err(status::status(Reason::Precondition, format!("server {name} {what}")))
+        Err(grpc_error_status::status(Reason::Precondition, format!("server {name} {what}")))
     }
 
     /// Returns the id and cluster of an SDS or SDC without changing the state. The SDS has not opened its devices yet;
@@ -168,12 +168,15 @@ impl Api {
                     let devices = state.devices_of(sds.id).map(|device| {
                         // Take the device's journal position from its last heartbeat, which is newer than the one in
                         // the Raft log, if the heartbeat is from the registered incarnation.
-                        let heard = journals.get(&device.id).filter(|(life, _)| *life == device.incarnation);
+                        let reported =
+                            journals.get(&device.id).filter(|(incarnation, _)| *incarnation == device.incarnation);
                         KnownDevice {
                             uuid: device.uuid.as_bytes().to_vec(),
                             incarnation: device.incarnation.get(),
                             as_it_is: device.refused.as_ref().is_some_and(|refused| refused.use_older_files),
-                            journal_groups: device.journal_groups.max(heard.map_or(0, |(_, groups)| *groups)),
+                            journal_groups: device
+                                .journal_groups
+                                .max(reported.map_or(0, |(_, journal_groups)| *journal_groups)),
                         }
                     });
                     (sds.id.get(), count(&sds.registration), awaited, devices.collect())
@@ -190,7 +193,7 @@ impl Api {
             ComponentKind::Sds => "sds",
             ComponentKind::Sdc => "sdc",
             ComponentKind::Mdm | ComponentKind::Mgmt | ComponentKind::Unspecified => {
-                return Err(status::status(
+                return Err(grpc_error_status::status(
                     Reason::Invalid,
                     format!("{name}: only servers (SDS) and clients (SDC) can send an introduction"),
                 ));

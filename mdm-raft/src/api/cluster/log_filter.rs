@@ -16,12 +16,12 @@ use pflex_common::{
     telemetry::logs,
 };
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     pb::{
         self, ComponentKind, LogFilterReply, LogFilterRequest, ProcessLogFilterReply, ProcessLogFilterRequest,
         ReportLogFilterReply, ReportLogFilterRequest, log_filters_server::LogFilters, process_client::ProcessClient,
         process_server::Process,
     },
-    status::{self, Reason},
 };
 use tonic::{Request, Response, Status};
 
@@ -30,7 +30,7 @@ use crate::{
         Api,
         auth::access_control::{Caller, CallerIdentity},
         error,
-        tls::join_and_renew::part,
+        tls::join_and_renew::process_role,
     },
     command::{Body, proto},
 };
@@ -80,7 +80,7 @@ impl LogFilters for Api {
         let request = request.into_inner();
         self.require_leader()?;
         self.check_registration_identity(request.kind(), &request.name)?;
-        let object = self.read_local(|state| match part(request.kind())? {
+        let object = self.read_local(|state| match process_role(request.kind())? {
             ProcessRole::Mdm => Some(format!("mdm {}", shortened(&request.name))),
             ProcessRole::Sds => Some(format!("sds {}", state.sds_registering_as(&request.name)?.name)),
             ProcessRole::Sdc => Some(format!("sdc {}", state.sdc_registering_as(&request.name)?.name)),
@@ -103,25 +103,25 @@ impl Api {
         filter: Option<String>,
     ) -> Result<ProcessLogFilterReply, Status> {
         let unreachable = |why: String| Ok(ProcessLogFilterReply { filter: String::new(), unreachable: why });
-        let found = part(kind).and_then(|part| Some((part, self.log_filter_address(part, name)?)));
-        let Some((part, (id, address))) = found else {
+        let found = process_role(kind).and_then(|role| Some((role, self.log_filter_address(role, name)?)));
+        let Some((role, (id, address))) = found else {
             return unreachable("it has not registered".to_owned());
         };
         let endpoint: Endpoint =
-            address.parse().map_err(|error| status::status(Reason::Internal, format!("{error}")))?;
+            address.parse().map_err(|error| grpc_error_status::status(Reason::Internal, format!("{error}")))?;
         let is_local = |address: &str| address.parse().is_ok_and(|endpoint: Endpoint| endpoint.is_local());
         // From this MDM, a loopback address would reach a different process on the MDM's own host.
         if endpoint.is_local() && !is_local(&self.addresses().api) {
             return unreachable(format!("it listens on {endpoint}; run the command on its host"));
         }
         let request = LogFilterRequest { filter, requested_by: name_of(&Caller::current()) };
-        let mut client = ProcessClient::new(endpoint.channel_to(ExpectedPeer::exactly(part, id), self.group().tls()));
+        let mut client = ProcessClient::new(endpoint.channel_to(ExpectedPeer::exactly(role, id), self.group().tls()));
         match tokio::time::timeout(FORWARD_TIMEOUT, client.log_filter(request)).await {
             Ok(Ok(reply)) => {
                 Ok(ProcessLogFilterReply { filter: reply.into_inner().filter, unreachable: String::new() })
             }
-            Ok(Err(error)) if status::reason(&error) == Some(Reason::Invalid) => {
-                Err(status::status(Reason::Invalid, error.message()))
+            Ok(Err(error)) if grpc_error_status::reason(&error) == Some(Reason::Invalid) => {
+                Err(grpc_error_status::status(Reason::Invalid, error.message()))
             }
             Ok(Err(error)) => unreachable(format!("the MDM's request to {endpoint} failed: {}", error.message())),
             Err(_) => unreachable(format!("the MDM got no answer from {endpoint}")),
@@ -129,8 +129,8 @@ impl Api {
     }
 
     /// Returns a process's id and the address at which it serves [`Process`].
-    fn log_filter_address(&self, part: ProcessRole, name: &str) -> Option<(u64, String)> {
-        match part {
+    fn log_filter_address(&self, role: ProcessRole, name: &str) -> Option<(u64, String)> {
+        match role {
             ProcessRole::Mdm => {
                 let member = self.group().status().members.into_iter().find(|(id, _)| name == format!("mdm{id}"));
                 member.map(|(id, node)| (id.get(), node.api_address))

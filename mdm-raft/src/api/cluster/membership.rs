@@ -16,16 +16,16 @@ use pflex_common::{
     net::{Endpoint, ExpectedPeer},
 };
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     ids::{MdmId, StoreUuid},
     pb::{self, AddNodeRequest, ChangeMembersReply, cluster_client::ClusterClient},
-    status::{self, Reason},
 };
 use tokio::sync::MutexGuard;
 use tonic::{Request, Status};
 
 use crate::{
     api::{Api, cluster, dry_run},
-    command::{Body, FIRST_VERSION, LAYERS_VERSION, proto, release_versions::command_version_of},
+    command::{Body, FIRST_VERSION, LAYERS_VERSION, proto, version_by_release::command_version_of},
     raft::{MdmNode, group::GroupStatus},
     state::State,
 };
@@ -52,7 +52,7 @@ fn has_address(member: &MdmNode, request: &AddNodeRequest) -> bool {
 impl Api {
     /// Makes an MDM a Raft voter, or takes the next step towards it.
     pub(in crate::api) async fn add_member(&self, request: AddNodeRequest) -> Result<ChangeMembersReply, Status> {
-        let _one = self.begin_change().await?;
+        let _guard = self.begin_change().await?;
         let id = new_id(request.id)?;
         let group = self.group().status();
         if is_voter(&group, id) {
@@ -78,7 +78,7 @@ impl Api {
         &self,
         request: pb::RemoveNodeRequest,
     ) -> Result<ChangeMembersReply, Status> {
-        let _one = self.begin_change().await?;
+        let _guard = self.begin_change().await?;
         let id = MdmId(request.id);
         let group = self.group().status();
         if !group.members.contains_key(&id) {
@@ -86,24 +86,27 @@ impl Api {
             return Ok(done_reply(&group, format!("MDM {id} is not a member")));
         }
         if !is_voter(&group, id) {
-            dry_run::stop()?;
-            self.group().remove_learners([id].into()).await.map_err(cluster::status::membership_error)?;
+            dry_run::stop_if_dry_run()?;
+            self.group()
+                .remove_learners([id].into())
+                .await
+                .map_err(cluster::status_and_admin_service::membership_error)?;
             self.record_members(&group, None, Some(id), format!("MDM {id} was removed before it became a voter"))
                 .await?;
             return Ok(done_reply(&self.group().status(), format!("MDM {id} was removed")));
         }
-        let mut left = voters(&group);
-        left.remove(&id);
-        if left.is_empty() {
+        let mut remaining = voters(&group);
+        remaining.remove(&id);
+        if remaining.is_empty() {
             return Err(precondition_error(format!("cannot remove MDM {id}: it is the only one; add another first")));
         }
         if !request.force {
-            check_majority_reachable(&group, &left, &format!("cannot remove MDM {id}")).await?;
+            check_majority_reachable(&group, &remaining, &format!("cannot remove MDM {id}")).await?;
         }
         if id == group.id {
-            return Err(self.step_down(&group, &left).await);
+            return Err(self.step_down(&group, &remaining).await);
         }
-        self.change_voters(left).await?;
+        self.change_voters(remaining).await?;
         self.record_members(&group, None, Some(id), format!("MDM {id} was removed")).await?;
         Ok(done_reply(&self.group().status(), format!("MDM {id} was removed")))
     }
@@ -113,44 +116,45 @@ impl Api {
         &self,
         request: pb::ReplaceNodeRequest,
     ) -> Result<ChangeMembersReply, Status> {
-        let _one = self.begin_change().await?;
+        let _guard = self.begin_change().await?;
         let old = MdmId(request.old);
-        let new =
-            request.new.ok_or_else(|| status::status(Reason::Invalid, "the request does not specify the new MDM"))?;
+        let new = request
+            .new
+            .ok_or_else(|| grpc_error_status::status(Reason::Invalid, "the request does not specify the new MDM"))?;
         let id = new_id(new.id)?;
         if id == old {
             let what = format!("MDM {id} must be replaced under a new id; run `pflex cluster replace-node {old} NEW`");
-            return Err(status::status(Reason::Invalid, what));
+            return Err(grpc_error_status::status(Reason::Invalid, what));
         }
         let group = self.group().status();
         if !is_voter(&group, old) && !is_voter(&group, id) {
             let what = format!("MDM {old} is not a voting member; `pflex cluster status` lists the members");
-            return Err(status::status(Reason::NotFound, what));
+            return Err(grpc_error_status::status(Reason::NotFound, what));
         }
         if is_voter(&group, id) {
             self.check_same_node(&group, &new).await?;
         } else if let Some(waiting) = self.catch_up_learner(&group, &new).await? {
             return Ok(waiting);
         }
-        let mut goal = voters(&group);
-        goal.insert(id);
-        goal.remove(&old);
+        let mut target = voters(&group);
+        target.insert(id);
+        target.remove(&old);
         if old == group.id {
             // The leader is being replaced and must hand over first. If it is the only voter, the new node must become
             // a voter before that.
-            let mut stay = voters(&group);
-            stay.remove(&old);
-            if stay.is_empty() {
+            let mut remaining = voters(&group);
+            remaining.remove(&old);
+            if remaining.is_empty() {
                 let both = [old, id].into();
                 self.change_voters(both).await?;
                 return Ok(progress_reply(&group, format!("MDM {id} is a voting member alongside MDM {old}"), 0));
             }
-            return Err(self.step_down(&group, &stay).await);
+            return Err(self.step_down(&group, &remaining).await);
         }
-        if goal != voters(&group) {
+        if target != voters(&group) {
             // Read the Raft status again: `group` may be from before the new MDM was added.
-            check_majority_reachable(&self.group().status(), &goal, &format!("cannot replace MDM {old}")).await?;
-            self.change_voters(goal).await?;
+            check_majority_reachable(&self.group().status(), &target, &format!("cannot replace MDM {old}")).await?;
+            self.change_voters(target).await?;
             self.record_members(&group, None, Some(old), format!("MDM {id} replaced MDM {old}")).await?;
         } else {
             self.record_missed_removal(&group, old).await?;
@@ -161,17 +165,22 @@ impl Api {
     /// Locks out other membership changes, and first completes any that an earlier leader left unfinished. Leader only.
     async fn begin_change(&self) -> Result<MutexGuard<'_, ()>, Status> {
         self.require_leader()?;
-        let busy = || status::overloaded("another membership change is in progress", cluster::status::BUSY_RETRY_MS);
-        let one = self.membership_lock().try_lock().map_err(|_| busy())?;
+        let busy = || {
+            grpc_error_status::overloaded(
+                "another membership change is in progress",
+                cluster::status_and_admin_service::BUSY_RETRY_MS,
+            )
+        };
+        let guard = self.membership_lock().try_lock().map_err(|_| busy())?;
         if !dry_run::is_active() {
-            self.group().finish_joint_consensus().await.map_err(cluster::status::membership_error)?;
+            self.group().finish_joint_consensus().await.map_err(cluster::status_and_admin_service::membership_error)?;
         }
-        Ok(one)
+        Ok(guard)
     }
 
     async fn change_voters(&self, voters: BTreeSet<MdmId>) -> Result<(), Status> {
-        dry_run::stop()?;
-        self.group().change_voters(voters).await.map_err(cluster::status::membership_error)
+        dry_run::stop_if_dry_run()?;
+        self.group().change_voters(voters).await.map_err(cluster::status_and_admin_service::membership_error)
     }
 
     /// Adds the new MDM as a Raft learner and waits briefly for it to catch up. Returns the progress, or `None` once it
@@ -200,7 +209,10 @@ impl Api {
             }
             let what = format!("MDM {id} is being added at {}", node.api_address);
             self.record_members(group, Some((id, node.store)), None, what).await?;
-            self.group().add_learner(id, node, None).await.map_err(cluster::status::membership_error)?;
+            self.group()
+                .add_learner(id, node, None)
+                .await
+                .map_err(cluster::status_and_admin_service::membership_error)?;
         }
         let lag = self.group().wait_for_log(id, CAUGHT_UP_LAG, STEP_TIMEOUT).await;
         let what = format!("MDM {id} is catching up, {lag} log entries behind");
@@ -213,13 +225,13 @@ impl Api {
         let endpoint: Endpoint = request
             .api_address
             .parse()
-            .map_err(|error| status::status(Reason::Invalid, format!("MDM {id}: {error}")))?;
+            .map_err(|error| grpc_error_status::status(Reason::Invalid, format!("MDM {id}: {error}")))?;
         let mut client = ClusterClient::new(
             endpoint.channel_to(ExpectedPeer::exactly(ProcessRole::Mdm, id.get()), self.group().tls()),
         );
-        let asked = client.identify(Request::new(pb::IdentifyRequest {}));
+        let query = client.identify(Request::new(pb::IdentifyRequest {}));
         let identity =
-            match tokio::time::timeout(IDENTIFY_TIMEOUT, asked).await.unwrap_or_else(|_| Err(identify_timed_out())) {
+            match tokio::time::timeout(IDENTIFY_TIMEOUT, query).await.unwrap_or_else(|_| Err(identify_timed_out())) {
                 Ok(identity) => identity.into_inner(),
                 Err(error) => {
                     let what = format!("no MDM responds at {endpoint} ({})", error.message());
@@ -231,7 +243,7 @@ impl Api {
             };
         if identity.cluster_id != self.cluster().as_bytes() {
             let what = format!("cannot add MDM {id}: the MDM at {endpoint} belongs to another cluster");
-            return Err(status::status(Reason::WrongCluster, what));
+            return Err(grpc_error_status::status(Reason::WrongCluster, what));
         }
         if identity.id != id.get() {
             return Err(precondition_error(format!(
@@ -239,8 +251,9 @@ impl Api {
                 identity.id
             )));
         }
-        let store = StoreUuid::from_slice(&identity.store)
-            .map_err(|why| status::status(Reason::Internal, format!("MDM {id} sent an invalid store uuid: {why}")))?;
+        let store = StoreUuid::from_slice(&identity.store).map_err(|why| {
+            grpc_error_status::status(Reason::Internal, format!("MDM {id} sent an invalid store uuid: {why}"))
+        })?;
         let advertised = identity.addresses.unwrap_or_default().raft;
         let raft_address = if request.raft_address.is_empty() { advertised } else { request.raft_address.clone() };
         let advertised = [&endpoint.to_string(), &raft_address].map(|address| address.parse::<Endpoint>());
@@ -282,29 +295,30 @@ impl Api {
     /// counts as too old, because an old one would halt on that Raft command. The support is then recorded later, when
     /// a snapshot needs it.
     pub(in crate::api) async fn all_members_support_layers(&self) -> bool {
-        let knows = |(_, version): (MdmId, Option<u32>)| version.is_some_and(|version| version >= LAYERS_VERSION);
+        let supports_layers =
+            |(_, version): (MdmId, Option<u32>)| version.is_some_and(|version| version >= LAYERS_VERSION);
         // On a follower the MDMs' versions are irrelevant, because the proposal fails anyway.
         self.require_leader().is_err()
             || self.read_local(State::has_layers)
-            || self.member_versions().await.into_iter().all(knows)
+            || self.member_versions().await.into_iter().all(supports_layers)
     }
 
     /// Returns the highest command version that each other MDM supports, or `None` for one that does not answer.
     async fn member_versions(&self) -> Vec<(MdmId, Option<u32>)> {
         let group = self.group().status();
-        let asked = group.members.iter().filter(|(id, _)| **id != group.id).map(|(id, node)| async {
+        let query = group.members.iter().filter(|(id, _)| **id != group.id).map(|(id, node)| async {
             let identify = async {
                 let endpoint: Endpoint = node.api_address.parse().ok()?;
                 let mut client = ClusterClient::new(
                     endpoint.channel_to(ExpectedPeer::exactly(ProcessRole::Mdm, id.get()), self.group().tls()),
                 );
-                let asked = client.identify(Request::new(pb::IdentifyRequest {}));
-                let identity = tokio::time::timeout(IDENTIFY_TIMEOUT, asked).await.ok()?.ok()?.into_inner();
+                let query = client.identify(Request::new(pb::IdentifyRequest {}));
+                let identity = tokio::time::timeout(IDENTIFY_TIMEOUT, query).await.ok()?.ok()?.into_inner();
                 Some(identity.command_version.max(FIRST_VERSION))
             };
             (*id, identify.await)
         });
-        futures::future::join_all(asked).await
+        futures::future::join_all(query).await
     }
 
     /// Checks that the MDM at the requested address is the existing member with that id (S18). A member that is
@@ -314,7 +328,9 @@ impl Api {
         let Some(member) = group.members.get(&MdmId(request.id)) else { return Ok(()) };
         let found = match self.identify_node(request).await {
             Ok(found) => found,
-            Err(error) if status::reason(&error) == Some(Reason::Precondition) && has_address(member, request) => {
+            Err(error)
+                if grpc_error_status::reason(&error) == Some(Reason::Precondition) && has_address(member, request) =>
+            {
                 return Ok(());
             }
             Err(error) => return Err(error),
@@ -325,29 +341,29 @@ impl Api {
         if found.api_address != member.api_address || found.raft_address != member.raft_address {
             let what =
                 format!("MDM {} is already a member at {} and {}", request.id, member.api_address, member.raft_address);
-            return Err(status::status(Reason::AlreadyExists, what));
+            return Err(grpc_error_status::status(Reason::AlreadyExists, what));
         }
         Ok(())
     }
 
-    /// Transfers leadership to an MDM in `stay`, and returns the error that redirects the caller.
-    async fn step_down(&self, group: &GroupStatus, stay: &BTreeSet<MdmId>) -> Status {
-        let mut best: Vec<_> = stay.iter().map(|id| (group.matched.get(id).copied().flatten(), *id)).collect();
+    /// Transfers leadership to an MDM in `remaining`, and returns the error that redirects the caller.
+    async fn step_down(&self, group: &GroupStatus, remaining: &BTreeSet<MdmId>) -> Status {
+        let mut best: Vec<_> = remaining.iter().map(|id| (group.matched.get(id).copied().flatten(), *id)).collect();
         best.sort_unstable();
         for (_, id) in best.into_iter().rev() {
             let Some(node) = group.members.get(&id) else { continue };
             if !accepts_connection(&node.raft_address).await {
                 continue;
             }
-            if let Err(passed) = dry_run::stop() {
+            if let Err(passed) = dry_run::stop_if_dry_run() {
                 return passed;
             }
             let mut leader = self.group().leader();
             if let Err(error) = self.group().transfer_leader(id).await {
-                return cluster::status::membership_error(error);
+                return cluster::status_and_admin_service::membership_error(error);
             }
-            let taken = leader.wait_for(|view| !view.is_leader && view.leader.is_some());
-            drop(tokio::time::timeout(TRANSFER_TIMEOUT, taken).await);
+            let transferred = leader.wait_for(|view| !view.is_leader && view.leader.is_some());
+            drop(tokio::time::timeout(TRANSFER_TIMEOUT, transferred).await);
             return self.not_leader();
         }
         precondition_error(format!("MDM {} is the leader, and no other MDM is reachable to take over", group.id))
@@ -393,7 +409,7 @@ fn shares_address_or_store(member: &MdmNode, node: &MdmNode) -> bool {
 
 fn new_id(id: u64) -> Result<MdmId, Status> {
     match id {
-        0 => Err(status::status(Reason::Invalid, "MDM ids begin at 1, got 0")),
+        0 => Err(grpc_error_status::status(Reason::Invalid, "MDM ids begin at 1, got 0")),
         id => Ok(MdmId(id)),
     }
 }
@@ -415,8 +431,8 @@ pub(crate) async fn probe_members<'a>(
     members: impl Iterator<Item = (&'a MdmId, &'a MdmNode)>,
     own: MdmId,
 ) -> BTreeMap<MdmId, bool> {
-    let tries = members.map(|(id, node)| async { (*id, *id == own || accepts_connection(&node.raft_address).await) });
-    futures::future::join_all(tries).await.into_iter().collect()
+    let probes = members.map(|(id, node)| async { (*id, *id == own || accepts_connection(&node.raft_address).await) });
+    futures::future::join_all(probes).await.into_iter().collect()
 }
 
 async fn accepts_connection(address: &str) -> bool {
@@ -429,13 +445,16 @@ fn identify_timed_out() -> Status {
 }
 
 fn precondition_error(what: String) -> Status {
-    status::status(Reason::Precondition, what)
+    grpc_error_status::status(Reason::Precondition, what)
 }
 
 /// Returns the error for an MDM whose data directory was lost and recreated (S18).
 fn store_lost(id: MdmId) -> Status {
     let what = format!("MDM id {id} belongs to another store; an MDM that lost its store must rejoin under a");
-    status::status(Reason::AlreadyExists, format!("{what} new id: run `pflex cluster replace-node {id} NEW`"))
+    grpc_error_status::status(
+        Reason::AlreadyExists,
+        format!("{what} new id: run `pflex cluster replace-node {id} NEW`"),
+    )
 }
 
 fn done_reply(group: &GroupStatus, what: String) -> ChangeMembersReply {

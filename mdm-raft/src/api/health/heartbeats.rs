@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use pflex_common::{certificate::ProcessRole, clock::wall_ms};
+use pflex_common::{certificate::ProcessRole, monotonic_and_log_time::wall_ms};
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     ids::{ByteCount, DeviceId, Incarnation, KeyId, LogTime, ProcessId, Revision, SdsId, VolumeId},
     pb::{
         Beat, BeatReply, ComponentKind, HealthReport, HealthReportReply, LeaveReply, LeaveRequest, ScrubOrder,
         UnreachedSds, WaitingIo, liveness_server::Liveness as LivenessService,
     },
-    status::{self, Reason},
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -17,13 +17,13 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::warn;
 
 use crate::{
-    api::{Api, auth::access_control::Caller, volume::encryption_keys},
+    api::{Api, auth::access_control::Caller, volume::encryption_key_status},
     command::{Body, proto},
-    liveness::{Condition, DeviceHeartbeat, MAX_METRICS, ParsedHeartbeat, ReportedScrub, StreamId},
+    liveness::{DeviceHeartbeat, MAX_METRICS, ParsedHeartbeat, ProgressReport, ReportedScrub, StreamId},
     state::{
         DeviceSpace,
-        limits::{MAX_DEVICES_PER_SDS, MAX_UNREACHABLE, MAX_WAITING_VOLUMES},
         model::{Component, Device, DeviceFaults, Kind, Registration, ScrubFindings, Setting, UnreachableServer},
+        object_limits::{MAX_DEVICES_PER_SDS, MAX_UNREACHABLE, MAX_WAITING_VOLUMES},
     },
 };
 
@@ -49,7 +49,9 @@ impl LivenessService for Api {
 
     async fn beats(&self, request: Request<Streaming<Beat>>) -> Result<Response<Self::BeatsStream>, Status> {
         let term = self.require_leader()?;
-        if let Some(sds) = request.metadata().get(status::SDS_ID).and_then(|id| id.to_str().ok()?.parse().ok()) {
+        if let Some(sds) =
+            request.metadata().get(grpc_error_status::SDS_ID).and_then(|id| id.to_str().ok()?.parse().ok())
+        {
             self.check_caller_identity(ProcessRole::Sds, sds)?;
             self.liveness().stream_opened(SdsId(sds));
         }
@@ -57,9 +59,9 @@ impl LivenessService for Api {
         let (api, heartbeats, caller) = (self.clone(), request.into_inner(), Caller::current());
         tokio::spawn(async move {
             let stream = api.liveness().open_stream();
-            let mut heard_from = None;
-            let end = caller.scope(serve_heartbeats(&api, term, heartbeats, stream, &sender, &mut heard_from)).await;
-            if let Some(sds) = heard_from {
+            let mut sender_sds = None;
+            let end = caller.scope(serve_heartbeats(&api, term, heartbeats, stream, &sender, &mut sender_sds)).await;
+            if let Some(sds) = sender_sds {
                 api.liveness().stream_ended(sds, stream);
             }
             if let Err(why) = end {
@@ -83,15 +85,15 @@ impl LivenessService for Api {
         }
         let component = self.read_local(|state| reporter(state, &report)).ok_or_else(|| {
             let what = format!("{} is not registered; register first", report.name);
-            status::status(Reason::NotFound, what)
+            grpc_error_status::status(Reason::NotFound, what)
         })?;
         // Reports from a replaced process must not make its successor look alive.
         let process = ProcessId::from_slice(&report.process_id).map_err(|why| {
-            status::status(Reason::Invalid, format!("{} sent an invalid process id: {why}", report.name))
+            grpc_error_status::status(Reason::Invalid, format!("{} sent an invalid process id: {why}", report.name))
         })?;
         if self.read_local(|state| state.process_of(component)).is_some_and(|registered| registered != process) {
             let what = format!("{}: a newer process has registered under this name", report.name);
-            return Err(status::status(Reason::StaleEpoch, what));
+            return Err(grpc_error_status::status(Reason::StaleEpoch, what));
         }
         if report.follows_layers {
             self.server_streams().record_layer_support(component, process);
@@ -101,17 +103,17 @@ impl LivenessService for Api {
             metrics.filter(|m| m.name.len() <= MAX_METRIC_NAME).map(|metric| (metric.name, metric.value)).collect();
         let next = Some(Duration::from_millis(report.next_ms)).filter(|next| !next.is_zero());
         self.reports().record(component, metrics, next);
-        let condition = match component.kind {
-            Kind::Sdc => Condition {
+        let progress = match component.kind {
+            Kind::Sdc => ProgressReport {
                 map_revision: report.map_revision,
                 waiting: waiting_io(report.waiting),
                 disk: None,
-                volume_keys: report.volume_keys.map(encryption_keys::bounded),
+                volume_keys: report.volume_keys.map(encryption_key_status::truncate_report),
             },
-            Kind::Mdm => Condition { disk: report.disk, ..Condition::default() },
-            Kind::Sds | Kind::Mgmt => Condition::default(),
+            Kind::Mdm => ProgressReport { disk: report.disk, ..ProgressReport::default() },
+            Kind::Sds | Kind::Mgmt => ProgressReport::default(),
         };
-        self.reports().record_condition(component, condition);
+        self.reports().record_progress(component, progress);
         if component.kind == Kind::Sdc {
             self.reports().record_reachability(component, unreachable_servers(report.unreached, self.log_time()));
         }
@@ -122,7 +124,7 @@ impl LivenessService for Api {
             Kind::Sdc => MIN_REPORT_MS.max(self.read_local(|state| state.all_sdcs().len()) as u64),
             Kind::Mdm | Kind::Sds | Kind::Mgmt => 0,
         };
-        Ok(Response::new(HealthReportReply { log_time_ms: self.stamp(term)?.get(), next_ms }))
+        Ok(Response::new(HealthReportReply { log_time_ms: self.leader_log_time(term)?.get(), next_ms }))
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveReply>, Status> {
@@ -130,7 +132,7 @@ impl LivenessService for Api {
         let LeaveRequest { sds_id, process_id } = request.into_inner();
         self.check_caller_identity(ProcessRole::Sds, sds_id)?;
         let process = ProcessId::from_slice(&process_id).map_err(|why| {
-            status::status(Reason::Invalid, format!("server #{sds_id} sent an invalid process id: {why}"))
+            grpc_error_status::status(Reason::Invalid, format!("server #{sds_id} sent an invalid process id: {why}"))
         })?;
         // Record the shutdown before proposing it, or a heartbeat that arrives after the Raft command would mark the
         // server active again.
@@ -148,22 +150,22 @@ const STOPPED: &str = "it was stopped";
 
 /// Converts a client's list of unreachable servers, bounding its size and converting durations to log time.
 fn unreachable_servers(report: Vec<UnreachedSds>, now: LogTime) -> Vec<UnreachableServer> {
-    let one = |unreached: UnreachedSds| UnreachableServer {
+    let convert = |unreached: UnreachedSds| UnreachableServer {
         sds: SdsId(unreached.sds_id),
         since: LogTime(now.get().saturating_sub(unreached.for_ms)),
         why: unreached.why.chars().take(MAX_CAUSE_CHARS).collect(),
         volumes: unreached.volume_ids.into_iter().take(MAX_WAITING_VOLUMES).map(VolumeId).collect(),
     };
-    report.into_iter().take(MAX_UNREACHABLE).map(one).collect()
+    report.into_iter().take(MAX_UNREACHABLE).map(convert).collect()
 }
 
 /// Bounds and sanitizes a client's report of blocked IO.
 fn waiting_io(report: Vec<WaitingIo>) -> Vec<WaitingIo> {
-    let one = |io: WaitingIo| WaitingIo {
+    let convert = |io: WaitingIo| WaitingIo {
         why: io.why.chars().filter(|c| !c.is_control()).take(MAX_CAUSE_CHARS).collect(),
         ..io
     };
-    report.into_iter().take(MAX_WAITING_VOLUMES).map(one).collect()
+    report.into_iter().take(MAX_WAITING_VOLUMES).map(convert).collect()
 }
 
 /// Answers heartbeats until the stream ends, leadership is lost or this MDM shuts down.
@@ -173,7 +175,7 @@ async fn serve_heartbeats(
     mut heartbeats: Streaming<Beat>,
     stream: StreamId,
     sender: &mpsc::Sender<Result<BeatReply, Status>>,
-    heard_from: &mut Option<SdsId>,
+    sender_sds: &mut Option<SdsId>,
 ) -> Result<(), Status> {
     let mut leader = api.group().leader();
     loop {
@@ -186,38 +188,38 @@ async fn serve_heartbeats(
             },
         };
         api.check_caller_identity(ProcessRole::Sds, heartbeat.sds_id)?;
-        let (counted, beat_sent_ms) = (LogTime(heartbeat.log_time_ms), heartbeat.sent_ms);
+        let (reported_log_time, beat_sent_ms) = (LogTime(heartbeat.log_time_ms), heartbeat.sent_ms);
         let padding = vec![0; heartbeat.padding.len().min(MAX_PADDING)];
-        let heard = parse_heartbeat(heartbeat)?;
+        let parsed = parse_heartbeat(heartbeat)?;
         let revision = api.feed().newest();
         let (registered, key_ids, void, scrubs) = api.read_local(|state| {
-            let sds = state.sds(heard.sds);
+            let sds = state.sds(parsed.sds);
             let void = sds.and_then(|sds| sds.registration.as_ref()).is_some_and(Registration::is_void);
-            let registered = sds.is_some_and(|sds| sds.runs(heard.process));
+            let registered = sds.is_some_and(|sds| sds.runs(parsed.process));
             (
                 registered,
                 state.all_secrets().map(|(key, _)| key.get()).collect::<Vec<_>>(),
                 void,
-                scrub_orders(state, heard.sds),
+                scrub_orders(state, parsed.sds),
             )
         });
         if void {
-            let what = format!("server #{}: the cluster was restored from a backup; register again", heard.sds);
-            return Err(status::status(Reason::Precondition, what));
+            let what = format!("server #{}: the cluster was restored from a backup; register again", parsed.sds);
+            return Err(grpc_error_status::status(Reason::Precondition, what));
         }
         if !registered {
             let what =
-                format!("server #{}: this process is not the most recently registered one; register first", heard.sds);
-            return Err(status::status(Reason::StaleEpoch, what));
+                format!("server #{}: this process is not the most recently registered one; register first", parsed.sds);
+            return Err(grpc_error_status::status(Reason::StaleEpoch, what));
         }
-        *heard_from = Some(heard.sds);
-        api.liveness().record_heartbeat(stream, &heard);
+        *sender_sds = Some(parsed.sds);
+        api.liveness().record_heartbeat(stream, &parsed);
         // Advance this MDM's log time (the Raft log's clock) to the value that the server reports before replying, so
         // that later commands are not stamped earlier.
-        if let Err(error) = api.group().catch_up(counted) {
-            warn!(sds = %heard.sds, %error, "ignoring a server's implausible value of the cluster clock (log time)");
+        if let Err(error) = api.group().catch_up(reported_log_time) {
+            warn!(sds = %parsed.sds, %error, "ignoring a server's implausible value of the cluster clock (log time)");
         }
-        let (log_time_ms, revision) = (api.stamp(term)?.get(), revision.get());
+        let (log_time_ms, revision) = (api.leader_log_time(term)?.get(), revision.get());
         let newest_key_id = key_ids.last().copied().unwrap_or(0);
         let reply = BeatReply { log_time_ms, term, revision, newest_key_id, key_ids, scrubs, beat_sent_ms, padding };
         // If the queue is full, drop the reply: the SDS keeps sending heartbeats, and the next reply supersedes it.
@@ -238,7 +240,7 @@ fn scrub_orders(state: &crate::state::State, sds: SdsId) -> Vec<ScrubOrder> {
 }
 
 fn parse_heartbeat(heartbeat: Beat) -> Result<ParsedHeartbeat, Status> {
-    let bad = |what: String| status::status(Reason::Invalid, what);
+    let bad = |what: String| grpc_error_status::status(Reason::Invalid, what);
     let process = ProcessId::from_slice(&heartbeat.process_id).map_err(|why| bad(why.to_string()))?;
     if heartbeat.devices.len() > MAX_DEVICES_PER_SDS {
         return Err(bad(format!("a heartbeat may list at most {MAX_DEVICES_PER_SDS} devices")));
@@ -278,8 +280,8 @@ fn parse_heartbeat(heartbeat: Beat) -> Result<ParsedHeartbeat, Status> {
             used: ByteCount(device.used_bytes.unwrap_or_else(|| device.room_bytes.saturating_sub(device.free_bytes))),
         }),
         no_space: {
-            let copies = device.no_room.iter().take(MAX_NO_SPACE_PER_DEVICE);
-            copies.filter_map(|copy| Some((copy.pg.as_ref()?.into(), DeviceId(copy.device_id)))).collect()
+            let replicas = device.no_room.iter().take(MAX_NO_SPACE_PER_DEVICE);
+            replicas.filter_map(|replica| Some((replica.pg.as_ref()?.into(), DeviceId(replica.device_id)))).collect()
         },
     };
     Ok(ParsedHeartbeat {

@@ -7,11 +7,11 @@ use pflex_proto::pb::{
 use tonic::{Request, Response, Status};
 
 use crate::{
-    api::{Api, convert, error},
+    api::{Api, error, state_to_protobuf},
     state::{
         State,
-        limits::MAX_METRIC_SAMPLES,
         model::{ClusterMetrics, Component, Kind},
+        object_limits::MAX_METRIC_SAMPLES,
     },
 };
 
@@ -51,7 +51,7 @@ impl Vitals for Api {
         let (_, rows) = self
             .read(request.stale, |state| {
                 let component = find(state, request.kind(), &request.name)?;
-                Ok::<_, Status>(state.registrations_of(component).map(convert::registration).collect())
+                Ok::<_, Status>(state.registrations_of(component).map(state_to_protobuf::registration).collect())
             })
             .await?;
         Ok(Response::new(RegistrationsReply { registrations: rows? }))

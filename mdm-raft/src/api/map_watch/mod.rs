@@ -4,23 +4,23 @@
 //! client; `grpc_service` writes the pre-encoded bytes. A change costs one copy of its bytes per watcher, and a watcher
 //! that stops reading holds only its few queued replies.
 
-mod feed;
 mod grpc_service;
+mod update_ring_buffer;
 mod watcher;
 
 use pflex_common::display::format_duration;
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     ids::Revision,
     pb::WatchRequest,
-    status::{self, Reason},
 };
 use tonic::{Request, Response, Status};
 
 use super::{Api, error};
 use crate::raft::MemberStatus;
-pub use feed::MapFeed;
 pub(super) use grpc_service::MapService;
 use grpc_service::Replies;
+pub use update_ring_buffer::MapFeed;
 use watcher::Watcher;
 
 /// An MDM without contact to a quorum for this long may miss changes, so it sends its watchers to another MDM. Longer
@@ -48,20 +48,20 @@ impl Api {
             // Refuse a watcher that is ahead of this MDM, so that its map never goes back to an older revision (S18).
             let what =
                 format!("this MDM is behind: it is at revision {at} and the watcher has seen {from}; try another MDM");
-            return Err(status::status(Reason::Behind, what));
+            return Err(grpc_error_status::status(Reason::Behind, what));
         }
         if from != Revision(0) {
             // Fail before the stream starts if the updates were evicted; the watcher then fetches the full map.
             self.feed().after(from, 0)?;
         }
-        let Some(place) = self.feed().reserve_watcher_slot() else {
-            return Err(status::overloaded(
+        let Some(slot) = self.feed().reserve_watcher_slot() else {
+            return Err(grpc_error_status::overloaded(
                 "this MDM has reached its limit of map watchers; try another MDM",
                 RETRY_MS,
             ));
         };
         let (sender, replies) = grpc_service::channel();
-        tokio::spawn(Watcher::new(sender, self.clone(), from, is_server, place).run());
+        tokio::spawn(Watcher::new(sender, self.clone(), from, is_server, slot).run());
         Ok(Response::new(replies))
     }
 
@@ -69,7 +69,7 @@ impl Api {
     fn check_map_is_current(&self) -> Result<(), Status> {
         if self.group().member_status() == MemberStatus::Removed {
             let what = "this MDM was removed from the cluster; try another MDM";
-            return Err(status::status(Reason::Removed, what));
+            return Err(grpc_error_status::status(Reason::Removed, what));
         }
         let silence = self.group().since_quorum_contact();
         if silence <= MAX_SILENCE {
@@ -79,6 +79,6 @@ impl Api {
         let what = format!(
             "this MDM has had no contact with a quorum for {elapsed}, so its map may be outdated; try another MDM"
         );
-        Err(status::status(Reason::NoQuorum, what))
+        Err(grpc_error_status::status(Reason::NoQuorum, what))
     }
 }

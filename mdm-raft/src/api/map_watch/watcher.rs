@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use pflex_proto::{
+    grpc_error_status,
     ids::Revision,
     pb::{HistoryPoint, WatchProgress, watch_reply::Event},
-    status,
 };
 use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 use tonic::Status;
 
 use super::{
     RETRY_MS,
-    feed::encode,
     grpc_service::{MAX_QUEUED_REPLIES, Reply, Sender},
+    update_ring_buffer::encode,
 };
-use crate::{api::Api, raft::group::Members, state::State, watch_channel::Watched};
+use crate::{api::Api, raft::group::Members, state::State, tokio_watch_helpers::Watched};
 
 /// The interval of progress messages, by which a client detects a dead connection and knows that an unchanged map is
 /// current.
@@ -45,11 +45,11 @@ pub(super) struct Watcher {
 }
 
 /// Why a stream ends: a status for the client, or `None` to close the stream without one.
-type End = Option<Status>;
+type StreamEnd = Option<Status>;
 
 impl Watcher {
-    pub(super) fn new(sender: Sender, api: Api, from: Revision, is_server: bool, place: OwnedSemaphorePermit) -> Self {
-        Self { sender, api, sent: from, next_batch_at: Instant::now(), is_server, _slot: place }
+    pub(super) fn new(sender: Sender, api: Api, from: Revision, is_server: bool, slot: OwnedSemaphorePermit) -> Self {
+        Self { sender, api, sent: from, next_batch_at: Instant::now(), is_server, _slot: slot }
     }
 
     /// Sends updates until the client disconnects or this MDM shuts down.
@@ -59,10 +59,10 @@ impl Watcher {
         }
     }
 
-    async fn stream_updates(&mut self) -> Result<(), End> {
+    async fn stream_updates(&mut self) -> Result<(), StreamEnd> {
         let shutdown = self.api.shutdown().clone();
         let mut members = self.api.group().members();
-        let mut turns = self.api.feed().subscribe();
+        let mut changes = self.api.feed().subscribe();
         if self.sent == Revision(0) {
             self.send_full_map(&members).await?;
         }
@@ -70,7 +70,7 @@ impl Watcher {
         loop {
             self.catch_up().await?;
             tokio::select! {
-                turned = turns.changed() => {
+                turned = changes.changed() => {
                     if turned.is_err() {
                         return Ok(());
                     }
@@ -105,33 +105,33 @@ impl Watcher {
         }
     }
 
-    async fn send_full_map(&mut self, members: &Watched<Members>) -> Result<(), End> {
+    async fn send_full_map(&mut self, members: &Watched<Members>) -> Result<(), StreamEnd> {
         // Clone the feed handle, so that the permit borrows the clone and `self` stays free for the calls below.
         let feed = self.api.feed().clone();
         // Send progress messages while the client waits its turn for a full map. Otherwise thousands of clients would
         // time out and queue again at another MDM.
-        let tell = || self.send(self.progress(&members.get()));
-        let listing = wait_with_progress(PROGRESS_EVERY, feed.acquire_full_map_permit(), tell).await?;
-        let _listing = listing.ok_or(None)?;
+        let send_progress = || self.send(self.progress(&members.get()));
+        let permit = wait_with_progress(PROGRESS_EVERY, feed.acquire_full_map_permit(), send_progress).await?;
+        let _permit = permit.ok_or(None)?;
         let full = feed.full_map(self.api.group()).await;
         self.sent = full.revision;
         self.send(full.bytes.into()).await?;
         // Hold the permit until the full map has left the queue.
         let queue = self.sender.queue.clone();
-        self.unless_stalled(queue.reserve_many(MAX_QUEUED_REPLIES)).await.map(drop)
+        self.with_stall_timeout(queue.reserve_many(MAX_QUEUED_REPLIES)).await.map(drop)
     }
 
     /// Sends the buffered cluster map updates after `sent`. Updates that arrive meanwhile go into the next batch.
-    async fn catch_up(&mut self) -> Result<(), End> {
+    async fn catch_up(&mut self) -> Result<(), StreamEnd> {
         let queue = self.sender.queue.clone();
         let known = self.api.feed().newest_known();
         while known > self.sent {
             // Reserve a queue slot before reading the ring, so that all updates that arrive while the client is slow
             // form one batch.
-            let place = self.unless_stalled(queue.reserve()).await?;
+            let slot = self.with_stall_timeout(queue.reserve()).await?;
             let updates = self.api.feed().after(self.sent, MAX_BATCH_BYTES).map_err(Some)?;
             let Some(newest) = updates.last().map(|update| update.revision) else { return Ok(()) };
-            place.send(Reply(updates.into_iter().map(|update| update.bytes).collect()));
+            slot.send(Reply(updates.into_iter().map(|update| update.bytes).collect()));
             self.sent = newest;
             self.next_batch_at =
                 Instant::now() + BATCH_INTERVAL + BATCH_INTERVAL_PER_WATCHER * self.api.feed().watchers();
@@ -139,7 +139,7 @@ impl Watcher {
         Ok(())
     }
 
-    async fn send_members(&self, members: &mut Watched<Members>) -> Result<(), End> {
+    async fn send_members(&self, members: &mut Watched<Members>) -> Result<(), StreamEnd> {
         let now = members.get_and_update();
         self.send(self.progress(&now)).await
     }
@@ -151,11 +151,11 @@ impl Watcher {
         encode(Event::Progress(WatchProgress { revision, mdms, mdms_as_of }), Some(reached)).into()
     }
 
-    async fn send(&self, reply: Reply) -> Result<(), End> {
-        self.unless_stalled(self.sender.queue.send(reply)).await
+    async fn send(&self, reply: Reply) -> Result<(), StreamEnd> {
+        self.with_stall_timeout(self.sender.queue.send(reply)).await
     }
 
-    async fn unless_stalled<T, E>(&self, sending: impl Future<Output = Result<T, E>>) -> Result<T, End> {
+    async fn with_stall_timeout<T, E>(&self, sending: impl Future<Output = Result<T, E>>) -> Result<T, StreamEnd> {
         tokio::select! {
             () = self.api.shutdown().cancelled() => Err(None),
             sent = tokio::time::timeout(STALL_TIMEOUT, sending) => match sent {
@@ -163,27 +163,27 @@ impl Watcher {
                 Err(_) => {
                     let seconds = STALL_TIMEOUT.as_secs();
                     let what = format!("map watch closed: nothing was read for {seconds} s; resume the watch");
-                    Err(Some(status::overloaded(what, RETRY_MS)))
+                    Err(Some(grpc_error_status::overloaded(what, RETRY_MS)))
                 }
             },
         }
     }
 }
 
-/// Awaits `turn`, calling `tell` every `every` meanwhile to send the waiting client a progress message.
+/// Awaits `permit`, calling `send_progress` every `interval` meanwhile to send the waiting client a progress message.
 async fn wait_with_progress<T, Sent>(
-    every: Duration,
-    turn: impl Future<Output = T>,
-    mut tell: impl FnMut() -> Sent,
-) -> Result<T, End>
+    interval: Duration,
+    permit: impl Future<Output = T>,
+    mut send_progress: impl FnMut() -> Sent,
+) -> Result<T, StreamEnd>
 where
-    Sent: Future<Output = Result<(), End>>,
+    Sent: Future<Output = Result<(), StreamEnd>>,
 {
-    let mut turn = std::pin::pin!(turn);
+    let mut permit = std::pin::pin!(permit);
     loop {
-        match tokio::time::timeout(every, &mut turn).await {
-            Ok(turn) => return Ok(turn),
-            Err(_) => tell().await?,
+        match tokio::time::timeout(interval, &mut permit).await {
+            Ok(permit) => return Ok(permit),
+            Err(_) => send_progress().await?,
         }
     }
 }
@@ -194,19 +194,19 @@ mod tests {
 
     #[tokio::test]
     async fn a_queued_watcher_gets_progress_messages_until_its_turn() {
-        let every = Duration::from_millis(1);
-        let (sender, turn) = tokio::sync::oneshot::channel();
+        let interval = Duration::from_millis(1);
+        let (sender, permit) = tokio::sync::oneshot::channel();
         let mut sender = Some(sender);
-        let mut told = 0;
-        let tell = || {
-            told += 1;
-            if told == 3 {
+        let mut calls = 0;
+        let send_progress = || {
+            calls += 1;
+            if calls == 3 {
                 sender.take().unwrap().send("turn").unwrap();
             }
             std::future::ready(Ok(()))
         };
-        assert!(matches!(wait_with_progress(every, turn, tell).await, Ok(Ok("turn"))));
-        let gone = wait_with_progress(every, std::future::pending::<()>(), || std::future::ready(Err(None))).await;
+        assert!(matches!(wait_with_progress(interval, permit, send_progress).await, Ok(Ok("turn"))));
+        let gone = wait_with_progress(interval, std::future::pending::<()>(), || std::future::ready(Err(None))).await;
         assert!(matches!(gone, Err(None)), "the client has disconnected");
     }
 }

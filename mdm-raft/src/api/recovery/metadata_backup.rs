@@ -2,9 +2,9 @@
 
 use std::io::{self, Write};
 
-use pflex_common::clock::wall_ms;
+use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_proto::grpc_error_status::{self, Reason};
 use pflex_proto::pb::{BackupPart, SnapshotReply};
-use pflex_proto::status::{self, Reason};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -16,12 +16,12 @@ const MAX_QUEUED_PARTS: usize = 4;
 /// The size of one message of a streamed metadata backup.
 const PART_BYTES: usize = 256 << 10;
 
-pub(crate) type Parts = ReceiverStream<Result<BackupPart, Status>>;
+pub(crate) type BackupParts = ReceiverStream<Result<BackupPart, Status>>;
 
 impl Api {
     /// Streams a point-in-time backup that includes everything acknowledged before the call. With `stale`, it has only
     /// what this MDM has applied.
-    pub(in crate::api) async fn back_up(&self, stale: bool) -> Result<Parts, Status> {
+    pub(in crate::api) async fn back_up(&self, stale: bool) -> Result<BackupParts, Status> {
         if !stale {
             self.group().read_barrier().await.map_err(error::from_read)?;
         }
@@ -37,7 +37,7 @@ impl Api {
                 // The send fails only if the client has disconnected.
                 Err(error) => {
                     tracing::warn!("metadata backup failed: {error}");
-                    drop(sender.blocking_send(Err(status::status(
+                    drop(sender.blocking_send(Err(grpc_error_status::status(
                         Reason::Internal,
                         format!("metadata backup failed: {error}"),
                     ))));
@@ -52,10 +52,13 @@ impl Api {
         self.require_leader()?;
         if let Some(why) = self.group().disk_space().await.and_then(|space| space.snapshot_refusal()) {
             let what = format!("MDM {} cannot build a Raft snapshot: {why}", self.group().identity().node);
-            return Err(status::status(Reason::Precondition, what));
+            return Err(grpc_error_status::status(Reason::Precondition, what));
         }
         let (last_index, bytes) = self.group().snapshot_now().await.ok_or_else(|| {
-            status::status(Reason::UnknownOutcome, "the Raft snapshot did not finish in time; it may still complete")
+            grpc_error_status::status(
+                Reason::UnknownOutcome,
+                "the Raft snapshot did not finish in time; it may still complete",
+            )
         })?;
         Ok(SnapshotReply { last_index, bytes })
     }
@@ -81,7 +84,7 @@ impl Write for PartWriter {
             return Ok(());
         }
         let data = std::mem::replace(&mut self.part, Vec::with_capacity(PART_BYTES));
-        let gone = |_| io::Error::new(io::ErrorKind::BrokenPipe, "the client disconnected");
-        self.sender.blocking_send(Ok(BackupPart { data })).map_err(gone)
+        let disconnected = |_| io::Error::new(io::ErrorKind::BrokenPipe, "the client disconnected");
+        self.sender.blocking_send(Ok(BackupPart { data })).map_err(disconnected)
     }
 }

@@ -11,8 +11,8 @@ use std::{
 };
 
 use pflex_proto::{
-    history_position::{HistoryPosition, LeadershipMark},
-    status::{self, Reason},
+    grpc_error_status::{self, Reason},
+    mdm_history_position::{HistoryPosition, LeadershipMark},
 };
 use tonic::{Status, metadata::MetadataMap};
 
@@ -86,25 +86,27 @@ impl Api {
     /// back.
     pub(crate) fn check_caller_history(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let text = |key| metadata.get(key).and_then(|value| value.to_str().ok());
-        let Some(point) = text(status::FOLLOWED).and_then(|text| text.parse::<HistoryPosition>().ok()) else {
+        let Some(point) =
+            text(grpc_error_status::HISTORY_POSITION).and_then(|text| text.parse::<HistoryPosition>().ok())
+        else {
             return Ok(());
         };
-        let who = || text(status::CALLER).unwrap_or("somebody").chars().take(80).collect::<String>();
+        let who = || text(grpc_error_status::CALLER).unwrap_or("somebody").chars().take(80).collect::<String>();
         if self.group().is_checking_rollback() && point.generation == self.group().generation() {
             self.group().record_seen_revision(&who(), point.revision);
         }
         let detector = self.rollback_detector();
-        let known = *detector.verified();
-        let is_told = point.leadership != LeadershipMark::default();
-        if is_told
-            && (known.generation, known.leadership) == (point.generation, point.leadership)
-            && point.revision <= known.revision
+        let verified = *detector.verified();
+        let has_mark = point.leadership != LeadershipMark::default();
+        if has_mark
+            && (verified.generation, verified.leadership) == (point.generation, point.leadership)
+            && point.revision <= verified.revision
         {
             return Ok(());
         }
         match self.check_history_point(&point) {
             HistoryCheck::Present => {
-                if point.is_after(&known) {
+                if point.is_after(&verified) {
                     *detector.verified() = point;
                 }
                 return Ok(());
@@ -122,12 +124,12 @@ impl Api {
             point.revision,
             self.read_local(State::revision)
         );
-        Err(status::status(Reason::OlderHistory, what))
+        Err(grpc_error_status::status(Reason::OlderHistory, what))
     }
 
     fn check_history_point(&self, point: &HistoryPosition) -> HistoryCheck {
-        let (verdict, newest) = self.read_local(|state| (state.compare_history(point), state.newest_leadership()));
-        match verdict {
+        let (comparison, newest) = self.read_local(|state| (state.compare_history(point), state.newest_leadership()));
+        match comparison {
             HistoryMatch::Contains => HistoryCheck::Present,
             // The histories diverged: a different leadership wrote this revision here, so the caller's can never
             // arrive.
@@ -170,12 +172,12 @@ impl Api {
             .filter(|(_, point)| self.check_history_point(point) == HistoryCheck::Missing);
         let lacking: Vec<_> = lacking.collect();
         let newest = lacking.iter().map(|(_, point)| point.revision).max()?;
-        let mut named = lacking.iter().take(MAX_LISTED).map(|(who, _)| who.as_str()).collect::<Vec<_>>().join(", ");
+        let mut listed = lacking.iter().take(MAX_LISTED).map(|(who, _)| who.as_str()).collect::<Vec<_>>().join(", ");
         if lacking.len() > MAX_LISTED {
-            named = format!("{named} and {} more", lacking.len() - MAX_LISTED);
+            listed = format!("{listed} and {} more", lacking.len() - MAX_LISTED);
         }
         Some(format!(
-            "these MDMs' files are older than the cluster: they lack revision {newest}, seen by {named}; those \
+            "these MDMs' files are older than the cluster: they lack revision {newest}, seen by {listed}; those \
                  callers are refused and keep their data; stop these MDMs and put the current files back; if there \
                  are no newer files, run `pflex cluster backup FILE` and `pflex cluster restore FILE`; if the MDMs \
                  were initialised again, use `pflex cluster restore --from-servers`"

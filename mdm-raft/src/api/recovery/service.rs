@@ -3,18 +3,18 @@
 
 use pflex_common::certificate::ProcessRole;
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     ids::{DeviceId, PgId, PgIndex, SdsId},
     pb::{
         CatalogPart, ComponentKind, FreezePgRequest, FrozenPg, Pg as PgMessage, PromotePgReply, PromotePgRequest,
         RefuseDeviceReply, RefuseDeviceRequest, ReportCatalogReply, ReportCatalogRequest, ReportGroupsReply,
         ReportGroupsRequest, ResetDeviceReply, ResetDeviceRequest, UnfreezePgRequest, recovery_server::Recovery,
     },
-    status::{self, Reason},
 };
 use tonic::{Request, Response, Status};
 
 use crate::{
-    api::{Api, convert, error},
+    api::{Api, error, state_to_protobuf},
     command::{Answer, Body, proto},
     state::{State, model::Pg},
 };
@@ -79,7 +79,7 @@ impl Recovery for Api {
             });
             let volumes = state.all_volumes().filter(|volume| volume.pool == pg.id.pool);
             Some(FrozenPg {
-                pg: Some(convert::pg(pg)),
+                pg: Some(state_to_protobuf::pg(pg)),
                 lost: lost.collect(),
                 volumes: volumes.map(|volume| volume.name.clone()).collect(),
             })
@@ -93,7 +93,7 @@ impl Recovery for Api {
         let PromotePgRequest { request, pool, index, device_id } = request.into_inner();
         self.require_leader()?;
         // Linearizable: a newly elected leader may not have applied the PG's freeze yet.
-        let (_, judged) = self
+        let (_, safety) = self
             .read(false, |state| {
                 self.freezes().observe(state);
                 let pg = find_pg(state, &pool, index)?;
@@ -101,22 +101,22 @@ impl Recovery for Api {
                 Some((freeze, self.freezes().check_safe(pg.id, freeze, state.old_replicas_are_dead(pg))))
             })
             .await?;
-        let Some((freeze, judged)) = judged else {
+        let Some((freeze, safety)) = safety else {
             let what =
                 format!("pg {index} of pool {pool} is not frozen: the forced promotion was cancelled or never started");
-            return Err(status::status(Reason::Precondition, what));
+            return Err(grpc_error_status::status(Reason::Precondition, what));
         };
-        let why_safe = match judged {
+        let why_safe = match safety {
             Ok(why_safe) => why_safe,
             Err(left) => {
-                let pg = self.read_local(|state| find_pg(state, &pool, index).map(convert::pg));
+                let pg = self.read_local(|state| find_pg(state, &pool, index).map(state_to_protobuf::pg));
                 let wait_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1);
                 return Ok(Response::new(PromotePgReply { pg, wait_ms }));
             }
         };
         if freeze.device != DeviceId(device_id) {
             let what = format!("pg {index} of pool {pool} is frozen for the promotion of device {}", freeze.device);
-            return Err(status::status(Reason::Precondition, what));
+            return Err(grpc_error_status::status(Reason::Precondition, what));
         }
         let body = Body::PromotePg(proto::PromotePg {
             pool: pool.clone(),
@@ -148,11 +148,14 @@ impl Recovery for Api {
         let (_, known) = self
             .read(false, |state| {
                 let Some(device) = state.device_refused_by(SdsId(sds_id), &uuid, &path) else {
-                    return Err(status::status(Reason::NotFound, format!("{path} is not a device of this server")));
+                    return Err(grpc_error_status::status(
+                        Reason::NotFound,
+                        format!("{path} is not a device of this server"),
+                    ));
                 };
-                let noted = device.refused.as_ref().filter(|refused| refused.why == why && !device.alive);
+                let recorded = device.refused.as_ref().filter(|refused| refused.why == why && !device.alive);
                 let answer = state.answer_for_refused_device(device, asks);
-                Ok(noted.and_then(|noted| (!answer.empty || noted.reinit_allowed).then_some(answer)))
+                Ok(recorded.and_then(|recorded| (!answer.empty || recorded.reinit_allowed).then_some(answer)))
             })
             .await?;
         let answer = match known? {
@@ -180,26 +183,26 @@ impl Recovery for Api {
 }
 
 fn reset_impact(state: &State, id: DeviceId) -> Result<ResetDeviceReply, Status> {
-    let refuse = |reason, what: &str| Err(status::status(reason, format!("device {id}: {what}")));
+    let refuse = |reason, what: &str| Err(grpc_error_status::status(reason, format!("device {id}: {what}")));
     let Some(device) = state.device(id) else { return refuse(Reason::NotFound, "no such device") };
     let refused = match device.check_resettable() {
         Ok(refused) => refused,
         Err(what) => return refuse(Reason::Precondition, what),
     };
     let needed = state.pgs_depending_on(id);
-    let is_hit = |volume: &&crate::state::model::Volume| needed.iter().any(|pg| pg.pool == volume.pool);
+    let is_affected = |volume: &&crate::state::model::Volume| needed.iter().any(|pg| pg.pool == volume.pool);
     Ok(ResetDeviceReply {
         sds: state.sds(device.sds).map(|sds| sds.name.clone()).unwrap_or_default(),
         path: device.path.clone(),
         refused: refused.why.clone(),
-        volumes: state.all_volumes().filter(is_hit).map(|volume| volume.name.clone()).collect(),
+        volumes: state.all_volumes().filter(is_affected).map(|volume| volume.name.clone()).collect(),
         needed: needed.into_iter().map(Into::into).collect(),
     })
 }
 
 impl Api {
     fn pg_message(&self, pool: &str, index: u32) -> Result<Response<PgMessage>, Status> {
-        let pg = self.read_local(|state| find_pg(state, pool, index).map(convert::pg));
+        let pg = self.read_local(|state| find_pg(state, pool, index).map(state_to_protobuf::pg));
         pg.map(Response::new).ok_or_else(error::unexpected_result)
     }
 }

@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     ids::{ClientId, ClientSequence, VolumeId},
     pb::{self, EntityKind, RequestId, snapshots_server::Snapshots},
-    status::{self, Reason},
 };
 use tokio::{sync::broadcast::error::RecvError, time::Instant};
 use tonic::{Request, Response, Status};
@@ -76,8 +76,8 @@ impl Snapshots for Api {
     async fn clone_volume(&self, request: Request<pb::CloneVolumeRequest>) -> Reply<pb::Volume> {
         let pb::CloneVolumeRequest { request, source, name } = request.into_inner();
         let targets = vec![CutTarget { volume: source, name }];
-        let mut made = self.run_barrier(request, CutPurpose::Clones, targets, CutOptions::default()).await?;
-        made.pop().map(Response::new).ok_or_else(error::unexpected_result)
+        let mut clones = self.run_barrier(request, CutPurpose::Clones, targets, CutOptions::default()).await?;
+        clones.pop().map(Response::new).ok_or_else(error::unexpected_result)
     }
 
     async fn restore(&self, request: Request<pb::RestoreVolumeRequest>) -> Reply<pb::RestoreVolumeReply> {
@@ -104,9 +104,10 @@ impl Snapshots for Api {
     async fn usage(&self, request: Request<pb::VolumeUsageRequest>) -> Reply<pb::VolumeUsageReply> {
         // Only the leader receives the servers' usage reports.
         self.require_leader()?;
-        let (name, facts) = (request.into_inner().volume, self.device_facts());
+        let (name, device_reports) = (request.into_inner().volume, self.device_reports());
         let usage = |state: &State| {
-            let usage = state.volume_usage(state.volume_by_name(&state.resolve(EntityKind::Volume, &name))?, &facts);
+            let usage =
+                state.volume_usage(state.volume_by_name(&state.resolve(EntityKind::Volume, &name))?, &device_reports);
             Some(pb::VolumeUsageReply {
                 complete: usage.complete,
                 written_bytes: usage.written_bytes,
@@ -174,7 +175,7 @@ impl Api {
                 Ok(ended.volume_ids.into_iter().map(|id| self.current_volume(id, String::new())).collect())
             }
             Some(Answer::Error(refusal)) => Err(error::from_rejection(&refusal)),
-            Some(_) | None => Err(status::status(
+            Some(_) | None => Err(grpc_error_status::status(
                 Reason::OutcomeForgotten,
                 "the operation has finished, but its result is no longer stored",
             )),
@@ -192,7 +193,7 @@ impl Api {
         while self.read_local(|state| state.barrier(barrier).is_some()) {
             if matches!(tokio::time::timeout_at(deadline, applied.recv()).await, Err(_) | Ok(Err(RecvError::Closed))) {
                 let what = "the storage servers have not finished yet; send the same request again to wait for them";
-                return Err(status::status(Reason::UnknownOutcome, what));
+                return Err(grpc_error_status::status(Reason::UnknownOutcome, what));
             }
         }
         let (client, sequence) = (ClientId(request.client_id), ClientSequence(request.sequence));
@@ -201,13 +202,13 @@ impl Api {
 }
 
 fn page(state: &State, request: &pb::SnapshotsRequest) -> Result<pb::SnapshotsReply, Status> {
-    let of = match request.volume.as_str() {
+    let origin_id = match request.volume.as_str() {
         "" => None,
-        name => Some(origin(state, name).ok_or_else(|| error::not_found("volume", name))?),
+        name => Some(find_origin_volume(state, name).ok_or_else(|| error::not_found("volume", name))?),
     };
     let wanted = |snapshot: &&Volume| {
         snapshot.id.get() > request.after_id
-            && (of.is_none() || snapshot.snapshot_of == of)
+            && (origin_id.is_none() || snapshot.snapshot_of == origin_id)
             && (request.group_id == 0 || snapshot.created_by_barrier == Some(BarrierId(request.group_id)))
     };
     let limit = if request.limit == 0 { PAGE_SIZE } else { PAGE_SIZE.min(request.limit as usize) };
@@ -221,7 +222,7 @@ fn page(state: &State, request: &pb::SnapshotsRequest) -> Result<pb::SnapshotsRe
 }
 
 /// Finds the volume called `name`, or a deleted volume whose snapshots still carry that name.
-fn origin(state: &State, name: &str) -> Option<VolumeId> {
+fn find_origin_volume(state: &State, name: &str) -> Option<VolumeId> {
     let carries = |snapshot: &&Volume| snapshot.name.rsplit_once('@').is_some_and(|(volume, _)| volume == name);
     state
         .volume_by_name(&state.resolve(EntityKind::Volume, name))

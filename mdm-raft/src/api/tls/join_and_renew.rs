@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use pflex_common::{
     certificate::{ProcessIdentity, ProcessRole, fingerprint},
-    clock::wall_ms,
+    monotonic_and_log_time::wall_ms,
     net::Peer,
 };
 use pflex_proto::{
@@ -13,9 +13,9 @@ use pflex_proto::{
         bearer::{self, Bearer},
         join_token::JoinToken,
     },
+    grpc_error_status::{self, Reason},
     ids::MdmId,
     pb::{self, ComponentKind, joining_server::Joining},
-    status::{self, Reason},
 };
 use time::OffsetDateTime;
 use tonic::{Request, Response, Status};
@@ -61,11 +61,11 @@ impl Joining for Api {
         let id = created_id(self.propose_once(request.request, body).await?)?;
         // The join token must carry the fingerprint of a CA in the chain that the MDMs present, which may be older than
         // the signing CA.
-        let shown = self.group().tls().issuer_fingerprints();
+        let presented = self.group().tls().issuer_fingerprints();
         let ca_fingerprint = self.read_local(|state| {
-            let mut known = state.trusted_cas().filter_map(|ca| fingerprint(&ca.certificate));
-            known
-                .find(|known| shown.contains(known))
+            let mut candidate = state.trusted_cas().filter_map(|ca| fingerprint(&ca.certificate));
+            candidate
+                .find(|candidate| presented.contains(candidate))
                 .or_else(|| fingerprint(&state.trusted_cas().next_back()?.certificate))
         });
         let ca_fingerprint = ca_fingerprint.ok_or_else(error::unexpected_result)?;
@@ -81,13 +81,13 @@ impl Joining for Api {
         let list = |state: &State| {
             let rows = state.all_join_tokens().map(|token| pb::JoinTokenRow {
                 id: token.id.0,
-                kind: kind(token.part).into(),
+                kind: component_kind(token.part).into(),
                 name: token.name.clone(),
                 domain: token.domain.clone(),
                 fault_set: token.fault_set.clone(),
                 valid_ms: remaining_ms_by_both_clocks(token.until, now, state.join_token_wall_expiry(token, None)),
                 created_at_ms: token.created_at_ms,
-                used_by: token.used.as_ref().map_or_else(String::new, |used| state.part_label(token.part, used.id)),
+                used_by: token.used.as_ref().map_or_else(String::new, |used| state.process_label(token.part, used.id)),
             });
             rows.collect()
         };
@@ -110,26 +110,26 @@ impl Joining for Api {
         // Only a caught-up leader is sure to know every join token.
         self.require_caught_up_leader()?;
         let from = Caller::current().address;
-        let refused = |what: String| self.audit_denial(&from, status::status(Reason::NotAllowed, what));
-        let invalid = |what: &str| status::status(Reason::Invalid, what);
-        let role = part(request.kind())
+        let refused = |what: String| self.audit_denial(&from, grpc_error_status::status(Reason::NotAllowed, what));
+        let invalid = |what: &str| grpc_error_status::status(Reason::Invalid, what);
+        let role = process_role(request.kind())
             .ok_or_else(|| invalid("the role of a joining process must be mdm, sds, sdc or mgmt"))?;
         let key = PublicKey::from_bytes(&request.public_key)
             .ok_or_else(|| invalid("the public key is not a valid P-256 key"))?;
         let secret: Bearer =
             request.token.parse().map_err(|error: bearer::ParseBearerError| refused(error.to_string()))?;
         let token = (JoinTokenId(secret.id()), TokenHash(secret.hash()));
-        let joiner = JoinApplicant { token, part: role, public_key: &request.public_key };
+        let applicant = JoinApplicant { token, part: role, public_key: &request.public_key };
         let now = self.log_time();
         let check = |state: &State| {
-            let expiry = state.join_token_wall_expiry(state.check_join_token(joiner, now)?, secret.lifetime_ms());
+            let expiry = state.join_token_wall_expiry(state.check_join_token(applicant, now)?, secret.lifetime_ms());
             if is_past(expiry) { Err(JoinRejection::Expired) } else { Ok(()) }
         };
-        self.read_local(check).map_err(|flaw| match flaw {
+        self.read_local(check).map_err(|rejection| match rejection {
             // These join token errors already include the remedy.
-            JoinRejection::Unknown | JoinRejection::Expired => refused(flaw.to_string()),
+            JoinRejection::Unknown | JoinRejection::Expired => refused(rejection.to_string()),
             JoinRejection::Used { .. } | JoinRejection::WrongComponentType { .. } => {
-                refused(format!("{flaw}; create a new one with `pflex cluster join-token create --role {role}`"))
+                refused(format!("{rejection}; create a new one with `pflex cluster join-token create --role {role}`"))
             }
         })?;
         // Load the CA first: nothing may fail once the join token is consumed.
@@ -137,7 +137,7 @@ impl Joining for Api {
         let mut join = proto::Join {
             token: secret.id(),
             hash: secret.hash().to_vec(),
-            part: kind(role).into(),
+            part: component_kind(role).into(),
             name: request.name,
             public_key: request.public_key,
             mdm: (role == ProcessRole::Mdm).then(|| proto::MdmStore { id: self.unused_mdm_id(), store: request.store }),
@@ -149,7 +149,8 @@ impl Joining for Api {
                 Err(refusal) => match &mut join.mdm {
                     // A concurrently joining MDM took this id. Each round admits one MDM, so the loop terminates.
                     Some(mdm)
-                        if status::reason(&refusal) == Some(Reason::StaleEpoch) && mdm.id != self.unused_mdm_id() =>
+                        if grpc_error_status::reason(&refusal) == Some(Reason::StaleEpoch)
+                            && mdm.id != self.unused_mdm_id() =>
                     {
                         mdm.id = self.unused_mdm_id();
                     }
@@ -160,9 +161,9 @@ impl Joining for Api {
         let Answer::Created(joined) = answer else { return Err(error::unexpected_result()) };
         let member = ProcessIdentity { cluster: self.cluster(), role, id: joined.id };
         let (name, waits_for_approval) =
-            self.read_local(|state| (state.part_name(role, joined.id), state.awaits_approval(&member)));
-        let gone = || {
-            status::status(
+            self.read_local(|state| (state.process_name(role, joined.id), state.awaits_approval(&member)));
+        let removed = || {
+            grpc_error_status::status(
                 Reason::NotFound,
                 format!("{role} #{} was removed from the cluster after it joined", joined.id),
             )
@@ -171,7 +172,7 @@ impl Joining for Api {
             certificates: Some(self.issue_certificates(&signer, &key, member, request.hosts, address)?),
             cluster_id: self.cluster().as_bytes().to_vec(),
             id: joined.id,
-            name: name.ok_or_else(gone)?,
+            name: name.ok_or_else(removed)?,
             mdm: self.member_addresses(),
             waits_for_approval,
         }))
@@ -179,21 +180,23 @@ impl Joining for Api {
 
     async fn renew(&self, request: Request<pb::RenewRequest>) -> Result<Response<pb::Certificates>, Status> {
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
-        let member = request.extensions().get::<Peer>().and_then(Peer::member).copied();
+        let member = request.extensions().get::<Peer>().and_then(Peer::identity).copied();
         self.require_caught_up_leader()?;
         let unnamed = || {
             let what = "certificate renewal requires a certificate issued by the cluster CA";
-            self.audit_denial(&Caller::current().address, status::status(Reason::NotAllowed, what))
+            self.audit_denial(&Caller::current().address, grpc_error_status::status(Reason::NotAllowed, what))
         };
         let member = member.ok_or_else(unnamed)?;
-        if self.read_local(|state| state.part_name(member.role, member.id)).is_none() {
+        if self.read_local(|state| state.process_name(member.role, member.id)).is_none() {
             let what = format!(
                 "cannot renew the certificate of {} #{}: it was removed from the cluster",
                 member.role, member.id
             );
-            return Err(self.audit_denial(&Caller::current().address, status::status(Reason::NotAllowed, what)));
+            return Err(
+                self.audit_denial(&Caller::current().address, grpc_error_status::status(Reason::NotAllowed, what))
+            );
         }
-        let invalid = || status::status(Reason::Invalid, "the public key is not a valid P-256 key");
+        let invalid = || grpc_error_status::status(Reason::Invalid, "the public key is not a valid P-256 key");
         let request = request.into_inner();
         let key = PublicKey::from_bytes(&request.public_key).ok_or_else(invalid)?;
         self.issue_certificates(&self.signer()?, &key, member, request.hosts, address).map(Response::new)
@@ -207,11 +210,11 @@ impl Joining for Api {
         self.read(false, |_| ()).await?;
         let refused = |why: String| {
             let what = format!("the certificate cannot be reissued: {why}");
-            self.audit_denial(&Caller::current().address, status::status(Reason::NotAllowed, what))
+            self.audit_denial(&Caller::current().address, grpc_error_status::status(Reason::NotAllowed, what))
         };
         let certify = "get a new one with `pflex cluster certify`";
         let verified = verify_ignoring_time(&certificate, &self.trusted_cas()).and_then(|leaf| {
-            let member = leaf.member.filter(|member| member.cluster == self.cluster())?;
+            let member = leaf.identity.filter(|member| member.cluster == self.cluster())?;
             Some((member, PublicKey::from_bytes(&leaf.public_key)?, leaf.public_key))
         });
         let untrusted = || refused(format!("it is not from a CA that the cluster trusts; {certify}"));
@@ -219,7 +222,7 @@ impl Joining for Api {
         // After a restore, a server that the backup lacks needs a valid certificate to send its copy of the metadata,
         // its catalog (S19).
         let name =
-            |state: &State| state.part_name(member.role, member.id).or_else(|| state.name_of_newer_server(&member));
+            |state: &State| state.process_name(member.role, member.id).or_else(|| state.name_of_newer_server(&member));
         let Some(name) = self.read_local(name) else {
             return Err(refused(removed_message(&member)));
         };
@@ -237,11 +240,11 @@ impl Joining for Api {
     ) -> Result<Response<pb::AuthoritiesReply>, Status> {
         let list = |state: &State| {
             let signs = state.signing_ca().map(|(newest, _)| newest.generation);
-            let rows = state.trusted_cas().map(|authority| pb::AuthorityRow {
-                generation: authority.generation.0,
-                certificate: authority.certificate.clone(),
-                created_at_ms: authority.created_at_ms,
-                signs: signs == Some(authority.generation),
+            let rows = state.trusted_cas().map(|ca| pb::AuthorityRow {
+                generation: ca.generation.0,
+                certificate: ca.certificate.clone(),
+                created_at_ms: ca.created_at_ms,
+                signs: signs == Some(ca.generation),
             });
             rows.collect()
         };
@@ -290,7 +293,7 @@ impl Api {
     pub(in crate::api) fn check_registration_identity(&self, kind: ComponentKind, name: &str) -> Result<(), Status> {
         let caller = Caller::current();
         let CallerIdentity::Process { member, name: own, .. } = &caller.identity else { return Ok(()) };
-        let is_itself = self.read_local(|state| match (part(kind), kind) {
+        let is_itself = self.read_local(|state| match (process_role(kind), kind) {
             (Some(ProcessRole::Mdm), _) => member.role == ProcessRole::Mdm && name == format!("mdm{}", member.id),
             (Some(ProcessRole::Sds), _) => {
                 let id = state.sds_registering_as(name).map(|sds| u64::from(sds.id.get()));
@@ -301,7 +304,7 @@ impl Api {
                 member.role == ProcessRole::Sdc && id.is_none_or(|id| id == member.id)
             }
             (Some(ProcessRole::Mgmt), _) if member.role == ProcessRole::Mgmt => {
-                state.part_name(ProcessRole::Mgmt, member.id).as_deref() == Some(name)
+                state.process_name(ProcessRole::Mgmt, member.id).as_deref() == Some(name)
             }
             // A console may use the certificate of the MDM on its host.
             (Some(ProcessRole::Mgmt) | None, _) => member.role == ProcessRole::Mdm,
@@ -310,7 +313,7 @@ impl Api {
             return Ok(());
         }
         let what = format!("{own} cannot register as {name}: its certificate does not allow that");
-        Err(self.audit_denial(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
+        Err(self.audit_denial(&caller.name(String::new()), grpc_error_status::status(Reason::NotAllowed, what)))
     }
 
     /// Refuses a process that acts for a different component than the one in its certificate.
@@ -319,7 +322,7 @@ impl Api {
         match &caller.identity {
             CallerIdentity::Process { member, name, .. } if (member.role, member.id) != (part, u64::from(id)) => {
                 let what = format!("{name} cannot act for {part} #{id}: its certificate does not allow that");
-                Err(self.audit_denial(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
+                Err(self.audit_denial(&caller.name(String::new()), grpc_error_status::status(Reason::NotAllowed, what)))
             }
             _ => Ok(()),
         }
@@ -333,7 +336,7 @@ impl Api {
                 if member.id != id && !self.group().status().members.contains_key(&MdmId(member.id)) =>
             {
                 let what = format!("{name} is not a member of the cluster and may add only itself");
-                Err(self.audit_denial(&caller.name(String::new()), status::status(Reason::NotAllowed, what)))
+                Err(self.audit_denial(&caller.name(String::new()), grpc_error_status::status(Reason::NotAllowed, what)))
             }
             _ => Ok(()),
         }
@@ -343,13 +346,13 @@ impl Api {
         let signs = |state: &State| {
             let (newest, key) = state.signing_ca()?;
             let older =
-                state.trusted_cas().rev().skip(1).flat_map(|one| [one.certificate.as_str(), one.cross_signed.as_str()]);
+                state.trusted_cas().rev().skip(1).flat_map(|ca| [ca.certificate.as_str(), ca.cross_signed.as_str()]);
             Some((newest.clone(), key.key.clone(), older.collect::<String>()))
         };
         let Some((newest, key, older)) = self.read_local(signs) else {
             let what = "the cluster has no CA key to sign certificates with (backups do not include it); create a CA \
                  with `pflex cluster authority rotate`";
-            return Err(status::status(Reason::Precondition, what));
+            return Err(grpc_error_status::status(Reason::Precondition, what));
         };
         let certificates = [newest.certificate.as_str(), newest.cross_signed.as_str(), older.as_str()];
         Signer::load(self.cluster(), newest.generation.0, certificates, &key).map_err(|error| signing_error(&error))
@@ -378,7 +381,7 @@ impl Api {
 
     /// Returns the concatenated certificates of all trusted CAs.
     pub(crate) fn trusted_cas(&self) -> String {
-        self.read_local(|state| state.trusted_cas().map(|one| one.certificate.as_str()).collect())
+        self.read_local(|state| state.trusted_cas().map(|ca| ca.certificate.as_str()).collect())
     }
 
     /// Returns an id that no MDM has ever had (S18).
@@ -400,13 +403,14 @@ impl Api {
 /// Fails if a server runs an older build, which cannot read the role in a web console's certificate and would accept
 /// the console as a server. That role came in the same release as snapshot layers.
 fn check_console_support(state: &State) -> Result<(), Status> {
-    let older = state.all_sds().find(|sds| sds.registration.as_ref().is_some_and(|known| !known.supports_layers));
+    let older =
+        state.all_sds().find(|sds| sds.registration.as_ref().is_some_and(|candidate| !candidate.supports_layers));
     older.map_or(Ok(()), |sds| {
         let what = format!(
             "server {} runs an older release that does not support console certificates; upgrade it first",
             sds.name
         );
-        Err(status::status(Reason::Precondition, what))
+        Err(grpc_error_status::status(Reason::Precondition, what))
     })
 }
 
@@ -425,10 +429,10 @@ fn now() -> OffsetDateTime {
 
 /// Converts a signing error. The message contains no key material.
 fn signing_error(error: &rcgen::Error) -> Status {
-    status::status(Reason::Internal, format!("the cluster CA cannot sign the certificate: {error}"))
+    grpc_error_status::status(Reason::Internal, format!("the cluster CA cannot sign the certificate: {error}"))
 }
 
-pub(crate) const fn part(kind: ComponentKind) -> Option<ProcessRole> {
+pub(crate) const fn process_role(kind: ComponentKind) -> Option<ProcessRole> {
     match kind {
         ComponentKind::Mdm => Some(ProcessRole::Mdm),
         ComponentKind::Sds => Some(ProcessRole::Sds),
@@ -438,7 +442,7 @@ pub(crate) const fn part(kind: ComponentKind) -> Option<ProcessRole> {
     }
 }
 
-pub(crate) const fn kind(part: ProcessRole) -> ComponentKind {
+pub(crate) const fn component_kind(part: ProcessRole) -> ComponentKind {
     match part {
         ProcessRole::Mdm => ComponentKind::Mdm,
         ProcessRole::Sds => ComponentKind::Sds,

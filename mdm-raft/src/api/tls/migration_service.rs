@@ -10,14 +10,14 @@ use pflex_common::{
     net::{Peer, tls_context::TlsMode},
 };
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     ids::MdmId,
     pb::{self, ComponentKind, EncryptionWish},
-    status::{self, Reason},
 };
 use tonic::{Request, Status};
 
 use super::{
-    join_and_renew::part,
+    join_and_renew::process_role,
     migration_state::{Direction, Process},
 };
 use crate::{
@@ -59,9 +59,10 @@ impl Api {
         }
         // In a cluster that requires authentication, only processes that were offline can lag in the TLS migration, and
         // they catch up automatically.
-        let is_apart = |state: &State| !state.requires_authentication() && !state.remote_components().is_empty();
-        let registered = |state: &State| (self.migration_participants(state), is_apart(state));
-        let (_, (mut all, is_apart)) = self.read(false, registered).await?;
+        let has_remote_processes =
+            |state: &State| !state.requires_authentication() && !state.remote_components().is_empty();
+        let registered = |state: &State| (self.migration_participants(state), has_remote_processes(state));
+        let (_, (mut all, has_remote_processes)) = self.read(false, registered).await?;
         let now = Instant::now();
         let mut migration = self.tls_migration();
         let migration = migration.in_term(term);
@@ -73,26 +74,27 @@ impl Api {
         if let Some(direction) = direction {
             migration.request(direction, all.iter().map(|(_, process)| process), now);
         }
-        let heard: Vec<_> =
+        let report: Vec<_> =
             all.iter().map(|(name, process)| (name, process, migration.latest_report(process, now))).collect();
-        let stays_behind =
-            |heard: super::migration_state::StageReport| !heard.is_pinned && heard.lowest < Some(TlsMode::Require);
+        let is_lagging =
+            |report: super::migration_state::StageReport| !report.is_pinned && report.lowest < Some(TlsMode::Require);
         // This MDM requires TLS only once all others use it. From then on the migration no longer waits for processes
         // that do not poll.
-        let needed = is_apart
-            && (!self.group().tls().is_required() || heard.iter().filter_map(|(_, _, heard)| *heard).any(stays_behind));
+        let needed = has_remote_processes
+            && (!self.group().tls().is_required()
+                || report.iter().filter_map(|(_, _, report)| *report).any(is_lagging));
         // A process may already have taken a TLS migration step that it was sent, so a rollback to plain text reports
         // the higher stage.
-        let stage = |heard: super::migration_state::StageReport| {
-            if direction == Some(Direction::Off) { heard.highest } else { heard.lowest }
+        let stage = |report: super::migration_state::StageReport| {
+            if direction == Some(Direction::Off) { report.highest } else { report.lowest }
         };
-        let rows = heard.into_iter().map(|(name, process, heard)| pb::EncryptionRow {
+        let rows = report.into_iter().map(|(name, process, report)| pb::EncryptionRow {
             kind: kind(process).into(),
             name: name.clone(),
-            encryption: TlsMode::to_message(heard.and_then(stage)).into(),
-            silent: heard.is_none(),
-            configured: heard.is_some_and(|heard| heard.is_pinned),
-            said_ms: heard.map_or(0, |heard| u64::try_from(heard.age(now).as_millis()).unwrap_or(u64::MAX)),
+            encryption: TlsMode::to_message(report.and_then(stage)).into(),
+            silent: report.is_none(),
+            configured: report.is_some_and(|report| report.is_pinned),
+            said_ms: report.map_or(0, |report| u64::try_from(report.age(now).as_millis()).unwrap_or(u64::MAX)),
         });
         let known = own || matches!(Caller::current().identity, CallerIdentity::Bearer(_));
         Ok(pb::EncryptReply { processes: rows.collect(), needed, known })
@@ -108,9 +110,9 @@ impl Api {
         self.check_registration_identity(request.kind(), &request.name)?;
         let (is_open, own) =
             (!self.read_local(State::requires_authentication), TlsMode::from_message(request.encryption()));
-        let stays = |again_ms| pb::FollowReply { encryption: request.encryption, certificates: None, again_ms };
+        let keep_stage = |again_ms| pb::FollowReply { encryption: request.encryption, certificates: None, again_ms };
         if !is_open && own.is_none() {
-            return Ok(stays(CLOSED_POLL_MS));
+            return Ok(keep_stage(CLOSED_POLL_MS));
         }
         let process = self.process_named(request.kind(), &request.name)?;
         let (now, leader) = (Instant::now(), Process::Member(ProcessRole::Mdm, self.group().identity().node.get()));
@@ -123,7 +125,7 @@ impl Api {
             // A certificate is issued only to a process without one, and therefore only while a TLS migration is
             // requested.
             Some(_) if is_open && own.is_none() && !request.public_key.is_empty() => {
-                let invalid = || status::status(Reason::Invalid, "the public key is not a valid P-256 key");
+                let invalid = || grpc_error_status::status(Reason::Invalid, "the public key is not a valid P-256 key");
                 let key = PublicKey::from_bytes(&request.public_key).ok_or_else(invalid)?;
                 Some(match process {
                     Process::Member(role, id) => {
@@ -160,7 +162,7 @@ impl Api {
     }
 
     fn process_named(&self, kind: ComponentKind, name: &str) -> Result<Process, Status> {
-        let id = self.read_local(|state| match part(kind) {
+        let id = self.read_local(|state| match process_role(kind) {
             Some(ProcessRole::Mdm) => {
                 let id = name.strip_prefix("mdm")?.parse().ok()?;
                 self.group().status().members.contains_key(&MdmId(id)).then_some(id)
@@ -169,7 +171,7 @@ impl Api {
             Some(ProcessRole::Sdc) => Some(state.sdc_registering_as(name)?.id.get().into()),
             Some(ProcessRole::Mgmt) | None => None,
         });
-        match (part(kind), id) {
+        match (process_role(kind), id) {
             (Some(part), Some(id)) => Ok(Process::Member(part, id)),
             (Some(ProcessRole::Mgmt), _) if pflex_common::registration::is_legal_name(name) => {
                 Ok(Process::Console(name.to_owned()))
@@ -181,7 +183,7 @@ impl Api {
 
 const fn kind(process: &Process) -> ComponentKind {
     match process {
-        Process::Member(part, _) => super::join_and_renew::kind(*part),
+        Process::Member(part, _) => super::join_and_renew::component_kind(*part),
         Process::Console(_) => ComponentKind::Mgmt,
     }
 }

@@ -80,22 +80,23 @@ impl TlsMigration {
     /// Records a process's reported TLS stage and returns the stage that it should adopt. `leader` is this MDM.
     pub(crate) fn report_stage(
         &mut self,
-        who: Process,
+        sender: Process,
         stage: Stage,
         is_pinned: bool,
         leader: &Process,
         now: Instant,
     ) -> Stage {
         let next_stage = if is_pinned { stage } else { self.next_stage_for(stage, leader, now) };
-        let is_new_console = matches!(who, Process::Console(_)) && !self.reports.contains_key(&who);
+        let is_new_console = matches!(sender, Process::Console(_)) && !self.reports.contains_key(&sender);
         if is_new_console {
-            self.reports.retain(|known, heard| matches!(known, Process::Member(..)) || !heard.is_expired(now));
+            self.reports.retain(|known, report| matches!(known, Process::Member(..)) || !report.is_expired(now));
             if self.reports.keys().filter(|known| matches!(known, Process::Console(_))).count() >= MAX_CONSOLES {
                 return stage;
             }
         }
-        let heard = StageReport { lowest: min(stage, next_stage), highest: max(stage, next_stage), is_pinned, at: now };
-        self.reports.insert(who, heard);
+        let report =
+            StageReport { lowest: min(stage, next_stage), highest: max(stage, next_stage), is_pinned, at: now };
+        self.reports.insert(sender, report);
         next_stage
     }
 
@@ -115,27 +116,29 @@ impl TlsMigration {
     /// Sets the next target TLS stage, one step beyond the slowest of `all`. A process that does not poll, or whose
     /// configuration fixes its stage, blocks the others.
     pub(crate) fn request<'a>(&mut self, direction: Direction, all: impl Iterator<Item = &'a Process>, now: Instant) {
-        let heard: Option<Vec<StageReport>> = all.map(|process| self.latest_report(process, now)).collect();
-        let aim = heard.and_then(|heard| match direction {
+        let report: Option<Vec<StageReport>> = all.map(|process| self.latest_report(process, now)).collect();
+        let target = report.and_then(|report| match direction {
             Direction::On => {
-                heard.iter().map(|heard| heard.lowest).min().map(|least| TargetStage::Up(next_stage(least)))
+                report.iter().map(|report| report.lowest).min().map(|lowest| TargetStage::Up(next_stage(lowest)))
             }
-            Direction::Off => {
-                heard.iter().map(|heard| heard.highest).max().map(|most| TargetStage::Down(previous_stage(most)))
-            }
+            Direction::Off => report
+                .iter()
+                .map(|report| report.highest)
+                .max()
+                .map(|highest| TargetStage::Down(previous_stage(highest))),
         });
-        self.target = aim.map(|aim| (aim, now));
+        self.target = target.map(|target| (target, now));
     }
 
     /// Returns a process's latest report of its TLS stage, or `None` if there is no recent one.
     pub(crate) fn latest_report(&self, process: &Process, now: Instant) -> Option<StageReport> {
-        self.reports.get(process).copied().filter(|heard| !heard.is_expired(now))
+        self.reports.get(process).copied().filter(|report| !report.is_expired(now))
     }
 
     /// Returns the web consoles that have polled for their TLS stage recently.
     pub(crate) fn consoles(&self, now: Instant) -> impl Iterator<Item = &Process> {
-        let here = self.reports.iter().filter(move |(_, heard)| !heard.is_expired(now));
-        here.map(|(process, _)| process).filter(|process| matches!(process, Process::Console(_)))
+        let recent = self.reports.iter().filter(move |(_, report)| !report.is_expired(now));
+        recent.map(|(process, _)| process).filter(|process| matches!(process, Process::Console(_)))
     }
 
     /// Returns whether a TLS migration is running, during which processes poll more often.
@@ -144,7 +147,7 @@ impl TlsMigration {
     }
 
     fn current_target(&self, now: Instant) -> Option<TargetStage> {
-        self.target.filter(|(_, at)| now.saturating_duration_since(*at) < REQUEST_TTL).map(|(aim, _)| aim)
+        self.target.filter(|(_, at)| now.saturating_duration_since(*at) < REQUEST_TTL).map(|(target, _)| target)
     }
 }
 
@@ -181,7 +184,7 @@ mod tests {
     use rand_chacha::ChaCha8Rng;
 
     use super::*;
-    use crate::testing::{Seeds, rng};
+    use crate::test_seeds::{Seeds, rng};
 
     const PROCESSES: usize = 5;
 
@@ -213,14 +216,14 @@ mod tests {
 
         fn step(&mut self, rng: &mut ChaCha8Rng) {
             self.now += Duration::from_millis(rng.random_range(0..3_000));
-            let (leader, who) = (process(self.leader), rng.random_range(0..PROCESSES));
+            let (leader, sender) = (process(self.leader), rng.random_range(0..PROCESSES));
             let known = self.migrations[self.leader].in_term(self.term);
             match rng.random_range(0..100) {
-                0..70 if !self.down[who] => {
-                    let next_stage = known.report_stage(process(who), self.stages[who], false, &leader, self.now);
+                0..70 if !self.down[sender] => {
+                    let next_stage = known.report_stage(process(sender), self.stages[sender], false, &leader, self.now);
                     // The leader's reply with the next TLS stage may be lost.
                     if rng.random_bool(0.8) {
-                        self.stages[who] = next_stage;
+                        self.stages[sender] = next_stage;
                     }
                 }
                 70..90 => {
@@ -233,12 +236,12 @@ mod tests {
                     self.direction =
                         [None, Some(Direction::On), Some(Direction::On), Some(Direction::Off)][rng.random_range(0..4)]
                 }
-                93..96 => (self.leader, self.term) = (who, self.term + 1),
-                96..98 => self.down[who] = true,
+                93..96 => (self.leader, self.term) = (sender, self.term + 1),
+                96..98 => self.down[sender] = true,
                 98..100 => {
                     self.down = [false; PROCESSES];
                     if self.loses_stage {
-                        self.stages[who] = None;
+                        self.stages[sender] = None;
                     }
                 }
                 _ => {}
@@ -267,7 +270,7 @@ mod tests {
                 secured += usize::from(cluster.stages == [Some(TlsMode::Require); PROCESSES]);
             }
         }
-        assert!(secured > 0 || pflex_proto::testing::seed_from_env().is_some(), "no migration ever completed");
+        assert!(secured > 0 || pflex_proto::test_seed::seed_from_env().is_some(), "no migration ever completed");
     }
 
     #[test]

@@ -1,15 +1,15 @@
 //! Moving and flattening volumes. These calls start, show and cancel a move; `snapshot::barrier` drives it.
 
 use pflex_proto::{
-    id_reference,
+    grpc_error_status::{self, Reason},
+    id_in_place_of_name,
     ids::{PoolId, VolumeId},
     pb::{self, relocation_server::Relocation},
-    status::{self, Reason},
 };
 use tonic::{Request, Response, Status};
 
 use crate::{
-    api::{Api, convert, error},
+    api::{Api, error, state_to_protobuf},
     command::{Answer, Body, proto},
     state::{Operation, State},
 };
@@ -47,15 +47,16 @@ impl Relocation for Api {
         self.require_leader()?;
         let name = request.into_inner().volume;
         let (_, shown) = self.read(false, |state| self.move_reply(state, &name)).await?;
-        let missing = || status::status(Reason::NotFound, format!("volume {name}: there is no volume with this name"));
+        let missing =
+            || grpc_error_status::status(Reason::NotFound, format!("volume {name}: there is no volume with this name"));
         shown.map(Response::new).ok_or_else(missing)
     }
 }
 
 impl Api {
     fn move_reply(&self, state: &State, name: &str) -> Option<pb::ShowMoveReply> {
-        let volume =
-            id_reference::id_of(name).map_or_else(|| state.volume_by_name(name), |id| state.volume(VolumeId(id)))?;
+        let volume = id_in_place_of_name::id_of(name)
+            .map_or_else(|| state.volume_by_name(name), |id| state.volume(VolumeId(id)))?;
         let pool_name = |id: PoolId| state.pool(id).map(|pool| pool.name.clone()).unwrap_or_default();
         let moving = state.move_of(volume).map(|moving| {
             let reports = self.server_streams().move_progress(state, moving.to_tree);
@@ -72,7 +73,7 @@ impl Api {
             }
         });
         Some(pb::ShowMoveReply {
-            volume: Some(convert::volume_in(state, volume)),
+            volume: Some(state_to_protobuf::volume_in(state, volume)),
             pool: pool_name(volume.pool),
             moving,
         })

@@ -10,7 +10,7 @@ use pflex_proto::ids::{DeviceId, Incarnation, KeyId, ProcessId, Revision, SdsId}
 
 use super::{
     StreamId,
-    device_state::{DeviceEntry, DeviceHeartbeat, NoSpaceReplicas, ReportedScrub, Resync},
+    device_io_progress::{DeviceEntry, DeviceHeartbeat, NoSpaceReplicas, ReportedScrub, Resync},
     mass_failure_guard::{GuardDecision, MassFailure, MassFailureGuard},
     slow_disks::DiskLatency,
 };
@@ -246,11 +246,11 @@ impl Tracker {
         let Some(entry) = self.entries.get(&sds).filter(|entry| entry.process == process) else {
             return ProcessStatus::Unknown;
         };
-        let quiet = now.saturating_duration_since(entry.last_contact);
+        let elapsed = now.saturating_duration_since(entry.last_contact);
         match (entry.has_heartbeat, entry.stream) {
-            _ if quiet >= silence || entry.broken.is_some() => ProcessStatus::Dead,
+            _ if elapsed >= silence || entry.broken.is_some() => ProcessStatus::Dead,
             (false, _) => ProcessStatus::Unknown,
-            (true, Some(_)) => ProcessStatus::Alive(quiet),
+            (true, Some(_)) => ProcessStatus::Alive(elapsed),
             (true, None) => ProcessStatus::Dead,
         }
     }
@@ -322,22 +322,23 @@ impl Tracker {
     pub(crate) fn scan(
         &mut self,
         now: Instant,
-        known: &[RegisteredSds],
+        servers: &[RegisteredSds],
         thresholds: &Thresholds,
         is_confirming: bool,
     ) -> ScanResult {
-        let slept = self.last_tick.is_some_and(|last| now.saturating_duration_since(last) > LEADER_PAUSE_THRESHOLD);
+        let was_paused =
+            self.last_tick.is_some_and(|last| now.saturating_duration_since(last) > LEADER_PAUSE_THRESHOLD);
         self.last_tick = Some(now);
-        let registered: BTreeSet<SdsId> = known.iter().map(|row| row.sds).collect();
+        let registered: BTreeSet<SdsId> = servers.iter().map(|row| row.sds).collect();
         self.entries.retain(|sds, _| registered.contains(sds));
-        let (mut verdicts, mut silent, mut doubtful) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
-        for row in known {
+        let (mut verdicts, mut silent, mut near_timeout) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+        for row in servers {
             let entry = self.entries.entry(row.sds).or_insert_with(|| Entry::new(row.process, now));
             if entry.process != row.process {
                 // A newly registered process gets a full timeout from now.
                 *entry = Entry::new(row.process, now);
             }
-            if slept {
+            if was_paused {
                 entry.last_contact = now;
                 entry.devices.values_mut().for_each(|device| device.reset_stall_timer(now));
             }
@@ -351,22 +352,22 @@ impl Tracker {
                     silent.insert(row.sds);
                 }
                 if entry.is_near_timeout(now, thresholds) {
-                    doubtful.insert(row.sds);
+                    near_timeout.insert(row.sds);
                 }
             }
             verdicts.extend(entry.verdict(now, row, thresholds));
         }
-        let alive = known.iter().filter(|row| row.alive).map(|row| row.sds).collect();
-        let too_many = self.guard.detect(now, thresholds.heartbeat_timeout, &doubtful, &alive);
-        let Some(too_many) = too_many.filter(|_| !silent.is_empty()) else {
+        let alive = servers.iter().filter(|row| row.alive).map(|row| row.sds).collect();
+        let mass_failure = self.guard.detect(now, thresholds.heartbeat_timeout, &near_timeout, &alive);
+        let Some(mass_failure) = mass_failure.filter(|_| !silent.is_empty()) else {
             return ScanResult { verdicts, held: None, should_transfer: false };
         };
         match self.guard.decide(now) {
             GuardDecision::DeclareDown => ScanResult { verdicts, held: None, should_transfer: false },
-            belief @ (GuardDecision::KeepHolding | GuardDecision::StartHold) => {
+            decision @ (GuardDecision::KeepHolding | GuardDecision::StartHold) => {
                 verdicts
                     .retain(|verdict| !matches!(verdict, LivenessVerdict::Down { sds, .. } if silent.contains(sds)));
-                ScanResult { verdicts, held: Some(too_many), should_transfer: belief == GuardDecision::StartHold }
+                ScanResult { verdicts, held: Some(mass_failure), should_transfer: decision == GuardDecision::StartHold }
             }
         }
     }
@@ -403,28 +404,30 @@ impl Entry {
         if self.stream.is_none() || self.has_timed_out(now, thresholds) {
             return None;
         }
-        let sick =
+        let failure_of =
             |device: &(DeviceId, Incarnation, bool)| self.device_down_reason(now, device.0, device.1, thresholds);
-        let welcome = |device: &DeviceId| !row.damped_devices.contains(device);
+        let may_readmit = |device: &DeviceId| !row.damped_devices.contains(device);
         if !row.alive {
             if row.is_damped {
                 return None;
             }
-            let well = row.devices.iter().filter(|d| welcome(&d.0) && self.has_open(d.0, d.1) && sick(d).is_none());
-            return Some(LivenessVerdict::Returned { sds, process, devices: well.map(|d| (d.0, d.1)).collect() });
+            let healthy =
+                row.devices.iter().filter(|d| may_readmit(&d.0) && self.has_open(d.0, d.1) && failure_of(d).is_none());
+            return Some(LivenessVerdict::Returned { sds, process, devices: healthy.map(|d| (d.0, d.1)).collect() });
         }
-        let lost: Vec<_> = row.devices.iter().filter(|d| d.2).filter_map(|d| Some((d.0, d.1, sick(d)?))).collect();
-        if let Some((_, _, why)) = lost.first() {
-            let (why, devices) = (why.clone(), lost.iter().map(|d| (d.0, d.1)).collect());
+        let failed: Vec<_> =
+            row.devices.iter().filter(|d| d.2).filter_map(|d| Some((d.0, d.1, failure_of(d)?))).collect();
+        if let Some((_, _, why)) = failed.first() {
+            let (why, devices) = (why.clone(), failed.iter().map(|d| (d.0, d.1)).collect());
             return Some(LivenessVerdict::DevicesDown { sds, process, devices, why });
         }
-        let well: Vec<_> = row
+        let healthy: Vec<_> = row
             .devices
             .iter()
-            .filter(|d| !d.2 && welcome(&d.0) && self.has_open(d.0, d.1) && sick(d).is_none())
+            .filter(|d| !d.2 && may_readmit(&d.0) && self.has_open(d.0, d.1) && failure_of(d).is_none())
             .map(|d| (d.0, d.1))
             .collect();
-        (!well.is_empty()).then_some(LivenessVerdict::Returned { sds, process, devices: well })
+        (!healthy.is_empty()).then_some(LivenessVerdict::Returned { sds, process, devices: healthy })
     }
 
     fn has_timed_out(&self, now: Instant, thresholds: &Thresholds) -> bool {
@@ -434,8 +437,8 @@ impl Entry {
     /// Returns whether an SDS is close to its timeout. Servers that fail together time out up to one heartbeat interval
     /// apart, so without this the first would be judged alone.
     fn is_near_timeout(&self, now: Instant, thresholds: &Thresholds) -> bool {
-        let quiet = now.saturating_duration_since(self.last_contact);
-        quiet >= thresholds.heartbeat_timeout.saturating_sub(HEARTBEAT_INTERVAL).max(thresholds.heartbeat_timeout / 2)
+        let elapsed = now.saturating_duration_since(self.last_contact);
+        elapsed >= thresholds.heartbeat_timeout.saturating_sub(HEARTBEAT_INTERVAL).max(thresholds.heartbeat_timeout / 2)
     }
 
     /// Returns whether the server's heartbeat stream broke and its control port refuses connections, which proves that

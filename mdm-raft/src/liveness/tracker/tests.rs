@@ -27,18 +27,18 @@ fn the_resync_rate_comes_from_heartbeats_and_expires_with_them() {
     let start = Instant::now();
     let at = |s: u64| start + Duration::from_secs(s);
     let mut tracker = Tracker::default();
-    let mut beat = |s, left, sent| {
-        let mut heard = parsed_heartbeat(0, false);
-        heard.devices[0].resync = (left, sent);
-        tracker.record_heartbeat(at(s), ONE, &heard);
+    let mut send_heartbeat = |s, left, sent| {
+        let mut heartbeat = parsed_heartbeat(0, false);
+        heartbeat.devices[0].resync = (left, sent);
+        tracker.record_heartbeat(at(s), ONE, &heartbeat);
         tracker.resync(at(s)).get(&DeviceId(1)).map(|resync| (resync.left_bytes, resync.bytes_per_second))
     };
-    assert_eq!(beat(0, 0, 5_000), None, "bytes sent earlier are not a rate");
-    assert_eq!(beat(1, 9_000, 5_000), Some((9_000, 0)));
-    assert_eq!(beat(2, 8_000, 6_000), Some((8_000, 1_000)));
-    assert_eq!(beat(3, 6_000, 8_000), Some((6_000, 1_300)), "the rate is a moving average");
-    assert_eq!(beat(4, 0, 8_000), None, "all is sent");
-    beat(5, 6_000, 9_000);
+    assert_eq!(send_heartbeat(0, 0, 5_000), None, "bytes sent earlier are not a rate");
+    assert_eq!(send_heartbeat(1, 9_000, 5_000), Some((9_000, 0)));
+    assert_eq!(send_heartbeat(2, 8_000, 6_000), Some((8_000, 1_000)));
+    assert_eq!(send_heartbeat(3, 6_000, 8_000), Some((6_000, 1_300)), "the rate is a moving average");
+    assert_eq!(send_heartbeat(4, 0, 8_000), None, "all is sent");
+    send_heartbeat(5, 6_000, 9_000);
     assert!(tracker.resync(at(60)).is_empty(), "old statistics expire");
 }
 
@@ -122,12 +122,12 @@ fn death_after_a_shutdown_is_proven_when_pgs_wait_for_unflushed_writes() {
 fn free_space_comes_from_the_last_heartbeat() {
     let start = Instant::now();
     let mut tracker = Tracker::default();
-    let room = |free| DeviceSpace { free: ByteCount(free), usable: ByteCount(100), used: ByteCount(100 - free) };
+    let space = |free| DeviceSpace { free: ByteCount(free), usable: ByteCount(100), used: ByteCount(100 - free) };
     for free in [100, 40] {
-        let mut heard = parsed_heartbeat(0, false);
-        heard.devices[0].space = Some(room(free));
-        tracker.record_heartbeat(start, ONE, &heard);
-        assert_eq!(tracker.free_space(start), BTreeMap::from([(DeviceId(1), room(free))]));
+        let mut heartbeat = parsed_heartbeat(0, false);
+        heartbeat.devices[0].space = Some(space(free));
+        tracker.record_heartbeat(start, ONE, &heartbeat);
+        assert_eq!(tracker.free_space(start), BTreeMap::from([(DeviceId(1), space(free))]));
     }
     assert!(tracker.free_space(start + Duration::from_secs(60)).is_empty(), "old statistics expire");
 }
@@ -156,30 +156,30 @@ fn a_process_is_alive_while_it_sends_heartbeats_and_its_exit_is_seen_at_once() {
     let at = |ms: u64| start + Duration::from_millis(ms);
     let silence = Duration::from_secs(3);
     let mut tracker = Tracker::default();
-    let lives = |tracker: &Tracker, ms, n| tracker.process_status(at(ms), SdsId(1), process(n), silence);
-    assert_eq!(lives(&tracker, 0, 1), ProcessStatus::Unknown);
+    let status_at = |tracker: &Tracker, ms, n| tracker.process_status(at(ms), SdsId(1), process(n), silence);
+    assert_eq!(status_at(&tracker, 0, 1), ProcessStatus::Unknown);
     tracker.scan(at(0), &registered_sds(true), &Thresholds::from_settings(&Settings::default()), true);
-    assert_eq!(lives(&tracker, 2_900, 1), ProcessStatus::Unknown, "a new leader has no heartbeats yet");
-    assert_eq!(lives(&tracker, 3_000, 1), ProcessStatus::Dead);
+    assert_eq!(status_at(&tracker, 2_900, 1), ProcessStatus::Unknown, "a new leader has no heartbeats yet");
+    assert_eq!(status_at(&tracker, 3_000, 1), ProcessStatus::Dead);
     tracker.record_heartbeat(at(4_000), ONE, &parsed_heartbeat(0, false));
-    assert_eq!(lives(&tracker, 4_500, 1), ProcessStatus::Alive(Duration::from_millis(500)));
-    assert_eq!(lives(&tracker, 4_500, 2), ProcessStatus::Unknown, "a different process of the same server");
-    assert_eq!(lives(&tracker, 7_000, 1), ProcessStatus::Dead, "a host without power breaks no stream");
+    assert_eq!(status_at(&tracker, 4_500, 1), ProcessStatus::Alive(Duration::from_millis(500)));
+    assert_eq!(status_at(&tracker, 4_500, 2), ProcessStatus::Unknown, "a different process of the same server");
+    assert_eq!(status_at(&tracker, 7_000, 1), ProcessStatus::Dead, "a host without power breaks no stream");
     tracker.stream_ended(at(4_600), SdsId(1), ONE);
-    assert_eq!(lives(&tracker, 4_600, 1), ProcessStatus::Dead, "a restart need not wait");
+    assert_eq!(status_at(&tracker, 4_600, 1), ProcessStatus::Dead, "a restart need not wait");
 }
 
 /// Scans with the default thresholds.
-fn verdicts(tracker: &mut Tracker, now: Instant, known: &[RegisteredSds]) -> Vec<LivenessVerdict> {
-    verdicts_by(&Thresholds::from_settings(&Settings::default()), tracker, now, known)
+fn verdicts(tracker: &mut Tracker, now: Instant, servers: &[RegisteredSds]) -> Vec<LivenessVerdict> {
+    verdicts_with(&Thresholds::from_settings(&Settings::default()), tracker, now, servers)
 }
 
 /// Scans with two more healthy servers, so that one failure does not trip the mass-failure guard.
-fn verdicts_by(
+fn verdicts_with(
     thresholds: &Thresholds,
     tracker: &mut Tracker,
     now: Instant,
-    known: &[RegisteredSds],
+    servers: &[RegisteredSds],
 ) -> Vec<LivenessVerdict> {
     let others = [SdsId(101), SdsId(102)];
     for sds in others {
@@ -189,8 +189,8 @@ fn verdicts_by(
             &ParsedHeartbeat { sds, devices: Vec::new(), ..parsed_heartbeat(0, false) },
         );
     }
-    let known: Vec<RegisteredSds> = known.iter().cloned().chain(others.map(without_devices)).collect();
-    tracker.scan(now, &known, thresholds, false).verdicts
+    let servers: Vec<RegisteredSds> = servers.iter().cloned().chain(others.map(without_devices)).collect();
+    tracker.scan(now, &servers, thresholds, false).verdicts
 }
 
 /// An SDS without devices.
@@ -203,38 +203,38 @@ struct ThreeServers {
     tracker: Tracker,
     start: Instant,
     ms: u64,
-    second_look: bool,
+    is_confirming: bool,
 }
 
 impl ThreeServers {
     fn new(is_confirming: bool) -> Self {
-        Self { tracker: Tracker::default(), start: Instant::now(), ms: 0, second_look: is_confirming }
+        Self { tracker: Tracker::default(), start: Instant::now(), ms: 0, is_confirming }
     }
 
     /// Runs for `ms` with heartbeats only from `who`. Returns the servers declared down, and the times at which a
     /// leadership transfer was requested.
     fn run_with_heartbeats_from(&mut self, who: &[u32], ms: u64) -> (BTreeSet<u32>, Vec<u64>) {
-        let known = [1, 2, 3].map(|n| without_devices(SdsId(n)));
+        let servers = [1, 2, 3].map(|n| without_devices(SdsId(n)));
         let thresholds = Thresholds::from_settings(&Settings::default());
-        let (mut lost, mut doubts) = (BTreeSet::new(), Vec::new());
+        let (mut down, mut transfers) = (BTreeSet::new(), Vec::new());
         let end = self.ms + ms;
         while self.ms < end {
             let now = self.start + Duration::from_millis(self.ms);
             for n in who {
-                let heard = ParsedHeartbeat { sds: SdsId(*n), devices: Vec::new(), ..parsed_heartbeat(0, false) };
-                self.tracker.record_heartbeat(now, StreamId((*n).into()), &heard);
+                let heartbeat = ParsedHeartbeat { sds: SdsId(*n), devices: Vec::new(), ..parsed_heartbeat(0, false) };
+                self.tracker.record_heartbeat(now, StreamId((*n).into()), &heartbeat);
             }
-            let findings = self.tracker.scan(now, &known, &thresholds, self.second_look);
+            let findings = self.tracker.scan(now, &servers, &thresholds, self.is_confirming);
             if findings.should_transfer {
-                doubts.push(self.ms);
+                transfers.push(self.ms);
             }
-            lost.extend(findings.verdicts.iter().filter_map(|verdict| match verdict {
+            down.extend(findings.verdicts.iter().filter_map(|verdict| match verdict {
                 LivenessVerdict::Down { sds, .. } => Some(sds.get()),
                 LivenessVerdict::DevicesDown { .. } | LivenessVerdict::Returned { .. } => None,
             }));
             self.ms += 100;
         }
-        (lost, doubts)
+        (down, transfers)
     }
 }
 
@@ -242,13 +242,13 @@ impl ThreeServers {
 fn each_mass_failure_trips_the_guard_again() {
     let mut three = ThreeServers::new(false);
     three.run_with_heartbeats_from(&[1, 2, 3], 5_000);
-    let (lost, first) = three.run_with_heartbeats_from(&[1], 5_000);
-    assert_eq!((lost.len(), first.len()), (0, 1), "one leadership transfer is requested");
+    let (down, first) = three.run_with_heartbeats_from(&[1], 5_000);
+    assert_eq!((down.len(), first.len()), (0, 1), "one leadership transfer is requested");
     three.run_with_heartbeats_from(&[1, 2, 3], 1_000);
-    let (lost, second) = three.run_with_heartbeats_from(&[1], 5_000);
-    assert_eq!((lost.len(), second.len()), (0, 1), "this is another fault");
-    let (lost, more) = three.run_with_heartbeats_from(&[1], 2_000);
-    assert_eq!((lost, more.len()), ([2, 3].into(), 0), "the transfer failed and heartbeats did not resume");
+    let (down, second) = three.run_with_heartbeats_from(&[1], 5_000);
+    assert_eq!((down.len(), second.len()), (0, 1), "this is another fault");
+    let (down, more) = three.run_with_heartbeats_from(&[1], 2_000);
+    assert_eq!((down, more.len()), ([2, 3].into(), 0), "the transfer failed and heartbeats did not resume");
 }
 
 #[test]
@@ -260,21 +260,21 @@ fn a_successor_confirms_a_held_mass_failure_and_holds_the_next() {
         ([].into(), vec![]),
         "the new leader receives all heartbeats"
     );
-    let (lost, doubts) = three.run_with_heartbeats_from(&[1], 5_000);
-    assert_eq!((lost.len(), doubts.len()), (0, 1));
+    let (down, transfers) = three.run_with_heartbeats_from(&[1], 5_000);
+    assert_eq!((down.len(), transfers.len()), (0, 1));
 }
 
-/// Scans every 100 ms until the first verdict, at most until `until`. Calls `beat` before each scan.
+/// Scans every 100 ms until the first verdict, at most until `until`. Calls `send_heartbeat` before each scan.
 fn first_verdict(
     tracker: &mut Tracker,
     start: Instant,
     until: u64,
-    known: &[RegisteredSds],
-    mut beat: impl FnMut(&mut Tracker, u64),
+    servers: &[RegisteredSds],
+    mut send_heartbeat: impl FnMut(&mut Tracker, u64),
 ) -> Option<(u64, LivenessVerdict)> {
     for ms in (0..=until).step_by(100) {
-        beat(tracker, ms);
-        if let Some(verdict) = verdicts(tracker, start + Duration::from_millis(ms), known).pop() {
+        send_heartbeat(tracker, ms);
+        if let Some(verdict) = verdicts(tracker, start + Duration::from_millis(ms), servers).pop() {
             return Some((ms, verdict));
         }
     }
@@ -323,10 +323,10 @@ fn without_proof_of_death_only_timeouts_count() {
     tracker.record_heartbeat(start, ONE, &parsed_heartbeat(0, false));
     tracker.stream_ended(start, SdsId(1), ONE);
     tracker.record_connection_refused(SdsId(1), process(1));
-    let mut look =
-        |ms| verdicts_by(&thresholds, &mut tracker, start + Duration::from_millis(ms), &registered_sds(true));
-    assert!((0..3_000).step_by(500).all(|ms| look(ms).is_empty()));
-    assert!(matches!(look(3_000).as_slice(), [LivenessVerdict::Down { proven: false, .. }]));
+    let mut scan_at =
+        |ms| verdicts_with(&thresholds, &mut tracker, start + Duration::from_millis(ms), &registered_sds(true));
+    assert!((0..3_000).step_by(500).all(|ms| scan_at(ms).is_empty()));
+    assert!(matches!(scan_at(3_000).as_slice(), [LivenessVerdict::Down { proven: false, .. }]));
 }
 
 #[test]
@@ -396,7 +396,7 @@ fn a_new_process_starts_afresh() {
 #[test]
 fn simultaneous_failures_are_held_together_despite_staggered_heartbeats() {
     let start = Instant::now();
-    let known: Vec<RegisteredSds> = (1..=3)
+    let servers: Vec<RegisteredSds> = (1..=3)
         .map(|n| RegisteredSds {
             sds: SdsId(n),
             process: process(1),
@@ -414,11 +414,11 @@ fn simultaneous_failures_are_held_together_despite_staggered_heartbeats() {
         // Heartbeats are staggered by 400 ms; 2 and 3 stop at the same time.
         for n in 1..=3_u32 {
             if (ms + 400 * u64::from(n)).is_multiple_of(1_000) && (n == 1 || ms <= 5_000) {
-                let heard = ParsedHeartbeat { sds: SdsId(n), devices: Vec::new(), ..parsed_heartbeat(0, false) };
-                tracker.record_heartbeat(now, StreamId(n.into()), &heard);
+                let heartbeat = ParsedHeartbeat { sds: SdsId(n), devices: Vec::new(), ..parsed_heartbeat(0, false) };
+                tracker.record_heartbeat(now, StreamId(n.into()), &heartbeat);
             }
         }
-        let findings = tracker.scan(now, &known, &thresholds, false);
+        let findings = tracker.scan(now, &servers, &thresholds, false);
         assert!(findings.verdicts.is_empty(), "at {ms} ms: {findings:?}");
         if let Some(held) = findings.held {
             assert_eq!(held, MassFailure { silent: 2, total: 3 });
@@ -432,7 +432,7 @@ fn simultaneous_failures_are_held_together_despite_staggered_heartbeats() {
 fn the_guard_holds_timeouts_but_not_a_proof_of_death() {
     let start = Instant::now();
     let late = start + Duration::from_millis(3_000);
-    let known: Vec<RegisteredSds> = (1..=3)
+    let servers: Vec<RegisteredSds> = (1..=3)
         .map(|n| RegisteredSds {
             sds: SdsId(n),
             process: process(1),
@@ -446,13 +446,13 @@ fn the_guard_holds_timeouts_but_not_a_proof_of_death() {
     let thresholds = Thresholds::from_settings(&Settings::default());
     let mut tracker = Tracker::default();
     for n in 1..=3 {
-        let heard = ParsedHeartbeat { sds: SdsId(n), devices: Vec::new(), ..parsed_heartbeat(0, false) };
-        tracker.record_heartbeat(start, StreamId(n.into()), &heard);
+        let heartbeat = ParsedHeartbeat { sds: SdsId(n), devices: Vec::new(), ..parsed_heartbeat(0, false) };
+        tracker.record_heartbeat(start, StreamId(n.into()), &heartbeat);
     }
     let mut at = |now| {
         // Pretend that the last scan was just now, or the leader would count as paused.
         tracker.last_tick = Some(now);
-        tracker.scan(now, &known, &thresholds, false)
+        tracker.scan(now, &servers, &thresholds, false)
     };
     assert!(at(start).verdicts.is_empty());
     let findings = at(late);
@@ -464,7 +464,7 @@ fn the_guard_holds_timeouts_but_not_a_proof_of_death() {
         tracker.record_connection_refused(SdsId(n), process(1));
     }
     tracker.last_tick = Some(late);
-    let findings = tracker.scan(late, &known, &thresholds, false);
+    let findings = tracker.scan(late, &servers, &thresholds, false);
     assert_eq!((findings.held, findings.verdicts.len()), (None, 3), "proof of death bypasses the guard");
 }
 

@@ -17,8 +17,8 @@ use tokio::{
 
 use super::MAX_PROPOSALS;
 use crate::raft::{
+    openraft_types::{Proposal, TypeConfig},
     state_store::StateStore,
-    types::{Proposal, TypeConfig},
 };
 
 /// The longest wait for the previous Raft replication round before the next batch of proposals is sent. Slower rounds

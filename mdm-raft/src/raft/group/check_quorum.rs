@@ -5,12 +5,12 @@
 //! openraft a member counts as leader only while a quorum acknowledges it.
 
 use openraft::{Instant as _, Raft, vote::RaftLeaderId as _};
-use pflex_common::clock::MAX_QUORUM_ACK_AGE;
+use pflex_common::monotonic_and_log_time::MAX_QUORUM_ACK_AGE;
 
 use super::Group;
 use crate::{
-    raft::{state_store::StateStore, types::TypeConfig},
-    watch_channel::pick,
+    raft::{openraft_types::TypeConfig, state_store::StateStore},
+    tokio_watch_helpers::pick,
 };
 
 /// This MDM's leadership state, taking quorum acknowledgements into account.
@@ -30,18 +30,18 @@ pub(super) enum QuorumState {
 impl QuorumState {
     pub(super) fn from_raft(raft: &Raft<TypeConfig, StateStore>) -> Self {
         // Read the role before the acknowledgement time, so that the latter cannot belong to an earlier leadership.
-        let (is_leader, term, alone) = pick(&raft.server_metrics(), |seen| {
-            let voters = seen.membership_config.membership().get_joint_config();
-            let alone = voters.iter().all(|voters| voters.iter().eq([&seen.id]));
-            (seen.state.is_leader(), seen.vote.leader_id().term(), alone)
+        let (is_leader, term, is_sole_voter) = pick(&raft.server_metrics(), |metrics| {
+            let voters = metrics.membership_config.membership().get_joint_config();
+            let is_sole_voter = voters.iter().all(|voters| voters.iter().eq([&metrics.id]));
+            (metrics.state.is_leader(), metrics.vote.leader_id().term(), is_sole_voter)
         });
         if !is_leader {
             return Self::NotLeader;
         }
-        if alone {
+        if is_sole_voter {
             return Self::Acknowledged { term, left: MAX_QUORUM_ACK_AGE };
         }
-        let answered = pick(&raft.data_metrics(), |seen| seen.last_quorum_acked).map(|sent| sent.elapsed());
+        let answered = pick(&raft.data_metrics(), |metrics| metrics.last_quorum_acked).map(|sent| sent.elapsed());
         match answered.map(|ago| MAX_QUORUM_ACK_AGE.saturating_sub(ago)) {
             None => Self::Elected { term },
             Some(left) if left.is_zero() => Self::QuorumLost { term },
@@ -61,7 +61,7 @@ impl Group {
 
     /// Whether an entry of `term` or later is applied here, and with it everything that earlier leaders acknowledged.
     pub fn has_applied_term(&self, term: u64) -> bool {
-        let applied = pick(&self.0.raft.data_metrics(), |seen| seen.last_applied);
+        let applied = pick(&self.0.raft.data_metrics(), |metrics| metrics.last_applied);
         applied.is_some_and(|applied| applied.committed_leader_id().term >= term)
     }
 

@@ -7,7 +7,7 @@ use pflex_common::net::TlsContext;
 use pflex_proto::ids::{ClusterId, MdmId};
 
 use super::propose::MAX_PROPOSALS;
-use crate::raft::{fatal::FatalHook, network::fault_injection::FaultInjector};
+use crate::raft::{abort_on_store_failure::FatalHook, network::fault_injection::FaultInjector};
 
 const HEARTBEAT_MS: u64 = 100;
 /// openraft waits for a leader lease, as long as the maximum election timeout, before the election timeout starts. So a
@@ -49,7 +49,7 @@ pub struct GroupConfig {
     /// Called when the store fails.
     pub fatal: FatalHook,
     /// Hooks for fault injection.
-    pub links: FaultInjector,
+    pub fault_injector: FaultInjector,
     /// Added to the election timeouts, by tests whose leader must outlast a stall of the machine.
     pub extra_election_ms: u64,
 }
@@ -67,7 +67,7 @@ impl GroupConfig {
             propose_timeout: Duration::from_secs(5),
             read_timeout: Duration::from_secs(2),
             fatal: FatalHook::default(),
-            links: FaultInjector::default(),
+            fault_injector: FaultInjector::default(),
             extra_election_ms: 0,
         }
     }

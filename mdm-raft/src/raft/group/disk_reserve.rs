@@ -19,7 +19,7 @@ impl Group {
 }
 
 /// Allocates or releases the MDM's reserve file as free disk space changes, until `stop`.
-pub(super) async fn keep_reserve(dir: PathBuf, stop: CancellationToken) {
+pub(super) async fn maintain_reserve(dir: PathBuf, stop: CancellationToken) {
     while stop.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
         let dir = dir.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || DiskSpace::adjust_reserve(&dir)).await {

@@ -8,8 +8,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::check_quorum::QuorumState;
 use crate::{
-    raft::{fatal::FatalHook, state_store::StateStore, types::TypeConfig},
-    watch_channel::{Watched, pick},
+    raft::{abort_on_store_failure::FatalHook, openraft_types::TypeConfig, state_store::StateStore},
+    tokio_watch_helpers::{Watched, pick},
 };
 
 type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
@@ -54,7 +54,7 @@ pub(super) fn watch(
     fatal: FatalHook,
 ) -> (Watched<LeaderView>, Watched<Members>) {
     let mut metrics = raft.server_metrics();
-    let (mut answers, all) = (raft.data_metrics(), raft.metrics());
+    let (mut acks, all) = (raft.data_metrics(), raft.metrics());
     let raft = raft.clone();
     let (sender, receiver) = watch::channel(LeaderView::default());
     let (members, members_receiver) = watch::channel(pick(&metrics, |seen| members_of(&seen.membership_config)));
@@ -68,8 +68,8 @@ pub(super) fn watch(
                 *current = known;
                 changed
             });
-            let backing = QuorumState::from_raft(&raft);
-            let is_leader = matches!(backing, QuorumState::Acknowledged { .. });
+            let quorum = QuorumState::from_raft(&raft);
+            let is_leader = matches!(quorum, QuorumState::Acknowledged { .. });
             let leader = seen.current_leader.filter(|id| *id != seen.id || is_leader).and_then(|id| {
                 let node = seen.membership_config.get_node(&id)?;
                 Some(LeaderInfo { id, api_address: node.api_address.clone() })
@@ -84,17 +84,17 @@ pub(super) fn watch(
                 *current = view;
                 changed
             });
-            let other_backing = async {
-                match backing {
+            let quorum_changed = async {
+                match quorum {
                     QuorumState::NotLeader => std::future::pending().await,
                     QuorumState::Acknowledged { left, .. } => tokio::time::sleep(left).await,
                     // If this channel closes, so does `metrics`, which is handled below.
-                    QuorumState::Elected { .. } | QuorumState::QuorumLost { .. } => drop(answers.changed().await),
+                    QuorumState::Elected { .. } | QuorumState::QuorumLost { .. } => drop(acks.changed().await),
                 }
             };
             let changed = tokio::select! {
                 changed = metrics.changed() => changed,
-                () = other_backing => Ok(()),
+                () = quorum_changed => Ok(()),
             };
             if changed.is_err() {
                 // Raft has ended: publish that no leader is known.
@@ -118,7 +118,7 @@ fn members_of(stored: &StoredMembership) -> Members {
     let votes = |id: &MdmId| membership.get_joint_config().iter().any(|voters| voters.contains(id));
     let voters = membership.nodes().filter(|(id, _)| votes(id));
     Members {
-        as_of: stored.log_id().as_ref().map_or(0, |made| made.index),
+        as_of: stored.log_id().as_ref().map_or(0, |log_id| log_id.index),
         apis: voters.map(|(_, node)| node.api_address.clone()).collect(),
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::Group;
-use crate::watch_channel::pick;
+use crate::tokio_watch_helpers::pick;
 
 /// A member that is absent from its own membership counts as catching up if a leader contacted it this recently: it may
 /// not have reached the entry that adds it. Leaders send ten heartbeats a second.

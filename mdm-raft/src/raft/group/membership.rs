@@ -17,8 +17,8 @@ use pflex_proto::ids::MdmId;
 
 use super::{Group, LeaderInfo};
 use crate::{
-    raft::types::{LogId, MdmNode, TypeConfig},
-    watch_channel::pick,
+    raft::openraft_types::{LogId, MdmNode, TypeConfig},
+    tokio_watch_helpers::pick,
 };
 
 /// Timeout of a Raft membership change, which commits two entries. Without a quorum the caller should get an error
@@ -105,8 +105,8 @@ impl Group {
     /// # Errors
     /// When the group has members already, or this one is not among them.
     pub async fn bootstrap(&self, members: BTreeMap<MdmId, MdmNode>) -> Result<(), MembershipError> {
-        let made = within(CHANGE_TIMEOUT, self.0.raft.initialize(members)).await?;
-        made.map_err(|error| match error {
+        let result = within(CHANGE_TIMEOUT, self.0.raft.initialize(members)).await?;
+        result.map_err(|error| match error {
             RaftError::APIError(refused) => MembershipError::Refused { reason: refused.to_string() },
             RaftError::Fatal(fatal) => raft_stopped(&fatal),
         })
@@ -142,7 +142,7 @@ impl Group {
     ) -> Result<(), MembershipError> {
         let added = self.0.raft.add_learner(id, node, catch_up.is_some());
         let added = within(catch_up.unwrap_or(CHANGE_TIMEOUT), added).await?;
-        added.map(drop).map_err(|error| self.unchanged(error))
+        added.map(drop).map_err(|error| self.membership_error(error))
     }
 
     /// Makes exactly these members the voters; they must be learners or voters now. Others leave the group.
@@ -152,7 +152,7 @@ impl Group {
     pub async fn change_voters(&self, voters: BTreeSet<MdmId>) -> Result<(), MembershipError> {
         let _changing = ChangeGuard::begin(&self.0.changes);
         let changed = within(CHANGE_TIMEOUT, self.0.raft.change_membership(voters, false)).await?;
-        changed.map(drop).map_err(|error| self.unchanged(error))
+        changed.map(drop).map_err(|error| self.membership_error(error))
     }
 
     /// Takes learners out of the group.
@@ -162,7 +162,7 @@ impl Group {
     pub async fn remove_learners(&self, ids: BTreeSet<MdmId>) -> Result<(), MembershipError> {
         let change = ChangeMembers::RemoveNodes(ids);
         let changed = within(CHANGE_TIMEOUT, self.0.raft.change_membership(change, false)).await?;
-        changed.map(drop).map_err(|error| self.unchanged(error))
+        changed.map(drop).map_err(|error| self.membership_error(error))
     }
 
     /// Whether a `change_voters` call is in progress on this MDM.
@@ -171,26 +171,26 @@ impl Group {
     }
 
     /// Completes a voter change that was left in joint consensus, if there is one. The leader also does this
-    /// automatically after a delay (`group/joint_consensus.rs`).
+    /// automatically after a delay (`group/finish_joint_consensus.rs`).
     ///
     /// # Errors
     /// See [`MembershipError`].
     pub async fn finish_joint_consensus(&self) -> Result<(), MembershipError> {
         match self.status().voters.as_slice() {
-            [_, .., goal] => self.change_voters(goal.clone()).await,
+            [_, .., target] => self.change_voters(target.clone()).await,
             [] | [_] => Ok(()),
         }
     }
 
-    /// Waits up to `most` until member `id` is within `lag` entries of the Raft log's current end, and returns how many
+    /// Waits up to `max_wait` until member `id` is within `lag` entries of the Raft log's current end, and returns how many
     /// it still lacks. Later entries do not count, because under load every MDM is a batch or two behind.
-    pub async fn wait_for_log(&self, id: MdmId, lag: u64, most: Duration) -> u64 {
+    pub async fn wait_for_log(&self, id: MdmId, lag: u64, max_wait: Duration) -> u64 {
         let mut metrics = self.0.raft.metrics();
-        let goal = self.status().last_log.unwrap_or(0);
+        let target = self.status().last_log.unwrap_or(0);
         let lacks = |group: &Self| {
             let status = group.status();
             let has = status.matched.get(&id).and_then(|matched| matched.map(|id| id.index)).unwrap_or(0);
-            goal.saturating_sub(has)
+            target.saturating_sub(has)
         };
         let caught_up = async {
             while lacks(self) > lag {
@@ -199,7 +199,7 @@ impl Group {
                 }
             }
         };
-        drop(tokio::time::timeout(most, caught_up).await);
+        drop(tokio::time::timeout(max_wait, caught_up).await);
         lacks(self)
     }
 
@@ -265,10 +265,10 @@ impl Group {
         others.map(|(id, answered)| (id, answered.map(|answered| answered.elapsed()))).collect()
     }
 
-    fn unchanged(&self, error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> MembershipError {
+    fn membership_error(&self, error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> MembershipError {
         match error {
             RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
-                let (leader, term) = self.forward(forward);
+                let (leader, term) = self.redirect_target(forward);
                 MembershipError::NotLeader { leader, term }
             }
             RaftError::APIError(ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))) => {

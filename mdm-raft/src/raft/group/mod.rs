@@ -3,19 +3,19 @@
 //! Raft runs on its own small tokio runtime, so that API traffic never delays a heartbeat; the handle may be used from
 //! any runtime.
 
-mod backup;
+mod backup_and_snapshot;
 mod batcher;
 mod check_quorum;
 mod config;
+mod create_and_start;
 mod disk_reserve;
-mod elections;
-mod joint_consensus;
+mod election_eligibility;
+mod finish_joint_consensus;
 mod leader;
+mod linearizable_read;
 mod member_status;
 mod membership;
-mod open;
 mod propose;
-mod read;
 mod shutdown;
 
 use std::{
@@ -35,30 +35,30 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub use super::{log_time::TooFarAhead, state_store::Committed};
+pub use super::{replicated_clock::TooFarAhead, state_store::Committed};
 pub use config::GroupConfig;
+pub use create_and_start::OpenError;
 pub use leader::{LeaderInfo, LeaderView, Members};
+pub use linearizable_read::ReadError;
 pub use member_status::MemberStatus;
 pub use membership::{GroupStatus, MembershipError, Role};
-pub use open::OpenError;
 use pflex_proto::ids::{ClusterGeneration, LogTime, Revision};
 pub use propose::{MAX_PROPOSALS, ProposeError};
-pub use read::ReadError;
 
 use super::{
     error::StoreError,
     log_store::{SyncCount, SyncCounter},
-    network::{quorum_contact::QuorumContact, removal_notice::RemovalNotice, rollback_check::RollbackCheck},
-    restore::{self, InitialPosition},
+    network::{quorum_contact::QuorumContact, removal_notice::RemovalNotice, stale_disk_vote_guard::RollbackCheck},
+    openraft_types::{MdmNode, TypeConfig, log_id},
     snapshot::SnapshotStore,
     stage_timings::{StageLatencies, StageTimings},
     state_store::{SharedState, StateStore},
+    store_from_backup::{self, InitialPosition},
     store_identity::StoreIdentity,
-    types::{MdmNode, TypeConfig, log_id},
 };
 use crate::{
     state::{RestoredState, State},
-    watch_channel::Watched,
+    tokio_watch_helpers::Watched,
 };
 
 /// The local member of the Raft group. Clones share it.
@@ -102,7 +102,7 @@ impl Group {
     /// # Errors
     /// When there is a store already, or the directory cannot be written.
     pub fn create_store(dir: &Path, identity: StoreIdentity) -> Result<(), StoreError> {
-        open::create_store(dir, identity)
+        create_and_start::create_store(dir, identity)
     }
 
     /// Creates the store of a single-member Raft group whose initial state is `restored` from a backup (S19). `term`
@@ -117,14 +117,14 @@ impl Group {
         restored: &RestoredState,
         (term, index): (u64, u64),
     ) -> Result<(), StoreError> {
-        open::refuse_existing(dir)?;
+        create_and_start::refuse_existing(dir)?;
         let skip = State::RESTORE_SKIP;
-        let beginning = InitialPosition {
+        let position = InitialPosition {
             last: log_id(term + skip, (index + skip).max(restored.revision.get())),
             revision: restored.revision,
             log_time: restored.log_time,
         };
-        restore::make_store(dir, identity, node, &restored.state, beginning)
+        store_from_backup::make_store(dir, identity, node, &restored.state, position)
     }
 
     /// Refuses a directory as [`restore_store`](Self::restore_store) does, without writing to it.
@@ -132,7 +132,7 @@ impl Group {
     /// # Errors
     /// When `dir` holds a store.
     pub fn refuse_existing_store(dir: &Path) -> Result<(), StoreError> {
-        open::refuse_existing(dir)
+        create_and_start::refuse_existing(dir)
     }
 
     /// Opens the store in `dir`, replays the entries that the state lacks, and starts the member.
@@ -140,7 +140,7 @@ impl Group {
     /// # Errors
     /// When the store is missing, belongs to another MDM, is damaged or in use, or the Raft port is taken.
     pub async fn open(dir: &Path, config: GroupConfig) -> Result<Self, OpenError> {
-        open::open(dir, config).await
+        create_and_start::open(dir, config).await
     }
 
     /// Returns this MDM's cluster, id and store uuid.
@@ -189,12 +189,12 @@ impl Group {
         self.0.shared.log_time()
     }
 
-    /// Advances log time (the Raft log's clock) to at least `heard`, the value reported by an SDS.
+    /// Advances log time (the Raft log's clock) to at least `reported`, the value reported by an SDS.
     ///
     /// # Errors
-    /// When `heard` is further ahead than an outage can explain.
-    pub fn catch_up(&self, heard: LogTime) -> Result<(), TooFarAhead> {
-        self.0.shared.catch_up(heard)
+    /// When `reported` is further ahead than an outage can explain.
+    pub fn catch_up(&self, reported: LogTime) -> Result<(), TooFarAhead> {
+        self.0.shared.catch_up(reported)
     }
 
     /// The cluster generation, which each restore from backup raises, as applied here (S19), without waiting for an
@@ -207,13 +207,13 @@ impl Group {
     /// callers' revisions to [`record_seen_revision`](Self::record_seen_revision), which reveals whether this member's
     /// files are stale.
     pub fn is_checking_rollback(&self) -> bool {
-        !self.0.rollback_check.is_over()
+        !self.0.rollback_check.has_ended()
     }
 
-    /// Records that `caller` has seen revision `followed` of the current cluster generation, as evidence for the
+    /// Records that `caller` has seen revision `revision` of the current cluster generation, as evidence for the
     /// startup check that this MDM's files were not rolled back.
-    pub fn record_seen_revision(&self, caller: &str, followed: Revision) {
-        self.0.rollback_check.record_seen_index(caller, followed.get());
+    pub fn record_seen_revision(&self, caller: &str, revision: Revision) {
+        self.0.rollback_check.record_seen_index(caller, revision.get());
     }
 
     /// Returns the index of this MDM's last Raft log entry at startup.

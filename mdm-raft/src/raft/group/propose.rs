@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use openraft::errors::{ClientWriteError, ForwardToLeader};
 
 use pflex_common::{
-    clock::wall_ms,
     display::size::format_size,
+    monotonic_and_log_time::wall_ms,
     telemetry::trace::{ActiveSpan, Context, Kind},
 };
 
@@ -15,7 +15,7 @@ use crate::{
     command::{Body, Command, Outcome},
     raft::{
         network::COMMAND_BYTES,
-        types::{EncodedCommand, Proposal, TypeConfig},
+        openraft_types::{EncodedCommand, Proposal, TypeConfig},
     },
 };
 
@@ -133,7 +133,7 @@ impl Group {
     fn propose_error(&self, error: ClientWriteError<TypeConfig>) -> ProposeError {
         match error {
             ClientWriteError::ForwardToLeader(forward) => {
-                let (leader, term) = self.forward(forward);
+                let (leader, term) = self.redirect_target(forward);
                 ProposeError::NotLeader { leader, term }
             }
             error @ (ClientWriteError::LogEntryDiscarded(_)
@@ -143,7 +143,7 @@ impl Group {
     }
 
     /// Returns the leader to redirect a refused request to, and the current term.
-    pub(super) fn forward(&self, forward: ForwardToLeader<TypeConfig>) -> (Option<LeaderInfo>, u64) {
+    pub(super) fn redirect_target(&self, forward: ForwardToLeader<TypeConfig>) -> (Option<LeaderInfo>, u64) {
         let leader = forward.leader_id.zip(forward.leader_node);
         // A leader that lost its quorum names itself, which is useless as a redirect.
         let leader = leader.filter(|(id, _)| *id != self.0.identity.node);

@@ -24,7 +24,7 @@ impl Group {
     /// Transfers leadership if this MDM is the leader, then stops the member and closes its stores. Other clones of the
     /// handle only get errors afterwards.
     pub async fn shutdown(&self) {
-        self.hand_over().await;
+        self.transfer_leadership_away().await;
         self.stop().await;
     }
 
@@ -47,7 +47,7 @@ impl Group {
     }
 
     /// Transfers leadership if this MDM is the leader.
-    pub async fn hand_over(&self) {
+    pub async fn transfer_leadership_away(&self) {
         let mut leader = self.leader();
         if !leader.get().is_leader {
             return;
@@ -56,8 +56,8 @@ impl Group {
         tracing::info!(%successor, "transferring leadership before shutdown");
         if self.transfer_leader(successor).await.is_ok() {
             // Wait until the new leader is known here, so that clients can be redirected to it.
-            let taken = leader.wait_for(|view| !view.is_leader && view.leader.is_some());
-            drop(tokio::time::timeout(TRANSFER_TIMEOUT, taken).await);
+            let transferred = leader.wait_for(|view| !view.is_leader && view.leader.is_some());
+            drop(tokio::time::timeout(TRANSFER_TIMEOUT, transferred).await);
         }
     }
 

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use openraft::EntryPayload;
 
-use crate::raft::types::Entry;
+use crate::raft::openraft_types::Entry;
 
 /// Maximum cached Raft log entries: several replication batches.
 const MAX_ENTRIES: usize = 2_048;
@@ -97,12 +97,12 @@ fn size(entry: &Entry) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::{tests::harness::entry, types::log_id};
+    use crate::raft::{openraft_types::log_id, tests::harness::entry};
 
     fn filled(range: std::ops::Range<u64>) -> EntryCache {
-        let mut recent = EntryCache::default();
-        range.for_each(|index| recent.push(entry(1, index)));
-        recent
+        let mut cache = EntryCache::default();
+        range.for_each(|index| cache.push(entry(1, index)));
+        cache
     }
 
     fn indexes(found: Option<Vec<Entry>>) -> Option<Vec<u64>> {
@@ -111,12 +111,12 @@ mod tests {
 
     #[test]
     fn evicted_entries_are_left_to_the_database() {
-        let recent = filled(5..10);
-        assert_eq!(indexes(recent.read(5, 8, usize::MAX)), Some(vec![5, 6, 7]));
-        assert_eq!(indexes(recent.read(8, 99, usize::MAX)), Some(vec![8, 9]));
-        assert_eq!(indexes(recent.read(8, 99, 1)), Some(vec![8]), "at least one");
-        assert_eq!(indexes(recent.read(10, 11, usize::MAX)), Some(vec![]));
-        assert_eq!(recent.read(4, 8, usize::MAX), None);
+        let cache = filled(5..10);
+        assert_eq!(indexes(cache.read(5, 8, usize::MAX)), Some(vec![5, 6, 7]));
+        assert_eq!(indexes(cache.read(8, 99, usize::MAX)), Some(vec![8, 9]));
+        assert_eq!(indexes(cache.read(8, 99, 1)), Some(vec![8]), "at least one");
+        assert_eq!(indexes(cache.read(10, 11, usize::MAX)), Some(vec![]));
+        assert_eq!(cache.read(4, 8, usize::MAX), None);
         assert_eq!(EntryCache::default().read(1, 2, usize::MAX), None);
         let many = filled(0..MAX_ENTRIES as u64 + 3);
         assert_eq!((many.read(2, 4, usize::MAX), indexes(many.read(3, 4, usize::MAX))), (None, Some(vec![3])));
@@ -124,15 +124,15 @@ mod tests {
 
     #[test]
     fn the_cache_is_truncated_and_purged_like_the_log() {
-        let mut recent = filled(5..10);
-        recent.truncate_after(Some(7));
-        recent.push(Entry { log_id: log_id(2, 8), ..entry(1, 8) });
-        assert_eq!(recent.read(8, 9, usize::MAX).unwrap()[0].log_id, log_id(2, 8), "not the truncated entry");
-        recent.purge(6);
-        assert_eq!((recent.read(6, 9, usize::MAX), indexes(recent.read(7, 9, usize::MAX))), (None, Some(vec![7, 8])));
-        recent.push(entry(3, 20));
-        assert_eq!((recent.read(8, 21, usize::MAX), indexes(recent.read(20, 21, usize::MAX))), (None, Some(vec![20])));
-        recent.truncate_after(None);
-        assert_eq!((recent.bytes, recent.entries.len()), (0, 0));
+        let mut cache = filled(5..10);
+        cache.truncate_after(Some(7));
+        cache.push(Entry { log_id: log_id(2, 8), ..entry(1, 8) });
+        assert_eq!(cache.read(8, 9, usize::MAX).unwrap()[0].log_id, log_id(2, 8), "not the truncated entry");
+        cache.purge(6);
+        assert_eq!((cache.read(6, 9, usize::MAX), indexes(cache.read(7, 9, usize::MAX))), (None, Some(vec![7, 8])));
+        cache.push(entry(3, 20));
+        assert_eq!((cache.read(8, 21, usize::MAX), indexes(cache.read(20, 21, usize::MAX))), (None, Some(vec![20])));
+        cache.truncate_after(None);
+        assert_eq!((cache.bytes, cache.entries.len()), (0, 0));
     }
 }

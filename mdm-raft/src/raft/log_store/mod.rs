@@ -14,13 +14,13 @@
 //! - after a failed sync nothing is written or acknowledged.
 
 mod entry_cache;
-mod flusher;
+mod group_commit;
 mod open;
-mod readdress;
+mod openraft_writer;
 mod reader;
-mod reclaim;
-mod storage;
-mod sync_mark;
+mod reclaim_purged_space;
+mod rewrite_addresses;
+mod synced_position;
 
 use std::{
     path::{Path, PathBuf},
@@ -31,14 +31,14 @@ use pflex_common::wal::SyncMark;
 use rocksdb::{BoundColumnFamily, DBWithThreadMode, MultiThreaded};
 
 use super::{
+    abort_on_store_failure::FatalHook,
     error::StoreError,
-    fatal::FatalHook,
+    openraft_types::{LogId, Vote},
     stage_timings::StageTimings,
     store_identity::StoreIdentity,
-    types::{LogId, Vote},
 };
-use flusher::Flusher;
-pub use flusher::{SyncCount, SyncCounter, WalSync};
+use group_commit::Flusher;
+pub use group_commit::{SyncCount, SyncCounter, WalSync};
 
 type Database = DBWithThreadMode<MultiThreaded>;
 
@@ -50,7 +50,7 @@ const META: &str = "meta";
 pub struct LogStore(Arc<Inner>);
 
 struct Inner {
-    reclaimer: reclaim::Reclaimer,
+    reclaimer: reclaim_purged_space::Reclaimer,
     db: Arc<Database>,
     path: PathBuf,
     flusher: Flusher,
@@ -118,10 +118,10 @@ impl LogStore {
         open::check_header(&db, &path, dir, identity)?;
         let cached = open::read_all(&db, &path)?;
         let mark = SyncMark::open(&path, db.latest_sequence_number())?;
-        let sync = wrap(Box::new(sync_mark::RocksSync { db: db.clone(), mark }));
+        let sync = wrap(Box::new(synced_position::RocksSync { db: db.clone(), mark }));
         let flusher = Flusher::start(sync, fatal.clone())?;
         Ok(Self(Arc::new(Inner {
-            reclaimer: reclaim::Reclaimer::default(),
+            reclaimer: reclaim_purged_space::Reclaimer::default(),
             db,
             path,
             flusher,

@@ -12,11 +12,11 @@ use super::{Cached, Database, LOG, META};
 use crate::{
     pb::pflex::mdm::raft::v1 as pb,
     raft::{
-        codec::{self, RecordError},
         durable_fs,
         error::StoreError,
+        openraft_types::{LogId, Vote},
+        record_codec::{self, RecordError},
         store_identity::{FORMAT, StoreIdentity},
-        types::{LogId, Vote},
     },
 };
 
@@ -99,7 +99,8 @@ pub(super) fn create(path: &Path, identity: StoreIdentity) -> Result<(), StoreEr
     let mut synced = WriteOptions::default();
     synced.set_sync(true);
     let meta = db.cf_handle(META).expect("opened with this column family");
-    db.put_cf_opt(&meta, HEADER, codec::seal(HEADER, &header), &synced).map_err(StoreError::database("write", path))
+    db.put_cf_opt(&meta, HEADER, record_codec::seal(HEADER, &header), &synced)
+        .map_err(StoreError::database("write", path))
 }
 
 /// Durably initialises an empty Raft log to start after `purged`, with `vote`.
@@ -107,9 +108,9 @@ pub(super) fn init_after(path: &Path, purged: LogId, vote: Vote) -> Result<(), S
     let db = database(path, false)?;
     let meta = db.cf_handle(META).expect("opened with this column family");
     let mut batch = WriteBatch::default();
-    batch.put_cf(&meta, PURGED, codec::seal(PURGED, &codec::log_id_to_pb(&purged)));
-    batch.put_cf(&meta, COMMITTED, codec::seal(COMMITTED, &codec::log_id_to_pb(&purged)));
-    batch.put_cf(&meta, VOTE, codec::seal(VOTE, &codec::vote_to_pb(&vote)));
+    batch.put_cf(&meta, PURGED, record_codec::seal(PURGED, &record_codec::log_id_to_pb(&purged)));
+    batch.put_cf(&meta, COMMITTED, record_codec::seal(COMMITTED, &record_codec::log_id_to_pb(&purged)));
+    batch.put_cf(&meta, VOTE, record_codec::seal(VOTE, &record_codec::vote_to_pb(&vote)));
     let mut synced = WriteOptions::default();
     synced.set_sync(true);
     db.write_opt(batch, &synced).map_err(StoreError::database("write", path))
@@ -144,10 +145,10 @@ pub(super) fn check_header(db: &Database, path: &Path, dir: &Path, mine: StoreId
 /// Reads every record, so that a corrupt or missing one is found at startup instead of when a peer needs it.
 pub(super) fn read_all(db: &Database, path: &Path) -> Result<Cached, StoreError> {
     let damaged = |what: String| StoreError::Damaged { path: path.into(), what };
-    let purged = get::<pb::LogId>(db, path, PURGED)?.map(codec::log_id_from_pb);
+    let purged = get::<pb::LogId>(db, path, PURGED)?.map(record_codec::log_id_from_pb);
     let mut cached = Cached {
-        vote: get::<pb::VoteValue>(db, path, VOTE)?.map(codec::vote_from_pb),
-        committed: get::<pb::LogId>(db, path, COMMITTED)?.map(codec::log_id_from_pb),
+        vote: get::<pb::VoteValue>(db, path, VOTE)?.map(record_codec::vote_from_pb),
+        committed: get::<pb::LogId>(db, path, COMMITTED)?.map(record_codec::log_id_from_pb),
         last: purged,
         purged,
         ..Cached::default()
@@ -165,8 +166,9 @@ pub(super) fn read_all(db: &Database, path: &Path) -> Result<Cached, StoreError>
             return Err(damaged(format!("log entry {expected} is missing, the next is {index}")));
         }
         let entry: pb::Entry =
-            codec::unseal(&key, &value).map_err(|error| damaged(format!("log entry {index}: {error}")))?;
-        let entry = codec::entry_from_pb(entry).map_err(|error| damaged(format!("log entry {index}: {error}")))?;
+            record_codec::unseal(&key, &value).map_err(|error| damaged(format!("log entry {index}: {error}")))?;
+        let entry =
+            record_codec::entry_from_pb(entry).map_err(|error| damaged(format!("log entry {index}: {error}")))?;
         cached.last = Some(entry.log_id);
         expected = Some(index + 1);
     }
@@ -176,7 +178,7 @@ pub(super) fn read_all(db: &Database, path: &Path) -> Result<Cached, StoreError>
 fn get<M: prost::Message + Default>(db: &Database, path: &Path, key: &'static [u8]) -> Result<Option<M>, StoreError> {
     let meta = db.cf_handle(META).expect("opened with this column family");
     let value = db.get_pinned_cf(&meta, key).map_err(StoreError::database("read", path))?;
-    let decoded = value.map(|value| codec::unseal(key, &value)).transpose();
+    let decoded = value.map(|value| record_codec::unseal(key, &value)).transpose();
     decoded.map_err(|error: RecordError| StoreError::Damaged {
         path: path.into(),
         what: format!("record {}: {error}", String::from_utf8_lossy(key)),

@@ -13,10 +13,10 @@ use super::{Inner, LOG, LogStore};
 use crate::{
     pb::pflex::mdm::raft::v1 as pb,
     raft::{
-        codec,
         error::StoreError,
         network::APPEND_PAYLOAD_BYTES,
-        types::{Entry, TypeConfig, Vote},
+        openraft_types::{Entry, TypeConfig, Vote},
+        record_codec,
     },
 };
 
@@ -75,7 +75,8 @@ impl Inner {
             if bytes > limit_bytes && !entries.is_empty() {
                 break;
             }
-            let entry: Result<Entry, _> = codec::unseal::<pb::Entry>(&key, &value).and_then(codec::entry_from_pb);
+            let entry: Result<Entry, _> =
+                record_codec::unseal::<pb::Entry>(&key, &value).and_then(record_codec::entry_from_pb);
             let entry = entry.map_err(|error| damaged(format!("log entry {key:?}: {error}")))?;
             if let Some(last) = entries.last()
                 && entry.log_id.index != last.log_id.index + 1

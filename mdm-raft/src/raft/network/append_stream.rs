@@ -39,8 +39,8 @@ use super::{
 use crate::{
     pb::pflex::mdm::raft::v1 as pb,
     raft::{
-        codec,
-        types::{LogId, TypeConfig},
+        openraft_types::{LogId, TypeConfig},
+        record_codec,
     },
 };
 
@@ -52,7 +52,7 @@ const CHECKS_PER_DEADLINE: u32 = 4;
 /// index instead. Followers apply the last write of a burst that much later.
 const NOTICE_WAIT: Duration = Duration::from_millis(1);
 
-type Answer = RpcResult<StreamAppendResult<TypeConfig>>;
+type AppendResult = RpcResult<StreamAppendResult<TypeConfig>>;
 
 /// A Raft append request in flight, counted from when it was taken from openraft.
 struct Sent {
@@ -67,18 +67,22 @@ struct InFlight {
     slots: Semaphore,
     /// Cancelled when the response stream is dropped. HTTP/2 would keep the request stream running, and openraft starts
     /// a new stream only after this one has released the log reader.
-    over: CancellationToken,
+    closed: CancellationToken,
 }
 
 impl InFlight {
     fn new() -> Arc<Self> {
-        Arc::new(Self { sent: Mutex::default(), slots: Semaphore::new(MAX_IN_FLIGHT), over: CancellationToken::new() })
+        Arc::new(Self {
+            sent: Mutex::default(),
+            slots: Semaphore::new(MAX_IN_FLIGHT),
+            closed: CancellationToken::new(),
+        })
     }
 
     /// Waits until one more request may be sent.
     async fn acquire_slot(&self) {
-        if let Ok(place) = self.slots.acquire().await {
-            place.forget();
+        if let Ok(permit) = self.slots.acquire().await {
+            permit.forget();
         }
     }
 
@@ -108,7 +112,7 @@ impl InFlight {
 
 /// Streams `input` to the peer and returns its responses in order. They end after an error, a conflict or a higher
 /// vote.
-pub(super) async fn append<S>(peer: &Peer, mut input: S, deadline: Duration) -> RpcResult<BoxStream<'_, Answer>>
+pub(super) async fn append<S>(peer: &Peer, mut input: S, deadline: Duration) -> RpcResult<BoxStream<'_, AppendResult>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
@@ -117,18 +121,19 @@ where
     let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
     let input = stream::iter([first]).chain(input);
     let in_flight = InFlight::new();
-    let over = in_flight.over.clone().drop_guard();
-    let requests = requests(peer.ends().clone(), input, in_flight.clone(), peer.links().clone());
+    let close_guard = in_flight.closed.clone().drop_guard();
+    let requests = requests(peer.ends().clone(), input, in_flight.clone(), peer.fault_injector().clone());
     let call = |mut client: Client| async move { client.append_stream(requests).await };
     let replies = peer.call(RPCTypes::AppendEntries, deadline, call).await?;
     let mut timeout_checks = tokio::time::interval(deadline / CHECKS_PER_DEADLINE);
     timeout_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let answers = Responses { peer, replies, in_flight, timeout_checks, deadline, withheld: None, _over: over };
+    let answers =
+        Responses { peer, replies, in_flight, timeout_checks, deadline, withheld: None, _close_on_drop: close_guard };
     Ok(Box::pin(stream::unfold(Some(answers), |answers| async move {
         let mut answers = answers?;
         let answer = answers.next().await?;
-        let goes_on = matches!(answer, Ok(Ok(_)));
-        Some((answer, goes_on.then_some(answers)))
+        let should_continue = matches!(answer, Ok(Ok(_)));
+        Some((answer, should_continue.then_some(answers)))
     })))
 }
 
@@ -137,13 +142,13 @@ fn requests<S>(
     ends: pb::Ends,
     input: S,
     in_flight: Arc<InFlight>,
-    links: FaultInjector,
+    fault_injector: FaultInjector,
 ) -> impl Stream<Item = pb::AppendRequest> + Send + 'static
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
     stream::unfold((Some(ends), input.fuse()), move |(ends, mut input)| {
-        let (in_flight, links) = (in_flight.clone(), links.clone());
+        let (in_flight, fault_injector) = (in_flight.clone(), fault_injector.clone());
         async move {
             let next = async {
                 in_flight.acquire_slot().await;
@@ -157,8 +162,8 @@ where
                 }
                 Some(rpc)
             };
-            let rpc = in_flight.over.run_until_cancelled(next).await??;
-            if links.is_partitioned() {
+            let rpc = in_flight.closed.run_until_cancelled(next).await??;
+            if fault_injector.is_partitioned() {
                 return None;
             }
             Some((request(ends, &rpc), (None, input)))
@@ -171,10 +176,10 @@ where
 pub(super) fn request(ends: Option<pb::Ends>, rpc: &AppendEntriesRequest<TypeConfig>) -> pb::AppendRequest {
     pb::AppendRequest {
         ends,
-        vote: Some(codec::vote_to_pb(&rpc.vote)),
-        previous: rpc.prev_log_id.as_ref().map(codec::log_id_to_pb),
-        entries: rpc.entries.iter().map(codec::entry_to_pb).collect(),
-        leader_commit: rpc.leader_commit.as_ref().map(codec::log_id_to_pb),
+        vote: Some(record_codec::vote_to_pb(&rpc.vote)),
+        previous: rpc.prev_log_id.as_ref().map(record_codec::log_id_to_pb),
+        entries: rpc.entries.iter().map(record_codec::entry_to_pb).collect(),
+        leader_commit: rpc.leader_commit.as_ref().map(record_codec::log_id_to_pb),
     }
 }
 
@@ -186,12 +191,12 @@ struct Responses<'a> {
     deadline: Duration,
     /// A log id that the peer has acknowledged and that was not passed to openraft yet.
     withheld: Option<LogId>,
-    _over: DropGuard,
+    _close_on_drop: DropGuard,
 }
 
 impl Responses<'_> {
     /// Returns the next response that is safe to pass to openraft; see the module's invariant.
-    async fn next(&mut self) -> Option<Answer> {
+    async fn next(&mut self) -> Option<AppendResult> {
         loop {
             let answer = self.receive().await?;
             let earlier = self.withheld.take();
@@ -209,20 +214,20 @@ impl Responses<'_> {
         }
     }
 
-    async fn receive(&mut self) -> Option<Answer> {
+    async fn receive(&mut self) -> Option<AppendResult> {
         loop {
             tokio::select! {
                 biased;
                 reply = self.replies.message() => return match reply {
                     Ok(Some(reply)) => {
                         self.in_flight.answered();
-                        Some(if self.peer.links().is_partitioned() { Err(Peer::partition_error()) } else { self.answer(reply) })
+                        Some(if self.peer.fault_injector().is_partitioned() { Err(Peer::partition_error()) } else { self.answer(reply) })
                     }
                     Ok(None) => None,
-                    Err(status) => Some(Err(self.peer.failed(&status))),
+                    Err(status) => Some(Err(self.peer.to_rpc_error(&status))),
                 },
                 _ = self.timeout_checks.tick() => {
-                    if self.peer.links().is_partitioned() {
+                    if self.peer.fault_injector().is_partitioned() {
                         return Some(Err(Peer::partition_error()));
                     }
                     if self.in_flight.oldest().is_some_and(|waited| waited > self.deadline) {
@@ -233,17 +238,17 @@ impl Responses<'_> {
         }
     }
 
-    fn answer(&self, reply: pb::AppendStreamReply) -> Answer {
+    fn answer(&self, reply: pb::AppendStreamReply) -> AppendResult {
         use pb::append_stream_reply::Result as Reply;
         Ok(match reply.result.ok_or_else(|| self.peer.malformed("a result"))? {
             Reply::Matches(id) => {
-                let id = codec::log_id_from_pb(id);
+                let id = record_codec::log_id_from_pb(id);
                 self.peer.acknowledged(id.index);
                 Ok(Some(id))
             }
             Reply::Empty(pb::Blank {}) => Ok(None),
-            Reply::Conflict(at) => Err(StreamAppendError::Conflict(codec::log_id_from_pb(at))),
-            Reply::HigherVote(vote) => Err(StreamAppendError::HigherVote(codec::vote_from_pb(vote))),
+            Reply::Conflict(at) => Err(StreamAppendError::Conflict(record_codec::log_id_from_pb(at))),
+            Reply::HigherVote(vote) => Err(StreamAppendError::HigherVote(record_codec::vote_from_pb(vote))),
         })
     }
 }
@@ -265,8 +270,8 @@ mod tests {
         pb::pflex::mdm::raft::v1::raft_peer_server::{RaftPeer, RaftPeerServer},
         raft::{
             network::{PeerFactory, removal_notice::RemovalNotice},
+            openraft_types::{LeaderId, MdmNode, Vote, log_id},
             tests::harness::{entry, identity},
-            types::{LeaderId, MdmNode, Vote, log_id},
         },
     };
 
@@ -332,12 +337,12 @@ mod tests {
     fn log(
         entries: u64,
     ) -> (impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin, oneshot::Receiver<()>) {
-        let (held, let_go) = oneshot::channel();
+        let (held, dropped) = oneshot::channel();
         let waiting = stream::once(async move {
             let _held: oneshot::Sender<()> = held;
             std::future::pending().await
         });
-        (Box::pin(stream::iter((1..=entries).map(appending)).chain(waiting)), let_go)
+        (Box::pin(stream::iter((1..=entries).map(appending)).chain(waiting)), dropped)
     }
 
     async fn peer(answers: usize) -> Peer {
@@ -361,7 +366,7 @@ mod tests {
     #[tokio::test]
     async fn answers_come_in_order_and_an_idle_stream_lasts() {
         let mut peer = peer(usize::MAX).await;
-        let (input, let_go) = log(9);
+        let (input, dropped) = log(9);
         let mut answers = peer.stream_append(input, option()).await.unwrap();
         for index in 1..=9 {
             assert_eq!(answers.next().await.unwrap().unwrap().unwrap(), Some(log_id(1, index)));
@@ -369,19 +374,19 @@ mod tests {
         // Stay idle for longer than the request deadline.
         assert!(tokio::time::timeout(crate::raft::network::APPEND_DEADLINE * 2, answers.next()).await.is_err());
         drop(answers);
-        assert!(let_go.await.is_err(), "the log stream is dropped with the responses");
+        assert!(dropped.await.is_err(), "the log stream is dropped with the responses");
     }
 
     #[tokio::test]
     async fn an_unresponsive_peer_times_out_and_the_log_stream_is_dropped() {
         let mut peer = peer(2).await;
-        let (input, let_go) = log(3);
+        let (input, dropped) = log(3);
         let mut answers = peer.stream_append(input, option()).await.unwrap();
         assert!(answers.next().await.unwrap().is_ok() && answers.next().await.unwrap().is_ok());
         assert!(matches!(answers.next().await, Some(Err(RPCError::Timeout(_)))));
         assert!(answers.next().await.is_none());
         drop(answers);
-        assert!(let_go.await.is_err());
+        assert!(dropped.await.is_err());
     }
 
     /// Builds an append without entries, with commit index `committed` that follows entry `last`.
@@ -422,7 +427,7 @@ mod tests {
         let mut peer = peer(0).await;
         let taken = Arc::new(std::sync::atomic::AtomicUsize::new(0));
         let counted = taken.clone();
-        let (input, _let_go) = log(100);
+        let (input, _dropped) = log(100);
         let input = input.inspect(move |_| {
             counted.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         });
@@ -432,7 +437,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_first_request_is_taken_before_an_absent_peer_is_tried() {
+    async fn the_first_request_is_taken_before_connecting() {
         // openraft's backoff happens inside the input stream. Without it a dead peer would be retried ten thousand
         // times a second.
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();

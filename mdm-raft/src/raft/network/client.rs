@@ -29,11 +29,11 @@ use super::{
 use crate::{
     pb::pflex::mdm::raft::v1::{self as pb, raft_peer_client::RaftPeerClient},
     raft::{
-        codec,
+        openraft_types::{MdmNode, TypeConfig, Vote},
+        record_codec,
         snapshot::SnapshotHandle,
         stage_timings::StageTimings,
         store_identity::StoreIdentity,
-        types::{MdmNode, TypeConfig, Vote},
     },
 };
 
@@ -54,7 +54,7 @@ enum Purpose {
 /// Creates clients for peers and caches their connections.
 pub(in crate::raft) struct PeerFactory {
     identity: StoreIdentity,
-    links: FaultInjector,
+    fault_injector: FaultInjector,
     removal: RemovalNotice,
     timings: StageTimings,
     tls: TlsContext,
@@ -65,11 +65,18 @@ pub(in crate::raft) struct PeerFactory {
 impl PeerFactory {
     pub(in crate::raft) fn new(
         identity: StoreIdentity,
-        links: FaultInjector,
+        fault_injector: FaultInjector,
         removal: RemovalNotice,
         tls: &TlsContext,
     ) -> Self {
-        Self { identity, links, removal, timings: StageTimings::default(), tls: tls.clone(), channels: HashMap::new() }
+        Self {
+            identity,
+            fault_injector,
+            removal,
+            timings: StageTimings::default(),
+            tls: tls.clone(),
+            channels: HashMap::new(),
+        }
     }
 
     /// Makes the clients record peers' acknowledgements in `timings`.
@@ -91,8 +98,9 @@ impl PeerFactory {
                 .max_decoding_message_size(MESSAGE_BYTES)
                 .max_encoding_message_size(MESSAGE_BYTES)
         });
-        let (links, removal, timings) = (self.links.clone(), self.removal.clone(), self.timings.clone());
-        Peer { me: self.identity.node, target, ends, client, purpose, links, removal, timings }
+        let (fault_injector, removal, timings) =
+            (self.fault_injector.clone(), self.removal.clone(), self.timings.clone());
+        Peer { me: self.identity.node, target, ends, client, purpose, fault_injector, removal, timings }
     }
 
     /// Returns the cached channel, which connects on first use and reconnects after a failure.
@@ -143,7 +151,7 @@ pub(in crate::raft) struct Peer {
     ends: pb::Ends,
     client: Result<Client, String>,
     purpose: Purpose,
-    links: FaultInjector,
+    fault_injector: FaultInjector,
     removal: RemovalNotice,
     timings: StageTimings,
 }
@@ -153,8 +161,8 @@ impl Peer {
         &self.ends
     }
 
-    pub(super) const fn links(&self) -> &FaultInjector {
-        &self.links
+    pub(super) const fn fault_injector(&self) -> &FaultInjector {
+        &self.fault_injector
     }
 
     /// Records that the peer has durably stored all entries up to `index`.
@@ -173,14 +181,14 @@ impl Peer {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        if self.links.is_partitioned() {
+        if self.fault_injector.is_partitioned() {
             return Err(Self::partition_error());
         }
         let client = self.client.clone();
         let client = client.map_err(|reason| RPCError::Unreachable(Unreachable::from_string(reason)))?;
         match tokio::time::timeout(deadline, call(client)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(self.failed(&status)),
+            Ok(Err(status)) => Err(self.to_rpc_error(&status)),
             Err(_) => Err(self.timed_out(action, deadline)),
         }
     }
@@ -195,7 +203,7 @@ impl Peer {
 
     /// Converts a gRPC status. A refusal or an absent peer becomes `Unreachable`, which makes openraft back off; other
     /// errors are retried at once.
-    pub(super) fn failed(&self, status: &Status) -> RPCError<TypeConfig> {
+    pub(super) fn to_rpc_error(&self, status: &Status) -> RPCError<TypeConfig> {
         if status.code() == Code::FailedPrecondition {
             tracing::warn!(peer = %self.target, "another MDM refused a Raft request: {}", status.message());
         }
@@ -214,18 +222,18 @@ impl Peer {
     fn vote_request(&self, rpc: &VoteRequest<TypeConfig>) -> pb::VoteRequest {
         pb::VoteRequest {
             ends: Some(self.ends.clone()),
-            vote: Some(codec::vote_to_pb(&rpc.vote)),
-            last_log: rpc.last_log_id.as_ref().map(codec::log_id_to_pb),
+            vote: Some(record_codec::vote_to_pb(&rpc.vote)),
+            last_log: rpc.last_log_id.as_ref().map(record_codec::log_id_to_pb),
             leadership_transfer: rpc.leadership_transfer,
         }
     }
 
     fn vote_reply(&self, reply: pb::VoteReply) -> RpcResult<VoteResponse<TypeConfig>> {
         if let Some(at) = reply.excluded_by {
-            self.removal.record(codec::log_id_from_pb(at));
+            self.removal.record(record_codec::log_id_from_pb(at));
         }
-        let vote = reply.vote.map(codec::vote_from_pb).ok_or_else(|| self.malformed("a vote"))?;
-        Ok(VoteResponse::new(vote, reply.last_log.map(codec::log_id_from_pb), reply.granted))
+        let vote = reply.vote.map(record_codec::vote_from_pb).ok_or_else(|| self.malformed("a vote"))?;
+        Ok(VoteResponse::new(vote, reply.last_log.map(record_codec::log_id_from_pb), reply.granted))
     }
 
     fn append_deadline(&self, option: &RPCOption) -> Duration {
@@ -265,10 +273,12 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         Ok(match reply.result.ok_or_else(|| self.malformed("a result"))? {
             pb::append_reply::Result::Success(_) => AppendEntriesResponse::Success,
             pb::append_reply::Result::Partial(id) => {
-                AppendEntriesResponse::PartialSuccess(Some(codec::log_id_from_pb(id)))
+                AppendEntriesResponse::PartialSuccess(Some(record_codec::log_id_from_pb(id)))
             }
             pb::append_reply::Result::Conflict(_) => AppendEntriesResponse::Conflict,
-            pb::append_reply::Result::HigherVote(vote) => AppendEntriesResponse::HigherVote(codec::vote_from_pb(vote)),
+            pb::append_reply::Result::HigherVote(vote) => {
+                AppendEntriesResponse::HigherVote(record_codec::vote_from_pb(vote))
+            }
         })
     }
 
@@ -299,7 +309,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let head = pb::SnapshotHead {
             ends: Some(self.ends.clone()),
-            vote: Some(codec::vote_to_pb(&vote)),
+            vote: Some(record_codec::vote_to_pb(&vote)),
             manifest: Some(snapshot.snapshot.manifest().clone()),
         };
         let parts = ReceiverStream::new(send_parts(head, snapshot.snapshot));
@@ -308,7 +318,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             reply = self.call(RPCTypes::InstallSnapshot, option.soft_ttl(), call) => reply?,
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
-        let vote = reply.vote.map(codec::vote_from_pb).ok_or_else(|| self.malformed("a vote"))?;
+        let vote = reply.vote.map(record_codec::vote_from_pb).ok_or_else(|| self.malformed("a vote"))?;
         Ok(SnapshotResponse::new(vote))
     }
 
@@ -319,9 +329,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         let request = pb::TransferLeaderRequest {
             ends: Some(self.ends.clone()),
-            from_leader: Some(codec::vote_to_pb(rpc.from_leader())),
+            from_leader: Some(record_codec::vote_to_pb(rpc.from_leader())),
             to_node: rpc.to_node_id().get(),
-            last_log: rpc.last_log_id().map(codec::log_id_to_pb),
+            last_log: rpc.last_log_id().map(record_codec::log_id_to_pb),
         };
         let call = |mut client: Client| async move { client.transfer_leader(request).await };
         let reply = self.call(RPCTypes::TransferLeader, option.soft_ttl(), call).await?;
@@ -332,8 +342,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
 impl Peer {
     fn transfer_reply(&self, reply: pb::TransferLeaderReply) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         use pb::transfer_leader_reply::{LogNotFlushed, Result as Reply, VoteChanged};
-        let vote = |vote: Option<pb::VoteValue>| vote.map(codec::vote_from_pb).ok_or_else(|| self.malformed("a vote"));
-        let id = |id: Option<pb::LogId>| id.map(codec::log_id_from_pb);
+        let vote =
+            |vote: Option<pb::VoteValue>| vote.map(record_codec::vote_from_pb).ok_or_else(|| self.malformed("a vote"));
+        let id = |id: Option<pb::LogId>| id.map(record_codec::log_id_from_pb);
         Ok(match reply.result.ok_or_else(|| self.malformed("a result"))? {
             Reply::Accepted(_) => Ok(()),
             Reply::VoteChanged(VoteChanged { expected, actual }) => {

@@ -10,8 +10,8 @@ mod client;
 pub mod fault_injection;
 pub(in crate::raft) mod quorum_contact;
 pub(in crate::raft) mod removal_notice;
-pub(in crate::raft) mod rollback_check;
 mod server;
+pub(in crate::raft) mod stale_disk_vote_guard;
 
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::{raft::types::LogId, watch_channel::Watched};
+use crate::{raft::openraft_types::LogId, tokio_watch_helpers::Watched};
 
 /// The log id of the membership that removed this MDM, as reported by a peer. Clones share it.
 #[derive(Clone, Debug)]
@@ -21,12 +21,12 @@ impl Default for RemovalNotice {
 impl RemovalNotice {
     /// Records that a peer has applied a membership without this MDM, at a log id beyond this MDM's Raft log.
     pub(in crate::raft) fn record(&self, at: LogId) {
-        self.0.send_if_modified(|told| told.replace(at).is_none());
+        self.0.send_if_modified(|notice| notice.replace(at).is_none());
     }
 
     /// Clears a peer's report that this MDM was removed: a leader replicates to it, so it is a Raft member.
     pub(in crate::raft) fn clear(&self) {
-        self.0.send_if_modified(|told| told.take().is_some());
+        self.0.send_if_modified(|notice| notice.take().is_some());
     }
 
     /// Returns the log id of the membership that excludes this MDM, if one was reported.

@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     MESSAGE_BYTES, SERVE_DEADLINE, SNAPSHOT_IDLE, fault_injection::FaultInjector, quorum_contact::QuorumContact,
-    removal_notice::RemovalNotice, rollback_check::RollbackCheck,
+    removal_notice::RemovalNotice, stale_disk_vote_guard::RollbackCheck,
 };
 use crate::{
     pb::pflex::mdm::raft::v1::{
@@ -31,13 +31,13 @@ use crate::{
         raft_peer_server::{RaftPeer, RaftPeerServer},
     },
     raft::{
-        codec,
+        openraft_types::{TypeConfig, Vote},
+        record_codec,
         snapshot::{Incoming, SnapshotHandle, SnapshotStore},
         state_store::{SharedState, StateStore},
         store_identity::StoreIdentity,
-        types::{TypeConfig, Vote},
     },
-    watch_channel::pick,
+    tokio_watch_helpers::pick,
 };
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotHandle>;
@@ -50,7 +50,7 @@ const LEADER_CONTACT_WINDOW: Duration = Duration::from_secs(3);
 struct PeerValidator {
     identity: StoreIdentity,
     raft: Raft<TypeConfig, StateStore>,
-    links: FaultInjector,
+    fault_injector: FaultInjector,
     quorum_contact: QuorumContact,
     removal: RemovalNotice,
     rollback_check: RollbackCheck,
@@ -72,12 +72,12 @@ pub(in crate::raft) struct PeerService {
 impl PeerValidator {
     /// Returns a copy with `caller` set from the request's certificate.
     fn for_request<T>(&self, request: &Request<T>) -> Self {
-        Self { caller: request.extensions().get::<Peer>().and_then(Peer::member).copied(), ..self.clone() }
+        Self { caller: request.extensions().get::<Peer>().and_then(Peer::identity).copied(), ..self.clone() }
     }
 
     /// Refuses a request whose sender or recipient is not the expected member and store (S18).
     fn check(&self, ends: Option<&pb::Ends>) -> Result<(), Status> {
-        if self.links.is_partitioned() {
+        if self.fault_injector.is_partitioned() {
             return Err(Status::unavailable("this member is partitioned by fault injection"));
         }
         let refuse = |what: String| Err(Status::failed_precondition(what));
@@ -153,8 +153,8 @@ impl PeerValidator {
     /// append fails.
     fn record_committed(&self, append: &AppendEntriesRequest<TypeConfig>) {
         if let Some(committed) = &append.leader_commit {
-            let own = committed.committed_leader_id().term == append.vote.leader_id().term;
-            self.rollback_check.record_leader_commit(committed.index, own);
+            let is_own_term = committed.committed_leader_id().term == append.vote.leader_id().term;
+            self.rollback_check.record_leader_commit(committed.index, is_own_term);
         }
     }
 
@@ -196,14 +196,14 @@ impl PeerService {
         identity: StoreIdentity,
         raft: Raft<TypeConfig, StateStore>,
         snapshots: Arc<SnapshotStore>,
-        links: FaultInjector,
+        fault_injector: FaultInjector,
         (quorum_contact, removal, rollback_check): (QuorumContact, RemovalNotice, RollbackCheck),
         state: SharedState,
     ) -> RaftPeerServer<Self> {
         let validator = PeerValidator {
             identity,
             raft: raft.clone(),
-            links,
+            fault_injector,
             quorum_contact,
             removal,
             rollback_check,
@@ -220,17 +220,18 @@ impl PeerService {
         let seen = pick(&self.raft.metrics(), Clone::clone);
         let membership = seen.membership_config;
         let caller = MdmId(request.ends.as_ref()?.from);
-        let made = (*membership.log_id())?;
-        let theirs = request.last_log.map(codec::log_id_from_pb);
-        let excluded = membership.get_node(&caller).is_none() && seen.last_applied >= Some(made) && theirs < Some(made);
-        excluded.then(|| codec::log_id_to_pb(&made))
+        let log_id = (*membership.log_id())?;
+        let theirs = request.last_log.map(record_codec::log_id_from_pb);
+        let excluded =
+            membership.get_node(&caller).is_none() && seen.last_applied >= Some(log_id) && theirs < Some(log_id);
+        excluded.then(|| record_codec::log_id_to_pb(&log_id))
     }
 
     /// Returns a reply that refuses the vote and reports the removal, if the caller was removed.
     fn refuse_removed(&self, request: &pb::VoteRequest) -> Option<pb::VoteReply> {
         let excluded_by = self.excluding_membership(request)?;
         let seen = pick(&self.raft.metrics(), Clone::clone);
-        let vote = Some(codec::vote_to_pb(&seen.vote));
+        let vote = Some(record_codec::vote_to_pb(&seen.vote));
         Some(pb::VoteReply { vote, granted: false, last_log: None, excluded_by: Some(excluded_by) })
     }
 
@@ -245,8 +246,8 @@ impl PeerService {
             return Ok(None);
         }
         // Build the reply from a pre-vote, which changes no state and reports this MDM's last log id.
-        let would = within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request.clone())?)).await?;
-        Ok(Some(pb::VoteReply { granted: false, ..vote_reply(would) }))
+        let pre_vote = within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request.clone())?)).await?;
+        Ok(Some(pb::VoteReply { granted: false, ..vote_reply(pre_vote) }))
     }
 
     async fn vote_refusal(&self, request: &pb::VoteRequest) -> Result<Option<pb::VoteReply>, Status> {
@@ -294,11 +295,11 @@ impl RaftPeer for PeerService {
         use pb::append_reply::Result as Reply;
         let result = match response {
             AppendEntriesResponse::Success => Reply::Success(pb::Blank {}),
-            AppendEntriesResponse::PartialSuccess(Some(id)) => Reply::Partial(codec::log_id_to_pb(&id)),
+            AppendEntriesResponse::PartialSuccess(Some(id)) => Reply::Partial(record_codec::log_id_to_pb(&id)),
             // A partial success that matches no entry is equivalent to the success of an empty request.
             AppendEntriesResponse::PartialSuccess(None) => Reply::Success(pb::Blank {}),
             AppendEntriesResponse::Conflict => Reply::Conflict(pb::Blank {}),
-            AppendEntriesResponse::HigherVote(vote) => Reply::HigherVote(codec::vote_to_pb(&vote)),
+            AppendEntriesResponse::HigherVote(vote) => Reply::HigherVote(record_codec::vote_to_pb(&vote)),
         };
         Ok(Response::new(pb::AppendReply { result: Some(result) }))
     }
@@ -311,19 +312,19 @@ impl RaftPeer for PeerService {
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
         let refused = Arc::new(OnceLock::new());
         let validator = self.validator.clone();
-        let asked = self.validator.for_request(&requests);
-        let taken = self.raft.stream_append(asked.admit(requests.into_inner(), refused.clone()));
-        let replies = taken.map(move |taken| {
-            let taken = taken.map_err(|fatal| Status::internal(fatal.to_string()))?;
-            if !matches!(taken, Err(StreamAppendError::HigherVote(_))) {
+        let request_validator = self.validator.for_request(&requests);
+        let response = self.raft.stream_append(request_validator.admit(requests.into_inner(), refused.clone()));
+        let replies = response.map(move |response| {
+            let response = response.map_err(|fatal| Status::internal(fatal.to_string()))?;
+            if !matches!(response, Err(StreamAppendError::HigherVote(_))) {
                 validator.record_leader_contact();
             }
             use pb::append_stream_reply::Result as Reply;
-            let result = match taken {
-                Ok(Some(id)) => Reply::Matches(codec::log_id_to_pb(&id)),
+            let result = match response {
+                Ok(Some(id)) => Reply::Matches(record_codec::log_id_to_pb(&id)),
                 Ok(None) => Reply::Empty(pb::Blank {}),
-                Err(StreamAppendError::Conflict(at)) => Reply::Conflict(codec::log_id_to_pb(&at)),
-                Err(StreamAppendError::HigherVote(vote)) => Reply::HigherVote(codec::vote_to_pb(&vote)),
+                Err(StreamAppendError::Conflict(at)) => Reply::Conflict(record_codec::log_id_to_pb(&at)),
+                Err(StreamAppendError::HigherVote(vote)) => Reply::HigherVote(record_codec::vote_to_pb(&vote)),
             };
             Ok(pb::AppendStreamReply { result: Some(result) })
         });
@@ -365,7 +366,7 @@ impl RaftPeer for PeerService {
         // No server-side deadline: loading may take long, and the caller has its own deadline.
         let response = self.raft.install_full_snapshot(vote, snapshot).await;
         let response = response.map_err(|error| Status::internal(error.to_string()))?;
-        Ok(Response::new(pb::SnapshotReply { vote: Some(codec::vote_to_pb(&response.vote)) }))
+        Ok(Response::new(pb::SnapshotReply { vote: Some(record_codec::vote_to_pb(&response.vote)) }))
     }
 
     async fn transfer_leader(
@@ -374,19 +375,19 @@ impl RaftPeer for PeerService {
     ) -> Result<Response<pb::TransferLeaderReply>, Status> {
         let (validator, request) = (self.validator.for_request(&request), request.into_inner());
         validator.check_leader(request.ends.as_ref())?;
-        let last_log = request.last_log.map(codec::log_id_from_pb);
+        let last_log = request.last_log.map(record_codec::log_id_from_pb);
         let rpc = TransferLeaderRequest::new(vote(request.from_leader)?, MdmId(request.to_node), last_log);
         let response = within(SERVE_DEADLINE, self.raft.handle_transfer_leader(rpc)).await?;
         use pb::transfer_leader_reply::{LogNotFlushed, Result as Reply, VoteChanged};
         let result = match response {
             Ok(()) => Reply::Accepted(pb::Blank {}),
             Err(TransferLeaderError::VoteChanged { expected, actual }) => Reply::VoteChanged(VoteChanged {
-                expected: Some(codec::vote_to_pb(&expected)),
-                actual: Some(codec::vote_to_pb(&actual)),
+                expected: Some(record_codec::vote_to_pb(&expected)),
+                actual: Some(record_codec::vote_to_pb(&actual)),
             }),
             Err(TransferLeaderError::LogNotFlushed { expected, actual }) => Reply::LogNotFlushed(LogNotFlushed {
-                expected: expected.as_ref().map(codec::log_id_to_pb),
-                actual: actual.as_ref().map(codec::log_id_to_pb),
+                expected: expected.as_ref().map(record_codec::log_id_to_pb),
+                actual: actual.as_ref().map(record_codec::log_id_to_pb),
             }),
         };
         Ok(Response::new(pb::TransferLeaderReply { result: Some(result) }))
@@ -394,32 +395,32 @@ impl RaftPeer for PeerService {
 }
 
 fn append_request(request: pb::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
-    let entries = request.entries.into_iter().map(codec::entry_from_pb).collect::<Result<_, _>>();
+    let entries = request.entries.into_iter().map(record_codec::entry_from_pb).collect::<Result<_, _>>();
     Ok(AppendEntriesRequest {
         vote: vote(request.vote)?,
-        prev_log_id: request.previous.map(codec::log_id_from_pb),
+        prev_log_id: request.previous.map(record_codec::log_id_from_pb),
         entries: entries.map_err(|error| Status::invalid_argument(error.to_string()))?,
-        leader_commit: request.leader_commit.map(codec::log_id_from_pb),
+        leader_commit: request.leader_commit.map(record_codec::log_id_from_pb),
     })
 }
 
 fn vote_request(request: pb::VoteRequest) -> Result<VoteRequest<TypeConfig>, Status> {
-    let mut rpc = VoteRequest::new(vote(request.vote)?, request.last_log.map(codec::log_id_from_pb));
+    let mut rpc = VoteRequest::new(vote(request.vote)?, request.last_log.map(record_codec::log_id_from_pb));
     rpc.leadership_transfer = request.leadership_transfer;
     Ok(rpc)
 }
 
 fn vote_reply(response: openraft::raft::VoteResponse<TypeConfig>) -> pb::VoteReply {
     pb::VoteReply {
-        vote: Some(codec::vote_to_pb(&response.vote)),
+        vote: Some(record_codec::vote_to_pb(&response.vote)),
         granted: response.vote_granted,
-        last_log: response.last_log_id.as_ref().map(codec::log_id_to_pb),
+        last_log: response.last_log_id.as_ref().map(record_codec::log_id_to_pb),
         excluded_by: None,
     }
 }
 
 fn vote(vote: Option<pb::VoteValue>) -> Result<Vote, Status> {
-    vote.map(codec::vote_from_pb).ok_or_else(|| missing("vote"))
+    vote.map(record_codec::vote_from_pb).ok_or_else(|| missing("vote"))
 }
 
 fn missing(what: &str) -> Status {

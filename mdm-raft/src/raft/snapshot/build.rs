@@ -8,7 +8,10 @@ use openraft::RaftSnapshotBuilder;
 use super::{FORMAT, INCOMING_PREFIX, SnapshotHandle, SnapshotStore, size_and_checksum};
 use crate::{
     pb::pflex::mdm::raft::v1 as pb,
-    raft::{codec, durable_fs, error::StoreError, fatal::FatalHook, state_store, types::TypeConfig},
+    raft::{
+        abort_on_store_failure::FatalHook, durable_fs, error::StoreError, openraft_types::TypeConfig, record_codec,
+        state_store,
+    },
 };
 
 type CheckpointFn = Arc<dyn Fn(&Path) -> Result<(), StoreError> + Send + Sync>;
@@ -48,13 +51,13 @@ pub(in crate::raft) fn build(
     let path = store.unique_path(INCOMING_PREFIX);
     copy(&path)?;
     // Read the applied position from the checkpoint itself, because apply has continued meanwhile.
-    let mark = state_store::read_checkpoint(&path, store.cluster)?;
+    let position = state_store::read_checkpoint(&path, store.cluster)?;
     durable_fs::sync_files(&path).map_err(StoreError::io("sync", &path))?;
     let manifest = pb::SnapshotManifest {
         format: FORMAT,
         cluster: store.cluster.as_bytes().to_vec(),
-        last_log: mark.last_applied.as_ref().map(codec::log_id_to_pb),
-        membership: Some(codec::stored_membership_to_pb(&mark.membership)),
+        last_log: position.last_applied.as_ref().map(record_codec::log_id_to_pb),
+        membership: Some(record_codec::stored_membership_to_pb(&position.membership)),
         files: list_files(&path)?,
     };
     let bytes: u64 = manifest.files.iter().map(|file| file.size).sum();

@@ -29,9 +29,10 @@ use pflex_proto::ids::ClusterId;
 pub(super) use receive::Incoming;
 
 use super::{
-    codec, durable_fs,
+    durable_fs,
     error::StoreError,
-    types::{LogId, SnapshotMeta},
+    openraft_types::{LogId, SnapshotMeta},
+    record_codec,
 };
 use crate::pb::pflex::mdm::raft::v1 as pb;
 
@@ -58,7 +59,7 @@ struct Directory {
     path: Mutex<PathBuf>,
     manifest: pb::SnapshotManifest,
     meta: SnapshotMeta,
-    kept: AtomicBool,
+    is_persistent: AtomicBool,
 }
 
 impl SnapshotStore {
@@ -123,7 +124,7 @@ impl SnapshotStore {
 impl SnapshotHandle {
     /// Completes a Raft snapshot by writing the manifest into a directory whose files are already synced.
     fn seal(path: PathBuf, manifest: pb::SnapshotManifest) -> Result<Self, StoreError> {
-        let record = codec::seal(MANIFEST.as_bytes(), &manifest);
+        let record = record_codec::seal(MANIFEST.as_bytes(), &manifest);
         durable_fs::write_file(&path.join(MANIFEST), &record).map_err(StoreError::io("write", path.join(MANIFEST)))?;
         Self::new(path, manifest, false)
     }
@@ -136,7 +137,7 @@ impl SnapshotHandle {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(StoreError::io("read", file)(error)),
         };
-        let manifest: pb::SnapshotManifest = codec::unseal(MANIFEST.as_bytes(), &record)
+        let manifest: pb::SnapshotManifest = record_codec::unseal(MANIFEST.as_bytes(), &record)
             .map_err(|error| StoreError::Damaged { path: file.clone(), what: error.to_string() })?;
         if manifest.format > FORMAT {
             return Err(StoreError::NewerFormat { path: file, found: manifest.format, known: FORMAT });
@@ -149,12 +150,17 @@ impl SnapshotHandle {
         Self::new(path.into(), manifest, true).map(Some)
     }
 
-    fn new(path: PathBuf, manifest: pb::SnapshotManifest, kept: bool) -> Result<Self, StoreError> {
-        let membership = codec::stored_membership_from_pb(manifest.membership.clone().unwrap_or_default())
+    fn new(path: PathBuf, manifest: pb::SnapshotManifest, persistent: bool) -> Result<Self, StoreError> {
+        let membership = record_codec::stored_membership_from_pb(manifest.membership.clone().unwrap_or_default())
             .map_err(|error| StoreError::Damaged { path: path.join(MANIFEST), what: error.to_string() })?;
-        let last_log_id = manifest.last_log.map(codec::log_id_from_pb);
+        let last_log_id = manifest.last_log.map(record_codec::log_id_from_pb);
         let meta = SnapshotMeta { last_log_id, last_membership: membership };
-        Ok(Self(Arc::new(Directory { path: Mutex::new(path), manifest, meta, kept: AtomicBool::new(kept) })))
+        Ok(Self(Arc::new(Directory {
+            path: Mutex::new(path),
+            manifest,
+            meta,
+            is_persistent: AtomicBool::new(persistent),
+        })))
     }
 
     /// Returns the Raft snapshot's last log id and membership.
@@ -183,19 +189,19 @@ impl SnapshotHandle {
     /// Renames the directory to its permanent name, so that it survives the handle and a restart.
     fn persist(&self, root: &Path) -> Result<(), StoreError> {
         let mut path = self.0.path.lock().unwrap_or_else(PoisonError::into_inner);
-        if !self.0.kept.load(Ordering::Relaxed) {
+        if !self.0.is_persistent.load(Ordering::Relaxed) {
             let index = self.last_log().map_or(0, |id| id.index);
-            let kept = root.join(format!("{COMPLETE_PREFIX}{index:020}-{}", uuid::Uuid::new_v4().simple()));
-            durable_fs::rename_dir(&path, &kept).map_err(StoreError::io("rename", path.clone()))?;
-            *path = kept;
-            self.0.kept.store(true, Ordering::Relaxed);
+            let persistent = root.join(format!("{COMPLETE_PREFIX}{index:020}-{}", uuid::Uuid::new_v4().simple()));
+            durable_fs::rename_dir(&path, &persistent).map_err(StoreError::io("rename", path.clone()))?;
+            *path = persistent;
+            self.0.is_persistent.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
 
     /// Marks the directory for deletion when its last handle is dropped.
     fn mark_for_deletion(&self) {
-        self.0.kept.store(false, Ordering::Relaxed);
+        self.0.is_persistent.store(false, Ordering::Relaxed);
     }
 }
 
@@ -208,7 +214,7 @@ impl fmt::Debug for SnapshotHandle {
 impl Drop for Directory {
     fn drop(&mut self) {
         let path = self.path.get_mut().unwrap_or_else(PoisonError::into_inner);
-        if !self.kept.load(Ordering::Relaxed)
+        if !self.is_persistent.load(Ordering::Relaxed)
             && let Err(error) = durable_fs::remove_dir(path)
         {
             // Only warn: the leftover directory is removed at the next start.

@@ -23,10 +23,10 @@ use crate::{
     backup::{self, BackupWriter, Head},
     pb::pflex::mdm::raft::v1 as pb,
     raft::{
-        codec::{self, RecordError},
         durable_fs,
         error::StoreError,
-        types::{LogId, StoredMembership, log_id},
+        openraft_types::{LogId, StoredMembership, log_id},
+        record_codec::{self, RecordError},
     },
     state::{RowChange, State, Table},
 };
@@ -67,7 +67,7 @@ impl StateDatabase {
         let db =
             DB::open_cf_descriptors(&options(true), path, columns()).map_err(StoreError::database("open", path))?;
         let mut batch = WriteBatch::default();
-        batch.put(APPLIED, codec::seal(APPLIED, &position_to_pb(&AppliedPosition::default(), cluster)));
+        batch.put(APPLIED, record_codec::seal(APPLIED, &position_to_pb(&AppliedPosition::default(), cluster)));
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
         db.write_opt(batch, &synced).map_err(StoreError::database("write", path))?;
@@ -81,9 +81,9 @@ impl StateDatabase {
         check_tables(path)?;
         let db =
             DB::open_cf_descriptors(&options(false), path, columns()).map_err(StoreError::database("open", path))?;
-        let mark = read_position(&db, path, cluster)?;
+        let position = read_position(&db, path, cluster)?;
         let state = load(&db, path)?;
-        Ok((Self::new(db, path, cluster), mark, state))
+        Ok((Self::new(db, path, cluster), position, state))
     }
 
     fn new(db: DB, path: &Path, cluster: ClusterId) -> Self {
@@ -100,10 +100,10 @@ impl StateDatabase {
 
     /// Buffers changed rows and the new applied position. They are written with later changes, in one atomic, unsynced
     /// batch.
-    pub(super) fn write(&self, rows: Vec<RowChange>, mark: &AppliedPosition) -> Result<(), StoreError> {
+    pub(super) fn write(&self, rows: Vec<RowChange>, position: &AppliedPosition) -> Result<(), StoreError> {
         let is_due = {
             let mut pending = self.pending();
-            pending.add(rows, mark);
+            pending.add(rows, position);
             pending.is_due()
         };
         if is_due { self.write_pending() } else { Ok(()) }
@@ -113,7 +113,7 @@ impl StateDatabase {
     /// failure so that none is skipped.
     fn write_pending(&self) -> Result<(), StoreError> {
         let mut pending = self.pending();
-        let Some(mark) = &pending.position else { return Ok(()) };
+        let Some(position) = &pending.position else { return Ok(()) };
         let mut batch = WriteBatch::default();
         for ((table, key), value) in &pending.rows {
             match value {
@@ -121,7 +121,7 @@ impl StateDatabase {
                 None => batch.delete_cf(self.column(*table), key),
             }
         }
-        batch.put(APPLIED, codec::seal(APPLIED, &position_to_pb(mark, self.cluster)));
+        batch.put(APPLIED, record_codec::seal(APPLIED, &position_to_pb(position, self.cluster)));
         self.db().write(batch).map_err(StoreError::database("write", self.path.clone()))?;
         *pending = WriteBuffer::default();
         Ok(())
@@ -132,19 +132,19 @@ impl StateDatabase {
     }
 
     /// Durably writes a whole state into an empty database.
-    pub(super) fn write_state(&self, state: &State, mark: &AppliedPosition) -> Result<(), StoreError> {
+    pub(super) fn write_state(&self, state: &State, position: &AppliedPosition) -> Result<(), StoreError> {
         let rows = state.dump().into_iter().map(|(table, key, value)| RowChange {
             table,
             key: key.into_vec(),
             value: Some(value.into_vec()),
         });
-        self.write(rows.collect(), mark)?;
+        self.write(rows.collect(), position)?;
         self.sync()
     }
 
     /// Durably writes the applied position and the membership.
-    pub(super) fn save(&self, mark: &AppliedPosition) -> Result<(), StoreError> {
-        self.write(Vec::new(), mark)?;
+    pub(super) fn save(&self, position: &AppliedPosition) -> Result<(), StoreError> {
+        self.write(Vec::new(), position)?;
         self.sync()
     }
 
@@ -164,20 +164,20 @@ impl StateDatabase {
         let snapshot = self.db().snapshot();
         let read = |error| StoreError::database("read", self.path.clone())(error);
         let sent = |error| StoreError::io("send a backup of", self.path.clone())(error);
-        let mark = snapshot.get(APPLIED).map_err(read)?;
-        let mark = decode_position(mark, &self.path, self.cluster)?;
-        let last = mark.last_applied.unwrap_or_else(|| log_id(0, 0));
+        let position = snapshot.get(APPLIED).map_err(read)?;
+        let position = decode_position(position, &self.path, self.cluster)?;
+        let last = position.last_applied.unwrap_or_else(|| log_id(0, 0));
         let head = Head {
             cluster: self.cluster.as_bytes().to_vec(),
             generation: generation.get(),
-            revision: mark.revision.get(),
-            log_time_ms: mark.log_time.get(),
+            revision: position.revision.get(),
+            log_time_ms: position.log_time.get(),
             term: last.leader_id.term,
             index: last.index,
             wall_time_ms,
             version: env!("CARGO_PKG_VERSION").to_owned(),
         };
-        let mut writer = BackupWriter::new(to, &head, mark.layered).map_err(sent)?;
+        let mut writer = BackupWriter::new(to, &head, position.layered).map_err(sent)?;
         for table in Table::ALL.iter().copied().filter(|table| backup::is_backed_up(*table)) {
             for row in snapshot.iterator_cf(self.column(table), IteratorMode::Start) {
                 let (key, value) = row.map_err(read)?;
@@ -301,7 +301,7 @@ fn read_position(db: &DB, path: &Path, cluster: ClusterId) -> Result<AppliedPosi
 fn decode_position(record: Option<Vec<u8>>, path: &Path, cluster: ClusterId) -> Result<AppliedPosition, StoreError> {
     let damaged = |what: String| StoreError::Damaged { path: path.into(), what };
     let record = record.ok_or_else(|| damaged("the record of its last applied entry is missing".into()))?;
-    let applied: pb::Applied = codec::unseal(APPLIED, &record).map_err(|error| damaged(error.to_string()))?;
+    let applied: pb::Applied = record_codec::unseal(APPLIED, &record).map_err(|error| damaged(error.to_string()))?;
     if applied.format > FORMAT {
         return Err(StoreError::NewerFormat { path: path.into(), found: applied.format, known: FORMAT });
     }
@@ -312,24 +312,24 @@ fn decode_position(record: Option<Vec<u8>>, path: &Path, cluster: ClusterId) -> 
     position_from_pb(applied).map_err(|error| damaged(error.to_string()))
 }
 
-fn position_to_pb(mark: &AppliedPosition, cluster: ClusterId) -> pb::Applied {
+fn position_to_pb(position: &AppliedPosition, cluster: ClusterId) -> pb::Applied {
     pb::Applied {
-        format: if mark.layered { FORMAT } else { FORMAT_WITHOUT_LAYERS },
+        format: if position.layered { FORMAT } else { FORMAT_WITHOUT_LAYERS },
         cluster: cluster.as_bytes().to_vec(),
-        last_applied: mark.last_applied.as_ref().map(codec::log_id_to_pb),
-        revision: mark.revision.get(),
-        log_time_ms: mark.log_time.get(),
-        membership: Some(codec::stored_membership_to_pb(&mark.membership)),
+        last_applied: position.last_applied.as_ref().map(record_codec::log_id_to_pb),
+        revision: position.revision.get(),
+        log_time_ms: position.log_time.get(),
+        membership: Some(record_codec::stored_membership_to_pb(&position.membership)),
     }
 }
 
 fn position_from_pb(applied: pb::Applied) -> Result<AppliedPosition, RecordError> {
     Ok(AppliedPosition {
         layered: applied.format > FORMAT_WITHOUT_LAYERS,
-        last_applied: applied.last_applied.map(codec::log_id_from_pb),
+        last_applied: applied.last_applied.map(record_codec::log_id_from_pb),
         revision: Revision(applied.revision),
         log_time: LogTime(applied.log_time_ms),
-        membership: codec::stored_membership_from_pb(applied.membership.unwrap_or_default())?,
+        membership: record_codec::stored_membership_from_pb(applied.membership.unwrap_or_default())?,
     })
 }
 

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pointer_is_whole_or_refused() {
+    fn a_truncated_pointer_file_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         assert!(matches!(current(dir.path()), Err(StoreError::Damaged { .. })));
         set_current(dir.path(), FIRST).unwrap();

@@ -12,8 +12,8 @@
 
 mod database;
 mod directory;
-mod readdress;
-mod shared;
+mod rewrite_addresses;
+mod shared_read_access;
 mod state_machine;
 mod write_buffer;
 
@@ -23,11 +23,11 @@ use std::{
 };
 
 pub(super) use database::{AppliedPosition, StateDatabase, read_checkpoint};
-pub use shared::{Committed, SharedState};
+pub use shared_read_access::{Committed, SharedState};
 
 use super::{
-    error::StoreError, fatal::FatalHook, network::fault_injection::FaultInjector, snapshot::SnapshotStore,
-    stage_timings::StageTimings, store_identity::StoreIdentity,
+    abort_on_store_failure::FatalHook, error::StoreError, network::fault_injection::FaultInjector,
+    snapshot::SnapshotStore, stage_timings::StageTimings, store_identity::StoreIdentity,
 };
 use crate::state::State;
 
@@ -40,7 +40,7 @@ pub struct StateStore {
     shared: SharedState,
     snapshots: Arc<SnapshotStore>,
     fatal: FatalHook,
-    links: FaultInjector,
+    fault_injector: FaultInjector,
     timings: StageTimings,
 }
 
@@ -62,11 +62,11 @@ impl StateStore {
         dir: &Path,
         identity: StoreIdentity,
         state: &State,
-        mark: &AppliedPosition,
+        position: &AppliedPosition,
     ) -> Result<StateDatabase, StoreError> {
         Self::create(dir, identity)?;
         let database = StateDatabase::open(&dir.join(directory::FIRST), identity.cluster)?.0;
-        database.write_state(state, mark)?;
+        database.write_state(state, position)?;
         Ok(database)
     }
 
@@ -90,15 +90,15 @@ impl StateStore {
             shared,
             snapshots,
             fatal,
-            links: FaultInjector::default(),
+            fault_injector: FaultInjector::default(),
             timings: StageTimings::default(),
         })
     }
 
     /// Sets the fault injection hooks.
     #[must_use]
-    pub fn with_links(self, links: FaultInjector) -> Self {
-        Self { links, ..self }
+    pub fn with_fault_injector(self, fault_injector: FaultInjector) -> Self {
+        Self { fault_injector, ..self }
     }
 
     /// Makes the store record its apply times in `timings`.

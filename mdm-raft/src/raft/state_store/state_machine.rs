@@ -21,8 +21,8 @@ use crate::{
     raft::{
         DiskSpace, durable_fs,
         error::StoreError,
+        openraft_types::{Entry, LogId, Reply, SnapshotMeta, StoredMembership, TypeConfig},
         snapshot::{self, SnapshotBuilder, SnapshotHandle},
-        types::{Entry, LogId, Reply, SnapshotMeta, StoredMembership, TypeConfig},
     },
     state::{RowChange, State},
 };
@@ -103,16 +103,16 @@ struct Effects {
 impl StateStore {
     fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let began = Instant::now();
-        let mark = &mut self.position;
+        let position = &mut self.position;
         let shared = &self.shared;
         let effects = || {
             shared.apply(|state, revision| {
                 let mut effects = Effects::default();
                 for (entry, responder) in batch {
-                    apply_entry(state, mark, entry, responder, &mut effects);
+                    apply_entry(state, position, entry, responder, &mut effects);
                 }
-                *revision = mark.revision;
-                mark.layered = state.has_layers();
+                *revision = position.revision;
+                position.layered = state.has_layers();
                 effects
             })
         };
@@ -125,15 +125,15 @@ impl StateStore {
         if self.position.membership.membership().get_joint_config().len() > 1 {
             // Tests may partition this MDM here: the joint membership is applied but not yet answered, so the final
             // membership cannot have been proposed.
-            self.links.on_joint_membership();
+            self.fault_injector.on_joint_membership();
         }
-        let mark = &self.position;
-        let led = effects.replies.iter().any(|(responder, _)| responder.is_some());
+        let position = &self.position;
+        let is_leader = effects.replies.iter().any(|(responder, _)| responder.is_some());
         let mut clock = shared.clock();
-        if led {
-            clock.advance_as_leader(mark.log_time, Instant::now())
+        if is_leader {
+            clock.advance_as_leader(position.log_time, Instant::now())
         } else {
-            clock.set_as_follower(mark.log_time, Instant::now())
+            clock.set_as_follower(position.log_time, Instant::now())
         }
         drop(clock);
 
@@ -155,18 +155,21 @@ impl StateStore {
 
     pub(super) fn install(&mut self, meta: &SnapshotMeta, handle: &SnapshotHandle) -> Result<(), StoreError> {
         // Persist the Raft snapshot first: after a crash from here on, startup finds and installs it.
-        let step =
-            |number| self.links.on_install_step(number).map_err(StoreError::io("install into", self.dir.clone()));
+        let step = |number| {
+            self.fault_injector.on_install_step(number).map_err(StoreError::io("install into", self.dir.clone()))
+        };
         self.snapshots.adopt(handle)?;
         step(1)?;
         let name = directory::next(&self.database.name());
         let path = self.dir.join(&name);
         stage(handle, &path)?;
         step(2)?;
-        let (database, mark, state) = StateDatabase::open(&path, self.identity.cluster)?;
-        if mark.last_applied != meta.last_log_id {
-            let what =
-                format!("it ends at log id {:?}, but the leader announced {:?}", mark.last_applied, meta.last_log_id);
+        let (database, position, state) = StateDatabase::open(&path, self.identity.cluster)?;
+        if position.last_applied != meta.last_log_id {
+            let what = format!(
+                "it ends at log id {:?}, but the leader announced {:?}",
+                position.last_applied, meta.last_log_id
+            );
             return Err(StoreError::Damaged { path, what });
         }
         step(3)?;
@@ -175,8 +178,8 @@ impl StateStore {
         let database = Arc::new(database);
         let old = std::mem::replace(&mut self.database, database.clone());
         old.mark_replaced();
-        self.shared.replace(state, &mark, database);
-        self.position = mark;
+        self.shared.replace(state, &position, database);
+        self.position = position;
         Ok(())
     }
 }
@@ -193,24 +196,24 @@ fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
 
 fn apply_entry(
     state: &mut State,
-    mark: &mut AppliedPosition,
+    position: &mut AppliedPosition,
     entry: Entry,
     responder: Responder,
     effects: &mut Effects,
 ) {
-    mark.last_applied = Some(entry.log_id);
+    position.last_applied = Some(entry.log_id);
     let reply = match entry.payload {
         EntryPayload::Blank => None,
         EntryPayload::Membership(membership) => {
-            mark.membership = StoredMembership::new(Some(entry.log_id), membership);
+            position.membership = StoredMembership::new(Some(entry.log_id), membership);
             None
         }
         EntryPayload::Normal(proposal) => {
             let revision = Revision(entry.log_id.index);
             // Proposals may reach the Raft log out of stamp order, and log time must never go back.
-            mark.log_time = mark.log_time.max(proposal.log_time);
-            mark.revision = revision;
-            let applied = state.apply(revision, mark.log_time, &proposal.command);
+            position.log_time = position.log_time.max(proposal.log_time);
+            position.revision = revision;
+            let applied = state.apply(revision, position.log_time, &proposal.command);
             effects.rows.extend(applied.rows);
             if !applied.events.is_empty() {
                 effects.committed.push(Committed::Changed { revision, events: applied.events.into() });

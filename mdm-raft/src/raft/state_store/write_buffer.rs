@@ -25,12 +25,12 @@ pub(super) struct WriteBuffer {
 }
 
 impl WriteBuffer {
-    pub(super) fn add(&mut self, rows: Vec<RowChange>, mark: &AppliedPosition) {
+    pub(super) fn add(&mut self, rows: Vec<RowChange>, position: &AppliedPosition) {
         for RowChange { table, key, value } in rows {
             self.bytes += key.len() + value.as_ref().map_or(0, Vec::len);
             self.rows.insert((table, key), value);
         }
-        self.position = Some(mark.clone());
+        self.position = Some(position.clone());
     }
 
     pub(super) const fn is_due(&self) -> bool {

@@ -36,10 +36,10 @@ async fn propose_many(cluster: &Cluster, count: u64) {
     }
 }
 
-/// Runs `away` commands while one member is down, with a snapshot every `snapshot_after`, and checks that the member
+/// Runs `missed` commands while one member is down, with a snapshot every `snapshot_after`, and checks that the member
 /// catches up.
-async fn catch_up_after(away: u64, snapshot_after: u64) {
-    let mut cluster = Cluster::with_lasting_leader(snapshot_after).await;
+async fn catch_up_after(missed: u64, snapshot_after: u64) {
+    let mut cluster = Cluster::with_stable_leader(snapshot_after).await;
     let leader = cluster.leader().await;
     let lagging = (leader + 1) % 3;
     cluster.propose(domain("before")).await;
@@ -49,10 +49,10 @@ async fn catch_up_after(away: u64, snapshot_after: u64) {
     let group = cluster.0[leader].group().clone();
     let dir = cluster.0[leader].dir.path().to_path_buf();
     let began = Instant::now();
-    propose_many(&cluster, away).await;
+    propose_many(&cluster, missed).await;
     let took = began.elapsed();
-    let most = disk_bytes(&dir.join("raft.db"));
-    println!("{away} commands in {} ms; raft.db has {most} bytes", took.as_millis());
+    let peak_bytes = disk_bytes(&dir.join("raft.db"));
+    println!("{missed} commands in {} ms; raft.db has {peak_bytes} bytes", took.as_millis());
     let kept = || {
         let status = group.status();
         Some(status.last_log? - status.purged?.index).filter(|kept| *kept <= 2 * snapshot_after)
@@ -93,7 +93,7 @@ async fn a_member_100_000_commands_behind_catches_up() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_install_interrupted_at_any_step_is_repeated() {
     for step in 1..=INSTALL_STEPS {
-        let mut cluster = Cluster::with_lasting_leader(40).await;
+        let mut cluster = Cluster::with_stable_leader(40).await;
         let leader = cluster.leader().await;
         let lagging = (leader + 1) % 3;
         cluster.propose(domain("before")).await;
@@ -109,21 +109,21 @@ async fn an_install_interrupted_at_any_step_is_repeated() {
         let mut config =
             GroupConfig::new(super::harness::CLUSTER, member.identity.node, member.address, &TlsContext::plaintext());
         config.snapshot_after = 40;
-        config.links = member.links.clone();
-        config.links.fail_install_at(step);
+        config.fault_injector = member.fault_injector.clone();
+        config.fault_injector.fail_install_at(step);
         config.fatal = FatalHook::new({
             let failed = failed.clone();
             move |reason| {
                 failed.lock().unwrap().get_or_insert_with(|| reason.to_owned());
             }
         });
-        let doomed = RaftGroup::open(member.dir.path(), config).await.unwrap();
+        let failing = RaftGroup::open(member.dir.path(), config).await.unwrap();
         let reason = until("the install to fail", || failed.lock().unwrap().clone()).await;
         assert!(reason.contains("install"), "step {step}: {reason}");
-        doomed.stop().await;
-        drop(doomed);
+        failing.stop().await;
+        drop(failing);
 
-        member.links.fail_install_at(0);
+        member.fault_injector.fail_install_at(0);
         member.start().await;
         cluster.propose(domain("after")).await;
         cluster.wait_for_domain("after").await;
@@ -143,7 +143,7 @@ async fn the_space_of_a_purged_log_is_reclaimed() {
     let mut cluster = Cluster::start(1, 100).await;
     let group = cluster.0[0].group().clone();
     let log = cluster.0[0].dir.path().join("raft.db");
-    let mut most = 0;
+    let mut peak_bytes = 0;
     // Use random text, which does not compress well.
     let letters: String = (0..2 * BYTES).map(|_| rand::random_range('a'..='z')).collect();
     for _ in 0..COMMANDS / 16 {
@@ -152,7 +152,7 @@ async fn the_space_of_a_purged_log_is_reclaimed() {
         futures::future::join_all(window).await.into_iter().for_each(|outcome| {
             assert!(outcome.unwrap().error().is_some(), "such a name is refused");
         });
-        most = most.max(disk_bytes(&log));
+        peak_bytes = peak_bytes.max(disk_bytes(&log));
     }
     let written = (COMMANDS * BYTES) as u64;
     let kept = || {
@@ -164,6 +164,6 @@ async fn the_space_of_a_purged_log_is_reclaimed() {
     // disk. What remains is the kept entries (13 MB) and the appends since the last round began (16 MiB), each at most
     // once in a WAL and once in a table.
     let left = until("its space", || Some(disk_bytes(&log)).filter(|left| *left < written / 2)).await;
-    println!("{written} bytes written; raft.db had {most} at most and has {left} with {kept} entries");
+    println!("{written} bytes written; raft.db had {peak_bytes} at most and has {left} with {kept} entries");
     cluster.stop().await;
 }

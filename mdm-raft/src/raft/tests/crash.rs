@@ -20,7 +20,7 @@ use crate::{
         StoreError,
         log_store::{LogStore, WalSync},
     },
-    testing::{self, Seeds},
+    test_seeds::{self, Seeds},
 };
 
 const CHILD_DIRECTORY: &str = "PFLEX_TEST_CRASH_DIR";
@@ -50,7 +50,7 @@ fn child_appends_until_killed() {
 }
 
 #[test]
-fn killed_while_appending_it_has_all_it_acknowledged() {
+fn a_kill_during_appends_loses_no_acknowledged_entry() {
     let dir = tempfile::tempdir().unwrap();
     LogStore::create(dir.path(), identity(1)).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -63,8 +63,8 @@ fn killed_while_appending_it_has_all_it_acknowledged() {
             .spawn()
             .unwrap();
         let output = io::BufReader::new(child.stdout.take().unwrap()).lines();
-        let said = output.map_while(Result::ok);
-        let indexes = said.filter_map(|line| line.split_once("acknowledged ")?.1.trim().parse::<u64>().ok());
+        let lines_read = output.map_while(Result::ok);
+        let indexes = lines_read.filter_map(|line| line.split_once("acknowledged ")?.1.trim().parse::<u64>().ok());
         acknowledged = indexes.take(lines).last().expect("the child appends");
         child.kill().unwrap();
         child.wait().unwrap();
@@ -119,7 +119,7 @@ fn wal_lengths(dir: &Path) -> HashMap<String, u64> {
         .collect()
 }
 
-fn now(dir: &Path) -> DurableData {
+fn current_durable_data(dir: &Path) -> DurableData {
     DurableData { lengths: wal_lengths(dir), mark: fs::read(dir.join("synced-up-to")).unwrap() }
 }
 
@@ -145,12 +145,12 @@ fn simulate_power_loss(from: &Path, to: &Path, synced: &DurableData, rng: &mut i
 
 /// Appends and votes at random, simulates a power loss, and returns an error if acknowledged data is missing.
 async fn run_power_loss(seed: u64, skips_sync: bool) -> Result<(), String> {
-    let mut rng = testing::rng(seed);
+    let mut rng = test_seeds::rng(seed);
     let (dir, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     LogStore::create(dir.path(), identity(1)).unwrap();
     // What was synced while the store was created counts as durable too.
     let database = dir.path().join("raft.db");
-    let synced = Arc::new(Mutex::new(now(&database)));
+    let synced = Arc::new(Mutex::new(current_durable_data(&database)));
     let wrap = |real| {
         Box::new(RecordingSync { real, skips_sync, dir: database.clone(), synced: synced.clone() }) as Box<dyn WalSync>
     };
@@ -215,7 +215,7 @@ async fn the_power_loss_test_detects_a_skipped_sync() {
 async fn loss_of_synced_data_is_detected_and_the_files_are_untouched() {
     let mut unnoticed_without_mark = 0;
     for seed in Seeds::new(25) {
-        let mut rng = testing::rng(seed);
+        let mut rng = test_seeds::rng(seed);
         let dir = tempfile::tempdir().unwrap();
         LogStore::create(dir.path(), identity(1)).unwrap();
         let mut store = LogStore::open(dir.path(), identity(1), no_failure()).unwrap();
@@ -224,7 +224,7 @@ async fn loss_of_synced_data_is_detected_and_the_files_are_untouched() {
         }
         // Copy the open database, as after a kill: a clean close may flush the memtable and empty the write-ahead log.
         let (database, after) = (dir.path().join("raft.db"), tempfile::tempdir().unwrap());
-        let all = now(&database);
+        let all = current_durable_data(&database);
         simulate_power_loss(&database, &after.path().join("raft.db"), &all, &mut rng);
         drop(store);
 
@@ -262,7 +262,7 @@ async fn loss_of_synced_data_is_detected_and_the_files_are_untouched() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_the_state_lost_is_replayed_from_the_log() {
     for seed in Seeds::new(5) {
-        let mut rng = testing::rng(seed);
+        let mut rng = test_seeds::rng(seed);
         let mut cluster = Cluster::start(1, 30).await;
         let commands = rng.random_range(1..80);
         cluster.propose_domains(0..commands).await;

@@ -18,7 +18,7 @@ use crate::{
     raft::{
         FatalHook, FaultInjector, GroupConfig, MdmNode, RaftGroup, StoreIdentity,
         log_store::LogStore,
-        types::{Entry, Proposal, TypeConfig, log_id},
+        openraft_types::{Entry, Proposal, TypeConfig, log_id},
     },
     state::State,
 };
@@ -68,7 +68,7 @@ pub(super) struct Member {
     pub(super) dir: TempDir,
     pub(super) identity: StoreIdentity,
     pub(super) address: SocketAddr,
-    pub(super) links: FaultInjector,
+    pub(super) fault_injector: FaultInjector,
     pub(super) group: Option<RaftGroup>,
     snapshot_after: u64,
     extra_election_ms: u64,
@@ -81,7 +81,7 @@ impl Member {
         Self::create(node, snapshot_after, 0).await
     }
 
-    /// A member for [`Cluster::with_lasting_leader`].
+    /// A member for [`Cluster::with_stable_leader`].
     pub(super) async fn with_long_election_timeout(node: u64, snapshot_after: u64) -> Self {
         Self::create(node, snapshot_after, 60_000).await
     }
@@ -93,9 +93,17 @@ impl Member {
         let port = TcpSocket::new_v4().unwrap();
         port.set_reuseaddr(true).unwrap();
         port.bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let (address, links) = (port.local_addr().unwrap(), FaultInjector::default());
-        let mut member =
-            Self { dir, identity, address, links, group: None, snapshot_after, extra_election_ms, _port: port };
+        let (address, fault_injector) = (port.local_addr().unwrap(), FaultInjector::default());
+        let mut member = Self {
+            dir,
+            identity,
+            address,
+            fault_injector,
+            group: None,
+            snapshot_after,
+            extra_election_ms,
+            _port: port,
+        };
         member.start().await;
         member
     }
@@ -103,7 +111,7 @@ impl Member {
     pub(super) async fn start(&mut self) {
         let mut config = GroupConfig::new(CLUSTER, self.identity.node, self.address, &TlsContext::plaintext());
         config.fatal = no_failure();
-        config.links = self.links.clone();
+        config.fault_injector = self.fault_injector.clone();
         config.snapshot_after = self.snapshot_after;
         config.extra_election_ms = self.extra_election_ms;
         config.propose_timeout = Duration::from_secs(3);
@@ -155,7 +163,7 @@ impl Cluster {
 
     /// Starts three members with long election timeouts, so that the first stays leader. With default timeouts a stall
     /// of half a second can cause an election.
-    pub(super) async fn with_lasting_leader(snapshot_after: u64) -> Self {
+    pub(super) async fn with_stable_leader(snapshot_after: u64) -> Self {
         // Grow from one member: a first election among three may fail, and would be repeated only after a minute.
         let first = Member::with_long_election_timeout(1, snapshot_after).await;
         let group = first.group().clone();
@@ -196,11 +204,11 @@ impl Cluster {
     }
 
     /// Retries a linearizable read until it succeeds. Also returns the index of the member that served it.
-    pub(super) async fn read<T>(&self, look: impl Fn(&State) -> T) -> (usize, (Revision, T)) {
+    pub(super) async fn read<T>(&self, query: impl Fn(&State) -> T) -> (usize, (Revision, T)) {
         let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             let leader = self.leader().await;
-            match self.0[leader].group().read(&look).await {
+            match self.0[leader].group().read(&query).await {
                 Ok(read) => return (leader, read),
                 Err(error) => assert!(tokio::time::Instant::now() < deadline, "no read: {error}"),
             }
@@ -230,7 +238,7 @@ impl Cluster {
 
 impl Member {
     fn is_leader(&self) -> bool {
-        !self.links.is_partitioned() && self.group.as_ref().is_some_and(|group| group.leader().get().is_leader)
+        !self.fault_injector.is_partitioned() && self.group.as_ref().is_some_and(|group| group.leader().get().is_leader)
     }
 }
 

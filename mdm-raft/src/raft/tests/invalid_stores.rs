@@ -84,19 +84,19 @@ async fn a_missing_log_entry_is_reported_with_a_remedy() {
     tamper(&dir.path().join("raft.db"), |db| {
         db.delete_cf(db.cf_handle("log").unwrap(), 6_u64.to_be_bytes()).unwrap();
     });
-    let said = refusal(dir.path(), config(CLUSTER, 1)).await;
-    assert!(said.contains("log entry 6 is missing") && said.contains(ADVICE), "{said}");
+    let message = refusal(dir.path(), config(CLUSTER, 1)).await;
+    assert!(message.contains("log entry 6 is missing") && message.contains(ADVICE), "{message}");
 }
 
 #[tokio::test]
 async fn a_foreign_store_is_reported_and_untouched() {
     let dir = store().await;
     let other = ClusterId(Uuid::from_u128(0x07e4));
-    let said = refusal(dir.path(), config(other, 1)).await;
-    assert!(said.contains(&CLUSTER.to_string()) && said.contains(&other.to_string()), "{said}");
-    assert!(said.contains("point the MDM at its own data directory"), "{said}");
-    let said = refusal(dir.path(), config(CLUSTER, 2)).await;
-    assert!(said.contains("belongs to MDM 1") && said.contains("its own data directory"), "{said}");
+    let message = refusal(dir.path(), config(other, 1)).await;
+    assert!(message.contains(&CLUSTER.to_string()) && message.contains(&other.to_string()), "{message}");
+    assert!(message.contains("point the MDM at its own data directory"), "{message}");
+    let message = refusal(dir.path(), config(CLUSTER, 2)).await;
+    assert!(message.contains("belongs to MDM 1") && message.contains("its own data directory"), "{message}");
     // The refused starts changed nothing: the store still opens.
     RaftGroup::open(dir.path(), config(CLUSTER, 1)).await.unwrap().stop().await;
 }
@@ -107,8 +107,8 @@ async fn a_newer_format_asks_for_the_newer_version() {
     let file = dir.path().join("STORE");
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, text.replace("format 1", "format 2")).unwrap();
-    let said = refusal(dir.path(), config(CLUSTER, 1)).await;
-    assert!(said.contains("format 2") && said.contains("start the version that wrote it"), "{said}");
+    let message = refusal(dir.path(), config(CLUSTER, 1)).await;
+    assert!(message.contains("format 2") && message.contains("start the version that wrote it"), "{message}");
     std::fs::write(&file, text).unwrap();
 
     // Add a RocksDB table that this version does not know, as a newer release would.
@@ -117,19 +117,19 @@ async fn a_newer_format_asks_for_the_newer_version() {
     let mut db = DB::open_cf(&Options::default(), &state, columns).unwrap();
     db.create_cf("of_tomorrow", &Options::default()).unwrap();
     drop(db);
-    let said = refusal(dir.path(), config(CLUSTER, 1)).await;
-    assert!(said.contains("start the version that wrote it"), "{said}");
+    let message = refusal(dir.path(), config(CLUSTER, 1)).await;
+    assert!(message.contains("start the version that wrote it"), "{message}");
 }
 
 #[tokio::test]
 async fn a_lost_store_is_never_recreated() {
     let dir = store().await;
     let empty = tempfile::tempdir().unwrap();
-    let said = refusal(empty.path(), config(CLUSTER, 1)).await;
-    assert!(said.contains("holds no MDM store") && said.contains(ADVICE), "{said}");
+    let message = refusal(empty.path(), config(CLUSTER, 1)).await;
+    assert!(message.contains("holds no MDM store") && message.contains(ADVICE), "{message}");
     std::fs::remove_file(dir.path().join("STORE")).unwrap();
-    let said = refusal(dir.path(), config(CLUSTER, 1)).await;
-    assert!(said.contains(ADVICE), "{said}");
+    let message = refusal(dir.path(), config(CLUSTER, 1)).await;
+    assert!(message.contains(ADVICE), "{message}");
     std::fs::remove_dir_all(dir.path().join("raft.db")).unwrap();
     assert!(RaftGroup::create_store(dir.path(), identity(1)).is_err(), "a partial store is never overwritten");
 }
@@ -156,8 +156,8 @@ async fn a_corrupt_record_causes_no_hang_and_missing_state_is_replayed() {
             assert!(["a", "b", "c", "d"].iter().all(|name| has_domain(&group, name)));
             group.stop().await;
         } else {
-            let said = refusal(dir.path(), config(CLUSTER, 1)).await;
-            assert!(said.contains("invalid type") && said.contains(ADVICE), "{part}: {said}");
+            let message = refusal(dir.path(), config(CLUSTER, 1)).await;
+            assert!(message.contains("invalid type") && message.contains(ADVICE), "{part}: {message}");
         }
     }
 }

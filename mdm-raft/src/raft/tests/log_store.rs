@@ -43,7 +43,7 @@ fn gated(dir: &std::path::Path, fatal: FatalHook) -> (LogStore, mpsc::Sender<boo
 #[tokio::test]
 async fn all_waiters_share_one_sync() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut store, verdicts) = gated(dir.path(), no_failure());
+    let (mut store, sync_results) = gated(dir.path(), no_failure());
     let mut waiting = Vec::new();
     for index in 0..100 {
         waiting.push(append(&mut store, [entry(1, index)]).await.unwrap());
@@ -52,8 +52,8 @@ async fn all_waiters_share_one_sync() {
     }
     assert_eq!(store.counter().get().writes, 0);
     // The first sync began with whatever was queued then, the second takes all the rest.
-    verdicts.send(true).unwrap();
-    verdicts.send(true).unwrap();
+    sync_results.send(true).unwrap();
+    sync_results.send(true).unwrap();
     for synced in waiting {
         synced.await.unwrap().unwrap();
     }
@@ -65,14 +65,14 @@ async fn all_waiters_share_one_sync() {
 #[tokio::test]
 async fn a_vote_waits_for_its_sync_in_turn() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut store, verdicts) = gated(dir.path(), no_failure());
+    let (mut store, sync_results) = gated(dir.path(), no_failure());
     let appended = append(&mut store, [entry(1, 0)]).await.unwrap();
     let mut voter = store.clone();
     let voting = tokio::spawn(async move { voter.save_vote(&Vote::new(2, MdmId(1))).await });
     tokio::task::yield_now().await;
     assert!(!voting.is_finished());
-    verdicts.send(true).unwrap();
-    verdicts.send(true).unwrap();
+    sync_results.send(true).unwrap();
+    sync_results.send(true).unwrap();
     voting.await.unwrap().unwrap();
     appended.await.unwrap().unwrap();
     assert_eq!(store.read_vote().await.unwrap(), Some(Vote::new(2, MdmId(1))));
@@ -90,10 +90,10 @@ async fn the_first_failed_sync_fails_everything_and_stops_the_process() {
             stopped.send(()).unwrap();
         }
     });
-    let (mut store, verdicts) = gated(dir.path(), hook);
+    let (mut store, sync_results) = gated(dir.path(), hook);
     let first = append(&mut store, [entry(1, 0)]).await.unwrap();
     let second = append(&mut store, [entry(1, 1)]).await.unwrap();
-    verdicts.send(false).unwrap();
+    sync_results.send(false).unwrap();
     assert!(first.await.unwrap().is_err());
     assert!(second.await.unwrap().is_err());
     // The store stays poisoned, even if the disk would now succeed.
@@ -152,8 +152,8 @@ async fn a_missing_or_moved_entry_is_refused() {
 async fn another_store_of_the_same_member_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     ten_entries(dir.path()).await;
-    let stranger = StoreIdentity { store: StoreUuid(Uuid::from_u128(99)), ..identity(1) };
-    let error = LogStore::open(dir.path(), stranger, no_failure()).err().unwrap();
+    let other_store = StoreIdentity { store: StoreUuid(Uuid::from_u128(99)), ..identity(1) };
+    let error = LogStore::open(dir.path(), other_store, no_failure()).err().unwrap();
     assert!(matches!(error, StoreError::Mixed { .. }), "{error}");
     let error = LogStore::open(dir.path(), identity(2), no_failure()).err().unwrap();
     assert!(matches!(error, StoreError::OtherNode { .. }), "{error}");

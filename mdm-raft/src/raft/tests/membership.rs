@@ -15,7 +15,7 @@ use crate::{
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_joins_and_another_leaves() {
-    let mut cluster = Cluster::with_lasting_leader(10_000).await;
+    let mut cluster = Cluster::with_stable_leader(10_000).await;
     cluster.propose(domain("before")).await;
     let newcomer = Member::with_long_election_timeout(4, 10_000).await;
     let leader = cluster.leader().await;
@@ -45,13 +45,13 @@ async fn a_change_that_its_leader_left_half_done_is_finished_by_the_next() {
         let leader = cluster.leader().await;
         let leaving = cluster.0[(leader + 1) % 3].identity.node;
         let goal: BTreeSet<_> = (1..=4).map(MdmId).filter(|id| *id != leaving).collect();
-        let (group, links) = (cluster.0[leader].group().clone(), cluster.0[leader].links.clone());
+        let (group, fault_injector) = (cluster.0[leader].group().clone(), cluster.0[leader].fault_injector.clone());
         if group.add_learner(MdmId(4), cluster.0[3].node(), Some(Duration::from_secs(20))).await.is_ok() {
-            links.partition_in_joint_consensus();
+            fault_injector.partition_in_joint_consensus();
             let voters = goal.clone();
             let change = tokio::spawn(async move { group.change_voters(voters).await });
-            until("the first step", || (links.is_partitioned() || change.is_finished()).then_some(())).await;
-            if links.is_partitioned() {
+            until("the first step", || (fault_injector.is_partitioned() || change.is_finished()).then_some(())).await;
+            if fault_injector.is_partitioned() {
                 break (cluster, leader, leaving, goal, change);
             }
         }
@@ -73,8 +73,8 @@ async fn a_change_that_its_leader_left_half_done_is_finished_by_the_next() {
     cluster.propose(domain("after")).await;
 
     // Only the old leader's log has its own second entry. It must adopt the new leader's instead.
-    cluster.0[leader].links.disarm();
-    cluster.0[leader].links.heal();
+    cluster.0[leader].fault_injector.disarm();
+    cluster.0[leader].fault_injector.heal();
     cluster.0[leader].start().await;
     until("the old leader to know it too", || (finished(&cluster) == 3).then_some(())).await;
     until("the old leader to have the rest", || has_domain(cluster.0[leader].group(), "after").then_some(())).await;
@@ -101,8 +101,8 @@ async fn a_recreated_store_under_an_old_id_gets_no_vote() {
     // The recreated store must not count towards the old leader's quorum.
     let group = cluster.0[leader].group();
     assert!(group.propose(domain("never")).await.is_err());
-    let amnesiac = cluster.0[lost].group().status();
-    assert_eq!((amnesiac.last_log, amnesiac.role), (None, Role::Learner));
+    let recreated = cluster.0[lost].group().status();
+    assert_eq!((recreated.last_log, recreated.role), (None, Role::Learner));
 
     // The third member returns, and the Raft group continues without the recreated store.
     cluster.0[dead].start().await;
@@ -150,7 +150,7 @@ async fn an_interrupted_store_creation_is_repeated() {
 }
 
 #[tokio::test]
-async fn a_taken_port_is_named() {
+async fn a_port_in_use_is_reported() {
     let member = Member::new(1, 10_000).await;
     let other = tempfile::tempdir().unwrap();
     RaftGroup::create_store(other.path(), super::harness::identity(2)).unwrap();
@@ -162,12 +162,12 @@ async fn a_taken_port_is_named() {
 
 /// The removed member still has its certificate and store, and claims leadership in a higher term.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_member_takes_over_nothing_that_has_a_leader() {
-    let mut cluster = Cluster::with_lasting_leader(10_000).await;
+async fn a_removed_member_cannot_take_over_a_group_with_a_leader() {
+    let mut cluster = Cluster::with_stable_leader(10_000).await;
     let leader = cluster.leader().await;
-    let (gone, follower) = ((leader + 1) % 3, (leader + 2) % 3);
-    cluster.0[gone].kill().await;
-    let removed = cluster.0[gone].identity;
+    let (removed_index, follower) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.0[removed_index].kill().await;
+    let removed = cluster.0[removed_index].identity;
     let left: BTreeSet<_> = (1..=3).map(MdmId).filter(|id| *id != removed.node).collect();
     cluster.0[leader].group().change_voters(left).await.unwrap();
     let authority =

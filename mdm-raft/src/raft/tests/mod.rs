@@ -1,14 +1,14 @@
 //! The Raft layer on real disks and sockets: openraft's own suite, crashes, failing disks, and whole groups.
 
 mod catch_up;
-mod cluster;
 mod crash;
 mod five_members;
-mod formats;
+mod format_compatibility;
 pub(super) mod harness;
 mod invalid_stores;
 mod log_store;
 mod membership;
+mod offline_address_change;
 mod openraft_suite;
 mod random_faults;
-mod readdress;
+mod three_member_failover;

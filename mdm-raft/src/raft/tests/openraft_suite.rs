@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use super::harness::{entry, identity, no_failure};
 use crate::{
     command::Command,
-    raft::{FatalHook, RaftGroup, log_store::LogStore, state_store::StateStore, types::TypeConfig},
+    raft::{FatalHook, RaftGroup, log_store::LogStore, openraft_types::TypeConfig, state_store::StateStore},
 };
 
 /// Builds the stores as a real member does.

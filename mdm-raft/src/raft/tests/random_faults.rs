@@ -16,7 +16,7 @@ use super::harness::{Cluster, domain, states_differing};
 use crate::{
     raft::RaftGroup,
     state::State,
-    testing::{self, Seeds},
+    test_seeds::{self, Seeds},
 };
 
 const STEPS: usize = 8;
@@ -28,11 +28,11 @@ struct World {
     members: Mutex<Vec<Option<RaftGroup>>>,
     acknowledged: Mutex<BTreeSet<String>>,
     stale: Mutex<Vec<String>>,
-    over: AtomicBool,
+    stop: AtomicBool,
 }
 
 impl World {
-    fn follow(&self, cluster: &Cluster) {
+    fn update_members(&self, cluster: &Cluster) {
         *self.members.lock().unwrap() = cluster.0.iter().map(|member| member.group.clone()).collect();
     }
 
@@ -51,7 +51,7 @@ impl World {
 /// stale reads.
 async fn client(world: Arc<World>, number: usize) {
     for attempt in 0.. {
-        if world.over.load(Ordering::Relaxed) {
+        if world.stop.load(Ordering::Relaxed) {
             return;
         }
         let Some(group) = world.pick() else { continue };
@@ -76,9 +76,9 @@ async fn one_fault(cluster: &mut Cluster, world: &World, rng: &mut impl rand::Rn
     let any = rng.random_range(0..cluster.0.len());
     match rng.random_range(0..4) {
         0 => {
-            cluster.0[leader].links.partition();
+            cluster.0[leader].fault_injector.partition();
             cluster.leader().await;
-            cluster.0[leader].links.heal();
+            cluster.0[leader].fault_injector.heal();
         }
         1 => restart(cluster, world, leader).await,
         2 => restart(cluster, world, any).await,
@@ -91,29 +91,29 @@ async fn one_fault(cluster: &mut Cluster, world: &World, rng: &mut impl rand::Rn
 }
 
 async fn restart(cluster: &mut Cluster, world: &World, member: usize) {
-    cluster.0[member].links.partition();
+    cluster.0[member].fault_injector.partition();
     cluster.0[member].group().stop().await;
     cluster.0[member].group = None;
-    world.follow(cluster);
+    world.update_members(cluster);
     cluster.leader().await;
-    cluster.0[member].links.heal();
+    cluster.0[member].fault_injector.heal();
     cluster.0[member].start().await;
-    world.follow(cluster);
+    world.update_members(cluster);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_acknowledged_is_lost_and_no_read_is_stale() {
     for seed in Seeds::new(1) {
-        let mut rng = testing::rng(seed);
+        let mut rng = test_seeds::rng(seed);
         // The threshold is small enough that snapshots and log purges happen all the time.
         let mut cluster = Cluster::start(3, 40).await;
         let world = Arc::new(World::default());
-        world.follow(&cluster);
+        world.update_members(&cluster);
         let clients: Vec<_> = (0..WRITERS).map(|number| tokio::spawn(client(world.clone(), number))).collect();
         for _ in 0..STEPS {
             one_fault(&mut cluster, &world, &mut rng).await;
         }
-        world.over.store(true, Ordering::Relaxed);
+        world.stop.store(true, Ordering::Relaxed);
         for client in clients {
             client.await.unwrap();
         }

@@ -21,7 +21,7 @@ use super::{
     rows::cluster::ConfigRow,
 };
 use crate::command::{
-    Answer, Body, COMMAND_VERSION, Command, ErrorCode, Outcome, proto, release_versions::LAST_UNRECORDED_VERSION,
+    Answer, Body, COMMAND_VERSION, Command, ErrorCode, Outcome, proto, version_by_release::LAST_UNRECORDED_VERSION,
 };
 
 /// The inputs of `apply` besides the state and the command.
@@ -234,7 +234,7 @@ impl State {
             Body::NoteLayerSupport(note) => self.record_layer_support(note),
             Body::CloneSnapshot(clone) => self.clone_snapshot(context, clone),
             Body::UndeleteVolume(undelete) => self.undelete_volume(context, undelete),
-            Body::ThawSnapshot(thaw) => self.thaw_snapshot(thaw),
+            Body::ThawSnapshot(thaw) => self.make_snapshot_writable(thaw),
             Body::ProtectSnapshot(protect) => self.protect_snapshot(context, protect),
             Body::SetPolicy(set) => self.set_policy(context, set),
             Body::DeletePolicy(delete) => self.delete_policy(delete),

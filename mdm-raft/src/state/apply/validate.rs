@@ -8,8 +8,8 @@ use crate::{
     command::{ErrorCode, proto},
     state::{
         State,
-        limits::{MAX_NAME_BYTES, MAX_TEXT_BYTES},
         model::{Access, Addresses, Domain, FaultSet, Kind, Pool, Sdc, Sds, TokenMode, Volume, WritePolicy},
+        object_limits::{MAX_NAME_BYTES, MAX_TEXT_BYTES},
     },
 };
 

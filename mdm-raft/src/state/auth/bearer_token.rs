@@ -8,8 +8,8 @@ use pflex_proto::{
 
 use crate::state::{
     State,
-    limits::{LOGIN_CODE_MS, LOGIN_IDLE_MS, LOGIN_LIFETIME_MS},
     model::{Credential, CredentialId, CredentialKind, Event, Kind, TokenHash, User, UserId},
+    object_limits::{LOGIN_CODE_MS, LOGIN_IDLE_MS, LOGIN_LIFETIME_MS},
 };
 
 /// The user name shown for a caller who has no account and is trusted as the owner of an MDM's host.
@@ -160,9 +160,9 @@ impl State {
         let all = sds.chain(sdcs).chain(nodes);
         all.filter_map(|(kind, name, registration)| {
             let addresses = &registration?.addresses;
-            let said = [&addresses.data, &addresses.api, &addresses.control, &addresses.management, &addresses.nbd];
+            let listed = [&addresses.data, &addresses.api, &addresses.control, &addresses.management, &addresses.nbd];
             let elsewhere = |text: &&&String| text.parse::<Endpoint>().is_ok_and(|endpoint| !endpoint.is_local());
-            said.iter().find(elsewhere).map(|address| format!("{kind} {name} at {address}"))
+            listed.iter().find(elsewhere).map(|address| format!("{kind} {name} at {address}"))
         })
         .collect()
     }

@@ -61,7 +61,7 @@ impl State {
         let token = self.join_tokens.get(id).filter(|token| token.hash == hash).ok_or(JoinRejection::Unknown)?;
         match &token.used {
             Some(used) if used.public_key != joiner.public_key => {
-                return Err(JoinRejection::Used { by: self.part_label(token.part, used.id) });
+                return Err(JoinRejection::Used { by: self.process_label(token.part, used.id) });
             }
             Some(_) | None => {}
         }
@@ -89,7 +89,7 @@ impl State {
     pub fn registered_hosts(&self, member: ProcessIdentity) -> Vec<String> {
         let registration = || {
             let node = |kind| {
-                let name = self.part_name(member.role, member.id)?;
+                let name = self.process_name(member.role, member.id)?;
                 let node = self.nodes.values().find(|node| node.component.kind == kind && node.name == name)?;
                 Some(&node.registration)
             };
@@ -107,7 +107,7 @@ impl State {
     }
 
     /// Returns the name of a certificate holder, or `None` if the component does not exist.
-    pub fn part_name(&self, part: ProcessRole, id: u64) -> Option<String> {
+    pub fn process_name(&self, part: ProcessRole, id: u64) -> Option<String> {
         let short = u32::try_from(id).ok();
         match part {
             ProcessRole::Mdm => Some(format!("mdm{id}")).filter(|_| !self.is_removed_mdm(MdmId(id))),
@@ -135,8 +135,8 @@ impl State {
     }
 
     /// Returns a component's type and name for messages.
-    pub fn part_label(&self, part: ProcessRole, id: u64) -> String {
-        self.part_name(part, id).map_or_else(|| format!("{part} #{id} (removed)"), |name| format!("{part} {name}"))
+    pub fn process_label(&self, part: ProcessRole, id: u64) -> String {
+        self.process_name(part, id).map_or_else(|| format!("{part} #{id} (removed)"), |name| format!("{part} {name}"))
     }
 
     /// Returns whether `member` is an SDC that has not been approved yet.

@@ -56,7 +56,7 @@ impl FullnessWarning {
 pub(crate) fn capacity_causes(pool: &Pool) -> impl Iterator<Item = Cause> {
     let words = [
         pool.fullness.map(|filling| filling.describe()),
-        pool.placement_problem.map(|no_place| no_place.describe().to_owned()),
+        pool.placement_problem.map(|problem| problem.describe().to_owned()),
     ];
     words.into_iter().flatten().map(|words| Cause { what: format!("pool {}: {words}", pool.name), revision: None })
 }

@@ -6,7 +6,7 @@
 //! Reading order: `pool` (CAPACITY, USED, LEFT), `writable_estimate` (when the first device fills up), `fullness`
 //! (warning levels), `volumes` (who takes the space), `admission` (whether the data still fits after an operation).
 
-mod admission;
+mod data_fit_check;
 pub(super) mod fullness;
 mod pool;
 mod volumes;
@@ -15,13 +15,13 @@ mod writable_estimate;
 use std::{collections::BTreeMap, sync::Arc};
 
 use pflex_proto::{
-    geometry::BLOCK_SIZE,
+    block_and_chunk_sizes::BLOCK_SIZE,
     ids::{ByteCount, DeviceId},
     pb::DeviceCensus,
 };
 
 pub use self::{
-    admission::{DoesNotFit, Operation},
+    data_fit_check::{DoesNotFit, Operation},
     pool::{PoolHeadroom, PoolSpace},
     volumes::{Allocation, VolumeUsage},
 };

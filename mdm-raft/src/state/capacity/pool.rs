@@ -10,7 +10,7 @@ use std::{
 };
 
 use pflex_proto::{
-    geometry::CHUNK_SIZE,
+    block_and_chunk_sizes::CHUNK_SIZE,
     ids::{ByteCount, DeviceId},
     pb::DeviceCensus,
 };
@@ -72,19 +72,21 @@ struct Reporter<'a> {
 
 impl State {
     /// Returns a pool's capacity, used space and writable space.
-    pub fn pool_space(&self, pool: &Pool, facts: &DeviceReports) -> PoolSpace {
+    pub fn pool_space(&self, pool: &Pool, device_reports: &DeviceReports) -> PoolSpace {
         let loads = self.loads(pool);
         let in_service = || loads.iter().filter(|(id, _)| self.device(**id).is_some_and(|device| device.alive));
         let reporters: Vec<Reporter<'_>> = in_service()
             .filter_map(|(id, load)| {
-                let is_settled = load.is_settled(replica_count(pool, facts, *id));
-                Some(Reporter { id: *id, space: *facts.spaces.get(id)?, load, is_settled })
+                let is_settled = load.is_settled(replica_count(pool, device_reports, *id));
+                Some(Reporter { id: *id, space: *device_reports.spaces.get(id)?, load, is_settled })
             })
             .collect();
         let is_steady = reporters.len() == loads.len() && reporters.iter().all(|reporter| reporter.is_settled);
-        let counted = self.counted_pg_bytes(pool, facts);
+        let counted = self.counted_pg_bytes(pool, device_reports);
         let used = match &counted {
-            Some(pgs) if is_steady => with_changes_since_count(sum(pgs.values().copied()), pool, &reporters, facts),
+            Some(pgs) if is_steady => {
+                with_changes_since_count(sum(pgs.values().copied()), pool, &reporters, device_reports)
+            }
             Some(pgs) => sum(pgs.values().copied()),
             None => extrapolated(pool, reporters.iter().filter(|reporter| reporter.is_settled))
                 .or_else(|| extrapolated(pool, reporters.iter()))
@@ -147,11 +149,11 @@ impl State {
     ///
     /// The primary's count is preferred, because volumes are counted there. Replicas may differ: a backfill packs
     /// blocks that an older replica keeps in a whole chunk.
-    fn counted_pg_bytes(&self, pool: &Pool, facts: &DeviceReports) -> Option<BTreeMap<u32, u64>> {
+    fn counted_pg_bytes(&self, pool: &Pool, device_reports: &DeviceReports) -> Option<BTreeMap<u32, u64>> {
         let size = |pg: &Pg| {
             let index = pg.id.index.get();
             let counts = pg.config.in_sync.iter().filter_map(|member| {
-                let count = replica_count(pool, facts, member.device)?;
+                let count = replica_count(pool, device_reports, member.device)?;
                 let is_primary = pg.config.primary == Some(member.device);
                 Some(((count.revision, is_primary, self.is_alive(member)), *count.replica_blocks.get(&index)?))
             });
@@ -199,16 +201,25 @@ impl Reporter<'_> {
 }
 
 /// A device's usage count, if it includes the sizes of the replicas and no PG split has outdated them.
-fn replica_count<'a>(pool: &Pool, facts: &'a DeviceReports, device: DeviceId) -> Option<&'a DeviceCensus> {
-    facts.counts.get(&device).map(AsRef::as_ref).filter(|count: &&DeviceCensus| count.pool_pg_count == pool.pg_count)
+fn replica_count<'a>(pool: &Pool, device_reports: &'a DeviceReports, device: DeviceId) -> Option<&'a DeviceCensus> {
+    device_reports
+        .counts
+        .get(&device)
+        .map(AsRef::as_ref)
+        .filter(|count: &&DeviceCensus| count.pool_pg_count == pool.pg_count)
 }
 
 /// Brings a pool's usage count, which may be minutes old, up to date with the used space in heartbeats. Valid only if
 /// every device stores just its in-sync replicas.
-fn with_changes_since_count(counted: u64, pool: &Pool, reporters: &[Reporter<'_>], facts: &DeviceReports) -> u64 {
+fn with_changes_since_count(
+    counted: u64,
+    pool: &Pool,
+    reporters: &[Reporter<'_>],
+    device_reports: &DeviceReports,
+) -> u64 {
     let (mut then, mut now, mut replicas) = (0_u64, 0_u64, 0);
     for reporter in reporters {
-        let Some(count) = replica_count(pool, facts, reporter.id) else { continue };
+        let Some(count) = replica_count(pool, device_reports, reporter.id) else { continue };
         then = then.saturating_add(bytes_of(sum(count.replica_blocks.values().copied())));
         now = now.saturating_add(reporter.space.used.get());
         replicas += reporter.load.in_sync.len() as u64;

@@ -40,8 +40,8 @@ pub struct Allocation {
 
 impl State {
     /// Returns how much data a volume and its volume tree hold.
-    pub fn volume_usage(&self, volume: &Volume, facts: &DeviceReports) -> VolumeUsage {
-        let counts = self.counts_by_pool(facts).remove(&volume.pool).unwrap_or_default();
+    pub fn volume_usage(&self, volume: &Volume, device_reports: &DeviceReports) -> VolumeUsage {
+        let counts = self.counts_by_pool(device_reports).remove(&volume.pool).unwrap_or_default();
         let written = |count: &DeviceCensus| count.volumes.get(&volume.id.get()).copied().unwrap_or(0);
         let trees = || counts.iter().map(|count| (count.trees.get(&volume.vtree.get()), written(count)));
         let changed = self.tree(volume.vtree).map_or(0, |tree| tree.changed.get());
@@ -59,9 +59,9 @@ impl State {
     pub fn allocations<'a>(
         &self,
         volumes: impl Iterator<Item = &'a Volume>,
-        facts: &DeviceReports,
+        device_reports: &DeviceReports,
     ) -> HashMap<VolumeId, Allocation> {
-        let mut counts = self.counts_by_pool(facts);
+        let mut counts = self.counts_by_pool(device_reports);
         counts.retain(|pool, counts| {
             self.covers(*pool, counts) && counts.iter().all(|count| count.pgs == 0 || count.pool_pg_count > 0)
         });
@@ -86,8 +86,8 @@ impl State {
 
     /// The space that a volume and its snapshots need after a volume move. Servers of release 0.3.0 count only written
     /// blocks, which gives a lower bound.
-    pub(super) fn bytes_to_move(&self, volume: &Volume, facts: &DeviceReports) -> u64 {
-        let counts = self.counts_by_pool(facts).remove(&volume.pool).unwrap_or_default();
+    pub(super) fn bytes_to_move(&self, volume: &Volume, device_reports: &DeviceReports) -> u64 {
+        let counts = self.counts_by_pool(device_reports).remove(&volume.pool).unwrap_or_default();
         let family = self.family_of(volume);
         let is_alone = family.len() == self.volumes_of_tree(volume.vtree).count();
         let blocks = |count: &&DeviceCensus| {
@@ -113,9 +113,9 @@ impl State {
     }
 
     /// The usage counts of the devices in service, by pool.
-    fn counts_by_pool<'a>(&self, facts: &'a DeviceReports) -> BTreeMap<PoolId, Vec<&'a DeviceCensus>> {
+    fn counts_by_pool<'a>(&self, device_reports: &'a DeviceReports) -> BTreeMap<PoolId, Vec<&'a DeviceCensus>> {
         let mut pools: BTreeMap<PoolId, Vec<&DeviceCensus>> = BTreeMap::new();
-        for (id, count) in &facts.counts {
+        for (id, count) in &device_reports.counts {
             let device =
                 self.device(*id).filter(|device| device.alive && self.sds(device.sds).is_some_and(|sds| sds.alive));
             if let Some(pool) = device.and_then(|device| device.pool) {

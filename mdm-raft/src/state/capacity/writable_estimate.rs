@@ -4,7 +4,7 @@
 //! devices that are about equally full, one fills up earlier than their average says: by 4 % with devices of 200 MiB, by 0.1 %
 //! with 200 GiB. The estimate is the amount at which the probabilities of being full add up to one half.
 
-use pflex_proto::geometry::CHUNK_SIZE;
+use pflex_proto::block_and_chunk_sizes::CHUNK_SIZE;
 
 use super::scaled;
 

@@ -4,8 +4,8 @@ mod audit_event;
 mod auth;
 mod cluster;
 mod health;
-mod job;
 mod pg;
+mod rebuild_job;
 mod recovery;
 mod snapshot;
 mod topology;
@@ -21,26 +21,26 @@ pub use auth::{
 pub use cluster::{
     Cluster, Component, Counters, EvictionHold, Kind, MdmStores, Node, NodeMetadata, Position, Secret, SecretRow,
     exactly_once::{Session, StoredOutcome},
-    properties::{Entity, Properties},
+    labels_and_access_limits::{Entity, Properties},
     settings::{Setting, Settings},
 };
 pub use health::{
     FAILURE_WINDOWS_MS, FailureHistory, Health, MAX_FAILURES_KEPT, Status, UnreachableServer, describe_clock_skew,
-    samples::{ClusterMetrics, HeartbeatLog, Heartbeats},
+    metric_history::{ClusterMetrics, HeartbeatLog, Heartbeats},
     scrub::{DeviceFaults, PoolScrub, ScrubFindings},
 };
-pub use job::{Job, JobId, JobKind, JobState, Moment};
 pub use pg::{Pg, ServingSet};
+pub use rebuild_job::{Job, JobId, JobKind, JobState, Moment};
 pub use recovery::{
-    catalog::{CatalogPart, CatalogRecovery},
-    log_lineage::{HistoryMatch, Leadership, Lineage},
-    pg_reports::{KnownConfig, PgReports},
-    reported_tree::ReportedTree,
+    leadership_history::{HistoryMatch, Leadership, Lineage},
+    reported_pg_configs::{KnownConfig, PgReports},
+    reported_snapshot_tree::ReportedTree,
+    server_map_catalog::{CatalogPart, CatalogRecovery},
 };
 pub use snapshot::{
-    barrier::{Barrier, BarrierId, BarrierPurpose, BarrierRequest, BarrierVolume, OpenBarrier, VolumeTree},
-    calendar::Calendar,
     schedule::{Minute, Policy, PolicyId, Tick},
+    schedule_calendar::Calendar,
+    trees_and_barriers::{Barrier, BarrierId, BarrierPurpose, BarrierRequest, BarrierVolume, OpenBarrier, VolumeTree},
 };
 pub use topology::{
     Addresses, Device, DeviceRefusal, Domain, FaultSet, Freeze, Fullness, FullnessWarning, HistoryRow,

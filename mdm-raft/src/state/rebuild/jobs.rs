@@ -13,8 +13,8 @@ use pflex_proto::ids::{DeviceId, LogTime, PgId, PoolId};
 use super::missing_replicas::MissingReplicas;
 use crate::state::{
     MoveSuspension, RebuildOutlook, State,
-    limits::{MAX_JOB_REASON_BYTES, MAX_JOBS_KEPT},
     model::{Device, EventPart, Job, JobId, JobKind, JobState, Moment, Pg},
+    object_limits::{MAX_JOB_REASON_BYTES, MAX_JOBS_KEPT},
     rows::cluster::ConfigRow,
 };
 
@@ -185,9 +185,9 @@ impl State {
         let mut hit: BTreeMap<PoolId, Progress> = BTreeMap::new();
         for (PgId { pool, .. }, before, after) in self.pgs.changes() {
             let done = hit.entry(pool).or_default();
-            let mended =
+            let rebuilt_pg =
                 before.is_some_and(|pg| !pg.is_fully_redundant()) && after.is_none_or(|pg| pg.is_fully_redundant());
-            done.rebuilt += u64::from(mended);
+            done.rebuilt += u64::from(rebuilt_pg);
             let drains = |pg: &Pg| self.is_on_draining(pg);
             done.drained += u64::from(before.is_some_and(drains) && !after.is_some_and(drains));
             let left = before.and_then(|pg| pg.leaving).filter(|device| !self.is_draining(*device));
@@ -206,7 +206,7 @@ impl State {
         for ((pool, _), ..) in self.jobs.changes() {
             hit.entry(pool).or_default();
         }
-        let mut news = Vec::new();
+        let mut event_parts = Vec::new();
         for (pool, done) in hit {
             let Some(name) = self.pools.get(pool).map(|row| row.name.clone()) else {
                 self.remove_jobs(pool);
@@ -214,10 +214,10 @@ impl State {
             };
             self.begin_refill(pool, now);
             for kind in JobKind::ALL {
-                news.extend(self.update_job(pool, &name, kind, done.for_kind(kind), now));
+                event_parts.extend(self.update_job(pool, &name, kind, done.for_kind(kind), now));
             }
         }
-        self.add_to_event(now, news);
+        self.add_to_event(now, event_parts);
     }
 
     /// Opens, advances or finishes a job. Returns an audit event part if the job was opened or finished.
@@ -227,13 +227,13 @@ impl State {
         let open = self.open_job(pool, kind).cloned();
         match (open, self.work_left(pool, kind)) {
             (None, None) => None,
-            (None, Some((groups_left, state))) => {
+            (None, Some((pgs_left, state))) => {
                 let why = self.job_reason(now);
-                let job = self.begin_job(pool, kind, (groups_left, state), now, why);
-                Some(part("begin", format!("{kind} {job} of pool {name} started for {groups_left} PGs ({state})")))
+                let job = self.begin_job(pool, kind, (pgs_left, state), now, why);
+                Some(part("begin", format!("{kind} {job} of pool {name} started for {pgs_left} PGs ({state})")))
             }
-            (Some(job), Some((groups_left, state))) => {
-                self.advance_job(&job, groups_left, done, state, now);
+            (Some(job), Some((pgs_left, state))) => {
+                self.advance_job(&job, pgs_left, done, state, now);
                 None
             }
             (Some(job), None) => {
@@ -264,8 +264,8 @@ impl State {
         let is = |row: Option<&Device>| {
             row.is_some_and(|row| row.needs_refill && row.accepts_replicas() && row.pool == Some(pool))
         };
-        let came = self.devices.changes().any(|(_, before, after)| is(after) && !is(before));
-        if let Some(job) = self.open_job(pool, JobKind::Rebalance).filter(|_| came).map(|job| (pool, job.id)) {
+        let has_returned = self.devices.changes().any(|(_, before, after)| is(after) && !is(before));
+        if let Some(job) = self.open_job(pool, JobKind::Rebalance).filter(|_| has_returned).map(|job| (pool, job.id)) {
             self.jobs.update(job, |job| job.planned = job.planned.max(1));
         }
     }
@@ -273,10 +273,10 @@ impl State {
     /// Clears `needs_refill` on the pool's devices that match `which`, because their refill after a protected
     /// maintenance is complete or cancelled.
     pub(in crate::state) fn clear_refill(&mut self, pool: PoolId, which: impl Fn(&Device) -> bool) {
-        let owed =
+        let to_refill =
             self.devices.values().filter(|device| device.needs_refill && device.pool == Some(pool) && which(device));
-        let owed: Vec<_> = owed.map(|device| device.id).collect();
-        owed.into_iter().for_each(|id| self.devices.update(id, |device| device.needs_refill = false));
+        let to_refill: Vec<_> = to_refill.map(|device| device.id).collect();
+        to_refill.into_iter().for_each(|id| self.devices.update(id, |device| device.needs_refill = false));
     }
 
     /// Returns the reasons why a rebalance waits. These mirror the planner's conditions.
@@ -348,17 +348,17 @@ impl State {
         let mut why = match event.parts.as_slice() {
             [] => format!("{}: {}", event.object, event.what.split("; ").next().unwrap_or_default()),
             parts => {
-                let said = parts.iter().take(MAX_LISTED).map(|part| format!("{}: {}", part.object, part.what));
-                said.collect::<Vec<_>>().join("; ")
+                let texts = parts.iter().take(MAX_LISTED).map(|part| format!("{}: {}", part.object, part.what));
+                texts.collect::<Vec<_>>().join("; ")
             }
         };
         why.truncate(why.floor_char_boundary(MAX_JOB_REASON_BYTES));
         why
     }
 
-    fn advance_job(&mut self, job: &Job, groups_left: u32, done: u64, state: JobState, now: Moment) {
+    fn advance_job(&mut self, job: &Job, pgs_left: u32, done: u64, state: JobState, now: Moment) {
         self.jobs.update((job.pool, job.id), |job| {
-            job.pgs_left = groups_left;
+            job.pgs_left = pgs_left;
             job.pgs_done += done;
             if job.state != state {
                 (job.state, job.since, job.done_before) = (state, now.at, job.pgs_done);
@@ -387,19 +387,19 @@ impl State {
 
     /// Appends the opened and finished jobs to the command's single audit event, with one part per job so that a query
     /// for a pool's events finds it.
-    fn add_to_event(&mut self, now: Moment, mut news: Vec<EventPart>) {
-        if news.is_empty() || !self.events.contains(now.revision) {
+    fn add_to_event(&mut self, now: Moment, mut event_parts: Vec<EventPart>) {
+        if event_parts.is_empty() || !self.events.contains(now.revision) {
             return;
         }
-        let shown = news.iter().take(MAX_LISTED).map(|part| part.what.clone()).collect::<Vec<_>>().join("; ");
-        let more = match news.len().saturating_sub(MAX_LISTED) {
+        let shown = event_parts.iter().take(MAX_LISTED).map(|part| part.what.clone()).collect::<Vec<_>>().join("; ");
+        let more = match event_parts.len().saturating_sub(MAX_LISTED) {
             0 => String::new(),
             more => format!("; and {more} more jobs"),
         };
-        news.truncate(MAX_PARTS);
+        event_parts.truncate(MAX_PARTS);
         self.events.update(now.revision, |event| {
             event.what = format!("{}; {shown}{more}", event.what);
-            event.parts.extend(news);
+            event.parts.extend(event_parts);
         });
     }
 
@@ -459,7 +459,7 @@ impl State {
 /// Describes a failed server or device and what will happen to its replicas, soonest first. Only the longest delay is
 /// shown.
 fn describe_wait(who: &str, outlooks: &BTreeMap<RebuildOutlook, u32>) -> String {
-    let mut said = vec![who.to_owned()];
+    let mut texts = vec![who.to_owned()];
     let longest = outlooks.keys().rfind(|outlook| matches!(outlook, RebuildOutlook::Delayed(_)));
     for (outlook, copies) in outlooks {
         match outlook {
@@ -467,16 +467,16 @@ fn describe_wait(who: &str, outlooks: &BTreeMap<RebuildOutlook, u32>) -> String 
             // The description of the device or server (`who`) already gives this reason.
             RebuildOutlook::Maintenance | RebuildOutlook::NoSpace => {}
             RebuildOutlook::NoFaultDomain | RebuildOutlook::NoSpaceElsewhere if *copies == 1 => {
-                said.push(format!("{outlook} for 1 replica"))
+                texts.push(format!("{outlook} for 1 replica"))
             }
             RebuildOutlook::NoFaultDomain | RebuildOutlook::NoSpaceElsewhere => {
-                said.push(format!("{outlook} for {copies} replicas"))
+                texts.push(format!("{outlook} for {copies} replicas"))
             }
             RebuildOutlook::Due
             | RebuildOutlook::Suspended(_)
             | RebuildOutlook::Delayed(_)
-            | RebuildOutlook::NoPrimary => said.push(outlook.to_string()),
+            | RebuildOutlook::NoPrimary => texts.push(outlook.to_string()),
         }
     }
-    said.join("; ")
+    texts.join("; ")
 }

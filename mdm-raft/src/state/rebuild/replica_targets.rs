@@ -98,18 +98,18 @@ impl State {
     /// Returns the devices that can receive a pool's replicas at `now`.
     pub fn replica_targets(&self, pool: PoolId, now: LogTime) -> ReplicaTargets {
         let candidates = self.candidates(pool);
-        let brake = self.eviction_hold().filter(|hold| hold.is_recent(now)).map(|_| MoveSuspension::MassFailureGuard);
+        let guard = self.eviction_hold().filter(|hold| hold.is_recent(now)).map(|_| MoveSuspension::MassFailureGuard);
         let full =
             |device: &DeviceId| self.devices.get(*device).is_some_and(|row| row.out_of_space_until(now).is_some());
         let out_of_space: BTreeSet<DeviceId> =
             candidates.iter().map(|candidate| candidate.device).filter(full).collect();
-        let has_room = |candidate: &&Candidate| !out_of_space.contains(&candidate.device);
+        let has_space = |candidate: &&Candidate| !out_of_space.contains(&candidate.device);
         ReplicaTargets {
-            domains: candidates.iter().filter(has_room).map(|candidate| candidate.domain).collect(),
+            domains: candidates.iter().filter(has_space).map(|candidate| candidate.domain).collect(),
             all_domains: candidates.iter().map(|candidate| candidate.domain).collect(),
             candidates,
             out_of_space,
-            suspension: if self.is_recovering() { Some(MoveSuspension::Recovery) } else { brake },
+            suspension: if self.is_recovering() { Some(MoveSuspension::Recovery) } else { guard },
             now,
             delay_ms: self.settings().get(Setting::RebuildDelay),
         }
@@ -176,7 +176,7 @@ impl State {
     /// are not counted.
     pub fn placement_problem(&self, pool: &Pool, now: LogTime) -> Option<(PlacementProblem, u64)> {
         let missing = self.missing_in(pool.id)?;
-        let known = pool.placement_problem.map(|no_place| (no_place, 0));
+        let known = pool.placement_problem.map(|problem| (problem, 0));
         let asks = |id: &DeviceId| {
             self.devices.get(*id).is_some_and(|row| !row.alive || row.out_of_space_until(now).is_some())
         };
@@ -184,13 +184,13 @@ impl State {
             return known;
         }
         let replica_targets = self.replica_targets(pool.id, now);
-        let (mut domain, mut room) = (0, 0);
+        let (mut domain, mut no_space) = (0, 0);
         for pg in self.pgs_of(pool.id) {
             for device in pg.missing_replicas() {
                 let due = self.devices.get(device).is_some_and(|row| row.alive || replica_targets.wait_ms(row) == 0);
                 match self.rebuild_outlook(pg, device, &replica_targets).filter(|_| due) {
                     Some(RebuildOutlook::NoFaultDomain) => domain += 1,
-                    Some(RebuildOutlook::NoSpace | RebuildOutlook::NoSpaceElsewhere) => room += 1,
+                    Some(RebuildOutlook::NoSpace | RebuildOutlook::NoSpaceElsewhere) => no_space += 1,
                     Some(
                         RebuildOutlook::Due
                         | RebuildOutlook::Suspended(_)
@@ -202,10 +202,10 @@ impl State {
                 }
             }
         }
-        match (domain, room) {
+        match (domain, no_space) {
             (0, 0) => known,
-            (0, room) => Some((PlacementProblem::NoSpace, room)),
-            (domain, room) => Some((PlacementProblem::NoFaultDomain, domain + room)),
+            (0, no_space) => Some((PlacementProblem::NoSpace, no_space)),
+            (domain, no_space) => Some((PlacementProblem::NoFaultDomain, domain + no_space)),
         }
     }
 }
@@ -229,8 +229,8 @@ impl PlacementProblem {
 impl ReplicaTargets {
     /// Returns the candidates that can receive replicas now.
     pub fn with_space(&self) -> Vec<Candidate> {
-        let has_room = |candidate: &&Candidate| !self.out_of_space.contains(&candidate.device);
-        self.candidates.iter().filter(has_room).copied().collect()
+        let has_space = |candidate: &&Candidate| !self.out_of_space.contains(&candidate.device);
+        self.candidates.iter().filter(has_space).copied().collect()
     }
 
     /// Returns why replica moves are suspended, if they are.

@@ -5,12 +5,12 @@ use pflex_proto::ids::LogTime;
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key::{KeyWriter, one_u32, one_u64},
+    key_encoding::{KeyWriter, one_u32, one_u64},
     proto,
 };
 use crate::state::{
+    db_tables::Table,
     model::{CaGeneration, CaKey, JoinToken, JoinTokenId, JoinUse, TokenHash, TrustedCa},
-    table::Table,
 };
 
 impl Row for TrustedCa {

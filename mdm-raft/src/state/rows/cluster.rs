@@ -3,25 +3,25 @@
 use std::collections::BTreeSet;
 
 use pflex_proto::{
-    history_position::LeadershipMark,
     ids::{
         ClientId, ClusterGeneration, ClusterId, DeviceId, DomainId, FaultSetId, KeyId, LogTime, MdmId, PoolId,
         Revision, SdcId, SdsId, StoreUuid, TokenId, VolumeId,
     },
+    mdm_history_position::LeadershipMark,
 };
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key::{KeyWriter, one_u32, two_u32},
+    key_encoding::{KeyWriter, one_u32, two_u32},
     optional, proto,
     topology::registration,
 };
 use crate::state::{
+    db_tables::Table,
     model::{
         BarrierId, CatalogRecovery, Cluster, Component, Counters, EvictionHold, HistoryRow, JobId, Kind, Leadership,
         Lineage, Link, MdmStores, Node, Position, Secret, SecretRow, Setting, Settings, TokenChain,
     },
-    table::Table,
 };
 
 /// The rows of `config`.

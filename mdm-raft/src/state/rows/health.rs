@@ -6,19 +6,19 @@ use super::{
     Row, RowError,
     cluster::{component, component_key, kind_code, kind_of},
     decode_value, encode_value, invalid_field,
-    key::{KeyWriter, one_u64},
+    key_encoding::{KeyWriter, one_u64},
     proto,
 };
 use crate::state::{
+    db_tables::Table,
     model::{
         ClusterMetrics, Component, FailureHistory, Health, HeartbeatLog, Heartbeats, NodeMetadata, Status,
         UnreachableServer,
     },
-    table::Table,
 };
 
-pub(super) fn failures_message(losses: &FailureHistory) -> Vec<u64> {
-    losses.times().iter().map(|at| at.get()).collect()
+pub(super) fn failures_message(failures: &FailureHistory) -> Vec<u64> {
+    failures.times().iter().map(|at| at.get()).collect()
 }
 
 pub(super) fn failures(row: Vec<u64>) -> FailureHistory {
@@ -75,12 +75,12 @@ impl Row for Health {
     }
 }
 
-fn unreachable_message(unreached: &UnreachableServer) -> proto::Unreached {
+fn unreachable_message(unreachable: &UnreachableServer) -> proto::Unreached {
     proto::Unreached {
-        sds: unreached.sds.get(),
-        since_log_ms: unreached.since.get(),
-        why: unreached.why.clone(),
-        volumes: unreached.volumes.iter().map(|volume| volume.get()).collect(),
+        sds: unreachable.sds.get(),
+        since_log_ms: unreachable.since.get(),
+        why: unreachable.why.clone(),
+        volumes: unreachable.volumes.iter().map(|volume| volume.get()).collect(),
     }
 }
 

@@ -12,13 +12,13 @@ use super::{
     Row, RowError,
     cluster::link,
     decode_value, encode_value, invalid_field,
-    key::{KeyWriter, one_u64},
+    key_encoding::{KeyWriter, one_u64},
     proto,
     volume::{access_code, access_of, mode_code, mode_of},
 };
 use crate::state::{
+    db_tables::Table,
     model::{IoToken, TokenUse},
-    table::Table,
 };
 
 impl Row for IoToken {

@@ -3,18 +3,18 @@
 //!
 //! A row that fails to decode aborts the load, because an incomplete state would give wrong answers (I8).
 
+mod audit_event;
 mod ca;
 pub mod cluster;
-mod event;
+mod exactly_once;
 mod health;
 mod io_token;
-mod job;
-mod key;
+mod key_encoding;
+pub mod labels_and_access_limits;
 mod pg;
-pub mod properties;
-mod recovery;
+mod pg_reports;
+mod rebuild_job;
 mod rejected_tokens;
-mod session;
 pub mod snapshot;
 mod topology;
 mod user;
@@ -22,7 +22,7 @@ mod volume;
 
 use prost::Message;
 
-use super::table::Table;
+use super::db_tables::Table;
 pub(crate) use crate::pb::pflex::mdm::rows::v1 as proto;
 
 /// The format byte of every row that this version writes.

@@ -4,12 +4,12 @@ use pflex_proto::ids::{DeviceId, Epoch, Incarnation, Member, PgId, PgIndex, Pool
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key::{KeyWriter, two_u32},
+    key_encoding::{KeyWriter, two_u32},
     optional, proto,
 };
 use crate::state::{
+    db_tables::Table,
     model::{Pg, ServingSet},
-    table::Table,
 };
 
 pub(super) fn member_row(member: &Member) -> proto::Member {

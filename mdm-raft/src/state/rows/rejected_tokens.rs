@@ -6,12 +6,12 @@ use pflex_proto::ids::{LogTime, SdcId, SdsId};
 
 use super::{
     Row, RowError, decode_value, encode_value,
-    key::{KeyReader, KeyWriter},
+    key_encoding::{KeyReader, KeyWriter},
     proto,
 };
 use crate::state::{
+    db_tables::Table,
     model::{RejectedTokens, RejectionCounts, RejectionSource},
-    table::Table,
 };
 
 /// Converts an address to IPv6, so that all keys have the same length and form.

@@ -11,17 +11,16 @@ use prost::Message as _;
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key::{KeyReader, KeyWriter},
+    key_encoding::{KeyReader, KeyWriter},
     proto,
     volume::volume_of,
 };
-
 use crate::state::{
+    db_tables::Table,
     model::{
         Barrier, BarrierId, BarrierPurpose, BarrierRequest, BarrierVolume, Calendar, CatalogPart, Minute, Policy,
         PolicyId, ReportedTree, Tick, VolumeTree,
     },
-    table::Table,
 };
 
 /// The first byte of a key gives the kind of row.
@@ -32,7 +31,7 @@ const REPORTED_TREE: u8 = 4;
 const CATALOG: u8 = 5;
 
 /// The kinds of row in the `snapshots` table.
-pub enum LayersRow {
+pub enum SnapshotsRowKind {
     /// A [`VolumeTree`].
     Tree,
     /// A [`Barrier`].
@@ -45,7 +44,7 @@ pub enum LayersRow {
     Catalog,
 }
 
-impl LayersRow {
+impl SnapshotsRowKind {
     /// Returns the kind of row that `key` belongs to.
     ///
     /// # Errors
@@ -311,13 +310,13 @@ mod tests {
             begun: LogTime(9),
             volumes: vec![one],
         };
-        let (tree_key, cut_key) = (VolumeTree::encode_key(tree.id), Barrier::encode_key(barrier.id));
+        let (tree_key, barrier_key) = (VolumeTree::encode_key(tree.id), Barrier::encode_key(barrier.id));
         assert!(matches!(
-            (LayersRow::from_key(&tree_key), LayersRow::from_key(&cut_key)),
-            (Ok(LayersRow::Tree), Ok(LayersRow::Barrier))
+            (SnapshotsRowKind::from_key(&tree_key), SnapshotsRowKind::from_key(&barrier_key)),
+            (Ok(SnapshotsRowKind::Tree), Ok(SnapshotsRowKind::Barrier))
         ));
         assert_eq!(VolumeTree::decode(&tree_key, &tree.encode()).expect("it is one"), tree);
-        assert_eq!(Barrier::decode(&cut_key, &barrier.encode()).expect("it is one"), barrier);
+        assert_eq!(Barrier::decode(&barrier_key, &barrier.encode()).expect("it is one"), barrier);
         let tick = Tick { policy: PolicyId(8), minute: Minute(15) };
         let shrink = BarrierPurpose::Shrink { size: ByteCount(4096), discard_data: true };
         for purpose in [
@@ -328,7 +327,7 @@ mod tests {
             BarrierPurpose::Move { last: true },
         ] {
             let plain = Barrier { void: None, purpose, ..barrier.clone() };
-            assert_eq!(Barrier::decode(&cut_key, &plain.encode()).expect("it is one"), plain);
+            assert_eq!(Barrier::decode(&barrier_key, &plain.encode()).expect("it is one"), plain);
         }
         let calendar = Some(Calendar::parse("02:30", "sun", "Europe/Berlin").unwrap());
         let policy = Policy {
@@ -340,16 +339,16 @@ mod tests {
             calendar,
         };
         let policy_key = Policy::encode_key(policy.id);
-        assert!(matches!(LayersRow::from_key(&policy_key), Ok(LayersRow::Policy)));
+        assert!(matches!(SnapshotsRowKind::from_key(&policy_key), Ok(SnapshotsRowKind::Policy)));
         assert_eq!(Policy::decode(&policy_key, &policy.encode()).expect("it is one"), policy);
 
         assert!(
-            VolumeTree::decode(&cut_key, &tree.encode()).is_err()
+            VolumeTree::decode(&barrier_key, &tree.encode()).is_err()
                 && Barrier::decode(&tree_key, &barrier.encode()).is_err()
         );
         assert!(VolumeTree::decode(&VolumeTree::encode_key(VtreeId(6)), &tree.encode()).is_err(), "of another tree");
         for key in [&[][..], &[0; 16], &[6, 0, 0, 0, 0, 0, 0, 0, 1]] {
-            assert!(LayersRow::from_key(key).is_err(), "{key:?}");
+            assert!(SnapshotsRowKind::from_key(key).is_err(), "{key:?}");
         }
     }
 }

@@ -12,16 +12,16 @@ use super::{
     Row, RowError, decode_value, encode_value,
     health::{failures, failures_message},
     invalid_field,
-    job::{moment, moment_row},
-    key::{KeyWriter, one_u32},
+    key_encoding::{KeyWriter, one_u32},
     optional, proto,
+    rebuild_job::{moment, moment_row},
 };
 use crate::state::{
+    db_tables::Table,
     model::{
         Addresses, Device, DeviceFaults, DeviceRefusal, Domain, FaultSet, Freeze, Fullness, FullnessWarning,
         OutOfSpaceBackoff, PlacementProblem, Pool, PoolScrub, Registration, ScrubFindings, Sdc, Sds, WritePolicy,
     },
-    table::Table,
 };
 
 /// The parts of `Row` that are the same for every table keyed by one 32-bit id.
@@ -91,7 +91,7 @@ impl Row for Pool {
                 device: filling.device.get(),
                 writable: filling.writable.get(),
             }),
-            no_place: self.placement_problem.map_or(0, |no_place| no_place as u32),
+            no_place: self.placement_problem.map_or(0, |problem| problem as u32),
             first_pg_count: if self.is_split() { self.first_pg_count } else { 0 },
         })
     }

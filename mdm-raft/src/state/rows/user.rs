@@ -4,12 +4,12 @@ use pflex_proto::{auth::roles::Role, ids::LogTime};
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key::{KeyWriter, one_u64},
+    key_encoding::{KeyWriter, one_u64},
     proto,
 };
 use crate::state::{
+    db_tables::Table,
     model::{Credential, CredentialId, CredentialKind, Password, TokenHash, User, UserId},
-    table::Table,
 };
 
 fn role(code: u32) -> Result<Role, RowError> {

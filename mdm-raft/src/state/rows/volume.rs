@@ -4,13 +4,13 @@ use pflex_proto::ids::{ByteCount, LayerId, LogTime, PoolId, SdcId, VolumeEpoch, 
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key::{KeyReader, KeyWriter, one_u64},
+    key_encoding::{KeyReader, KeyWriter, one_u64},
     proto,
     snapshot::{tick_of, tick_row},
 };
 use crate::state::{
+    db_tables::Table,
     model::{Access, BarrierId, Mapping, PolicyId, Protection, TokenMode, Volume, VolumeData},
-    table::Table,
 };
 
 pub(super) const fn mode_code(mode: TokenMode) -> u32 {

@@ -8,17 +8,19 @@ use pflex_proto::ids::{
 use super::{
     auth::secret_rotation::{rotate, sign},
     rebuild::jobs::{complete_all_resyncs, complete_resync, resyncable},
-    testing::world::{GIB, POOL, World, create_sdc, create_volume, lost, map, member, register_sdc, returned},
+    testing::state_machine_fixture::{
+        GIB, POOL, World, create_sdc, create_volume, lost, map, member, register_sdc, returned,
+    },
 };
 use crate::{
     command::{Body, Request, proto},
     state::{
         State,
-        limits::MAX_BAD_SOURCES,
         model::{
             BarrierId, Job, JobId, JobState, Link, Moment, Pg, PolicyId, Pool, RejectedTokens, RejectionCounts,
             RejectionSource, Volume, VolumeTree, WritePolicy,
         },
+        object_limits::MAX_REJECTION_SOURCES,
     },
 };
 
@@ -85,7 +87,7 @@ fn check_finds_bad_sources_of_refused_tokens() {
         by: SdsId(1),
     };
     assert_detected(|s| s.bad_tokens.put(row(1, None)), "were never reported");
-    let many = 0..=u32::try_from(MAX_BAD_SOURCES).unwrap() + 1;
+    let many = 0..=u32::try_from(MAX_REJECTION_SOURCES).unwrap() + 1;
     assert_detected(
         |s| many.for_each(|sdc| s.bad_tokens.put(row(sdc, Some(LogTime(1))))),
         "sources of refused tokens are kept",

@@ -15,4 +15,4 @@ mod topology;
 mod volume;
 mod why;
 
-use testing::world::{World, code};
+use testing::state_machine_fixture::{World, code};

@@ -1,6 +1,8 @@
 //! Tests of `pflex why`: each state is explained, with the command that caused it.
 
-use super::testing::world::{GIB, World, create_sdc, create_sds, create_volume, lost, map, register_sdc, returned};
+use super::testing::state_machine_fixture::{
+    GIB, World, create_sdc, create_sds, create_volume, lost, map, register_sdc, returned,
+};
 use crate::state::Explanation;
 
 fn explain(world: &World, words: &str) -> Explanation {

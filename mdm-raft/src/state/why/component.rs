@@ -74,10 +74,10 @@ impl State {
             explanation.state = "never seen".to_owned();
             explanation.causes.insert(0, cause("it has never registered; check that it is running under this name"));
         }
-        let unreached = self.unreachable_servers().filter(|(client, _)| client.id == sdc.id);
+        let unreachable = self.unreachable_servers().filter(|(client, _)| client.id == sdc.id);
         explanation
             .causes
-            .extend(unreached.map(|(_, one)| cause(format!("it {}", self.describe_unreachable(one, now)))));
+            .extend(unreachable.map(|(_, one)| cause(format!("it {}", self.describe_unreachable(one, now)))));
         let volumes = self.mappings.values().filter(|mapping| mapping.sdc == sdc.id).count();
         explanation.causes.push(cause(format!("{volumes} volumes are mapped to it")));
         explanation

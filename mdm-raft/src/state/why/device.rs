@@ -12,9 +12,9 @@ impl State {
         let mut causes = vec![self.device_cause(device)];
         causes.extend(self.drain_causes(device, now));
         if let Some(until) = self.device_readmission_time(device.id, self.log_time()).filter(|_| !device.alive) {
-            let losses = device.failures.counts(self.log_time())[1];
+            let failures = device.failures.counts(self.log_time())[1];
             causes.push(cause(format!(
-                "it failed {losses} times within an hour, so its readmission is delayed by another {}",
+                "it failed {failures} times within an hour, so its readmission is delayed by another {}",
                 time_left(now, until)
             )));
         }
@@ -80,7 +80,7 @@ impl State {
             return cause(format!("device {} ({}) on server {sds} is in service", device.id, device.path));
         }
         if let Some(refused) = &device.refused {
-            let told =
+            let last_event =
                 self.last_event(&format!("device {} of sds {sds}", device.id), &["device.refused", "device.emptied"]);
             let what = format!(
                 "device {} ({}) on server {sds} is down, refused by its server: {}{}",
@@ -89,7 +89,7 @@ impl State {
                 refused.why,
                 self.describe_refused_device(device)
             );
-            return cause_at(what, told.map_or(Revision(0), |event| event.revision));
+            return cause_at(what, last_event.map_or(Revision(0), |event| event.revision));
         }
         let last = self.last_event(&format!("sds {sds}"), &["device.lost", "sds.lost", "component.register"]);
         let why = last.map(|event| format!("; last event of its server: {}", event.what)).unwrap_or_default();

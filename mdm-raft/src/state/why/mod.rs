@@ -106,8 +106,8 @@ impl State {
     }
 
     fn last_event(&self, object: &str, kinds: &[&str]) -> Option<ObjectEvent<'_>> {
-        let mut told = self.events.values().rev().filter_map(|event| event.for_object(object));
-        told.find(|told| kinds.is_empty() || kinds.contains(&told.kind))
+        let mut events = self.events.values().rev().filter_map(|event| event.for_object(object));
+        events.find(|events| kinds.is_empty() || kinds.contains(&events.kind))
     }
 
     /// Returns the object's latest audit event as a cause.

@@ -24,7 +24,9 @@ impl State {
         causes.splice(0..0, self.pool(volume.pool).into_iter().flat_map(capacity_causes));
         let stalls: Vec<Cause> = self
             .stalled_clients(volume)
-            .map(|(sdc, unreached)| cause(format!("client {} {}", sdc.name, self.describe_unreachable(unreached, now))))
+            .map(|(sdc, unreachable)| {
+                cause(format!("client {} {}", sdc.name, self.describe_unreachable(unreachable, now)))
+            })
             .collect();
         if !stalls.is_empty() && state == "ok" {
             state = "waiting";

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
+    grpc_error_status::Reason,
     pb::{
         ClusterStatus, KeysRequest, RotateSecretReply, RotateSecretRequest, cluster_client::ClusterClient,
         tokens_client::TokensClient,
     },
-    status::Reason,
 };
 
 use crate::testing::{
@@ -26,11 +26,11 @@ impl Cluster {
 
     /// Returns the ids of the token keys that the MDM gives to this server.
     async fn keys_of(&self, sds: &FakeSds) -> Vec<u32> {
-        let asked = self.client.read(TIMEOUT, |connection| {
+        let query = self.client.read(TIMEOUT, |connection| {
             let request = KeysRequest { sds_id: sds.id, process_id: sds.process.clone() };
             async move { TokensClient::new(connection).keys(request).await }
         });
-        asked.await.unwrap().keys.iter().map(|key| key.key_id).collect()
+        query.await.unwrap().keys.iter().map(|key| key.key_id).collect()
     }
 
     async fn until_keys(&self, wanted: &[(u32, &str)]) -> ClusterStatus {
@@ -56,7 +56,7 @@ async fn a_new_generation_signs_once_every_live_sds_has_it_and_the_old_one_goes_
     one.wait_for_map(|map| map.pgs.len() == 8).await;
     cluster.until_keys(&[(1, "signing")]).await;
 
-    two.behavior.send_modify(|says| says.no_keys = true);
+    two.behavior.send_modify(|behavior| behavior.no_keys = true);
     assert_eq!(cluster.rotate_secret().await.unwrap().key_id, 2);
     let status = cluster.until_keys(&[(1, "signing"), (2, "next")]).await;
     assert!(status.keys[1].waiting_for.contains(&"s2".to_owned()), "{:?}", status.keys);
@@ -73,14 +73,14 @@ async fn a_new_generation_signs_once_every_live_sds_has_it_and_the_old_one_goes_
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 
-    two.behavior.send_modify(|says| says.no_keys = false);
+    two.behavior.send_modify(|behavior| behavior.no_keys = false);
     let status = cluster.until_keys(&[(1, "retiring"), (2, "signing")]).await;
     let until = status.keys[0].until_log_ms;
     assert!(until > status.log_time_ms, "its last token is still good");
     assert_eq!(cluster.rotate_secret().await.unwrap_err().reason(), Some(Reason::Precondition));
 
     // Advance log time past the expiry of the last IO token.
-    one.behavior.send_modify(|says| says.log_time_ms = until + 1);
+    one.behavior.send_modify(|behavior| behavior.log_time_ms = until + 1);
     cluster.until_keys(&[(2, "signing")]).await;
     assert_eq!(cluster.keys_of(&two).await, [2]);
     assert_eq!(cluster.rotate_secret().await.unwrap().key_id, 3);
@@ -95,7 +95,7 @@ async fn rotation_does_not_wait_for_a_down_server() {
     let one = FakeSds::create(&cluster, 1).await;
     let two = FakeSds::create(&cluster, 2).await;
     one.wait_for_map(|map| map.pgs.len() == 8).await;
-    two.behavior.send_modify(|says| says.no_keys = true);
+    two.behavior.send_modify(|behavior| behavior.no_keys = true);
     cluster.rotate_secret().await.unwrap();
     cluster.until_keys(&[(1, "signing"), (2, "next")]).await;
     two.kill();

@@ -32,7 +32,7 @@ async fn issue(cluster: &Cluster, sdc: u32, volume: u64) -> Result<IssueTokensRe
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_tokens_are_not_expired_where_log_time_ran_on() {
+async fn new_tokens_are_valid_on_servers_whose_log_time_is_ahead() {
     let cluster = Cluster::start(3).await;
     cluster.create_pool("p", 8).await;
     let one = FakeSds::create(&cluster, 1).await;
@@ -53,7 +53,7 @@ async fn new_tokens_are_not_expired_where_log_time_ran_on() {
 
     let mut stamp = one.stamp.clone();
     let ahead = stamp.wait_for(|stamp| stamp.0 > 0).await.unwrap().0 + OUTAGE_MS;
-    one.behavior.send_modify(|says| says.log_time_ms = ahead);
+    one.behavior.send_modify(|behavior| behavior.log_time_ms = ahead);
     let caught_up = tokio::time::timeout(Duration::from_secs(20), stamp.wait_for(|stamp| stamp.0 >= ahead)).await;
     caught_up.expect("the leader's log time catches up with the heartbeat").unwrap();
     let tokens = issue(&cluster, sdc, volume).await.unwrap().tokens;
@@ -61,12 +61,12 @@ async fn new_tokens_are_not_expired_where_log_time_ran_on() {
 
     // The new log time survives a leader change, because a log entry has replicated it.
     cluster.stop_leader().await;
-    one.behavior.send_modify(|says| says.log_time_ms = 0);
+    one.behavior.send_modify(|behavior| behavior.log_time_ms = 0);
     let tokens = issue(&cluster, sdc, volume).await.unwrap().tokens;
     assert!(tokens[0].expires_log_ms > ahead);
 
     // An implausibly large log time is ignored.
-    one.behavior.send_modify(|says| says.log_time_ms = u64::MAX);
+    one.behavior.send_modify(|behavior| behavior.log_time_ms = u64::MAX);
     stamp.changed().await.unwrap();
     stamp.changed().await.unwrap();
     assert!(stamp.borrow_and_update().0 < ahead + OUTAGE_MS);

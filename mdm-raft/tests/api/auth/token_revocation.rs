@@ -45,7 +45,7 @@ async fn unmapping_waits_for_live_sdss_and_names_those_that_do_not_confirm() {
     assert!(reply.volume.unwrap().epoch > mapped.epoch);
 
     let writer = map(&cluster, Access::ReadWrite).await;
-    two.behavior.send_modify(|says| says.stuck = true);
+    two.behavior.send_modify(|behavior| behavior.stuck = true);
     let reply = unmap(&cluster).await;
     assert_eq!(reply.waiting_for, ["s2"]);
     assert!(reply.pending_until_log_ms > reply.log_time_ms, "its tokens end by then at the latest");
@@ -55,7 +55,7 @@ async fn unmapping_waits_for_live_sdss_and_names_those_that_do_not_confirm() {
     let reader = map(&cluster, Access::ReadOnly).await;
     assert_eq!(reader.waiting_for, ["s2"], "it may still admit writes");
     assert!(reader.pending_until_log_ms > reader.log_time_ms);
-    two.behavior.send_modify(|says| says.stuck = false);
+    two.behavior.send_modify(|behavior| behavior.stuck = false);
     map(&cluster, Access::ReadWrite).await;
     let reader = map(&cluster, Access::ReadOnly).await;
     assert_eq!((reader.pending_until_log_ms, reader.waiting_for.len()), (0, 0), "all confirmed");

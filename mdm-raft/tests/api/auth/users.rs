@@ -8,13 +8,13 @@ use pflex_common::{
 };
 use pflex_proto::{
     auth::bearer::Bearer,
+    grpc_error_status::Reason,
     pb::{
         ChangeUserRequest, CreateKeyRequest, CreateLoginCodeRequest, CreateUserRequest, DeleteRequest, KeysRequest,
         ListRequest, LoginReply, LoginRequest, LogoutRequest, OpenClientRequest, RefreshRequest, RequestId,
         SetAccessRequest, UserRole, WatchRequest, WhoAmIRequest, admin_client::AdminClient, map_client::MapClient,
         sessions_client::SessionsClient, tokens_client::TokensClient, users_client::UsersClient,
     },
-    status::Reason,
 };
 
 use crate::testing::mdm_cluster::{Cluster, TIMEOUT};
@@ -23,12 +23,12 @@ const PASSWORD: &str = "correct horse";
 
 impl Cluster {
     async fn create_user(&self, name: &str, role: UserRole) {
-        let made = self.client.write(TIMEOUT, |connection, request| {
+        let created = self.client.write(TIMEOUT, |connection, request| {
             let (name, password, role) = (name.to_owned(), PASSWORD.to_owned(), role.into());
             let request = CreateUserRequest { request: Some(request), name, password, role };
             async move { UsersClient::new(connection).create_user(request).await }
         });
-        made.await.unwrap();
+        created.await.unwrap();
     }
 
     async fn login(&self, request: LoginRequest) -> Result<LoginReply, MdmError> {
@@ -83,8 +83,8 @@ async fn a_role_allows_what_the_table_says_on_every_member() {
         // Use a different member each time: one that has not applied the login yet redirects the caller.
         let (_, connection) = mona.any_member();
         let answer = AdminClient::new(connection).list_domains(ListRequest { stale: true, ..Default::default() }).await;
-        let known =
-            answer.map_or_else(|error| pflex_proto::status::reason(&error) == Some(Reason::NotLeader), |_| true);
+        let known = answer
+            .map_or_else(|error| pflex_proto::grpc_error_status::reason(&error) == Some(Reason::NotLeader), |_| true);
         assert!(known);
     }
     list(&mona).await.unwrap();
@@ -130,7 +130,7 @@ async fn disabling_a_user_ends_their_watches() {
             }
         }
     });
-    assert_eq!(pflex_proto::status::reason(&ended.await.unwrap()), Some(Reason::NotLoggedIn));
+    assert_eq!(pflex_proto::grpc_error_status::reason(&ended.await.unwrap()), Some(Reason::NotLoggedIn));
     cluster.stop().await;
 }
 
@@ -187,7 +187,7 @@ async fn failed_logins_are_throttled_and_a_password_change_needs_the_old_one() {
     let mut answers = Vec::new();
     for _ in 0..6 {
         let guess = LoginRequest { user: "mona".into(), password: "guessed".into(), ..LoginRequest::default() };
-        answers.push(pflex_proto::status::reason(&port.login(guess).await.unwrap_err()).unwrap());
+        answers.push(pflex_proto::grpc_error_status::reason(&port.login(guess).await.unwrap_err()).unwrap());
     }
     assert_eq!(answers[..4], [Reason::NotLoggedIn; 4]);
     assert!(answers[4..].contains(&Reason::Overloaded), "{answers:?}");
@@ -207,7 +207,7 @@ async fn a_session_belongs_to_its_opener_and_a_retry_returns_the_same_key() {
     let mut borrowed = tonic::Request::new(DeleteRequest { request, name: "d".into() });
     borrowed.metadata_mut().insert("authorization", token.header().parse().unwrap());
     let refused = AdminClient::new(connection.clone()).delete_domain(borrowed).await.unwrap_err();
-    assert_eq!(pflex_proto::status::reason(&refused), Some(Reason::NotAllowed), "{refused}");
+    assert_eq!(pflex_proto::grpc_error_status::reason(&refused), Some(Reason::NotAllowed), "{refused}");
 
     let mut users = UsersClient::new(connection);
     let ask = CreateKeyRequest { request, name: "backup".into(), role: UserRole::Monitor.into(), valid_ms: 0 };
@@ -222,7 +222,7 @@ async fn a_session_belongs_to_its_opener_and_a_retry_returns_the_same_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_closed_cluster_goes_on_for_the_processes_of_its_own_user() {
+async fn a_closed_cluster_still_serves_local_processes_of_its_owner() {
     let cluster = Cluster::start(3).await;
     let set = |open, dry_run| {
         cluster.client.write(TIMEOUT, move |connection, request| {

@@ -73,19 +73,19 @@ async fn heartbeats_time_out_after_three_seconds_and_the_same_process_returns() 
     let (cluster, [one, two, _three]) = three_servers(1).await;
     two.wait_for_map(|map| map.sds.len() == 3 && map.sds.values().all(|sds| sds.alive)).await;
     let silent = Instant::now();
-    one.behavior.send_modify(|says| says.silent = true);
+    one.behavior.send_modify(|behavior| behavior.silent = true);
     two.wait_for_map(|map| map.sds.values().any(|sds| sds.id.get() == one.id && !sds.alive)).await;
     let took = silent.elapsed();
     assert!(took > Duration::from_millis(2_500), "an open connection is no proof of death: {took:?}");
-    one.behavior.send_modify(|says| says.silent = false);
+    one.behavior.send_modify(|behavior| behavior.silent = false);
     two.wait_for_map(|map| map.sds.values().all(|sds| sds.alive)).await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failed_device_leaves_and_its_sds_stays() {
+async fn a_failed_device_leaves_its_pgs_and_its_server_stays_active() {
     let (cluster, [one, two, _three]) = three_servers(1).await;
-    one.behavior.send_modify(|says| says.device_failed = true);
+    one.behavior.send_modify(|behavior| behavior.device_failed = true);
     let map = two
         .wait_for_map(|map| {
             !map.pgs.is_empty() && map.pgs.values().all(|pg| pg.in_sync.iter().all(|m| m.sds.get() != one.id))

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use pflex_common::{clock::wall_ms, mdm::MdmError};
+use pflex_common::{mdm::MdmError, monotonic_and_log_time::wall_ms};
 use pflex_proto::{
+    grpc_error_status::Reason,
     pb::{
         ChangeSettingsRequest, ClusterStatusRequest, Component, ComponentKind, HealthReport, HostInfo, Metric,
         RegisterRequest, RegistrationsRequest, SamplesRequest, SettingChange, TopologyRequest, WhyRequest,
         cluster_client::ClusterClient, discovery_client::DiscoveryClient, insight_client::InsightClient,
         liveness_client::LivenessClient, vitals_client::VitalsClient,
     },
-    status::Reason,
 };
 
 use crate::testing::{
@@ -21,10 +21,10 @@ use crate::testing::{
 const STALE_MS: u64 = 10_000;
 
 async fn sdc(cluster: &Cluster) -> Component {
-    let asked = cluster.client.read(TIMEOUT, |connection| async move {
+    let query = cluster.client.read(TIMEOUT, |connection| async move {
         DiscoveryClient::new(connection).topology(TopologyRequest { stale: false }).await
     });
-    let components = asked.await.unwrap().components;
+    let components = query.await.unwrap().components;
     components.into_iter().find(|component| component.kind() == ComponentKind::Sdc).unwrap()
 }
 
@@ -122,10 +122,10 @@ async fn a_silent_component_becomes_stale_and_returns_with_its_next_report() {
 
 /// Returns the cluster's health reasons that concern the client.
 async fn reasons(cluster: &Cluster) -> Vec<String> {
-    let asked = cluster.client.read(TIMEOUT, |connection| async move {
+    let query = cluster.client.read(TIMEOUT, |connection| async move {
         ClusterClient::new(connection).status(ClusterStatusRequest::default()).await
     });
-    let reasons = asked.await.unwrap().reasons;
+    let reasons = query.await.unwrap().reasons;
     reasons.into_iter().filter(|reason| reason.object == "sdc c").map(|reason| reason.why).collect()
 }
 
@@ -168,7 +168,7 @@ async fn a_client_and_a_server_whose_maps_lag_are_named_until_they_catch_up() {
     cluster.create_sdc("c").await;
     register(&cluster).await;
     let (stuck, _current) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
-    stuck.behavior.send_modify(|says| says.stuck = true);
+    stuck.behavior.send_modify(|behavior| behavior.stuck = true);
     cluster.create_pool("p", 8).await;
     let report_until = async |map_revision: u64, expected: &[&str]| {
         let waited = async {
@@ -196,7 +196,7 @@ async fn a_client_and_a_server_whose_maps_lag_are_named_until_they_catch_up() {
     });
     let why = why.await.unwrap().explanations.remove(0);
     assert!(why.state == "degraded" && why.causes[0].what.starts_with("its cluster map has lagged"), "{why:?}");
-    stuck.behavior.send_modify(|says| says.stuck = false);
+    stuck.behavior.send_modify(|behavior| behavior.stuck = false);
     report_until(u64::MAX, &[]).await;
     cluster.stop().await;
 }

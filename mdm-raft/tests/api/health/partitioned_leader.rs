@@ -8,11 +8,11 @@ use pflex_common::{
 };
 use pflex_mdm::raft::FaultInjector;
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     pb::{
         Beat, ComponentKind, CreateDomainRequest, HealthReport, ListRequest, RequestId, admin_client::AdminClient,
         liveness_client::LivenessClient,
     },
-    status::{self, Reason},
 };
 use tonic::Status;
 
@@ -35,7 +35,7 @@ async fn three_servers() -> (Cluster, [FakeSds; 3]) {
 
 fn member(cluster: &Cluster, at: usize) -> (Endpoint, FaultInjector) {
     let members = cluster.members.lock().unwrap();
-    (members[at].api(), members[at].links.clone())
+    (members[at].api(), members[at].fault_injector.clone())
 }
 
 /// Asserts that the server keeps receiving log time stamps for `time`.
@@ -47,8 +47,8 @@ async fn expect_stamps_for(sds: &FakeSds, time: Duration) {
 }
 
 async fn send_heartbeat(connection: Connection) -> Result<(), Status> {
-    let beats = tokio_stream::once(Beat::default());
-    let mut replies = LivenessClient::new(connection).beats(beats).await?.into_inner();
+    let heartbeats = tokio_stream::once(Beat::default());
+    let mut replies = LivenessClient::new(connection).beats(heartbeats).await?.into_inner();
     replies.message().await.map(drop)
 }
 
@@ -56,13 +56,13 @@ async fn send_heartbeat(connection: Connection) -> Result<(), Status> {
 async fn servers_leave_a_deposed_leader_before_the_new_one_declares_them_down() {
     let (cluster, servers) = three_servers().await;
     let old = usize::try_from(cluster.status().await.leader).unwrap() - 1;
-    let (api, links) = member(&cluster, old);
+    let (api, fault_injector) = member(&cluster, old);
     let mut stamp = servers[0].stamp.clone();
     let term = stamp.wait_for(|stamp| stamp.1 > 0).await.unwrap().1;
     let epochs = |map: &pflex_common::map::ClusterMap| map.pgs.values().map(|pg| pg.epoch).max();
     let before = epochs(&*servers[0].wait_for_map(|map| map.volumes.len() == 1).await);
 
-    links.partition();
+    fault_injector.partition();
     for sds in &servers {
         let mut stamp = sds.stamp.clone();
         let moved = tokio::time::timeout(Duration::from_secs(20), stamp.wait_for(|stamp| stamp.1 > term)).await;
@@ -80,14 +80,15 @@ async fn servers_leave_a_deposed_leader_before_the_new_one_declares_them_down() 
     let client = pflex_common::mdm::MdmClient::new("test", vec![api], &TlsContext::plaintext());
     client.set_cluster(cluster.id);
     let connection = || client.leader_guess().1;
-    let reason = |answer: Result<(), Status>| status::reason(&answer.expect_err("it is no longer the leader"));
+    let reason =
+        |answer: Result<(), Status>| grpc_error_status::reason(&answer.expect_err("it is no longer the leader"));
     let report = HealthReport { kind: ComponentKind::Sds.into(), id: servers[0].id, ..Default::default() };
     let create = CreateDomainRequest {
         request: Some(RequestId { client_id: 1, sequence: 1, low_water: 1 }),
         name: "lost".into(),
         ..Default::default()
     };
-    let asked = Instant::now();
+    let query = Instant::now();
     assert_eq!(reason(send_heartbeat(connection()).await), Some(Reason::NotLeader));
     let reported = LivenessClient::new(connection()).report(report).await;
     assert_eq!(reason(reported.map(drop)), Some(Reason::NotLeader));
@@ -95,8 +96,8 @@ async fn servers_leave_a_deposed_leader_before_the_new_one_declares_them_down() 
     assert_eq!(reason(created.map(drop)), Some(Reason::NotLeader));
     let listed = AdminClient::new(connection()).list_domains(ListRequest::default()).await;
     assert_eq!(reason(listed.map(drop)), Some(Reason::NotLeader));
-    assert!(asked.elapsed() < Duration::from_secs(2), "it waited for a quorum: {:?}", asked.elapsed());
-    links.heal();
+    assert!(query.elapsed() < Duration::from_secs(2), "it waited for a quorum: {:?}", query.elapsed());
+    fault_injector.heal();
     cluster.stop().await;
 }
 
@@ -109,8 +110,8 @@ async fn a_leader_that_regains_its_quorum_declares_no_server_down() {
     stamp.wait_for(|stamp| stamp.0 > 0).await.unwrap();
     // With both followers partitioned, the leader has no quorum and no other can be elected.
     others.iter().for_each(FaultInjector::partition);
-    let longer_than_a_beat = Duration::from_millis(1_500);
-    while tokio::time::timeout(longer_than_a_beat, stamp.changed()).await.is_ok() {}
+    let longer_than_a_heartbeat = Duration::from_millis(1_500);
+    while tokio::time::timeout(longer_than_a_heartbeat, stamp.changed()).await.is_ok() {}
     tokio::time::sleep(PAST_GRACE_PERIOD).await;
     others.iter().for_each(FaultInjector::heal);
     expect_stamps_for(&servers[0], Duration::from_secs(1)).await;

@@ -11,11 +11,11 @@ use std::{
 
 use pflex_common::net::{Endpoint, TlsContext};
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     pb::{
         TransferLeaderRequest, WatchReply, WatchRequest, cluster_client::ClusterClient, map_client::MapClient,
         watch_reply::Event,
     },
-    status::{self, Reason},
 };
 use rand::{SeedableRng as _, rngs::StdRng};
 use tonic::{Status, Streaming};
@@ -34,7 +34,7 @@ pub(crate) async fn open_with_retry(api: &Endpoint, from_revision: u64) -> Strea
     loop {
         match open(api, from_revision).await {
             Ok(stream) => return stream,
-            Err(error) if status::reason(&error) == Some(Reason::Behind) => {
+            Err(error) if grpc_error_status::reason(&error) == Some(Reason::Behind) => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             Err(error) => panic!("{error:?}"),
@@ -51,16 +51,16 @@ async fn open(api: &Endpoint, from_revision: u64) -> Result<Streaming<WatchReply
 async fn follow(api: Endpoint, goal: Arc<AtomicU64>, history: Arc<Mutex<History>>) {
     let mut from = 0;
     let newest = || history.lock().unwrap().newest;
-    let there = || {
+    let is_done = || {
         let goal = goal.load(Ordering::Acquire);
         goal > 0 && newest() >= goal
     };
-    while !there() {
+    while !is_done() {
         let mut stream = match open(&api, from).await {
             Ok(stream) => stream,
             Err(error) => {
-                if status::reason(&error) == Some(Reason::Compacted) {
-                    assert!(status::oldest_revision(&error).unwrap().get() > from, "{error:?}");
+                if grpc_error_status::reason(&error) == Some(Reason::Compacted) {
+                    assert!(grpc_error_status::oldest_revision(&error).unwrap().get() > from, "{error:?}");
                     from = 0;
                 } else {
                     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -68,7 +68,7 @@ async fn follow(api: Endpoint, goal: Arc<AtomicU64>, history: Arc<Mutex<History>
                 continue;
             }
         };
-        while !there() {
+        while !is_done() {
             match tokio::time::timeout(Duration::from_millis(1_500), stream.message()).await {
                 Ok(Ok(Some(reply))) => history.lock().unwrap().record(reply),
                 Ok(Ok(None) | Err(_)) | Err(_) => break,
@@ -103,21 +103,21 @@ async fn all_watchers_get_the_same_updates_once_and_in_order_across_leader_chang
         watching.map(|(api, history)| tokio::spawn(follow(api.clone(), goal.clone(), history.clone()))).collect();
     let so_far = || histories.iter().map(|history| history.lock().unwrap().clone()).collect::<Vec<History>>();
 
-    let over = Arc::new(AtomicBool::new(false));
+    let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..3)
         .map(|writer| {
-            let (cluster, over) = (Arc::clone(&cluster), Arc::clone(&over));
+            let (cluster, stop) = (Arc::clone(&cluster), Arc::clone(&stop));
             tokio::spawn(async move {
-                let mut made = Vec::new();
+                let mut created = Vec::new();
                 for n in 0.. {
-                    if over.load(Ordering::Relaxed) {
+                    if stop.load(Ordering::Relaxed) {
                         break;
                     }
                     let name = format!("w{writer}-{n}");
                     cluster.create_domain(&name).await.unwrap();
-                    made.push(name);
+                    created.push(name);
                 }
-                made
+                created
             })
         })
         .collect();
@@ -130,20 +130,20 @@ async fn all_watchers_get_the_same_updates_once_and_in_order_across_leader_chang
         }
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
-    over.store(true, Ordering::Relaxed);
-    let mut made = Vec::new();
+    stop.store(true, Ordering::Relaxed);
+    let mut created = Vec::new();
     for writer in writers {
-        made.extend(writer.await.unwrap());
+        created.extend(writer.await.unwrap());
     }
     // A freshly started MDM has few cluster map updates buffered, so a lagging watcher restarts from a full map.
     for n in 0.. {
-        if can_be_mutated(&so_far(), &made) {
+        if can_be_mutated(&so_far(), &created) {
             break;
         }
         let name = format!("last-{n}");
         cluster.create_domain(&name).await.unwrap();
-        made.push(name);
-        assert!(made.len() < MAX_TEST_DOMAINS, "the watchers do not receive enough updates");
+        created.push(name);
+        assert!(created.len() < MAX_TEST_DOMAINS, "the watchers do not receive enough updates");
     }
     goal.store(cluster.status().await.revision - 1, Ordering::Release);
     // Make one more map change, so that watchers pass the goal even if the last commands did not change the map.
@@ -153,12 +153,12 @@ async fn all_watchers_get_the_same_updates_once_and_in_order_across_leader_chang
         tokio::time::timeout(LONG, watcher).await.expect("every watcher gets there").unwrap();
     }
     let all = so_far();
-    let seed = pflex_proto::testing::seed_from_env().unwrap_or_else(rand::random);
+    let seed = pflex_proto::test_seed::seed_from_env().unwrap_or_else(rand::random);
     println!("PFLEX_SEED={seed}");
-    assert_eq!(check(&all, &made), Ok(()));
-    assert_mutations_are_detected(&all, &made, &mut StdRng::seed_from_u64(seed));
+    assert_eq!(check(&all, &created), Ok(()));
+    assert_mutations_are_detected(&all, &created, &mut StdRng::seed_from_u64(seed));
     let relisted: usize = all.iter().map(History::relist_count).sum();
-    println!("{} changes, {} watchers, {relisted} full maps again", made.len(), all.len());
+    println!("{} changes, {} watchers, {relisted} full maps again", created.len(), all.len());
     Arc::into_inner(cluster).unwrap().stop().await;
 }
 
@@ -174,16 +174,16 @@ async fn pending_updates_are_batched_into_one_message() {
     let api = cluster.members.lock().unwrap()[0].api();
     let mut history = History::default();
     history.record(open(&api, 0).await.unwrap().message().await.unwrap().unwrap());
-    let made: Vec<String> = (0..50).map(|n| format!("d{n}")).collect();
-    for name in &made {
+    let created: Vec<String> = (0..50).map(|n| format!("d{n}")).collect();
+    for name in &created {
         cluster.create_domain(name).await.unwrap();
     }
     let mut again = open(&api, history.newest).await.unwrap();
     while history.messages == 0 {
         history.record(again.message().await.unwrap().unwrap());
     }
-    assert_eq!(check(&[history.clone()], &made), Ok(()));
-    assert_eq!(history.updates().filter(|update| !update.domains.is_empty()).count(), made.len());
+    assert_eq!(check(&[history.clone()], &created), Ok(()));
+    assert_eq!(history.updates().filter(|update| !update.domains.is_empty()).count(), created.len());
 
     // A watcher that keeps reading also gets closely spaced updates in one message.
     let begun = history.messages;
@@ -211,9 +211,9 @@ async fn a_stalled_watcher_is_disconnected_and_resumes_without_a_gap() {
     cluster.create_pool("p", 8).await;
     let api = cluster.members.lock().unwrap()[0].api();
     let mut stalled = small_window_client(&api).await.watch(WatchRequest::default()).await.unwrap().into_inner();
-    let mut told = History::default();
-    told.record(stalled.message().await.unwrap().unwrap());
-    assert!(told.newest > 0);
+    let mut history = History::default();
+    history.record(stalled.message().await.unwrap().unwrap());
+    assert!(history.newest > 0);
 
     // The watcher reads nothing, and must not delay writes. Make enough changes to fill its window and its queue.
     let mut slowest = Duration::ZERO;
@@ -227,22 +227,22 @@ async fn a_stalled_watcher_is_disconnected_and_resumes_without_a_gap() {
     tokio::time::sleep(Duration::from_secs(7)).await;
     let end = loop {
         match stalled.message().await {
-            Ok(Some(reply)) => told.record(reply),
+            Ok(Some(reply)) => history.record(reply),
             Ok(None) => panic!("the stream ended without a status"),
             Err(end) => break end,
         }
     };
-    assert_eq!(status::reason(&end), Some(Reason::Overloaded), "{end:?}");
-    assert!(status::retry_after_ms(&end).is_some());
-    let before = told.updates().count();
+    assert_eq!(grpc_error_status::reason(&end), Some(Reason::Overloaded), "{end:?}");
+    assert!(grpc_error_status::retry_after_ms(&end).is_some());
+    let before = history.updates().count();
     assert!(before < CHANGES, "it never stalled");
 
-    let mut again = open(&api, told.newest).await.unwrap();
-    while told.updates().count() < CHANGES {
-        told.record(again.message().await.unwrap().unwrap());
+    let mut again = open(&api, history.newest).await.unwrap();
+    while history.updates().count() < CHANGES {
+        history.record(again.message().await.unwrap().unwrap());
     }
-    assert_eq!(told.relist_count(), 0);
-    let names: Vec<&str> = told.updates().flat_map(|u| &u.domains).map(|d| d.name.as_str()).collect();
+    assert_eq!(history.relist_count(), 0);
+    let names: Vec<&str> = history.updates().flat_map(|u| &u.domains).map(|d| d.name.as_str()).collect();
     for (n, name) in names.iter().enumerate() {
         assert!(name.starts_with(&format!("d{n}-")), "{name} in place {n}");
     }
@@ -258,15 +258,15 @@ async fn an_evicted_revision_is_reported_with_the_oldest_available() {
     cluster.stop_leader().await;
     cluster.restart(0);
     // A restarted member has no updates from before its restart.
-    let gone = loop {
+    let evicted = loop {
         match open(&api, 1).await {
             Ok(_) => panic!("it cannot have what came after revision 1"),
-            Err(error) if status::reason(&error) == Some(Reason::Compacted) => break error,
+            Err(error) if grpc_error_status::reason(&error) == Some(Reason::Compacted) => break error,
             Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
         }
     };
-    let oldest = status::oldest_revision(&gone).unwrap().get();
-    assert!(oldest > 1 && gone.message().contains(&oldest.to_string()), "{gone:?}");
+    let oldest = grpc_error_status::oldest_revision(&evicted).unwrap().get();
+    assert!(oldest > 1 && evicted.message().contains(&oldest.to_string()), "{evicted:?}");
     assert!(open(&api, oldest).await.is_ok(), "from there it goes on");
     cluster.stop().await;
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use pflex_common::net::TlsContext;
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     pb::{MapUpdate, WatchRequest, map_client::MapClient, watch_reply::Event},
-    status::{self, Reason},
 };
 
 use crate::testing::{
@@ -49,12 +49,12 @@ async fn watchers_get_a_full_map_then_each_change_and_can_resume() {
     };
     assert_eq!(again, update);
     let ahead = watch(u64::MAX).await.unwrap_err();
-    assert_eq!(status::reason(&ahead), Some(Reason::Behind), "never back in time (S18)");
+    assert_eq!(grpc_error_status::reason(&ahead), Some(Reason::Behind), "never back in time (S18)");
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_sds_sees_changes_whoever_leads() {
+async fn a_server_sees_changes_across_a_leader_change() {
     let cluster = Cluster::start(3).await;
     cluster.create_pool("p", 8).await;
     let one = FakeSds::create(&cluster, 1).await;
@@ -105,9 +105,9 @@ async fn a_watch_ends_only_when_its_member_loses_quorum_contact() {
         }
     });
     let end = end.await.expect("it ends");
-    assert_eq!((status::reason(&end), end.code()), (Some(Reason::NoQuorum), tonic::Code::Unavailable));
+    assert_eq!((grpc_error_status::reason(&end), end.code()), (Some(Reason::NoQuorum), tonic::Code::Unavailable));
     let api = members[(leader + 1) % 3].api();
     let again = MapClient::new(api.channel(&TlsContext::plaintext())).watch(WatchRequest::default()).await.unwrap_err();
-    assert_eq!(status::reason(&again), Some(Reason::NoQuorum));
+    assert_eq!(grpc_error_status::reason(&again), Some(Reason::NoQuorum));
     members[(leader + 1) % 3].stop().await;
 }

@@ -2,8 +2,8 @@
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
+    grpc_error_status::Reason,
     pb::{ListRebuildsRequest, ListSnapshotsRequest, RebuildRow, work_client::WorkClient},
-    status::Reason,
 };
 
 use crate::testing::{
@@ -13,11 +13,11 @@ use crate::testing::{
 
 async fn rebuilds(cluster: &Cluster, pool: &str) -> Result<Vec<RebuildRow>, MdmError> {
     let message = ListRebuildsRequest { pool: pool.to_owned(), ..Default::default() };
-    let asked = cluster.client.read(TIMEOUT, |connection| {
+    let query = cluster.client.read(TIMEOUT, |connection| {
         let message = message.clone();
         async move { WorkClient::new(connection).list_rebuilds(message).await }
     });
-    asked.await.map(|reply| reply.rebuilds)
+    query.await.map(|reply| reply.rebuilds)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -42,7 +42,7 @@ async fn a_rebuild_starts_when_a_server_goes_down_and_reports_what_it_waits_for(
     // The server returns without the writes that it missed, and the primary reports the resync progress.
     let two = FakeSds::start(&cluster, 2, 2).await;
     two.wait_for_map(|map| map.devices.values().all(|device| device.alive)).await;
-    one.behavior.send_modify(|says| says.resync = (64 << 20, 1 << 20));
+    one.behavior.send_modify(|behavior| behavior.resync = (64 << 20, 1 << 20));
     let mut row = rebuilds(&cluster, "p").await.unwrap().remove(0);
     while row.bytes_left != Some(64 << 20) {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;

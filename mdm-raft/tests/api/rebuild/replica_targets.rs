@@ -45,10 +45,10 @@ async fn set(cluster: &Cluster, key: &str, value: u64) {
 }
 
 async fn rebuilds(cluster: &Cluster) -> Vec<RebuildRow> {
-    let asked = cluster.client.read(TIMEOUT, |connection| async move {
+    let query = cluster.client.read(TIMEOUT, |connection| async move {
         WorkClient::new(connection).list_rebuilds(ListRebuildsRequest::default()).await
     });
-    asked.await.unwrap().rebuilds
+    query.await.unwrap().rebuilds
 }
 
 /// Makes the primaries among `sds` report their resyncs as complete. Returns the number of PGs affected.
@@ -58,10 +58,10 @@ async fn complete_resyncs(cluster: &Cluster, sds: &[FakeSds], map: &ClusterMap) 
         server.activate(cluster, map).await;
         let mut proposals = Vec::new();
         for pg in map.pgs.values() {
-            let leads = pg.primary.is_some_and(|device| map.devices[&device].sds.get() == server.id);
+            let is_primary = pg.primary.is_some_and(|device| map.devices[&device].sds.get() == server.id);
             let joiners: Vec<&DeviceId> =
                 pg.replicas.iter().filter(|device| pg.in_sync.iter().all(|member| member.device != **device)).collect();
-            if !leads || joiners.is_empty() || !joiners.iter().all(|device| map.devices[*device].alive) {
+            if !is_primary || joiners.is_empty() || !joiners.iter().all(|device| map.devices[*device].alive) {
                 continue;
             }
             let mut in_sync: Vec<Member> =

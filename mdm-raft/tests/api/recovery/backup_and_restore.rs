@@ -13,6 +13,7 @@ use pflex_mdm::{
     daemon::{self, MdmConfig, RestoreError},
 };
 use pflex_proto::{
+    grpc_error_status::Reason,
     ids::{ClusterGeneration, DeviceId},
     pb::{
         BackupRequest, ClusterStatus, ClusterStatusRequest, ComponentKind, EndRecoveryRequest, FreezePgRequest,
@@ -20,7 +21,6 @@ use pflex_proto::{
         RegisteredDevice, SnapshotRequest, UnfreezePgRequest, admin_client::AdminClient, cluster_client::ClusterClient,
         discovery_client::DiscoveryClient, insight_client::InsightClient, recovery_client::RecoveryClient,
     },
-    status::Reason,
 };
 
 use crate::testing::{
@@ -50,17 +50,17 @@ fn rows(path: &Path) -> Result<usize, BackupError> {
 }
 
 async fn status(client: &MdmClient) -> ClusterStatus {
-    let asked = client.read(TIMEOUT, |connection| async move {
+    let query = client.read(TIMEOUT, |connection| async move {
         ClusterClient::new(connection).status(ClusterStatusRequest { stale: false }).await
     });
-    asked.await.unwrap()
+    query.await.unwrap()
 }
 
 async fn domains(client: &MdmClient) -> Vec<(u32, String)> {
-    let asked = client.read(TIMEOUT, |connection| async move {
+    let query = client.read(TIMEOUT, |connection| async move {
         AdminClient::new(connection).list_domains(ListRequest::default()).await
     });
-    asked.await.unwrap().domains.into_iter().map(|domain| (domain.id, domain.name)).collect()
+    query.await.unwrap().domains.into_iter().map(|domain| (domain.id, domain.name)).collect()
 }
 
 /// Returns the PG reports that device `n` would send, given this map.
@@ -89,10 +89,10 @@ async fn end_recovery(client: &MdmClient, without: &[&str]) -> Result<(), MdmErr
 }
 
 async fn pgs(client: &MdmClient) -> Vec<pflex_proto::pb::Pg> {
-    let asked = client.read(TIMEOUT, |connection| async move {
+    let query = client.read(TIMEOUT, |connection| async move {
         AdminClient::new(connection).list_pgs(ListPgsRequest::default()).await
     });
-    asked.await.unwrap().pgs
+    query.await.unwrap().pgs
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -177,7 +177,7 @@ async fn server_reports_override_the_backup_after_a_restore() {
     assert!(seen.pgs.values().all(|pg| pg.primary == Some(DeviceId(1))));
 
     // New objects never reuse an id that was issued before the restore.
-    let made = client.write(TIMEOUT, |connection, request| {
+    let created = client.write(TIMEOUT, |connection, request| {
         let message = pflex_proto::pb::CreateVolumeRequest {
             request: Some(request),
             name: "w".into(),
@@ -186,17 +186,17 @@ async fn server_reports_override_the_backup_after_a_restore() {
         };
         async move { AdminClient::new(connection).create_volume(message).await }
     });
-    assert!(made.await.unwrap().id > volume.id + (1 << 40) - 1);
+    assert!(created.await.unwrap().id > volume.id + (1 << 40) - 1);
 
     // A client that has seen a newer cluster generation rejects the MDMs of this one.
     let ahead = MdmClient::new("ahead", vec![joining.api()], &TlsContext::plaintext());
     ahead.set_generation(ClusterGeneration(after.cluster_generation + 1));
-    let patience = CallTimeouts::within(std::time::Duration::from_millis(500));
-    let refused = ahead.read(patience, |connection| async move {
+    let timeouts = CallTimeouts::within(std::time::Duration::from_millis(500));
+    let refused = ahead.read(timeouts, |connection| async move {
         ClusterClient::new(connection).status(ClusterStatusRequest { stale: true }).await
     });
     let MdmError::NoLeader { last: Some(last), .. } = refused.await.unwrap_err() else { panic!("it was answered") };
-    assert_eq!(pflex_proto::status::reason(&last), Some(Reason::OlderGeneration), "{last}");
+    assert_eq!(pflex_proto::grpc_error_status::reason(&last), Some(Reason::OlderGeneration), "{last}");
     let watch = map::watch(ahead, ComponentKind::Sds, 1, shutdown.clone());
     shutdown.cancel();
     running.await.unwrap().unwrap();
@@ -295,7 +295,7 @@ async fn a_restored_cluster_grows_again() {
     cluster.create_domain("first").await.unwrap();
     for id in [3, 4] {
         let api = cluster.join(id);
-        crate::membership::until_it_answers(&api).await;
+        crate::membership::wait_until_reachable(&api).await;
         cluster.add(id, &api).await.unwrap();
     }
     assert_eq!(cluster.voters().await, [2, 3, 4].into());

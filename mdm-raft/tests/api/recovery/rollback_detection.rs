@@ -13,12 +13,12 @@ use pflex_common::{
     shutdown::Shutdown,
 };
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     pb::{ClusterStatus, ClusterStatusRequest, ComponentKind, cluster_client::ClusterClient},
-    status::{self, Reason},
 };
 
 use crate::{
-    membership::until_it_answers,
+    membership::wait_until_reachable,
     testing::{fake_sds::FakeSds, mdm_cluster::Cluster},
 };
 
@@ -75,10 +75,10 @@ fn server(cluster: &Cluster, dir: &Path) -> MdmClient {
 }
 
 async fn query_status(client: &MdmClient) -> Result<ClusterStatus, MdmError> {
-    let patience = CallTimeouts::within(Duration::from_secs(3));
+    let timeouts = CallTimeouts::within(Duration::from_secs(3));
     let call =
         |connection| async move { ClusterClient::new(connection).status(ClusterStatusRequest { stale: false }).await };
-    client.read(patience, call).await
+    client.read(timeouts, call).await
 }
 
 /// Waits until the server has persisted that it saw `revision`.
@@ -122,7 +122,7 @@ async fn callers_with_newer_history_reject_rolled_back_mdms_until_the_files_are_
     let MdmError::NoLeader { last: Some(last), .. } = query_status(&later).await.unwrap_err() else {
         panic!("another error")
     };
-    assert_eq!(status::reason(&last), Some(Reason::OlderHistory), "{last}");
+    assert_eq!(grpc_error_status::reason(&last), Some(Reason::OlderHistory), "{last}");
     assert!(last.message().contains("sds s1") && last.message().contains("cluster restore"), "{last}");
     let status = cluster.status().await;
     let why =
@@ -174,22 +174,24 @@ async fn rolled_back_mdms_serve_no_server_at_any_point_of_startup() {
         fs::remove_dir_all(&member.file.data_dir).unwrap();
         fs::rename(member.file.data_dir.with_extension("old"), &member.file.data_dir).unwrap();
     }
-    let over = Shutdown::new();
-    let askers = older.each_ref().map(|member| {
-        let asker = MdmClient::with_members_file(
+    let stop = Shutdown::new();
+    let callers = older.each_ref().map(|member| {
+        let caller = MdmClient::with_members_file(
             "sds s1",
             vec![member.api()],
             dir.path().join("mdms-of-one"),
             &TlsContext::plaintext(),
         );
-        asker.set_cluster(cluster.id);
-        let over = over.clone();
+        caller.set_cluster(cluster.id);
+        let stop = stop.clone();
         tokio::spawn(async move {
             let mut refused = 0;
-            while !over.is_cancelled() {
-                match stale_status(&asker).await {
+            while !stop.is_cancelled() {
+                match stale_status(&caller).await {
                     Ok(status) => panic!("served at revision {}", status.revision),
-                    Err(error) => refused += usize::from(status::reason(&error) == Some(Reason::OlderHistory)),
+                    Err(error) => {
+                        refused += usize::from(grpc_error_status::reason(&error) == Some(Reason::OlderHistory))
+                    }
                 }
             }
             refused
@@ -200,9 +202,9 @@ async fn rolled_back_mdms_serve_no_server_at_any_point_of_startup() {
         cluster.create_domain(&format!("other{n}")).await.unwrap();
     }
     tokio::time::sleep(Duration::from_millis(500)).await;
-    over.cancel();
-    for asker in askers {
-        assert!(asker.await.unwrap() > 0, "it was refused as older");
+    stop.cancel();
+    for caller in callers {
+        assert!(caller.await.unwrap() > 0, "it was refused as older");
     }
     for member in &mut older {
         member.stop().await;
@@ -287,7 +289,7 @@ async fn an_mdm_rolled_back_to_a_single_member_cluster_does_not_lead_alone() {
     while_stopped(&cluster, |files| copy(files, &files.with_extension("old"))).await;
     for id in [2, 3] {
         let api = cluster.join(id);
-        until_it_answers(&api).await;
+        wait_until_reachable(&api).await;
         cluster.add(id, &api).await.unwrap();
     }
     cluster.create_domain("newer").await.unwrap();

@@ -6,6 +6,7 @@ use pflex_common::{
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     pb::{
         ClusterMap, ComponentKind, CreatePoolRequest, CreateSdsRequest, DeleteRequest, IssueTokensRequest, ListRequest,
         MapVolumeRequest, PgProposal, ReconfigureRequest, RegisterRequest, RenameRequest, ResizeVolumeRequest,
@@ -13,7 +14,6 @@ use pflex_proto::{
         discovery_client::DiscoveryClient, map_client::MapClient, placement_client::PlacementClient,
         sessions_client::SessionsClient, tokens_client::TokensClient, watch_reply::Event,
     },
-    status::{self, Reason},
 };
 use tonic::{
     Code, Request, Status,
@@ -170,15 +170,15 @@ async fn every_refusal_is_precise_and_changes_nothing() {
     }
 
     // Stale epochs, unknown ids and other processes, as SDSs and SDCs would send them.
-    let mut group = before.pgs[0].clone();
-    let primary = group.in_sync.iter().find(|member| member.device_id == group.primary_device_id).unwrap();
+    let mut pg = before.pgs[0].clone();
+    let primary = pg.in_sync.iter().find(|member| member.device_id == pg.primary_device_id).unwrap();
     let (sds_id, process_id) = match primary.sds_id == one.id {
         true => (one.id, one.process.clone()),
         false => (_two.id, _two.process.clone()),
     };
-    group.in_sync.truncate(1);
+    pg.in_sync.truncate(1);
     let proposal = |expected_epoch| PgProposal {
-        pg: group.id,
+        pg: pg.id,
         expected_epoch,
         in_sync: before.pgs[0].in_sync.clone(),
         ..Default::default()
@@ -190,14 +190,10 @@ async fn every_refusal_is_precise_and_changes_nothing() {
             async move { PlacementClient::new(connection).reconfigure(request).await }
         })
     };
-    let reply = reconfigure(process_id, group.epoch - 1).await.unwrap();
+    let reply = reconfigure(process_id, pg.epoch - 1).await.unwrap();
     assert!(!reply.results[0].accepted, "{reply:?}");
-    assert_eq!(
-        reply.results[0].current.as_ref().unwrap().epoch,
-        group.epoch,
-        "the reply has the current configuration"
-    );
-    assert_eq!(reconfigure(vec![9; 16], group.epoch).await.unwrap_err().reason(), Some(Reason::StaleEpoch));
+    assert_eq!(reply.results[0].current.as_ref().unwrap().epoch, pg.epoch, "the reply has the current configuration");
+    assert_eq!(reconfigure(vec![9; 16], pg.epoch).await.unwrap_err().reason(), Some(Reason::StaleEpoch));
     let issue = cluster.client.read(TIMEOUT, |connection| async move {
         let request = IssueTokensRequest { sdc_id: 99, process_id: vec![1; 16], ..Default::default() };
         TokensClient::new(connection).issue(request).await
@@ -228,7 +224,7 @@ async fn every_service_rejects_a_caller_from_another_cluster() {
     macro_rules! foreign_call {
         ($client:ident . $method:ident) => {{
             let mut request = Request::new(Default::default());
-            request.metadata_mut().insert(status::CLUSTER_ID, another.to_string().parse().unwrap());
+            request.metadata_mut().insert(grpc_error_status::CLUSTER_ID, another.to_string().parse().unwrap());
             (
                 stringify!($client.$method),
                 $client::new(api.channel(&TlsContext::plaintext())).$method(request).await.err().unwrap(),
@@ -247,20 +243,26 @@ async fn every_service_rejects_a_caller_from_another_cluster() {
         foreign_call!(ClusterClient.rotate_secret),
         foreign_call!(MapClient.watch),
     ] {
-        assert_eq!((status::reason(&error), error.code()), (Some(Reason::WrongCluster), Code::FailedPrecondition));
-        let said = error.message();
-        assert!(said.contains(&cluster.id.to_string()) && said.contains(&another.to_string()), "{what}: {said}");
+        assert_eq!(
+            (grpc_error_status::reason(&error), error.code()),
+            (Some(Reason::WrongCluster), Code::FailedPrecondition)
+        );
+        let message = error.message();
+        assert!(
+            message.contains(&cluster.id.to_string()) && message.contains(&another.to_string()),
+            "{what}: {message}"
+        );
     }
     // A component whose store belongs to another cluster, although its request metadata names none.
-    let stranger = RegisterRequest {
+    let foreign = RegisterRequest {
         kind: ComponentKind::Sdc.into(),
         name: "c".into(),
         process_id: vec![1; 16],
         cluster_id: another.as_bytes().to_vec(),
         ..Default::default()
     };
-    let refused = DiscoveryClient::new(api.channel(&TlsContext::plaintext())).register(stranger).await.unwrap_err();
-    assert_eq!(status::reason(&refused), Some(Reason::WrongCluster));
+    let refused = DiscoveryClient::new(api.channel(&TlsContext::plaintext())).register(foreign).await.unwrap_err();
+    assert_eq!(grpc_error_status::reason(&refused), Some(Reason::WrongCluster));
     let unnamed = AdminClient::new(api.channel(&TlsContext::plaintext())).list_domains(ListRequest::default()).await;
     assert!(unnamed.is_ok(), "a caller without a cluster id is accepted");
     assert!(map_of(&cluster).await == before);

@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
-    dry_run::PREFIX,
+    dry_run_path_prefix::PREFIX,
+    grpc_error_status::Reason,
     pb::{
         AddNodeRequest, DeleteRequest, RemoveNodeRequest, ReplaceNodeRequest, TransferLeaderRequest,
         admin_client::AdminClient, cluster_client::ClusterClient,
     },
-    status::Reason,
 };
 use tonic::{Code, transport::Uri};
 

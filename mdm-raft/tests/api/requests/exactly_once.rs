@@ -14,12 +14,12 @@ use std::{
 
 use pflex_common::net::{Endpoint, TlsContext};
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     pb::{
         ListEventsRequest, ListRequest, OpenClientRequest, RenameRequest, RequestId, TransferLeaderRequest, Volume,
         admin_client::AdminClient, cluster_client::ClusterClient, insight_client::InsightClient,
         sessions_client::SessionsClient,
     },
-    status::{self, Reason},
 };
 use rand::{Rng, RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tonic::{Code, Status, transport::Channel};
@@ -35,7 +35,7 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Set `PFLEX_SEED` to repeat a run.
 fn seed() -> u64 {
-    let given = pflex_proto::testing::seed_from_env();
+    let given = pflex_proto::test_seed::seed_from_env();
     let seed = given.unwrap_or_else(|| rand::rng().random());
     println!("PFLEX_SEED={seed}");
     seed
@@ -65,8 +65,8 @@ impl Client {
     /// Sends the request to a random member, sometimes without waiting for the reply.
     async fn send(&mut self, message: RenameRequest) -> Result<Volume, Status> {
         let mut member = self.members.choose(&mut self.rng).unwrap().clone();
-        let patience = Duration::from_millis(self.rng.random_range(1..400));
-        match tokio::time::timeout(patience, member.rename_volume(message)).await {
+        let timeouts = Duration::from_millis(self.rng.random_range(1..400));
+        match tokio::time::timeout(timeouts, member.rename_volume(message)).await {
             Ok(answer) => answer.map(tonic::Response::into_inner),
             Err(_) => Err(Status::cancelled("given up")),
         }
@@ -79,7 +79,7 @@ impl Client {
             assert!(Instant::now() < deadline, "no answer to {message:?}");
             match self.send(message.clone()).await {
                 Ok(volume) => return Ok(volume),
-                Err(error) => match status::reason(&error) {
+                Err(error) => match grpc_error_status::reason(&error) {
                     None | Some(Reason::NotLeader | Reason::UnknownOutcome | Reason::NoQuorum | Reason::Overloaded) => {
                         self.unanswered += u64::from(error.code() == Code::Cancelled);
                     }
@@ -90,8 +90,8 @@ impl Client {
         }
     }
 
-    async fn run(mut self, over: Arc<AtomicBool>) -> Self {
-        while !over.load(Ordering::Relaxed) || self.done < 2 {
+    async fn run(mut self, stop: Arc<AtomicBool>) -> Self {
+        while !stop.load(Ordering::Relaxed) || self.done < 2 {
             let message = self.step(self.done + 1);
             let volume = self.rename(message.clone()).await.expect("the chain holds");
             assert_eq!(volume.name, message.new_name);
@@ -180,23 +180,23 @@ impl RunResult {
     fn assert_mutations_are_detected(&self, rng: &mut impl Rng) {
         let at = rng.random_range(0..self.renamed.len());
         let mine = self.renamed[at].split('-').next().unwrap().to_owned();
-        let spoil = |what: &str, change: &dyn Fn(&mut Self)| {
+        let mutate = |what: &str, change: &dyn Fn(&mut Self)| {
             let mut bad = self.clone();
             change(&mut bad);
             assert!(bad.check().is_err(), "{what} of {} was not found", self.renamed[at]);
         };
-        spoil("a rename executed twice", &|bad| bad.renamed.insert(at + 1, bad.renamed[at].clone()));
-        spoil("a rename executed again much later", &|bad| bad.renamed.push(bad.renamed[at].clone()));
-        spoil("an acknowledged rename that is lost", &|bad| drop(bad.renamed.remove(at)));
-        spoil("two renames out of order", &|bad| {
+        mutate("a rename executed twice", &|bad| bad.renamed.insert(at + 1, bad.renamed[at].clone()));
+        mutate("a rename executed again much later", &|bad| bad.renamed.push(bad.renamed[at].clone()));
+        mutate("an acknowledged rename that is lost", &|bad| drop(bad.renamed.remove(at)));
+        mutate("two renames out of order", &|bad| {
             let own: Vec<usize> = (0..bad.renamed.len()).filter(|n| bad.renamed[*n].starts_with(&mine)).collect();
             bad.renamed.swap(own[0], own[1]);
         });
-        spoil("a volume that went back", &|bad| {
+        mutate("a volume that went back", &|bad| {
             let volume = bad.names.iter_mut().find(|name| name.starts_with(&mine)).unwrap();
             *volume = format!("{mine}-0");
         });
-        spoil("a rename that nobody had an answer to", &|bad| bad.renamed.push(format!("{mine}-1000000")));
+        mutate("a rename that nobody had an answer to", &|bad| bad.renamed.push(format!("{mine}-1000000")));
     }
 }
 
@@ -226,7 +226,7 @@ async fn fault(cluster: &Cluster, rng: &mut impl Rng) -> &'static str {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_command_is_lost_or_applied_twice_whatever_is_sent_again() {
+async fn no_command_is_lost_or_applied_twice_under_retries() {
     let seed = seed();
     let mut rng = StdRng::seed_from_u64(seed);
     let cluster = Cluster::start(3).await;
@@ -236,7 +236,7 @@ async fn no_command_is_lost_or_applied_twice_whatever_is_sent_again() {
     one.wait_for_map(|map| map.pgs.len() == 8).await;
     let apis: Vec<Endpoint> =
         cluster.members.lock().unwrap().iter().map(crate::testing::mdm_cluster::Member::api).collect();
-    let over = Arc::new(AtomicBool::new(false));
+    let stop = Arc::new(AtomicBool::new(false));
     let mut clients = Vec::new();
     for name in 0..CLIENTS {
         cluster.create_volume(&format!("c{name}-0"), GIB).await.unwrap();
@@ -244,13 +244,13 @@ async fn no_command_is_lost_or_applied_twice_whatever_is_sent_again() {
         let members = apis.iter().map(|api| AdminClient::new(api.channel(&TlsContext::plaintext()))).collect();
         let rng = StdRng::seed_from_u64(seed.wrapping_add(1 + name as u64));
         let client = Client { name, session, members, rng, done: 0, late: 0, unanswered: 0 };
-        clients.push(tokio::spawn(client.run(Arc::clone(&over))));
+        clients.push(tokio::spawn(client.run(Arc::clone(&stop))));
     }
     for _ in 0..ROUNDS {
         println!("{}", fault(&cluster, &mut rng).await);
         tokio::time::sleep(Duration::from_millis(rng.random_range(100..700))).await;
     }
-    over.store(true, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     let mut done = Vec::new();
     for client in clients {
         done.push(client.await.unwrap());
@@ -274,7 +274,7 @@ async fn no_command_is_lost_or_applied_twice_whatever_is_sent_again() {
     let last = done[0].step(done[0].done + 1);
     let stamp = one.stamp.borrow().0;
     let goal = stamp + 3_600_001 + 60_000;
-    one.behavior.send_modify(|says| says.log_time_ms = goal);
+    one.behavior.send_modify(|behavior| behavior.log_time_ms = goal);
     let mut stamps = one.stamp.clone();
     let passed = tokio::time::timeout(LONG_TIMEOUT, stamps.wait_for(|stamp| stamp.0 >= goal)).await;
     passed.expect("log time goes on").unwrap();

@@ -3,12 +3,12 @@
 use pflex_common::net::TlsContext;
 use pflex_proto::{
     auth::io_token::{self, Secret},
+    grpc_error_status::{self, Reason},
     pb::{
         ComponentKind, CreateDomainRequest, CreateVolumeRequest, IssueTokensRequest, KeysRequest, ListRequest,
         OpenClientRequest, RegisterRequest, RequestId, admin_client::AdminClient, discovery_client::DiscoveryClient,
         sessions_client::SessionsClient, tokens_client::TokensClient,
     },
-    status::{self, Reason},
 };
 use tonic::Code;
 
@@ -65,14 +65,14 @@ async fn followers_redirect_and_foreign_callers_are_rejected() {
         } else {
             let error = listed.unwrap_err();
             assert_eq!(error.code(), Code::FailedPrecondition);
-            let hint = status::leader_hint(&error).expect("it names the leader");
+            let hint = grpc_error_status::leader_hint(&error).expect("it names the leader");
             assert_eq!(hint.id.unwrap().get(), leader);
             assert_eq!(hint.address.unwrap(), apis[usize::try_from(leader).unwrap() - 1].to_string());
         }
         let mut of_another = tonic::Request::new(ListRequest { stale: true, ..Default::default() });
-        of_another.metadata_mut().insert(status::CLUSTER_ID, "0".parse().unwrap());
+        of_another.metadata_mut().insert(grpc_error_status::CLUSTER_ID, "0".parse().unwrap());
         let refused = admin.list_domains(of_another).await.unwrap_err();
-        assert_eq!(status::reason(&refused), Some(Reason::WrongCluster));
+        assert_eq!(grpc_error_status::reason(&refused), Some(Reason::WrongCluster));
     }
     cluster.stop().await;
 }

@@ -14,11 +14,11 @@ use std::{
 use pflex_common::net::TlsContext;
 use pflex_mdm::daemon::Limits;
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     pb::{
         CreateDomainRequest, ListRequest, OpenClientRequest, PgProposal, ReconfigureRequest, RequestId,
         admin_client::AdminClient, placement_client::PlacementClient, sessions_client::SessionsClient,
     },
-    status::{self, Reason},
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::io::AsyncReadExt as _;
@@ -41,20 +41,20 @@ async fn a_flood_gets_retry_delays_and_does_not_disturb_raft() {
     let cluster = Cluster::start_with_limits(3, limits).await;
     let before = cluster.status().await;
     let leader = cluster.ports()[usize::try_from(before.leader).unwrap() - 1][0];
-    let over = Arc::new(AtomicBool::new(false));
+    let stop = Arc::new(AtomicBool::new(false));
     let (done, refused) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let channel = pflex_common::net::Endpoint::new("127.0.0.1", leader.port()).channel(&TlsContext::plaintext());
     let flood: Vec<_> = (0..64)
         .map(|_| {
-            let (over, done, refused, channel) = (over.clone(), done.clone(), refused.clone(), channel.clone());
+            let (stop, done, refused, channel) = (stop.clone(), done.clone(), refused.clone(), channel.clone());
             tokio::spawn(async move {
                 let mut sessions = SessionsClient::new(channel);
-                while !over.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     match sessions.open_client(OpenClientRequest { name: "flood".into() }).await {
                         Ok(_) => done.fetch_add(1, Ordering::Relaxed),
                         Err(error) => {
                             assert_eq!(error.code(), Code::ResourceExhausted, "{error:?}");
-                            assert!(status::retry_after_ms(&error).is_some_and(|ms| ms > 0), "{error:?}");
+                            assert!(grpc_error_status::retry_after_ms(&error).is_some_and(|ms| ms > 0), "{error:?}");
                             refused.fetch_add(1, Ordering::Relaxed)
                         }
                     };
@@ -66,7 +66,7 @@ async fn a_flood_gets_retry_delays_and_does_not_disturb_raft() {
     for n in 0..10 {
         cluster.create_domain(&format!("d{n}")).await.unwrap();
     }
-    over.store(true, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     for client in flood {
         client.await.unwrap();
     }
@@ -130,7 +130,7 @@ async fn idle_connections_are_evicted_for_active_callers() {
 async fn thousands_of_idle_connections_and_garbage_on_every_port_disturb_nobody() {
     let cluster = Cluster::start(3).await;
     let before = cluster.status().await;
-    let seed = pflex_proto::testing::seed_from_env().unwrap_or_else(rand::random);
+    let seed = pflex_proto::test_seed::seed_from_env().unwrap_or_else(rand::random);
     println!("PFLEX_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let mut idle = Vec::new();
@@ -168,7 +168,7 @@ async fn thousands_of_idle_connections_and_garbage_on_every_port_disturb_nobody(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_too_large_malformed_or_too_late_is_refused_before_the_log() {
+async fn oversized_malformed_and_late_requests_never_reach_the_log() {
     let cluster = Cluster::start(1).await;
     let api = cluster.members.lock().unwrap()[0].api();
     let session = SessionsClient::new(api.channel(&TlsContext::plaintext()))
@@ -181,18 +181,18 @@ async fn what_is_too_large_malformed_or_too_late_is_refused_before_the_log() {
     let name = "x".repeat(1 << 20);
     let message = CreateDomainRequest { request: Some(request), name, if_not_exists: false };
     let large = admin.create_domain(message).await.unwrap_err();
-    assert_eq!(status::reason(&large), Some(Reason::Invalid), "{large:?}");
+    assert_eq!(grpc_error_status::reason(&large), Some(Reason::Invalid), "{large:?}");
     let proposals = vec![PgProposal::default(); 3 << 20];
     let message = ReconfigureRequest { proposals, ..Default::default() };
     let large = PlacementClient::new(api.channel(&TlsContext::plaintext())).reconfigure(message).await.unwrap_err();
-    assert_eq!(status::reason(&large), Some(Reason::Invalid), "{large:?}");
+    assert_eq!(grpc_error_status::reason(&large), Some(Reason::Invalid), "{large:?}");
     let many = ReconfigureRequest { proposals: vec![PgProposal::default(); 20_000], ..Default::default() };
     let many = PlacementClient::new(api.channel(&TlsContext::plaintext())).reconfigure(many).await.unwrap_err();
-    assert!(matches!(status::reason(&many), Some(Reason::LimitReached | Reason::Invalid)), "{many:?}");
+    assert!(matches!(grpc_error_status::reason(&many), Some(Reason::LimitReached | Reason::Invalid)), "{many:?}");
 
     for path in ["/pflex.v1.Admin/CreateVolume", "/pflex.v1.Map/Watch", "/pflex.v1.Tokens/Issue"] {
         let malformed = raw_call(&api, path, b"\x0a\xff\xff\xff\xff\x0f no such field").await.unwrap_err();
-        assert_eq!(status::reason(&malformed), Some(Reason::Invalid), "{path}: {malformed:?}");
+        assert_eq!(grpc_error_status::reason(&malformed), Some(Reason::Invalid), "{path}: {malformed:?}");
     }
 
     let message = CreateDomainRequest { request: Some(request), name: "late".into(), if_not_exists: false };

@@ -8,14 +8,14 @@ use pflex_common::{
     shutdown::Shutdown,
 };
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     pb::{
         Addresses, Beat, ComponentKind, CreateSdsRequest, DeviceBeat, GroupReport, PgProposal, ReconfigureRequest,
         RegisterRequest, RegisteredDevice, ReportGroupsRequest, admin_client::AdminClient,
         discovery_client::DiscoveryClient, liveness_client::LivenessClient, placement_client::PlacementClient,
         recovery_client::RecoveryClient,
     },
-    pg::PgConfig,
-    status::{self, Reason},
+    pg_config::PgConfig,
 };
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use uuid::Uuid;
@@ -67,7 +67,7 @@ impl FakeSds {
 
     /// Starts a new process of the SDS, with its device at `incarnation`.
     pub(crate) async fn start(cluster: &Cluster, n: u8, incarnation: u64) -> Self {
-        Self::begin(&cluster.client, n, incarnation, None).await
+        Self::start_process(&cluster.client, n, incarnation, None).await
     }
 
     /// Like `start`, for a restored cluster: the server first reports its PG configurations.
@@ -75,14 +75,14 @@ impl FakeSds {
         client: &MdmClient,
         n: u8,
         incarnation: u64,
-        known: Vec<GroupReport>,
+        pg_reports: Vec<GroupReport>,
     ) -> Self {
-        Self::begin(client, n, incarnation, Some(known)).await
+        Self::start_process(client, n, incarnation, Some(pg_reports)).await
     }
 
-    async fn begin(client: &MdmClient, n: u8, incarnation: u64, known: Option<Vec<GroupReport>>) -> Self {
+    async fn start_process(client: &MdmClient, n: u8, incarnation: u64, pg_reports: Option<Vec<GroupReport>>) -> Self {
         let process = Uuid::new_v4().as_bytes().to_vec();
-        if let Some(groups) = known {
+        if let Some(groups) = pg_reports {
             let report = ReportGroupsRequest {
                 sds: format!("s{n}"),
                 process_id: process.clone(),
@@ -132,7 +132,7 @@ impl FakeSds {
         };
         let shutdown = Shutdown::new();
         let map = map::watch(client.clone(), ComponentKind::Sds, registered.id, shutdown.clone());
-        let (behavior, heard) = watch::channel(Behavior::default());
+        let (behavior, behavior_receiver) = watch::channel(Behavior::default());
         let (stamped, stamp) = watch::channel((0, 0));
         let heartbeats = tokio::spawn(send_heartbeats(HeartbeatTask {
             client: client.clone(),
@@ -141,7 +141,7 @@ impl FakeSds {
             device: registered.device_ids[0],
             incarnation,
             map: map.clone(),
-            behavior: heard,
+            behavior: behavior_receiver,
             stamped,
         }));
         Self { id: registered.id, process, map, stamp, behavior, shutdown, control: Some(control), heartbeats }
@@ -157,14 +157,14 @@ impl FakeSds {
     /// Confirms to the MDM the configuration of every PG for which this server is primary, as a primary must before it
     /// serves IO (S11).
     pub(crate) async fn activate(&self, cluster: &Cluster, map: &ClusterMap) {
-        let leads = |pg: &PgConfig| pg.primary.is_some_and(|device| map.devices[&device].sds.get() == self.id);
+        let is_primary = |pg: &PgConfig| pg.primary.is_some_and(|device| map.devices[&device].sds.get() == self.id);
         let activation = |pg: &PgConfig| PgProposal {
             pg: Some(pg.pg.into()),
             expected_epoch: pg.epoch.get(),
             activate: true,
             ..Default::default()
         };
-        let ready = map.pgs.values().filter(|pg| pg.to_activate && leads(pg));
+        let ready = map.pgs.values().filter(|pg| pg.to_activate && is_primary(pg));
         let proposals: Vec<PgProposal> = ready.map(|pg| activation(pg)).collect();
         self.propose(cluster, proposals).await;
     }
@@ -227,7 +227,7 @@ async fn send_heartbeats(task: HeartbeatTask) {
                     }
                     Ok(None) => break,
                     Err(error) => {
-                        if status::leader_hint(&error).is_some() {
+                        if grpc_error_status::leader_hint(&error).is_some() {
                             task.client.report_not_leader(&endpoint, &error);
                         }
                         break;

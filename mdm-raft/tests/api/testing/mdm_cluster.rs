@@ -31,7 +31,7 @@ pub(crate) const GIB: u64 = 1 << 30;
 pub(crate) struct Member {
     pub(crate) file: MdmConfigFile,
     /// Injects faults into this member's Raft traffic.
-    pub(crate) links: FaultInjector,
+    pub(crate) fault_injector: FaultInjector,
     _dir: TempDir,
     running: Option<(Shutdown, JoinHandle<Result<(), DaemonError>>)>,
 }
@@ -39,7 +39,7 @@ pub(crate) struct Member {
 impl Member {
     pub(crate) fn start(&mut self) {
         let shutdown = Shutdown::new();
-        let config = MdmConfig::try_from(self.file.clone()).unwrap().with_links(self.links.clone());
+        let config = MdmConfig::try_from(self.file.clone()).unwrap().with_fault_injector(self.fault_injector.clone());
         let task = tokio::spawn(daemon::run(config, TlsContext::plaintext(), shutdown.clone()));
         self.running = Some((shutdown, task));
     }
@@ -99,7 +99,7 @@ impl Cluster {
                 limits,
             };
             daemon::init(&MdmConfig::try_from(file.clone()).unwrap()).unwrap();
-            let mut member = Member { file, links: FaultInjector::default(), _dir: dir, running: None };
+            let mut member = Member { file, fault_injector: FaultInjector::default(), _dir: dir, running: None };
             member.start();
             members.push(member);
         }
@@ -162,10 +162,10 @@ impl Cluster {
     }
 
     pub(crate) async fn status(&self) -> ClusterStatus {
-        let asked = self.client.read(TIMEOUT, |connection| async move {
+        let query = self.client.read(TIMEOUT, |connection| async move {
             ClusterClient::new(connection).status(ClusterStatusRequest { stale: false }).await
         });
-        asked.await.unwrap()
+        query.await.unwrap()
     }
 
     /// Stops the leader and returns its index in `members`.
@@ -208,7 +208,7 @@ impl Cluster {
             join: Some(JoinFile { api, raft, mdm, store: None }),
             limits: Limits::default(),
         };
-        Member { file, links: FaultInjector::default(), _dir: dir, running: None }
+        Member { file, fault_injector: FaultInjector::default(), _dir: dir, running: None }
     }
 
     fn start_joining(&self, mut member: Member) -> Endpoint {

@@ -48,18 +48,20 @@ impl History {
 
     /// Returns how often the watcher had to restart from a full map.
     pub(crate) fn relist_count(&self) -> usize {
-        self.events.iter().filter(|told| matches!(told, WatchEvent::Full(..))).count().saturating_sub(1)
+        self.events.iter().filter(|recorded| matches!(recorded, WatchEvent::Full(..))).count().saturating_sub(1)
     }
 
     pub(crate) fn updates(&self) -> impl Iterator<Item = &MapUpdate> {
-        self.events.iter().filter_map(|told| if let WatchEvent::Update(update) = told { Some(&**update) } else { None })
+        self.events
+            .iter()
+            .filter_map(|recorded| if let WatchEvent::Update(update) = recorded { Some(&**update) } else { None })
     }
 
     /// Splits a watcher's recorded events into runs, one per full map.
     fn runs(&self) -> Result<Vec<Run<'_>>, String> {
         let mut runs: Vec<Run<'_>> = Vec::new();
-        for told in &self.events {
-            match (told, runs.last_mut()) {
+        for recorded in &self.events {
+            match (recorded, runs.last_mut()) {
                 (WatchEvent::Full(revision, domains), last) => {
                     let before = last.map_or(0, |run| run.newest);
                     if *revision < before {
@@ -67,7 +69,7 @@ impl History {
                     }
                     runs.push(Run { first: *revision, newest: *revision, domains, updates: BTreeMap::new() });
                 }
-                (_, None) => return Err(format!("{told:?} before any map")),
+                (_, None) => return Err(format!("{recorded:?} before any map")),
                 (WatchEvent::Update(update), Some(run)) => {
                     if update.revision <= run.newest {
                         return Err(format!("update {} after {}", update.revision, run.newest));
@@ -136,19 +138,21 @@ pub(crate) fn can_be_mutated(histories: &[History], acknowledged: &[String]) -> 
 
 /// Returns the positions of two adjacent updates where the first created a domain and also reached another watcher.
 fn mutation_points(good: &[History], acknowledged: &[String], victim: usize) -> Vec<usize> {
-    let told_to_others = |revision| {
+    let others_received = |revision| {
         let others = good.iter().enumerate().filter(|(n, _)| *n != victim);
         others.flat_map(|(_, other)| other.updates()).any(|update| update.revision == revision)
     };
-    let told = &good[victim].events;
-    let Some(last_map) = told.iter().rposition(|told| matches!(told, WatchEvent::Full(..))) else { return Vec::new() };
-    // It is no error if an unacknowledged change reached no watcher.
-    let must_be_told = |update: &MapUpdate| {
-        update.domains.iter().any(|domain| acknowledged.contains(&domain.name)) && told_to_others(update.revision)
+    let recorded = &good[victim].events;
+    let Some(last_map) = recorded.iter().rposition(|recorded| matches!(recorded, WatchEvent::Full(..))) else {
+        return Vec::new();
     };
-    (last_map + 1..told.len() - 1)
-        .filter(|at| matches!(&told[*at], WatchEvent::Update(update) if must_be_told(update)))
-        .filter(|at| matches!(&told[*at + 1], WatchEvent::Update(_)))
+    // It is no error if an unacknowledged change reached no watcher.
+    let must_be_received = |update: &MapUpdate| {
+        update.domains.iter().any(|domain| acknowledged.contains(&domain.name)) && others_received(update.revision)
+    };
+    (last_map + 1..recorded.len() - 1)
+        .filter(|at| matches!(&recorded[*at], WatchEvent::Update(update) if must_be_received(update)))
+        .filter(|at| matches!(&recorded[*at + 1], WatchEvent::Update(_)))
         .collect()
 }
 
@@ -159,40 +163,40 @@ fn mutation_points(good: &[History], acknowledged: &[String], victim: usize) -> 
 pub(crate) fn assert_mutations_are_detected(good: &[History], acknowledged: &[String], rng: &mut impl Rng) {
     assert_eq!(check(good, acknowledged), Ok(()));
     let victim = rng.random_range(0..good.len());
-    let told = &good[victim].events;
-    let places = mutation_points(good, acknowledged, victim);
-    assert!(!places.is_empty(), "watcher {victim} received too few updates for this test");
-    let at = places[rng.random_range(0..places.len())];
-    let WatchEvent::Update(update) = told[at].clone() else { unreachable!("just looked") };
-    let spoil = |what: &str, change: &dyn Fn(&mut Vec<History>)| {
+    let recorded = &good[victim].events;
+    let positions = mutation_points(good, acknowledged, victim);
+    assert!(!positions.is_empty(), "watcher {victim} received too few updates for this test");
+    let at = positions[rng.random_range(0..positions.len())];
+    let WatchEvent::Update(update) = recorded[at].clone() else { unreachable!("just looked") };
+    let mutate = |what: &str, change: &dyn Fn(&mut Vec<History>)| {
         let mut bad = good.to_vec();
         change(&mut bad);
         let verdict = check(&bad, acknowledged);
         let Err(why) = verdict else { panic!("{what} at {} of watcher {victim} was not found", update.revision) };
         println!("{what}: {why}");
     };
-    spoil("a dropped update", &|bad| drop(bad[victim].events.remove(at)));
-    spoil("a doubled update", &|bad| bad[victim].events.insert(at + 1, WatchEvent::Update(update.clone())));
-    spoil("two updates out of order", &|bad| bad[victim].events.swap(at, at + 1));
-    spoil("an update repeated later under another revision", &|bad| {
+    mutate("a dropped update", &|bad| drop(bad[victim].events.remove(at)));
+    mutate("a doubled update", &|bad| bad[victim].events.insert(at + 1, WatchEvent::Update(update.clone())));
+    mutate("two updates out of order", &|bad| bad[victim].events.swap(at, at + 1));
+    mutate("an update repeated later under another revision", &|bad| {
         let again = MapUpdate { revision: bad[victim].newest + 1, ..(*update).clone() };
         bad[victim].events.push(WatchEvent::Update(Box::new(again)));
     });
-    spoil("an update with another content", &|bad| {
+    mutate("an update with another content", &|bad| {
         let WatchEvent::Update(update) = &mut bad[victim].events[at] else { unreachable!("just looked") };
         update.volumes.push(Default::default());
     });
-    spoil("an update that no watcher received", &|bad| {
+    mutate("an update that no watcher received", &|bad| {
         for history in bad {
             history
                 .events
-                .retain(|told| !matches!(told, WatchEvent::Update(other) if other.revision == update.revision));
-            for told in &mut history.events {
-                if let WatchEvent::Full(_, domains) = told {
+                .retain(|recorded| !matches!(recorded, WatchEvent::Update(other) if other.revision == update.revision));
+            for recorded in &mut history.events {
+                if let WatchEvent::Full(_, domains) = recorded {
                     domains.retain(|name| update.domains.iter().all(|domain| domain.name != *name));
                 }
             }
         }
     });
-    spoil("a full map of the past", &|bad| bad[victim].events.push(WatchEvent::Full(1, BTreeSet::new())));
+    mutate("a full map of the past", &|bad| bad[victim].events.push(WatchEvent::Full(1, BTreeSet::new())));
 }

@@ -128,8 +128,8 @@ pub(super) fn check(kind: Kind, action: &str, object: &Value, params: &Params) -
     let Some((_, _, first, _)) = setters.first() else { return check_special(kind, action, object, params) };
     let mut outcome = Err(missing(first));
     for (.., key, field) in setters {
-        if let Some(asked) = params.get::<String>(key)? {
-            require_current_value(field, &object[field], &asked)?;
+        if let Some(requested) = params.get::<String>(key)? {
+            require_current_value(field, &object[field], &requested)?;
             outcome = Ok(());
         }
     }
@@ -169,8 +169,8 @@ fn check_special(kind: Kind, action: &str, object: &Value, params: &Params) -> R
 }
 
 /// Fails unless the field already has the requested value. A null limit counts as 0 (unlimited).
-fn require_current_value(field: &str, value: &Value, asked: &str) -> Result<()> {
-    if String::read(value).as_deref().unwrap_or("0").eq_ignore_ascii_case(asked) {
+fn require_current_value(field: &str, value: &Value, requested: &str) -> Result<()> {
+    if String::read(value).as_deref().unwrap_or("0").eq_ignore_ascii_case(requested) {
         return Ok(());
     }
     Err(Error::unsupported(format_args!("changing {field} through this API; it is {value}")))

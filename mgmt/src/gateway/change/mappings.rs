@@ -3,8 +3,8 @@
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
+    grpc_error_status::Reason,
     pb::{self, Access, admin_client::AdminClient, properties_client::PropertiesClient},
-    status::Reason,
 };
 use serde_json::Value;
 

@@ -12,7 +12,7 @@ use pflex_proto::pb::UserRole;
 use serde_json::{Value, json};
 
 use super::{
-    Error, Result, name_encoding,
+    Error, Result, base64_names,
     object_id::{Id, Kind},
     params::{Params, missing},
     request_context::RequestContext,
@@ -40,7 +40,7 @@ impl RequestContext {
             return self.add_device(params).await;
         }
         let given = params.name("name")?;
-        let name = given.clone().unwrap_or_else(name_encoding::provisional);
+        let name = given.clone().unwrap_or_else(base64_names::provisional);
         let created = match kind {
             // A server needs an explicit name, because its process registers with the MDM by that name.
             Kind::Sds if given.is_none() => Err(missing("name")),

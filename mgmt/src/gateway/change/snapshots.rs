@@ -4,8 +4,8 @@
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
+    grpc_error_status::Reason,
     pb::{self, snapshots_client::SnapshotsClient},
-    status::Reason,
 };
 use serde_json::{Value, json};
 
@@ -13,9 +13,8 @@ use crate::{
     cluster::mdm_write,
     formatting,
     gateway::{
-        Error, Result,
+        Error, Result, base64_names,
         error::Code,
-        name_encoding,
         object_id::{Id, Kind},
         params::Params,
         request_context::{RequestContext, label},
@@ -32,7 +31,7 @@ impl RequestContext {
         for definition in params.require::<Vec<Params>>("snapshotDefs")? {
             let (volume, name) = (definition.id("volumeId", Kind::Volume)?, definition.name("snapshotName")?);
             unnamed.push(name.is_none());
-            targets.push((volume, name.unwrap_or_else(name_encoding::provisional)));
+            targets.push((volume, name.unwrap_or_else(base64_names::provisional)));
         }
         let (ids, group) = match targets.as_slice() {
             [(source, name)] if protect_for_ms == 0 && self.volume(*source).await?.frozen => {
@@ -61,7 +60,7 @@ impl RequestContext {
         if self.volume(source).await?.frozen {
             return self.restore(id, source).await;
         }
-        let (taken, _) = self.take_snapshots(vec![(source, name_encoding::provisional())], true, 0).await?;
+        let (taken, _) = self.take_snapshots(vec![(source, base64_names::provisional())], true, 0).await?;
         let temporary = *taken.first().ok_or_else(|| Error::refused("The MDM returned no snapshot"))?;
         let restored = self.restore(id, temporary).await;
         restored.and(self.remove(temporary).await)

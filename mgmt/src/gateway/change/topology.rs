@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::{
     cluster::{mdm_read, mdm_write},
     gateway::{
-        Error, Result, name_encoding,
+        Error, Result, base64_names,
         object_id::{Id, Kind},
         params::{Params, missing},
         request_context::{RequestContext, label},
@@ -114,7 +114,7 @@ impl RequestContext {
     }
 
     async fn check_device_name(&self, id: Id, sds: &Value, name: &str) -> Result<()> {
-        name_encoding::to_cluster_name(name)?;
+        base64_names::to_cluster_name(name)?;
         let devices = self.objects(Kind::Device).await?;
         if devices.iter().any(|other| other["sdsId"] == *sds && other["name"] == name && other["id"] != json!(id)) {
             return Err(Error::refused("Device name already in use on this Sds. Please use a different name."));

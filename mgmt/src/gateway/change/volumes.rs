@@ -65,21 +65,21 @@ impl RequestContext {
         if mode == "ONLY_ME" {
             return self.remove(id).await;
         }
-        let (root, mut doomed, properties) =
+        let (root, mut to_remove, properties) =
             tokio::try_join!(self.volume(id), self.volumes(), self.properties(Kind::Volume, None))?;
-        doomed.retain(|volume| volume.vtree_id == root.vtree_id);
+        to_remove.retain(|volume| volume.vtree_id == root.vtree_id);
         // Volumes are listed in id order, so an ancestor comes before its snapshots and one pass finds all descendants.
         let mut family = BTreeSet::from([id]);
-        for volume in &doomed {
+        for volume in &to_remove {
             if mode == "WHOLE_VTREE" || properties.ancestor(volume).is_some_and(|ancestor| family.contains(&ancestor)) {
                 family.insert(Kind::Volume.id(volume.id));
             }
         }
-        doomed.retain(|it| {
+        to_remove.retain(|it| {
             family.contains(&Kind::Volume.id(it.id)) && !(id.has_number(it.id) && mode == "DESCENDANTS_ONLY")
         });
         if let Some(kept) =
-            doomed.iter().find(|it| !it.mappings.is_empty() || it.protected_until_ms > formatting::now_ms())
+            to_remove.iter().find(|it| !it.mappings.is_empty() || it.protected_until_ms > formatting::now_ms())
         {
             return Err(Error::refused(format!(
                 "Volume {} is mapped or is a secure snapshot; nothing was removed",
@@ -87,8 +87,8 @@ impl RequestContext {
             )));
         }
         // Remove descendants first and the named volume last, so that a call that fails halfway can be repeated.
-        doomed.sort_by_key(|volume| (id.has_number(volume.id), std::cmp::Reverse(volume.id)));
-        for volume in doomed {
+        to_remove.sort_by_key(|volume| (id.has_number(volume.id), std::cmp::Reverse(volume.id)));
+        for volume in to_remove {
             self.remove(Kind::Volume.id(volume.id)).await.or_else(Error::ignore_missing_volume)?;
         }
         Ok(())

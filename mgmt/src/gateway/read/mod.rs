@@ -1,10 +1,10 @@
-//! The PowerFlex gateway's read-only requests. Objects are built in [`system`], [`topology`] and [`volumes`]; lookups
-//! and relationships work on their JSON, so they agree with the lists. [`links`] defines the relationships, and
+//! The PowerFlex gateway's read-only requests. Objects are built in [`system_and_mdms`], [`topology`] and [`volumes`]; lookups
+//! and relationships work on their JSON, so they agree with the lists. [`object_relationships`] defines the relationships, and
 //! [`statistics`] computes capacity and IO rates.
 
-mod links;
+mod object_relationships;
 mod statistics;
-mod system;
+mod system_and_mdms;
 mod topology;
 mod volumes;
 
@@ -15,7 +15,7 @@ use pflex_common::registration::quoted;
 use serde_json::{Value, json};
 
 use super::{
-    Error, Result, name_encoding,
+    Error, Result, base64_names,
     object_id::{Id, Kind},
     params::Params,
     request_context::RequestContext,
@@ -41,7 +41,7 @@ impl RequestContext {
             Query::SdcTraffic(id) => self.sdc_traffic(id).await?,
             Query::MdmCluster => self.mdm_cluster().await?,
             Query::Configuration => self.configuration().await?,
-            Query::SystemLimits => system::limits(),
+            Query::SystemLimits => system_and_mdms::limits(),
         })
     }
 
@@ -59,13 +59,13 @@ impl RequestContext {
             Kind::SnapshotPolicy => self.policy_objects().await?,
             Kind::SnapshotGroup | Kind::Mdm => Vec::new(),
         };
-        Ok(objects.into_iter().map(|object| links::with_links(kind, object)).collect())
+        Ok(objects.into_iter().map(|object| object_relationships::with_links(kind, object)).collect())
     }
 
     pub(super) async fn object(&self, id: Id) -> Result<Value> {
         // Volumes are fetched by id; the other kinds are few enough to list.
         let found = if id.kind == Kind::Volume {
-            self.volume_objects(Some(id)).await?.pop().map(|volume| links::with_links(id.kind, volume))
+            self.volume_objects(Some(id)).await?.pop().map(|volume| object_relationships::with_links(id.kind, volume))
         } else {
             self.objects(id.kind).await?.into_iter().find(|object| object["id"] == json!(id))
         };
@@ -79,7 +79,7 @@ impl RequestContext {
 
     async fn id_by_name(&self, kind: Kind, name: &str) -> Result<Id> {
         if kind == Kind::Volume {
-            let stored = name_encoding::to_cluster_name(name).map_err(|_| Error::not_found(kind))?;
+            let stored = base64_names::to_cluster_name(name).map_err(|_| Error::not_found(kind))?;
             return Ok(kind.id(self.volume_named(stored).await?.id));
         }
         match name.split_once(',') {
@@ -110,18 +110,18 @@ impl RequestContext {
     }
 
     pub(super) async fn related(&self, id: Id, name: &str) -> Result<Vec<Value>> {
-        let (kind, tie) = links::relationship(id.kind, name).ok_or_else(|| {
+        let (kind, tie) = object_relationships::relationship(id.kind, name).ok_or_else(|| {
             Error::new(StatusCode::NOT_FOUND, format!("A {} has no relationship {}", id.kind, quoted(name)))
         })?;
         self.object(id).await?;
         let (mut objects, wanted) = (self.objects(kind).await?, json!(id));
         match tie {
-            links::Membership::All => {}
-            links::Membership::Field(field) => objects.retain(|object| object[field] == wanted),
-            links::Membership::Mapping => objects.retain(|volume| {
+            object_relationships::Membership::All => {}
+            object_relationships::Membership::Field(field) => objects.retain(|object| object[field] == wanted),
+            object_relationships::Membership::Mapping => objects.retain(|volume| {
                 volume["mappedSdcInfo"].as_array().is_some_and(|all| all.iter().any(|one| one["sdcId"] == wanted))
             }),
-            links::Membership::Device => {
+            object_relationships::Membership::Device => {
                 let devices = self.servers().await?.into_iter().flat_map(|row| row.devices);
                 let here = devices.filter(|device| id.has_number(device.pool_id));
                 let servers: HashSet<String> = here.map(|device| Kind::Sds.id(device.sds_id).to_string()).collect();

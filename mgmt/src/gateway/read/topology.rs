@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::gateway::{
     Result,
-    name_encoding::to_api_name,
+    base64_names::to_api_name,
     object_id::{Id, Kind},
     request_context::{Properties, RequestContext, label},
 };

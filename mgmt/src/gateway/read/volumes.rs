@@ -10,7 +10,7 @@ use crate::{
     formatting,
     gateway::{
         Result,
-        name_encoding::to_api_name,
+        base64_names::to_api_name,
         object_id::{Id, Kind},
         request_context::{Properties, RequestContext, label},
     },
@@ -18,7 +18,7 @@ use crate::{
 
 /// The data needed to build a PowerFlex volume object, besides the MDM's record of the volume.
 #[derive(Default)]
-struct Context {
+struct VolumeContext {
     properties: Properties,
     policy_labels: Properties,
     /// Snapshot policy ids, by volume number.
@@ -51,7 +51,7 @@ impl RequestContext {
                 Err(error) => error.ignore_missing_volume()?,
             }
         }
-        let mut context = Context { properties, existing, ..Context::default() };
+        let mut context = VolumeContext { properties, existing, ..VolumeContext::default() };
         for schedule in schedules {
             let id = Kind::SnapshotPolicy.id(schedule.id);
             context.policies.extend(schedule.volumes.into_keys().map(|volume| (volume, id)));
@@ -101,7 +101,7 @@ impl RequestContext {
     }
 }
 
-impl Context {
+impl VolumeContext {
     fn volume(&self, volume: &pb::Volume) -> Value {
         let ancestor = self.properties.ancestor(volume);
         let mappings: Vec<Value> = volume.mappings.iter().map(|mapping| self.mapping(mapping)).collect();

@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_different_and_an_object_comes_first() {
+    fn paths_are_unique_and_the_object_is_the_first_field() {
         let mut paths: Vec<_> = ACTIONS.iter().map(|action| action.path).collect();
         paths.sort_unstable();
         paths.dedup();

@@ -41,9 +41,9 @@ pub(super) async fn perform(
         }
         Verb::UnmapVolume => {
             let (volume, sdc) = (params.text("volume")?, params.text("client")?);
-            let said = format!("Volume {volume} is no longer mapped to {sdc}.");
+            let message = format!("Volume {volume} is no longer mapped to {sdc}.");
             let request = UnmapVolumeRequest { volume, sdc, ..Default::default() };
-            Ok(said + &pending_revocation_note(&mdm_write!(caller, AdminClient.unmap_volume(request))?))
+            Ok(message + &pending_revocation_note(&mdm_write!(caller, AdminClient.unmap_volume(request))?))
         }
         Verb::LimitMapping => super::mappings::limit(viewer, params).await,
         Verb::ResizeVolume => {
@@ -118,8 +118,8 @@ pub(super) async fn perform(
             let (name, approved) = (params.text("client")?, action.verb == Verb::ApproveClient);
             let request = ApproveSdcRequest { name: name.clone(), approved, ..Default::default() };
             let reply = mdm_write!(caller, AdminClient.approve_sdc(request))?;
-            let said = format!("Client {name} is {}approved.", if approved { "" } else { "no longer " });
-            Ok(said + &pending_revocation_note(&reply))
+            let message = format!("Client {name} is {}approved.", if approved { "" } else { "no longer " });
+            Ok(message + &pending_revocation_note(&reply))
         }
         Verb::TransferLeadership => {
             let reply =
@@ -139,7 +139,7 @@ pub(super) async fn perform(
         }
         Verb::Notifications(verb) => {
             recheck_role(action, viewer).await?;
-            super::notifications::perform(verb, app, params).await
+            super::notification_channels::perform(verb, app, params).await
         }
         Verb::Snapshots(verb) => super::snapshots::perform(verb, viewer, params).await,
         Verb::UndeleteVolume => super::snapshots::undelete(viewer, params).await,

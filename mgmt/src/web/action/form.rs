@@ -128,9 +128,9 @@ mod tests {
             ..Default::default()
         };
         let shown = |count| {
-            let reading = ClusterPoll { clients: (0..count).map(client).collect(), ..ClusterPoll::default() };
+            let poll = ClusterPoll { clients: (0..count).map(client).collect(), ..ClusterPoll::default() };
             let field = Field { name: "client", label: "Client", kind: FieldKind::Client, is_optional: false };
-            input(&field, "", &reading, None, &[]).into_string()
+            input(&field, "", &poll, None, &[]).into_string()
         };
         assert!(shown(MAX_CHOICES).contains("<option>client-199</option>"));
         let many = shown(8_192);

@@ -1,6 +1,6 @@
 //! Actions that create and change mappings. Omitted properties keep their values.
 
-use pflex_common::safety_warnings;
+use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{
     Access, LimitMappingRequest, ListRequest, MapVolumeIfRequest, MappingReply, Sdc, Volume, admin_client::AdminClient,
     properties_client::PropertiesClient,
@@ -23,10 +23,10 @@ pub(super) async fn limit(viewer: &Viewer, params: &ActionParams) -> Result<Stri
     if iops_limit.or(bandwidth_limit).is_none() {
         return Err(ActionError::InvalidValue("`iops` and `bandwidth` are missing; give at least one".to_owned()));
     }
-    let said = format!("The limits of volume {volume} on {sdc} were applied.");
+    let message = format!("The limits of volume {volume} on {sdc} were applied.");
     let request = LimitMappingRequest { request: None, volume, sdc, iops_limit, bandwidth_limit };
     mdm_write!(viewer.caller, AdminClient.limit_mapping(request))?;
-    Ok(said)
+    Ok(message)
 }
 
 /// Builds the MDM request that maps a volume to a client. Also returns the volume's current state and the client's id.

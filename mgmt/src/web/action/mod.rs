@@ -5,7 +5,7 @@ mod definitions;
 mod execute;
 mod form;
 mod mappings;
-mod notifications;
+mod notification_channels;
 mod params;
 mod safety_checks;
 mod schedules;
@@ -14,6 +14,6 @@ mod users_and_keys;
 
 pub(crate) use definitions::{ACTIONS, Action, Field, FieldKind, FormLocation};
 pub(crate) use form::forms;
-pub(crate) use notifications::{FormValues, form_values};
+pub(crate) use notification_channels::{FormValues, form_values};
 pub(crate) use params::{ActionError, ActionParams};
 pub(crate) use safety_checks::{risk, run};

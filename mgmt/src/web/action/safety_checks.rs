@@ -1,10 +1,10 @@
 //! Checks around every action: unknown fields, and the warnings that the command line gives for the same change
-//! (`pflex_common::safety_warnings`). A browser user must confirm a risky change; for compatibility, an API client only
+//! (`pflex_common::display::safety_warnings`). A browser user must confirm a risky change; for compatibility, an API client only
 //! gets a warning.
 
 use std::time::Duration;
 
-use pflex_common::{net::Endpoint, safety_warnings};
+use pflex_common::{display::safety_warnings, net::Endpoint};
 use pflex_proto::pb::{
     Access, ListRequest, SdcStatsRequest, SnapshotsRequest, admin_client::AdminClient,
     sdc_management_client::SdcManagementClient, snapshots_client::SnapshotsClient,

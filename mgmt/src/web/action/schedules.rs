@@ -44,24 +44,24 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) 
         }
         Verb::Assign => {
             let volume = params.text("volume")?;
-            let said = format!("Volume {volume} is on schedule {name}.");
+            let message = format!("Volume {volume} is on schedule {name}.");
             mdm_write!(
                 caller,
                 SnapshotsClient.assign_schedule(AssignScheduleRequest { request: None, volume, schedule: name })
             )?;
-            Ok(said)
+            Ok(message)
         }
         Verb::Unassign => {
             let volume = params.text("volume")?;
             if !find(viewer, &name).await?.volumes.values().any(|member| *member == volume) {
                 return Err(ActionError::InvalidValue(format!("volume {volume} is not on schedule {name}")));
             }
-            let said = format!("Volume {volume} was removed from the schedule. Its snapshots are kept.");
+            let message = format!("Volume {volume} was removed from the schedule. Its snapshots are kept.");
             mdm_write!(
                 caller,
                 SnapshotsClient.assign_schedule(AssignScheduleRequest { volume, ..Default::default() })
             )?;
-            Ok(said)
+            Ok(message)
         }
         Verb::Delete => {
             if params.text("again")? != name {
@@ -69,12 +69,12 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) 
                     "the confirmation does not match “{name}”; nothing was deleted"
                 )));
             }
-            let said = format!("Schedule {name} was deleted. Its snapshots are kept.");
+            let message = format!("Schedule {name} was deleted. Its snapshots are kept.");
             mdm_write!(
                 caller,
                 SnapshotsClient.delete_schedule(DeleteScheduleRequest { request: None, schedule: name })
             )?;
-            Ok(said)
+            Ok(message)
         }
     }
 }

@@ -18,11 +18,11 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) 
     match verb {
         Verb::Take => {
             let name = params.text("name")?;
-            let said = format!("Snapshot {volume}@{name} was taken.");
+            let message = format!("Snapshot {volume}@{name} was taken.");
             let request =
                 CreateSnapshotsRequest { targets: vec![SnapshotTarget { volume, name }], ..Default::default() };
             mdm_write!(caller, SnapshotsClient.create(request))?;
-            Ok(said)
+            Ok(message)
         }
         Verb::Clone => {
             let request = CloneVolumeRequest { request: None, source: volume.clone(), name: params.text("name")? };
@@ -31,10 +31,10 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) 
         }
         Verb::Restore => {
             let snapshot = confirmed_snapshot(params, &volume)?;
-            let said = format!("Volume {volume} was restored from {snapshot}.");
+            let message = format!("Volume {volume} was restored from {snapshot}.");
             let request = RestoreVolumeRequest { snapshot, volume, ..Default::default() };
             let safety = mdm_write!(caller, SnapshotsClient.restore(request))?.safety_snapshot.unwrap_or_default();
-            Ok(format!("{said} Its previous content is in snapshot {}.", safety.name))
+            Ok(format!("{message} Its previous content is in snapshot {}.", safety.name))
         }
         Verb::Delete => {
             let snapshot = confirmed_snapshot(params, &volume)?;

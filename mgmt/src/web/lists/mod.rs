@@ -16,9 +16,8 @@ use pflex_proto::pb::{
 use super::App;
 use crate::{cluster::mdm_read, login::Viewer};
 use rows::{
-    alert_row, client_row, device_row, event_row, job_row, key_row, limit_row, mapping_rows, member_row,
-    names_of_clients, pg_row, pool_row, refused_token_row, server_row, servers_of_devices, token_row, user_row,
-    volume_row,
+    alert_row, client_names, client_row, device_row, event_row, job_row, key_row, limit_row, mapping_rows, member_row,
+    pg_row, pool_row, refused_token_row, server_row, servers_of_devices, token_row, user_row, volume_row,
 };
 use table::{Column, Table};
 
@@ -337,7 +336,7 @@ impl List {
     pub(crate) async fn table(self, app: &App, viewer: &Viewer, name: &str) -> Result<Table, MdmError> {
         let (caller, list) = (&viewer.caller, ListRequest { stale: false, name: name.to_owned() });
         let view = app.monitor.view();
-        let reading = view.reading.clone().unwrap_or_default();
+        let poll = view.poll.clone().unwrap_or_default();
         let mut warning = None;
         let rows = match self {
             Self::Volumes => {
@@ -347,13 +346,13 @@ impl List {
                 let ids: std::collections::HashSet<u64> = volumes.iter().map(|volume| volume.id).collect();
                 volumes.retain(|volume| !ids.contains(&volume.snapshot_of));
                 let empty = volumes.iter().filter(|volume| volume.without_data).map(|volume| volume.name.as_str());
-                warning = pflex_common::safety_warnings::without_data(&empty.collect::<Vec<_>>());
-                let clients = names_of_clients(&reading);
-                volumes.iter().map(|volume| volume_row(volume, &clients, &reading)).collect()
+                warning = pflex_common::display::safety_warnings::without_data(&empty.collect::<Vec<_>>());
+                let clients = client_names(&poll);
+                volumes.iter().map(|volume| volume_row(volume, &clients, &poll)).collect()
             }
             Self::Mappings => {
                 let volumes = mdm_read!(caller, AdminClient.list_volumes(list))?.volumes;
-                let clients = names_of_clients(&reading);
+                let clients = client_names(&poll);
                 volumes.iter().flat_map(|volume| mapping_rows(volume, &clients)).collect()
             }
             Self::Pools => {
@@ -368,7 +367,7 @@ impl List {
                 let servers = mdm_read!(caller, AdminClient.list_sds(ListRequest::default()))?.sds;
                 let devices = servers.iter().flat_map(|row| row.devices.iter().map(move |device| (row, device)));
                 let wanted = devices.filter(|(_, device)| name.is_empty() || device.id.to_string() == name);
-                wanted.map(|(row, device)| device_row(row, device, &reading)).collect()
+                wanted.map(|(row, device)| device_row(row, device, &poll)).collect()
             }
             Self::Clients => {
                 let clients = mdm_read!(caller, AdminClient.list_sdcs(list))?.sdcs;
@@ -403,9 +402,9 @@ impl List {
                 keys.iter().map(key_row).collect()
             }
             Self::PlacementGroups => {
-                let groups = mdm_read!(caller, AdminClient.list_pgs(ListPgsRequest::default()))?.pgs;
-                let servers = servers_of_devices(&reading);
-                groups.iter().map(|group| pg_row(group, &servers, &reading)).collect()
+                let pgs = mdm_read!(caller, AdminClient.list_pgs(ListPgsRequest::default()))?.pgs;
+                let servers = servers_of_devices(&poll);
+                pgs.iter().map(|group| pg_row(group, &servers, &poll)).collect()
             }
             Self::Schedules => mdm_read!(caller, SnapshotsClient.list_schedules(list))?
                 .schedules
@@ -419,11 +418,11 @@ impl List {
             Self::Tokens => {
                 let request = ListTokensRequest { limit: MAX_TOKENS, ..Default::default() };
                 let reply = mdm_read!(caller, TokensClient.list(request))?;
-                reply.tokens.iter().map(|token| token_row(token, reply.log_time_ms, &reading)).collect()
+                reply.tokens.iter().map(|token| token_row(token, reply.log_time_ms, &poll)).collect()
             }
             Self::RefusedTokens => {
                 let reply = mdm_read!(caller, RefusedTokensClient.list(ListBadTokensRequest::default()))?;
-                reply.rows.iter().map(|row| refused_token_row(row, reply.log_time_ms, &reading)).collect()
+                reply.rows.iter().map(|row| refused_token_row(row, reply.log_time_ms, &poll)).collect()
             }
         };
         Ok(Table { columns: self.columns(), rows, warning })

@@ -30,17 +30,17 @@ fn link(list: List, name: &str) -> Cell {
 }
 
 fn why(object: &str) -> Cell {
-    crate::web::page::why::address(object)
+    crate::web::page::why::explanation_url(object)
         .map_or_else(|| Cell::Text(object.to_owned()), |address| Cell::Link(object.to_owned(), address))
 }
 
-pub(crate) fn client_name(id: u32, reading: &ClusterPoll) -> String {
-    let clients = reading.clients.iter().filter_map(|row| row.sdc.as_ref());
+pub(crate) fn client_name(id: u32, poll: &ClusterPoll) -> String {
+    let clients = poll.clients.iter().filter_map(|row| row.sdc.as_ref());
     clients.filter(|sdc| sdc.id == id).map(|sdc| sdc.name.clone()).next().unwrap_or_else(|| format!("#{id}"))
 }
 
-fn pool_name(id: u32, reading: &ClusterPoll) -> Cell {
-    let pools = reading.pools.iter().filter_map(|row| row.pool.as_ref());
+fn pool_name(id: u32, poll: &ClusterPoll) -> Cell {
+    let pools = poll.pools.iter().filter_map(|row| row.pool.as_ref());
     let name = pools.filter(|pool| pool.id == id).map(|pool| pool.name.as_str()).next();
     name.map_or_else(
         || Cell::Text(if id == 0 { String::new() } else { format!("#{id}") }),
@@ -49,15 +49,15 @@ fn pool_name(id: u32, reading: &ClusterPoll) -> Cell {
 }
 
 /// Maps client ids to names. Built once per table rather than searched per row, because there may be many mappings.
-pub(crate) fn names_of_clients(reading: &ClusterPoll) -> HashMap<u32, &str> {
-    reading.clients.iter().filter_map(|row| row.sdc.as_ref()).map(|sdc| (sdc.id, sdc.name.as_str())).collect()
+pub(crate) fn client_names(poll: &ClusterPoll) -> HashMap<u32, &str> {
+    poll.clients.iter().filter_map(|row| row.sdc.as_ref()).map(|sdc| (sdc.id, sdc.name.as_str())).collect()
 }
 
 fn client_of(mapping: &Mapping, clients: &HashMap<u32, &str>) -> String {
     clients.get(&mapping.sdc_id).map_or_else(|| format!("#{}", mapping.sdc_id), |name| (*name).to_owned())
 }
 
-pub(crate) fn volume_row(volume: &Volume, clients: &HashMap<u32, &str>, reading: &ClusterPoll) -> Vec<Cell> {
+pub(crate) fn volume_row(volume: &Volume, clients: &HashMap<u32, &str>, poll: &ClusterPoll) -> Vec<Cell> {
     let mapped = volume.mappings.iter().map(|mapping| {
         let read_only = if mapping.access() == Access::ReadOnly { " (read-only)" } else { "" };
         client_of(mapping, clients) + read_only
@@ -65,7 +65,7 @@ pub(crate) fn volume_row(volume: &Volume, clients: &HashMap<u32, &str>, reading:
     vec![
         link(List::Volumes, &volume.name),
         Cell::Bytes(volume.size_bytes),
-        pool_name(volume.pool_id, reading),
+        pool_name(volume.pool_id, poll),
         Cell::Names(mapped.collect()),
         Cell::Time(volume.created_at_ms),
         bytes_if_known(volume.allocated_bytes),
@@ -145,14 +145,14 @@ pub(crate) fn device_state(device: &Device) -> &'static str {
     }
 }
 
-pub(crate) fn device_row(row: &SdsRow, device: &Device, reading: &ClusterPoll) -> Vec<Cell> {
+pub(crate) fn device_row(row: &SdsRow, device: &Device, poll: &ClusterPoll) -> Vec<Cell> {
     let server = row.sds.as_ref().map(|sds| sds.name.as_str()).unwrap_or_default();
     let remark = if device.refused.is_empty() { &device.slow } else { &device.refused };
     vec![
         link(List::Devices, &device.id.to_string()),
         state(device_state(device)),
         link(List::Servers, server),
-        pool_name(device.pool_id, reading),
+        pool_name(device.pool_id, poll),
         Cell::Bytes(device.capacity_bytes),
         Cell::Text(device.path.clone()),
         Cell::Text(remark.clone()),
@@ -256,47 +256,47 @@ pub(crate) fn key_row(key: &KeyRow) -> Vec<Cell> {
 
 /// Maps device ids to server names. Built once per table rather than searched per row, because there are many placement
 /// groups.
-pub(crate) fn servers_of_devices(reading: &ClusterPoll) -> HashMap<u32, &str> {
-    let servers = reading.servers.iter().filter_map(|row| Some((row.sds.as_ref()?.name.as_str(), &row.devices)));
+pub(crate) fn servers_of_devices(poll: &ClusterPoll) -> HashMap<u32, &str> {
+    let servers = poll.servers.iter().filter_map(|row| Some((row.sds.as_ref()?.name.as_str(), &row.devices)));
     servers.flat_map(|(name, devices)| devices.iter().map(move |device| (device.id, name))).collect()
 }
 
-pub(crate) fn pg_row(group: &Pg, servers: &HashMap<u32, &str>, reading: &ClusterPoll) -> Vec<Cell> {
-    let id = group.id.unwrap_or_default();
+pub(crate) fn pg_row(pg: &Pg, servers: &HashMap<u32, &str>, poll: &ClusterPoll) -> Vec<Cell> {
+    let id = pg.id.unwrap_or_default();
     let device = |device: u32| format!("{}/{device}", servers.get(&device).copied().unwrap_or_default());
     let devices = |ids: &mut dyn Iterator<Item = u32>| Cell::Text(ids.map(device).collect::<Vec<_>>().join(", "));
-    let belong = group.replica_device_ids.len() - usize::from(group.leaving_device_id != 0);
-    let word = match group.primary_device_id {
+    let belong = pg.replica_device_ids.len() - usize::from(pg.leaving_device_id != 0);
+    let word = match pg.primary_device_id {
         0 => "unavailable",
-        _ if group.in_sync.len() == belong => "ok",
+        _ if pg.in_sync.len() == belong => "ok",
         _ => "degraded",
     };
     let name = format!("{}.{}", id.pool_id, id.index);
-    let explained = crate::web::page::why::address(&format!("pg {name}")).unwrap_or_default();
+    let explained = crate::web::page::why::explanation_url(&format!("pg {name}")).unwrap_or_default();
     vec![
         Cell::Link(name, explained),
         state(word),
-        pool_name(id.pool_id, reading),
-        devices(&mut Some(group.primary_device_id).filter(|id| *id != 0).into_iter()),
-        devices(&mut group.in_sync.iter().map(|member| member.device_id)),
-        devices(&mut group.replica_device_ids.iter().copied()),
+        pool_name(id.pool_id, poll),
+        devices(&mut Some(pg.primary_device_id).filter(|id| *id != 0).into_iter()),
+        devices(&mut pg.in_sync.iter().map(|member| member.device_id)),
+        devices(&mut pg.replica_device_ids.iter().copied()),
     ]
 }
 
 pub(crate) fn limit_row(limit: &Limit) -> Vec<Cell> {
     let amount = |value| if limit.name.starts_with("bytes") { Cell::Bytes(value) } else { Cell::Number(value) };
-    let (used, most) = (amount(limit.used), amount(limit.limit));
-    vec![Cell::Text(limit.name.clone()), used, most, Cell::Text(limit.object.clone())]
+    let (used, max) = (amount(limit.used), amount(limit.limit));
+    vec![Cell::Text(limit.name.clone()), used, max, Cell::Text(limit.object.clone())]
 }
 
 /// Builds an IO token's table row. Its expiry is in Raft log time, not wall-clock time, so the remaining lifetime is
 /// shown.
-pub(crate) fn token_row(token: &TokenRow, now_log_ms: u64, reading: &ClusterPoll) -> Vec<Cell> {
+pub(crate) fn token_row(token: &TokenRow, now_log_ms: u64, poll: &ClusterPoll) -> Vec<Cell> {
     let used = token.r#use.unwrap_or_default();
     vec![
         Cell::Number(token.token_id),
         Cell::Text(token.state.clone()),
-        Cell::Text(client_name(token.sdc_id, reading)),
+        Cell::Text(client_name(token.sdc_id, poll)),
         Cell::Number(token.volume_id),
         Cell::Duration(Some(token.expires_log_ms.saturating_sub(now_log_ms))),
         Cell::Number(used.reads),
@@ -306,10 +306,10 @@ pub(crate) fn token_row(token: &TokenRow, now_log_ms: u64, reading: &ClusterPoll
     ]
 }
 
-pub(crate) fn refused_token_row(row: &BadTokensRow, now_log_ms: u64, reading: &ClusterPoll) -> Vec<Cell> {
+pub(crate) fn refused_token_row(row: &BadTokensRow, now_log_ms: u64, poll: &ClusterPoll) -> Vec<Cell> {
     let refused = row.refused.clone().unwrap_or_default();
     // The row that sums the rejected IO tokens of unknown senders has neither client nor address.
-    let client = if refused.address.is_empty() { String::new() } else { client_name(refused.sdc_id, reading) };
+    let client = if refused.address.is_empty() { String::new() } else { client_name(refused.sdc_id, poll) };
     vec![
         Cell::Text(client),
         Cell::Text(refused.address),
@@ -335,10 +335,10 @@ mod tests {
             devices: vec![Device { id, ..Default::default() }],
             ..Default::default()
         };
-        let reading = ClusterPoll { servers: vec![sds("s1", 1), sds("s2", 2)], ..ClusterPoll::default() };
+        let poll = ClusterPoll { servers: vec![sds("s1", 1), sds("s2", 2)], ..ClusterPoll::default() };
         let row = |primary, in_sync: &[u32], replicas: &[u32], leaving| {
             let member = |device: &u32| Member { device_id: *device, ..Default::default() };
-            let group = Pg {
+            let pg = Pg {
                 id: Some(PgId { pool_id: 1, index: 17 }),
                 primary_device_id: primary,
                 in_sync: in_sync.iter().map(member).collect(),
@@ -346,7 +346,7 @@ mod tests {
                 leaving_device_id: leaving,
                 ..Default::default()
             };
-            pg_row(&group, &servers_of_devices(&reading), &reading).iter().map(Cell::text).collect::<Vec<_>>()
+            pg_row(&pg, &servers_of_devices(&poll), &poll).iter().map(Cell::text).collect::<Vec<_>>()
         };
         assert_eq!(row(1, &[1, 2], &[1, 2], 0), ["1.17", "ok", "#1", "s1/1", "s1/1, s2/2", "s1/1, s2/2"]);
         assert_eq!(row(1, &[1], &[1, 2], 0)[1], "degraded");

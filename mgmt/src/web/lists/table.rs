@@ -4,7 +4,7 @@
 use std::cmp::Ordering;
 
 use maud::{Markup, html};
-use pflex_common::csv::{self, LineEnding};
+use pflex_common::display::csv::{self, LineEnding};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 

@@ -68,7 +68,7 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
 
 /// Renders the one-line cluster health summary at the top of console pages.
 fn health_line(view: &ClusterView) -> Markup {
-    let health = view.reading.as_ref().map_or("", |reading| reading.health());
+    let health = view.poll.as_ref().map_or("", |reading| reading.health());
     html! {
         @if let Some((since_ms, why)) = &view.unresponsive {
             span.state.bad { "not responding" }

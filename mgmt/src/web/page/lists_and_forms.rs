@@ -42,7 +42,7 @@ pub(crate) async fn list(
         Err(error) => return mdm_error_page(&error),
     };
     let view = app.monitor.view();
-    let known = view.reading.clone().unwrap_or_default();
+    let known = view.poll.clone().unwrap_or_default();
     // A webhook URL may contain a secret, so only administrators see it.
     let told = if list == List::Alerts && viewer.has_role(UserRole::Admin) {
         Some(app.notifier.destinations().await)
@@ -140,7 +140,7 @@ pub(crate) async fn perform(
                 p { a href=(back) { "Back" } }
             };
             let mut response = layout::page(&app, &viewer, Page { title: action.title, menu_path: "", body });
-            *response.status_mut() = status_of(&refusal);
+            *response.status_mut() = action_error_status(&refusal);
             response
         }
     }
@@ -162,17 +162,17 @@ fn confirmation(action: &Action, viewer: &Viewer, given: &ActionParams, risk: &s
 }
 
 /// Returns the HTTP status for an action's error.
-pub(crate) fn status_of(refusal: &ActionError) -> StatusCode {
+pub(crate) fn action_error_status(refusal: &ActionError) -> StatusCode {
     match refusal {
         ActionError::InvalidValue(_) => StatusCode::BAD_REQUEST,
         ActionError::InsufficientRole | ActionError::Csrf => StatusCode::FORBIDDEN,
-        ActionError::Cluster(error) => status_of_error(error),
+        ActionError::Cluster(error) => mdm_error_status(error),
         ActionError::Precondition(_) => StatusCode::CONFLICT,
         ActionError::Failed(_) => StatusCode::BAD_GATEWAY,
     }
 }
 
-pub(crate) fn status_of_error(error: &MdmError) -> StatusCode {
+pub(crate) fn mdm_error_status(error: &MdmError) -> StatusCode {
     match error.code() {
         None | Some(Code::Unavailable) => StatusCode::SERVICE_UNAVAILABLE,
         Some(Code::Unauthenticated) => StatusCode::UNAUTHORIZED,
@@ -195,5 +195,5 @@ pub(crate) fn mdm_error_page(error: &MdmError) -> Response {
         Some(Code::PermissionDenied) => "Permission denied",
         Some(_) | None => "The cluster request failed",
     };
-    layout::error_page(status_of_error(error), title, &explain(error))
+    layout::error_page(mdm_error_status(error), title, &explain(error))
 }

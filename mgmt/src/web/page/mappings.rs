@@ -78,9 +78,10 @@ mod tests {
 
     #[test]
     fn only_limits_that_are_set_are_shown() {
-        let said = |iops_limit, bandwidth_limit| limits(&Mapping { iops_limit, bandwidth_limit, ..Default::default() });
+        let limits_text =
+            |iops_limit, bandwidth_limit| limits(&Mapping { iops_limit, bandwidth_limit, ..Default::default() });
         assert_eq!(
-            [said(0, 0), said(500, 0), said(500, 1 << 20)],
+            [limits_text(0, 0), limits_text(500, 0), limits_text(500, 1 << 20)],
             ["none", "500 requests/s", "500 requests/s, 1 MiB/s"]
         );
     }

@@ -48,7 +48,7 @@ pub(crate) async fn object(
     let object = format!("{noun} {name}");
     let events = ListEventsRequest { object: object.clone(), limit: MAX_EVENTS, ..Default::default() };
     let events = mdm_read!(viewer.caller, InsightClient.events(events)).map(|reply| event_list(&reply.events));
-    let known = app.monitor.view().reading.clone().unwrap_or_default();
+    let known = app.monitor.view().poll.clone().unwrap_or_default();
     let mappings = mappings::section(list, &name, &viewer, &known).await;
     let snapshots = if list == List::Volumes { Some(snapshots::fetch(&name, &viewer).await) } else { None };
     let choices: Vec<&str> = snapshots.iter().flatten().flatten().map(|snapshot| snapshot.name.as_str()).collect();

@@ -55,7 +55,7 @@ pub(crate) async fn overview(State(app): State<Arc<App>>, viewer: Viewer, Query(
     let trend = points(&app, Metric::UsedBytes, TREND_S).await;
     let body = html! {
         h1.hidden { "Overview" }
-        @match &view.reading {
+        @match &view.poll {
             None => p { "The cluster has not answered yet. This page updates as soon as it does." },
             Some(reading) => {
                 section #answer data-live { (health_summary(reading, &view)) }

@@ -1,7 +1,7 @@
 //! The snapshots section of a volume's console page. Each snapshot is itself a volume with its own page.
 
 use maud::{Markup, html};
-use pflex_common::{clock::rfc3339, mdm::MdmError};
+use pflex_common::{mdm::MdmError, monotonic_and_log_time::rfc3339};
 use pflex_proto::pb::{SnapshotsRequest, Volume, snapshots_client::SnapshotsClient};
 
 use super::mappings::link;

@@ -46,15 +46,15 @@ pub(crate) fn diagram(reading: &ClusterPoll, fill: &DeviceUsage) -> Markup {
 }
 
 /// Returns the servers to draw, by domain and fault set, and the number omitted.
-fn servers_to_draw(reading: &ClusterPoll) -> (BTreeMap<u32, BTreeMap<u32, Servers<'_>>>, usize) {
+fn servers_to_draw(poll: &ClusterPoll) -> (BTreeMap<u32, BTreeMap<u32, Servers<'_>>>, usize) {
     let boxes = |row: &SdsRow| 1 + row.devices.len();
-    let is_large = reading.servers.iter().map(boxes).sum::<usize>() > MAX_DRAWN;
-    let is_well = |row: &SdsRow| {
+    let is_large = poll.servers.iter().map(boxes).sum::<usize>() > MAX_DRAWN;
+    let is_healthy = |row: &SdsRow| {
         server_state(row) == "ACTIVE" && row.devices.iter().all(|device| device_state(device) == "in service")
     };
     let (mut domains, mut drawn, mut left_out) = (BTreeMap::<_, BTreeMap<_, Servers<'_>>>::new(), 0, 0);
-    for (row, sds) in reading.servers.iter().filter_map(|row| Some((row, row.sds.as_ref()?))) {
-        if drawn + boxes(row) > MAX_DRAWN || (is_large && is_well(row)) {
+    for (row, sds) in poll.servers.iter().filter_map(|row| Some((row, row.sds.as_ref()?))) {
+        if drawn + boxes(row) > MAX_DRAWN || (is_large && is_healthy(row)) {
             left_out += 1;
             continue;
         }
@@ -111,20 +111,20 @@ mod tests {
 
     #[test]
     fn a_large_cluster_shows_only_unhealthy_servers() {
-        let fill = (0..12_000).map(|id| (id, 62)).collect();
-        let page = |servers| diagram(&ClusterPoll { servers, ..ClusterPoll::default() }, &fill).into_string();
+        let usage = (0..12_000).map(|id| (id, 62)).collect();
+        let page = |servers| diagram(&ClusterPoll { servers, ..ClusterPoll::default() }, &usage).into_string();
         let large = page((0..500).map(|n| server(n, 24, n != 300)).collect());
         assert!(large.contains("-000300") && !large.contains("-000301") && large.contains("499 servers"));
-        let lost = page((0..500).map(|n| server(n, 24, false)).collect());
-        assert!(lost.len() < 150 << 10 && lost.contains("476 servers"), "{}", lost.len());
+        let all_down = page((0..500).map(|n| server(n, 24, false)).collect());
+        assert!(all_down.len() < 150 << 10 && all_down.contains("476 servers"), "{}", all_down.len());
         let small = page((0..3).map(|n| server(n, 1, true)).collect());
         assert!(small.contains("-000002") && !small.contains("not drawn"));
     }
 
     #[test]
     fn device_usage_is_shown_as_a_bar_and_as_text() {
-        let reading = ClusterPoll { servers: vec![server(0, 2, true)], ..ClusterPoll::default() };
-        let page = diagram(&reading, &[(1, 62)].into()).into_string();
+        let poll = ClusterPoll { servers: vec![server(0, 2, true)], ..ClusterPoll::default() };
+        let page = diagram(&poll, &[(1, 62)].into()).into_string();
         assert!(page.contains("aria-label=\"device 1: in service, 62 % used of 0 B\""), "{page}");
         assert!(page.contains("aria-label=\"device 0: in service, 0 B\""), "its usage is unknown: {page}");
         assert_eq!(page.matches("<rect width=\"62%\">").count(), 1, "{page}");
@@ -138,18 +138,18 @@ mod tests {
         };
         let domain = |id, name: &str| Domain { id, name: name.into() };
         let rack = |id, name: &str| FaultSetRow { id, name: name.into(), ..Default::default() };
-        let mut reading = ClusterPoll {
+        let mut poll = ClusterPoll {
             servers: vec![placed(0, 1, 1), placed(1, 1, 2), placed(2, 2, 0)],
             domains: vec![domain(1, "north"), domain(2, "south")],
             fault_sets: vec![rack(1, "rack-a"), rack(2, "rack-b")],
             ..ClusterPoll::default()
         };
-        let page = diagram(&reading, &DeviceUsage::new()).into_string();
+        let page = diagram(&poll, &DeviceUsage::new()).into_string();
         for named in ["Domain north", "Domain south", "Fault set rack-a", "Fault set rack-b"] {
             assert!(page.contains(&format!(">{named}<")), "{named}: {page}");
         }
-        reading.servers.truncate(1);
-        reading.domains.truncate(1);
-        assert!(!diagram(&reading, &DeviceUsage::new()).into_string().contains("Domain"));
+        poll.servers.truncate(1);
+        poll.domains.truncate(1);
+        assert!(!diagram(&poll, &DeviceUsage::new()).into_string().contains("Domain"));
     }
 }

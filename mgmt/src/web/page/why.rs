@@ -30,9 +30,9 @@ const MAX_CAUSES: usize = 500;
 const KINDS: [&str; 10] = ["volume", "pool", "sds", "sdc", "domain", "fault-set", "device", "pg", "mdm", "mgmt"];
 
 /// Returns the URL of the "Why" page that explains an object's state; `None` for kinds without one, such as a user.
-pub(crate) fn address(object: &str) -> Option<String> {
+pub(crate) fn explanation_url(object: &str) -> Option<String> {
     let (kind, name) = object.split_once(' ').unwrap_or((object, ""));
-    let asked = match kind {
+    let query = match kind {
         "cluster" if name.is_empty() => object,
         // A device is displayed with its server but looked up by id alone.
         "device" => object.split(" of ").next()?,
@@ -41,12 +41,12 @@ pub(crate) fn address(object: &str) -> Option<String> {
         _ if KINDS.contains(&kind) && !name.is_empty() => object,
         _ => return None,
     };
-    Some(format!("/why?object={}", percent_encode(asked)))
+    Some(format!("/why?object={}", percent_encode(query)))
 }
 
 /// Renders an object's name, linked to the "Why" page that explains its state.
 pub(crate) fn object_link(object: &str) -> Markup {
-    html! { @match address(object) { Some(address) => a href=(address) { (object) }, None => (object) } }
+    html! { @match explanation_url(object) { Some(address) => a href=(address) { (object) }, None => (object) } }
 }
 
 #[derive(Deserialize, Default)]
@@ -95,11 +95,11 @@ mod tests {
 
     #[test]
     fn only_explainable_objects_are_linked() {
-        assert_eq!(address("device 3 of sds sds1").unwrap(), "/why?object=device%203");
-        assert_eq!(address("volume a b&c").unwrap(), "/why?object=volume%20a%20b%26c");
-        assert_eq!(address("cluster").unwrap(), "/why?object=cluster");
+        assert_eq!(explanation_url("device 3 of sds sds1").unwrap(), "/why?object=device%203");
+        assert_eq!(explanation_url("volume a b&c").unwrap(), "/why?object=volume%20a%20b%26c");
+        assert_eq!(explanation_url("cluster").unwrap(), "/why?object=cluster");
         for without in ["user alice", "mdm 1", "mdm", "token audit", "", "console mgmt1"] {
-            assert_eq!(address(without), None, "{without}");
+            assert_eq!(explanation_url(without), None, "{without}");
         }
         assert_eq!(object_link("<b>").into_string(), "&lt;b&gt;");
     }

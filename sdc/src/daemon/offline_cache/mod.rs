@@ -23,10 +23,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pflex_common::clock::MonotonicTime;
 use pflex_common::display::format_duration;
 use pflex_common::durable_file::{self, DurableError};
 use pflex_common::map::{ClusterMap, Watcher};
+use pflex_common::monotonic_and_log_time::MonotonicTime;
 use pflex_common::shutdown::Shutdown;
 use pflex_proto::auth::io_token::{KEY_SIZE, TokenKey};
 use pflex_proto::ids::{ClusterGeneration, ClusterId, ProcessId, SdcId, VolumeId};
@@ -37,7 +37,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tracing::warn;
 
-use super::state_file::{LockId, State};
+use super::cluster_id_and_boot_count::{LockId, State};
 use crate::engine::tokens::VolumeToken;
 
 const MAGIC: [u8; 8] = *b"PFLEXKPT";
@@ -141,8 +141,8 @@ impl OfflineCache {
 
     fn load_from(dir: &Path, state: &State, now: MonotonicTime) -> Result<Self, CacheError> {
         let (MapFile { owner }, map) = read_file::<MapFile>(&dir.join(MAP))?;
-        let (TokenFile { owner: of_tokens, tokens }, _) = read_file::<TokenFile>(&dir.join(TOKENS))?;
-        if owner != of_tokens {
+        let (TokenFile { owner: token_owner, tokens }, _) = read_file::<TokenFile>(&dir.join(TOKENS))?;
+        if owner != token_owner {
             return Err(CacheError::MixedProcesses);
         }
         if owner.boot_id.is_empty() || owner.boot_id != boot_id() {
@@ -219,9 +219,9 @@ impl CacheWriter {
         self.changed.notify_one();
     }
 
-    /// Caches IO tokens that were requested at `asked`.
-    pub(super) fn record_tokens(&self, issued: &[VolumeToken], asked: MonotonicTime) {
-        let asked_ms = asked.since_boot().as_millis() as u64;
+    /// Caches IO tokens that were requested at `requested_at`.
+    pub(super) fn record_tokens(&self, issued: &[VolumeToken], requested_at: MonotonicTime) {
+        let asked_ms = requested_at.since_boot().as_millis() as u64;
         let mut tokens = self.tokens();
         for VolumeToken { volume, signed, key } in issued {
             let (token, key) = (signed.clone(), *key.as_bytes());
@@ -266,9 +266,9 @@ impl CacheWriter {
             map.volumes.get(volume).is_some_and(|volume| volume.mapping(SdcId(owner.sdc)).is_some())
         };
         let tokens = {
-            let mut held = self.tokens();
-            held.retain(|volume, _| is_mapped(volume));
-            let mut tokens: Vec<_> = held.values().cloned().collect();
+            let mut cached = self.tokens();
+            cached.retain(|volume, _| is_mapped(volume));
+            let mut tokens: Vec<_> = cached.values().cloned().collect();
             tokens.sort_by_key(|token| token.volume);
             tokens
         };

@@ -15,7 +15,10 @@ use pflex_proto::data::{AllocationReply, Checksums, Refusal, WriteKind, ZerosRep
 use pflex_proto::ids::{ClusterId, DeviceId, Epoch, OperationId, ProcessId, SdcId, VolatilityId, VolumeId};
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Generations, IoTimeouts, chunk_layout::Part, io_stalls::IoStalls, routes::Routes, tokens::VolumeAuth};
+use super::{
+    Generations, IoTimeouts, pg_routing_table::Routes, split_into_chunks::Part, stalled_devices::IoStalls,
+    tokens::VolumeAuth,
+};
 
 /// Capacity of the request channel to the task that owns a device's connection. The task drains it at every wake-up, so
 /// this only bounds a burst.
@@ -177,10 +180,10 @@ impl Link {
         greeting: Greeting,
         timeouts: IoTimeouts,
         routes: Arc<Routes>,
-        (generations, waits): (Arc<Generations>, Arc<IoStalls>),
+        (generations, stalls): (Arc<Generations>, Arc<IoStalls>),
     ) -> Self {
         let (device, (submissions, receiver)) = (greeting.device, mpsc::channel(CHANNEL_CAPACITY));
-        runtime.spawn(task::run(receiver, greeting, timeouts, routes, (generations, waits)));
+        runtime.spawn(task::run(receiver, greeting, timeouts, routes, (generations, stalls)));
         Self { device, submissions }
     }
 

@@ -29,7 +29,7 @@ use tracing::debug;
 
 use super::{AttemptError, DeviceReply, Operation, Submission};
 use crate::{
-    engine::{Generations, routes::Routes},
+    engine::{Generations, pg_routing_table::Routes},
     socket_buffers::Output,
 };
 
@@ -85,8 +85,8 @@ impl Session {
     /// Whether requests can be sent immediately: the IO session is open, and either uses the newest IO token or its
     /// renewal is postponed.
     fn is_ready(&self, newest_token: u64, now: Instant) -> bool {
-        let held_off = self.renew_after.is_some_and(|after| now < after);
-        self.opened.as_ref().is_some_and(|opened| opened.token_version == newest_token || held_off)
+        let is_postponed = self.renew_after.is_some_and(|after| now < after);
+        self.opened.as_ref().is_some_and(|opened| opened.token_version == newest_token || is_postponed)
     }
 }
 
@@ -321,11 +321,11 @@ impl LinkState {
         loop {
             let Some(header) = input.first_chunk::<HEADER_SIZE>() else { return Ok(HEADER_SIZE) };
             let header = FrameHeader::parse(header)?;
-            let whole = HEADER_SIZE + header.rest_len();
-            if input.len() < whole {
-                return Ok(whole);
+            let frame_len = HEADER_SIZE + header.rest_len();
+            if input.len() < frame_len {
+                return Ok(frame_len);
             }
-            let mut frame = input.split_to(whole).freeze();
+            let mut frame = input.split_to(frame_len).freeze();
             let payload = frame.split_off(HEADER_SIZE + header.body_len as usize);
             self.handle_frame(&header, &frame[HEADER_SIZE..], payload, now)?;
         }
@@ -398,14 +398,14 @@ impl LinkState {
     /// Marks the IO session as closed if the device's refusal invalidates it, unless it was already replaced. The next
     /// request opens a new one.
     fn after_refusal(&mut self, volume: VolumeId, refused: SessionId, code: RefusalCode) {
-        let spoiled = matches!(
+        let invalidates_session = matches!(
             code,
             RefusalCode::NoSession
                 | RefusalCode::NotAuthentic
                 | RefusalCode::TokenExpired
                 | RefusalCode::StaleGeneration
         );
-        if spoiled
+        if invalidates_session
             && let Some(session) = self.sessions.get_mut(&volume)
             && session.opened.as_ref().is_some_and(|opened| opened.id == refused)
         {

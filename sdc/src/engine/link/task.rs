@@ -23,11 +23,14 @@ use tokio_stream::wrappers::WatchStream;
 use tracing::{debug, info};
 
 use super::{
-    super::{Generations, IoTimeouts, routes::Routes},
+    super::{Generations, IoTimeouts},
     AttemptError, Greeting, Submission,
     state_machine::{ConnectionFault, LinkState, has_moved},
 };
-use crate::{engine::io_stalls::IoStalls, socket_buffers::poll_fill};
+use crate::{
+    engine::{pg_routing_table::Routes, stalled_devices::IoStalls},
+    socket_buffers::poll_fill,
+};
 
 /// Interval between checks for request timeouts.
 const TICK: Duration = Duration::from_millis(250);
@@ -47,7 +50,7 @@ pub(super) async fn run(
     greeting: Greeting,
     timeouts: IoTimeouts,
     routes: Arc<Routes>,
-    (generations, waits): (Arc<Generations>, Arc<IoStalls>),
+    (generations, stalls): (Arc<Generations>, Arc<IoStalls>),
 ) {
     let mut changes = routes.subscribe();
     loop {
@@ -64,7 +67,7 @@ pub(super) async fn run(
                     parked.push_back(submission);
                 }
                 let volumes = parked.iter().map(|submission| submission.request.auth.volume());
-                waits.record(greeting.device, began, Instant::now(), volumes);
+                stalls.record(greeting.device, began, Instant::now(), volumes);
                 let unreachable = AttemptError::Unreachable(error.to_string());
                 parked.into_iter().for_each(|submission| submission.complete(Err(unreachable.clone())));
                 tokio::time::sleep(RECONNECT_DELAY).await;
@@ -75,7 +78,7 @@ pub(super) async fn run(
                     LinkState::new(greeting.device, version, Arc::clone(&generations), timeouts.request_timeout);
                 let now = Instant::now();
                 parked.into_iter().for_each(|submission| core.submit(submission, now));
-                let mut connection = Connection::new(stream, core, (&routes, &waits));
+                let mut connection = Connection::new(stream, core, (&routes, &stalls));
                 let ended = poll_fn(|context| connection.poll(context, &mut submissions)).await;
                 match ended {
                     CloseReason::Unused => return,
@@ -221,17 +224,17 @@ struct Connection<'a> {
     input: BytesMut,
     needed: usize,
     ticks: Interval,
-    waits: &'a IoStalls,
+    stalls: &'a IoStalls,
     routes: &'a Routes,
     changes: WatchStream<u64>,
 }
 
 impl<'a> Connection<'a> {
-    fn new(stream: DataStream, core: LinkState, (routes, waits): (&'a Routes, &'a IoStalls)) -> Self {
+    fn new(stream: DataStream, core: LinkState, (routes, stalls): (&'a Routes, &'a IoStalls)) -> Self {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let changes = WatchStream::from_changes(routes.subscribe());
-        Self { stream, core, input: BytesMut::new(), needed: HEADER_SIZE, ticks, waits, routes, changes }
+        Self { stream, core, input: BytesMut::new(), needed: HEADER_SIZE, ticks, stalls, routes, changes }
     }
 
     /// Reads once, takes a batch of requests from the channel and writes all output together. Repeats while there is
@@ -257,7 +260,7 @@ impl<'a> Connection<'a> {
             }
             if self.ticks.poll_tick(context).is_ready() {
                 if let Some((since, volumes)) = self.core.overdue(now) {
-                    self.waits.record(self.core.device(), since, now, volumes);
+                    self.stalls.record(self.core.device(), since, now, volumes);
                 }
                 self.core.tick(now).map_err(CloseReason::Fault)?;
                 progress = true;

@@ -1,10 +1,10 @@
 //! Throttles the requests of a mapping to its IOPS and bandwidth limits.
 //!
-//! Scheduling decisions are in [`queue`], which reads no clock; this module adds the lock, the timer and the waiting.
+//! Scheduling decisions are in [`token_bucket_queue`], which reads no clock; this module adds the lock, the timer and the waiting.
 //! Without limits a request costs one atomic read. Volumes share no state here, so one never delays another; the
 //! connections of a volume get equal shares of its limits. The queue is bounded by each connection's in-flight limit.
 
-pub mod queue;
+pub mod token_bucket_queue;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,7 +14,7 @@ use pflex_common::map::Limits;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use self::queue::{Cost, Lane, Queue, QueuePosition};
+use self::token_bucket_queue::{Cost, Lane, Queue, QueuePosition};
 
 /// The IOPS and bandwidth limiter of one mapped volume.
 #[derive(Debug)]
@@ -39,12 +39,12 @@ struct State {
 /// Removes a request from the queue on drop, in case its future is cancelled.
 struct QueueGuard<'a> {
     throttle: &'a Throttle,
-    ticket: QueuePosition,
+    position: QueuePosition,
 }
 
 impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
-        self.throttle.state().queue.cancel(self.ticket);
+        self.throttle.state().queue.cancel(self.position);
     }
 }
 
@@ -100,25 +100,25 @@ impl Throttle {
         if !self.is_limited() {
             return;
         }
-        let (place, passed) = {
+        let (queue_guard, passed) = {
             let mut state = self.state();
             let now = self.now();
             if state.queue.try_admit(lane, cost, now) {
                 return;
             }
             let (sender, passed) = oneshot::channel();
-            let ticket = state.queue.enqueue(lane, cost, sender);
+            let position = state.queue.enqueue(lane, cost, sender);
             if !state.pumping {
                 state.pumping = true;
                 self.runtime.spawn(Arc::clone(self).pump());
             }
-            (QueueGuard { throttle: self, ticket }, passed)
+            (QueueGuard { throttle: self, position }, passed)
         };
         let began = Instant::now();
         self.delayed.fetch_add(1, Ordering::Relaxed);
         // The sender is dropped unsent only with the `QueueGuard`, so this cannot fail.
         let _ = passed.await;
-        drop(place);
+        drop(queue_guard);
         self.delayed_us.fetch_add(began.elapsed().as_micros() as u64, Ordering::Relaxed);
     }
 
@@ -216,15 +216,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_cancelled_request_consumes_no_budget() {
         let throttle = Throttle::new();
-        let (impatient, patient) = (throttle.open_lane(), throttle.open_lane());
+        let (cancelled_lane, waiting_lane) = (throttle.open_lane(), throttle.open_lane());
         throttle.set(Limits { iops: 10, bandwidth: 0 });
-        passes(&throttle, patient, 5).await;
+        passes(&throttle, waiting_lane, 5).await;
         for _ in 0..100 {
-            let passing = throttle.admit(impatient, OPERATION);
-            let _ = tokio::time::timeout(Duration::from_millis(1), passing).await;
+            let admission = throttle.admit(cancelled_lane, OPERATION);
+            let _ = tokio::time::timeout(Duration::from_millis(1), admission).await;
         }
         assert_eq!(throttle.waiting(), 0);
-        let took = passes(&throttle, patient, 10).await;
+        let took = passes(&throttle, waiting_lane, 10).await;
         assert!(took < Duration::from_millis(1_200), "{took:?}");
     }
 }

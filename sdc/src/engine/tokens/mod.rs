@@ -3,10 +3,10 @@
 //! In lease mode a token covers any IO until it expires, so authorisation is off the IO path: IO never waits as long as
 //! the MDM answers once in 45 s (S21). The client does not track expiry: the SDS decides, and its refusal triggers a
 //! renewal. Renewal times are decided in [`renewal_schedule`]. In per-io mode the volume's token only opens sessions,
-//! and each operation requests its own token ([`per_io`]).
+//! and each operation requests its own token ([`single_use_tokens`]).
 
-pub mod per_io;
 mod renewal_schedule;
+pub mod single_use_tokens;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use self::renewal_schedule::Schedule;
-use per_io::{PerIoTokenQueue, Plan, TokenResult};
+use single_use_tokens::{PerIoTokenQueue, Plan, TokenResult};
 
 /// Minimum interval between IO token requests to the MDM, whatever triggers them.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
@@ -45,8 +45,8 @@ pub struct VolumeAuth {
     volume: VolumeId,
     held: RwLock<Option<Arc<HeldToken>>>,
     versions: watch::Sender<u64>,
-    wanted: Arc<RenewalRequests>,
-    plans: Arc<PerIoTokenQueue>,
+    renewal_requests: Arc<RenewalRequests>,
+    per_io_queue: Arc<PerIoTokenQueue>,
 }
 
 /// Volumes whose IO token was refused or missing since [`TokenKeeper`] last checked. Bounded by the mapped volumes.
@@ -69,10 +69,20 @@ impl RenewalRequests {
 }
 
 impl VolumeAuth {
-    /// Creates the holder without an IO token. A missing or refused token is reported to `wanted`; single-operation
-    /// tokens come from `plans`.
-    pub fn new(volume: VolumeId, wanted: Arc<RenewalRequests>, plans: Arc<PerIoTokenQueue>) -> Arc<Self> {
-        Arc::new(Self { volume, held: RwLock::default(), versions: watch::Sender::new(0), wanted, plans })
+    /// Creates the holder without an IO token. A missing or refused token is reported to `renewal_requests`; single-operation
+    /// tokens come from `per_io_queue`.
+    pub fn new(
+        volume: VolumeId,
+        renewal_requests: Arc<RenewalRequests>,
+        per_io_queue: Arc<PerIoTokenQueue>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            volume,
+            held: RwLock::default(),
+            versions: watch::Sender::new(0),
+            renewal_requests,
+            per_io_queue,
+        })
     }
 
     /// Returns the volume that the IO token is for.
@@ -85,7 +95,7 @@ impl VolumeAuth {
     /// # Errors
     /// The reason why no token was issued.
     pub async fn operation_token(&self, plan: Plan) -> TokenResult {
-        self.plans.token(plan).await
+        self.per_io_queue.token(plan).await
     }
 
     /// Returns the current IO token, or `None` before the first one arrives.
@@ -112,7 +122,7 @@ impl VolumeAuth {
         if *versions.borrow_and_update() > refused {
             versions.mark_changed();
         } else {
-            self.wanted.add(self.volume);
+            self.renewal_requests.add(self.volume);
         }
         versions
     }
@@ -142,8 +152,8 @@ pub trait TokenSource: Send + Sync + 'static {
 #[derive(Debug, Default)]
 pub struct TokenKeeper {
     state: Mutex<KeeperState>,
-    wanted: Arc<RenewalRequests>,
-    plans: Arc<PerIoTokenQueue>,
+    renewal_requests: Arc<RenewalRequests>,
+    per_io_queue: Arc<PerIoTokenQueue>,
 }
 
 #[derive(Debug, Default)]
@@ -155,12 +165,12 @@ struct KeeperState {
 impl TokenKeeper {
     /// Returns the IO token holder of a volume. The first call creates it and triggers a token request.
     pub fn auth(&self, volume: VolumeId) -> Arc<VolumeAuth> {
-        let mut held = self.state();
-        let KeeperState { auths, schedule } = &mut *held;
+        let mut state = self.state();
+        let KeeperState { auths, schedule } = &mut *state;
         let auth = auths.entry(volume).or_insert_with(|| {
             schedule.add(volume, Instant::now());
-            self.wanted.any.notify_one();
-            VolumeAuth::new(volume, Arc::clone(&self.wanted), Arc::clone(&self.plans))
+            self.renewal_requests.any.notify_one();
+            VolumeAuth::new(volume, Arc::clone(&self.renewal_requests), Arc::clone(&self.per_io_queue))
         });
         Arc::clone(auth)
     }
@@ -172,9 +182,9 @@ impl TokenKeeper {
 
     /// Stops renewing the IO token of a volume that is no longer mapped.
     pub fn remove_volume(&self, volume: VolumeId) {
-        let mut held = self.state();
-        held.auths.remove(&volume);
-        held.schedule.remove(volume);
+        let mut state = self.state();
+        state.auths.remove(&volume);
+        state.schedule.remove(volume);
     }
 
     /// Renews IO tokens and serves requests for single-operation tokens until `shutdown` is cancelled.
@@ -184,12 +194,12 @@ impl TokenKeeper {
             let mut not_before = Instant::now();
             loop {
                 self.wait(not_before).await;
-                let asked = Instant::now();
-                let volumes = self.due(asked);
+                let requested = Instant::now();
+                let volumes = self.due(requested);
                 if volumes.is_empty() {
                     continue;
                 }
-                not_before = asked + MIN_INTERVAL;
+                not_before = requested + MIN_INTERVAL;
                 match source.issue(&volumes).await {
                     Ok(issued) => {
                         debug!(asked = volumes.len(), issued = issued.len(), "IO tokens renewed");
@@ -216,7 +226,7 @@ impl TokenKeeper {
         tokio::select! {
             () = shutdown.cancelled() => {}
             () = work => {}
-            () = self.plans.serve(&source) => {}
+            () = self.per_io_queue.serve(&source) => {}
         }
     }
 
@@ -232,31 +242,31 @@ impl TokenKeeper {
         };
         tokio::select! {
             () = due => {}
-            () = self.wanted.any.notified() => {}
+            () = self.renewal_requests.any.notified() => {}
         }
     }
 
     fn due(&self, now: Instant) -> Vec<VolumeId> {
-        let mut held = self.state();
-        for volume in self.wanted.take() {
-            held.schedule.schedule_replacement(volume, now, rand::rng().random());
+        let mut state = self.state();
+        for volume in self.renewal_requests.take() {
+            state.schedule.schedule_replacement(volume, now, rand::rng().random());
         }
-        held.schedule.due(now)
+        state.schedule.due(now)
     }
 
-    fn install(&self, asked: &[VolumeId], issued: Vec<VolumeToken>, now: Instant) {
-        let mut held = self.state();
+    fn install(&self, requested: &[VolumeId], issued: Vec<VolumeToken>, now: Instant) {
+        let mut state = self.state();
         let random = rand::rng().random();
-        let mut missing: HashSet<_> = asked.iter().copied().collect();
+        let mut missing: HashSet<_> = requested.iter().copied().collect();
         for VolumeToken { volume, signed, key } in issued {
             missing.remove(&volume);
-            if let Some(auth) = held.auths.get(&volume) {
+            if let Some(auth) = state.auths.get(&volume) {
                 auth.set_token(signed, key);
             }
-            held.schedule.record_issued(volume, now, random);
+            state.schedule.record_issued(volume, now, random);
         }
         for volume in missing {
-            held.schedule.record_missing(volume, now, random);
+            state.schedule.record_missing(volume, now, random);
         }
     }
 
@@ -274,12 +284,12 @@ mod tests {
     /// A token source whose first `failures` requests fail.
     struct Source {
         failures: AtomicU32,
-        asked: Arc<AtomicU32>,
+        requests: Arc<AtomicU32>,
     }
 
     impl TokenSource for Source {
         async fn issue(&self, volumes: &[VolumeId]) -> anyhow::Result<Vec<VolumeToken>> {
-            self.asked.fetch_add(1, Ordering::Relaxed);
+            self.requests.fetch_add(1, Ordering::Relaxed);
             let failing = self.failures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
             anyhow::ensure!(failing.is_err(), "no leader");
             let key = || TokenKey::from_bytes([1; 32]);
@@ -293,16 +303,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn tokens_are_renewed_after_15_s_and_failures_are_tried_again_soon() {
-        let (keeper, asked) = (Arc::new(TokenKeeper::default()), Arc::new(AtomicU32::new(0)));
+        let (keeper, requested) = (Arc::new(TokenKeeper::default()), Arc::new(AtomicU32::new(0)));
         let auth = keeper.auth(VolumeId(1));
-        let source = Source { failures: AtomicU32::new(3), asked: Arc::clone(&asked) };
+        let source = Source { failures: AtomicU32::new(3), requests: Arc::clone(&requested) };
         let (running, shutdown) = (Arc::clone(&keeper), CancellationToken::new());
         let stop = shutdown.clone();
         let task = tokio::spawn(async move { running.run(source, stop).await });
         let start = Instant::now();
         let mut versions = auth.request_newer(0);
         versions.wait_for(|version| *version == 1).await.unwrap();
-        assert!(start.elapsed() < Duration::from_secs(5) && asked.load(Ordering::Relaxed) == 4);
+        assert!(start.elapsed() < Duration::from_secs(5) && requested.load(Ordering::Relaxed) == 4);
         versions.wait_for(|version| *version == 2).await.unwrap();
         let age = start.elapsed();
         assert!(age > Duration::from_secs(12) && age < Duration::from_secs(23), "{age:?}");
@@ -331,9 +341,10 @@ mod tests {
                 anyhow::bail!("this test requests no per-io tokens")
             }
         }
-        let (keeper, asked) = (Arc::new(TokenKeeper::default()), Arc::new(Mutex::default()));
+        let (keeper, requested) = (Arc::new(TokenKeeper::default()), Arc::new(Mutex::default()));
         let (bad, good) = (keeper.auth(VolumeId(1)), keeper.auth(VolumeId(2)));
-        let (running, shutdown, source) = (Arc::clone(&keeper), CancellationToken::new(), Counting(Arc::clone(&asked)));
+        let (running, shutdown, source) =
+            (Arc::clone(&keeper), CancellationToken::new(), Counting(Arc::clone(&requested)));
         let stop = shutdown.clone();
         let task = tokio::spawn(async move { running.run(source, stop).await });
         good.request_newer(0).changed().await.unwrap();
@@ -346,8 +357,8 @@ mod tests {
         }
         shutdown.cancel();
         task.await.unwrap();
-        let asked = asked.lock().unwrap();
-        let count = |volume| asked.iter().filter(|asked| **asked == volume).count();
+        let requested = requested.lock().unwrap();
+        let count = |volume| requested.iter().filter(|requested| **requested == volume).count();
         assert_eq!(count(VolumeId(2)), 1, "this token was not refused");
         assert!((4..15).contains(&count(VolumeId(1))), "{}", count(VolumeId(1)));
         assert!(good.request_newer(0).has_changed().unwrap(), "a token newer than the refused one already exists");

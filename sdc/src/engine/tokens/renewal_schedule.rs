@@ -158,7 +158,7 @@ mod tests {
     fn repeated_refusals_back_off_without_affecting_other_volumes() {
         let (mut schedule, start) = two_volumes();
         let renewal = schedule.next_due().unwrap();
-        let (mut now, mut asked) = (start, 0);
+        let (mut now, mut requests) = (start, 0);
         let mut longest = Duration::ZERO;
         while now < start + Duration::from_secs(120) {
             schedule.schedule_replacement(BAD, now, RANDOM);
@@ -169,12 +169,15 @@ mod tests {
                 if volume == GOOD {
                     assert!(now + COALESCE_WINDOW >= renewal, "renewed {:?} early", renewal - now);
                 } else {
-                    asked += 1;
+                    requests += 1;
                 }
                 schedule.record_issued(volume, now, RANDOM);
             }
         }
-        assert!((1..60).contains(&asked), "{asked} requests in two minutes; without backoff there would be 1,200");
+        assert!(
+            (1..60).contains(&requests),
+            "{requests} requests in two minutes; without backoff there would be 1,200"
+        );
         assert!(longest <= MAX_BACKOFF);
         // Once a token has lasted `HEALTHY_AFTER`, a refusal triggers an immediate renewal again.
         let (issued, later) = (schedule.entries[&BAD].issued.unwrap(), HEALTHY_AFTER);

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::{
     block::IoError,
-    engine::routes::{Route, Routes},
+    engine::pg_routing_table::{Route, Routes},
 };
 
 /// Initial backoff between the attempts of an IO.

@@ -5,15 +5,15 @@
 //! share one deadline, as the parts of a read do.
 
 use futures::{StreamExt, pin_mut, stream};
+use pflex_proto::block_and_chunk_sizes::BLOCK_SIZE;
 use pflex_proto::data::AllocationReply;
-use pflex_proto::geometry::BLOCK_SIZE;
 use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
 use super::{AllocationAttempts, Volume};
 use crate::{
     block::{ByteRange, Extent, ExtentState, Extents, IoError},
-    engine::{chunk_layout::Part, link::DeviceReply},
+    engine::{link::DeviceReply, split_into_chunks::Part},
 };
 
 /// Maximum chunk queries in flight per request.

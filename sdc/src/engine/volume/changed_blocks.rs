@@ -14,8 +14,8 @@ use super::{
 use crate::{
     block::{ByteRange, Extent, Extents, IoError},
     engine::{
-        chunk_layout::Part,
         link::{DeviceReply, Operation},
+        split_into_chunks::Part,
     },
 };
 

@@ -22,8 +22,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future, stream};
 use pflex_proto::auth::io_token::Rights;
+use pflex_proto::block_and_chunk_sizes::CHUNK_SIZE;
 use pflex_proto::data::WriteKind;
-use pflex_proto::geometry::CHUNK_SIZE;
 use pflex_proto::ids::{ByteCount, ByteOffset, DeviceId, Epoch, OperationId, PgId, VolumeId, VtreeId};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
@@ -31,13 +31,13 @@ use tracing::{debug, warn};
 use self::{backoff::Backoff, writeback_flush::Unflushed};
 use super::{
     Engine,
-    chunk_layout::{Layout, Part, split_at_block_boundaries, whole_blocks},
-    in_flight::InFlight,
+    in_flight_io_age::InFlight,
     link::{AttemptError, DeviceReply, Operation, Request},
+    overlapping_write_order::WriteTracker,
+    persisted_unflushed_pgs::VolatilityIds,
     retry_policy::{RetryDecision, classify},
-    tokens::{VolumeAuth, per_io::Plan},
-    unflushed_marks::VolatilityIds,
-    write_tracker::WriteTracker,
+    split_into_chunks::{Layout, Part, split_at_block_boundaries, whole_blocks},
+    tokens::{VolumeAuth, single_use_tokens::Plan},
 };
 use crate::block::{BlockBackend, ByteRange, Durability, Extent, IoError, Payload, Piece, ZeroOptions};
 
@@ -208,9 +208,9 @@ impl Volume {
 
     /// Applies the spec from a newer cluster map to later requests.
     pub(super) fn update(&self, spec: VolumeSpec) {
-        let mut held = self.spec.write().unwrap_or_else(PoisonError::into_inner);
-        if **held != spec {
-            *held = Arc::new(spec);
+        let mut current = self.spec.write().unwrap_or_else(PoisonError::into_inner);
+        if **current != spec {
+            *current = Arc::new(spec);
         }
     }
 
@@ -341,15 +341,16 @@ impl Volume {
         };
         let from = part.chunk.index.0 * u64::from(CHUNK_SIZE) + u64::from(part.offset);
         let (from, to) = (ByteOffset(from), ByteOffset(from + u64::from(part.length)));
-        let asked = tokio::time::Instant::now();
+        let requested_at = tokio::time::Instant::now();
         let plan = Plan { volume: self.id, device, operation, rights, from, to };
-        let planned = tokio::time::timeout(backoff.time_left(), self.auth.operation_token(plan)).await;
-        let planned = planned.unwrap_or_else(|_elapsed| Err("no MDM issued an IO token for the operation".to_owned()));
-        match &planned {
-            Ok(_token) => backoff.deduct(asked.elapsed()),
-            Err(_why) => backoff.start_clock(asked),
+        let token_result = tokio::time::timeout(backoff.time_left(), self.auth.operation_token(plan)).await;
+        let token_result =
+            token_result.unwrap_or_else(|_elapsed| Err("no MDM issued an IO token for the operation".to_owned()));
+        match &token_result {
+            Ok(_token) => backoff.deduct(requested_at.elapsed()),
+            Err(_why) => backoff.start_clock(requested_at),
         }
-        planned.map(Some)
+        token_result.map(Some)
     }
 
     /// Reads a range within one chunk and verifies its checksums.
@@ -426,13 +427,13 @@ impl AdmissionControl for AdmitAll {
 pub struct VolumeBackend<G = AdmitAll> {
     volume: Arc<Volume>,
     session: CancellationToken,
-    gate: G,
+    admission: G,
 }
 
 impl<G> VolumeBackend<G> {
     /// Creates a handle. `session` comes from [`Volume::session`].
-    pub const fn new(volume: Arc<Volume>, session: CancellationToken, gate: G) -> Self {
-        Self { volume, session, gate }
+    pub const fn new(volume: Arc<Volume>, session: CancellationToken, admission: G) -> Self {
+        Self { volume, session, admission }
     }
 
     /// Returns the volume behind this handle.
@@ -441,8 +442,8 @@ impl<G> VolumeBackend<G> {
     }
 
     /// Returns the admission control that requests pass before they are sent.
-    pub const fn gate(&self) -> &G {
-        &self.gate
+    pub const fn admission(&self) -> &G {
+        &self.admission
     }
 }
 
@@ -461,14 +462,14 @@ impl<G: AdmissionControl> VolumeBackend<G> {
     ) -> Result<(), IoError> {
         let volume = &self.volume;
         let outcome = async {
-            let (ticket, allowed) = write::RangeLock::enter(Arc::clone(volume), range, count).await?;
-            self.gate.admit(data.len() as u64).await?;
+            let (range_lock, allowed) = write::RangeLock::enter(Arc::clone(volume), range, count).await?;
+            self.admission.admit(data.len() as u64).await?;
             let mut taken = 0;
             let mut writes = parts.enumerate().map(|(nth, part)| {
                 let data = if data.is_empty() { Bytes::new() } else { data.slice(taken..taken + part.length as usize) };
                 taken += part.length as usize;
                 let fua = durability == Durability::Stable;
-                write::WritePart::new(&ticket, nth, part, kind, fua, data)
+                write::WritePart::new(&range_lock, nth, part, kind, fua, data)
             });
             if count == 1 {
                 return writes.next().expect("the request has exactly one part").run(allowed).await;
@@ -489,7 +490,7 @@ impl<G: AdmissionControl> VolumeBackend<G> {
 
 impl<G: AdmissionControl> BlockBackend for VolumeBackend<G> {
     async fn read(&self, range: ByteRange) -> Result<Payload, IoError> {
-        self.gate.admit(range.length.0).await?;
+        self.admission.admit(range.length.0).await?;
         let volume = &self.volume;
         let mut parts = volume.spec().layout.parts(range);
         let outcome = if parts.len() == 1 {

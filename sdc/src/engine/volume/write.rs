@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     block::{ByteRange, IoError},
-    engine::chunk_layout::Part,
+    engine::split_into_chunks::Part,
 };
 
 /// Pause between attempts to fence an abandoned write.
@@ -58,19 +58,19 @@ impl RangeLock {
         let allowed = volume.engine.timeouts.io_deadline;
         let admission = volume.write_tracker.enter(range, parts, &volume.engine.operations);
         let key = admission.first;
-        let mut ticket =
+        let mut range_lock =
             Self { volume, key, first: key, parts: AtomicUsize::new(parts), was_deferred: AtomicBool::new(false) };
-        let Some(turn) = admission.unblocked else { return Ok((Arc::new(ticket), allowed)) };
+        let Some(unblocked) = admission.unblocked else { return Ok((Arc::new(range_lock), allowed)) };
         let started = Instant::now();
         // Only the timeout can fail: the sender lives as long as this write's entry in the tracker.
-        if tokio::time::timeout(allowed, turn).await.is_err() {
+        if tokio::time::timeout(allowed, unblocked).await.is_err() {
             return Err(IoError::Failed(format!(
                 "IO timed out after {}: blocked by an earlier write of the same bytes that may still execute",
                 format_duration(allowed)
             )));
         }
-        ticket.first = ticket.volume.write_tracker.reissue_ids(parts, &ticket.volume.engine.operations);
-        Ok((Arc::new(ticket), allowed.saturating_sub(started.elapsed())))
+        range_lock.first = range_lock.volume.write_tracker.reissue_ids(parts, &range_lock.volume.engine.operations);
+        Ok((Arc::new(range_lock), allowed.saturating_sub(started.elapsed())))
     }
 
     /// Records that one per-chunk part of the write has stopped using its operation id.
@@ -134,7 +134,7 @@ impl Drop for DeferredPart {
 /// task that keeps it from executing later.
 #[derive(Debug)]
 pub(super) struct WritePart {
-    ticket: Arc<RangeLock>,
+    range_lock: Arc<RangeLock>,
     part: Part,
     write: Write,
     /// The device and PG epoch of the attempt in flight.
@@ -147,22 +147,22 @@ pub(super) struct WritePart {
 impl WritePart {
     /// Creates the `nth` part of a write. Its operation id is the write's first id plus `nth`.
     pub(super) fn new(
-        ticket: &Arc<RangeLock>,
+        range_lock: &Arc<RangeLock>,
         nth: usize,
         part: Part,
         kind: WriteKind,
         fua: bool,
         data: Bytes,
     ) -> Self {
-        let operation = OperationId(ticket.first.0 + nth as u64);
+        let operation = OperationId(range_lock.first.0 + nth as u64);
         let checksums = if data.is_empty() { Checksums::Bytes(0) } else { Checksums::compute(part.offset, &data) };
         let write = Write { operation, low_water: operation, kind, fua, checksums, data };
-        Self { ticket: Arc::clone(ticket), part, write, current: None, unresolved: None, deferred: None }
+        Self { range_lock: Arc::clone(range_lock), part, write, current: None, unresolved: None, deferred: None }
     }
 
     /// Sends this part of the write, retrying until it succeeds, fails permanently or exceeds `allowed`.
     pub(super) async fn run(mut self, allowed: Duration) -> Result<(), IoError> {
-        let volume = Arc::clone(&self.ticket.volume);
+        let volume = Arc::clone(&self.range_lock.volume);
         let answer = volume.attempt(self.part, allowed, &mut self).await?;
         let (chunk, fua, spec) = (self.part.chunk, self.write.fua, volume.spec());
         match answer {
@@ -190,7 +190,7 @@ impl Attempts for WritePart {
     fn next(&mut self, target: Target) -> Operation {
         self.current = Some(target);
         self.part.chunk.vtree = target.vtree;
-        let low_water = self.ticket.volume.write_tracker.low_water().unwrap_or(self.write.operation);
+        let low_water = self.range_lock.volume.write_tracker.low_water().unwrap_or(self.write.operation);
         Operation::Write(Write { low_water, ..self.write.clone() })
     }
 
@@ -212,29 +212,29 @@ impl Attempts for WritePart {
         if self.unresolved.is_some() {
             return;
         }
-        if let Some(put_off) = &mut self.deferred {
-            put_off.wait();
+        if let Some(deferred) = &mut self.deferred {
+            deferred.wait();
         } else {
-            self.deferred = Some(DeferredPart::new(&self.ticket.volume, self.write.data.len()));
-            self.ticket.defer_part();
+            self.deferred = Some(DeferredPart::new(&self.range_lock.volume, self.write.data.len()));
+            self.range_lock.defer_part();
         }
     }
 
     fn resume(&mut self) {
-        if let Some(put_off) = &mut self.deferred {
-            self.write.operation = put_off.resume();
+        if let Some(deferred) = &mut self.deferred {
+            self.write.operation = deferred.resume();
         }
     }
 }
 
 impl Drop for WritePart {
     fn drop(&mut self) {
-        let put_off = self.deferred.take();
+        let deferred = self.deferred.take();
         if let Some(target) = self.current.or(self.unresolved) {
-            let runtime = self.ticket.volume.engine.runtime.clone();
-            runtime.spawn(fence(Arc::clone(&self.ticket), self.part, target, put_off));
-        } else if put_off.is_none() {
-            self.ticket.finish_part();
+            let runtime = self.range_lock.volume.engine.runtime.clone();
+            runtime.spawn(fence(Arc::clone(&self.range_lock), self.part, target, deferred));
+        } else if deferred.is_none() {
+            self.range_lock.finish_part();
         }
     }
 }
@@ -242,12 +242,12 @@ impl Drop for WritePart {
 /// Waits until an abandoned write can no longer execute at its device. Holds the range lock and the operation ids until
 /// then.
 async fn fence(
-    ticket: Arc<RangeLock>,
+    range_lock: Arc<RangeLock>,
     part: Part,
     Target { pg, device, epoch, .. }: Target,
     _own_operation: Option<DeferredPart>,
 ) {
-    let (volume, part) = (&ticket.volume, Part { pg, ..part });
+    let (volume, part) = (&range_lock.volume, Part { pg, ..part });
     info!(
         volume = volume.spec().name, pg = %part.pg, %device, %epoch,
         "a write with an unknown outcome was abandoned; fencing it so that it cannot execute later"

@@ -22,8 +22,8 @@ use super::{
 use crate::{
     block::{ByteRange, Durability, IoError},
     engine::{
-        chunk_layout::Part,
         link::{DeviceReply, Operation},
+        split_into_chunks::Part,
     },
 };
 
@@ -39,8 +39,8 @@ impl<G: AdmissionControl> VolumeBackend<G> {
     ) -> Result<(), IoError> {
         let volume = &self.volume;
         let outcome = async {
-            let (ticket, allowed) = RangeLock::enter(Arc::clone(volume), range, count).await?;
-            self.gate.admit(0).await?;
+            let (range_lock, allowed) = RangeLock::enter(Arc::clone(volume), range, count).await?;
+            self.admission.admit(0).await?;
             let mut parts = parts.enumerate();
             loop {
                 let some: Vec<_> = parts.by_ref().take(MAX_ZEROS_CHUNKS as usize).collect();
@@ -53,7 +53,7 @@ impl<G: AdmissionControl> VolumeBackend<G> {
                 let allowed = allowed.saturating_sub(asked.elapsed());
                 let others = some.into_iter().filter(|(_, part)| !zeros.contains(part.chunk.index));
                 let fua = durability == Durability::Stable;
-                let write = |(nth, part)| WritePart::new(&ticket, nth, part, kind, fua, Bytes::new()).run(allowed);
+                let write = |(nth, part)| WritePart::new(&range_lock, nth, part, kind, fua, Bytes::new()).run(allowed);
                 let writes = stream::iter(others.map(write)).buffer_unordered(MAX_CONCURRENT_PARTS);
                 writes.try_for_each(|()| future::ready(Ok(()))).await?;
             }
@@ -89,12 +89,12 @@ impl ZeroChunks {
                 asked.entry(device).or_insert(part);
             }
         }
-        let questions = asked.into_values().map(|part| async move {
-            let mut asking = ZerosAttempts((last.0 - part.chunk.index.0 + 1) as u32);
-            (part.chunk.index, volume.attempt(part, allowed, &mut asking).await)
+        let queries = asked.into_values().map(|part| async move {
+            let mut attempts = ZerosAttempts((last.0 - part.chunk.index.0 + 1) as u32);
+            (part.chunk.index, volume.attempt(part, allowed, &mut attempts).await)
         });
         let mut zeros = Self { first, found: vec![false; (last.0 - first.0 + 1) as usize] };
-        for (from, answer) in future::join_all(questions).await {
+        for (from, answer) in future::join_all(queries).await {
             match answer {
                 Ok(DeviceReply::Zeros(reply)) => {
                     reply.iter().for_each(|nth| zeros.insert(ChunkIndex(from.0 + u64::from(nth))));

@@ -20,9 +20,9 @@ use super::{Attempts, MAX_CONCURRENT_PARTS, Target, Volume};
 use crate::{
     block::IoError,
     engine::{
-        chunk_layout::Part,
         link::{DeviceReply, Operation},
-        unflushed_marks::VolatilityIds,
+        persisted_unflushed_pgs::VolatilityIds,
+        split_into_chunks::Part,
     },
 };
 
@@ -267,8 +267,8 @@ impl Volume {
         let wanted = lock(&self.unflushed.wanted).clone();
         // Treat the PGs dropped from the record as gone from disk from here on, whether or not the file write succeeds.
         lock(&self.unflushed.marked).retain(|pg, volatility| wanted.get(pg) == Some(volatility));
-        let (marks, volume, groups) = (self.engine.marks.clone(), self.id, wanted.clone());
-        let saved = tokio::task::spawn_blocking(move || marks.save(volume, &groups)).await;
+        let (marks, volume, volatility_ids) = (self.engine.marks.clone(), self.id, wanted.clone());
+        let saved = tokio::task::spawn_blocking(move || marks.save(volume, &volatility_ids)).await;
         saved
             .map_err(|_ended| IoError::ShuttingDown)?
             .map_err(|why| IoError::Failed(format!("cannot save the record of unflushed writes: {why}")))?;

@@ -4,7 +4,7 @@ use bytes::{Buf, BytesMut};
 use pflex_proto::ids::VolumeId;
 
 use super::string;
-use crate::nbd::wire::{BASE_ALLOCATION, SINCE, option};
+use crate::nbd::protocol_constants::{BASE_ALLOCATION, SINCE, option};
 
 /// The namespace of `base:allocation`.
 const BASE: &str = "base:";

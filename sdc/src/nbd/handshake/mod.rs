@@ -10,7 +10,7 @@ use bytes::{Buf, BufMut, BytesMut};
 use pflex_proto::ids::VolumeId;
 
 pub use self::meta_context::MetaRequest;
-use super::wire::{
+use super::protocol_constants::{
     BASE_ALLOCATION, BASE_ALLOCATION_ID, FLAG_FIXED_NEWSTYLE, FLAG_NO_ZEROES, INIT_MAGIC, MAXIMUM_OPTION_LENGTH,
     MAXIMUM_PAYLOAD, MAXIMUM_SKIPPED_OPTION, MAXIMUM_STRING, Mode, OPTION_MAGIC, OPTION_REPLY_MAGIC,
     PREFERRED_BLOCK_SIZE, SINCE, SINCE_ID, Violation, info, option, rep, transmission_flags,

@@ -4,7 +4,7 @@ use pflex_proto::ids::ByteCount;
 use proptest::prelude::*;
 
 use super::*;
-use crate::nbd::wire::transmission;
+use crate::nbd::protocol_constants::transmission;
 
 const DEMO: &str = "demo";
 
@@ -429,7 +429,7 @@ fn bytes_behind_go_stay_for_the_transmission_phase() {
 }
 
 proptest! {
-    #![proptest_config(pflex_proto::testing::proptest_config())]
+    #![proptest_config(pflex_proto::test_seed::proptest_config())]
 
     #[test]
     fn any_split_of_the_input_gives_the_same_answers(cuts in proptest::collection::vec(0usize..120, 0..6)) {

@@ -6,10 +6,12 @@
 use bytes::{Buf, Bytes, BytesMut};
 use pflex_proto::ids::{ByteCount, ByteOffset};
 
-use super::handshake::NegotiatedOptions;
-use super::wire::{
-    EXTENDED_REQUEST_MAGIC, ErrorCode, MAXIMUM_EXTENTS, MAXIMUM_PAYLOAD, Mode, REQUEST_MAGIC, Violation, command,
-    command_flag,
+use super::{
+    handshake::NegotiatedOptions,
+    protocol_constants::{
+        EXTENDED_REQUEST_MAGIC, ErrorCode, MAXIMUM_EXTENTS, MAXIMUM_PAYLOAD, Mode, REQUEST_MAGIC, Violation, command,
+        command_flag,
+    },
 };
 use crate::block::{ByteRange, Durability, ExportInfo, ZeroOptions};
 
@@ -88,7 +90,7 @@ pub struct Request {
     /// The offset as sent by the client.
     pub offset: ByteOffset,
     /// The kind of reply that the request expects.
-    pub answer: ReplyKind,
+    pub reply_kind: ReplyKind,
     /// The validated command, or the error code to reply with.
     pub command: Result<Command, ErrorCode>,
 }
@@ -145,19 +147,19 @@ pub fn parse(input: &mut BytesMut, export: &ExportInfo, agreed: NegotiatedOption
     if payload_length > u64::from(MAXIMUM_PAYLOAD) {
         return Err(Violation::PayloadLength(payload_length));
     }
-    let whole = size + payload_length as usize;
-    if input.len() < whole {
-        return Ok(Parsed::Incomplete(whole));
+    let request_len = size + payload_length as usize;
+    if input.len() < request_len {
+        return Ok(Parsed::Incomplete(request_len));
     }
     input.advance(size);
     let payload = input.split_to(payload_length as usize).freeze();
-    let answer = match kind {
+    let reply_kind = match kind {
         command::READ => ReplyKind::Data { length: length as usize, whole: flags & command_flag::DF != 0 },
         command::BLOCK_STATUS => ReplyKind::Extents,
         _other => ReplyKind::Status,
     };
     let command = check(&header, payload, export, agreed);
-    Ok(Parsed::Request(Request { cookie, offset: ByteOffset(offset), answer, command }))
+    Ok(Parsed::Request(Request { cookie, offset: ByteOffset(offset), reply_kind, command }))
 }
 
 const fn check_magic(magic: u32, mode: Mode) -> Result<(), Violation> {

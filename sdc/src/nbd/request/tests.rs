@@ -233,7 +233,7 @@ fn a_part_of_a_request_stays_in_the_input() {
 }
 
 proptest! {
-    #![proptest_config(pflex_proto::testing::proptest_config())]
+    #![proptest_config(pflex_proto::test_seed::proptest_config())]
 
     #[test]
     fn whatever_is_accepted_lies_inside_the_export(

@@ -215,13 +215,13 @@ impl<E: Exports> NbdServer<E> {
             warn!(peer, limit = self.limits.max_connections, "NBD connection refused: the connection limit is reached");
             return;
         }
-        let (handshake, places) = (self.handshakes.enter(), Arc::clone(&self.slots));
+        let (handshake, slots) = (self.handshakes.enter(), Arc::clone(&self.slots));
         let evicted = handshake.evicted();
         let admit = move || {
-            let place = Arc::clone(&places).try_acquire_owned().ok()?;
+            let slot = Arc::clone(&slots).try_acquire_owned().ok()?;
             // The connection counts against `max_connections` from here on.
             handshake.leave();
-            Some(place)
+            Some(slot)
         };
         let service = Service {
             exports: Arc::clone(&self.exports),

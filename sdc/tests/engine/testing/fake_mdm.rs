@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use pflex_common::net::{Endpoint, TlsContext, incoming};
+use pflex_proto::grpc_error_status::{Reason, status};
 use pflex_proto::ids::{ClusterId, ProcessId, SdcId, TokenId, VolumeId};
 use pflex_proto::pb;
-use pflex_proto::status::{Reason, status};
 use pflex_sdc::daemon::{ConfigFile, SdcConfig};
 use tokio::net::TcpListener;
 use tokio::sync::watch;

@@ -144,10 +144,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         }
         client.form = form;
         if form != Form::Simple {
-            let told = client.option(OPT_SET_META_CONTEXT, &meta(name, &["base:allocation"])).await;
-            let named = told.iter().filter(|(kind, _)| *kind == 4);
+            let replies = client.option(OPT_SET_META_CONTEXT, &meta(name, &["base:allocation"])).await;
+            let named = replies.iter().filter(|(kind, _)| *kind == 4);
             client.contexts = named.map(|(_, data)| u32::from_be_bytes(data[..4].try_into().unwrap())).collect();
-            assert_eq!(told.last(), Some(&(1, vec![])));
+            assert_eq!(replies.last(), Some(&(1, vec![])));
         }
         client.go(name).await.unwrap();
         client
@@ -296,14 +296,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     async fn simple(&mut self) -> (u64, Answer) {
         let error = self.stream.read_u32().await.unwrap();
         let cookie = self.stream.read_u64().await.unwrap();
-        let asked = self.pending.remove(&cookie).expect("a reply repeats the cookie of a request");
+        let pending = self.pending.remove(&cookie).expect("a reply repeats the cookie of a request");
         let mut answer = Answer { error, ..Answer::default() };
         if self.form == Form::Structured {
-            assert!(!matches!(asked.kind, READ | BLOCK_STATUS), "READ is answered in structured replies only");
-        } else if asked.kind == READ && error == 0 && asked.length > 0 {
-            let mut data = vec![0; asked.length as usize];
+            assert!(!matches!(pending.kind, READ | BLOCK_STATUS), "READ is answered in structured replies only");
+        } else if pending.kind == READ && error == 0 && pending.length > 0 {
+            let mut data = vec![0; pending.length as usize];
             self.stream.read_exact(&mut data).await.unwrap();
-            answer.chunks.push(Chunk::Data(asked.offset, data));
+            answer.chunks.push(Chunk::Data(pending.offset, data));
         }
         (cookie, answer)
     }
@@ -312,9 +312,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         let flags = self.stream.read_u16().await.unwrap();
         let kind = self.stream.read_u16().await.unwrap();
         let cookie = self.stream.read_u64().await.unwrap();
-        let asked = *self.pending.get(&cookie).expect("a reply repeats the cookie of a request");
+        let pending = *self.pending.get(&cookie).expect("a reply repeats the cookie of a request");
         let length = if self.form == Form::Extended {
-            assert_eq!(self.stream.read_u64().await.unwrap(), asked.offset, "an extended reply repeats the offset");
+            assert_eq!(self.stream.read_u64().await.unwrap(), pending.offset, "an extended reply repeats the offset");
             self.stream.read_u64().await.unwrap() as usize
         } else {
             self.stream.read_u32().await.unwrap() as usize
@@ -330,11 +330,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         match kind {
             0 => assert!(length == 0 && flags == 1, "NONE is empty and final"),
             1 => {
-                assert!(length >= 9 && asked.kind == READ);
+                assert!(length >= 9 && pending.kind == READ);
                 answer.chunks.push(Chunk::Data(u64_at(0), body[8..].to_vec()));
             }
             2 => {
-                assert!(length == 12 && asked.kind == READ && u32_at(8) > 0);
+                assert!(length == 12 && pending.kind == READ && u32_at(8) > 0);
                 answer.chunks.push(Chunk::Hole(u64_at(0), u32_at(8).into()));
             }
             5 => {
@@ -361,34 +361,34 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         }
         self.pending.remove(&cookie);
         let answer = self.partial.remove(&cookie).unwrap();
-        self.check(asked, &answer);
+        self.check(pending, &answer);
         Some((cookie, answer))
     }
 
     /// Asserts the rules that apply to a complete reply.
-    fn check(&self, asked: PendingRequest, answer: &Answer) {
-        if asked.kind == READ && answer.error == 0 {
+    fn check(&self, pending: PendingRequest, answer: &Answer) {
+        if pending.kind == READ && answer.error == 0 {
             let mut parts: Vec<_> = answer.chunks.iter().map(extent_of).collect();
             parts.sort_unstable();
-            let mut at = asked.offset;
+            let mut at = pending.offset;
             for (from, length) in parts {
                 assert!(from == at && length > 0, "content covers the request once, without gap or overlap");
                 at += length;
             }
-            assert_eq!(at, asked.offset + asked.length);
-            assert!(asked.flags & DF == 0 || answer.chunks.len() <= 1, "DF: one content chunk at most");
+            assert_eq!(at, pending.offset + pending.length);
+            assert!(pending.flags & DF == 0 || answer.chunks.len() <= 1, "DF: one content chunk at most");
         }
-        if asked.kind == BLOCK_STATUS && answer.error == 0 {
+        if pending.kind == BLOCK_STATUS && answer.error == 0 {
             let contexts: Vec<_> = answer.chunks.iter().map(context_of).collect();
             assert_eq!(contexts, self.contexts, "one status chunk for each context");
             let extents = answer.extents();
             assert!(!extents.is_empty() && extents.iter().all(|(length, _)| *length > 0));
             let before_last: u64 = extents[..extents.len() - 1].iter().map(|(length, _)| length).sum();
-            assert!(before_last < asked.length, "all but the last extent lie inside the request");
-            if asked.flags & REQ_ONE != 0 {
-                assert!(extents.len() == 1 && extents[0].0 <= asked.length, "REQ_ONE: one, inside the request");
+            assert!(before_last < pending.length, "all but the last extent lie inside the request");
+            if pending.flags & REQ_ONE != 0 {
+                assert!(extents.len() == 1 && extents[0].0 <= pending.length, "REQ_ONE: one, inside the request");
             }
-            assert!(asked.offset + extents.iter().map(|(length, _)| length).sum::<u64>() <= self.size);
+            assert!(pending.offset + extents.iter().map(|(length, _)| length).sum::<u64>() <= self.size);
         }
     }
 }

@@ -13,8 +13,8 @@
 use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
 use pflex_common::{
-    clock::MonotonicTime,
     map::{self, ClusterMap},
+    monotonic_and_log_time::MonotonicTime,
 };
 use pflex_proto::{
     ids::{DeviceId, DeviceUuid, Revision},
@@ -25,13 +25,11 @@ use tracing::{error, info, warn};
 
 use super::{
     OpenContext, OpenDevice, RefusedDevice,
-    missing_data::{self, RefusedDeviceWatch},
+    refuse_on_missing_data::{self, RefusedDeviceWatch},
     start_data_thread::{DataThreadSettings, feed_maps, track_map_revision},
 };
 use crate::{
-    daemon::{
-        DeviceFile, SdsConfig, SdsError, Server, cluster_identity::Identity, devices, registration::Registration,
-    },
+    daemon::{DeviceFile, SdsConfig, SdsError, Server, cluster_id_file::Identity, devices, registration::Registration},
     store::{MetaStore, OpenError},
     worker::Report,
 };
@@ -101,7 +99,7 @@ impl HotAdd<'_> {
                     }
                     None => may_be_asked = false,
                 },
-                () = tokio::time::sleep(missing_data::POLL_INTERVAL) => {
+                () = tokio::time::sleep(refuse_on_missing_data::POLL_INTERVAL) => {
                     if let Some(why) = self.poll_refused(&mut incomplete, &mut feeds).await {
                         return why;
                     }
@@ -114,22 +112,22 @@ impl HotAdd<'_> {
     /// be reopened instead.
     async fn poll_refused(&mut self, incomplete: &mut RefusedDeviceWatch, feeds: &mut JoinSet<()>) -> Option<String> {
         let refused = self.server.refused();
-        let news = incomplete.poll(self.server, self.config, &refused).await;
+        let polled = incomplete.poll(self.server, self.config, &refused).await;
         let may_begin =
-            |device: &RefusedDevice| device.incomplete.is_some_and(|uuid| news.to_reinitialize.contains(&uuid));
-        self.to_reinitialize.extend(&news.to_reinitialize);
+            |device: &RefusedDevice| device.incomplete.is_some_and(|uuid| polled.to_reinitialize.contains(&uuid));
+        self.to_reinitialize.extend(&polled.to_reinitialize);
         if self.meta.is_none() {
-            if news.changed {
+            if polled.changed {
                 return Some("the missing files of the devices may be back".to_owned());
             }
             // While any device's data is still needed, wait for the real data directory and create nothing in its
             // place.
             let all = refused.iter().filter(|device| device.incomplete.is_some()).all(may_begin);
-            return (all && !news.to_reinitialize.is_empty())
+            return (all && !polled.to_reinitialize.is_empty())
                 .then(|| "the data on the devices is no longer needed".to_owned());
         }
         for device in refused.iter().filter(|device| device.incomplete.is_some()) {
-            if news.changed || may_begin(device) {
+            if polled.changed || may_begin(device) {
                 self.add_device(device.file.clone(), feeds).await;
             }
         }

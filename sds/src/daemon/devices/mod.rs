@@ -3,8 +3,8 @@
 
 pub(super) mod hot_add;
 pub(super) mod inventory;
-pub(super) mod missing_data;
-pub(super) mod reopen;
+pub(super) mod refuse_on_missing_data;
+pub(super) mod reopen_after_write_error;
 pub(super) mod start_data_thread;
 pub(super) mod watchdog;
 
@@ -22,7 +22,7 @@ use pflex_proto::ids::{ClusterId, DeviceId, DeviceUuid, Incarnation, SdsId};
 
 use super::{DeviceFile, SdsConfig, SdsError};
 use crate::{
-    device::{FileConfig, raw_disk, thin_detection},
+    device::{FileConfig, detect_thin_provisioning, raw_disk_claim},
     store::{
         self, FormatConfig, IfIncomplete, LocalDb, MetaStore, OpenError, OpenReport, Store, StoreConfig, Superblock,
     },
@@ -64,7 +64,7 @@ impl RefusedDevice {
 
     /// Whether a missing disk has appeared, or a busy one was released. May block.
     pub(super) fn has_become_available(&self) -> bool {
-        (self.missing && self.file.path.exists()) || (self.busy && raw_disk::is_unclaimed(&self.file.path))
+        (self.missing && self.file.path.exists()) || (self.busy && raw_disk_claim::is_unclaimed(&self.file.path))
     }
 }
 
@@ -192,20 +192,23 @@ pub(super) fn local_db(config: &SdsConfig) -> PathBuf {
 /// Then nothing is created and all devices are refused, including new ones, whose metadata would be lost when the real
 /// directory returns. Returns `None` if the database exists, or is not needed because all used devices may be
 /// reinitialised.
-pub(super) fn without_data_dir(config: &SdsConfig, emptied: &BTreeSet<DeviceUuid>) -> Option<(ClusterId, Devices)> {
+pub(super) fn without_data_dir(
+    config: &SdsConfig,
+    to_reinitialize: &BTreeSet<DeviceUuid>,
+) -> Option<(ClusterId, Devices)> {
     let path = local_db(config);
     if path.exists() {
         return None;
     }
-    let look = |file: &DeviceFile| match store::inspect(&FileConfig::default_layout(&file.path)) {
+    let probe = |file: &DeviceFile| match store::inspect(&FileConfig::default_layout(&file.path)) {
         Ok(superblock) => Some(superblock),
         Err(OpenError::Incomplete { superblock, .. }) => Some(*superblock),
         Err(_) => None,
     };
-    let found: Vec<(&DeviceFile, Option<Superblock>)> = config.devices.iter().map(|file| (file, look(file))).collect();
+    let found: Vec<(&DeviceFile, Option<Superblock>)> = config.devices.iter().map(|file| (file, probe(file))).collect();
     let used = |superblock: &Superblock| superblock.device != DeviceId(0) && !superblock.reinitialized;
     let needs = found.iter().filter_map(|(_, superblock)| superblock.filter(used));
-    let cluster = needs.clone().find(|superblock| !emptied.contains(&superblock.uuid))?.cluster;
+    let cluster = needs.clone().find(|superblock| !to_reinitialize.contains(&superblock.uuid))?.cluster;
     let refused = found.iter().map(|(file, superblock)| {
         let what = format!(
             "{} is missing, and the devices cannot be read without this metadata; check that the data \
@@ -230,13 +233,13 @@ pub(super) fn without_data_dir(config: &SdsConfig, emptied: &BTreeSet<DeviceUuid
 
 /// Formats an error and its causes on one line.
 pub(super) fn describe(error: &SdsError) -> String {
-    let mut said = error.to_string();
+    let mut message = error.to_string();
     let mut cause = std::error::Error::source(error).and_then(std::error::Error::source);
     while let Some(error) = cause {
-        said = format!("{said}: {error}");
+        message = format!("{message}: {error}");
         cause = error.source();
     }
-    said
+    message
 }
 
 pub(super) fn open_one(
@@ -251,7 +254,7 @@ pub(super) fn open_one(
     // A missing file is created. A raw block device is formatted only if its configuration entry allows that and it is
     // blank: a wrong path must never destroy data.
     if !device.path.exists() {
-        if device.path.is_symlink() || raw_disk::is_among_device_nodes(&device.path) {
+        if device.path.is_symlink() || raw_disk_claim::is_among_device_nodes(&device.path) {
             return Err(refused(OpenError::Missing));
         }
         check_backing_storage(device)?;
@@ -263,7 +266,7 @@ pub(super) fn open_one(
         let format = new_format(device, cluster, sds);
         Store::format_files(&files, 0, false, meta.as_ref(), &format).map_err(refused)?;
     }
-    if !is_block && raw_disk::is_among_device_nodes(&device.path) {
+    if !is_block && raw_disk_claim::is_among_device_nodes(&device.path) {
         let path = device.path.display();
         tracing::warn!(
             %path,
@@ -272,8 +275,8 @@ pub(super) fn open_one(
     }
     // Only warn about an existing thin-provisioned device: it was created by a release without this check, or on
     // purpose.
-    if let Ok(Some(doubt)) = thin_detection::device_risk(&device.path) {
-        tracing::warn!(path = %device.path.display(), "the device's space is not guaranteed: {doubt}");
+    if let Ok(Some(risk)) = detect_thin_provisioning::device_risk(&device.path) {
+        tracing::warn!(path = %device.path.display(), "the device's space is not guaranteed: {risk}");
     }
     let superblock = match store::inspect(&files) {
         Ok(superblock) => superblock,
@@ -291,14 +294,14 @@ pub(super) fn open_one(
 fn check_backing_storage(device: &DeviceFile) -> Result<(), SdsError> {
     let refused = |source| SdsError::Device { path: device.path.clone(), source };
     let parent = device.path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let doubt = if device.path.exists() {
-        thin_detection::device_risk(&device.path)
+    let risk = if device.path.exists() {
+        detect_thin_provisioning::device_risk(&device.path)
     } else {
-        thin_detection::directory_risk(parent)
+        detect_thin_provisioning::directory_risk(parent)
     };
     // Ignore a failed probe: creating the device will fail too, with a better error.
-    match doubt.ok().flatten() {
-        Some(doubt) if !device.allow_thin => Err(refused(OpenError::Thin { risk: doubt })),
+    match risk.ok().flatten() {
+        Some(risk) if !device.allow_thin => Err(refused(OpenError::Thin { risk })),
         Some(_) | None => Ok(()),
     }
 }
@@ -311,7 +314,7 @@ fn new_format(device: &DeviceFile, cluster: ClusterId, sds: SdsId) -> FormatConf
 /// Returns whether a block device's first 4 MiB and last MiB are zeros. Partition tables, file systems and volume
 /// managers have their signatures there.
 fn is_blank(path: &Path) -> Result<bool, OpenError> {
-    let look = || -> io::Result<bool> {
+    let probe = || -> io::Result<bool> {
         let mut file = File::open(path)?;
         let end = file.seek(SeekFrom::End(0))?;
         let mut piece = vec![0; BLANK_CHECK_BYTES];
@@ -328,7 +331,7 @@ fn is_blank(path: &Path) -> Result<bool, OpenError> {
         }
         Ok(true)
     };
-    look().map_err(|source| OpenError::File { action: "inspect", path: path.to_owned(), source })
+    probe().map_err(|source| OpenError::File { action: "inspect", path: path.to_owned(), source })
 }
 
 /// Creates a file device under temporary names, then renames the journal and finally the data file. After any crash, a
@@ -351,8 +354,9 @@ fn create_file_device(
     }
     let mut unfinished = device.path.as_os_str().to_owned();
     unfinished.push(".unfinished");
-    let (made, wanted) = (FileConfig::default_layout(Path::new(&unfinished)), FileConfig::default_layout(&device.path));
-    for path in [Some(&made.path), made.journal_path.as_ref()].into_iter().flatten() {
+    let (temporary, wanted) =
+        (FileConfig::default_layout(Path::new(&unfinished)), FileConfig::default_layout(&device.path));
+    for path in [Some(&temporary.path), temporary.journal_path.as_ref()].into_iter().flatten() {
         remove_if_exists(path).map_err(file("remove the unfinished", path))?;
     }
     if let Some(journal) = wanted.journal_path.as_ref().filter(|journal| journal.exists()) {
@@ -370,11 +374,11 @@ fn create_file_device(
         }
     }
     let format = new_format(device, cluster, sds);
-    Store::format_files(&made, device.size_bytes, device.preallocate, meta, &format).map_err(refused)?;
-    if let (Some(from), Some(to)) = (&made.journal_path, &wanted.journal_path) {
+    Store::format_files(&temporary, device.size_bytes, device.preallocate, meta, &format).map_err(refused)?;
+    if let (Some(from), Some(to)) = (&temporary.journal_path, &wanted.journal_path) {
         std::fs::rename(from, to).map_err(file("rename to", to))?;
     }
-    std::fs::rename(&made.path, &wanted.path).map_err(file("rename to", &wanted.path))?;
+    std::fs::rename(&temporary.path, &wanted.path).map_err(file("rename to", &wanted.path))?;
     durable_file::sync_parent(&wanted.path)?;
     Ok(())
 }
@@ -457,8 +461,11 @@ mod tests {
         let meta: Arc<dyn MetaStore> = MemoryMeta::new();
         let mount = dir.path().join("disk7");
         let error = open(&device(&mount), &meta).map(drop).unwrap_err();
-        let said = describe(&error);
-        assert!(said.contains(&format!("directory {} does not exist", mount.display())) && !mount.exists(), "{said}");
+        let message = describe(&error);
+        assert!(
+            message.contains(&format!("directory {} does not exist", mount.display())) && !mount.exists(),
+            "{message}"
+        );
     }
 
     pub(super) fn config(dir: &Path, devices: Vec<DeviceFile>) -> SdsConfig {

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pflex_common::{clock::MonotonicTime, map, net::TlsContext};
+use pflex_common::{map, monotonic_and_log_time::MonotonicTime, net::TlsContext};
 use pflex_proto::ids::{ClusterId, DeviceId, Member, Revision, SdsId};
 use tokio::sync::mpsc;
 

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::clock::MonotonicTime;
+use pflex_common::monotonic_and_log_time::MonotonicTime;
 use pflex_proto::ids::DeviceId;
 use tracing::{error, info};
 
@@ -40,9 +40,9 @@ impl Watchdog {
 
     /// Records the thread's iteration count. Returns how long the thread has been hung; `None` if it is not.
     fn check(&mut self, now: MonotonicTime, iterations: u64) -> Option<Duration> {
-        let away = now.since(self.last_check) >= MAX_CHECK_GAP;
+        let was_paused = now.since(self.last_check) >= MAX_CHECK_GAP;
         self.last_check = now;
-        if away || iterations != self.iterations {
+        if was_paused || iterations != self.iterations {
             (self.iterations, self.since) = (iterations, now);
         }
         let still = now.since(self.since);
@@ -98,12 +98,12 @@ mod tests {
     async fn a_hung_data_thread_is_distinguished_from_a_running_one() {
         let (device, _reports) = crate::worker::testing::device();
         let iterations = || device.counters.loop_iterations.load(Ordering::Relaxed);
-        let turned = async |from| {
+        let wait_for_iteration = async |from| {
             while iterations() == from {
                 tokio::task::yield_now().await
             }
         };
-        turned(iterations()).await;
+        wait_for_iteration(iterations()).await;
         let (begun, hangs) = tokio::sync::oneshot::channel();
         let (release, until) = std::sync::mpsc::channel();
         device.send(crate::worker::Command::Hang { begun, until }).await;
@@ -113,7 +113,7 @@ mod tests {
         assert_eq!(hung, Some(HANG_TIMEOUT));
         let stood_at = iterations();
         release.send(()).unwrap();
-        turned(stood_at).await;
+        wait_for_iteration(stood_at).await;
         assert_eq!(watchdog.check(at(6_500), iterations()), None);
         device.counters.hung_ms.store(7_100, Ordering::Relaxed);
         assert_eq!(device.counters.failure_reason(MonotonicTime::now()).unwrap(), "its data thread has hung for 7 s");

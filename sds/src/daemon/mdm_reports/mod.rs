@@ -8,13 +8,13 @@ use std::{sync::Arc, time::Duration};
 
 use pflex_common::mdm::{CallTimeouts, MdmError};
 use pflex_proto::{
+    grpc_error_status::Reason,
     ids::DeviceId,
     pb::{
         AckTokensRequest, PgProposal, PgProposalResult, ReconfigureReply, ReconfigureRequest, TokenUse,
         placement_client::PlacementClient, tokens_client::TokensClient,
     },
-    pg::PgConfig,
-    status::Reason,
+    pg_config::PgConfig,
 };
 use tokio::{sync::mpsc, task::JoinHandle};
 use tracing::{info, warn};
@@ -123,9 +123,9 @@ async fn propose_all(server: Arc<Server>, mut queue: mpsc::Receiver<ProposalRequ
         while let Ok(more) = queue.try_recv() {
             batch.push(more);
         }
-        for asked in batch.drain(..) {
-            let (ProposalRequest::Submit(device, _) | ProposalRequest::Withdraw(device, _)) = asked;
-            for (pg, expected_epoch) in proposals.handle(asked) {
+        for submitted in batch.drain(..) {
+            let (ProposalRequest::Submit(device, _) | ProposalRequest::Withdraw(device, _)) = submitted;
+            for (pg, expected_epoch) in proposals.handle(submitted) {
                 send_command(&server, device, Command::ProposalRejected { pg, expected_epoch });
             }
         }
@@ -141,12 +141,12 @@ async fn propose_all(server: Arc<Server>, mut queue: mpsc::Receiver<ProposalRequ
             }
         }
         window = None;
-        let asked = proposals.mark_sent();
-        match propose(&server, &asked).await {
+        let submitted = proposals.mark_sent();
+        match propose(&server, &submitted).await {
             Ok(reply) => {
                 pause = MIN_PROPOSAL_BACKOFF;
                 proposals.clear();
-                for ((device, proposal), result) in asked.iter().zip(reply.results) {
+                for ((device, proposal), result) in submitted.iter().zip(reply.results) {
                     deliver_decision(&server, *device, proposal, &result);
                 }
             }
@@ -156,7 +156,7 @@ async fn propose_all(server: Arc<Server>, mut queue: mpsc::Receiver<ProposalRequ
                 return server.takeover.declare(error.to_string());
             }
             Err(error) => {
-                warn!(%error, groups = asked.len(), "the MDM has not decided a PG configuration change yet; retrying");
+                warn!(%error, groups = submitted.len(), "the MDM has not decided a PG configuration change yet; retrying");
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(MAX_PROPOSAL_BACKOFF);
             }
@@ -207,13 +207,13 @@ fn send_command(server: &Server, device: DeviceId, command: Command) {
     }
 }
 
-async fn propose(server: &Server, asked: &[(DeviceId, Proposal)]) -> Result<ReconfigureReply, MdmError> {
+async fn propose(server: &Server, submitted: &[(DeviceId, Proposal)]) -> Result<ReconfigureReply, MdmError> {
     let call = |connection, id| {
         let request = ReconfigureRequest {
             request: Some(id),
             sds_id: server.id.0,
             process_id: server.process.as_bytes().to_vec(),
-            proposals: asked.iter().map(|(device, proposal)| to_proto(*device, proposal)).collect(),
+            proposals: submitted.iter().map(|(device, proposal)| to_proto(*device, proposal)).collect(),
         };
         async move { PlacementClient::new(connection).reconfigure(request).await }
     };
@@ -223,9 +223,9 @@ async fn propose(server: &Server, asked: &[(DeviceId, Proposal)]) -> Result<Reco
 /// Builds the protobuf form of a PG configuration proposal. The proposing device stays primary, unless it proposes its
 /// own removal or another primary.
 fn to_proto(device: DeviceId, proposal: &Proposal) -> PgProposal {
-    let stays = proposal.in_sync.iter().find(|member| member.device == device);
-    let primary = stays.or(proposal.in_sync.first()).map_or(0, |member| member.device.0);
-    let (primary, lost_writes, unheard) = match proposal.reason {
+    let proposer = proposal.in_sync.iter().find(|member| member.device == device);
+    let primary = proposer.or(proposal.in_sync.first()).map_or(0, |member| member.device.0);
+    let (primary, lost_writes, unreachable) = match proposal.reason {
         ProposalReason::HasNewerWrites(member) => (member.device.0, 0, 0),
         ProposalReason::LostWrites(member) => (primary, member.device.0, 0),
         ProposalReason::SecondaryTimedOut(backup) => (primary, 0, backup.device.0),
@@ -241,6 +241,6 @@ fn to_proto(device: DeviceId, proposal: &Proposal) -> PgProposal {
         primary_device_id: primary,
         activate: proposal.reason == ProposalReason::Activation,
         lost_writes_device_id: lost_writes,
-        unheard_device_id: unheard,
+        unheard_device_id: unreachable,
     }
 }

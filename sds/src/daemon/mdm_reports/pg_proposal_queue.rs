@@ -38,8 +38,8 @@ impl ProposalQueue {
 
     /// Queues or withdraws PG configuration proposals. Returns the PG and expected epoch of each proposal that it
     /// withdrew.
-    pub(crate) fn handle(&mut self, asked: ProposalRequest) -> Vec<(PgId, Epoch)> {
-        match asked {
+    pub(crate) fn handle(&mut self, request: ProposalRequest) -> Vec<(PgId, Epoch)> {
+        match request {
             ProposalRequest::Submit(device, proposal) => {
                 let is_newer = |known: &QueuedProposal| known.proposal.expected_epoch <= proposal.expected_epoch;
                 if self.0.get(&proposal.pg).is_none_or(is_newer) {
@@ -49,11 +49,11 @@ impl ProposalQueue {
             }
             ProposalRequest::Withdraw(device, joiner) => {
                 let reason = ProposalReason::JoinerSynced(joiner);
-                let gone = |waiting: &QueuedProposal| {
+                let withdrawn = |waiting: &QueuedProposal| {
                     !waiting.sent && (waiting.device, waiting.proposal.reason) == (device, reason)
                 };
-                let gone = self.0.extract_if(|_, waiting| gone(waiting));
-                gone.map(|(pg, waiting)| (pg, waiting.proposal.expected_epoch)).collect()
+                let withdrawn = self.0.extract_if(|_, waiting| withdrawn(waiting));
+                withdrawn.map(|(pg, waiting)| (pg, waiting.proposal.expected_epoch)).collect()
             }
         }
     }
@@ -89,18 +89,19 @@ mod tests {
         Member { device: DeviceId(device), sds: SdsId(device), incarnation: Incarnation(1) }
     }
 
-    fn proposal(group: u32, epoch: u64, reason: ProposalReason) -> ProposalRequest {
-        let proposal = Proposal { pg: pg(group), expected_epoch: Epoch(epoch), in_sync: Vec::new(), reason };
+    fn proposal(index: u32, epoch: u64, reason: ProposalReason) -> ProposalRequest {
+        let proposal = Proposal { pg: pg(index), expected_epoch: Epoch(epoch), in_sync: Vec::new(), reason };
         ProposalRequest::Submit(DeviceId(1), proposal)
     }
 
     #[test]
     fn a_join_can_be_withdrawn_only_before_it_is_sent() {
-        let join = |group, of| proposal(group, 5, ProposalReason::JoinerSynced(member(of)));
+        let join = |index, joiner| proposal(index, 5, ProposalReason::JoinerSynced(member(joiner)));
         let mut proposals = ProposalQueue::default();
-        for asked in [join(1, 2), join(2, 3), join(3, 2), proposal(4, 5, ProposalReason::SecondaryTimedOut(member(2)))]
+        for request in
+            [join(1, 2), join(2, 3), join(3, 2), proposal(4, 5, ProposalReason::SecondaryTimedOut(member(2)))]
         {
-            assert_eq!(proposals.handle(asked), []);
+            assert_eq!(proposals.handle(request), []);
         }
         assert!(!proposals.has_only_joins());
         assert_eq!(
@@ -108,9 +109,9 @@ mod tests {
             [],
             "other devices' proposals are not withdrawn"
         );
-        let mut gone = proposals.handle(ProposalRequest::Withdraw(DeviceId(1), member(2)));
-        gone.sort();
-        assert_eq!(gone, [(pg(1), Epoch(5)), (pg(3), Epoch(5))]);
+        let mut withdrawn = proposals.handle(ProposalRequest::Withdraw(DeviceId(1), member(2)));
+        withdrawn.sort();
+        assert_eq!(withdrawn, [(pg(1), Epoch(5)), (pg(3), Epoch(5))]);
         assert_eq!(proposals.mark_sent().len(), 2);
         // The MDM has not answered the sent proposal, so it may have committed and cannot be withdrawn.
         assert_eq!(

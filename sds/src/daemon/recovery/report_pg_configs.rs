@@ -49,7 +49,7 @@ impl Reporter<'_> {
             .max(layered.len())
             .max(1);
         for number in 0..parts {
-            let groups = opened.configs.chunks(PGS_PER_PART).nth(number).unwrap_or_default();
+            let configs = opened.configs.chunks(PGS_PER_PART).nth(number).unwrap_or_default();
             let trees = trees.chunks(TREE_IDS_PER_PART).nth(number).unwrap_or_default();
             let call = |connection, id| {
                 let request = ReportGroupsRequest {
@@ -60,10 +60,10 @@ impl Reporter<'_> {
                     device_uuid: superblock.uuid.as_bytes().to_vec(),
                     device_id: superblock.device.0,
                     incarnation: superblock.incarnation.0,
-                    groups: groups.iter().map(pg_report).collect(),
+                    groups: configs.iter().map(pg_report).collect(),
                     last: number + 1 == parts,
-                    pg_count: opened.pg_count.map_or(0, |sorting| sorting.pg_count),
-                    sorted_pool_id: opened.pg_count.map_or(0, |sorting| sorting.pool.0),
+                    pg_count: opened.pg_count.map_or(0, |count| count.pg_count),
+                    sorted_pool_id: opened.pg_count.map_or(0, |count| count.pool.0),
                     vtree_ids: trees.to_vec(),
                     names_vtrees: true,
                     trees: layered.get(number).cloned().unwrap_or_default(),
@@ -78,17 +78,17 @@ impl Reporter<'_> {
 
 /// Splits the snapshot layer trees (L13) into parts that each fit into a message to the MDM.
 fn split_into_parts(trees: &[KnownTree]) -> Vec<Vec<KnownTree>> {
-    let (mut parts, mut room): (Vec<Vec<KnownTree>>, usize) = (Vec::new(), 0);
+    let (mut parts, mut budget): (Vec<Vec<KnownTree>>, usize) = (Vec::new(), 0);
     for tree in trees {
         let bytes = prost::Message::encoded_len(tree);
         match parts.last_mut() {
-            Some(part) if bytes <= room => part.push(tree.clone()),
+            Some(part) if bytes <= budget => part.push(tree.clone()),
             Some(_) | None => {
                 parts.push(vec![tree.clone()]);
-                room = TREE_BYTES;
+                budget = TREE_BYTES;
             }
         }
-        room = room.saturating_sub(bytes);
+        budget = budget.saturating_sub(bytes);
     }
     parts
 }

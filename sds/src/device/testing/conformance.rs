@@ -87,8 +87,8 @@ fn out_of_range_io_is_rejected(device: &dyn Device) {
     assert!(matches!(read_blocking(device, offset, 1), Err(DeviceError::OutOfRange { .. })));
     let write = Op::Write { offset: u64::MAX, data: vec![Bytes::from_static(b"x")] };
     assert!(matches!(run(device, write), Err(DeviceError::OutOfRange { .. })));
-    let crooked = Op::WriteDurable { offset: 512, data: AlignedBuffer::padded(b"x") };
-    assert!(matches!(run(device, crooked), Err(DeviceError::Unaligned { offset: 512, .. })));
+    let unaligned = Op::WriteDurable { offset: 512, data: AlignedBuffer::padded(b"x") };
+    assert!(matches!(run(device, unaligned), Err(DeviceError::Unaligned { offset: 512, .. })));
 }
 
 fn many_operations_complete_once_each(device: &Arc<dyn Device>) {

@@ -50,7 +50,7 @@ pub enum DurabilityBug {
 
 #[derive(Default)]
 struct State {
-    lie: Option<DurabilityBug>,
+    durability_bug: Option<DurabilityBug>,
     durable: BTreeMap<u64, Page>,
     /// The page contents that reads see; pages not here are as in `durable`.
     visible: BTreeMap<u64, Page>,
@@ -82,8 +82,8 @@ impl MemoryDevice {
     }
 
     /// Makes the device violate the given guarantee.
-    pub fn set_durability_bug(&self, lie: DurabilityBug) {
-        self.state().lie = Some(lie);
+    pub fn set_durability_bug(&self, bug: DurabilityBug) {
+        self.state().durability_bug = Some(bug);
     }
 
     /// Returns the number of waiting operations.
@@ -133,7 +133,7 @@ impl MemoryDevice {
     /// sectors of each unsynced page; it is called in write order, with in-flight operations last.
     pub fn after_power_loss(&self, mut keep: impl FnMut(UnsyncedPage) -> [bool; SECTORS]) -> Arc<Self> {
         let state = self.state();
-        let mut cut = State {
+        let mut surviving = State {
             durable: state.durable.clone(),
             visible: state.visible.clone(),
             unsynced: state.unsynced.clone(),
@@ -141,12 +141,12 @@ impl MemoryDevice {
             ..State::default()
         };
         for (op, ..) in &state.queue {
-            cut.execute_as_unsynced(op);
+            surviving.execute_as_unsynced(op);
         }
         drop(state);
-        let total = cut.unsynced.len();
-        for (number, (_, page, content)) in cut.unsynced.into_iter().enumerate() {
-            let target = cut.durable.entry(page).or_insert_with(|| Box::new([0; ALIGNMENT]));
+        let total = surviving.unsynced.len();
+        for (number, (_, page, content)) in surviving.unsynced.into_iter().enumerate() {
+            let target = surviving.durable.entry(page).or_insert_with(|| Box::new([0; ALIGNMENT]));
             for (sector, kept) in keep(UnsyncedPage { number, total }).into_iter().enumerate() {
                 let bytes = sector * SECTOR..(sector + 1) * SECTOR;
                 if kept {
@@ -156,7 +156,7 @@ impl MemoryDevice {
         }
         Arc::new(Self {
             capacity: self.capacity,
-            state: Mutex::new(State { durable: cut.durable, ..State::default() }),
+            state: Mutex::new(State { durable: surviving.durable, ..State::default() }),
         })
     }
 
@@ -212,8 +212,10 @@ impl State {
                 self.read(offset, &mut buffer);
                 return Done::Read(buffer);
             }
-            Op::WriteDurable { .. } if self.lie == Some(DurabilityBug::WriteDurable) => self.execute_as_unsynced(&op),
-            Op::Sync if self.lie == Some(DurabilityBug::Sync) => {}
+            Op::WriteDurable { .. } if self.durability_bug == Some(DurabilityBug::WriteDurable) => {
+                self.execute_as_unsynced(&op)
+            }
+            Op::Sync if self.durability_bug == Some(DurabilityBug::Sync) => {}
             Op::WriteDurable { offset, data } => {
                 let first = self.writes;
                 self.write(offset, data.as_slice());

@@ -66,9 +66,9 @@ impl Device for UringDevice {
         if let Op::Read { offset, length: length @ ..=SMALL_READ_BYTES } = op
             && op.check(self.capacity()).is_ok()
             && let Some(file_offset) = offset.checked_sub(self.data_file_offset().unwrap_or(0))
-            && let Ok(place) = self.reads.try_reserve()
+            && let Ok(permit) = self.reads.try_reserve()
         {
-            place.send(Read { offset, file_offset, buffer: BytesMut::zeroed(length), done });
+            permit.send(Read { offset, file_offset, buffer: BytesMut::zeroed(length), done });
         } else {
             self.threads.submit(op, done);
         }

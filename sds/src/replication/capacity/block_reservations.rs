@@ -13,12 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use pflex_proto::ids::{Member, Sequence};
 
 use crate::replication::{
-    effect::Effect,
-    event::ClientWrite,
+    input_events::ClientWrite,
     limits::MAX_QUEUED,
     message::Body,
+    output_effects::Effect,
     primary::Primary,
-    replica_state::{Cx, ReplicaState},
+    shared_role_state::{Cx, ReplicaState},
     snapshot_layers::blocks,
     testing::injected_bugs::Bug,
     types::{PgRejection, RequestId},
@@ -239,8 +239,8 @@ impl<D: Clone> Primary<D> {
 
     /// Releases the reservations of writes that were abandoned before being ordered. Called on each tick.
     pub(crate) fn release_unused_blocks(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
-        let all_hear = self.secondaries.iter().all(|secondary| base.is_connected(secondary.member));
-        if self.block_reservations.outstanding.is_empty() || !all_hear || base.injected.is(Bug::KeepReservations) {
+        let all_connected = self.secondaries.iter().all(|secondary| base.is_connected(secondary.member));
+        if self.block_reservations.outstanding.is_empty() || !all_connected || base.injected.is(Bug::KeepReservations) {
             return;
         }
         let wanted = self.needed_reservations();

@@ -11,7 +11,7 @@ use pflex_proto::ids::{ChunkId, Member};
 use crate::replication::{
     message::Body,
     primary::Primary,
-    replica_state::{Cx, ReplicaState},
+    shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
 };
 
@@ -29,16 +29,16 @@ impl ChunkReservations {
     }
 
     pub(crate) fn on_reply(&mut self, chunk: ChunkId, member: Member) {
-        if let Some(owing) = self.pending.get_mut(&chunk)
-            && let Some(place) = owing.iter().position(|owes| *owes == member)
+        if let Some(awaited) = self.pending.get_mut(&chunk)
+            && let Some(index) = awaited.iter().position(|secondary| *secondary == member)
         {
-            owing.swap_remove(place);
+            awaited.swap_remove(index);
         }
     }
 
     /// Stops waiting for a disconnected secondary's replies to space reservations.
     pub(crate) fn disconnected(&mut self, member: Member) {
-        self.pending.values_mut().for_each(|owing| owing.retain(|owes| *owes != member));
+        self.pending.values_mut().for_each(|awaited| awaited.retain(|secondary| *secondary != member));
     }
 
     /// Stops tracking `chunk`, whose reservation was consumed or released.
@@ -52,12 +52,12 @@ impl<D: Clone> Primary<D> {
     /// chunk's lock until it is ordered, so an unlocked chunk has no such write.
     pub(crate) fn release_unused(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
         // An `Unreserve` for a disconnected secondary would be lost and never resent.
-        let all_hear = self.secondaries.iter().all(|secondary| base.is_connected(secondary.member));
-        if !all_hear || base.injected.is(Bug::KeepReservations) {
+        let all_connected = self.secondaries.iter().all(|secondary| base.is_connected(secondary.member));
+        if !all_connected || base.injected.is(Bug::KeepReservations) {
             return;
         }
-        let unused = |(chunk, owing): (&ChunkId, &Vec<Member>)| {
-            (owing.is_empty() && !self.locks.is_locked(*chunk)).then_some(*chunk)
+        let unused = |(chunk, awaited): (&ChunkId, &Vec<Member>)| {
+            (awaited.is_empty() && !self.locks.is_locked(*chunk)).then_some(*chunk)
         };
         for chunk in self.chunk_reservations.pending.iter().filter_map(unused).collect::<Vec<_>>() {
             self.chunk_reservations.remove(chunk);

@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use pflex_proto::ids::{ChunkId, Member};
 
 use crate::replication::{
-    event::ClientWrite,
+    input_events::ClientWrite,
     limits::MAX_QUEUED,
     scrub::block_repair::RepairResult,
     types::{Extent, RequestId, ReservationId, WriteKind},
@@ -96,9 +96,9 @@ impl<D: Clone> ChunkLocks<D> {
     /// Queues a write behind its chunk's lock. Fails with the request id if the queue is full.
     pub(crate) fn queue(&mut self, write: ClientWrite<D>) -> Result<(), RequestId> {
         match self.chunks.get_mut(&write.chunk) {
-            Some(hold) if self.queued < MAX_QUEUED => {
+            Some(lock) if self.queued < MAX_QUEUED => {
                 self.queued += 1;
-                hold.waiting.push_back(write);
+                lock.waiting.push_back(write);
                 Ok(())
             }
             Some(_) | None => Err(write.request),
@@ -108,19 +108,19 @@ impl<D: Clone> ChunkLocks<D> {
     /// Cancels a write (S9, S20). Returns `true` if it was removed from a queue, so that the caller must reject it. A
     /// write that owns a lock is rejected when the lock is released; a write not found here is unaffected.
     pub(crate) fn cancel(&mut self, request: RequestId) -> bool {
-        for hold in self.chunks.values_mut() {
-            if let Some(place) = hold.waiting.iter().position(|write| write.request == request) {
-                hold.waiting.remove(place);
+        for lock in self.chunks.values_mut() {
+            if let Some(index) = lock.waiting.iter().position(|write| write.request == request) {
+                lock.waiting.remove(index);
                 self.queued -= 1;
                 return true;
             }
             if let LockReason::Merging(write)
             | LockReason::Reserving(write, _)
             | LockReason::DivergenceLimit(write)
-            | LockReason::Repairing(Some(write)) = &hold.reason
+            | LockReason::Repairing(Some(write)) = &lock.reason
                 && write.request == request
             {
-                hold.cancelled = true;
+                lock.cancelled = true;
             }
         }
         false
@@ -132,7 +132,7 @@ impl<D: Clone> ChunkLocks<D> {
 
     /// Returns the chunks whose space reservation secondary `member` has not answered, each with its `spare` flag.
     pub(crate) fn reserving(&self, member: Member) -> Vec<(ChunkId, bool)> {
-        let missing = |(chunk, hold): (&ChunkId, &ChunkLock<D>)| match &hold.reason {
+        let missing = |(chunk, lock): (&ChunkId, &ChunkLock<D>)| match &lock.reason {
             LockReason::Reserving(write, missing) if missing.contains(&member) => Some((*chunk, write.spare)),
             _ => None,
         };
@@ -143,25 +143,25 @@ impl<D: Clone> ChunkLocks<D> {
 
     /// Returns the block reservations of the waiting writes.
     pub(crate) fn block_reservations(&self) -> impl Iterator<Item = ReservationId> {
-        let of = |hold: &ChunkLock<D>| match &hold.reason {
+        let owner_reservation = |lock: &ChunkLock<D>| match &lock.reason {
             LockReason::Syncing | LockReason::ScrubFix | LockReason::Repairing(None) => None,
             LockReason::Merging(write)
             | LockReason::Reserving(write, _)
             | LockReason::DivergenceLimit(write)
             | LockReason::Repairing(Some(write)) => write.head.reservation,
         };
-        self.chunks.values().flat_map(move |hold| {
-            of(hold).into_iter().chain(hold.waiting.iter().filter_map(|write| write.head.reservation))
+        self.chunks.values().flat_map(move |lock| {
+            owner_reservation(lock).into_iter().chain(lock.waiting.iter().filter_map(|write| write.head.reservation))
         })
     }
 
-    /// Returns a chunk that was locked to limit replica divergence (L9) and whose write `bars` no longer blocks.
-    pub(crate) fn next_unthrottled(&self, bars: impl Fn(&ClientWrite<D>) -> bool) -> Option<ChunkId> {
-        let goes_on = |chunk: &&ChunkId| match self.chunks.get(chunk).map(|hold| &hold.reason) {
-            Some(LockReason::DivergenceLimit(write)) => !bars(write),
+    /// Returns a chunk that was locked to limit replica divergence (L9) and whose write `is_blocked` no longer blocks.
+    pub(crate) fn next_unthrottled(&self, is_blocked: impl Fn(&ClientWrite<D>) -> bool) -> Option<ChunkId> {
+        let can_proceed = |chunk: &&ChunkId| match self.chunks.get(chunk).map(|lock| &lock.reason) {
+            Some(LockReason::DivergenceLimit(write)) => !is_blocked(write),
             _ => false,
         };
-        self.throttled.iter().find(goes_on).copied()
+        self.throttled.iter().find(can_proceed).copied()
     }
 
     /// Ends the read of a read-modify-write and returns its chunk.
@@ -171,7 +171,7 @@ impl<D: Clone> ChunkLocks<D> {
 
     /// Returns whether the chunk is locked for resync or repair, so that no write is about to be ordered on it.
     pub(crate) fn is_quiesced(&self, chunk: ChunkId) -> bool {
-        let reason = self.chunks.get(&chunk).map(|hold| &hold.reason);
+        let reason = self.chunks.get(&chunk).map(|lock| &lock.reason);
         matches!(reason, Some(LockReason::Syncing | LockReason::ScrubFix | LockReason::Repairing(_)))
     }
 
@@ -181,11 +181,11 @@ impl<D: Clone> ChunkLocks<D> {
 
     /// Turns a failed read-modify-write into a repair and returns the extent to repair. At most once per write.
     pub(crate) fn repair_for_merge(&mut self, chunk: ChunkId) -> Option<Extent> {
-        let hold =
-            self.chunks.get_mut(&chunk).filter(|hold| !hold.cancelled && hold.repaired == RepairResult::NotTried)?;
-        let LockReason::Merging(write) = &hold.reason else { return None };
+        let lock =
+            self.chunks.get_mut(&chunk).filter(|lock| !lock.cancelled && lock.repaired == RepairResult::NotTried)?;
+        let LockReason::Merging(write) = &lock.reason else { return None };
         let (write, extent) = (write.clone(), write.extent);
-        hold.reason = LockReason::Repairing(Some(write));
+        lock.reason = LockReason::Repairing(Some(write));
         Some(extent)
     }
 
@@ -195,21 +195,21 @@ impl<D: Clone> ChunkLocks<D> {
         chunk: ChunkId,
         done: impl FnOnce(Extent) -> RepairResult,
     ) -> Option<(ClientWrite<D>, D)> {
-        let hold = self.chunks.get_mut(&chunk)?;
-        let LockReason::Repairing(Some(write)) = &hold.reason else { return None };
+        let lock = self.chunks.get_mut(&chunk)?;
+        let LockReason::Repairing(Some(write)) = &lock.reason else { return None };
         let WriteKind::Data(data) = &write.kind else { return None };
         let (write, data) = (write.clone(), data.clone());
-        (hold.reason, hold.repaired) = (LockReason::Merging(write.clone()), done(write.extent));
+        (lock.reason, lock.repaired) = (LockReason::Merging(write.clone()), done(write.extent));
         self.merging.insert(write.request, chunk);
         Some((write, data))
     }
 
     /// Unlocks a chunk. The caller must readmit the returned writes.
     pub(crate) fn unlock(&mut self, chunk: ChunkId) -> Option<ChunkLock<D>> {
-        let hold = self.chunks.remove(&chunk)?;
+        let lock = self.chunks.remove(&chunk)?;
         self.throttled.remove(&chunk);
-        self.queued -= hold.waiting.len();
-        Some(hold)
+        self.queued -= lock.waiting.len();
+        Some(lock)
     }
 
     /// Drops all locks at the end of the epoch. Returns their requests, sorted to keep simulations deterministic.
@@ -217,7 +217,7 @@ impl<D: Clone> ChunkLocks<D> {
         self.queued = 0;
         self.merging.clear();
         self.throttled.clear();
-        let mut requests: Vec<_> = self.chunks.drain().flat_map(|(_, hold)| hold.requests()).collect();
+        let mut requests: Vec<_> = self.chunks.drain().flat_map(|(_, lock)| lock.requests()).collect();
         requests.sort_unstable();
         requests
     }

@@ -6,7 +6,7 @@
 
 pub(super) mod chunk_locks;
 pub(super) mod in_flight_writes;
-pub(super) mod membership_changes;
+pub(super) mod pg_config_proposals;
 pub(super) mod read_path;
 pub(super) mod reconcile_replicas;
 pub(super) mod write_path;
@@ -17,20 +17,20 @@ use pflex_proto::ids::{ChunkId, Member};
 
 use super::{
     capacity::{block_reservations::BlockReservations, chunk_reservations::ChunkReservations},
-    effect::Effect,
     message::Body,
+    output_effects::Effect,
     rebuild::resync_source::Resync,
-    replica_state::{Cx, ReplicaState},
     scrub::{
         Scrub,
         block_repair::{RepairSource, Repairs, Requester},
     },
+    shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
     types::{ChunkDelta, ChunkEntry, Extent, PgRejection, ResyncStall, Round, ScrubOutcome, Time},
 };
 use chunk_locks::ChunkLocks;
 use in_flight_writes::WriteWindow;
-use membership_changes::Membership;
+use pg_config_proposals::Membership;
 use read_path::Reads;
 use reconcile_replicas::Reconcile;
 use write_path::{reply_written, resend};
@@ -262,17 +262,17 @@ impl<D: Clone> Primary<D> {
         cx: &mut Cx<'_, D>,
         round: Round,
         chunk: ChunkId,
-        image: Option<ChunkDelta<D>>,
+        delta: Option<ChunkDelta<D>>,
     ) {
-        if !base.failed && self.on_scrub_delta(base, cx, (round, chunk), image.as_ref()) {
+        if !base.failed && self.on_scrub_delta(base, cx, (round, chunk), delta.as_ref()) {
             return;
         }
-        match (&mut self.phase, image) {
+        match (&mut self.phase, delta) {
             _ if base.failed => {}
-            (Phase::Opening(reconcile), Some(image)) => reconcile.on_delta(base, cx, round, chunk, image),
-            (Phase::Serving, Some(image)) => {
+            (Phase::Opening(reconcile), Some(delta)) => reconcile.on_delta(base, cx, round, chunk, delta),
+            (Phase::Serving, Some(delta)) => {
                 if let Some(resync) = &mut self.resync {
-                    resync.on_delta(base, cx, round, chunk, image);
+                    resync.on_delta(base, cx, round, chunk, delta);
                 }
             }
             // A primary cannot reconcile a chunk that it cannot read, so another replica should take over.
@@ -425,8 +425,8 @@ impl<D: Clone> Primary<D> {
             return self.membership.step_down(base, cx);
         }
         self.exclude_stale(base, cx);
-        if let Some(silent) = self.timed_out_secondary(base, cx.now) {
-            self.membership.secondary_timed_out(base, cx, silent);
+        if let Some(unresponsive) = self.timed_out_secondary(base, cx.now) {
+            self.membership.secondary_timed_out(base, cx, unresponsive);
         }
         if self.resync.as_ref().is_some_and(|resync| resync.has_timed_out(cx.now)) {
             self.drop_joiner(base, cx, None);
@@ -440,11 +440,11 @@ impl<D: Clone> Primary<D> {
         self.release_unused_blocks(base, cx);
         self.propose_ready_joiner(base, cx);
         self.start_resync(base, cx);
-        let mut told = false;
+        let mut sent_watermark = false;
         for secondary in &mut self.secondaries {
-            told |= secondary.send_watermark(base, cx);
+            sent_watermark |= secondary.send_watermark(base, cx);
         }
-        if told {
+        if sent_watermark {
             cx.emit(Effect::NoteWatermark { watermark: base.committed });
         }
     }
@@ -503,9 +503,12 @@ impl<D: Clone> Primary<D> {
         }
         let down =
             |secondary: &WriteStream| secondary.down_since().is_some_and(|since| now.since(since) > RECONNECT_GRACE);
-        let owes = |secondary: &WriteStream| {
+        let is_overdue = |secondary: &WriteStream| {
             secondary.awaiting_since().is_some_and(|since| now.since(since) > SECONDARY_TIMEOUT)
         };
-        self.secondaries.iter().find(|secondary| down(secondary) || owes(secondary)).map(|secondary| secondary.member)
+        self.secondaries
+            .iter()
+            .find(|secondary| down(secondary) || is_overdue(secondary))
+            .map(|secondary| secondary.member)
     }
 }

@@ -11,12 +11,12 @@ use pflex_proto::tree::View;
 
 use super::Primary;
 use crate::replication::{
-    effect::Effect,
-    event::ClientRead,
+    input_events::ClientRead,
     limits::MAX_READS,
+    output_effects::Effect,
     rebuild::resync_source::Resync,
-    replica_state::{Cx, ReplicaState},
     scrub::block_repair::{RepairResult, RepairSource, Requester},
+    shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
     types::{Extent, Head, Outcome, PgRejection, RequestId},
 };

@@ -9,10 +9,10 @@ use std::collections::HashMap;
 use pflex_proto::ids::{ChunkId, Member, Sequence, Version};
 
 use crate::replication::{
-    effect::Effect,
     limits::{RESTART_TIMEOUT, SECONDARY_TIMEOUT, SYNC_PARALLEL},
     message::Body,
-    replica_state::{Cx, ReplicaState},
+    output_effects::Effect,
+    shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
     types::{ChunkDelta, ChunkEntry, Round, Time},
 };
@@ -95,14 +95,14 @@ impl Reconcile {
     /// they may know that its files are stale (S26), and hosts do not boot simultaneously after a power loss.
     pub(crate) fn timed_out<D: Clone>(&self, base: &ReplicaState<D>, now: Time) -> Option<Member> {
         let timeout = if base.caught_up { SECONDARY_TIMEOUT } else { RESTART_TIMEOUT };
-        let owes = |peer: &&Peer| match peer.stage {
+        let is_awaited = |peer: &&Peer| match peer.stage {
             PeerStage::Unreached | PeerStage::Collecting | PeerStage::Opening => true,
             // A slow local store must not count as a peer timeout.
             PeerStage::Fixing => peer.fixing.values().any(|theirs| *theirs),
             PeerStage::Collected | PeerStage::Opened => false,
         };
         let late = |peer: &&Peer| now.since(peer.awaiting_since) > timeout;
-        self.peers.iter().filter(owes).find(late).map(|peer| peer.member)
+        self.peers.iter().filter(is_awaited).find(late).map(|peer| peer.member)
     }
 
     /// Returns whether all secondaries have sent their lists of chunk versions and the comparison has not begun.
@@ -251,18 +251,18 @@ impl Reconcile {
         cx: &mut Cx<'_, D>,
         round: Round,
         chunk: ChunkId,
-        image: ChunkDelta<D>,
+        delta: ChunkDelta<D>,
     ) {
         let Some(peer) = self.peers.iter_mut().find(|peer| peer.round == round) else { return };
         if let Some(theirs) = peer.fixing.get_mut(&chunk) {
-            if image.more {
+            if delta.more {
                 peer.has_diverged = true;
                 return;
             }
             *theirs = true;
             peer.awaiting_since = cx.now;
             let operations = base.operations.entries_for(chunk);
-            base.send(cx, peer.member, Body::Fix { round, chunk, image, operations });
+            base.send(cx, peer.member, Body::Fix { round, chunk, delta, operations });
         }
     }
 }

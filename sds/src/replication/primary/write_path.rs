@@ -10,13 +10,13 @@ use super::{
     writeback_durability::Waiter,
 };
 use crate::replication::{
-    effect::Effect,
-    event::{ClientFlush, ClientWrite},
+    input_events::{ClientFlush, ClientWrite},
     limits::MAX_WAITERS,
     message::Body,
+    output_effects::Effect,
     rebuild::resync_source::Forward,
-    replica_state::{Cx, ReplicaState},
     scrub::block_repair::{RepairResult, RepairSource, Requester},
+    shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
     types::{Extent, Head, OrderedWrite, Outcome, PgRejection, RequestId, WriteKind},
     write_deduplication::Lookup,
@@ -151,8 +151,8 @@ impl<D: Clone> Primary<D> {
             self.chunk_reservations.remove(chunk);
         }
         let Head { layer, reservation, .. } = head;
-        if let Some(ask) = reservation {
-            self.block_reservations.remove(ask);
+        if let Some(id) = reservation {
+            self.block_reservations.remove(id);
         }
         let write =
             OrderedWrite { version, chunk, layer, extent, kind, reservation, client, operation, low_water, trace };
@@ -256,22 +256,22 @@ impl<D: Clone> Primary<D> {
 
     /// Unlocks a chunk and readmits the writes that waited for it.
     pub(crate) fn unlock(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, reserved: bool) {
-        let Some(hold) = self.locks.unlock(chunk) else { return };
-        let mut writes: Vec<ClientWrite<D>> = Vec::with_capacity(hold.waiting.len() + 1);
-        match hold.reason {
+        let Some(lock) = self.locks.unlock(chunk) else { return };
+        let mut writes: Vec<ClientWrite<D>> = Vec::with_capacity(lock.waiting.len() + 1);
+        match lock.reason {
             LockReason::Syncing | LockReason::ScrubFix | LockReason::Repairing(None) => {}
             LockReason::Merging(write)
             | LockReason::Reserving(write, _)
             | LockReason::DivergenceLimit(write)
             | LockReason::Repairing(Some(write)) => {
-                if hold.cancelled {
+                if lock.cancelled {
                     cx.refuse(write.request, PgRejection::Cancelled);
                 } else {
                     writes.push(write);
                 }
             }
         }
-        writes.extend(hold.waiting);
+        writes.extend(lock.waiting);
         if reserved {
             writes.iter_mut().for_each(|write| write.creates_chunk = false);
         }

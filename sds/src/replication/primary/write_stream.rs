@@ -6,7 +6,7 @@ use pflex_proto::ids::{Member, Sequence};
 
 use crate::replication::{
     message::Body,
-    replica_state::{Cx, ReplicaState},
+    shared_role_state::{Cx, ReplicaState},
     types::{OrderedWrite, Round, Time},
 };
 

@@ -30,10 +30,10 @@ impl LeaseWaits {
     }
 
     /// Records the lease of `holder`, the primary of the epoch that is ending.
-    pub(crate) fn add_holder(&mut self, now: Time, holder: Member, lapses: Time) {
+    pub(crate) fn add_holder(&mut self, now: Time, holder: Member, expires_at: Time) {
         self.holders.retain(|(known, until)| *until > now && *known != holder);
-        if lapses > now {
-            self.holders.push((holder, lapses));
+        if expires_at > now {
+            self.holders.push((holder, expires_at));
         }
     }
 

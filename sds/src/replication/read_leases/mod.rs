@@ -108,9 +108,9 @@ impl Leases {
     /// and the MDM has seen the same. Returns `true` if this was not yet known.
     pub fn mark_dead(&mut self, device: DeviceId, incarnation: Incarnation) -> bool {
         let known = self.dead.entry(device).or_default();
-        let news = *known < incarnation;
+        let is_new = *known < incarnation;
         *known = incarnation.max(*known);
-        news
+        is_new
     }
 
     /// Returns whether this incarnation of a peer device is proven dead.
@@ -169,9 +169,9 @@ mod tests {
         assert!(!holder.holds(at(3), b, PG, Epoch(5)), "the granter knows a newer epoch");
         assert!(!holder.holds(at(3), member(2, 2), PG, Epoch(6)), "granted by an earlier incarnation");
         assert!(granter.grant(at(4), &holder.request(at(4), member(2, 2)), vec![]).is_none());
-        let mut reborn = Leases::new(member(1, 2), at(3));
-        reborn.on_grant(at(4), grant);
-        assert!(!reborn.holds(at(4), b, PG, Epoch(6)), "granted to an earlier incarnation");
+        let mut restarted = Leases::new(member(1, 2), at(3));
+        restarted.on_grant(at(4), grant);
+        assert!(!restarted.holds(at(4), b, PG, Epoch(6)), "granted to an earlier incarnation");
     }
 
     #[test]

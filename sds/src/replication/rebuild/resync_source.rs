@@ -22,14 +22,14 @@ use pflex_proto::ids::{ChunkId, Member, Sequence, Version};
 use super::resync_target::list_lower_bound;
 use crate::replication::{
     backoff::Backoff,
-    effect::Effect,
     limits::{JOINER_TIMEOUT, SYNC_PARALLEL},
     message::Body,
+    output_effects::Effect,
     primary::{
         chunk_locks::{ChunkLocks, LockReason},
         write_stream::WriteStream,
     },
-    replica_state::{Cx, ReplicaState},
+    shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
     types::{ChunkDelta, ChunkEntry, EffectTicket, ResyncStall, Round, Time},
 };
@@ -436,17 +436,17 @@ impl Resync {
         cx: &mut Cx<'_, D>,
         round: Round,
         chunk: ChunkId,
-        mut image: ChunkDelta<D>,
+        mut delta: ChunkDelta<D>,
     ) {
         let ResyncStage::Syncing { syncing, .. } = &mut self.stage else { return };
         if round == self.stream.round
             && let Some(copying) = syncing.get_mut(&chunk)
         {
-            (copying.waiting_for, copying.more, copying.parts) = (WaitingFor::Joiner, image.more, copying.parts + 1);
+            (copying.waiting_for, copying.more, copying.parts) = (WaitingFor::Joiner, delta.more, copying.parts + 1);
             // The joiner keeps the chunk unsynced until the final pass under the lock (S10).
-            image.more |= copying.precopy;
+            delta.more |= copying.precopy;
             self.awaiting_since.get_or_insert(cx.now);
-            base.send(cx, self.stream.member, Body::SyncChunk { round, chunk, image });
+            base.send(cx, self.stream.member, Body::SyncChunk { round, chunk, delta });
         }
     }
 

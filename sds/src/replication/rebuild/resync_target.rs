@@ -6,18 +6,18 @@
 //! A returning replica and the primary list only the chunks above the returning replica's watermark (S25). In-sync
 //! replicas were identical up to the watermark when it was set; all later writes, and any writes that only this replica
 //! has, are above it. The watermark therefore stays fixed during the resync and advances only at its end. A replica
-//! with no watermark, or one from another volatility id (`ReplicaState::mark_volatility`), lists everything.
+//! with no watermark, or one from another volatility id (`ReplicaState::watermark_volatility`), lists everything.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use pflex_proto::ids::{ChunkId, LayerId, Member, Sequence};
 
 use crate::replication::{
-    effect::Effect,
     message::Body,
+    output_effects::Effect,
     pg_replica::clear_failure,
-    replica_state::{Cx, ReplicaState},
     secondary::send_list,
+    shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
     types::{ChunkDelta, ChunkEntry, EffectTicket, OrderedWrite, ReservationId, Round, RunContent},
 };
@@ -92,7 +92,7 @@ impl<D: Clone> Joiner<D> {
                 }
                 cx.emit(Effect::ReadSums { round, chunk, tree });
             }
-            Body::SyncChunk { round, chunk, image } if round == self.round => self.on_chunk(base, cx, chunk, image),
+            Body::SyncChunk { round, chunk, delta } if round == self.round => self.on_chunk(base, cx, chunk, delta),
             Body::Write { round, previous, committed, write } if round == self.round => {
                 if base.injected.is(Bug::WatermarkDuringResync) {
                     base.committed = base.committed.max(committed);
@@ -159,7 +159,7 @@ impl<D: Clone> Joiner<D> {
         if base.failed {
             clear_failure(base, cx);
         }
-        if base.mark_volatility != base.volatility() && !base.injected.is(Bug::IgnoreWatermarkVolatility) {
+        if base.watermark_volatility != base.volatility() && !base.injected.is(Bug::IgnoreWatermarkVolatility) {
             base.committed = Sequence(0);
         }
         cx.emit(Effect::ListVersions { round, above: list_lower_bound(base.committed) });
@@ -196,31 +196,31 @@ impl<D: Clone> Joiner<D> {
         base.acknowledge(cx, primary, round, through);
     }
 
-    fn on_chunk(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkDelta<D>) {
-        base.observe_version(image.version);
-        if image.runs.is_empty() || (image.version.is_none() && !image.more) {
+    fn on_chunk(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, delta: ChunkDelta<D>) {
+        base.observe_version(delta.version);
+        if delta.runs.is_empty() || (delta.version.is_none() && !delta.more) {
             // No partial state is possible: the blocks are already equal, or the whole chunk is deleted.
-            return self.end_part(base, cx, chunk, &image);
+            return self.end_part(base, cx, chunk, &delta);
         }
         // Reserve first, so that a full joiner rejects the chunk unchanged and can still take others.
-        if image.runs.iter().any(|run| run.layer == LayerId(0) && run.content.data().is_some()) {
+        if delta.runs.iter().any(|run| run.layer == LayerId(0) && run.content.data().is_some()) {
             self.reserved = true;
-            self.unreserved.insert(chunk, image);
+            self.unreserved.insert(chunk, delta);
             return cx.emit(Effect::Reserve { chunk, spare: true });
         }
-        self.reserve_blocks(base, cx, chunk, image);
+        self.reserve_blocks(base, cx, chunk, delta);
     }
 
     /// Reserves slots for the blocks in layers above 0, which have no preallocated unit (L14).
-    fn reserve_blocks(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkDelta<D>) {
+    fn reserve_blocks(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, delta: ChunkDelta<D>) {
         let above =
-            image.runs.iter().filter(|run| run.layer != LayerId(0) && matches!(run.content, RunContent::Data(_)));
+            delta.runs.iter().filter(|run| run.layer != LayerId(0) && matches!(run.content, RunContent::Data(_)));
         let blocks = above.map(|run| u32::from(run.blocks)).sum();
         if blocks == 0 {
-            return self.begin_chunk(base, cx, chunk, image);
+            return self.begin_chunk(base, cx, chunk, delta);
         }
         let reservation = ReservationId(base.next_round().0);
-        self.unreserved.insert(chunk, image);
+        self.unreserved.insert(chunk, delta);
         self.block_reservations.insert(chunk, reservation);
         base.reserve_blocks(cx, reservation, blocks, true);
     }
@@ -236,9 +236,9 @@ impl<D: Clone> Joiner<D> {
         else {
             return;
         };
-        let Some(image) = self.unreserved.remove(&chunk) else { return };
+        let Some(delta) = self.unreserved.remove(&chunk) else { return };
         if granted {
-            return self.begin_chunk(base, cx, chunk, image);
+            return self.begin_chunk(base, cx, chunk, delta);
         }
         self.block_reservations.remove(&chunk);
         self.refuse_chunk(base, cx, chunk);
@@ -257,32 +257,32 @@ impl<D: Clone> Joiner<D> {
         chunk: ChunkId,
         granted: bool,
     ) {
-        let Some(image) = self.unreserved.remove(&chunk) else { return };
+        let Some(delta) = self.unreserved.remove(&chunk) else { return };
         if granted {
-            self.reserve_blocks(base, cx, chunk, image);
+            self.reserve_blocks(base, cx, chunk, delta);
         } else {
             self.refuse_chunk(base, cx, chunk);
         }
     }
 
-    fn begin_chunk(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkDelta<D>) {
+    fn begin_chunk(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, delta: ChunkDelta<D>) {
         if base.injected.is(Bug::SkipUnsyncedMark) {
-            return self.write_blocks(base, cx, chunk, image);
+            return self.write_blocks(base, cx, chunk, delta);
         }
         let ticket = base.ticket();
         cx.emit(Effect::MarkUnsynced { ticket, chunk });
-        self.steps.push_back((ticket, Step::Marked(chunk, image)));
+        self.steps.push_back((ticket, Step::Marked(chunk, delta)));
     }
 
-    fn write_blocks(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: ChunkDelta<D>) {
+    fn write_blocks(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, delta: ChunkDelta<D>) {
         if let Some(blocks) =
             self.block_reservations.remove(&chunk).and_then(|reservation| base.reserved_blocks.consume(reservation))
         {
             cx.emit(Effect::ReleaseBlocks { blocks: Some(blocks) });
         }
         let ticket = base.ticket();
-        let rest = ChunkDelta { version: image.version, tree: None, runs: Vec::new(), more: image.more };
-        cx.emit(Effect::WriteBlocks { ticket, chunk, image });
+        let rest = ChunkDelta { version: delta.version, tree: None, runs: Vec::new(), more: delta.more };
+        cx.emit(Effect::WriteBlocks { ticket, chunk, delta });
         self.steps.push_back((ticket, Step::Written(chunk, rest)));
     }
 
@@ -291,19 +291,19 @@ impl<D: Clone> Joiner<D> {
         while self.steps.front().is_some_and(|(ticket, _)| *ticket <= base.durable) {
             let Some((_, step)) = self.steps.pop_front() else { return };
             match step {
-                Step::Marked(chunk, image) => self.write_blocks(base, cx, chunk, image),
-                Step::Written(chunk, image) => self.end_part(base, cx, chunk, &image),
+                Step::Marked(chunk, delta) => self.write_blocks(base, cx, chunk, delta),
+                Step::Written(chunk, delta) => self.end_part(base, cx, chunk, &delta),
             }
         }
     }
 
     /// Acknowledges one part of a chunk's resync data. The last part sets the version; until then the chunk stays
     /// unsynced (S10).
-    fn end_part(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, image: &ChunkDelta<D>) {
-        if !image.more {
+    fn end_part(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, delta: &ChunkDelta<D>) {
+        if !delta.more {
             self.compared.remove(&chunk);
             let ticket = base.ticket();
-            cx.emit(Effect::SetVersion { ticket, chunk, version: image.version });
+            cx.emit(Effect::SetVersion { ticket, chunk, version: delta.version });
         }
         if let Some(primary) = self.primary {
             base.send_when_durable(cx, primary, Body::ChunkSynced { round: self.round, chunk });

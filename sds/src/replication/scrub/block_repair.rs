@@ -16,12 +16,12 @@ use pflex_proto::ids::{ChunkId, LayerId, Member, Version};
 use pflex_proto::tree::Tree;
 
 use crate::replication::{
-    effect::Effect,
-    event::ClientWrite,
+    input_events::ClientWrite,
     limits::SECONDARY_TIMEOUT,
     message::Body,
+    output_effects::Effect,
     primary::{Primary, chunk_locks::LockReason},
-    replica_state::{Cx, ReplicaState},
+    shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
     types::{Extent, LayerBlock, LiveLayer, PgRejection, RequestId, Round, Time},
 };
@@ -127,13 +127,13 @@ impl Repairs {
         }
     }
 
-    /// Returns the chunks whose unanswered block request matches `owes`, which gets the secondary and the request time.
-    fn pending_fetches(&self, owes: impl Fn(Member, Time) -> bool) -> Vec<ChunkId> {
-        let owed = |repair: &Repair| match &repair.stage {
-            RepairStage::Fetching(fetch) => fetch.pending.is_some_and(|(member, since)| owes(member, since)),
+    /// Returns the chunks whose unanswered block request matches `is_match`, which gets the secondary and the request time.
+    fn pending_fetches(&self, is_match: impl Fn(Member, Time) -> bool) -> Vec<ChunkId> {
+        let pending = |repair: &Repair| match &repair.stage {
+            RepairStage::Fetching(fetch) => fetch.pending.is_some_and(|(member, since)| is_match(member, since)),
             RepairStage::Waiting | RepairStage::Finding(..) => false,
         };
-        self.chunks.iter().filter(|(_, repair)| owed(repair)).map(|(chunk, _)| *chunk).collect()
+        self.chunks.iter().filter(|(_, repair)| pending(repair)).map(|(chunk, _)| *chunk).collect()
     }
 }
 
@@ -246,7 +246,8 @@ impl<D: Clone> Primary<D> {
                 let repaired = fetch.repaired;
                 return self.end_repair(base, cx, chunk, repaired);
             };
-            let (extent, of) = (Extent::block(block.block), LiveLayer { layer: block.layer, tree: fetch.tree.clone() });
+            let (extent, live_layer) =
+                (Extent::block(block.block), LiveLayer { layer: block.layer, tree: fetch.tree.clone() });
             let Some(member) = fetch.untried.pop() else {
                 fetch.blocks.pop_front();
                 fetch.untried = fetch.candidates.clone();
@@ -262,11 +263,7 @@ impl<D: Clone> Primary<D> {
             let secondary = self.secondaries.iter().find(|secondary| secondary.member == member);
             if let Some(secondary) = secondary.filter(|_| base.is_connected(member)) {
                 fetch.pending = Some((member, cx.now));
-                return base.send(
-                    cx,
-                    member,
-                    Body::FetchBlocks { round: secondary.round, chunk, live_layer: of, extent },
-                );
+                return base.send(cx, member, Body::FetchBlocks { round: secondary.round, chunk, live_layer, extent });
             }
             fetch.had_no_reply = !base.injected.is(Bug::TimeoutIsLoss);
         }
@@ -297,9 +294,9 @@ impl<D: Clone> Primary<D> {
         if let Some(data) = data.filter(|_| equal) {
             fetch.blocks.pop_front();
             fetch.untried = fetch.candidates.clone();
-            let (version, of) = (fetch.version, LiveLayer { layer, tree: fetch.tree.clone() });
+            let (version, live_layer) = (fetch.version, LiveLayer { layer, tree: fetch.tree.clone() });
             let ticket = base.ticket();
-            cx.emit(Effect::Repair { ticket, chunk, live_layer: of, version, extent, data });
+            cx.emit(Effect::Repair { ticket, chunk, live_layer, version, extent, data });
         }
         self.fetch_block(base, cx, chunk);
     }
@@ -313,16 +310,16 @@ impl<D: Clone> Primary<D> {
 
     /// Stops waiting for repair data from a secondary whose connection broke, and asks the next one.
     pub(crate) fn repairs_on_disconnect(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
-        let owed = self.repairs.pending_fetches(|asked, _| asked == member);
-        self.fetch_from_others(base, cx, owed);
+        let pending = self.repairs.pending_fetches(|asked, _| asked == member);
+        self.fetch_from_others(base, cx, pending);
     }
 
     fn fetch_from_others(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunks: Vec<ChunkId>) {
         for chunk in chunks {
             if let Some(fetch) = self.repairs.fetch_mut(chunk)
-                && let Some((silent, _)) = fetch.pending
+                && let Some((unresponsive, _)) = fetch.pending
             {
-                fetch.candidates.retain(|replica| *replica != silent);
+                fetch.candidates.retain(|replica| *replica != unresponsive);
                 fetch.had_no_reply = !base.injected.is(Bug::TimeoutIsLoss);
             }
             self.fetch_block(base, cx, chunk);

@@ -7,8 +7,8 @@
 //! **Invariant:** zeros in a layer count, in either form, exactly where they hide other data of a lower layer (L10).
 //! Everything else must match layer by layer.
 
+use pflex_proto::block_and_chunk_sizes::{BLOCK_SIZE, BLOCKS_PER_CHUNK};
 use pflex_proto::data::BLOCK_WORDS;
-use pflex_proto::geometry::{BLOCK_SIZE, BLOCKS_PER_CHUNK};
 use pflex_proto::ids::{ChunkIndex, LayerId};
 use pflex_proto::tree::{LayerResolution, Tree};
 

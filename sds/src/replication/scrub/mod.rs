@@ -21,11 +21,11 @@ use pflex_proto::ids::{ChunkId, Member, Version};
 use pflex_proto::tree::Tree;
 
 use super::{
-    effect::Effect,
     limits::{SCRUB_TIMEOUT, SECONDARY_TIMEOUT},
     message::Body,
+    output_effects::Effect,
     primary::{Primary, chunk_locks::LockReason},
-    replica_state::{Cx, ReplicaState},
+    shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
     types::{ChunkDelta, Extent, LayerBlock, LiveLayer, Round, ScrubFindings, ScrubOutcome, Sums, Time, VerifiedChunk},
 };
@@ -123,8 +123,8 @@ impl<D: Clone> Primary<D> {
         verified: VerifiedChunk,
     ) {
         // Ignore results of an earlier scrub of this chunk, which may have changed on one replica since.
-        let of_it = |scrub: &&mut Scrub| (scrub.chunk, scrub.round) == (chunk, round);
-        let Some(scrub) = self.scrub.as_mut().filter(of_it) else { return };
+        let is_current = |scrub: &&mut Scrub| (scrub.chunk, scrub.round) == (chunk, round);
+        let Some(scrub) = self.scrub.as_mut().filter(is_current) else { return };
         let ScrubStage::Verifying { own, others } = &mut scrub.stage else { return };
         match from {
             None => *own = Some(verified),
@@ -140,10 +140,10 @@ impl<D: Clone> Primary<D> {
     }
 
     fn compare(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
-        let standing = base.injected.is(Bug::FixWithoutLock);
+        let skips_lock = base.injected.is(Bug::FixWithoutLock);
         let Some(scrub) = &mut self.scrub else { return };
         let ScrubStage::Verifying { own: Some(own), others } = &scrub.stage else { return };
-        if (scrub.touched && !standing) || own.version.is_none() {
+        if (scrub.touched && !skips_lock) || own.version.is_none() {
             return self.end_scrub(base, cx, ScrubOutcome::Busy);
         }
         scrub.version = own.version;
@@ -229,21 +229,21 @@ impl<D: Clone> Primary<D> {
         base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         (round, chunk): (Round, ChunkId),
-        image: Option<&ChunkDelta<D>>,
+        delta: Option<&ChunkDelta<D>>,
     ) -> bool {
         if self.scrub.as_ref().is_none_or(|scrub| scrub.round != round) {
             return false;
         }
         let Some((_, member)) = self.fixing(chunk) else { return true };
-        let Some(image) = image else {
+        let Some(delta) = delta else {
             // The repair has already reported the unreadable blocks. Leave the secondary unchanged.
             self.end_scrub(base, cx, ScrubOutcome::Interrupted);
             return true;
         };
         if let Some(secondary) = self.secondaries.iter().find(|secondary| secondary.member == member) {
-            let (image, operations) = (image.clone(), base.operations.entries_for(chunk));
-            let more = image.more;
-            base.send(cx, member, Body::Fix { round: secondary.round, chunk, image, operations });
+            let (delta, operations) = (delta.clone(), base.operations.entries_for(chunk));
+            let more = delta.more;
+            base.send(cx, member, Body::Fix { round: secondary.round, chunk, delta, operations });
             if let Some(scrub) = &mut self.scrub {
                 scrub.more = more;
             }
@@ -258,8 +258,8 @@ impl<D: Clone> Primary<D> {
         from: Member,
         chunk: ChunkId,
     ) {
-        let of_it = self.fixing(chunk).is_some_and(|(_, member)| base.is_same(member, from));
-        if of_it && let Some(scrub) = &mut self.scrub {
+        let is_current = self.fixing(chunk).is_some_and(|(_, member)| base.is_same(member, from));
+        if is_current && let Some(scrub) = &mut self.scrub {
             // A matching version does not mean equal content here, so repeat until the last part is applied.
             if !std::mem::take(&mut scrub.more) {
                 scrub.differing.pop();

@@ -14,12 +14,12 @@ fn unreadable_edge(harness: &mut Harness) -> Body<u64> {
     let found = Event::UnreadableFound { round, chunk: chunk(0), version, blocks: vec![LayerBlock::in_base_layer(0)] };
     let out = harness.handle(found);
     assert_eq!(harness.write(2, |_| {}), [], "the chunk is locked");
-    let [asked] = &sent_messages(&out)[..] else { panic!("expected one request: {out:?}") };
-    asked.clone()
+    let [request] = &sent_messages(&out)[..] else { panic!("expected one request: {out:?}") };
+    request.clone()
 }
 
-fn answer_to(asked: &Body<u64>, sequence: u64, data: Option<u64>) -> Body<u64> {
-    let Body::FetchBlocks { round, chunk, live_layer, extent } = asked.clone() else { panic!("{asked:?}") };
+fn answer_to(request: &Body<u64>, sequence: u64, data: Option<u64>) -> Body<u64> {
+    let Body::FetchBlocks { round, chunk, live_layer, extent } = request.clone() else { panic!("{request:?}") };
     Body::Blocks {
         round,
         chunk,
@@ -33,10 +33,10 @@ fn answer_to(asked: &Body<u64>, sequence: u64, data: Option<u64>) -> Body<u64> {
 #[test]
 fn an_unreadable_block_is_repaired_from_a_replica_with_the_same_version() {
     let mut harness = Harness::primary(&[2]);
-    let asked = unreadable_edge(&mut harness);
-    let out = harness.receive(member(2), answer_to(&asked, 5, Some(77)));
+    let request = unreadable_edge(&mut harness);
+    let out = harness.receive(member(2), answer_to(&request, 5, Some(77)));
     let [Effect::Repair { extent: BLOCK, data: 77, .. }, Effect::Merge { .. }] = out[..] else { panic!("{out:?}") };
-    assert_eq!(harness.receive(member(2), answer_to(&asked, 5, Some(77))), [], "once");
+    assert_eq!(harness.receive(member(2), answer_to(&request, 5, Some(77))), [], "once");
     let out = harness.handle(Event::Merged { request: RequestId(1), merged: Some((BLOCK, 1)) });
     assert_eq!(applied(&out), [(1, BLOCK), (2, BLOCK)]);
 }
@@ -45,8 +45,8 @@ fn an_unreadable_block_is_repaired_from_a_replica_with_the_same_version() {
 fn a_block_with_another_or_no_version_is_rejected_and_the_request_fails() {
     for (sequence, data) in [(6, Some(77)), (5, None)] {
         let mut harness = Harness::primary(&[2]);
-        let asked = unreadable_edge(&mut harness);
-        let out = harness.receive(member(2), answer_to(&asked, sequence, data));
+        let request = unreadable_edge(&mut harness);
+        let out = harness.receive(member(2), answer_to(&request, sequence, data));
         assert!(matches!(out[..], [Effect::Unreadable { extent: BLOCK, .. }, Effect::Merge { .. }]), "{out:?}");
         let out = harness.handle(Event::Merged { request: RequestId(1), merged: None });
         assert_eq!(answers(&out), [(1, Outcome::Refused(PgRejection::Unreadable))]);
@@ -58,21 +58,21 @@ fn a_block_with_another_or_no_version_is_rejected_and_the_request_fails() {
 #[test]
 fn a_reply_to_an_earlier_repair_does_not_mark_the_block_lost() {
     let mut harness = Harness::primary(&[2]);
-    let asked = unreadable_edge(&mut harness);
+    let request = unreadable_edge(&mut harness);
     for data in [Some(76), None] {
-        assert_eq!(harness.receive(member(2), answer_to(&asked, 4, data)), [], "the reply predates the last write");
+        assert_eq!(harness.receive(member(2), answer_to(&request, 4, data)), [], "the reply predates the last write");
     }
-    let out = harness.receive(member(2), answer_to(&asked, 5, Some(77)));
+    let out = harness.receive(member(2), answer_to(&request, 5, Some(77)));
     let [Effect::Repair { extent: BLOCK, data: 77, .. }, Effect::Merge { .. }] = out[..] else { panic!("{out:?}") };
 }
 
 /// The block is not known to be lost until the unresponsive replica replies or is removed.
 #[test]
 fn an_unresponsive_replica_may_still_have_the_block() {
-    for silent in [true, false] {
+    for times_out in [true, false] {
         let mut harness = Harness::primary(&[2]);
         unreadable_edge(&mut harness);
-        let out = if silent {
+        let out = if times_out {
             assert_eq!(harness.after_ms(SECONDARY_TIMEOUT.as_millis() as u64), []);
             harness.now = harness.now.plus(std::time::Duration::from_millis(1));
             harness.handle(Event::Tick { jitter: 0 })

@@ -225,27 +225,27 @@ fn a_write_after_zeroing_reserves_space_again() {
     harness.write(4, |_| {});
     let out = harness.handle(Event::Merged { request: RequestId(1), merged: Some((BLOCK, 1)) });
     assert_eq!(applied(&out), [(1, BLOCK), (2, Extent::CHUNK)]);
-    let asks = |effect: &Effect<u64>| match effect {
+    let request = |effect: &Effect<u64>| match effect {
         Effect::Send(Message { body: Body::Reserve { round, chunk, .. }, .. }) => Some((*round, *chunk)),
         _ => None,
     };
-    let Some((round, chunk)) = out.iter().find_map(asks) else {
+    let Some((round, chunk)) = out.iter().find_map(request) else {
         panic!("the write was ordered without a reservation (S4): {out:?}")
     };
     let out = harness.receive(member(2), Body::Reserved { round, chunk, granted: true });
     assert_eq!(applied(&out), [(3, BLOCK), (4, BLOCK)]);
-    assert_eq!(out.iter().find_map(asks), None, "one reservation request");
+    assert_eq!(out.iter().find_map(request), None, "one reservation request");
 }
 
 #[test]
 fn replies_to_an_earlier_scrub_are_ignored() {
     let mut harness = Harness::primary(&[2]);
-    let sound = |sequence, sum| VerifiedChunk {
+    let healthy = |sequence, sum| VerifiedChunk {
         version: Some(Version { epoch: Epoch(1), sequence: Sequence(sequence) }),
         sums: Sums::Plain(vec![sum; 256]),
         bad: Vec::new(),
     };
-    let asked = |out: &Out| {
+    let requests = |out: &Out| {
         let own = out.iter().find_map(|effect| match effect {
             Effect::Verify { round, .. } => Some(*round),
             _ => None,
@@ -262,18 +262,18 @@ fn replies_to_an_earlier_scrub_are_ignored() {
             _ => None,
         })
     };
-    let (own, (round, first)) = asked(&harness.handle(Event::Scrub { chunk: chunk(0), confirmed: false }));
-    harness.handle(Event::Verified { round: own, chunk: chunk(0), verified: sound(1, 7) });
+    let (own, (round, first)) = requests(&harness.handle(Event::Scrub { chunk: chunk(0), confirmed: false }));
+    harness.handle(Event::Verified { round: own, chunk: chunk(0), verified: healthy(1, 7) });
     harness.now = harness.now.plus(limits::SCRUB_TIMEOUT * 2);
     assert_eq!(outcome(&harness.handle(Event::Tick { jitter: 0 })), Some(ScrubOutcome::Interrupted));
-    let (own, (round_again, second)) = asked(&harness.handle(Event::Scrub { chunk: chunk(0), confirmed: true }));
+    let (own, (round_again, second)) = requests(&harness.handle(Event::Scrub { chunk: chunk(0), confirmed: true }));
     assert!(round == round_again && first != second);
     let answer = |scrub, verified| Body::Verified { round, scrub, chunk: chunk(0), verified };
     // Deliver the secondary's late reply to the earlier scrub first, then its reply to the current one.
-    harness.receive(member(2), answer(first, sound(1, 7)));
-    let out = harness.handle(Event::Verified { round: own, chunk: chunk(0), verified: sound(2, 8) });
+    harness.receive(member(2), answer(first, healthy(1, 7)));
+    let out = harness.handle(Event::Verified { round: own, chunk: chunk(0), verified: healthy(2, 8) });
     assert_eq!(outcome(&out), None, "the secondary has not answered yet");
-    let out = harness.receive(member(2), answer(second, sound(2, 8)));
+    let out = harness.receive(member(2), answer(second, healthy(2, 8)));
     assert_eq!(outcome(&out), Some(ScrubOutcome::Checked(ScrubFindings::default())));
 }
 
@@ -325,7 +325,7 @@ fn a_sequence_that_came_with_a_fix_is_not_used_again() {
     pg.handle(Time(1), &leases, Event::Config { config: other, joiners: Vec::new() }, &mut out);
     let round = Round(1);
     let image = ChunkDelta { version: Some(Version { epoch: Epoch(2), sequence: Sequence(27) }), ..delta(5) };
-    let fix = Body::Fix { round, chunk: chunk(0), image, operations: Vec::new() };
+    let fix = Body::Fix { round, chunk: chunk(0), delta: image, operations: Vec::new() };
     for body in [Body::Collect { round }, fix] {
         let message = Message { from: member(2), to: member(1), pg: PgId::default(), epoch: Epoch(3), body };
         pg.handle(Time(1), &leases, Event::Message(message), &mut out);
@@ -381,7 +381,7 @@ impl Harness {
         let (chunk, sums) = (chunk(n), Sums::default());
         let out = self.receive(member(2), Body::Sums { round, chunk, sums });
         assert!(matches!(out[..], [Effect::ReadDelta { .. }]), "{out:?}");
-        self.handle(Event::DeltaRead { round, chunk, image: data.map(delta) })
+        self.handle(Event::DeltaRead { round, chunk, delta: data.map(delta) })
     }
 
     fn after_ms(&mut self, ms: u64) -> Vec<Body<u64>> {
@@ -393,8 +393,8 @@ impl Harness {
 #[test]
 fn an_unreadable_chunk_blocks_no_other_and_is_retried_with_backoff() {
     let (mut harness, round, out) = Harness::with_a_joiner();
-    let asks = |n| Body::SumsRequest { round, chunk: chunk(n), tree: None };
-    assert_eq!(sent_messages(&out), [asks(0), asks(1)]);
+    let request = |n| Body::SumsRequest { round, chunk: chunk(n), tree: None };
+    assert_eq!(sent_messages(&out), [request(0), request(1)]);
     harness.read(round, 0, None);
     assert_eq!(harness.pg.status().stall, Some(ResyncStall::Unreadable { chunk: chunk(0) }));
     assert!(
@@ -412,10 +412,10 @@ fn an_unreadable_chunk_blocks_no_other_and_is_retried_with_backoff() {
     harness.all_durable();
     for seconds in [1, 2, 4] {
         assert_eq!(harness.after_ms(seconds * 1000 - 1), []);
-        assert_eq!(harness.after_ms(1), [asks(0)], "after {seconds} s");
+        assert_eq!(harness.after_ms(1), [request(0)], "after {seconds} s");
         harness.read(round, 0, None);
     }
-    assert_eq!(harness.after_ms(8_000), [asks(0)]);
+    assert_eq!(harness.after_ms(8_000), [request(0)]);
     harness.read(round, 0, Some(7));
     let out = harness.receive(member(2), Body::ChunkSynced { round, chunk: chunk(0) });
     assert!(matches!(sent_messages(&out)[..], [Body::JoinEnd { .. }]), "all chunks are copied: {out:?}");
@@ -482,7 +482,7 @@ fn a_full_joiner_says_so_before_it_changes_anything() {
     let round = Round(1);
     harness.receive(member(2), Body::JoinStart { round });
     let image = ChunkDelta { version: Some(Version { epoch: Epoch(1), sequence: Sequence(3) }), ..delta(5) };
-    let sync = Body::SyncChunk { round, chunk: chunk(0), image };
+    let sync = Body::SyncChunk { round, chunk: chunk(0), delta: image };
     assert_eq!(harness.receive(member(2), sync.clone()), [Effect::Reserve { chunk: chunk(0), spare: true }]);
     let out = harness.handle(Event::Reserved { chunk: chunk(0), granted: false });
     assert_eq!(sent_messages(&out), [Body::ChunkRefused { round, chunk: chunk(0) }]);
@@ -504,9 +504,9 @@ fn unused_reservations_are_released_once_all_replicas_have_replied() {
         };
         out.iter().filter_map(round).collect::<Vec<_>>()
     };
-    let asked = reserve(&harness.write(1, |write| write.creates_chunk = true));
-    let [(two, in_two), (three, in_three)] = asked[..] else {
-        panic!("expected a request to each secondary: {asked:?}")
+    let requests = reserve(&harness.write(1, |write| write.creates_chunk = true));
+    let [(two, in_two), (three, in_three)] = requests[..] else {
+        panic!("expected a request to each secondary: {requests:?}")
     };
     let answer = |round, granted| Body::Reserved { round, chunk: chunk(0), granted };
     assert_eq!(answers(&harness.receive(two, answer(in_two, false))).len(), 1, "refused");

@@ -29,8 +29,8 @@ fn rejected_proposals_are_retried_with_backoff() {
     };
     let ticks: Vec<u64> = (0..9).map(|_| asked_again(&mut harness)).collect();
     assert_eq!(ticks, [1, 2, 4, 8, 16, 32, 64, 100, 100]);
-    let news = CoreConfig { needs_activation: true, epoch: Epoch(2), ..super::config(1, vec![member(1)]) };
-    harness.handle(Event::Config { config: news, joiners: vec![member(3)] });
+    let newer = CoreConfig { needs_activation: true, epoch: Epoch(2), ..super::config(1, vec![member(1)]) };
+    harness.handle(Event::Config { config: newer, joiners: vec![member(3)] });
     assert_eq!(asked_again(&mut harness), 1, "a new map");
     harness.handle(Event::Activated { epoch: Epoch(2) });
     assert!(harness.pg.is_serving());

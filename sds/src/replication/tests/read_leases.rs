@@ -18,12 +18,12 @@ fn lease_requests(held: bool) -> usize {
     }
     let mut out = harness.handle(Event::Config { config: config(1, vec![member(1), member(2)]), joiners: Vec::new() });
     assert!(out.contains(&Effect::RenewLeases), "the epoch is new, so no lease counts any more");
-    let mut asked = 0;
+    let mut requests = 0;
     while !harness.pg.is_serving() {
         out = out.into_iter().flat_map(|effect| harness.simulate_empty_peers(effect)).collect();
-        asked += out.iter().filter(|effect| **effect == Effect::RenewLeases).count();
+        requests += out.iter().filter(|effect| **effect == Effect::RenewLeases).count();
     }
-    asked
+    requests
 }
 
 /// A secondary that learns of an epoch after its primary cannot grant the first lease request, but can after

@@ -38,9 +38,9 @@ fn reservation_requests(out: &Out) -> (Vec<ReservationId>, Vec<(Round, Reservati
 fn each_write_reserves_on_every_replica_and_waits_for_no_other_write() {
     let (_, head) = volume();
     let mut harness = Harness::primary(&[2]);
-    let needs_room = |write: &mut ClientWrite<u64>| (write.head, write.creates_chunk) = (head.clone(), true);
+    let needs_space = |write: &mut ClientWrite<u64>| (write.head, write.creates_chunk) = (head.clone(), true);
     let (first, second) =
-        (reservation_requests(&harness.write(1, needs_room)), reservation_requests(&harness.write(2, needs_room)));
+        (reservation_requests(&harness.write(1, needs_space)), reservation_requests(&harness.write(2, needs_space)));
     let ([one], [two]) = (&first.0[..], &second.0[..]) else { panic!("expected one local request per write") };
     let ([(_, first)], [(round, second)]) = (&first.1[..], &second.1[..]) else {
         panic!("expected a request to the secondary")
@@ -156,7 +156,7 @@ impl Harness {
         let (chunk, sums) = (chunk(0), Sums::Layers(Arc::clone(tree), Vec::new()));
         self.receive(member(2), Body::Sums { round, chunk, sums });
         let image = ChunkDelta { tree: Some(Arc::clone(tree)), more, ..delta(5) };
-        let out = self.handle(Event::DeltaRead { round, chunk, image: Some(image) });
+        let out = self.handle(Event::DeltaRead { round, chunk, delta: Some(image) });
         sent_messages(&out).pop().expect("the part is sent")
     }
 }
@@ -165,8 +165,8 @@ impl Harness {
 fn a_large_chunk_stack_is_precopied_in_acknowledged_parts_before_it_is_locked() {
     let (tree, _) = volume();
     let (mut harness, round, out) = Harness::with_layered_joiner(&tree);
-    let asks = Body::SumsRequest { round, chunk: chunk(0), tree: Some(Arc::clone(&tree)) };
-    assert_eq!(sent_messages(&out), std::slice::from_ref(&asks));
+    let request = Body::SumsRequest { round, chunk: chunk(0), tree: Some(Arc::clone(&tree)) };
+    assert_eq!(sent_messages(&out), std::slice::from_ref(&request));
     let synced = Body::ChunkSynced { round, chunk: chunk(0) };
     for operation in 1..=70 {
         // Together, the parts of the chunk take longer than the resync timeout.
@@ -174,7 +174,7 @@ fn a_large_chunk_stack_is_precopied_in_acknowledged_parts_before_it_is_locked() 
         assert!(sent_messages(&harness.handle(Event::Tick { jitter: 0 })).is_empty());
         let sent = harness.part(round, &tree, operation < 70);
         assert!(
-            matches!(sent, Body::SyncChunk { image: ChunkDelta { more: true, .. }, .. }),
+            matches!(sent, Body::SyncChunk { delta: ChunkDelta { more: true, .. }, .. }),
             "the chunk stays unsynced"
         );
         let out = harness.write(operation, |_| {});
@@ -185,14 +185,14 @@ fn a_large_chunk_stack_is_precopied_in_acknowledged_parts_before_it_is_locked() 
         );
         assert_eq!(
             sent_messages(&harness.receive(member(2), synced.clone())),
-            std::slice::from_ref(&asks),
+            std::slice::from_ref(&request),
             "the next part"
         );
     }
     assert_eq!(harness.write(71, |_| {}), [], "the chunk is now locked");
     let sent = harness.part(round, &tree, false);
     assert!(
-        matches!(sent, Body::SyncChunk { image: ChunkDelta { more: false, .. }, .. }),
+        matches!(sent, Body::SyncChunk { delta: ChunkDelta { more: false, .. }, .. }),
         "the last part has the version"
     );
     let out = harness.receive(member(2), synced);
@@ -209,15 +209,15 @@ fn a_replica_does_not_merge_layers_while_a_delta_may_be_in_flight() {
     let mut secondary = Harness::secondary();
     assert!(secondary.pg.may_merge(chunk));
     secondary.receive(member(2), Body::Collect { round });
-    let asks = Body::SumsRequest { round, chunk, tree: Some(Arc::clone(&tree)) };
-    secondary.receive(member(2), asks.clone());
+    let request = Body::SumsRequest { round, chunk, tree: Some(Arc::clone(&tree)) };
+    secondary.receive(member(2), request.clone());
     assert!(!secondary.pg.may_merge(chunk) && secondary.pg.may_merge(super::chunk(1)));
     let image = ChunkDelta { tree: Some(tree), ..delta(5) };
-    secondary.receive(member(2), Body::Fix { round, chunk, image, operations: Vec::new() });
+    secondary.receive(member(2), Body::Fix { round, chunk, delta: image, operations: Vec::new() });
     secondary.receive(member(2), Body::Open { round, last: Sequence(3), operations: OperationSnapshot::default() });
     assert!(secondary.pg.may_merge(chunk), "the epoch is open");
     // A scrub starts to fix the chunk.
-    secondary.receive(member(2), asks);
+    secondary.receive(member(2), request);
     assert!(!secondary.pg.may_merge(chunk));
     secondary.handle(Event::PeerConnected(member(2)));
     assert!(secondary.pg.may_merge(chunk), "a late message from a broken connection is ignored");
@@ -249,7 +249,7 @@ fn a_replica_that_diverges_too_far_is_removed_and_resynced() {
     let sums = Sums::Layers(Arc::clone(&tree), Vec::new());
     harness.receive(member(2), Body::Sums { round, chunk: chunk(0), sums });
     let image = ChunkDelta { tree: Some(tree), more: true, ..delta(5) };
-    let out = harness.handle(Event::DeltaRead { round, chunk: chunk(0), image: Some(image) });
+    let out = harness.handle(Event::DeltaRead { round, chunk: chunk(0), delta: Some(image) });
     assert_eq!(sent_messages(&out), [], "a partial fix would match neither version");
     let out = harness.handle(Event::Tick { jitter: 0 });
     let leaves =
@@ -269,19 +269,19 @@ fn a_merge_by_a_newer_tree_during_a_scrub_is_not_a_mismatch() {
         else {
             panic!("{out:?}")
         };
-        let sound = |sums| VerifiedChunk {
+        let healthy = |sums| VerifiedChunk {
             version: Some(Version { epoch: Epoch(1), sequence: Sequence(1) }),
             sums: Sums::Layers(Arc::clone(&tree), sums),
             bad: Vec::new(),
         };
         let layer = LayerSums { layer: LayerId(1), written: [1, 0, 0, 0], zeroed: [0; 4], sums: vec![7] };
-        harness.handle(Event::Verified { round, chunk: chunk(0), verified: sound(vec![layer]) });
+        harness.handle(Event::Verified { round, chunk: chunk(0), verified: healthy(vec![layer]) });
         if newer {
             let mut tree = Tree::clone(&tree);
             tree.retire_unused(&[LayerId(0)].into());
             harness.handle(trees(&Arc::new(tree)));
         }
-        let answer = Body::Verified { round: of, scrub: round, chunk: chunk(0), verified: sound(Vec::new()) };
+        let answer = Body::Verified { round: of, scrub: round, chunk: chunk(0), verified: healthy(Vec::new()) };
         let out = harness.receive(member(2), answer);
         let expected = if newer { ScrubOutcome::Busy } else { ScrubOutcome::Suspect };
         assert_eq!(out, [Effect::Scrubbed { chunk: chunk(0), outcome: expected }]);

@@ -19,7 +19,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pflex_proto::{codec::Wire, geometry::BLOCK_SIZE, ids::ChunkId};
+use pflex_proto::{block_and_chunk_sizes::BLOCK_SIZE, codec::Wire, ids::ChunkId};
 
 use super::{
     record::UnitId,
@@ -30,11 +30,11 @@ use crate::{
     store::{
         DirtyKey, MetaTable, Store,
         block_bitmap::BlockSet,
-        chunk_state::{self, Stable},
+        in_memory_chunk::{self, Stable},
         layers::{BlockMapping, BlockSlot, Layer},
         meta::Batch,
         pg_split::PoolSplits,
-        pg_state,
+        pg_write_tracking,
         write_pipeline::Event,
     },
 };
@@ -103,8 +103,8 @@ impl Checkpoint {
         self.requested = true;
     }
 
-    pub(crate) const fn set_paused(&mut self, held: bool) {
-        self.paused = held;
+    pub(crate) const fn set_paused(&mut self, paused: bool) {
+        self.paused = paused;
     }
 
     pub(crate) const fn set_forced(&mut self) {
@@ -233,8 +233,8 @@ impl Store {
         let checkpoint = &mut self.checkpoint;
         checkpoint.idle &= used > bytes / 64;
         let due = checkpoint.is_urgent() || used > bytes / 2;
-        let held = self.checkpoint.paused && !self.pipeline.has_waiting();
-        if !due || held || self.dirty.is_empty() {
+        let paused = self.checkpoint.paused && !self.pipeline.has_waiting();
+        if !due || paused || self.dirty.is_empty() {
             return;
         }
         self.checkpoint.requested = false;
@@ -256,12 +256,12 @@ impl Store {
             match self.dirty.pop_oldest() {
                 Some(DirtyKey::Pg(id)) => {
                     let row = self.pgs.get(&id).map(|pg| persisted(pg).encode_row(pg.record));
-                    active.rows.rows.push((MetaTable::Pgs, pg_state::row_key(id), row));
+                    active.rows.rows.push((MetaTable::Pgs, pg_write_tracking::row_key(id), row));
                 }
                 Some(DirtyKey::Chunk(id)) => {
                     let chunk = self.chunks.get(&id).filter(|chunk| chunk.stable.exists);
                     let row = chunk.map(|chunk| chunk.stable.encode_row(chunk.pg));
-                    active.rows.rows.push((MetaTable::Chunks, chunk_state::row_key(id), row));
+                    active.rows.rows.push((MetaTable::Chunks, in_memory_chunk::row_key(id), row));
                     if let Some(chunk) = chunk {
                         bytes += active.capture(id, &chunk.stable) + active.capture_layers(id, &chunk.stable);
                     }
@@ -349,7 +349,7 @@ impl ActiveRound {
     fn capture_layers(&mut self, id: ChunkId, stable: &Stable) -> usize {
         let Some(layers) = &stable.layers else { return 0 };
         #[cfg(test)]
-        if crate::store::tests::is_planted(crate::store::tests::Bug::SkipSlots) {
+        if crate::store::tests::is_injected(crate::store::tests::Bug::SkipSlots) {
             return 0;
         }
         let mut current: Option<BlockWrite> = None;
@@ -372,18 +372,18 @@ impl ActiveRound {
         if !layers.overlay.is_empty() {
             self.slots.push((id, layers.overlay.iter().map(|(slot, dirty)| (*slot, dirty.record)).collect()));
         }
-        let held: usize = layers.all.iter().map(|layer| layer.mappings().len()).sum();
+        let paused: usize = layers.all.iter().map(|layer| layer.mappings().len()).sum();
         layers.overlay.len() * BLOCK_SIZE as usize
-            + held * size_of::<BlockMapping>()
+            + paused * size_of::<BlockMapping>()
             + layers.all.len() * size_of::<Layer>()
     }
 }
 
 /// Encodes the device row: format u8, generation u64, tail lsn u64, tail sequence u64. Format 2 appends one
 /// `PoolSplit` (pool u32, PG count u32, record number u64); format 3 appends a u32 count and that many.
-pub(crate) fn device_row(generation: u64, tail: Position, sorted: &PoolSplits) -> Vec<u8> {
+pub(crate) fn device_row(generation: u64, tail: Position, splits: &PoolSplits) -> Vec<u8> {
     let mut end = Vec::new();
-    let mut out = vec![sorted.encode(&mut end)];
+    let mut out = vec![splits.encode(&mut end)];
     generation.encode(&mut out);
     tail.lsn.encode(&mut out);
     tail.sequence.encode(&mut out);
@@ -392,14 +392,14 @@ pub(crate) fn device_row(generation: u64, tail: Position, sorted: &PoolSplits) -
 }
 
 #[cfg(not(test))]
-pub(crate) const fn persisted(pg: &pg_state::Pg) -> &pg_state::Operations {
+pub(crate) const fn persisted(pg: &pg_write_tracking::Pg) -> &pg_write_tracking::Operations {
     &pg.durable
 }
 
 /// Test variant, with an injected bug that the crash test must detect.
 #[cfg(test)]
-pub(crate) fn persisted(pg: &pg_state::Pg) -> &pg_state::Operations {
-    if crate::store::tests::is_planted(crate::store::tests::Bug::PersistVisibleOperations) {
+pub(crate) fn persisted(pg: &pg_write_tracking::Pg) -> &pg_write_tracking::Operations {
+    if crate::store::tests::is_injected(crate::store::tests::Bug::PersistVisibleOperations) {
         &pg.visible
     } else {
         &pg.durable

@@ -12,8 +12,8 @@
 
 use bytes::Bytes;
 use pflex_proto::{
+    block_and_chunk_sizes::BLOCKS_PER_CHUNK,
     codec::{CodecError, Reader, Wire},
-    geometry::BLOCKS_PER_CHUNK,
     ids::{ChunkId, LayerId, PgId, Sequence, Version, VolatilityId},
     tree::Merge,
 };

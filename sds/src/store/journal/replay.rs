@@ -16,11 +16,11 @@ use crate::{
     device::Device,
     store::{
         DirtyIndex, DirtyKey, MetaTable, Superblock,
-        chunk_state::{self, Stable},
         error::OpenError,
+        in_memory_chunk::{self, Stable},
         meta::MetaStore,
         pg_split::PoolSplits,
-        pg_state::{self, Operations},
+        pg_write_tracking::{self, Operations},
     },
 };
 
@@ -43,17 +43,17 @@ impl Recovered {
         meta: &dyn MetaStore,
         superblock: &Superblock,
         tail: Position,
-        sorted: PoolSplits,
+        splits: PoolSplits,
     ) -> Result<Self, OpenError> {
         let identity =
             Identity { uuid: superblock.uuid, generation: superblock.generation, incarnation: superblock.incarnation };
         let mut replay = Replay::new(device, superblock.geometry, &identity, tail)?;
-        let note = load_progress(meta, superblock)?;
+        let progress = load_progress(meta, superblock)?;
         // Check before replay that the metadata database is not outdated: its journal tail could point at space that
         // has been overwritten.
         let incomplete = |what| OpenError::Incomplete { superblock: Box::new(*superblock), what };
-        note.check_batches(replay.maxima.batches).map_err(incomplete)?;
-        let mut recovered = Self::load_rows(meta, superblock.uuid, tail, sorted, note)?;
+        progress.check_batches(replay.maxima.batches).map_err(incomplete)?;
+        let mut recovered = Self::load_rows(meta, superblock.uuid, tail, splits, progress)?;
         while let Some(group) = replay.next_group()? {
             recovered.groups += 1;
             let mut payload = group.payload;
@@ -68,7 +68,7 @@ impl Recovered {
                 )));
             }
         }
-        note.check_journal(replay.maxima.group.min(replay.next.sequence - 1)).map_err(incomplete)?;
+        progress.check_journal(replay.maxima.group.min(replay.next.sequence - 1)).map_err(incomplete)?;
         recovered.head = replay.next;
         for (id, (_, stable)) in &recovered.chunks {
             if stable.unit.is_none() && !stable.written.is_empty() {
@@ -120,7 +120,7 @@ impl Recovered {
                 }
             }
         }
-        if self.splits.get(id.pool).is_some_and(|sorted| number < sorted.before) && !self.pgs.contains_key(&id) {
+        if self.splits.get(id.pool).is_some_and(|splits| number < splits.before) && !self.pgs.contains_key(&id) {
             return;
         }
         let (last, table) = self.pgs.entry(id).or_default();
@@ -139,9 +139,14 @@ impl Recovered {
 /// counts if this store generation has none.
 fn load_progress(meta: &dyn MetaStore, superblock: &Superblock) -> Result<ProgressRecord, OpenError> {
     let row = meta.rows(superblock.uuid, MetaTable::Notes)?.into_iter().find(|(key, _)| key.is_empty());
-    let note = row.map(|(_, row)| ProgressRecord::decode_row(&row)).transpose().map_err(codec("progress record"))?;
+    let progress =
+        row.map(|(_, row)| ProgressRecord::decode_row(&row)).transpose().map_err(codec("progress record"))?;
     let generation = superblock.generation;
-    Ok(note.filter(|note| note.generation == generation).unwrap_or(ProgressRecord { generation, batches: 0, group: 0 }))
+    Ok(progress.filter(|progress| progress.generation == generation).unwrap_or(ProgressRecord {
+        generation,
+        batches: 0,
+        group: 0,
+    }))
 }
 
 fn chunk_of_key(key: &[u8]) -> Option<ChunkId> {
@@ -153,7 +158,7 @@ fn chunk_of_key(key: &[u8]) -> Option<ChunkId> {
         layer: LayerId(u32::from_be_bytes(*layer)),
         index: ChunkIndex(u64::from_be_bytes(index)),
     };
-    debug_assert_eq!(chunk_state::row_key(chunk), key);
+    debug_assert_eq!(in_memory_chunk::row_key(chunk), key);
     Some(chunk)
 }
 
@@ -161,7 +166,7 @@ pub(crate) fn pg_of_key(key: &[u8]) -> Option<PgId> {
     let (pool, rest) = key.split_first_chunk()?;
     let index = rest.try_into().ok()?;
     let pg = PgId { pool: PoolId(u32::from_be_bytes(*pool)), index: PgIndex(u32::from_be_bytes(index)) };
-    debug_assert_eq!(pg_state::row_key(pg), key);
+    debug_assert_eq!(pg_write_tracking::row_key(pg), key);
     Some(pg)
 }
 

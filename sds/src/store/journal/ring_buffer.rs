@@ -96,11 +96,11 @@ impl Ring {
         (HEADER_BYTES + record_bytes).next_multiple_of(ALIGNMENT) as u64
     }
 
-    /// Allocates space for a journal group at the ring's head and releases the `promised` bytes reserved for it.
+    /// Allocates space for a journal group at the ring's head and releases the `reserved` bytes reserved for it.
     /// Returns the group's position and device offset.
-    pub(crate) fn allocate(&mut self, group_bytes: u64, promised: u64) -> (Position, u64) {
+    pub(crate) fn allocate(&mut self, group_bytes: u64, reserved: u64) -> (Position, u64) {
         let at = Position { lsn: start_of(self.head.lsn, group_bytes, self.bytes), sequence: self.head.sequence };
-        self.reserved -= promised;
+        self.reserved -= reserved;
         self.head = Position { lsn: at.lsn + group_bytes, sequence: at.sequence + 1 };
         debug_assert!(self.used() <= self.bytes, "the head never laps the tail");
         (at, self.offset + at.lsn % self.bytes)

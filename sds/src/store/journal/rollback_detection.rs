@@ -53,9 +53,9 @@ impl ProgressRecord {
         if format != ROW_FORMAT {
             return Err(CodecError::BadTag { what: "progress record format", value: format.into() });
         }
-        let note = Self { generation: reader.get()?, batches: reader.get()?, group: reader.get()? };
+        let progress = Self { generation: reader.get()?, batches: reader.get()?, group: reader.get()? };
         reader.finish()?;
-        Ok(note)
+        Ok(progress)
     }
 
     /// Fails if the journal, whose last valid group is `last`, ends before the recorded group.
@@ -93,8 +93,8 @@ pub(crate) struct ProgressCounters {
 
 impl ProgressCounters {
     /// Continues counting from the journal and metadata progress that was recorded before the device was opened.
-    pub(crate) fn resume(note: ProgressRecord) -> Self {
-        let ProgressRecord { batches, group, .. } = note;
+    pub(crate) fn resume(progress: ProgressRecord) -> Self {
+        let ProgressRecord { batches, group, .. } = progress;
         Self { submitted: batches.into(), committed: Arc::new(batches.into()), recorded_group: group.into() }
     }
 
@@ -110,8 +110,8 @@ impl Store {
     pub(in crate::store) fn commit(&self, mut batch: Batch, done: Committed) {
         let group = self.durable_group();
         let batches = self.progress.submitted.fetch_add(1, Ordering::Relaxed) + 1;
-        let note = ProgressRecord { generation: self.superblock.generation, batches, group };
-        batch.rows.push((Table::Notes, Vec::new(), Some(note.encode_row())));
+        let progress = ProgressRecord { generation: self.superblock.generation, batches, group };
+        batch.rows.push((Table::Notes, Vec::new(), Some(progress.encode_row())));
         self.progress.recorded_group.store(group, Ordering::Relaxed);
         let committed = Arc::clone(&self.progress.committed);
         let done = move |result: Result<(), _>| {
@@ -128,14 +128,14 @@ impl Store {
     pub(in crate::store) fn record_journal_progress(&self) {
         if self.poison.is_none() && self.durable_group() > self.progress.recorded_group.load(Ordering::Relaxed) {
             let sender = self.sender.clone();
-            self.commit(Batch::default(), Box::new(move |result| drop(sender.send(Event::Noted(result)))));
+            self.commit(Batch::default(), Box::new(move |result| drop(sender.send(Event::ProgressCommitted(result)))));
         }
     }
 
     /// Returns the sequence number of the newest durable journal group, or 0 if none was ever written.
     fn durable_group(&self) -> u64 {
         #[cfg(test)]
-        if crate::store::tests::is_planted(crate::store::tests::Bug::RecordInFlightProgress) {
+        if crate::store::tests::is_injected(crate::store::tests::Bug::RecordInFlightProgress) {
             return self.ring.head.sequence - 1;
         }
         self.pipeline.folded.sequence - 1

@@ -9,7 +9,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use pflex_proto::{
-    geometry::BLOCK_SIZE,
+    block_and_chunk_sizes::BLOCK_SIZE,
     ids::{ChunkId, LayerId},
 };
 
@@ -114,7 +114,7 @@ impl Store {
                 Ok(Done::Ok) => Err(DeviceError::Closed),
                 Err(error) => Err(error),
             };
-            drop(sender.send(Event::Moving(Box::new(Relocation { stack, layer, mapping, data }))));
+            drop(sender.send(Event::RelocationRead(Box::new(Relocation { stack, layer, mapping, data }))));
         };
         self.device.submit(Op::Read { offset, length: BLOCK_SIZE as usize }, Box::new(done));
     }

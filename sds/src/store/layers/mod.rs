@@ -24,7 +24,7 @@ use pflex_proto::{
 
 use super::{
     block_bitmap::BlockSet,
-    chunk_state::{DirtyBlock, Freed, block_of},
+    in_memory_chunk::{DirtyBlock, Freed, block_of},
     journal::record::{UnitId, UpperChanges},
 };
 
@@ -194,7 +194,7 @@ impl Layers {
         for mapping in from.mappings {
             let block = u16::from(mapping.block);
             #[cfg(test)]
-            if super::tests::is_planted(super::tests::Bug::MergeOverNewer) {
+            if super::tests::is_injected(super::tests::Bug::MergeOverNewer) {
                 superseded.extend(into.insert(mapping));
                 continue;
             }

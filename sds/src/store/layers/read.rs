@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::BytesMut;
 use pflex_proto::{
+    block_and_chunk_sizes::BLOCK_SIZE,
     data::BLOCK_WORDS,
-    geometry::BLOCK_SIZE,
     ids::{ChunkId, LayerId, Version},
     tree::View,
 };
@@ -21,8 +21,8 @@ use crate::{
     store::{
         Store,
         block_bitmap::BlockSet,
-        chunk_state::{BlockSource, Chunk, assemble},
         error::ReadError,
+        in_memory_chunk::{BlockSource, Chunk, assemble},
         read::Read,
         types::{BlockRange, ReadData},
     },
@@ -45,7 +45,7 @@ impl Store {
         let (sources, slots) = visible_sources(entry, view, stack, range);
         let version = entry.state().version();
         let pieces = pieces(&slots);
-        let job = ReadJob { place: stack, range, sources, version };
+        let job = ReadJob { stack, range, sources, version };
         let offset = |piece: &Piece| {
             self.superblock.geometry.unit_offset(piece.slot.unit.0) + u64::from(piece.slot.at) * u64::from(BLOCK_SIZE)
         };
@@ -163,7 +163,7 @@ fn pieces(slots: &[Option<BlockSlot>]) -> Vec<Piece> {
 
 /// The state needed to verify and assemble a read once the disk IO completes.
 struct ReadJob {
-    place: ChunkId,
+    stack: ChunkId,
     range: BlockRange,
     sources: Vec<BlockSource>,
     version: Option<Version>,
@@ -177,7 +177,7 @@ impl ReadJob {
                 let (found, expected) = (crc32c::crc32c(block), self.sources[index].checksum());
                 if found != expected {
                     let block = self.range.first() + index as u16;
-                    return Err(ReadError::Corrupt { chunk: self.place, block, expected, found });
+                    return Err(ReadError::Corrupt { chunk: self.stack, block, expected, found });
                 }
             }
         }
@@ -207,7 +207,7 @@ struct PartialRead {
 impl PartialRead {
     /// Adds the result of one extent's read. Returns `None` once the whole read has completed or failed.
     fn add(mut self, first: usize, outcome: Result<Done, DeviceError>) -> Option<Self> {
-        let chunk = self.job.place;
+        let chunk = self.job.stack;
         match outcome {
             Ok(Done::Read(buffer)) => self.buffers.push((first, buffer)),
             Ok(Done::Ok) => {

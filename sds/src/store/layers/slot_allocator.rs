@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use pflex_proto::{geometry::BLOCKS_PER_CHUNK, ids::PgId};
+use pflex_proto::{block_and_chunk_sizes::BLOCKS_PER_CHUNK, ids::PgId};
 
 use super::BlockSlot;
 use crate::store::{block_bitmap::BlockSet, journal::record::UnitId};
@@ -77,11 +77,11 @@ impl SlotAllocator {
 
     /// Releases `blocks` reserved slots of a PG, or all of them if `None`.
     pub(crate) fn release(&mut self, pg: PgId, blocks: Option<usize>) {
-        let Some(promised) = self.reserved.get_mut(&pg) else { return };
-        let blocks = blocks.unwrap_or(*promised).min(*promised);
-        *promised -= blocks;
+        let Some(reserved) = self.reserved.get_mut(&pg) else { return };
+        let blocks = blocks.unwrap_or(*reserved).min(*reserved);
+        *reserved -= blocks;
         self.total_reserved -= blocks;
-        if *promised == 0 {
+        if *reserved == 0 {
             self.reserved.remove(&pg);
         }
     }
@@ -166,14 +166,14 @@ impl SlotAllocator {
         let units = self.free.iter().map(|(unit, free)| (free.len(), *unit));
         let mut units: Vec<_> = units.filter(|(free, _)| *free >= min_free).collect();
         units.sort_unstable_by(|a, b| b.cmp(a));
-        let mut room = self.unreserved();
+        let mut free_slots = self.unreserved();
         for (free, unit) in units.into_iter().take(limit) {
             // Emptying a unit costs a whole unit's worth of free slots: its own become unusable, and its blocks need
             // slots elsewhere.
-            if room < UNIT_BLOCKS {
+            if free_slots < UNIT_BLOCKS {
                 break;
             }
-            room -= UNIT_BLOCKS;
+            free_slots -= UNIT_BLOCKS;
             self.count -= free;
             self.emptying.extend(self.free.remove_entry(&unit));
         }

@@ -6,14 +6,14 @@
 use std::{collections::HashMap, ops::Bound};
 
 use pflex_proto::{
+    block_and_chunk_sizes::BLOCKS_PER_CHUNK,
     data::BLOCK_WORDS,
-    geometry::BLOCKS_PER_CHUNK,
     ids::{ChunkId, LayerId, PgId, VtreeId},
     pb::VolumeCensus,
     tree::{LayerResolution, Tree, View},
 };
 
-use crate::store::{Store, block_bitmap::BlockSet, chunk_state::Stable, types::BlockRange};
+use crate::store::{Store, block_bitmap::BlockSet, in_memory_chunk::Stable, types::BlockRange};
 
 /// A chunk stack: all layers of one 1 MiB range of a snapshot tree.
 #[derive(Clone, Copy, Debug)]
@@ -76,14 +76,14 @@ impl VolumeAccumulator {
             [upper] => Deletion { dropped: None, merged: Some(merge(head, *upper)) },
             _ => Deletion::default(),
         };
-        let viewer = |&(head, frozen): &(LayerId, bool)| Self {
+        let accumulator = |&(head, frozen): &(LayerId, bool)| Self {
             view: tree.view(head),
             frozen,
             deletion: deletion(head),
             blocks: 0,
             space: VolumeCensus::default(),
         };
-        volumes.iter().map(viewer).collect()
+        volumes.iter().map(accumulator).collect()
     }
 }
 
@@ -127,18 +127,19 @@ impl ChunkStack<'_> {
 
     /// Returns whether this chunk still has separate snapshot layers that `tree` allows to be merged.
     pub fn is_unmerged(&self, tree: &Tree) -> bool {
-        !tree.gone.is_empty() && tree.next_merge(&self.layers().collect::<Vec<_>>(), self.id.index).is_some()
+        !tree.retired.is_empty() && tree.next_merge(&self.layers().collect::<Vec<_>>(), self.id.index).is_some()
     }
 
     /// Adds this chunk stack to the usage of each volume of its tree. Each allocated block is charged to the first
     /// volume that sees it. Returns the number of blocks that no writable volume sees.
-    pub fn add_usage(&self, tree: &Tree, viewers: &mut [VolumeAccumulator]) -> u64 {
-        let said = self.bitmaps();
-        let living: Vec<LayerResolution> = said.iter().map(|said| tree.resolve(said.layer)).collect();
-        let (mut in_use, mut charged) = (vec![BlockSet::EMPTY; said.len()], vec![BlockSet::EMPTY; said.len()]);
+    pub fn add_usage(&self, tree: &Tree, accumulators: &mut [VolumeAccumulator]) -> u64 {
+        let bitmaps = self.bitmaps();
+        let resolved: Vec<LayerResolution> = bitmaps.iter().map(|bitmaps| tree.resolve(bitmaps.layer)).collect();
+        let (mut in_use, mut charged) = (vec![BlockSet::EMPTY; bitmaps.len()], vec![BlockSet::EMPTY; bitmaps.len()]);
         let (mut first_of_base, mut first) = (None, None);
-        for (index, VolumeAccumulator { view, frozen, deletion, blocks, space }) in viewers.iter_mut().enumerate() {
-            for (at, seen) in self.visible(&said, view).enumerate().filter(|(_, seen)| !seen.is_empty()) {
+        for (index, VolumeAccumulator { view, frozen, deletion, blocks, space }) in accumulators.iter_mut().enumerate()
+        {
+            for (at, seen) in self.visible(&bitmaps, view).enumerate().filter(|(_, seen)| !seen.is_empty()) {
                 *blocks += seen.len() as u64;
                 space.standalone_blocks += seen.len() as u64;
                 let before = charged[at].len();
@@ -148,33 +149,33 @@ impl ChunkStack<'_> {
                     in_use[at].add(&seen);
                 }
                 first.get_or_insert(index);
-                if said[at].layer == LayerId(0) {
+                if bitmaps[at].layer == LayerId(0) {
                     first_of_base.get_or_insert(index);
                     space.standalone_blocks += self.unwritten_blocks();
                 }
             }
-            space.reclaimable_blocks += self.freed_by(deletion, &said, &living);
+            space.reclaimable_blocks += self.freed_by(deletion, &bitmaps, &resolved);
         }
         let total = |sets: &[BlockSet]| sets.iter().map(|blocks| blocks.len() as u64).sum::<u64>();
         // Charge blocks that no volume sees to one volume anyway: the unwritten part of the base layer's MiB, and
         // blocks overwritten in every branch of the snapshot tree.
-        if let Some(viewer) = viewers.get_mut(first_of_base.or(first).unwrap_or(0)) {
-            viewer.space.allocated_blocks += self.allocated_blocks() - total(&charged);
+        if let Some(accumulator) = accumulators.get_mut(first_of_base.or(first).unwrap_or(0)) {
+            accumulator.space.allocated_blocks += self.allocated_blocks() - total(&charged);
         }
         self.blocks() - total(&in_use)
     }
 
     /// Returns the first block at or after `from` that has data in `view`.
     pub fn first_data(&self, view: &View, from: u16) -> Option<u16> {
-        let said = self.bitmaps();
-        let data = self.visible(&said, view).filter(|seen| !seen.is_empty());
+        let bitmaps = self.bitmaps();
+        let data = self.visible(&bitmaps, view).filter(|seen| !seen.is_empty());
         data.filter_map(|seen| seen.iter().find(|block| *block >= from)).min()
     }
 
     /// Returns a bitmap of the blocks that two volumes, given by their views, read from different snapshot layers.
     pub fn differences(&self, one: &View, other: &View) -> [u64; BLOCK_WORDS] {
-        let said = self.bitmaps();
-        let both = self.visible(&said, one).zip(self.visible(&said, other));
+        let bitmaps = self.bitmaps();
+        let both = self.visible(&bitmaps, one).zip(self.visible(&bitmaps, other));
         both.fold([0; BLOCK_WORDS], |all, (one, other)| std::array::from_fn(|at| all[at] | (one.0[at] ^ other.0[at])))
     }
 
@@ -183,35 +184,35 @@ impl ChunkStack<'_> {
         if has_unit { u64::from(BLOCKS_PER_CHUNK) - self.stable.written.len() as u64 } else { 0 }
     }
 
-    /// Returns the number of blocks that merging snapshot layers would free after a volume's deletion. `living` maps
-    /// each layer of `said` to its live layer.
-    fn freed_by(&self, deletion: &Deletion, said: &[LayerBitmaps], living: &[LayerResolution]) -> u64 {
+    /// Returns the number of blocks that merging snapshot layers would free after a volume's deletion. `resolved` maps
+    /// each layer of `bitmaps` to its live layer.
+    fn freed_by(&self, deletion: &Deletion, bitmaps: &[LayerBitmaps], resolved: &[LayerResolution]) -> u64 {
         let (mut freed, mut covered) = (0, BlockSet::EMPTY);
-        for (said, living) in said.iter().zip(living) {
-            let LayerResolution::Live(living) = living else { continue };
+        for (bitmaps, resolved) in bitmaps.iter().zip(resolved) {
+            let LayerResolution::Live(resolved) = resolved else { continue };
             let mut kept = match &deletion.merged {
-                _ if deletion.dropped == Some(*living) => BlockSet::EMPTY,
-                Some((layers, view)) if layers.contains(living) => {
-                    let visible = BlockRange::new(0, view.blocks(said.layer, self.id.index));
+                _ if deletion.dropped == Some(*resolved) => BlockSet::EMPTY,
+                Some((layers, view)) if layers.contains(resolved) => {
+                    let visible = BlockRange::new(0, view.blocks(bitmaps.layer, self.id.index));
                     let mut kept = match visible {
                         Some(range) if range.is_whole() => BlockSet::EMPTY.complement(),
                         Some(range) => BlockSet::from_range(range),
                         None => BlockSet::EMPTY,
                     };
                     kept.intersect(&covered.complement());
-                    covered.add(&said.written);
-                    covered.add(&said.zeroed);
+                    covered.add(&bitmaps.written);
+                    covered.add(&bitmaps.zeroed);
                     kept
                 }
                 Some(_) | None => continue,
             };
             // Merging the base layer also frees the unwritten part of its 1 MiB unit, which becomes a shared (packed)
             // one.
-            if said.layer == LayerId(0) && !kept.complement().is_empty() {
+            if bitmaps.layer == LayerId(0) && !kept.complement().is_empty() {
                 freed += self.unwritten_blocks();
             }
-            kept.intersect(&said.written);
-            freed += (said.written.len() - kept.len()) as u64;
+            kept.intersect(&bitmaps.written);
+            freed += (bitmaps.written.len() - kept.len()) as u64;
         }
         freed
     }
@@ -227,20 +228,20 @@ impl ChunkStack<'_> {
     }
 
     /// For each snapshot layer, the blocks that a volume with this `view` reads from it.
-    fn visible(&self, said: &[LayerBitmaps], view: &View) -> impl Iterator<Item = BlockSet> {
+    fn visible(&self, bitmaps: &[LayerBitmaps], view: &View) -> impl Iterator<Item = BlockSet> {
         let mut uncovered = BlockSet::EMPTY.complement();
-        said.iter().map(move |said| {
-            let Some(range) = BlockRange::new(0, view.blocks(said.layer, self.id.index)) else {
+        bitmaps.iter().map(move |bitmaps| {
+            let Some(range) = BlockRange::new(0, view.blocks(bitmaps.layer, self.id.index)) else {
                 return BlockSet::EMPTY;
             };
             if !range.is_whole() {
                 // A volume size limit that hides part of this snapshot layer hides the same part of all lower layers.
                 uncovered.intersect(&BlockSet::from_range(range));
             }
-            let mut seen = said.written;
+            let mut seen = bitmaps.written;
             seen.intersect(&uncovered);
-            uncovered.intersect(&said.written.complement());
-            uncovered.intersect(&said.zeroed.complement());
+            uncovered.intersect(&bitmaps.written.complement());
+            uncovered.intersect(&bitmaps.zeroed.complement());
             seen
         })
     }
@@ -250,7 +251,7 @@ impl ChunkStack<'_> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use pflex_proto::{geometry::BLOCK_SIZE, ids::ByteOffset};
+    use pflex_proto::{block_and_chunk_sizes::BLOCK_SIZE, ids::ByteOffset};
     use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
     use super::*;
@@ -334,21 +335,24 @@ mod tests {
     fn volume_usage_adds_up_to_the_stack_and_a_deletion_frees_what_was_predicted() {
         for seed in 0..100 {
             let mut random = StdRng::seed_from_u64(seed);
-            let mut subject = Fixture { volumes: vec![(LayerId(0), false)], ..Fixture::default() };
-            subject.write(LayerId(0), BlockRange::new(0, 20).unwrap(), false);
+            let mut fixture = Fixture { volumes: vec![(LayerId(0), false)], ..Fixture::default() };
+            fixture.write(LayerId(0), BlockRange::new(0, 20).unwrap(), false);
             for step in 0..25 {
-                subject.step(&mut random);
-                let mut viewers = VolumeAccumulator::all(&subject.tree, &subject.volumes);
-                assert!(!viewers.is_empty(), "the fixture always has a volume");
-                subject.stack().add_usage(&subject.tree, &mut viewers);
-                let allocated = subject.stack().allocated_blocks();
-                assert_eq!(viewers.iter().map(|viewer| viewer.space.allocated_blocks).sum::<u64>(), allocated);
-                for (at, viewer) in viewers.iter().enumerate() {
-                    let mut after = subject.clone();
+                fixture.step(&mut random);
+                let mut accumulators = VolumeAccumulator::all(&fixture.tree, &fixture.volumes);
+                assert!(!accumulators.is_empty(), "the fixture always has a volume");
+                fixture.stack().add_usage(&fixture.tree, &mut accumulators);
+                let allocated = fixture.stack().allocated_blocks();
+                assert_eq!(
+                    accumulators.iter().map(|accumulator| accumulator.space.allocated_blocks).sum::<u64>(),
+                    allocated
+                );
+                for (at, accumulator) in accumulators.iter().enumerate() {
+                    let mut after = fixture.clone();
                     after.volumes.remove(at);
                     after.merge_all();
                     let freed = allocated - after.stack().allocated_blocks();
-                    assert_eq!(viewer.space.reclaimable_blocks, freed, "seed {seed}, step {step}, volume {at}");
+                    assert_eq!(accumulator.space.reclaimable_blocks, freed, "seed {seed}, step {step}, volume {at}");
                 }
             }
         }

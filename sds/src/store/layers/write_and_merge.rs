@@ -16,8 +16,8 @@ use super::{BlockMapping, BlockSlot};
 use crate::store::{
     Store,
     block_bitmap::BlockSet,
-    chunk_state::{Chunk, Stable},
     error::ApplyError,
+    in_memory_chunk::{Chunk, Stable},
     journal::record::{Kind, LARGE_BLOCKS, Record, UpperChanges},
     types::{BlockRange, ChunkState, Fix, Lane, LayerRun, OrderedWrite, Run, Ticket},
 };
@@ -162,27 +162,27 @@ impl Store {
 
     /// Merges layers that `trees` treats as one, in up to `limit` chunk stacks after `after`. Returns the last stack
     /// examined, or `None` at the end. All servers must know the trees (L11). Skips unsynced stacks and those for which
-    /// `stays` is true.
+    /// `is_excluded` is true.
     ///
     /// # Errors
     /// Only when the store is poisoned.
     pub fn merge_some<'a>(
         &mut self,
         trees: impl Fn(VtreeId) -> Option<&'a Tree>,
-        stays: impl Fn(PgId, ChunkId) -> bool,
+        is_excluded: impl Fn(PgId, ChunkId) -> bool,
         after: Option<ChunkId>,
         limit: usize,
     ) -> Result<Option<ChunkId>, ApplyError> {
-        let (mut last, mut looked) = (after, 0);
-        while looked < limit {
+        let (mut last, mut scanned) = (after, 0);
+        while scanned < limit {
             let from = last.map_or(Bound::Unbounded, Bound::Excluded);
             let Some((id, entry)) = self.chunks.range((from, Bound::Unbounded)).next() else { return Ok(None) };
-            let Some(tree) = trees(id.vtree).filter(|tree| !tree.gone.is_empty()) else {
+            let Some(tree) = trees(id.vtree).filter(|tree| !tree.retired.is_empty()) else {
                 // Skip the whole volume tree, which may have a million chunks.
                 last = Some(ChunkId { vtree: id.vtree, layer: LayerId(u32::MAX), index: ChunkIndex(u64::MAX) });
                 continue;
             };
-            (last, looked) = (Some(*id), looked + 1);
+            (last, scanned) = (Some(*id), scanned + 1);
             let dropping = self.pgs.get(&entry.pg).is_some_and(|pg| pg.dropping);
             let merges = merges(tree, entry.visible(), id.index);
             // Postpone merging the base layer while changes are pending: a write may still move the chunk to another
@@ -191,7 +191,7 @@ impl Store {
             if merges.is_empty()
                 || moves
                 || dropping
-                || stays(entry.pg, *id)
+                || is_excluded(entry.pg, *id)
                 || !matches!(entry.state(), ChunkState::At(_))
             {
                 continue;
@@ -213,29 +213,29 @@ impl Store {
             record.upper = Some(Box::new(UpperChanges { merges, ..UpperChanges::default() }));
             all.apply(&record, None, 0, &mut Vec::new());
         }
-        let living = |layer| match tree.resolve(layer) {
-            LayerResolution::Live(living) => living,
+        let live = |layer| match tree.resolve(layer) {
+            LayerResolution::Live(live) => live,
             LayerResolution::Unreferenced | LayerResolution::Newer => layer,
         };
         let base = all.checksums.iter().map(|checksums| LayerSums {
-            layer: living(LayerId(0)),
+            layer: live(LayerId(0)),
             written: all.written.0,
             zeroed: [0; BLOCK_WORDS],
             sums: all.written.iter().map(|block| checksums[usize::from(block)]).collect(),
         });
         let above = all.layers.iter().flat_map(|layers| &layers.all).map(|layer| {
-            let living = living(layer.number);
+            let live = live(layer.number);
             // Replicas that merged at other times may have extra zero markers, so count only those that hide data. For
             // a layer that the tree does not know yet this cannot be decided, so count all.
             let mut zeroed = layer.zeroed;
             if tree.resolve(layer.number) != LayerResolution::Newer {
-                zeroed.intersect(&all.written_below(&tree.view(living), layer.number, stack.index));
+                zeroed.intersect(&all.written_below(&tree.view(live), layer.number, stack.index));
             }
             let sums = layer.mappings().iter().map(|held| held.checksum).collect();
-            LayerSums { layer: living, written: layer.written().0, zeroed: zeroed.0, sums }
+            LayerSums { layer: live, written: layer.written().0, zeroed: zeroed.0, sums }
         });
-        let says = |sums: &LayerSums| (sums.written, sums.zeroed) != ([0; BLOCK_WORDS], [0; BLOCK_WORDS]);
-        let mut sums: Vec<_> = base.chain(above).filter(says).collect();
+        let has_entries = |sums: &LayerSums| (sums.written, sums.zeroed) != ([0; BLOCK_WORDS], [0; BLOCK_WORDS]);
+        let mut sums: Vec<_> = base.chain(above).filter(has_entries).collect();
         sums.sort_unstable_by_key(|sums| sums.layer);
         sums
     }
@@ -276,8 +276,8 @@ impl Store {
             })
             .collect();
         let missing = slots.iter().filter(|slot| slot.is_none()).count();
-        let owed = self.packed.units_needed(missing).saturating_sub(self.space.for_slots);
-        if missing > 0 && owed > self.space.available() {
+        let extra_units = self.packed.units_needed(missing).saturating_sub(self.space.for_slots);
+        if missing > 0 && extra_units > self.space.available() {
             return Err(no_space);
         }
         // The units taken below may be ones held for slot reservations. The check above ensures that those reservations

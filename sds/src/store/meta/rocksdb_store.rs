@@ -140,7 +140,9 @@ fn family(db: &DB, table: Table) -> Result<&rocksdb::ColumnFamily, MetaError> {
 }
 
 fn to_meta_error(error: rocksdb::Error) -> MetaError {
-    let said = error.into_string();
-    let is_locked = said.contains("lock file") || said.contains("lock hold");
-    MetaError { message: if is_locked { format!("another process is using the database ({said})") } else { said } }
+    let message = error.into_string();
+    let is_locked = message.contains("lock file") || message.contains("lock hold");
+    MetaError {
+        message: if is_locked { format!("another process is using the database ({message})") } else { message },
+    }
 }

@@ -8,7 +8,9 @@
 use pflex_proto::ids::{PgId, Sequence, VolatilityId};
 
 use super::Batch;
-use crate::store::{DirtyKey, MetaTable, Store, journal::checkpoint::persisted, pg_state, write_pipeline::Event};
+use crate::store::{
+    DirtyKey, MetaTable, Store, journal::checkpoint::persisted, pg_write_tracking, write_pipeline::Event,
+};
 
 /// Maximum PG rows in one commit of watermarks to the metadata database; the same as for a checkpoint round.
 const MAX_ROWS: usize = 2048;
@@ -37,11 +39,15 @@ impl Store {
             let Some(id) = self.dirty_watermarks.pop_first() else { break };
             // Do not recreate the row of a PG that was dropped in the meantime.
             if let Some(pg) = self.pgs.get(&id).filter(|pg| !pg.dropping) {
-                batch.rows.push((MetaTable::Pgs, pg_state::row_key(id), Some(persisted(pg).encode_row(pg.record))));
+                batch.rows.push((
+                    MetaTable::Pgs,
+                    pg_write_tracking::row_key(id),
+                    Some(persisted(pg).encode_row(pg.record)),
+                ));
             }
         }
         let sender = self.sender.clone();
-        let done = move |result| drop(sender.send(Event::MarksCommitted(result)));
+        let done = move |result| drop(sender.send(Event::WatermarksCommitted(result)));
         self.commit(batch, Box::new(done));
     }
 }

@@ -49,22 +49,22 @@ fn spare_units_are_only_for_writes_that_may_use_them() {
 #[test]
 fn the_written_bitmap_includes_pending_changes() {
     let (_, mut store) = opened(3);
-    let told = |store: &Store, asked: BlockRange| -> Vec<u16> {
-        let written = store.written(chunk(0), asked);
+    let written_in = |store: &Store, queried: BlockRange| -> Vec<u16> {
+        let written = store.written(chunk(0), queried);
         (0..WHOLE).filter(|block| written[usize::from(*block) / 64] >> (block % 64) & 1 == 1).collect()
     };
-    assert!(told(&store, BlockRange::WHOLE).is_empty(), "there is no such chunk");
+    assert!(written_in(&store, BlockRange::WHOLE).is_empty(), "there is no such chunk");
     store.apply(write(pg(0), chunk(0), 1, run(60, 10, 1))).unwrap();
     let all: Vec<_> = (60..70).collect();
-    assert_eq!(told(&store, BlockRange::WHOLE), all, "pending writes count as data");
+    assert_eq!(written_in(&store, BlockRange::WHOLE), all, "pending writes count as data");
     settle(&mut store);
-    assert_eq!(told(&store, BlockRange::WHOLE), all);
-    assert_eq!(told(&store, range(65, 100)), (65..70).collect::<Vec<_>>());
+    assert_eq!(written_in(&store, BlockRange::WHOLE), all);
+    assert_eq!(written_in(&store, range(65, 100)), (65..70).collect::<Vec<_>>());
     store.apply(write(pg(0), chunk(0), 2, run(60, 4, 0))).unwrap();
-    assert_eq!(told(&store, BlockRange::WHOLE), (64..70).collect::<Vec<_>>(), "zeros are holes again");
+    assert_eq!(written_in(&store, BlockRange::WHOLE), (64..70).collect::<Vec<_>>(), "zeros are holes again");
     store.apply(write(pg(0), chunk(0), 3, run(0, 256, 0))).unwrap();
     settle(&mut store);
-    assert!(told(&store, BlockRange::WHOLE).is_empty());
+    assert!(written_in(&store, BlockRange::WHOLE).is_empty());
 }
 
 #[test]
@@ -159,9 +159,9 @@ fn versions_ids_and_states_are_checked() {
     store.apply(write(pg(0), chunk(0), 5, run(0, 1, 1))).unwrap();
     assert!(matches!(store.apply(write(pg(0), chunk(0), 5, run(0, 1, 1))), Err(ApplyError::StaleVersion { .. })));
     assert!(matches!(store.apply(write(pg(1), chunk(0), 6, run(0, 1, 1))), Err(ApplyError::WrongPg { .. })));
-    let mut crooked = run(0, 2, 1);
-    crooked.checksums.pop();
-    assert!(matches!(store.apply(write(pg(0), chunk(0), 6, crooked)), Err(ApplyError::BadRun { .. })));
+    let mut malformed = run(0, 2, 1);
+    malformed.checksums.pop();
+    assert!(matches!(store.apply(write(pg(0), chunk(0), 6, malformed)), Err(ApplyError::BadRun { .. })));
     store.mark_unsynced(pg(0), chunk(0)).unwrap();
     assert!(matches!(store.apply(write(pg(0), chunk(0), 7, run(0, 1, 1))), Err(ApplyError::WrongState { .. })));
     store.apply(write(pg(0), chunk(1), 8, run(0, 1, 1))).unwrap();
@@ -333,7 +333,7 @@ fn reopened(device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (Store, usize
     (store, left, report.configs.iter().any(|(group, _)| *group == pg(0)))
 }
 
-fn known() -> PersistedConfig {
+fn persisted_config() -> PersistedConfig {
     PersistedConfig {
         generation: ClusterGeneration(1),
         epoch: Epoch(3),
@@ -357,7 +357,10 @@ fn drop_with_crashes(row_last: bool) -> Result<usize, String> {
         }
         store.mark_unsynced(pg(0), chunk(4)).unwrap();
         store.apply(write(pg(1), chunk(9), 1, run(0, 1, 7))).unwrap();
-        store.persist_configs(&[(pg(0), known()), (pg(1), known())], Box::new(|result| result.unwrap()));
+        store.persist_configs(
+            &[(pg(0), persisted_config()), (pg(1), persisted_config())],
+            Box::new(|result| result.unwrap()),
+        );
         settle(&mut store);
         let mut steps = 0;
         let mut crashed = false;

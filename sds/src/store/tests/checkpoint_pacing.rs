@@ -7,13 +7,13 @@ use super::*;
 use crate::device::{Completion, Op};
 
 /// A test device that completes all IO at once, except the batched writes of checkpoints.
-struct Watched {
+struct RecordingDevice {
     memory: Arc<MemoryDevice>,
     slices: Mutex<VecDeque<(Op, Completion)>>,
     evicted: Mutex<Vec<(u64, u64)>>,
 }
 
-impl Device for Watched {
+impl Device for RecordingDevice {
     fn capacity(&self) -> u64 {
         self.memory.capacity()
     }
@@ -30,15 +30,15 @@ impl Device for Watched {
     }
 }
 
-fn watched() -> (Arc<Watched>, Store) {
+fn recording_device() -> (Arc<RecordingDevice>, Store) {
     let (memory, meta) = formatted(64);
-    let device = Arc::new(Watched { memory, slices: Mutex::default(), evicted: Mutex::default() });
+    let device = Arc::new(RecordingDevice { memory, slices: Mutex::default(), evicted: Mutex::default() });
     (Arc::clone(&device), Store::open(device, meta, CONFIG).unwrap().0)
 }
 
 #[test]
 fn a_checkpoint_has_one_slice_at_the_device_and_larger_ones_as_the_ring_fills() {
-    let (device, mut store) = watched();
+    let (device, mut store) = recording_device();
     let mut sequence = 0;
     // Three fill levels of the 24 MiB journal.
     let blocks = [12_400, 13_000, 15_000].map(|used_kib| {
@@ -61,7 +61,7 @@ fn a_checkpoint_has_one_slice_at_the_device_and_larger_ones_as_the_ring_fills() 
 
 #[test]
 fn large_writes_are_evicted_from_the_page_cache_only_on_a_secondary() {
-    let (device, mut store) = watched();
+    let (device, mut store) = recording_device();
     for (tag, lane) in [(1, Lane::Client), (2, Lane::Replication)] {
         store.apply(OrderedWrite { lane, ..write(pg(tag), chunk(tag.into()), 1, run(0, WHOLE, tag)) }).unwrap();
     }

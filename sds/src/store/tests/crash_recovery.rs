@@ -65,7 +65,7 @@ pub(super) struct World {
     low_water: OperationId,
     tag: u32,
     reads: Vec<(Read, Vec<u32>, Option<Version>)>,
-    lie: Option<DurabilityBug>,
+    durability_bug: Option<DurabilityBug>,
     refused: u64,
     pub(super) checkpoints: u64,
     /// The pool's PG count, which grows in occasional PG splits.
@@ -78,7 +78,7 @@ pub(super) struct World {
 const MAX_PGS: u32 = 16;
 
 impl World {
-    pub(super) fn new(seed: u64, lie: Option<DurabilityBug>) -> Self {
+    pub(super) fn new(seed: u64, durability_bug: Option<DurabilityBug>) -> Self {
         let (device, meta) = formatted(UNITS);
         let (store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
         let histories = (0..CHUNKS).map(|n| (chunk(n), History(vec![(Ticket(0), Image::absent())]))).collect();
@@ -93,7 +93,7 @@ impl World {
             low_water: OperationId(0),
             tag: 0,
             reads: Vec::new(),
-            lie,
+            durability_bug,
             refused: 0,
             checkpoints: 0,
             pg_count: 2,
@@ -105,14 +105,14 @@ impl World {
     }
 
     fn pg_of(&self, chunk: ChunkId) -> PgId {
-        pg(geometry_of(chunk, self.pg_count))
+        pg(pg_index_of(chunk, self.pg_count))
     }
 
     fn set_manual(&self) {
         self.device.set_manual(true);
         self.meta.set_manual(true);
-        if let Some(lie) = self.lie {
-            self.device.set_durability_bug(lie);
+        if let Some(disk_bug) = self.durability_bug {
+            self.device.set_durability_bug(disk_bug);
         }
     }
 
@@ -121,9 +121,9 @@ impl World {
         self.device.set_slow(*kinds.choose(&mut self.random).unwrap());
         // In half of the runs between restarts, crash while a checkpoint's commit is in flight, which is the narrowest
         // window.
-        let hunts = self.random.random::<bool>();
+        let targets_commit = self.random.random::<bool>();
         for step in 0..2 * STEPS {
-            if step >= STEPS && (!hunts || self.store.checkpoint.is_committing()) {
+            if step >= STEPS && (!targets_commit || self.store.checkpoint.is_committing()) {
                 return;
             }
             if step == STEPS {
@@ -158,13 +158,13 @@ impl World {
     /// Splits the PGs by a factor of 2 or 4, sometimes losing power midway.
     fn split_pgs(&mut self) {
         let into = PoolPgCount { pool: PoolId(1), pg_count: self.pg_count << self.random.random_range(1..=2) };
-        let cut = self.random.random_ratio(1, 3).then(|| self.random.random_range(0..60));
+        let crash_after = self.random.random_ratio(1, 3).then(|| self.random.random_range(0..60));
         let Self { store, random, device, meta, .. } = self;
-        let mut sorting = Box::pin(store.split_pgs(into, self.pg_count, &[]));
+        let mut split = Box::pin(store.split_pgs(into, self.pg_count, &[]));
         let context = &mut Context::from_waker(Waker::noop());
         for step in 0..20_000 {
-            if let Poll::Ready(durable) = sorting.as_mut().poll(context) {
-                drop(sorting);
+            if let Poll::Ready(durable) = split.as_mut().poll(context) {
+                drop(split);
                 for durable in durable.unwrap() {
                     self.durable.insert(durable.pg, durable.through);
                 }
@@ -176,7 +176,7 @@ impl World {
                 self.splits += 1;
                 return assert!(pgs.into_iter().all(|(id, group)| group == self.pg_of(id)), "each chunk is in its PG");
             }
-            if cut == Some(step) {
+            if crash_after == Some(step) {
                 self.crash_in_split = true;
                 return;
             }
@@ -243,7 +243,7 @@ impl World {
 
     fn change(&mut self) {
         let id = chunk(self.random.random_range(0..CHUNKS));
-        let group = self.pg_of(id);
+        let pg_id = self.pg_of(id);
         let mut image = self.histories[&id].now().clone();
         let (run, tag) = self.any_run();
         self.sequence += 1;
@@ -251,19 +251,19 @@ impl World {
         let result = match (image.state, self.random.random_range(0..20)) {
             (ChunkState::Unsynced, 0..14) => {
                 image.put(&run, tag);
-                self.store.write_blocks(group, id, vec![run])
+                self.store.write_blocks(pg_id, id, vec![run])
             }
             (ChunkState::Unsynced, _) => {
                 image.state = ChunkState::At(version);
-                self.store.set_version(group, id, Some(version))
+                self.store.set_version(pg_id, id, Some(version))
             }
             (_, 0) => {
                 image.state = ChunkState::Unsynced;
-                self.store.mark_unsynced(group, id)
+                self.store.mark_unsynced(pg_id, id)
             }
             (ChunkState::At(_), 1) => {
                 image = Image::absent();
-                self.store.fix_chunk(Fix { pg: group, chunk: id, version: None, runs: vec![], operations: vec![] })
+                self.store.fix_chunk(Fix { pg: pg_id, chunk: id, version: None, runs: vec![], operations: vec![] })
             }
             (_, 2..4) => {
                 // Reconciliation makes the chunk equal to the primary's, so it may also lower the chunk's version.
@@ -274,7 +274,7 @@ impl World {
                 (image.state, image.operations) = (ChunkState::At(fixed), kept.clone());
                 let entry = |(id_, version)| Operation { client: CLIENT, id: id_, version, chunk: id };
                 let operations = kept.into_iter().map(entry).collect();
-                self.store.fix_chunk(Fix { pg: group, chunk: id, version: Some(fixed), runs: vec![run], operations })
+                self.store.fix_chunk(Fix { pg: pg_id, chunk: id, version: Some(fixed), runs: vec![run], operations })
             }
             _ => {
                 image.put(&run, tag);
@@ -284,9 +284,9 @@ impl World {
                     self.low_water = OperationId(self.sequence.saturating_sub(30));
                 }
                 if self.random.random_ratio(1, 4) {
-                    self.store.reserve(group, id, 0);
+                    self.store.reserve(pg_id, id, 0);
                 }
-                let mut write = write(group, id, self.sequence, run);
+                let mut write = write(pg_id, id, self.sequence, run);
                 write.origin.low_water = self.low_water;
                 write.lane = if self.random.random() { Lane::Client } else { Lane::Replication };
                 self.store.apply(write)
@@ -296,7 +296,7 @@ impl World {
             Ok(ticket) => self.histories.get_mut(&id).unwrap().0.push((ticket, image)),
             Err(ApplyError::NoSpace { .. }) => {
                 self.refused += 1;
-                self.store.release_reservations(group);
+                self.store.release_reservations(pg_id);
             }
             Err(error) => panic!("{error}"),
         }
@@ -354,8 +354,8 @@ impl World {
             kept.push((*id, least + at));
         }
         assert!(entries.is_empty(), "ids of no known chunk: {entries:?}");
-        for (group, through) in self.durable.iter().filter(|_| self.splits == 0) {
-            assert!(*through == Ticket(0) || report.pgs.iter().any(|pg| pg.pg == *group), "{group} is known");
+        for (pg_id, through) in self.durable.iter().filter(|_| self.splits == 0) {
+            assert!(*through == Ticket(0) || report.pgs.iter().any(|pg| pg.pg == *pg_id), "{pg_id} is known");
         }
         (store, kept)
     }
@@ -368,7 +368,7 @@ impl World {
         let (device, meta) = (self.device.crash(&mut self.random), self.meta.crash(survive));
         let (store, kept) = self.recover(&device, &meta);
         (self.device, self.meta, self.store) = (device, meta, store);
-        self.pg_count = self.store.pg_count().map_or(self.pg_count, |sorting| sorting.pg_count);
+        self.pg_count = self.store.pg_count().map_or(self.pg_count, |split| split.pg_count);
         self.crash_in_split = false;
         for (id, at) in kept {
             let history = self.histories.get_mut(&id).unwrap();
@@ -379,12 +379,12 @@ impl World {
     }
 }
 
-fn geometry_of(chunk: ChunkId, groups: u32) -> u32 {
-    pflex_proto::geometry::pg_of(chunk.vtree, chunk.index, groups).0
+fn pg_index_of(chunk: ChunkId, pg_count: u32) -> u32 {
+    pflex_proto::block_and_chunk_sizes::pg_of(chunk.vtree, chunk.index, pg_count).0
 }
 
-fn simulate(seed: u64, lie: Option<DurabilityBug>) -> [u64; 3] {
-    let mut world = World::new(seed, lie);
+fn simulate(seed: u64, disk_bug: Option<DurabilityBug>) -> [u64; 3] {
+    let mut world = World::new(seed, disk_bug);
     for _ in 0..INCARNATIONS {
         world.live();
         world.crash();
@@ -405,7 +405,7 @@ fn simulate(seed: u64, lie: Option<DurabilityBug>) -> [u64; 3] {
 
 pub(super) fn seeds(default: u64) -> std::ops::Range<u64> {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let range = match pflex_proto::testing::seed_from_env() {
+    let range = match pflex_proto::test_seed::seed_from_env() {
         Some(seed) => seed..seed + 1,
         None => 0..number("STORE_SEEDS").unwrap_or(default),
     };
@@ -421,11 +421,11 @@ fn a_crash_at_any_point_loses_nothing_that_was_reported_durable() {
         let Ok(more) = result else { panic!("PFLEX_SEED={seed} fails") };
         counts = std::array::from_fn(|which| counts[which] + more[which]);
     }
-    let [refused, checkpoints, sorted] = counts;
-    println!("{refused} refused for space, {checkpoints} checkpoints, {sorted} PG splits");
-    if pflex_proto::testing::seed_from_env().is_none() {
+    let [refused, checkpoints, splits] = counts;
+    println!("{refused} refused for space, {checkpoints} checkpoints, {splits} PG splits");
+    if pflex_proto::test_seed::seed_from_env().is_none() {
         assert!(
-            refused > 0 && checkpoints > 0 && sorted > 0,
+            refused > 0 && checkpoints > 0 && splits > 0,
             "the test reaches full devices, checkpoints and PG splits"
         );
     }
@@ -437,15 +437,15 @@ pub(super) fn assert_all_detected<T>(
     bugs: &[Bug],
     run: impl Fn(u64, Option<DurabilityBug>) -> T + panic::RefUnwindSafe,
 ) {
-    let is_noticed = |lie| {
+    let is_noticed = |disk_bug| {
         let hook = panic::take_hook();
         panic::set_hook(Box::new(|_| {}));
-        let noticed = (0..seeds).any(|seed| panic::catch_unwind(|| run(seed, lie)).is_err());
+        let noticed = (0..seeds).any(|seed| panic::catch_unwind(|| run(seed, disk_bug)).is_err());
         panic::set_hook(hook);
         noticed
     };
-    for lie in [DurabilityBug::WriteDurable, DurabilityBug::Sync] {
-        assert!(is_noticed(Some(lie)), "{lie:?}");
+    for disk_bug in [DurabilityBug::WriteDurable, DurabilityBug::Sync] {
+        assert!(is_noticed(Some(disk_bug)), "{disk_bug:?}");
     }
     for bug in bugs.iter().copied() {
         INJECTED_BUG.set(Some(bug));
@@ -465,6 +465,6 @@ const ALL_BUGS: [Bug; 6] = [
 ];
 
 #[test]
-fn the_checker_notices_lying_disks_and_planted_bugs() {
+fn the_checker_detects_lying_disks_and_injected_bugs() {
     assert_all_detected(60, &ALL_BUGS, simulate);
 }

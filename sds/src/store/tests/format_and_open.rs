@@ -99,7 +99,7 @@ fn incomplete(opened: Result<(Store, OpenReport), OpenError>) -> String {
 }
 
 #[test]
-fn a_registered_device_without_its_local_database_is_refused_untouched_and_serves_when_that_is_back() {
+fn a_registered_device_is_refused_untouched_until_its_local_database_returns() {
     let (device, meta) = in_use();
     let before = superblock_bytes(&device);
     let elsewhere = MemoryMeta::new();
@@ -120,7 +120,7 @@ fn a_registered_device_without_its_local_database_is_refused_untouched_and_serve
 #[test]
 fn an_incomplete_device_is_reinitialized_if_allowed() {
     let (device, meta) = in_use();
-    let (mut store, report) = Store::open(device.clone(), MemoryMeta::new(), EMPTYING).unwrap();
+    let (mut store, report) = Store::open(device.clone(), MemoryMeta::new(), REINITIALIZING).unwrap();
     assert!(report.reinitialized && report.pgs.is_empty());
     assert_eq!(report.superblock.device, DeviceId(12), "the device keeps its identity");
     assert_eq!(report.superblock.incarnation, Incarnation(2));
@@ -133,7 +133,7 @@ fn an_incomplete_device_is_reinitialized_if_allowed() {
     // must be refused.
     let why = incomplete(open(&device, &meta));
     assert!(why.contains("has generation 1 of device 12, but the device has 2"), "{why}");
-    let (store, report) = Store::open(device, meta, EMPTYING).unwrap();
+    let (store, report) = Store::open(device, meta, REINITIALIZING).unwrap();
     assert!(report.reinitialized);
     assert_eq!((store.chunk(chunk(0)), report.superblock.generation), (None, 3));
 }
@@ -146,7 +146,7 @@ fn files_of_an_earlier_incarnation_are_refused_on_every_attempt() {
         let why = incomplete(Store::open(device.clone(), meta.clone(), known));
         assert!(why.contains("from incarnation 1, but device 12 last registered incarnation 2"), "{why}");
     }
-    let emptying = StoreConfig { registered: Incarnation(2), ..EMPTYING };
+    let emptying = StoreConfig { registered: Incarnation(2), ..REINITIALIZING };
     let (_, report) = Store::open(device.clone(), meta.clone(), emptying).unwrap();
     assert!(
         report.reinitialized && report.superblock.incarnation == Incarnation(3),
@@ -163,7 +163,7 @@ fn files_of_an_earlier_incarnation_are_refused_on_every_attempt() {
 fn a_loss_is_reported_until_the_mdm_knows_it() {
     let (device, _) = in_use();
     let meta = MemoryMeta::new();
-    drop(Store::open(device.clone(), meta.clone(), EMPTYING).unwrap());
+    drop(Store::open(device.clone(), meta.clone(), REINITIALIZING).unwrap());
     for _crash_before_registering in 0..2 {
         let (_, report) = open(&device, &meta).unwrap();
         assert!(report.reinitialized, "the loss is still reported after a reopen");
@@ -247,16 +247,16 @@ fn files_behind_the_mdm_record_are_refused_untouched() {
     settle(&mut store);
     let journal_groups = store.stats().durable_groups;
     drop(store);
-    let heard = StoreConfig { journal_groups, ..CONFIG };
-    drop(Store::open(device, meta, heard).unwrap());
+    let reported = StoreConfig { journal_groups, ..CONFIG };
+    drop(Store::open(device, meta, reported).unwrap());
 
     let (device, meta) = older;
     let before = superblock_bytes(&device);
-    let why = incomplete(Store::open(device.clone(), meta.clone(), heard));
+    let why = incomplete(Store::open(device.clone(), meta.clone(), reported));
     assert!(why.contains("files are outdated") && why.contains("the MDM recorded group"), "{why}");
     assert!(superblock_bytes(&device) == before, "untouched");
 
-    let as_it_is = StoreConfig { registered: Incarnation(40), if_incomplete: IfIncomplete::AcceptStale, ..heard };
+    let as_it_is = StoreConfig { registered: Incarnation(40), if_incomplete: IfIncomplete::AcceptStale, ..reported };
     let (mut store, report) = Store::open(device, meta, as_it_is).unwrap();
     assert!(
         !report.reinitialized && report.superblock.incarnation == Incarnation(41),

@@ -22,7 +22,7 @@ fn fill(store: &mut Store, first: u64) -> u64 {
 }
 
 #[test]
-fn a_device_without_space_is_full_and_goes_on_when_there_is_some() {
+fn a_device_without_space_is_full_and_resumes_when_space_returns() {
     let (memory, meta) = formatted(300);
     let device = FaultyDevice::new(memory);
     // A failed preallocation is retried at half the size: 16, 8, 4, 2, 1.

@@ -7,7 +7,7 @@ mod format_and_open;
 mod format_compatibility;
 mod full_file_system;
 mod pg_split;
-mod power_cut;
+mod power_loss_at_every_io;
 mod rocksdb_power_loss;
 mod rollback_detection;
 mod snapshot_free_space;
@@ -22,7 +22,7 @@ use std::{
 
 use bytes::Bytes;
 use pflex_proto::{
-    geometry::{BLOCK_SIZE, CHUNK_SIZE},
+    block_and_chunk_sizes::{BLOCK_SIZE, CHUNK_SIZE},
     ids::*,
 };
 
@@ -47,13 +47,13 @@ thread_local! {
     static INJECTED_BUG: Cell<Option<Bug>> = const { Cell::new(None) };
 }
 
-pub(super) fn is_planted(bug: Bug) -> bool {
+pub(super) fn is_injected(bug: Bug) -> bool {
     INJECTED_BUG.get() == Some(bug)
 }
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
 const CONFIG: StoreConfig = StoreConfig::new(CLUSTER, SdsId(7));
-const EMPTYING: StoreConfig = StoreConfig { if_incomplete: IfIncomplete::Reinitialize, ..CONFIG };
+const REINITIALIZING: StoreConfig = StoreConfig { if_incomplete: IfIncomplete::Reinitialize, ..CONFIG };
 const FORMAT: FormatConfig =
     FormatConfig { cluster: CLUSTER, sds: SdsId(7), uuid: DeviceUuid::from_bytes([2; 16]), journal_bytes: Some(0) };
 

@@ -1,7 +1,7 @@
 //! PG split (S25) cases that the crash tests do not cover: several pools, child PGs that already exist, and the device
 //! row.
 
-use pflex_proto::{codec::Reader, geometry::pg_of};
+use pflex_proto::{block_and_chunk_sizes::pg_of, codec::Reader};
 
 use super::*;
 use crate::store::{
@@ -27,8 +27,8 @@ fn fill(store: &mut Store, pool: u32, count: u32) {
 }
 
 fn split(store: &mut Store, into: PoolPgCount, from: u32) {
-    let mut sorting = Box::pin(store.split_pgs(into, from, &[]));
-    match sorting.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+    let mut splitting = Box::pin(store.split_pgs(into, from, &[]));
+    match splitting.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => drop(result.unwrap()),
         Poll::Pending => panic!("the device completes at once"),
     }
@@ -90,8 +90,8 @@ fn an_existing_child_pg_keeps_its_state() {
         assert_eq!((now.watermark, now.highest, &now.operations), (known.watermark, known.highest, &known.operations));
         let listed = store.versions(there, None);
         assert!(listed.iter().any(|entry| entry.chunk == own), "the child keeps its own chunk");
-        let halves = (0..24).filter(|index| expected_pg(1, 1, *index, 4) == there);
-        assert_eq!(listed.len(), 1 + halves.count(), "the child gains its chunks from the parent");
+        let moved = (0..24).filter(|index| expected_pg(1, 1, *index, 4) == there);
+        assert_eq!(listed.len(), 1 + moved.count(), "the child gains its chunks from the parent");
     }
 }
 

@@ -51,10 +51,10 @@ fn after_power_loss(seed: u64, lost: bool) -> (tempfile::TempDir, u64) {
     }
     let mut unsynced = WriteOptions::default();
     unsynced.set_sync(false);
-    let mut under_way = WriteBatch::default();
+    let mut in_flight = WriteBatch::default();
     let key = [DEVICE.as_bytes().as_slice(), &committed.to_be_bytes()].concat();
-    under_way.put_cf(db.db().cf_handle(Table::Chunks.name()).unwrap(), key, value(committed, &mut random));
-    db.db().write_opt(under_way, &unsynced).unwrap();
+    in_flight.put_cf(db.db().cf_handle(Table::Chunks.name()).unwrap(), key, value(committed, &mut random));
+    db.db().write_opt(in_flight, &unsynced).unwrap();
 
     fs::create_dir(after.path().join(NAME)).unwrap();
     for file in fs::read_dir(&path).unwrap().map(Result::unwrap) {
@@ -105,7 +105,7 @@ fn a_lost_committed_batch_is_detected_by_the_sync_mark() {
             }
         }
     }
-    assert!(without_mark > 0 || pflex_proto::testing::seed_from_env().is_some(), "the sync mark detects some loss");
+    assert!(without_mark > 0 || pflex_proto::test_seed::seed_from_env().is_some(), "the sync mark detects some loss");
 }
 
 /// Without the store's own check of the write-ahead log, RocksDB would loop forever on the corrupt record.

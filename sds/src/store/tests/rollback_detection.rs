@@ -17,8 +17,8 @@ fn refusal(device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> String {
     error
 }
 
-/// Returns a device's state before and after its last writes. With `carried`, the later state is fully checkpointed.
-fn earlier_and_now(carried: bool) -> [Disk; 2] {
+/// Returns a device's state before and after its last writes. With `checkpointed`, the later state is fully checkpointed.
+fn earlier_and_now(checkpointed: bool) -> [Disk; 2] {
     let disk = formatted(4);
     let (mut store, _) = Store::open(disk.0.clone(), disk.1.clone(), CONFIG).unwrap();
     store.mark_registered(DeviceId(12)).unwrap();
@@ -28,7 +28,7 @@ fn earlier_and_now(carried: bool) -> [Disk; 2] {
     let earlier = copy(&disk);
     store.apply(write(pg(0), chunk(0), 2, run(0, 1, 6))).unwrap();
     settle(&mut store);
-    if carried {
+    if checkpointed {
         close(store).unwrap();
     } else {
         store.record_journal_progress();
@@ -40,8 +40,8 @@ fn earlier_and_now(carried: bool) -> [Disk; 2] {
 
 #[test]
 fn a_device_that_is_older_than_its_local_database_is_refused() {
-    for carried in [false, true] {
-        let [earlier, now] = earlier_and_now(carried);
+    for checkpointed in [false, true] {
+        let [earlier, now] = earlier_and_now(checkpointed);
         let why = refusal(&earlier.0, &now.1);
         assert!(why.contains("ends at group 1, but sds_local.db recorded group 2"), "{why}");
         for (device, meta) in [earlier, now] {

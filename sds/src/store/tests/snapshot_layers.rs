@@ -15,7 +15,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::{
     crash_recovery::{assert_all_detected, seeds},
-    power_cut::CrashModel,
+    power_loss_at_every_io::CrashModel,
     *,
 };
 use crate::device::{DurabilityBug, OpKind};
@@ -71,7 +71,7 @@ pub(super) struct World {
     sequence: u64,
     tag: u32,
     reads: Vec<(Read, Vec<u32>)>,
-    lie: Option<DurabilityBug>,
+    durability_bug: Option<DurabilityBug>,
     refused: u64,
     merged: u64,
     /// Cursor of the compaction sweep.
@@ -89,16 +89,20 @@ fn read_through(store: &mut Store, view: &View, stack: ChunkId) -> Vec<u32> {
 /// Asserts that every block of the data area is accounted for exactly once, as used or free.
 fn assert_no_leak(store: &Store) {
     let stats = store.stats();
-    let homes = store.chunks.values().filter(|chunk| chunk.stable.unit.is_some()).count();
+    let base_units = store.chunks.values().filter(|chunk| chunk.stable.unit.is_some()).count();
     let layers = store.chunks.values().filter_map(|chunk| chunk.stable.layers.as_ref()).flat_map(|layers| &layers.all);
     let held: usize = layers.map(|layer| layer.mappings().len()).sum();
-    let units = homes + stats.units_available as usize + stats.units_reserved as usize;
+    let units = base_units + stats.units_available as usize + stats.units_reserved as usize;
     let blocks = units * usize::from(WHOLE) + held + stats.blocks_packed as usize;
-    assert_eq!(blocks, stats.units_total as usize * usize::from(WHOLE), "{stats:?}, {homes} base units, {held} blocks");
+    assert_eq!(
+        blocks,
+        stats.units_total as usize * usize::from(WHOLE),
+        "{stats:?}, {base_units} base units, {held} blocks"
+    );
 }
 
 impl World {
-    pub(super) fn new(seed: u64, lie: Option<DurabilityBug>) -> Self {
+    pub(super) fn new(seed: u64, durability_bug: Option<DurabilityBug>) -> Self {
         let (device, meta) = formatted(UNITS);
         let (store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
         let image = Image { state: ChunkState::Absent, layers: BTreeMap::new(), is_new: true };
@@ -114,7 +118,7 @@ impl World {
             sequence: 0,
             tag: 0,
             reads: Vec::new(),
-            lie,
+            durability_bug,
             refused: 0,
             merged: 0,
             compacted: None,
@@ -129,8 +133,8 @@ impl World {
         self.store.allow_layers().unwrap();
         self.device.set_manual(true);
         self.meta.set_manual(true);
-        if let Some(lie) = self.lie {
-            self.device.set_durability_bug(lie);
+        if let Some(disk_bug) = self.durability_bug {
+            self.device.set_durability_bug(disk_bug);
         }
     }
 
@@ -232,13 +236,13 @@ impl World {
                 image.state = ChunkState::At(version);
                 let chunk = of_layer(stack, layer);
                 let blocks = usize::from(run.blocks.count());
-                let asks = layer != LayerId(0) && tag != 0 && self.random.random_ratio(1, 4);
-                let has_room = asks && (self.store.is_allocated(chunk, run.blocks) || self.reserve(blocks));
+                let needs_slots = layer != LayerId(0) && tag != 0 && self.random.random_ratio(1, 4);
+                let has_space = needs_slots && (self.store.is_allocated(chunk, run.blocks) || self.reserve(blocks));
                 let view = self.tree.view(layer);
                 let write = write(pg(0), chunk, self.sequence, run.clone());
                 let result =
                     if self.random.random() { self.store.apply(write) } else { self.store.apply_through(write, &view) };
-                assert!(!has_room || result.is_ok(), "reserved space is available");
+                assert!(!has_space || result.is_ok(), "reserved space is available");
                 result
             }
         };
@@ -248,15 +252,15 @@ impl World {
 
     /// Reserves slots while another PG competes for space, which must not take the reserved slots.
     fn reserve(&mut self, blocks: usize) -> bool {
-        let promised = self.store.reserve_blocks(pg(0), blocks, 0);
+        let granted = self.store.reserve_blocks(pg(0), blocks, 0);
         let others = self.store.reserve_blocks(pg(1), 300, 0);
-        if promised {
+        if granted {
             self.store.release_blocks(pg(0), Some(blocks));
         }
         if others && self.random.random() {
             self.store.release_blocks(pg(1), None);
         }
-        promised
+        granted
     }
 
     fn note(&mut self, stack: ChunkId, mut image: Image, result: Result<Ticket, ApplyError>) {
@@ -405,8 +409,8 @@ fn state_of(store: &Store, stack: ChunkId) -> ChunkState {
     store.chunk(stack).map_or(ChunkState::Absent, |entry| entry.version.map_or(ChunkState::Unsynced, ChunkState::At))
 }
 
-fn simulate(seed: u64, lie: Option<DurabilityBug>) -> [u64; 2] {
-    let mut world = World::new(seed, lie);
+fn simulate(seed: u64, disk_bug: Option<DurabilityBug>) -> [u64; 2] {
+    let mut world = World::new(seed, disk_bug);
     for _ in 0..4 {
         let kinds = [None, Some(OpKind::WriteDurable), Some(OpKind::Write), Some(OpKind::Sync), Some(OpKind::Read)];
         world.device.set_slow(*kinds.choose(&mut world.random).unwrap());
@@ -431,11 +435,11 @@ fn volumes_snapshots_and_clones_keep_their_content_through_merges_and_crashes() 
         counts = std::array::from_fn(|which| counts[which] + more[which]);
     }
     println!("{} refused for space, {} merges", counts[0], counts[1]);
-    assert!(pflex_proto::testing::seed_from_env().is_some() || counts.iter().all(|count| *count > 0));
+    assert!(pflex_proto::test_seed::seed_from_env().is_some() || counts.iter().all(|count| *count > 0));
 }
 
 #[test]
-fn the_checker_of_layers_notices_lying_disks_and_planted_bugs() {
+fn the_layer_checker_detects_lying_disks_and_injected_bugs() {
     assert_all_detected(60, &[Bug::SkipSlots, Bug::MergeOverNewer], simulate);
 }
 

@@ -6,7 +6,7 @@
 
 use std::{future::pending, mem, time::Duration};
 
-use pflex_common::{busy_poll::Yields, clock::MonotonicTime};
+use pflex_common::{busy_poll::Yields, monotonic_and_log_time::MonotonicTime};
 
 /// The busy polling state of a data thread.
 pub(crate) struct BusyPoll {

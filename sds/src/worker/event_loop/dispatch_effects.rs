@@ -7,7 +7,7 @@ use pflex_proto::ids::PgId;
 
 use super::Worker;
 use crate::{
-    payload::Payload,
+    checksummed_payload::Payload,
     replication::{self, Effect, Event, Sums},
     store::BlockRange,
     worker::{
@@ -28,13 +28,13 @@ impl Worker {
                 self.resync.record_client_io();
                 self.store_writer().apply(pg, ticket, write, view, watermark);
             }
-            Effect::FixChunk { ticket, chunk, image, operations } => {
-                self.store_writer().fix_chunk(pg, ticket, chunk, image, operations);
+            Effect::FixChunk { ticket, chunk, delta, operations } => {
+                self.store_writer().fix_chunk(pg, ticket, chunk, delta, operations);
             }
             Effect::MarkUnsynced { ticket, chunk } => {
                 self.store_writer().submit(pg, ticket, |store| store.mark_unsynced(pg, chunk))
             }
-            Effect::WriteBlocks { ticket, chunk, image } => self.store_writer().write_blocks(pg, ticket, chunk, image),
+            Effect::WriteBlocks { ticket, chunk, delta } => self.store_writer().write_blocks(pg, ticket, chunk, delta),
             Effect::SetVersion { ticket, chunk, version } => {
                 self.store_writer().submit(pg, ticket, |store| store.set_version(pg, chunk, version));
             }
@@ -50,9 +50,9 @@ impl Worker {
             }
             Effect::Read { request, chunk, view, extent } => {
                 self.resync.record_client_io();
-                let asks = self.requests.pending().get(request).map(|pending| pending.kind);
+                let kind = self.requests.pending().get(request).map(|pending| pending.kind);
                 let read = RangeRead { request, chunk, view, extent };
-                self.disk_reader().read(pg, read, asks);
+                self.disk_reader().read(pg, read, kind);
             }
             Effect::Merge { request, chunk, view, extent, data } => {
                 self.disk_reader().read_for_merge(pg, RangeRead { request, chunk, view, extent }, data);
@@ -167,7 +167,7 @@ mod tests {
     use std::sync::Arc;
 
     use pflex_proto::{
-        geometry::BLOCK_SIZE,
+        block_and_chunk_sizes::BLOCK_SIZE,
         ids::{ChunkId, Version},
     };
 

@@ -13,8 +13,8 @@ use std::{
 };
 
 use pflex_common::{
-    clock::{LogTimeFollower, MonotonicTime},
     frame_io::Frame,
+    monotonic_and_log_time::{LogTimeFollower, MonotonicTime},
 };
 use pflex_proto::ids::Member;
 use tokio::{
@@ -26,7 +26,7 @@ use super::{
     commands_and_reports::Command,
     device_handle::DeviceCounters,
     gc::{
-        deleted_volumes::{DeletedVolumeGc, GC_SCAN_INTERVAL},
+        select_deleted_volumes::{DeletedVolumeGc, GC_SCAN_INTERVAL},
         stale_replicas::{self, RowDeleted, StaleReplicaGc},
     },
     io::{
@@ -46,22 +46,22 @@ use super::{
     },
     pg::table::PgTable,
     pg_split::PgSplit,
-    recovery::{persisted_configs::PersistedConfigs, persisted_trees::PersistedTrees},
+    recovery::{persist_pg_configs::PersistedConfigs, persist_snapshot_trees::PersistedTrees},
     resync_throttle::ResyncThrottle,
     scrub_scheduler::ScrubScheduler,
     shared_env::Env,
     snapshot::{
         barrier::{Barriers, answer_data_query},
-        head_layers::HeadLayers,
         merge_layers::LayerMerger,
+        writable_layer_choice::HeadLayers,
     },
     spawn_thread::WorkerConfig,
     stats::space_usage::UsageAccounting,
     volume_move::{VolumeMoves, target::on_source_frame},
 };
 use crate::{
-    admission::ConnectionId,
-    payload::Payload,
+    checksummed_payload::Payload,
+    io_authorization::ConnectionId,
     replication::{Effect, Event, Time, limits},
     store::{self, MetaError, Store},
 };

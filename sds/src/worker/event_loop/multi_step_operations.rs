@@ -10,20 +10,20 @@ use pflex_common::map::ClusterMap;
 use pflex_proto::{
     ids::{Epoch, PgId, VolumeId},
     pb::{CutOrder, CutStep, LayersReport},
-    pg::PgConfig,
+    pg_config::PgConfig,
 };
 use tokio::sync::mpsc;
 
 use super::Worker;
 use crate::{
-    payload::Payload,
+    checksummed_payload::Payload,
     replication::Event,
     store::{MetaError, PoolPgCount},
     worker::{
         pg::apply_configs::{ConfigStager, may_apply_early, peer_addresses},
         pg_split::{PgCountComparison, SplitPlan, SplitStep, compare_pg_counts},
-        recovery::persisted_configs::ConfigUpdate,
-        snapshot::head_layers::BarrierAttempt,
+        recovery::persist_pg_configs::ConfigUpdate,
+        snapshot::writable_layer_choice::BarrierAttempt,
         volume_move::MoveContext,
     },
 };
@@ -221,7 +221,7 @@ impl Worker {
             self.pause_pgs();
             self.finish_iteration();
         }
-        if let Some(into) = self.split.take_if_at_rest(&self.store) {
+        if let Some(into) = self.split.take_if_quiesced(&self.store) {
             self.execute_split(into).await;
             self.finish_iteration();
         }

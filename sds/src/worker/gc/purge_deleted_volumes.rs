@@ -1,8 +1,8 @@
-//! Frees the space of the deleted volumes that [`super::deleted_volumes`] selects.
+//! Frees the space of the deleted volumes that [`super::select_deleted_volumes`] selects.
 
-use pflex_common::{clock::MonotonicTime, map::ClusterMap};
+use pflex_common::{map::ClusterMap, monotonic_and_log_time::MonotonicTime};
 
-use super::deleted_volumes::{self, DeletedVolumeGc, PURGE_BATCH};
+use super::select_deleted_volumes::{self, DeletedVolumeGc, PURGE_BATCH};
 use crate::{
     store::Store,
     worker::{io::client_sessions::ClientIo, pg::table::PgTable, shared_env::Env},
@@ -23,7 +23,7 @@ impl DeletedVolumeGc {
         if let Some(keeps) = self.unknown_volumes_warning().filter(|keeps| kept.as_ref() != Some(keeps)) {
             tracing::warn!(device = %env.own.device, "{keeps}");
         }
-        if !deleted_volumes::is_map_trusted(&env.map) {
+        if !select_deleted_volumes::is_map_trusted(&env.map) {
             return;
         }
         let deleted = |volume| env.map.is_deleted(volume);
@@ -49,7 +49,7 @@ impl DeletedVolumeGc {
     }
 
     /// Schedules the trees of volumes deleted since the last map for purging from the next tick on. Deletions that this
-    /// server missed are found by scanning the store ([`super::deleted_volumes`]).
+    /// server missed are found by scanning the store ([`super::select_deleted_volumes`]).
     pub(crate) fn on_map(&mut self, env: &Env, before: &ClusterMap) {
         let closed = before.generation != env.map.generation || env.map.recovering;
         if closed {

@@ -19,19 +19,19 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{clock::MonotonicTime, map::ClusterMap};
+use pflex_common::{map::ClusterMap, monotonic_and_log_time::MonotonicTime};
 use pflex_proto::{
     ids::{ClusterGeneration, DeviceId, PgId, Revision},
-    pg::PgConfig,
+    pg_config::PgConfig,
 };
 use tokio::sync::mpsc;
 
-use super::deleted_volumes::PURGE_BATCH;
+use super::select_deleted_volumes::PURGE_BATCH;
 use crate::{
     replication::{Event, RoleName},
     store::{DropProgress, MetaError, Store},
     worker::{
-        pg::table::PgTable, recovery::persisted_configs::PersistedConfigs, resync_throttle::ResyncThrottle,
+        pg::table::PgTable, recovery::persist_pg_configs::PersistedConfigs, resync_throttle::ResyncThrottle,
         shared_env::Env,
     },
 };
@@ -232,7 +232,7 @@ impl StaleReplicaGc {
         // deleted.
         let held = rows.into_iter().collect::<BTreeMap<_, _>>();
         let stats = store.stats();
-        let free_units = (stats.free_bytes(0) / u64::from(pflex_proto::geometry::CHUNK_SIZE)) as u32;
+        let free_units = (stats.free_bytes(0) / u64::from(pflex_proto::block_and_chunk_sizes::CHUNK_SIZE)) as u32;
         let pressure =
             SpacePressure::from_units(stats.units_total, free_units, resync.device_spare_units(store) as u32);
         let map = &env.map;
@@ -348,10 +348,10 @@ mod tests {
         stale_replicas.select_due(at(0), map, &held(generation), pressure);
         let due = stale_replicas.select_due(at(seconds), map, &held(generation), pressure);
         assert_eq!(stale_replicas.next_to_purge(map), None, "no data is deleted before the row");
-        let gone = due == [test_pg()];
-        assert_eq!(stale_replicas.mark_row_deleted(test_pg()), gone);
-        assert_eq!(stale_replicas.next_to_purge(map), gone.then(test_pg));
-        gone
+        let removed = due == [test_pg()];
+        assert_eq!(stale_replicas.mark_row_deleted(test_pg()), removed);
+        assert_eq!(stale_replicas.next_to_purge(map), removed.then(test_pg));
+        removed
     }
 
     #[test]
@@ -412,22 +412,22 @@ mod tests {
 
     #[test]
     fn a_returning_pg_reuses_a_complete_replica_but_never_a_partial_one() {
-        let (away, back) = (map(10, 1, &[2, 3], &[2, 3]), map(11, 1, &[1, 3], &[3]));
+        let (moved, back) = (map(10, 1, &[2, 3], &[2, 3]), map(11, 1, &[1, 3], &[3]));
         let mut stale_replicas = new_gc();
-        stale_replicas.select_due(at(0), &away, &held(1), SpacePressure::None);
+        stale_replicas.select_due(at(0), &moved, &held(1), SpacePressure::None);
         stale_replicas.select_due(at(59), &back, &held(1), SpacePressure::None);
         assert!(
-            stale_replicas.select_due(at(60), &away, &held(1), SpacePressure::None).is_empty(),
+            stale_replicas.select_due(at(60), &moved, &held(1), SpacePressure::None).is_empty(),
             "the grace period restarts"
         );
-        assert_eq!(stale_replicas.select_due(at(120), &away, &held(1), SpacePressure::None), [test_pg()]);
+        assert_eq!(stale_replicas.select_due(at(120), &moved, &held(1), SpacePressure::None), [test_pg()]);
         stale_replicas.cancel_removal(test_pg());
         assert!(
             !stale_replicas.mark_row_deleted(test_pg()) && stale_replicas.next_to_purge(&back).is_none(),
             "a complete replica is kept"
         );
-        stale_replicas.select_due(at(200), &away, &held(1), SpacePressure::None);
-        assert_eq!(stale_replicas.select_due(at(260), &away, &held(1), SpacePressure::None), [test_pg()]);
+        stale_replicas.select_due(at(200), &moved, &held(1), SpacePressure::None);
+        assert_eq!(stale_replicas.select_due(at(260), &moved, &held(1), SpacePressure::None), [test_pg()]);
         assert!(
             !stale_replicas.is_partially_deleted(test_pg())
                 && stale_replicas.mark_row_deleted(test_pg())
@@ -528,8 +528,12 @@ mod tests {
         device.send(Command::Map(Arc::new(map(10, 1, &[2, 3], &[2, 3])))).await;
         until_used(&device, 0).await;
         assert_eq!(device.counters.pgs_joining.load(Ordering::Relaxed), 0, "the replica joins no PG");
-        let gone = stop_and_reopen(device, disk.clone()).await;
-        assert_eq!((gone.pgs.len(), gone.configs.len()), (0, 0), "the next incarnation has no trace of the replica");
+        let removed = stop_and_reopen(device, disk.clone()).await;
+        assert_eq!(
+            (removed.pgs.len(), removed.configs.len()),
+            (0, 0),
+            "the next incarnation has no trace of the replica"
+        );
 
         let (device, _reports) = testing::open(Arc::clone(&disk.0), &disk.1);
         device.send(Command::Map(Arc::new(map(12, 1, &[1, 3], &[3])))).await;
@@ -566,8 +570,8 @@ mod tests {
         let disk = disk_with_a_replica(true).await;
         let (device, _reports) = testing::open(Arc::clone(&disk.0), &disk.1);
         device.send(Command::Map(Arc::new(map(10, 1, &[1, 3], &[3])))).await;
-        let turns = device.counters.loop_iterations.load(Ordering::Relaxed);
-        while device.counters.loop_iterations.load(Ordering::Relaxed) < turns + 50 {
+        let iterations = device.counters.loop_iterations.load(Ordering::Relaxed);
+        while device.counters.loop_iterations.load(Ordering::Relaxed) < iterations + 50 {
             tokio::task::yield_now().await;
         }
         let kept = stop_and_reopen(device, disk).await;

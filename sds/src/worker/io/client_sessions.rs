@@ -4,16 +4,16 @@
 use std::sync::atomic::Ordering::{Relaxed, Release};
 
 use bytes::Bytes;
-use pflex_common::{clock::MonotonicTime, frame_io::Frame, map::ClusterMap};
+use pflex_common::{frame_io::Frame, map::ClusterMap, monotonic_and_log_time::MonotonicTime};
 use pflex_proto::{
     auth::io_token,
+    block_and_chunk_sizes::BLOCK_SIZE,
     codec::Wire,
     data::{
         AllocationRequest, ChangesRequest, Checksums, FlushReply, FlushRequest, IoHeader, OpenSession, ReadRequest,
         RefusalCode, SessionOpened, WithToken, WriteKind, WriteRequest, ZerosRequest,
     },
     frame::{FrameKind, TraceBytes},
-    geometry::BLOCK_SIZE,
     ids::{ClusterId, LogTime, Member, OperationId, ProcessId, SdcId, VolumeId},
 };
 
@@ -24,17 +24,17 @@ use super::{
     zero_chunk_query::find_zeros,
 };
 use crate::{
-    admission::{
+    checksummed_payload::Payload,
+    io_authorization::{
         AdmissionError, AuthContext, Authorization, ConnectionId, IoIntent, LeaderTime, Sessions, Source, TokenFault,
     },
-    payload::Payload,
     replication::{self, ClientFlush, ClientKey, ClientWrite, Event, Extent, Head, RequestId},
     store,
     worker::{
         commands_and_reports::Report,
         network::{connection_table::Connections, connection_tasks::copied_if_small},
         shared_env::Env,
-        snapshot::{barrier_gate::AdmittedRequest, head_layers::HeadLayers},
+        snapshot::{barrier_io_queue::AdmittedRequest, writable_layer_choice::HeadLayers},
     },
 };
 

@@ -3,12 +3,12 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
-use pflex_common::clock::MonotonicTime;
+use pflex_common::monotonic_and_log_time::MonotonicTime;
 use pflex_proto::ids::{ChunkId, PgId, Revision, SdcId, VolumeId};
 
 use super::trace_spans::RequestSpan;
 use crate::{
-    admission::{Authorization, ConnectionId},
+    io_authorization::{Authorization, ConnectionId},
     replication::{Extent, RequestId},
 };
 
@@ -120,9 +120,9 @@ impl PendingRequests {
         self.open.keys().copied()
     }
 
-    /// Returns the requests that match the predicate `of`, with their PGs.
-    pub(crate) fn matching(&self, of: impl Fn(&PendingRequest) -> bool) -> Vec<(RequestId, PgId)> {
-        self.open.iter().filter(|(_, request)| of(request)).map(|(id, request)| (*id, request.pg)).collect()
+    /// Returns the requests that match the predicate `predicate`, with their PGs.
+    pub(crate) fn matching(&self, predicate: impl Fn(&PendingRequest) -> bool) -> Vec<(RequestId, PgId)> {
+        self.open.iter().filter(|(_, request)| predicate(request)).map(|(id, request)| (*id, request.pg)).collect()
     }
 
     /// Records that the revocations of map `revision` are complete once these requests are answered. Some may be
@@ -159,7 +159,7 @@ mod tests {
             kind: RequestKind::Write,
             admitted_at: MonotonicTime::default(),
             reserved_chunk: None,
-            authorization: Some(crate::admission::test_authorization()),
+            authorization: Some(crate::io_authorization::test_authorization()),
             recalled: false,
             span: RequestSpan::default(),
         }

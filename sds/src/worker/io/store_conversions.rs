@@ -1,10 +1,10 @@
 //! Conversions between the types of the store and of the replication core: block runs, operations and replica
 //! differences.
 
-use pflex_proto::{geometry::BLOCK_SIZE, ids::LayerId};
+use pflex_proto::{block_and_chunk_sizes::BLOCK_SIZE, ids::LayerId};
 
 use crate::{
-    payload::Payload,
+    checksummed_payload::Payload,
     replication::{self, BlockRun, Extent, OperationEntry, RunContent, WriteKind},
     store::{self, BlockRange, ReadData, Run},
 };
@@ -121,9 +121,9 @@ mod tests {
             version: None,
         };
         let runs = differing_runs(&part, 3, &theirs);
-        let places: Vec<_> =
+        let ranges: Vec<_> =
             runs.iter().map(|run| (run.first_block, run.blocks, run.content.data().is_some())).collect();
-        assert_eq!(places, [(3, 2, true), (200, 1, false)]);
+        assert_eq!(ranges, [(3, 2, true), (200, 1, false)]);
         assert!(differing_runs(&chunk(&[]), 0, &[]).is_empty(), "a missing remote chunk equals local zeros");
     }
 }

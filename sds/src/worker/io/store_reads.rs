@@ -5,9 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use pflex_proto::{
+    block_and_chunk_sizes::BLOCK_SIZE,
     codec::Wire as _,
     data::AllocationReply,
-    geometry::BLOCK_SIZE,
     ids::{ChunkId, PgId, Version},
     tree::View,
 };
@@ -18,7 +18,7 @@ use super::{
     store_conversions::{differing_range, differing_runs, extract_extent},
 };
 use crate::{
-    payload::Payload,
+    checksummed_payload::Payload,
     replication::{ChunkDelta, Event, Extent, LayerBlock, LiveLayer, RequestId, Round, Sums, VerifiedChunk},
     store::{self, BlockRange, ReadData, ReadError, Store},
     worker::{
@@ -26,7 +26,7 @@ use crate::{
         shared_env::Env,
         snapshot::{
             compare_layers::{BadBlockSearch, can_supply, changed_blocks, read_layer},
-            head_layers::HeadLayers,
+            writable_layer_choice::HeadLayers,
         },
     },
 };
@@ -53,7 +53,7 @@ pub(crate) enum ReadCompletion {
 pub(crate) enum ReadPurpose {
     Read { request: RequestId, range: BlockRange, extent: Extent },
     Merge { request: RequestId, range: BlockRange, extent: Extent, data: Payload },
-    Blocks { round: Round, chunk: ChunkId, of: LiveLayer, extent: Extent },
+    Blocks { round: Round, chunk: ChunkId, live_layer: LiveLayer, extent: Extent },
     Difference { round: Round, chunk: ChunkId, version: Option<Version>, range: BlockRange, theirs: Vec<u32> },
 }
 
@@ -119,22 +119,29 @@ impl DiskReader<'_> {
                 self.fetch(pg, read, ReadPurpose::Difference { round, chunk, version, range, theirs });
             }
             None => {
-                let image = Some(ChunkDelta { version, tree: None, runs: Vec::new(), more: false });
-                self.pgs.push(pg, Event::DeltaRead { round, chunk, image });
+                let delta = Some(ChunkDelta { version, tree: None, runs: Vec::new(), more: false });
+                self.pgs.push(pg, Event::DeltaRead { round, chunk, delta });
             }
         }
     }
 
     /// Reads blocks for the repair of another replica.
-    pub(crate) fn read_blocks(&mut self, pg: PgId, round: Round, chunk: ChunkId, of: LiveLayer, extent: Extent) {
-        let has = can_supply(self.store, self.pgs.trees(), &of, chunk, extent);
+    pub(crate) fn read_blocks(
+        &mut self,
+        pg: PgId,
+        round: Round,
+        chunk: ChunkId,
+        live_layer: LiveLayer,
+        extent: Extent,
+    ) {
+        let has = can_supply(self.store, self.pgs.trees(), &live_layer, chunk, extent);
         match BlockRange::from_bytes(extent.offset, extent.length).filter(|_| has) {
             Some(range) => {
-                let read = read_layer(self.store, &of, chunk, range);
-                self.fetch(pg, read, ReadPurpose::Blocks { round, chunk, of, extent });
+                let read = read_layer(self.store, &live_layer, chunk, range);
+                self.fetch(pg, read, ReadPurpose::Blocks { round, chunk, live_layer, extent });
             }
             None => {
-                let none = Event::BlocksRead { round, chunk, live_layer: of, extent, version: None, data: None };
+                let none = Event::BlocksRead { round, chunk, live_layer, extent, version: None, data: None };
                 self.pgs.push(pg, none);
             }
         }
@@ -248,17 +255,17 @@ impl DiskReader<'_> {
                 let whole = Extent { offset, length: u32::from(range.count()) * BLOCK_SIZE };
                 Event::Merged { request, merged: merged.map(|(bytes, sums)| (whole, Payload::verified(bytes, sums))) }
             }
-            ReadPurpose::Blocks { round, chunk, of, extent } => {
+            ReadPurpose::Blocks { round, chunk, live_layer, extent } => {
                 let version = data.as_ref().and_then(|read| read.version);
                 let data = data.map(|read| Payload::verified(read.data, read.checksums));
-                Event::BlocksRead { round, chunk, live_layer: of, extent, version, data }
+                Event::BlocksRead { round, chunk, live_layer, extent, version, data }
             }
             ReadPurpose::Difference { round, chunk, version, range, theirs } => {
                 // The chunk may have changed since the read was issued. The core's ordering covers that: a write
                 // forwarded after this read also arrives after it at the other replica.
                 let runs = data.map(|read| differing_runs(&read, range.first(), &theirs));
-                let image = runs.map(|runs| ChunkDelta { version, tree: None, runs, more: false });
-                Event::DeltaRead { round, chunk, image }
+                let delta = runs.map(|runs| ChunkDelta { version, tree: None, runs, more: false });
+                Event::DeltaRead { round, chunk, delta }
             }
         };
         self.pgs.push(pg, event);

@@ -3,7 +3,7 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use pflex_proto::{
-    geometry::BLOCK_SIZE,
+    block_and_chunk_sizes::BLOCK_SIZE,
     ids::{ChunkId, LayerId, PgId, Sequence, Version},
     tree::View,
 };
@@ -13,7 +13,7 @@ use super::{
     trace_spans::JournalSpans,
 };
 use crate::{
-    payload::Payload,
+    checksummed_payload::Payload,
     replication::{self, ChunkDelta, EffectTicket, Event, Extent, LiveLayer, WriteKind},
     store::{self, Lane, Store},
     worker::{
@@ -22,7 +22,7 @@ use crate::{
         scrub_scheduler::ScrubScheduler,
         shared_env::Env,
         snapshot::{
-            compare_layers::{find_stored_block, image_to_changes},
+            compare_layers::{delta_to_changes, find_stored_block},
             merge_layers::LayerMerger,
         },
     },
@@ -100,14 +100,14 @@ impl StoreWriter<'_> {
         pg: PgId,
         ticket: EffectTicket,
         chunk: ChunkId,
-        image: ChunkDelta<Payload>,
+        delta: ChunkDelta<Payload>,
         operations: Vec<replication::OperationEntry>,
     ) {
         let operations = operations.into_iter().map(to_store_operation).collect();
-        let version = image.version;
-        if image.tree.is_some() {
+        let version = delta.version;
+        if delta.tree.is_some() {
             let fix = store::Fix { pg, chunk, version, runs: Vec::new(), operations };
-            return match image_to_changes(self.store, chunk, image) {
+            return match delta_to_changes(self.store, chunk, delta) {
                 Some(changes) => self.submit(pg, ticket, |store| store.fix_stack(fix, changes)),
                 None => self.record_outcome(
                     pg,
@@ -116,7 +116,7 @@ impl StoreWriter<'_> {
                 ),
             };
         }
-        match image.runs.into_iter().map(block_run_to_store_run).collect() {
+        match delta.runs.into_iter().map(block_run_to_store_run).collect() {
             Some(runs) => {
                 let fix = store::Fix { pg, chunk, version, runs, operations };
                 self.submit(pg, ticket, |store| store.fix_chunk(fix));
@@ -130,14 +130,14 @@ impl StoreWriter<'_> {
     }
 
     /// Writes the blocks of a resync.
-    pub(crate) fn write_blocks(&mut self, pg: PgId, ticket: EffectTicket, chunk: ChunkId, image: ChunkDelta<Payload>) {
-        if image.tree.is_some() {
-            return match image_to_changes(self.store, chunk, image) {
+    pub(crate) fn write_blocks(&mut self, pg: PgId, ticket: EffectTicket, chunk: ChunkId, delta: ChunkDelta<Payload>) {
+        if delta.tree.is_some() {
+            return match delta_to_changes(self.store, chunk, delta) {
                 Some(changes) => self.submit(pg, ticket, |store| store.write_layers(pg, chunk, changes)),
                 None => self.record_outcome(pg, ticket, Err("resync data is not block-aligned".into())),
             };
         }
-        match image.runs.into_iter().map(block_run_to_store_run).collect() {
+        match delta.runs.into_iter().map(block_run_to_store_run).collect() {
             Some(runs) => self.submit(pg, ticket, |store| store.write_blocks(pg, chunk, runs)),
             None => self.record_outcome(pg, ticket, Err("resync data is not block-aligned".into())),
         }
@@ -176,12 +176,12 @@ impl StoreWriter<'_> {
         scrub: &mut ScrubScheduler,
         pg: PgId,
         ticket: EffectTicket,
-        (chunk, of, version): (ChunkId, LiveLayer, Version),
+        (chunk, live_layer, version): (ChunkId, LiveLayer, Version),
         extent: Extent,
         data: Payload,
     ) {
         // A repair covers exactly one block, because the PG's state machine requests one at a time.
-        let known = find_stored_block(self.store, &of, chunk, extent);
+        let known = find_stored_block(self.store, &live_layer, chunk, extent);
         let same = known.is_some_and(|(_, checksum)| *data.checksums == [checksum]);
         let holder = known.map_or(chunk, |(holder, _)| holder);
         let run = to_store_run(extent, WriteKind::Data(data)).filter(|run| same && run.is_well_formed());

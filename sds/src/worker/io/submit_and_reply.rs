@@ -7,12 +7,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use pflex_common::{clock::MonotonicTime, display::size::format_size, map::ClusterMap};
+use pflex_common::{display::size::format_size, map::ClusterMap, monotonic_and_log_time::MonotonicTime};
 use pflex_proto::{
+    block_and_chunk_sizes::CHUNK_SIZE,
     codec::Wire as _,
     data::{AllocationReply, Checksums, FlushReply, ReadReply, Refusal, RefusalCode, WriteReply},
     frame::FrameKind,
-    geometry::CHUNK_SIZE,
     ids::{ChunkId, LayerId, PgId, Revision, Version, VolatilityId, VolumeId},
 };
 
@@ -21,8 +21,8 @@ use super::{
     token_usage::TokenUsage,
 };
 use crate::{
-    admission::{AdmissionError, IoIntent},
-    payload::Payload,
+    checksummed_payload::Payload,
+    io_authorization::{AdmissionError, IoIntent},
     replication::{self, ClientRead, ClientWrite, Event, Extent, Outcome, RequestId, WriteKind},
     store::{self, BlockRange, Store},
     worker::{
@@ -31,8 +31,8 @@ use crate::{
         resync_throttle::ResyncThrottle,
         shared_env::Env,
         snapshot::{
-            barrier_gate::{AdmittedRequest, BarrierGate},
-            head_layers::HeadLayers,
+            barrier_io_queue::{AdmittedRequest, BarrierGate},
+            writable_layer_choice::HeadLayers,
         },
         volume_move::VolumeMoves,
     },
@@ -397,7 +397,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        admission::ConnectionId,
+        io_authorization::ConnectionId,
         worker::{event_loop::Worker, io::trace_spans::RequestSpan, testing},
     };
 
@@ -420,7 +420,7 @@ mod tests {
                 kind: RequestKind::Write,
                 reserved_chunk: Some(chunk),
                 admitted_at: MonotonicTime::now(),
-                authorization: Some(crate::admission::test_authorization()),
+                authorization: Some(crate::io_authorization::test_authorization()),
                 recalled: false,
                 span: RequestSpan::default(),
             })

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use pflex_proto::{ids::TokenId, pb::TokenUse};
 
 use crate::{
-    admission::{BadTokens, Source, TokenFault, to_proto},
+    io_authorization::{BadTokens, Source, TokenFault, to_proto},
     worker::{commands_and_reports::Report, shared_env::Env},
 };
 
@@ -21,8 +21,8 @@ pub(crate) struct TokenUsage {
 
 impl TokenUsage {
     /// Records a refused IO token.
-    pub(crate) fn record_bad_token(&mut self, source: Option<Source>, flaw: TokenFault) {
-        self.bad_tokens.record(source, flaw);
+    pub(crate) fn record_bad_token(&mut self, source: Option<Source>, fault: TokenFault) {
+        self.bad_tokens.record(source, fault);
     }
 
     /// Records a client operation that was executed under this IO token.

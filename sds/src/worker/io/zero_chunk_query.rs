@@ -4,16 +4,16 @@
 //! and follows the rules of a read, so it needs no ordering and may be duplicated or late.
 
 use pflex_proto::{
+    block_and_chunk_sizes::CHUNK_SIZE,
     data::{IoHeader, MAX_ZEROS_CHUNKS, RefusalCode, ZerosReply},
-    geometry::CHUNK_SIZE,
     ids::{ChunkId, ChunkIndex, LayerId},
 };
 
 use crate::{
-    admission::{AdmissionError, Authorization, IoIntent},
+    io_authorization::{AdmissionError, Authorization, IoIntent},
     replication::ChunkEntry,
     store::Store,
-    worker::{pg::table::PgTable, shared_env::Env, snapshot::head_layers::HeadLayers},
+    worker::{pg::table::PgTable, shared_env::Env, snapshot::writable_layer_choice::HeadLayers},
 };
 
 /// Returns which of the `chunks` chunks starting at `io.chunk` have their primary here and are zeros.
@@ -71,14 +71,14 @@ pub(crate) fn find_zeros(
 mod tests {
     use std::{sync::Arc, time::Duration};
 
-    use pflex_common::clock::MonotonicTime;
+    use pflex_common::monotonic_and_log_time::MonotonicTime;
     use pflex_proto::ids::{
         Epoch, LogTime, OperationId, PgId, PoolId, Sequence, SessionId, Version, VolatilityId, VolumeId, VtreeId,
     };
 
     use super::*;
     use crate::{
-        admission::{test_authorization, test_map},
+        io_authorization::{test_authorization, test_map},
         replication::{CoreConfig, Event},
         store::{BlockRange, Client, Lane, OrderedWrite, Origin, Run},
         worker::{event_loop::Worker, io::zero_chunk_query::find_zeros, testing},

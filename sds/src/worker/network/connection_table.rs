@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::DropGuard;
 
 use super::connection_tasks::{self, Incoming, Outgoing};
-use crate::{admission::ConnectionId, worker::peers::wire::LastTrees};
+use crate::{io_authorization::ConnectionId, worker::peers::wire::LastTrees};
 
 /// Capacity of the queue of client frames. More would only add latency, because the sockets buffer frames too.
 const CLIENT_INBOX_CAPACITY: usize = 256;

@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::ConnectionId;
+use crate::io_authorization::ConnectionId;
 
 /// Limit of unsent bytes on a connection. Beyond it a peer is disconnected, and a client's requests are not read until
 /// it catches up.

@@ -18,7 +18,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::links::Links;
 use crate::{
-    admission::ConnectionId,
+    io_authorization::ConnectionId,
     replication::{Event, limits::LEASE_GRANTED},
     worker::{
         network::connection_table::{Connections, RemoteEnd},
@@ -108,11 +108,11 @@ impl DeadPeerDetector {
 
     /// Combines the map with this device's own probes to end the leases of dead peers.
     pub(crate) fn end_leases_of_dead_peers(&self, env: &Env, pgs: &mut PgTable) {
-        let mut news = false;
+        let mut changed = false;
         let map = &env.map;
         for (id, device) in map.devices.iter() {
             // Earlier incarnations have ended: the device's lock lets only one process at a time open it.
-            news |= pgs.leases_mut().mark_dead(*id, Incarnation(device.incarnation.0.saturating_sub(1)));
+            changed |= pgs.leases_mut().mark_dead(*id, Incarnation(device.incarnation.0.saturating_sub(1)));
             let proven = map.sds.get(&device.sds).is_some_and(|sds| sds.proven_dead);
             let refused = self.refused.get(id).is_some_and(|member| member.incarnation == device.incarnation);
             if proven && refused {
@@ -120,10 +120,10 @@ impl DeadPeerDetector {
                     device = %env.own.device, peer = %id,
                     "peer process has terminated; its read leases end immediately"
                 );
-                news |= pgs.leases_mut().mark_dead(*id, device.incarnation);
+                changed |= pgs.leases_mut().mark_dead(*id, device.incarnation);
             }
         }
-        if news {
+        if changed {
             pgs.broadcast(|| Event::Tick { jitter: rand::random() });
         }
     }

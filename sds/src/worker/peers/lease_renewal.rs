@@ -3,12 +3,12 @@
 use std::{collections::HashMap, time::Duration};
 
 use bytes::Bytes;
-use pflex_common::{clock::MonotonicTime, frame_io::Frame};
+use pflex_common::{frame_io::Frame, monotonic_and_log_time::MonotonicTime};
 use pflex_proto::{frame::FrameKind, ids::Member};
 
 use super::{links::Links, wire};
 use crate::{
-    admission::ConnectionId,
+    io_authorization::ConnectionId,
     replication::limits,
     worker::{network::connection_table::Connections, pg::table::PgTable, shared_env::Env},
 };
@@ -156,9 +156,9 @@ mod tests {
     #[test]
     fn an_unresponsive_peer_gets_fewer_requests_unless_something_changed() {
         let member = |n| Member { device: DeviceId(n), sds: SdsId(n), incarnation: Incarnation(1) };
-        let (hears, deaf) = (member(1), member(2));
+        let (responsive, unresponsive) = (member(1), member(2));
         let mut renewal = LeaseRenewal::default();
-        let mut asked = Vec::new();
+        let mut requested = Vec::new();
         for ms in (1_000..4_000).step_by(50) {
             let now = MonotonicTime::from_start(Duration::from_millis(ms));
             renewal.tick(now);
@@ -166,10 +166,12 @@ mod tests {
                 renewal.schedule();
             }
             let Some(recipients) = renewal.begin_round(now) else { continue };
-            let members = [hears, deaf].into_iter().filter(|member| renewal.should_request(now, *member, recipients));
-            asked.push((ms, members.count()));
-            renewal.record_answer(hears);
+            let members = [responsive, unresponsive]
+                .into_iter()
+                .filter(|member| renewal.should_request(now, *member, recipients));
+            requested.push((ms, members.count()));
+            renewal.record_answer(responsive);
         }
-        assert_eq!(asked, [(1_000, 2), (1_500, 1), (2_000, 2), (2_500, 1), (2_700, 2), (3_200, 1), (3_700, 2)]);
+        assert_eq!(requested, [(1_000, 2), (1_500, 1), (2_000, 2), (2_500, 1), (2_700, 2), (3_200, 1), (3_700, 2)]);
     }
 }

@@ -24,8 +24,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{dead_peer_detection::DeadPeerDetector, lease_renewal::LeaseRenewal, wire};
 use crate::{
-    admission::ConnectionId,
-    payload::Payload,
+    checksummed_payload::Payload,
+    io_authorization::ConnectionId,
     replication::{Body, Event, Message},
     worker::{
         commands_and_reports::Report,
@@ -400,8 +400,8 @@ impl Links {
             return tap.push(message.clone());
         }
         let Some(id) = self.replication_to(message.to) else { return };
-        if let Body::SyncChunk { image, .. } = &message.body {
-            let data = image.runs.iter().filter_map(|run| run.content.data());
+        if let Body::SyncChunk { delta, .. } = &message.body {
+            let data = delta.runs.iter().filter_map(|run| run.content.data());
             let bytes = data.map(|payload| payload.data.len() as u64).sum();
             env.counters.resync_sent_bytes.fetch_add(bytes, Ordering::Relaxed);
             resync.record_sent(bytes);
@@ -501,8 +501,8 @@ impl Links {
 /// Withdraws the queued join proposals for a disconnected joiner. Writes wait for a joiner once its join is
 /// proposed (S3), and proposals are batched before they are sent.
 fn withdraw_join_proposals(env: &Env, pgs: &PgTable, joiner: Member) {
-    let fills = |replica: &LocalReplica| replica.core.status().joining.is_some_and(|(member, _)| member == joiner);
-    if pgs.replicas().any(fills) {
+    let resyncs = |replica: &LocalReplica| replica.core.status().joining.is_some_and(|(member, _)| member == joiner);
+    if pgs.replicas().any(resyncs) {
         let (reports, device) = (env.reports.clone(), env.own.device);
         // Queue the withdrawal behind the join proposals that it cancels.
         tokio::task::spawn_local(

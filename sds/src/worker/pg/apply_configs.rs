@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc};
 use pflex_common::net::Endpoint;
 use pflex_proto::{
     ids::{DeviceId, Epoch, Member, PgId, SdsId},
-    pg::PgConfig,
+    pg_config::PgConfig,
 };
 
 use super::table::PgTable;
@@ -13,7 +13,7 @@ use crate::{
     replication::{self, Event},
     store::PersistedConfig,
     worker::{
-        gc::stale_replicas::StaleReplicaGc, peers::links::Links, recovery::persisted_configs::PersistedConfigs,
+        gc::stale_replicas::StaleReplicaGc, peers::links::Links, recovery::persist_pg_configs::PersistedConfigs,
         shared_env::Env, volume_move::VolumeMoves,
     },
 };
@@ -182,13 +182,13 @@ mod tests {
             };
             Command::Map(Arc::new(ClusterMap::from_full(map).unwrap()))
         };
-        let told = |proposed_in, epoch| Command::Reconfigured {
+        let reconfigured = |proposed_in, epoch| Command::Reconfigured {
             proposed_in: Epoch(proposed_in),
             config: PgConfig::try_from(&config(epoch, &[device.own], &[other.device.0])).unwrap(),
         };
         device.send(map(10)).await;
-        device.send(told(4, 9)).await;
-        device.send(told(5, 6)).await;
+        device.send(reconfigured(4, 9)).await;
+        device.send(reconfigured(5, 6)).await;
         // This map lags, and must not roll the configuration back.
         device.send(map(11)).await;
         let activates = async {

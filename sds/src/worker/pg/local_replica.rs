@@ -2,10 +2,10 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use pflex_proto::pg::PgConfig;
+use pflex_proto::pg_config::PgConfig;
 
 use crate::{
-    payload::Payload,
+    checksummed_payload::Payload,
     replication::{EffectTicket, Pg},
     store,
     worker::io::trace_spans::JournalSpans,
@@ -52,7 +52,7 @@ impl LocalReplica {
     pub(crate) fn mark_durable(&mut self, through: store::Ticket) -> Option<EffectTicket> {
         self.durable = self.durable.max(through);
         let mut reached = None;
-        while let Some((_, core)) = self.tickets.front().filter(|(asked, _)| *asked <= self.durable) {
+        while let Some((_, core)) = self.tickets.front().filter(|(submitted, _)| *submitted <= self.durable) {
             reached = Some(*core);
             self.tickets.pop_front();
         }

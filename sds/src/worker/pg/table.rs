@@ -8,12 +8,12 @@ use std::{
 use pflex_common::map::ClusterMap;
 use pflex_proto::{
     ids::{Member, PgId, VolatilityId, VolumeId},
-    pg::PgConfig,
+    pg_config::PgConfig,
 };
 
 use super::local_replica::LocalReplica;
 use crate::{
-    payload::Payload,
+    checksummed_payload::Payload,
     replication::{self, Effect, Event, Leases, Pg, Recovered, ResyncDemand, Time, Trees},
     store::{self, PgReport, PoolPgCount, Store},
     worker::peers::links::Links,
@@ -263,7 +263,7 @@ fn recovered_state(report: store::PgReport) -> Recovered {
     Recovered {
         highest: report.highest.sequence,
         watermark: report.watermark,
-        mark_volatility: report.volatility,
+        watermark_volatility: report.volatility,
         operations,
     }
 }

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 
 use pflex_common::map::VolumeInfo;
 use pflex_proto::{
-    geometry::{BLOCK_SIZE, CHUNK_SIZE, locate},
+    block_and_chunk_sizes::{BLOCK_SIZE, CHUNK_SIZE, locate},
     ids::{ByteOffset, ChunkId, LayerId, PgId, Sequence, VolumeId},
     pb::{CutAnswer, CutOrder, CutStep, DataAnswer, DataQuery, LayersReport, layers_report::Report},
     tree::Tree,
 };
 use tokio::sync::mpsc;
 
-use super::head_layers::{BarrierAttempt, HeadLayers};
+use super::writable_layer_choice::{BarrierAttempt, HeadLayers};
 use crate::{
     store::Store,
     worker::{pg::table::PgTable, shared_env::Env},
@@ -97,7 +97,13 @@ impl Barriers {
 /// For a shrink that must not discard data, returns the first data byte past the new size in this primary's PGs
 /// (S16).
 fn data_blocking_shrink(env: &Env, store: &Store, heads: &HeadLayers, volume: &VolumeInfo) -> Option<u64> {
-    first_data(env, store, heads, volume, volume.layers.barrier.filter(|cut| cut.must_be_empty)?.hold_from_byte?)
+    first_data(
+        env,
+        store,
+        heads,
+        volume,
+        volume.layers.barrier.filter(|barrier| barrier.must_be_empty)?.hold_from_byte?,
+    )
 }
 
 pub(crate) fn answer_data_query(

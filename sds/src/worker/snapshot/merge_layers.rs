@@ -14,7 +14,7 @@ use std::{
 use pflex_common::map::ClusterMap;
 use pflex_proto::ids::{ChunkId, ChunkIndex, DeviceId, LayerId, PgId, Revision, VtreeId};
 
-use super::head_layers::HeadLayers;
+use super::writable_layer_choice::HeadLayers;
 use crate::{
     replication::RequestId,
     store::Store,
@@ -117,15 +117,15 @@ impl LayerMerger {
         store: &mut Store,
         pgs: &PgTable,
         after: Option<ChunkId>,
-        most: usize,
+        limit: usize,
         only: Option<VtreeId>,
     ) -> Option<ChunkId> {
         let LayerMerger { agreed, scanning, .. } = self;
         let wanted = |id: &VtreeId| only.map_or_else(|| scanning.contains(id), |only| only == *id);
         let trees = |id| agreed.trees.get(&id).filter(|_| wanted(&id)).map(|tree| tree.layers.as_ref());
-        let stays = |pg: PgId, stack| pgs.get(&pg).is_some_and(|replica| !replica.core.may_merge(stack));
+        let is_excluded = |pg: PgId, stack| pgs.get(&pg).is_some_and(|replica| !replica.core.may_merge(stack));
         // This fails only if the device is out of service, which is reported elsewhere.
-        store.merge_some(trees, stays, after, most).ok().flatten()
+        store.merge_some(trees, is_excluded, after, limit).ok().flatten()
     }
 
     /// Reports new snapshot layer trees as applied, once earlier requests have drained (steps 1 and 2). Runs every

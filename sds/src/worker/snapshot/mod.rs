@@ -1,7 +1,7 @@
 //! Snapshots on one device: the barrier that makes them atomic, head layers, and merging after a deletion.
 
 pub(super) mod barrier;
-pub(super) mod barrier_gate;
+pub(super) mod barrier_io_queue;
 pub(super) mod compare_layers;
-pub(super) mod head_layers;
 pub(super) mod merge_layers;
+pub(super) mod writable_layer_choice;

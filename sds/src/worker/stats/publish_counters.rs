@@ -3,13 +3,13 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use pflex_proto::{ids::PgId, pg::PgConfig};
+use pflex_proto::{ids::PgId, pg_config::PgConfig};
 
 use crate::{
     replication::ResyncStall,
     store::Store,
     worker::{
-        gc::deleted_volumes::DeletedVolumeGc, io::submit_and_reply::Requests, pg::table::PgTable,
+        gc::select_deleted_volumes::DeletedVolumeGc, io::submit_and_reply::Requests, pg::table::PgTable,
         resync_throttle::ResyncThrottle, shared_env::Env,
     },
 };
@@ -29,21 +29,21 @@ pub(crate) fn publish(
     let mut roles = [0_u32; 3];
     let (mut resync_chunks, mut joins) = (0_u64, 0);
     let mut stuck = 0_u32;
-    let (mut trouble, mut troubled, mut blocked_resyncs) = (None, 0_usize, Vec::new());
+    let (mut first_stall, mut stalled_pgs, mut blocked_resyncs) = (None, 0_usize, Vec::new());
     for (pg, replica) in pgs.iter() {
         let status = replica.core.status();
         if let Some(why) = status.stall {
-            troubled += 1;
+            stalled_pgs += 1;
             if let ResyncStall::NoSpace { device } = why
                 && blocked_resyncs.len() < MAX_BLOCKED_RESYNCS
             {
                 blocked_resyncs.push((*pg, device));
             }
-            trouble = trouble.into_iter().chain([(*pg, why)]).min_by_key(|(pg, _)| *pg);
+            first_stall = first_stall.into_iter().chain([(*pg, why)]).min_by_key(|(pg, _)| *pg);
         }
         joins += u32::from(status.joining.is_some());
-        let alone = replica.core.config().is_some_and(|config| config.in_sync == [env.own]);
-        stuck += u32::from(status.failed && alone);
+        let is_sole_replica = replica.core.config().is_some_and(|config| config.in_sync == [env.own]);
+        stuck += u32::from(status.failed && is_sole_replica);
         resync_chunks += status.joining.and_then(|(_, chunks)| chunks).unwrap_or(0) as u64;
         match status.role {
             RoleName::Opening { .. } | RoleName::Serving => roles[0] += 1,
@@ -59,13 +59,13 @@ pub(crate) fn publish(
     if joins == 0 {
         resync.reset_estimate();
     }
-    let trouble = trouble
-        .map(|(pg, why)| describe_resync_error(pg, why, troubled - 1))
+    let first_stall = first_stall
+        .map(|(pg, why)| describe_resync_error(pg, why, stalled_pgs - 1))
         .or_else(|| deleted_volumes.unknown_volumes_warning());
-    env.counters.set_resync_error(trouble);
+    env.counters.set_resync_error(first_stall);
     env.counters.set_blocked_resyncs(blocked_resyncs);
     let stats = store.stats();
-    let unit = u64::from(pflex_proto::geometry::CHUNK_SIZE);
+    let unit = u64::from(pflex_proto::block_and_chunk_sizes::CHUNK_SIZE);
     let counters = &env.counters;
     counters.stuck_pgs.store(stuck, Ordering::Relaxed);
     counters.pgs_primary.store(roles[0], Ordering::Relaxed);
@@ -76,7 +76,7 @@ pub(crate) fn publish(
     let free = (stats.units_available + stats.units_unbacked).min(stats.units_total);
     let used = u64::from(stats.units_total - free);
     // Blocks that merging snapshot layers has freed inside shared allocation units count as free space.
-    let unpacked = stats.blocks_packed * u64::from(pflex_proto::geometry::BLOCK_SIZE);
+    let unpacked = stats.blocks_packed * u64::from(pflex_proto::block_and_chunk_sizes::BLOCK_SIZE);
     counters.used_bytes.store((used * unit).saturating_sub(unpacked), Ordering::Relaxed);
     let spare = resync.device_spare_units(store) as u64;
     counters.usable_bytes.store(u64::from(stats.units_total).saturating_sub(spare) * unit, Ordering::Relaxed);
@@ -99,8 +99,8 @@ pub(crate) fn publish(
 }
 
 /// Formats for the operator why a resync is stuck, and how many other PGs have a problem too.
-fn describe_resync_error(pg: PgId, trouble: ResyncStall, others: usize) -> String {
-    let mut message = match trouble {
+fn describe_resync_error(pg: PgId, first_stall: ResyncStall, others: usize) -> String {
+    let mut message = match first_stall {
         ResyncStall::Unreadable { chunk } => {
             format!("resync of placement group {pg} is stuck: chunk {chunk} is unreadable")
         }

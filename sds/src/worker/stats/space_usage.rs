@@ -11,7 +11,7 @@ use std::{
 
 use pflex_common::map::ClusterMap;
 use pflex_proto::{
-    geometry::pg_of,
+    block_and_chunk_sizes::pg_of,
     ids::{ChunkId, PgId, PoolId, Revision, VolumeId, VtreeId},
     pb::{DeviceCensus, VolumeCensus},
 };
@@ -20,7 +20,7 @@ use crate::{
     store::{ChunkStack, Store, VolumeAccumulator},
     worker::{
         shared_env::Env,
-        snapshot::{head_layers::HeadLayers, merge_layers::LayerMerger},
+        snapshot::{merge_layers::LayerMerger, writable_layer_choice::HeadLayers},
     },
 };
 
@@ -52,7 +52,7 @@ struct UsageScan {
     /// The tree being scanned; its volumes, oldest first; and an accumulator for each.
     tree: Option<VtreeId>,
     tree_volumes: Vec<VolumeId>,
-    viewers: Vec<VolumeAccumulator>,
+    accumulators: Vec<VolumeAccumulator>,
     usage: DeviceCensus,
 }
 
@@ -114,7 +114,7 @@ impl UsageAccounting {
             volumes,
             tree: None,
             tree_volumes: Vec::new(),
-            viewers: Vec::new(),
+            accumulators: Vec::new(),
             usage,
         })
     }
@@ -142,16 +142,16 @@ impl UsageScan {
             volumes.sort_unstable();
             let layers = volumes.iter().filter_map(|id| self.map.volumes.get(id)).map(|volume| &volume.layers);
             let heads: Vec<_> = layers.map(|layers| (layers.head, layers.frozen)).collect();
-            (self.tree_volumes, self.viewers) = (volumes, VolumeAccumulator::all(&tree.layers, &heads));
+            (self.tree_volumes, self.accumulators) = (volumes, VolumeAccumulator::all(&tree.layers, &heads));
         }
         let found = self.usage.trees.entry(id.0).or_default();
         found.unmerged_chunks += u64::from(stack.is_unmerged(&tree.layers));
         if is_primary {
             found.blocks += stack.blocks();
-            found.snapshot_blocks += stack.add_usage(&tree.layers, &mut self.viewers);
+            found.snapshot_blocks += stack.add_usage(&tree.layers, &mut self.accumulators);
         }
         // About 32 (layer, volume) pairs cost as much as one single-layer chunk stack.
-        1 + usize::from(is_primary) * stack.layers().count() * self.viewers.len() / 32
+        1 + usize::from(is_primary) * stack.layers().count() * self.accumulators.len() / 32
     }
 
     /// Counts a chunk stack toward its PG's replica. The PG is found by hash, because the stack names its old PG for a
@@ -164,10 +164,10 @@ impl UsageScan {
     }
 
     fn end_tree(&mut self) {
-        for (id, viewer) in self.tree_volumes.drain(..).zip(self.viewers.drain(..)) {
-            if viewer.blocks > 0 || viewer.space != VolumeCensus::default() {
-                self.usage.volumes.insert(id.0, viewer.blocks);
-                self.usage.allocations.insert(id.0, viewer.space);
+        for (id, accumulator) in self.tree_volumes.drain(..).zip(self.accumulators.drain(..)) {
+            if accumulator.blocks > 0 || accumulator.space != VolumeCensus::default() {
+                self.usage.volumes.insert(id.0, accumulator.blocks);
+                self.usage.allocations.insert(id.0, accumulator.space);
             }
         }
     }

@@ -1,12 +1,12 @@
 //! This device's part in volume moves, which copy volumes into a new layer tree.
 //!
-//! As a primary in the source tree, the device scans the chunk stacks of its PGs once per round ([`round`]) and sends
+//! As a primary in the source tree, the device scans the chunk stacks of its PGs once per round ([`copy_round_progress`]) and sends
 //! the round's layers to the primaries of the target tree ([`source`]). As a primary in the target tree, it orders the
 //! blocks like any write ([`target`]).
 //!
 //! No progress is persisted. Closed layers never change (L16), so a PG's next primary simply copies them again.
 
-mod round;
+mod copy_round_progress;
 mod source;
 pub(super) mod target;
 
@@ -18,13 +18,13 @@ use pflex_proto::{
     tree::Move,
 };
 
-use self::{round::MoveRound, source::Piece};
+use self::{copy_round_progress::MoveRound, source::Piece};
 use crate::{
     replication::RequestId,
     store::Store,
     worker::{
         io::submit_and_reply::Requests, network::connection_table::Connections, peers::links::Links,
-        pg::table::PgTable, pg_split::PgSplit, shared_env::Env, snapshot::head_layers::HeadLayers,
+        pg::table::PgTable, pg_split::PgSplit, shared_env::Env, snapshot::writable_layer_choice::HeadLayers,
     },
 };
 

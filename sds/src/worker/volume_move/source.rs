@@ -13,16 +13,16 @@ use std::{
 use bytes::Bytes;
 use pflex_common::frame_io::Frame;
 use pflex_proto::{
+    block_and_chunk_sizes::{BLOCK_SIZE, BLOCKS_PER_CHUNK, pg_of},
     data::{BLOCK_WORDS, CopyRequest, ExecutedWrite, Refusal, RefusalCode},
     frame::FrameKind,
-    geometry::{BLOCK_SIZE, BLOCKS_PER_CHUNK, pg_of},
     ids::{ChunkId, LayerId, OperationId, PgId, VtreeId},
     tree::{LayerResolution, Tree, View},
 };
 
-use super::round::{CopyStep, MoveRound, NO_SPACE};
+use super::copy_round_progress::{CopyStep, MoveRound, NO_SPACE};
 use crate::{
-    payload::Payload,
+    checksummed_payload::Payload,
     replication::{ClientKey, ClientRead, Event, Extent, Head, Outcome, RequestId, Time},
     store::Store,
     worker::{
@@ -31,7 +31,7 @@ use crate::{
         peers::links::Links,
         pg::table::PgTable,
         shared_env::Env,
-        snapshot::head_layers::HeadLayers,
+        snapshot::writable_layer_choice::HeadLayers,
         volume_move::{MoveContext, VolumeMoves},
     },
 };

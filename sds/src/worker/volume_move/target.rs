@@ -6,17 +6,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pflex_common::{clock::MonotonicTime, frame_io::Frame};
+use pflex_common::{frame_io::Frame, monotonic_and_log_time::MonotonicTime};
 use pflex_proto::{
+    block_and_chunk_sizes::pg_of,
     data::{CopyRequest, ExecutedWrite, RefusalCode},
     frame::FrameKind,
-    geometry::pg_of,
     ids::{ChunkId, LayerId, OperationId, PgId, VolumeId},
 };
 
 use crate::{
-    admission::ConnectionId,
-    payload::Payload,
+    checksummed_payload::Payload,
+    io_authorization::ConnectionId,
     replication::{ClientKey, ClientWrite, Extent, Head, WriteKind},
     store::BlockRange,
     worker::{
@@ -132,6 +132,8 @@ fn verified_content(copy: &CopyRequest, payload: &Bytes) -> Result<WriteKind<Pay
         return Ok(WriteKind::Zeroes);
     }
     let data = (payload.len() == copy.length as usize).then(|| Payload::computed(copied_if_small(payload)));
-    let sound = data.filter(|data| *data.checksums == *copy.checksums);
-    sound.map(WriteKind::Data).ok_or((RefusalCode::BadChecksum, "checksum mismatch: the data was corrupted in transit"))
+    let verified = data.filter(|data| *data.checksums == *copy.checksums);
+    verified
+        .map(WriteKind::Data)
+        .ok_or((RefusalCode::BadChecksum, "checksum mismatch: the data was corrupted in transit"))
 }

@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use pflex_common::{
-    clock::wall_ms,
-    tls::{CA_CERTIFICATE, SERVER_CERTIFICATE},
+    monotonic_and_log_time::wall_ms,
+    tls_pem_files::{CA_CERTIFICATE, SERVER_CERTIFICATE},
 };
 use pflex_mdm::{
     certificate_authority::PublicKey,
@@ -105,10 +105,10 @@ async fn replace_certificates(file: &MdmFile, dir: &Path) -> Result<(), Failure>
         None => eprintln!("put the certificate and key from your own CA into {}", dir.display()),
         Some(given) => {
             certificates.write(&given)?;
-            let authority = dir.join(CA_CERTIFICATE);
+            let ca_file = dir.join(CA_CERTIFICATE);
             eprintln!(
                 "the cluster has a new CA: copy {} to every other process and restart that process",
-                authority.display()
+                ca_file.display()
             );
         }
     }

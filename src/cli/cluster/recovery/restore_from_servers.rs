@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use pflex_common::{
     certificate::{cluster_cas, fingerprint},
-    tls::CA_CERTIFICATE,
+    tls_pem_files::CA_CERTIFICATE,
 };
 use pflex_mdm::daemon;
 
@@ -13,13 +13,13 @@ use super::restore::{ensure_no_leader, failure, finish};
 use crate::{
     cli::cluster::{
         CommandEnv,
-        bootstrap::{single_member_config, write_config},
+        init_secure_cluster::{single_member_config, write_config},
         mdm_config::MdmFile,
     },
     confirm::{ConfirmArgs, confirm_local},
     daemon::make_private,
     error::{Exit, Failure},
-    text_file,
+    text_file_errors,
     units::parse_host,
 };
 
@@ -95,7 +95,7 @@ fn new_member_config(config: &Path, address: &str, dir: &Path, pem: &str) -> Res
 }
 
 fn read_certificates(path: &Path) -> Result<String, Failure> {
-    let pem = text_file::read("certificate", path)?;
+    let pem = text_file_errors::read("certificate", path)?;
     fingerprint(&pem).map(|_| pem).ok_or_else(|| missing_ca_error(&format!("{} holds no certificate", path.display())))
 }
 

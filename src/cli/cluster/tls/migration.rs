@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::{durable_file, net::tls_context::TlsMode, tls::CA_CERTIFICATE};
+use pflex_common::{durable_file, net::tls_context::TlsMode, tls_pem_files::CA_CERTIFICATE};
 use pflex_proto::pb::{
     AuthoritiesRequest, ComponentKind, EncryptReply, EncryptRequest, EncryptionRow, EncryptionWish,
     RotateAuthorityRequest, joining_client::JoiningClient,
@@ -16,7 +16,7 @@ use pflex_proto::pb::{
 
 use crate::{
     cli::cluster::{CommandEnv, LONG_TIMEOUT, cluster_id, fetch_status},
-    context::{self, ContextFile},
+    cluster_context::{self, ContextFile},
     daemon::make_private,
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read, mdm_write},
@@ -39,7 +39,7 @@ pub(crate) struct TlsMigration {
 impl TlsMigration {
     /// Fetches the progress of the TLS migration. Returns `None` if the MDMs are too old to support it.
     pub(crate) async fn fetch(session: &Session) -> Result<Option<Self>, Failure> {
-        match ask(session, EncryptionWish::Unspecified).await {
+        match request_migration(session, EncryptionWish::Unspecified).await {
             Ok(progress) => Ok(Some(Self { session: session.clone(), progress })),
             Err(failure) if failure.is_unimplemented() => Ok(None),
             Err(failure) => Err(failure),
@@ -59,7 +59,7 @@ impl TlsMigration {
     /// Cancels the TLS migration request of an interrupted run, which the MDM leader would follow for a few more
     /// seconds, and refreshes the progress.
     pub(crate) async fn cancel(&mut self) -> Result<(), Failure> {
-        self.progress = ask(&self.session, EncryptionWish::Off).await?;
+        self.progress = request_migration(&self.session, EncryptionWish::Off).await?;
         Ok(())
     }
 
@@ -87,7 +87,7 @@ impl TlsMigration {
 
     /// Drives the migration until every process requires TLS.
     pub(crate) async fn enable_tls(&mut self, env: &CommandEnv) -> Result<(), Failure> {
-        let authority = self.ensure_ca().await?;
+        let ca = self.ensure_ca().await?;
         let is_plain_mdm = |row: &EncryptionRow| row.kind() == ComponentKind::Mdm && tls_mode(row).is_none();
         let (limit, started, mut last_message) =
             (env.options.timeout.unwrap_or(LONG_TIMEOUT), Instant::now(), String::new());
@@ -95,7 +95,7 @@ impl TlsMigration {
         while self.progress.needed {
             // Switch this command to TLS once every MDM accepts it, because the MDMs will later require it.
             if !is_ca_trusted && !self.progress.processes.iter().any(is_plain_mdm) {
-                authority.trust(&self.session)?;
+                ca.trust(&self.session)?;
                 is_ca_trusted = true;
             }
             self.poll_step(EncryptionWish::On, (limit, started), &mut last_message).await?;
@@ -135,11 +135,11 @@ impl TlsMigration {
     /// Prints which processes are pending and repeats the TLS migration request. Fails after the timeout.
     async fn poll_step(
         &mut self,
-        wish: EncryptionWish,
+        goal: EncryptionWish,
         (limit, started): (Duration, Instant),
         last_message: &mut String,
     ) -> Result<(), Failure> {
-        let missing = describe_pending(&self.progress.processes, wish);
+        let missing = describe_pending(&self.progress.processes, goal);
         if started.elapsed() >= limit {
             let what = format!("secure the cluster: timed out after {}: {missing}", format_duration(limit));
             let remedy = "the cluster keeps working; run the command again to resume, or with --undo to roll back";
@@ -149,7 +149,7 @@ impl TlsMigration {
             eprintln!("{missing}");
             *last_message = missing;
         }
-        match ask(&self.session, wish).await {
+        match request_migration(&self.session, goal).await {
             Ok(now) => self.progress = now,
             // The MDMs are probably electing a leader. Completed migration steps are persistent, so keep trying.
             Err(failure) if matches!(failure.exit(), Exit::Unreachable | Exit::TimedOut) => eprintln!("{failure}"),
@@ -164,7 +164,7 @@ impl TlsMigration {
         let started = Instant::now();
         loop {
             let since = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-            self.progress = ask(&self.session, EncryptionWish::Unspecified).await?;
+            self.progress = request_migration(&self.session, EncryptionWish::Unspecified).await?;
             self.progress.processes.iter_mut().for_each(|row| row.silent |= row.said_ms > since);
             if !self.progress.processes.iter().any(|row| row.silent) || started.elapsed() >= REPORT_TIMEOUT {
                 return Ok(());
@@ -176,19 +176,19 @@ impl TlsMigration {
     /// Returns the cluster's CA certificates, creating a CA if none can sign.
     async fn ensure_ca(&self) -> Result<CaBundle, Failure> {
         let (session, what) = (&self.session, "secure the cluster");
-        let authorities = async || {
+        let list_cas = async || {
             let request = AuthoritiesRequest { stale: false };
             mdm_read!(session, what, Freshness::Linearizable, JoiningClient.authorities(request))
         };
-        let mut known = authorities().await?.authorities;
-        if !known.iter().any(|authority| authority.signs) {
+        let mut cas = list_cas().await?.authorities;
+        if !cas.iter().any(|ca| ca.signs) {
             let request = RotateAuthorityRequest { request: None };
             mdm_write!(session, "create the cluster's CA", JoiningClient.rotate_authority(request))?;
-            known = authorities().await?.authorities;
+            cas = list_cas().await?.authorities;
         }
         let cluster = cluster_id(&fetch_status(session, Freshness::Linearizable).await?);
-        let dir = context::path()?.with_file_name("authorities").join(cluster);
-        Ok(CaBundle { dir, pem: known.into_iter().map(|authority| authority.certificate).collect() })
+        let dir = cluster_context::path()?.with_file_name("authorities").join(cluster);
+        Ok(CaBundle { dir, pem: cas.into_iter().map(|ca| ca.certificate).collect() })
     }
 }
 
@@ -209,7 +209,7 @@ impl CaBundle {
             .trust_ca(&self.dir)
             .map_err(|error| Failure::new(Exit::Failed, error.to_string()).cause(error))?;
         let mdm = session.mdm().members();
-        ContextFile::change(&context::path()?, |file| file.set_ca_dir(&mdm, Some(&self.dir)))
+        ContextFile::update(&cluster_context::path()?, |file| file.set_ca_dir(&mdm, Some(&self.dir)))
     }
 }
 
@@ -219,11 +219,11 @@ fn remove_trusted_ca(session: &Session) -> Result<(), Failure> {
     }
     session.tls().clear();
     let mdm = session.mdm().members();
-    ContextFile::change(&context::path()?, |file| file.set_ca_dir(&mdm, None))
+    ContextFile::update(&cluster_context::path()?, |file| file.set_ca_dir(&mdm, None))
 }
 
-async fn ask(session: &Session, wish: EncryptionWish) -> Result<EncryptReply, Failure> {
-    let request = EncryptRequest { wish: wish.into() };
+async fn request_migration(session: &Session, goal: EncryptionWish) -> Result<EncryptReply, Failure> {
+    let request = EncryptRequest { wish: goal.into() };
     mdm_read!(session, "secure the cluster", Freshness::Linearizable, JoiningClient.encrypt(request))
 }
 
@@ -232,21 +232,21 @@ fn tls_mode(row: &EncryptionRow) -> Option<TlsMode> {
 }
 
 /// Why a process blocks the TLS migration, if it does.
-fn blocking_reason(row: &EncryptionRow, wish: EncryptionWish) -> Option<&'static str> {
+fn blocking_reason(row: &EncryptionRow, goal: EncryptionWish) -> Option<&'static str> {
     if row.silent {
         return Some("no TLS mode reported; the process is down or runs an older release");
     }
-    let end = if wish == EncryptionWish::Off { None } else { Some(TlsMode::Require) };
+    let end = if goal == EncryptionWish::Off { None } else { Some(TlsMode::Require) };
     (row.configured && tls_mode(row) != end).then_some("`tls_mode` in its configuration fixes its TLS mode")
 }
 
 /// Describes which processes the TLS migration is waiting for.
-fn describe_pending(rows: &[EncryptionRow], wish: EncryptionWish) -> String {
-    let blockers: Vec<&EncryptionRow> = rows.iter().filter(|row| blocking_reason(row, wish).is_some()).collect();
-    if let Some(why) = blockers.first().and_then(|row| blocking_reason(row, wish)) {
+fn describe_pending(rows: &[EncryptionRow], goal: EncryptionWish) -> String {
+    let blockers: Vec<&EncryptionRow> = rows.iter().filter(|row| blocking_reason(row, goal).is_some()).collect();
+    if let Some(why) = blockers.first().and_then(|row| blocking_reason(row, goal)) {
         return format!("the TLS migration is blocked by {}: {why}", format_names(&blockers));
     }
-    let is_off = wish == EncryptionWish::Off;
+    let is_off = goal == EncryptionWish::Off;
     let furthest = if is_off { rows.iter().map(tls_mode).max() } else { rows.iter().map(tls_mode).min() };
     let Some(stage) = furthest else { return "the cluster has no processes".to_owned() };
     let behind: Vec<&EncryptionRow> = rows.iter().filter(|row| tls_mode(row) == stage).collect();

@@ -10,10 +10,10 @@ use std::{
 
 use pflex_proto::{
     auth::bearer::Bearer,
-    history_position::HistoryPosition,
+    grpc_error_status::{self, Reason},
     ids::{ClientId, ClusterGeneration, ClusterId},
+    mdm_history_position::HistoryPosition,
     pb::{HistoryPoint, OpenClientRequest, RequestId, sessions_client::SessionsClient},
-    status::{self, Reason},
 };
 use rand::RngExt as _;
 use tokio::time::Instant;
@@ -27,10 +27,10 @@ use tonic::{
 use super::{
     MdmError,
     call_metadata::{CallMetadata, Connection},
+    exactly_once_session::Session,
+    plaintext_secret_guard::SecretGuard,
     retry_policy::{FailureKind, classify},
     rollback_detection::History,
-    secret_guard::SecretGuard,
-    session::Session,
 };
 use crate::{
     certificate::ProcessRole,
@@ -370,7 +370,7 @@ impl MdmClient {
     /// Records that `endpoint` failed or is not the leader, and follows any leader hint in `error`.
     pub fn report_not_leader(&self, endpoint: &Endpoint, error: &Status) {
         self.shared.history.log_refusal(endpoint, error);
-        let hinted = status::leader_hint(error).and_then(|hint| hint.address?.parse().ok());
+        let hinted = grpc_error_status::leader_hint(error).and_then(|hint| hint.address?.parse().ok());
         let mut state = self.state();
         match hinted {
             Some(leader) if leader != *endpoint => state.leader = Some(leader),
@@ -435,10 +435,11 @@ impl MdmClient {
             if matches!(error.code(), tonic::Code::DeadlineExceeded | tonic::Code::Cancelled) {
                 silent = (silent + 1).min(MAX_TIMEOUT_DOUBLINGS);
             }
-            let verdict = classify(&error, INITIAL_BACKOFF);
+            let failure_kind = classify(&error, INITIAL_BACKOFF);
             // Once an earlier attempt may have been executed, "session expired" no longer means "not executed".
-            let expired_after_ambiguous = ambiguous && status::reason(&error) == Some(Reason::SessionExpired);
-            match verdict {
+            let expired_after_ambiguous =
+                ambiguous && grpc_error_status::reason(&error) == Some(Reason::SessionExpired);
+            match failure_kind {
                 FailureKind::Final if !expired_after_ambiguous => return Err(MdmError::Refused(Box::new(error))),
                 FailureKind::Final => {
                     return Err(MdmError::Unknown { waited: started.elapsed(), last: Box::new(error) });
@@ -455,8 +456,8 @@ impl MdmClient {
                     continue;
                 }
             }
-            let hinted = status::leader_hint(&error).is_some_and(|hint| hint.address.is_some());
-            if status::reason(&error) == Some(Reason::NotLeader) {
+            let hinted = grpc_error_status::leader_hint(&error).is_some_and(|hint| hint.address.is_some());
+            if grpc_error_status::reason(&error) == Some(Reason::NotLeader) {
                 leaderless = !hinted;
             }
             self.report_not_leader(&endpoint, &error);
@@ -481,7 +482,7 @@ impl MdmClient {
         match last {
             Some(last) if ambiguous => Err(MdmError::Unknown { waited, last }),
             // The leader was reachable but overloaded.
-            Some(last) if status::reason(&last) == Some(Reason::Overloaded) => Err(MdmError::Refused(last)),
+            Some(last) if grpc_error_status::reason(&last) == Some(Reason::Overloaded) => Err(MdmError::Refused(last)),
             last => Err(MdmError::NoLeader { members: self.member_list(), waited, last }),
         }
     }
@@ -536,7 +537,7 @@ impl State {
         &mut self,
         endpoint: &Endpoint,
         timeout: Option<Duration>,
-        followed: Option<(HistoryPosition, Arc<str>)>,
+        history_position: Option<(HistoryPosition, Arc<str>)>,
         tls: &TlsContext,
     ) -> Connection {
         let channel = self
@@ -545,7 +546,8 @@ impl State {
             .or_insert_with(|| endpoint.channel_to(ExpectedPeer::role(ProcessRole::Mdm), tls))
             .clone();
         let token = self.token.clone();
-        let name = CallMetadata { cluster: self.cluster, generation: self.generation, timeout, followed, token };
+        let name =
+            CallMetadata { cluster: self.cluster, generation: self.generation, timeout, history_position, token };
         InterceptedService::new(InstrumentedChannel::new(SecretGuard::new(channel, endpoint, tls)), name)
     }
 }

@@ -27,12 +27,16 @@ async fn with_nobody_listening_a_write_was_certainly_not_executed() {
 #[tokio::test]
 async fn a_hint_is_followed_and_a_final_answer_is_returned() {
     let client = client(&[1, 2]);
-    let hint = status::LeaderHint { id: None, address: Some("127.0.0.1:9".into()), term: 1 };
-    let asked = std::sync::atomic::AtomicUsize::new(0);
+    let hint = grpc_error_status::LeaderHint { id: None, address: Some("127.0.0.1:9".into()), term: 1 };
+    let requests = std::sync::atomic::AtomicUsize::new(0);
     let error = client
         .read(CallTimeouts::within(Duration::from_secs(5)), |_| {
-            let first = asked.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 0;
-            let error = if first { status::not_leader(&hint) } else { status::status(Reason::NotFound, "no x") };
+            let first = requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 0;
+            let error = if first {
+                grpc_error_status::not_leader(&hint)
+            } else {
+                grpc_error_status::status(Reason::NotFound, "no x")
+            };
             async move { Err::<Response<()>, _>(error) }
         })
         .await
@@ -57,20 +61,20 @@ async fn an_overloaded_leader_is_asked_again_after_its_pause_and_not_others() {
     let client = client(&[1, 2]);
     let leader = Endpoint::new("127.0.0.1", 2);
     client.state().leader = Some(leader.clone());
-    let asked = Mutex::new(Vec::new());
+    let requests = Mutex::new(Vec::new());
     let timeouts = CallTimeouts::within(Duration::from_millis(400));
     let error = client
         .read(timeouts, |_| {
-            asked.lock().unwrap().push((client.leader_guess().0, Instant::now()));
-            async { Err::<Response<()>, _>(status::overloaded("full", 50)) }
+            requests.lock().unwrap().push((client.leader_guess().0, Instant::now()));
+            async { Err::<Response<()>, _>(grpc_error_status::overloaded("full", 50)) }
         })
         .await
         .unwrap_err();
     assert_eq!(error.reason(), Some(Reason::Overloaded), "the leader's last error is returned: {error:?}");
-    let asked = asked.into_inner().unwrap();
-    assert!(asked.iter().all(|(endpoint, _)| *endpoint == leader), "{asked:?}");
-    assert!((3..=8).contains(&asked.len()), "{} times", asked.len());
-    for pair in asked.windows(2) {
+    let requests = requests.into_inner().unwrap();
+    assert!(requests.iter().all(|(endpoint, _)| *endpoint == leader), "{requests:?}");
+    assert!((3..=8).contains(&requests.len()), "{} times", requests.len());
+    for pair in requests.windows(2) {
         assert!(pair[1].1 - pair[0].1 >= Duration::from_millis(50), "retried before the requested delay");
     }
 }
@@ -94,7 +98,7 @@ async fn an_attempt_without_answer_makes_the_outcome_unknown() {
 }
 
 #[tokio::test]
-async fn members_are_learned_kept_and_forgotten_only_for_others() {
+async fn learned_members_are_persisted_and_replaced_only_by_a_newer_list() {
     let dir = tempfile::tempdir().unwrap();
     let members_file = dir.path().join("mdms");
     let endpoint = |port| Endpoint::new("127.0.0.1", port);
@@ -124,14 +128,14 @@ async fn members_are_learned_kept_and_forgotten_only_for_others() {
 async fn configured_members_are_tried_when_all_learned_ones_fail() {
     let client = client(&[closed_port().await]);
     client.learn_members(1, vec![Endpoint::new("127.0.0.1", closed_port().await)]).await;
-    let asked = Mutex::new(std::collections::BTreeSet::new());
+    let requests = Mutex::new(std::collections::BTreeSet::new());
     let error = client
         .read(CallTimeouts::within(Duration::from_millis(300)), |_| {
-            asked.lock().unwrap().insert(client.members());
+            requests.lock().unwrap().insert(client.members());
             async { Err::<Response<()>, _>(Status::unavailable("gone")) }
         })
         .await
         .unwrap_err();
     assert!(matches!(error, MdmError::NoLeader { .. }));
-    assert_eq!(client.members().len(), 2, "{:?}", asked.lock().unwrap());
+    assert_eq!(client.members().len(), 2, "{:?}", requests.lock().unwrap());
 }

@@ -179,8 +179,8 @@ mod tests {
         assert_eq!(unknown.to_string(), "temporary failure");
         let first = resolve_after_lookup(&resolver, &answers, Ok(address(1))).await.unwrap();
         assert_eq!(first, Resolved { addresses: address(1), is_stale: false });
-        let kept = resolve_after_lookup(&resolver, &answers, down()).await.unwrap();
-        assert_eq!(kept, Resolved { addresses: address(1), is_stale: true });
+        let cached = resolve_after_lookup(&resolver, &answers, down()).await.unwrap();
+        assert_eq!(cached, Resolved { addresses: address(1), is_stale: true });
         let moved = resolve_after_lookup(&resolver, &answers, Ok(address(2))).await.unwrap();
         assert_eq!(moved, Resolved { addresses: address(2), is_stale: false });
     }

@@ -6,8 +6,8 @@ use super::partial_success::Rejected;
 use crate::{
     display::format_duration,
     telemetry::{
+        env_settings::{Collector, Signal},
         metrics::Counter,
-        settings::{Collector, Signal},
     },
 };
 
@@ -40,8 +40,8 @@ impl Delivery {
     }
 
     /// Unwraps a newly built channel or exporter. On error, logs that this signal will not be sent and returns `None`.
-    pub(super) fn ok_or_log<T, E: fmt::Display>(&self, made: Result<T, E>) -> Option<T> {
-        made.map_err(|error| tracing::error!("cannot export {}: {error}", self.signal.name())).ok()
+    pub(super) fn ok_or_log<T, E: fmt::Display>(&self, built: Result<T, E>) -> Option<T> {
+        built.map_err(|error| tracing::error!("cannot export {}: {error}", self.signal.name())).ok()
     }
 
     /// Awaits the export of `count` items, with the collector's timeout. Returns whether the message was at least

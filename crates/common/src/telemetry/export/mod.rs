@@ -4,7 +4,7 @@
 //! timeout and is dropped if the collector does not accept it. Losses are counted, and the start and end of an outage
 //! are logged. At process exit the exporter gets a short time to flush.
 
-mod channel;
+mod collector_connection;
 mod delivery;
 mod partial_success;
 mod queue;
@@ -32,14 +32,14 @@ use tonic::{codec::CompressionEncoding, metadata::KeyAndValueRef};
 
 pub(super) use self::queue::Queue;
 use self::{
-    channel::headers,
+    collector_connection::headers,
     delivery::Delivery,
     partial_success::{Listener, Rejected},
 };
 use super::{
+    env_settings::{self, Collector, Settings, Signal},
     metrics::{self, REGISTRY, Table},
-    resource,
-    settings::{self, Collector, Settings, Signal},
+    otel_resource,
 };
 
 /// A log record from the `tracing` bridge, with its instrumentation scope.
@@ -104,7 +104,7 @@ impl Exporter {
 async fn send_spans(exports: Option<(Collector, Arc<Queue<SpanData>>)>, stop: &CancellationToken) {
     let Some((collector, queue)) = exports else { return };
     let mut delivery = Delivery::new(Signal::Traces, &collector);
-    let Some(channel) = delivery.ok_or_log(channel::connect_lazily(&collector)) else { return };
+    let Some(channel) = delivery.ok_or_log(collector_connection::connect_lazily(&collector)) else { return };
     let builder = SpanExporter::builder().with_tonic().with_channel(channel).with_metadata(headers(&collector));
     let builder = if collector.gzip { builder.with_compression(Compression::Gzip) } else { builder };
     let Some(mut exporter) = delivery.ok_or_log(builder.with_timeout(collector.timeout).build()) else { return };
@@ -119,7 +119,7 @@ async fn send_spans(exports: Option<(Collector, Arc<Queue<SpanData>>)>, stop: &C
 async fn send_records(exports: Option<(Collector, Arc<Queue<Record>>)>, stop: &CancellationToken) {
     let Some((collector, queue)) = exports else { return };
     let mut delivery = Delivery::new(Signal::Logs, &collector);
-    let Some(channel) = delivery.ok_or_log(channel::connect_lazily(&collector)) else { return };
+    let Some(channel) = delivery.ok_or_log(collector_connection::connect_lazily(&collector)) else { return };
     let builder = LogExporter::builder().with_tonic().with_channel(channel).with_metadata(headers(&collector));
     let builder = if collector.gzip { builder.with_compression(Compression::Gzip) } else { builder };
     let Some(mut exporter) = delivery.ok_or_log(builder.with_timeout(collector.timeout).build()) else { return };
@@ -135,7 +135,7 @@ async fn send_records(exports: Option<(Collector, Arc<Queue<Record>>)>, stop: &C
 async fn send_metrics(exports: Option<(Collector, Duration)>, stop: &CancellationToken) {
     let Some((collector, every)) = exports else { return };
     let mut delivery = Delivery::new(Signal::Metrics, &collector);
-    let Some(channel) = delivery.ok_or_log(channel::connect_lazily(&collector)) else { return };
+    let Some(channel) = delivery.ok_or_log(collector_connection::connect_lazily(&collector)) else { return };
     let headers = headers(&collector);
     let mut client = MetricsServiceClient::with_interceptor(channel, move |mut request: tonic::Request<()>| {
         // Add to gRPC's own headers instead of replacing them: they say how the message is compressed.
@@ -156,8 +156,8 @@ async fn send_metrics(exports: Option<(Collector, Duration)>, stop: &Cancellatio
             // Export once more, to include what was measured since the last export.
             () = stop.cancelled() => true,
         };
-        let snapshot = REGISTRY.snapshot().bounded(settings::every_volume());
-        for (count, message) in metrics::otlp::messages(&snapshot, &resource::attributes()) {
+        let snapshot = REGISTRY.snapshot().bounded(env_settings::every_volume());
+        for (count, message) in metrics::otlp::messages(&snapshot, &otel_resource::attributes()) {
             let request = ExportMetricsServiceRequest { resource_metrics: vec![message] };
             let sending = async {
                 let partial = client.export(request).await?.into_inner().partial_success.unwrap_or_default();
@@ -172,6 +172,7 @@ async fn send_metrics(exports: Option<(Collector, Duration)>, stop: &Cancellatio
 }
 
 fn process_resource() -> Resource {
-    let attributes = resource::attributes().into_iter().map(|(name, value)| opentelemetry::KeyValue::new(name, value));
+    let attributes =
+        otel_resource::attributes().into_iter().map(|(name, value)| opentelemetry::KeyValue::new(name, value));
     Resource::builder_empty().with_attributes(attributes).build()
 }

@@ -15,7 +15,7 @@ use std::{
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::telemetry::{metrics::Counter, settings::Batching};
+use crate::telemetry::{env_settings::Batching, metrics::Counter};
 
 /// A bounded queue that is drained in batches.
 pub(in crate::telemetry) struct Queue<T> {

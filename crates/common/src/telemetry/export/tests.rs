@@ -65,12 +65,12 @@ struct Received {
 }
 
 /// Stores a request if it has the configured authorization header.
-fn store_request<T, R: Default>(kept: &Mutex<Vec<T>>, request: Request<T>) -> Result<Response<R>, Status> {
+fn store_request<T, R: Default>(stored: &Mutex<Vec<T>>, request: Request<T>) -> Result<Response<R>, Status> {
     let header = request.metadata().get("authorization").and_then(|value| value.to_str().ok());
     if header != Some("Bearer x") {
         return Err(Status::unauthenticated("no header"));
     }
-    kept.lock().unwrap().push(request.into_inner());
+    stored.lock().unwrap().push(request.into_inner());
     Ok(Response::new(R::default()))
 }
 
@@ -126,7 +126,7 @@ async fn all_three_signals_arrive_with_resource_attributes() {
         ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20x"),
         ("OTEL_METRIC_EXPORT_INTERVAL", "3600000"),
     ]);
-    resource::set_attribute("pflex.test.name", "all three");
+    otel_resource::set_attribute("pflex.test.name", "all three");
     let exports = Exports::new(&settings);
     let (_, spans) = exports.spans.clone().unwrap();
     let (_, records) = exports.records.clone().unwrap();
@@ -220,7 +220,7 @@ async fn rejected_items_are_counted_as_lost() {
 
     // Other tests lose spans, too, and all are counted together.
     let (collector, _) = exports.spans.clone().unwrap();
-    let channel = channel::connect_lazily(&collector).unwrap();
+    let channel = collector_connection::connect_lazily(&collector).unwrap();
     let spans = SpanExporter::builder().with_tonic().with_channel(channel).build().unwrap();
     let rejected = Listener::new().capture(spans.export(vec![span("one"), span("other")])).await.unwrap();
     assert_eq!(rejected, Rejected::new(1, TOO_OLD.to_owned()));
@@ -347,24 +347,24 @@ async fn assert_recording_never_blocks(listener: Option<TcpListener>, odd: Optio
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_collector_that_is_not_there_harms_nobody() {
+async fn a_missing_collector_never_blocks_recording() {
     assert_recording_never_blocks(None, None).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_collector_that_hangs_harms_nobody() {
+async fn a_hung_collector_never_blocks_recording() {
     // The kernel accepts the connections, but nothing reads from them.
     assert_recording_never_blocks(Some(TcpListener::bind("127.0.0.1:0").await.unwrap()), None).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_collector_that_is_slow_harms_nobody() {
+async fn a_slow_collector_never_blocks_recording() {
     let slow = FaultyCollector { after: Duration::from_millis(200), refuses: false };
     assert_recording_never_blocks(Some(TcpListener::bind("127.0.0.1:0").await.unwrap()), Some(slow)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_collector_that_refuses_harms_nobody() {
+async fn a_refusing_collector_never_blocks_recording() {
     let refuses = FaultyCollector { after: Duration::ZERO, refuses: true };
     assert_recording_never_blocks(Some(TcpListener::bind("127.0.0.1:0").await.unwrap()), Some(refuses)).await;
 }

@@ -4,7 +4,7 @@ use serde::Serialize;
 use tonic::codegen::http::StatusCode;
 
 use super::PageResponse;
-use crate::telemetry::resource;
+use crate::telemetry::otel_resource;
 
 /// The result of a health request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -49,7 +49,7 @@ impl Health {
     pub(super) fn response(&self) -> PageResponse {
         let (word, status) =
             if self.is_healthy() { ("well", StatusCode::OK) } else { ("not well", StatusCode::SERVICE_UNAVAILABLE) };
-        let process = resource::attributes().into_iter().map(|(name, value)| (name, value.into())).collect();
+        let process = otel_resource::attributes().into_iter().map(|(name, value)| (name, value.into())).collect();
         let body = serde_json::to_string(&Body { status: word, process, checks: &self.checks });
         let body = body.expect("strings and booleans serialize as JSON") + "\n";
         PageResponse { status, content_type: "application/json", body }

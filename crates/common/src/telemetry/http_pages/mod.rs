@@ -18,11 +18,12 @@ use tokio::{
 use tonic::codegen::http::StatusCode;
 
 use super::{
+    env_settings,
     metrics::{
         REGISTRY,
         openmetrics::{self, Format},
     },
-    resource, settings,
+    otel_resource,
 };
 pub use health::{Check, Health};
 use request::{HttpRejection, Page, Request};
@@ -126,8 +127,8 @@ impl Pages {
 }
 
 fn metrics(format: Format) -> String {
-    let snapshot = REGISTRY.snapshot().bounded(settings::every_volume());
-    openmetrics::render(&snapshot, &resource::attributes(), format)
+    let snapshot = REGISTRY.snapshot().bounded(env_settings::every_volume());
+    openmetrics::render(&snapshot, &otel_resource::attributes(), format)
 }
 
 fn plain(status: StatusCode, text: &str) -> PageResponse {

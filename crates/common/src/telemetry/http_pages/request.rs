@@ -79,8 +79,8 @@ mod tests {
         assert_eq!(parsed(prometheus), request(Page::Metrics, Format::OpenMetrics));
         assert_eq!(parsed("GET /metrics?a=b HTTP/1.0\r\n\r\n"), request(Page::Metrics, Format::Text));
         assert_eq!(parsed("GET http://h:1/health HTTP/1.1\r\n\r\n"), request(Page::Health, Format::Text));
-        for cut in 0..prometheus.len() {
-            assert_eq!(parsed(&prometheus[..cut]), Ok(None), "after {cut} bytes");
+        for length in 0..prometheus.len() {
+            assert_eq!(parsed(&prometheus[..length]), Ok(None), "after {length} bytes");
         }
     }
 

@@ -67,12 +67,12 @@ async fn http_gets_pages_and_http2_gets_through_untouched() {
 async fn health_names_the_failing_check() {
     let (address, _spoken) = port(ConnectionLimits::new(9)).await;
     let get = "GET /health HTTP/1.1\r\n\r\n";
-    let well = ask(address, get).await;
-    assert!(well.starts_with("HTTP/1.1 200 OK\r\n") && well.contains("\"status\":\"well\""), "{well}");
+    let healthy = ask(address, get).await;
+    assert!(healthy.starts_with("HTTP/1.1 200 OK\r\n") && healthy.contains("\"status\":\"well\""), "{healthy}");
     HEALTHY.store(false, Relaxed);
-    let ill = ask(address, get).await;
-    assert!(ill.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{ill}");
-    let body: serde_json::Value = serde_json::from_str(ill.split_once("\r\n\r\n").unwrap().1).unwrap();
+    let unhealthy = ask(address, get).await;
+    assert!(unhealthy.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{unhealthy}");
+    let body: serde_json::Value = serde_json::from_str(unhealthy.split_once("\r\n\r\n").unwrap().1).unwrap();
     assert_eq!(body["checks"][0]["says"], "as good as \"new\"");
 }
 

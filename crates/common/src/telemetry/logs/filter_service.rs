@@ -1,11 +1,11 @@
 //! The gRPC service with which every process's log filter is read and changed.
 
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     pb::{
         LogFilterReply, LogFilterRequest,
         process_server::{Process, ProcessServer},
     },
-    status::{self, Reason},
 };
 use tonic::{Request, Response, Status};
 
@@ -36,7 +36,7 @@ pub async fn answer(
             FilterError::Invalid { .. } => Reason::Invalid,
             FilterError::Fixed => Reason::Precondition,
         };
-        status::status(reason, error.to_string())
+        grpc_error_status::status(reason, error.to_string())
     };
     if let Some(new_filter) = new_filter {
         filter_audit::report(reporter, set_filter(&new_filter, &requested_by).map_err(refused)?, requested_by).await;
@@ -57,7 +57,7 @@ impl Process for ThisProcess {
             tracing::warn!("refused a log filter change by {caller}");
             let what = "only an MDM, or this process's user on its host, may change its log filter; use `pflex log-level` \
                         with the role operator";
-            return Err(status::status(Reason::NotAllowed, what));
+            return Err(grpc_error_status::status(Reason::NotAllowed, what));
         }
         answer(&self.0, filter, if requested_by.is_empty() { caller } else { requested_by }).await.map(Response::new)
     }
@@ -66,7 +66,7 @@ impl Process for ThisProcess {
 /// Returns whether the peer may change the log filter. Certificates from an operator's own CA name no role, so all of
 /// them may.
 fn is_mdm_or_owner(peer: &Peer) -> bool {
-    peer.member().map_or_else(|| peer.is_cluster_process(), |member| member.role == ProcessRole::Mdm)
+    peer.identity().map_or_else(|| peer.is_cluster_process(), |identity| identity.role == ProcessRole::Mdm)
 }
 
 #[cfg(test)]
@@ -84,7 +84,7 @@ mod tests {
         ThisProcess(reporter)
             .log_filter(request)
             .await
-            .is_err_and(|error| status::reason(&error) == Some(Reason::NotAllowed))
+            .is_err_and(|error| grpc_error_status::reason(&error) == Some(Reason::NotAllowed))
     }
 
     #[tokio::test]

@@ -71,8 +71,8 @@ pub(super) fn start(records: Option<Arc<Queue<Record>>>) {
 
 /// Returns the filter from `PFLEX_LOG`; if that is invalid, the default filter and the error.
 fn from_environment() -> (EnvFilter, Option<FilterError>) {
-    let asked = std::env::var("PFLEX_LOG").unwrap_or_default();
-    match parse(if asked.is_empty() { DEFAULT } else { &asked }) {
+    let requested = std::env::var("PFLEX_LOG").unwrap_or_default();
+    match parse(if requested.is_empty() { DEFAULT } else { &requested }) {
         Ok(filter) => (filter, None),
         Err(refused) => (EnvFilter::new(DEFAULT), Some(refused)),
     }
@@ -102,8 +102,8 @@ pub fn filter() -> Result<String, FilterError> {
 fn set_filter(filter: &str, requested_by: &str) -> Result<String, FilterError> {
     let handle = FILTER.get().ok_or(FilterError::Fixed)?;
     let parsed = if filter.is_empty() { from_environment().0 } else { parse(filter)? };
-    let said = parsed.to_string();
-    let announce = || tracing::warn!(filter = said, requested_by, "log filter changed");
+    let normalized = parsed.to_string();
+    let announce = || tracing::warn!(filter = normalized, requested_by, "log filter changed");
     // Log before the change if possible, because the new filter may be `off`.
     let is_logging = tracing::enabled!(tracing::Level::WARN);
     if is_logging {
@@ -113,7 +113,7 @@ fn set_filter(filter: &str, requested_by: &str) -> Result<String, FilterError> {
     if !is_logging {
         announce();
     }
-    Ok(said)
+    Ok(normalized)
 }
 
 #[cfg(test)]

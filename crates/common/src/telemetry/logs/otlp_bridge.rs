@@ -60,7 +60,7 @@ impl LogProcessor for Enqueue {
     }
 
     /// Nothing to do: the exporter thread flushes the queue.
-    fn shutdown_with_timeout(&self, _most: std::time::Duration) -> OTelSdkResult {
+    fn shutdown_with_timeout(&self, _timeout: std::time::Duration) -> OTelSdkResult {
         Ok(())
     }
 }

@@ -52,16 +52,16 @@ impl<S: Subscriber> Layer<S> for RateLimit {
             return true;
         }
         let site = CallSite::from_metadata(metadata);
-        let (allowed, left_out) = {
+        let (allowed, suppressed) = {
             let mut sites = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             let now = Instant::now();
             // Collect the expired windows first, because this call site's may be among them.
-            let mut left_out = sites.take_suppressed(now);
+            let mut suppressed = sites.take_suppressed(now);
             let (allowed, before) = sites.admit(site, now);
-            left_out.extend(before.map(|lines| (site, lines)));
-            (allowed, left_out)
+            suppressed.extend(before.map(|lines| (site, lines)));
+            (allowed, suppressed)
         };
-        for (CallSite { file, line }, lines) in left_out {
+        for (CallSite { file, line }, lines) in suppressed {
             tracing::warn!(
                 lines,
                 "log lines suppressed: {file}:{line} logged more than {MAX_LINES} lines in {} s",
@@ -125,8 +125,8 @@ mod tests {
     fn a_call_site_is_limited_and_suppressed_lines_are_reported_once() {
         let (one, other) = (CallSite { file: "a.rs", line: 1 }, CallSite { file: "a.rs", line: 2 });
         let (mut sites, start) = (Sites::default(), Instant::now());
-        let said = (0..250).filter(|_| sites.admit(one, start).0).count() as u64;
-        assert_eq!((said, sites.take_suppressed(start)), (MAX_LINES, vec![]));
+        let logged = (0..250).filter(|_| sites.admit(one, start).0).count() as u64;
+        assert_eq!((logged, sites.take_suppressed(start)), (MAX_LINES, vec![]));
         assert_eq!(sites.admit(other, start), (true, None), "another call site has its own limit");
         let later = start + WINDOW;
         assert_eq!(sites.take_suppressed(later), [(one, 150)]);
@@ -159,7 +159,7 @@ mod tests {
             tracing::info!(target: "flood", "something else");
         });
         let lines = lines.lock().unwrap();
-        let of = |level| lines.iter().filter(|said| **said == level).count();
+        let of = |level| lines.iter().filter(|logged| **logged == level).count();
         assert_eq!((of(Level::INFO), of(Level::DEBUG), of(Level::WARN)), (101, 150, 0));
     }
 }

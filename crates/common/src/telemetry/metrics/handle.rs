@@ -12,7 +12,7 @@ use std::{
 };
 
 use super::{Data, Kind};
-use crate::histogram;
+use crate::telemetry::histogram;
 
 /// The atomics of one series. Their layout depends on the handle type.
 pub type Cells = Arc<[AtomicU64]>;

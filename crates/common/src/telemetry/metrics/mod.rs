@@ -15,7 +15,7 @@ mod observer;
 pub mod openmetrics;
 pub mod otlp;
 mod registry;
-mod removed_volumes;
+mod removed_volume_totals;
 mod series_value;
 mod snapshot;
 #[cfg(test)]

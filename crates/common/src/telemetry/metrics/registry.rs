@@ -18,7 +18,7 @@ use std::{
 use super::{
     Data, Definition, Instrument, Kind, Measure, Readings,
     handle::Cells,
-    removed_volumes::RemovedVolumes,
+    removed_volume_totals::RemovedVolumes,
     snapshot::{Labels, Point, Snapshot, insert},
 };
 
@@ -123,7 +123,7 @@ impl Registry {
 
     /// Reads the current values of all series.
     pub fn snapshot(&self) -> Snapshot {
-        let mut departed = self.removed_volumes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut removed = self.removed_volumes.lock().unwrap_or_else(PoisonError::into_inner);
         let (series, observers) = {
             let mut inner = self.inner();
             let last_seen = inner.gc();
@@ -137,7 +137,7 @@ impl Registry {
         for (began, read) in observers {
             read(&mut Readings { families: &mut families, began });
         }
-        departed.update(&mut families);
+        removed.update(&mut families);
         Snapshot { at: SystemTime::now(), families }
     }
 
@@ -164,21 +164,21 @@ impl Inner {
     fn gc(&mut self) -> Vec<Series> {
         let mut gone = Vec::new();
         for mut series in std::mem::take(&mut self.series) {
-            let kept = Arc::get_mut(&mut series.cells).is_none();
-            if kept { &mut self.series } else { &mut gone }.push(series);
+            let has_handle = Arc::get_mut(&mut series.cells).is_none();
+            if has_handle { &mut self.series } else { &mut gone }.push(series);
         }
         if gone.is_empty() {
             return gone;
         }
-        let heirs: HashMap<_, _> = self.series.iter().map(|series| (series.key(), &series.cells)).collect();
+        let live_series: HashMap<_, _> = self.series.iter().map(|series| (series.key(), &series.cells)).collect();
         gone.retain(|gone| {
-            let heir = heirs.get(&gone.key());
+            let successor = live_series.get(&gone.key());
             if gone.definition.kind != Kind::Gauge {
-                for (to, from) in heir.iter().flat_map(|heir| heir.iter().zip(gone.cells.iter())) {
+                for (to, from) in successor.iter().flat_map(|successor| successor.iter().zip(gone.cells.iter())) {
                     to.fetch_add(from.load(Relaxed), Relaxed);
                 }
             }
-            heir.is_none()
+            successor.is_none()
         });
         gone
     }

@@ -35,7 +35,7 @@ fn integer(snapshot: &Snapshot, name: &str, labels: &[&str]) -> Option<i64> {
 }
 
 #[test]
-fn equal_series_of_several_owners_are_one_whose_sum_never_shrinks() {
+fn series_with_equal_attributes_are_summed_and_never_decrease() {
     let registry = Registry::new();
     let (first, second) = (registry.series(&REFUSED, [&"full"]), registry.series(&REFUSED, [&"full"]));
     first.add(3);
@@ -77,7 +77,7 @@ fn shared_series_stay_and_have_a_bound() {
 #[test]
 fn observers_run_at_each_snapshot_until_they_are_dropped() {
     let registry = Registry::new();
-    let counted = Arc::new(crate::histogram::Histogram::default());
+    let counted = Arc::new(crate::telemetry::histogram::Histogram::default());
     let observed = Arc::clone(&counted);
     let id = registry.observe(Box::new(move |readings| {
         readings.put(&CONNECTIONS, [], -2);

@@ -45,9 +45,9 @@ where
         Box::pin(async move {
             let answer = answer.await;
             let unreached = || (Code::Unavailable, "the server is unreachable".to_owned());
-            let (code, says) = answer.as_ref().map_or_else(|_| unreached(), |answer| status(answer.headers()));
+            let (code, message) = answer.as_ref().map_or_else(|_| unreached(), |answer| status(answer.headers()));
             duration_series(&CALLED, &method, code).record(span.elapsed());
-            let failure = (code != Code::Ok).then_some(says);
+            let failure = (code != Code::Ok).then_some(message);
             span.end(failure, || (method.clone(), attributes(&method, code)));
             answer
         })

@@ -88,9 +88,9 @@ impl Call {
 impl Drop for Call {
     fn drop(&mut self) {
         let given_up = || (Code::Cancelled, "the caller cancelled the request".to_owned());
-        let (code, says) = self.ended.take().unwrap_or_else(given_up);
+        let (code, message) = self.ended.take().unwrap_or_else(given_up);
         duration_series(&SERVED, &self.method, code).record(self.span.elapsed());
-        let failure = is_failure(code).then_some(says);
+        let failure = is_failure(code).then_some(message);
         self.span.end(failure, || (self.method.clone(), attributes(&self.method, code)));
     }
 }
@@ -144,14 +144,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_timeout_is_not_recorded_as_a_cancellation() {
-        let ask = |method: &str| http::Request::builder().uri(format!("/{method}")).body(()).unwrap();
+        let request_for = |method: &str| http::Request::builder().uri(format!("/{method}")).body(()).unwrap();
         let answer = ServerLayer::with_timeout(Duration::from_millis(10))
             .layer(HangingService)
-            .call(ask("test/Ended"))
+            .call(request_for("test/Ended"))
             .await
             .unwrap();
         assert_eq!(status(answer.headers()).0, Code::DeadlineExceeded);
-        let given_up = ServerLayer::default().layer(HangingService).call(ask("test/GivenUp"));
+        let given_up = ServerLayer::default().layer(HangingService).call(request_for("test/GivenUp"));
         assert!(tokio::time::timeout(Duration::from_millis(10), given_up).await.is_err());
         let seen = REGISTRY.snapshot();
         let count = |method, code| seen.value("rpc.server.call.duration", &["grpc", method, code]).map(Data::total);

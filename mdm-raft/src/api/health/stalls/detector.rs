@@ -12,12 +12,12 @@ use pflex_proto::{
     pb,
 };
 
-use super::jobs::{JobKey, JobSample};
+use super::job_progress::{JobKey, JobSample};
 use crate::{
-    api::volume::encryption_keys::locked_volumes,
+    api::volume::encryption_key_status::locked_volumes,
     liveness::{
-        Condition, Stall,
-        progress_timers::{Idle, Lag},
+        ProgressReport, Stall,
+        progress_timers::{IdleTimers, LagTimers},
     },
     state::{
         State,
@@ -44,16 +44,16 @@ pub(super) struct Sample {
     pub(super) members: Vec<(MdmId, u64)>,
     /// Servers that keep opening heartbeat streams on which no heartbeat arrives.
     pub(super) black_holes: Vec<SdsId>,
-    pub(super) reports: BTreeMap<Component, Condition>,
+    pub(super) reports: BTreeMap<Component, ProgressReport>,
     pub(super) jobs: BTreeMap<JobKey, JobSample>,
 }
 
 /// The stall timers of one leader term.
 #[derive(Debug, Default)]
 pub(super) struct Detector {
-    maps: Lag<Component>,
-    logs: Lag<MdmId>,
-    jobs: Idle<JobKey>,
+    maps: LagTimers<Component>,
+    logs: LagTimers<MdmId>,
+    jobs: IdleTimers<JobKey>,
 }
 
 impl Detector {

@@ -6,7 +6,7 @@
 //! timers.
 
 mod detector;
-mod jobs;
+mod job_progress;
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -15,7 +15,7 @@ use tokio::time::MissedTickBehavior;
 
 use self::detector::{Detector, Sample};
 use crate::{
-    api::{Api, volume::encryption_keys},
+    api::{Api, volume::encryption_key_status},
     liveness::Stall,
     state::{
         State,
@@ -88,7 +88,8 @@ impl Api {
     }
 
     fn findings(&self) -> Vec<Stall> {
-        let sampled = self.reports().stalls().into_iter().filter(|stall| stall.kind != encryption_keys::FINDING);
+        let sampled =
+            self.reports().stalls().into_iter().filter(|stall| stall.kind != encryption_key_status::FINDING_KIND);
         sampled.chain(self.missing_keys()).chain(self.failing_schedules()).collect()
     }
 
@@ -101,14 +102,14 @@ impl Api {
                 let applied = self.liveness().applied(sds.id, process)?;
                 Some((Component { kind: Kind::Sds, id: sds.id.get() }, applied.get()))
             });
-        let reports = self.reports().conditions(REPORT_VALID);
+        let reports = self.reports().progress_reports(REPORT_VALID);
         let clients = reports.iter().filter_map(|(component, report)| Some((*component, report.map_revision?)));
         Sample {
             timeout: Duration::from_millis(state.settings().get(Setting::HealthStale)),
             map_revision: self.feed().newest().get(),
             maps: servers.chain(clients).collect(),
             black_holes: self.liveness().streams_without_heartbeats(),
-            jobs: jobs::sample(self, state),
+            jobs: job_progress::sample(self, state),
             reports,
             ..Sample::default()
         }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::clock::wall_ms;
+use pflex_common::monotonic_and_log_time::wall_ms;
 use pflex_proto::{
     ids::{PoolId, Revision},
     pb::{TreesInForce, layers_order::Order},
@@ -33,7 +33,7 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// The snapshot barrier or volume move that a Raft command applies to. Each has at most one command in flight.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Subject {
+enum CommandTarget {
     Barrier(u64),
     Move(u64),
 }
@@ -60,7 +60,7 @@ async fn run_as_leader(api: &Api) {
     while api.group().read_barrier().await.is_err() {
         tokio::time::sleep(TICK).await;
     }
-    let leads_since = Revision(api.read_local(State::revision).get() + 1);
+    let leader_since = Revision(api.read_local(State::revision).get() + 1);
     let (mut rounds, mut proposals, mut busy) = (MoveRounds::default(), JoinSet::new(), BTreeSet::new());
     let (mut changes, mut tick) = (api.feed().subscribe(), tokio::time::interval(TICK));
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -70,41 +70,41 @@ async fn run_as_leader(api: &Api) {
             _ = tick.tick() => has_ticked = true,
             Ok(()) = changes.changed() => {}
             () = api.server_streams().report_arrived.notified() => {}
-            Some(Ok(subject)) = proposals.join_next() => {
-                busy.remove(&subject);
+            Some(Ok(target)) = proposals.join_next() => {
+                busy.remove(&target);
             }
         }
         let now = api.log_time();
         let commands = api.read_local(|state| {
-            let mut known = api.server_streams().lock_state();
-            let mut actions = known.barriers.poll(state, leads_since, now);
-            known.send(state, actions.orders);
+            let mut streams = api.server_streams().lock_state();
+            let mut actions = streams.barriers.poll(state, leader_since, now);
+            streams.send(state, actions.orders);
             if state.all_moves().next().is_some() {
-                actions.commands.extend(rounds.poll(state, &known.progress(state), now));
+                actions.commands.extend(rounds.poll(state, &streams.progress(state), now));
             }
             if has_ticked {
-                known.send_tree_revisions(state);
+                streams.send_tree_revisions(state);
             }
             actions.commands
         });
         for body in commands {
-            let Some(subject) = subject_of(&body).filter(|subject| busy.insert(*subject)) else { continue };
+            let Some(target) = target_of(&body).filter(|target| busy.insert(*target)) else { continue };
             let api = api.clone();
             proposals.spawn(async move {
                 execute(&api, body).await;
-                subject
+                target
             });
         }
     }
 }
 
-const fn subject_of(body: &Body) -> Option<Subject> {
+const fn target_of(body: &Body) -> Option<CommandTarget> {
     match body {
         Body::EndCut(proto::EndCut { cut_id, .. })
         | Body::RetryCut(proto::RetryCut { cut_id, .. })
-        | Body::AbandonCut(proto::AbandonCut { cut_id, .. }) => Some(Subject::Barrier(*cut_id)),
+        | Body::AbandonCut(proto::AbandonCut { cut_id, .. }) => Some(CommandTarget::Barrier(*cut_id)),
         Body::AdvanceMove(proto::AdvanceMove { to_tree_id, .. })
-        | Body::AbandonMove(proto::AbandonMove { to_tree_id, .. }) => Some(Subject::Move(*to_tree_id)),
+        | Body::AbandonMove(proto::AbandonMove { to_tree_id, .. }) => Some(CommandTarget::Move(*to_tree_id)),
         _not_the_drivers => None,
     }
 }

@@ -15,11 +15,11 @@ use std::{
 
 use pflex_common::certificate::ProcessRole;
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     ids::{DeviceId, Member, ProcessId, SdsId, VtreeId},
     pb::{
         self, CutStep, LayersOrder, LayersReport, cuts_server::Cuts as CutsService, layers_order, layers_report::Report,
     },
-    status::{self, Reason},
 };
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -71,7 +71,7 @@ impl CutsService for Api {
         let term = self.require_leader()?;
         let mut reports = request.into_inner();
         let Some(Report::Hello(hello)) = reports.message().await?.and_then(|first| first.report) else {
-            return Err(status::status(
+            return Err(grpc_error_status::status(
                 Reason::Invalid,
                 "a server's snapshot barrier stream must begin with a hello message",
             ));
@@ -79,10 +79,10 @@ impl CutsService for Api {
         self.check_caller_identity(ProcessRole::Sds, hello.sds_id)?;
         let sds = SdsId(hello.sds_id);
         let process = ProcessId::from_slice(&hello.process_id).map_err(|why| {
-            status::status(Reason::Invalid, format!("server #{sds} sent an invalid process id: {why}"))
+            grpc_error_status::status(Reason::Invalid, format!("server #{sds} sent an invalid process id: {why}"))
         })?;
         let (orders, receiver) = mpsc::channel(MAX_ORDERS);
-        self.if_registered(sds, process, |state, known| known.connect(state, sds, process, orders.clone()))?;
+        self.if_registered(sds, process, |state, streams| streams.connect(state, sds, process, orders.clone()))?;
         let api = self.clone();
         tokio::spawn(async move {
             if let Err(why) = api.serve_stream((sds, process), term, reports).await {
@@ -111,29 +111,29 @@ impl Api {
                 report = reports.message() => report?,
             };
             let Some(LayersReport { report }) = report else { return Ok(()) };
-            self.if_registered(sds, process, |state, known| match report {
+            self.if_registered(sds, process, |state, streams| match report {
                 Some(Report::Census(count)) => self.liveness().record_usage(state, sds, count),
-                report => known.handle_report(state, sds, report),
+                report => streams.handle_report(state, sds, report),
             })?;
             self.server_streams().report_arrived.notify_one();
         }
         Err(self.not_leader())
     }
 
-    /// Runs `hear` only if `process` is the server's most recently registered process.
+    /// Runs `handle` only if `process` is the server's most recently registered process.
     fn if_registered(
         &self,
         sds: SdsId,
         process: ProcessId,
-        hear: impl FnOnce(&State, &mut StreamsState),
+        handle: impl FnOnce(&State, &mut StreamsState),
     ) -> Result<(), Status> {
         self.read_local(|state| {
             if !state.sds(sds).is_some_and(|row| row.runs(process)) {
                 let what =
                     format!("server #{sds}: this process is not the most recently registered one; register first");
-                return Err(status::status(Reason::StaleEpoch, what));
+                return Err(grpc_error_status::status(Reason::StaleEpoch, what));
             }
-            hear(state, &mut self.server_streams().lock_state());
+            handle(state, &mut self.server_streams().lock_state());
             Ok(())
         })
     }
@@ -150,12 +150,12 @@ impl Api {
                 state.all_sds().map(|sds| (Component { kind: Kind::Sds, id: sds.id.get() }, &sds.registration));
             let clients =
                 state.all_sdcs().map(|sdc| (Component { kind: Kind::Sdc, id: sdc.id.get() }, &sdc.registration));
-            let known = self.server_streams().lock_state();
-            let unnoted = |(component, registration): (Component, &Option<Registration>)| {
+            let streams = self.server_streams().lock_state();
+            let unrecorded = |(component, registration): (Component, &Option<Registration>)| {
                 let process = registration.as_ref().filter(|it| it.lacks_layer_support())?.process;
-                (known.layer_capable.get(&component) == Some(&process)).then(|| process.as_bytes().to_vec())
+                (streams.layer_capable.get(&component) == Some(&process)).then(|| process.as_bytes().to_vec())
             };
-            servers.chain(clients).filter_map(unnoted).collect()
+            servers.chain(clients).filter_map(unrecorded).collect()
         });
         (!process_ids.is_empty()).then_some(Body::NoteLayerSupport(proto::NoteLayerSupport { process_ids }))
     }
@@ -209,7 +209,7 @@ impl StreamsState {
     fn handle_barrier_reply(&mut self, state: &State, sds: SdsId, answer: &pb::CutAnswer) {
         let id = AttemptId { barrier: BarrierId(answer.cut_id), attempt: answer.attempt };
         let device = answer.device.as_ref().map(Member::from).filter(|device| device.sds == sds);
-        let heard = match (answer.step(), device, answer.data_at_byte) {
+        let input = match (answer.step(), device, answer.data_at_byte) {
             (CutStep::Prepare, ..) => AttemptInput::Prepared(sds),
             (CutStep::Close, Some(device), _) => AttemptInput::Closed(device),
             (CutStep::Open, Some(device), _) => AttemptInput::Opened(device, answer.unbroken),
@@ -219,7 +219,7 @@ impl StreamsState {
         };
         // Send the next orders directly, not through the driver task, because application writes are paused until the
         // primaries get the order to resume.
-        let orders = self.barriers.handle_reply(id, heard);
+        let orders = self.barriers.handle_reply(id, input);
         self.send(state, orders);
     }
 
@@ -263,7 +263,7 @@ const fn server_of(order: Order) -> SdsId {
 /// delay it.
 fn devices_in_barrier(state: &State, sds: SdsId, barrier: BarrierId) -> Vec<u32> {
     let volumes = state.barrier(barrier).into_iter().flat_map(|barrier| &barrier.volumes);
-    let pools: BTreeSet<_> = volumes.filter_map(|one| state.volume(one.volume)).map(|volume| volume.pool).collect();
+    let pools: BTreeSet<_> = volumes.filter_map(|entry| state.volume(entry.volume)).map(|volume| volume.pool).collect();
     let devices =
         state.devices_of(sds).filter(|device| device.alive && device.pool.is_some_and(|pool| pools.contains(&pool)));
     devices.map(|device| device.id.get()).collect()

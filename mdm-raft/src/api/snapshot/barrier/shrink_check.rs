@@ -7,9 +7,9 @@ use std::{
 };
 
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     ids::DeviceId,
     pb::{DataAnswer, DataQuery, EntityKind, layers_order::Order},
-    status::{self, Reason},
 };
 use tokio::{sync::oneshot, time::Instant};
 use tonic::Status;
@@ -47,12 +47,12 @@ impl Api {
         let sent = self.read_local(|state| {
             let volume = state.volume_by_name(&state.resolve(EntityKind::Volume, name))?;
             let primaries: BTreeSet<_> = state.pgs_of(volume.pool).filter_map(|pg| pg.config.primary).collect();
-            let mut known = self.server_streams().lock_state();
-            known.data_queries.0.retain(|_, sender| !sender.is_closed());
+            let mut streams = self.server_streams().lock_state();
+            streams.data_queries.0.retain(|_, sender| !sender.is_closed());
             let answers = primaries.into_iter().filter_map(|device| state.device(device)).map(|device| {
                 let query = DataQuery { id, device_id: device.id.get(), volume_id: volume.id.get(), from_byte };
-                known.queue_order(device.sds, Order::Data(query));
-                (device.id, known.data_queries.add(id, device.id))
+                streams.queue_order(device.sds, Order::Data(query));
+                (device.id, streams.data_queries.add(id, device.id))
             });
             Some(answers.collect::<Vec<_>>())
         });
@@ -61,7 +61,7 @@ impl Api {
             match tokio::time::timeout_at(deadline, answer).await {
                 Ok(Ok(None)) => {}
                 Ok(Ok(Some(at))) => {
-                    return Err(status::status(
+                    return Err(grpc_error_status::status(
                         Reason::Precondition,
                         format!("volume {name}: {}", data_beyond_message(at)),
                     ));

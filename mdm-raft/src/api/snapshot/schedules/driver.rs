@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use pflex_proto::status::{self, Reason};
+use pflex_proto::grpc_error_status::{self, Reason};
 use tonic::Status;
 
 use crate::{
@@ -38,7 +38,7 @@ async fn run_as_leader(api: &Api) {
         // Wait until the state has everything that earlier leaders committed, and any own command whose outcome is
         // unknown: the scheduler decides from it.
         if api.group().read_barrier().await.is_ok() {
-            while round(api, &mut schedulers).await.is_ok() {
+            while poll_schedules(api, &mut schedulers).await.is_ok() {
                 tokio::time::sleep(INTERVAL).await;
             }
         }
@@ -47,7 +47,7 @@ async fn run_as_leader(api: &Api) {
 }
 
 /// Polls each schedule once. Fails if a command has no known outcome.
-async fn round(api: &Api, schedulers: &mut BTreeMap<PolicyId, Scheduler>) -> Result<(), Status> {
+async fn poll_schedules(api: &Api, schedulers: &mut BTreeMap<PolicyId, Scheduler>) -> Result<(), Status> {
     let ids: Vec<PolicyId> = api.read_local(|state| state.all_policies().map(|policy| policy.id).collect());
     schedulers.retain(|id, _| ids.contains(id));
     api.schedules().failures().retain(|id, _| ids.contains(id));
@@ -55,18 +55,18 @@ async fn round(api: &Api, schedulers: &mut BTreeMap<PolicyId, Scheduler>) -> Res
         let scheduler = schedulers.entry(id).or_default();
         // The scheduler proposes no barrier that would be refused, so layer support must be recorded here, before the
         // first one.
-        let any_cut = Body::BeginCut(proto::BeginCut::default());
-        if let Some(note) = scheduler.is_late().then(|| api.unrecorded_layer_support(&any_cut)).flatten() {
+        let any_barrier = Body::BeginCut(proto::BeginCut::default());
+        if let Some(note) = scheduler.is_late().then(|| api.unrecorded_layer_support(&any_barrier)).flatten() {
             api.propose(None, note).await?;
         }
         let _exclusive = api.schedules().lock().await;
         for _ in 0..MAX_STEPS {
             let clocks = api.clocks();
             let body = api.read_local(|state| scheduler.step(state, state.policy(id)?, clocks));
-            publish(api, id, scheduler.failure());
+            publish_failure(api, id, scheduler.failure());
             let Some(body) = body else { break };
             let Err(error) = api.propose(None, body).await else { continue };
-            match status::reason(&error) {
+            match grpc_error_status::reason(&error) {
                 Some(Reason::Invalid | Reason::LimitReached | Reason::NoCapacity) => {
                     scheduler.handle_rejection(error.message(), clocks);
                 }
@@ -79,7 +79,7 @@ async fn round(api: &Api, schedulers: &mut BTreeMap<PolicyId, Scheduler>) -> Res
     Ok(())
 }
 
-fn publish(api: &Api, id: PolicyId, failure: Option<&Failure>) {
+fn publish_failure(api: &Api, id: PolicyId, failure: Option<&Failure>) {
     let mut failures = api.schedules().failures();
     match failure {
         Some(failure) => failures.insert(id, failure.clone()),

@@ -11,16 +11,16 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use pflex_common::clock::wall_ms;
+use pflex_common::monotonic_and_log_time::wall_ms;
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     pb::{self, EntityKind},
-    status::{self, Reason},
 };
 use tonic::Status;
 
 pub(in crate::api) use self::driver::run;
 use crate::{
-    api::{Api, convert, dry_run, error},
+    api::{Api, dry_run, error, state_to_protobuf},
     command::{Body, proto},
     liveness::Stall,
     reconciler::snapshot::schedules::{
@@ -61,11 +61,12 @@ impl Api {
         let (set, clocks) = (set_policy(&request)?, self.clocks());
         let _exclusive = self.schedules().lock().await;
         // The state machine rejects an invalid request, so that a retry gets the same answer.
-        let prepare = |state: &State| match changed(state, &set) {
+        let prepare = |state: &State| match policy_before_and_after(state, &set) {
             Ok((Some(old), new)) => prepare_change(state, old, &new, clocks),
             Ok((None, _)) | Err(_) => Ok(None),
         };
-        let prepared = self.read(false, prepare).await?.1.map_err(|why| status::status(Reason::LimitReached, why))?;
+        let prepared =
+            self.read(false, prepare).await?.1.map_err(|why| grpc_error_status::status(Reason::LimitReached, why))?;
         if let Some(body) = prepared.filter(|_| !dry_run::is_active()) {
             self.propose(None, body).await?;
         }
@@ -80,11 +81,11 @@ impl Api {
     ) -> Result<pb::SchedulePreview, Status> {
         let set = set_policy(request)?;
         let preview = |state: &State| {
-            let (old, new) = changed(state, &set)?;
-            let lost = old.map(|old| retention::deleted_by_retention(state, old, &new.keep)).unwrap_or_default();
+            let (old, new) = policy_before_and_after(state, &set)?;
+            let deleted = old.map(|old| retention::deleted_by_retention(state, old, &new.keep)).unwrap_or_default();
             Ok(pb::SchedulePreview {
-                deleted_snapshots: lost.iter().take(MAX_PREVIEWED).map(|row| row.name.clone()).collect(),
-                deleted_count: lost.len() as u64,
+                deleted_snapshots: deleted.iter().take(MAX_PREVIEWED).map(|row| row.name.clone()).collect(),
+                deleted_count: deleted.len() as u64,
             })
         };
         self.read(false, preview).await?.1
@@ -134,7 +135,7 @@ impl Api {
 
 /// A volume as users see it: `policy_id` names the schedule that will delete it, however it was taken.
 pub(crate) fn listed_volume(state: &State, row: &Volume) -> pb::Volume {
-    let volume = convert::volume_in(state, row);
+    let volume = state_to_protobuf::volume_in(state, row);
     let (policy_id, policy_minute) = match retention::owner(state, row) {
         Some((policy, number)) => (policy.id.0, number),
         None if row.tick.is_some_and(|tick| state.policy(tick.policy).is_some()) => (0, 0),
@@ -152,8 +153,8 @@ pub(crate) fn level_of(state: &State, snapshot: &Volume) -> Option<u32> {
 }
 
 /// The `pflex why` explanation for `schedule NAME` or a bare name, before failures are added.
-pub(crate) fn explain(state: &State, words: &str) -> Option<pb::Explanation> {
-    let name = words.trim();
+pub(crate) fn explain(state: &State, object: &str) -> Option<pb::Explanation> {
+    let name = object.trim();
     let policy = state.policy_by_name(name.strip_prefix("schedule ").unwrap_or(name).trim())?;
     let what = match state.volumes_on_policy(policy.id).count() {
         0 => "no volume is assigned; add one with `pflex schedule assign`".to_owned(),
@@ -190,14 +191,17 @@ fn set_policy(request: &pb::SetScheduleRequest) -> Result<proto::SetPolicy, Stat
     let pb::SetScheduleRequest { schedule: name, every_minutes, keep, must_be_new, calendar, remove_calendar, .. } =
         request.clone();
     if let Some(calendar) = calendar.as_ref().filter(|calendar| !calendar.time_zone.is_empty()) {
-        time_zone(&calendar.time_zone).map_err(|why| status::status(Reason::Invalid, why))?;
+        time_zone(&calendar.time_zone).map_err(|why| grpc_error_status::status(Reason::Invalid, why))?;
     }
     let calendar = calendar.map(|pb::Calendar { at, on, time_zone }| proto::Calendar { at, on, time_zone });
     Ok(proto::SetPolicy { name, every_minutes, keep, must_be_new, calendar, remove_calendar })
 }
 
 /// Returns the snapshot schedule as it is now, and as it would be after the command `set`.
-fn changed<'a>(state: &'a State, set: &proto::SetPolicy) -> Result<(Option<&'a Policy>, Policy), Status> {
+fn policy_before_and_after<'a>(
+    state: &'a State,
+    set: &proto::SetPolicy,
+) -> Result<(Option<&'a Policy>, Policy), Status> {
     let set = proto::SetPolicy { name: state.resolve(EntityKind::Schedule, &set.name), ..set.clone() };
     let new = state.preview_policy(&set).map_err(|refusal| error::from_rejection(&refusal))?;
     Ok((state.policy_by_name(&set.name), new))

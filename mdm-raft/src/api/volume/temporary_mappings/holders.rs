@@ -37,8 +37,8 @@ impl Holders {
 
     pub(super) fn renew(&mut self, key: MappingKey, holder: u64, now: Instant) {
         let entry = self.entry(key, now);
-        let has_room = entry.idle.len() < MAX_HOLDERS || entry.idle.contains_key(&Some(holder));
-        entry.idle.insert(has_room.then_some(holder), Duration::ZERO);
+        let has_slot = entry.idle.len() < MAX_HOLDERS || entry.idle.contains_key(&Some(holder));
+        entry.idle.insert(has_slot.then_some(holder), Duration::ZERO);
         entry.renewed = now;
     }
 

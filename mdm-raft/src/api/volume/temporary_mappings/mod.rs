@@ -15,10 +15,10 @@ use std::{
 };
 
 use pflex_proto::{
-    id_reference::by_id,
+    grpc_error_status::{self, Reason},
+    id_in_place_of_name::by_id,
     ids::{Revision, SdcId, VolumeId},
     pb::{self, EntityKind, temporary_mappings_server},
-    status::{self, Reason},
 };
 use tokio::time::MissedTickBehavior;
 use tonic::{Request, Response, Status};
@@ -67,14 +67,16 @@ impl temporary_mappings_server::TemporaryMappings for Api {
         }
         self.holders().create(key, holder, Instant::now());
         match self.set_label(key, self.label_value()).await {
-            Err(full) if status::reason(&full) == Some(Reason::LimitReached) => return reply(false),
+            Err(full) if grpc_error_status::reason(&full) == Some(Reason::LimitReached) => return reply(false),
             labelled => labelled?,
         }
         let (volume, sdc) = (by_id(volume.get()), by_id(sdc.get()));
         let map = proto::MapVolumeIf { volume, sdc, access, exists: Some(false), ..Default::default() };
         match self.propose_once(request, Body::MapVolumeIf(map)).await {
             // An operator has mapped the volume permanently meanwhile, so no temporary mapping is needed.
-            Err(exists) if status::reason(&exists) == Some(Reason::AlreadyExists) => self.remove_label(key).await?,
+            Err(exists) if grpc_error_status::reason(&exists) == Some(Reason::AlreadyExists) => {
+                self.remove_label(key).await?
+            }
             mapped => drop(mapped?),
         }
         reply(true)
@@ -84,7 +86,10 @@ impl temporary_mappings_server::TemporaryMappings for Api {
         let (key @ (volume, sdc), holder) = parse(request.into_inner());
         self.require_caught_up_leader()?;
         if self.read_local(|state| state.mapping(volume, sdc).is_none()) {
-            return Err(status::status(Reason::NotFound, format!("volume {volume} is not mapped to client {sdc}")));
+            return Err(grpc_error_status::status(
+                Reason::NotFound,
+                format!("volume {volume} is not mapped to client {sdc}"),
+            ));
         }
         self.renew_holder(key, holder);
         Ok(Response::new(pb::RenewMappingReply {}))
@@ -128,7 +133,7 @@ pub(crate) async fn run(api: Api) {
             continue;
         }
         if adopted_in.replace(leader.term) != Some(leader.term) {
-            api.read_local(labelled).into_iter().for_each(|key| api.holders().adopt(key, Instant::now()));
+            api.read_local(labelled_mappings).into_iter().for_each(|key| api.holders().adopt(key, Instant::now()));
         }
         let timeout = Duration::from_millis(api.read_local(|state| state.settings().get(Setting::HealthStale)));
         let abandoned = api.holders().tick(TICK, timeout);
@@ -203,7 +208,7 @@ impl Api {
         }
         match self.set_label(key, String::new()).await {
             // The volume was deleted meanwhile, and its labels with it.
-            Err(gone) if status::reason(&gone) == Some(Reason::NotFound) => Ok(()),
+            Err(not_found) if grpc_error_status::reason(&not_found) == Some(Reason::NotFound) => Ok(()),
             removed => removed,
         }
     }
@@ -229,7 +234,7 @@ fn label(state: &State, (volume, sdc): MappingKey) -> Option<&String> {
 }
 
 /// All mappings that a volume label marks as temporary, including labels from before a restore.
-fn labelled(state: &State) -> Vec<MappingKey> {
+fn labelled_mappings(state: &State) -> Vec<MappingKey> {
     let rows = state.properties_of_kind(EntityKind::Volume);
     let labels = rows.flat_map(|row| row.labels.keys().map(|label| (VolumeId(row.of.id), label)));
     labels.filter_map(|(volume, label)| Some((volume, SdcId(label.strip_prefix(LABEL)?.parse().ok()?)))).collect()

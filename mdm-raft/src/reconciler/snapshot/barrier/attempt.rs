@@ -95,7 +95,7 @@ impl BarrierAttempt {
     /// would keep acknowledging the old one's writes.
     pub fn begin(barrier: &Barrier, state: &State) -> Self {
         let pools: BTreeSet<PoolId> =
-            barrier.volumes.iter().filter_map(|one| state.volume(one.volume)).map(|volume| volume.pool).collect();
+            barrier.volumes.iter().filter_map(|entry| state.volume(entry.volume)).map(|volume| volume.pool).collect();
         let pgs: Vec<_> = pools.into_iter().flat_map(|pool| state.pgs_of(pool)).collect();
         let servers: BTreeSet<SdsId> = pgs.iter().flat_map(|pg| &pg.config.in_sync).map(|member| member.sds).collect();
         let primary_of =
@@ -132,11 +132,11 @@ impl BarrierAttempt {
         if self.failed.is_some() {
             return Vec::new();
         }
-        let silent = self.unanswered.iter().copied();
+        let pending = self.unanswered.iter().copied();
         match self.step {
             Step::Preparing => self.unprepared.iter().map(|sds| Order::Prepare(*sds, self.since)).collect(),
-            Step::Closing => silent.map(Order::Close).collect(),
-            Step::Opening => silent.map(Order::Open).collect(),
+            Step::Closing => pending.map(Order::Close).collect(),
+            Step::Opening => pending.map(Order::Open).collect(),
         }
     }
 

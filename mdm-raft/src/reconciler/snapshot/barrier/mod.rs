@@ -77,8 +77,8 @@ impl BarrierCoordinator {
     /// ended attempts.
     pub fn handle_reply(&mut self, id: AttemptId, input: AttemptInput) -> Vec<(AttemptId, Order)> {
         match self.0.get_mut(&id.barrier) {
-            Some(BarrierProgress::Running(cutting, ..)) if cutting.id() == id => {
-                cutting.handle(input).into_iter().map(|order| (id, order)).collect()
+            Some(BarrierProgress::Running(running_attempt, ..)) if running_attempt.id() == id => {
+                running_attempt.handle(input).into_iter().map(|order| (id, order)).collect()
             }
             Some(
                 BarrierProgress::Running(..) | BarrierProgress::BackingOff { .. } | BarrierProgress::Abandoned { .. },
@@ -90,10 +90,12 @@ impl BarrierCoordinator {
     /// Returns the snapshot barrier orders that servers have not answered, to resend after a reconnect.
     pub fn unanswered(&self) -> Vec<(AttemptId, Order)> {
         let running = self.0.values().filter_map(|progress| match progress {
-            BarrierProgress::Running(cutting, ..) => Some(cutting),
+            BarrierProgress::Running(running_attempt, ..) => Some(running_attempt),
             BarrierProgress::BackingOff { .. } | BarrierProgress::Abandoned { .. } => None,
         });
-        running.flat_map(|cutting| cutting.orders().into_iter().map(|order| (cutting.id(), order))).collect()
+        running
+            .flat_map(|running_attempt| running_attempt.orders().into_iter().map(|order| (running_attempt.id(), order)))
+            .collect()
     }
 
     /// Fails the snapshot barrier without a retry, for example because a shrink would discard data (S16).
@@ -125,9 +127,9 @@ fn begin(
         let why = "the MDM leader changed during the attempt".to_owned();
         return BarrierProgress::BackingOff { attempt: barrier.attempt, why, until: now };
     }
-    let cutting = BarrierAttempt::begin(barrier, state);
-    actions.orders.extend(cutting.orders().into_iter().map(|order| (cutting.id(), order)));
-    BarrierProgress::Running(Box::new(cutting), Step::Preparing, now)
+    let running_attempt = BarrierAttempt::begin(barrier, state);
+    actions.orders.extend(running_attempt.orders().into_iter().map(|order| (running_attempt.id(), order)));
+    BarrierProgress::Running(Box::new(running_attempt), Step::Preparing, now)
 }
 
 impl BarrierProgress {
@@ -138,28 +140,28 @@ impl BarrierProgress {
 
     fn attempt(&self) -> u32 {
         match self {
-            Self::Running(cutting, ..) => cutting.id().attempt,
+            Self::Running(running_attempt, ..) => running_attempt.id().attempt,
             Self::BackingOff { attempt, .. } | Self::Abandoned { attempt, .. } => *attempt,
         }
     }
 
     /// Applies timeouts and failures since the last poll.
     fn advance(self, barrier: &Barrier, now: LogTime) -> Self {
-        let Self::Running(mut cutting, step, since) = self else { return self };
-        let since = if cutting.step() == step { since } else { now };
-        let within = if cutting.step() == Step::Closing { CLOSE_TIMEOUT_MS } else { STEP_TIMEOUT_MS };
-        if now.get().saturating_sub(since.get()) > within && cutting.result().is_none() {
-            cutting.handle(AttemptInput::TimedOut);
+        let Self::Running(mut running_attempt, step, since) = self else { return self };
+        let since = if running_attempt.step() == step { since } else { now };
+        let within = if running_attempt.step() == Step::Closing { CLOSE_TIMEOUT_MS } else { STEP_TIMEOUT_MS };
+        if now.get().saturating_sub(since.get()) > within && running_attempt.result().is_none() {
+            running_attempt.handle(AttemptInput::TimedOut);
         }
-        let failed = match cutting.result() {
+        let failed = match running_attempt.result() {
             Some(AttemptResult::Failed(why)) => Some(why),
             Some(AttemptResult::Succeeded) | None => barrier.void.clone(),
         };
         match failed {
             Some(why) => Self::back_off(barrier.attempt, why, now),
             None => {
-                let step = cutting.step();
-                Self::Running(cutting, step, since)
+                let step = running_attempt.step();
+                Self::Running(running_attempt, step, since)
             }
         }
     }
@@ -175,7 +177,7 @@ impl BarrierProgress {
             }));
         }
         match self {
-            Self::Running(cutting, ..) => (cutting.result() == Some(AttemptResult::Succeeded))
+            Self::Running(running_attempt, ..) => (running_attempt.result() == Some(AttemptResult::Succeeded))
                 .then_some(Body::EndCut(proto::EndCut { cut_id, attempt })),
             Self::BackingOff { why, .. } if now.get().saturating_sub(barrier.begun.get()) >= GIVE_UP_MS => {
                 Some(Body::AbandonCut(proto::AbandonCut { cut_id, why: why.clone() }))

@@ -57,33 +57,33 @@ pub fn retained<'a>(
 ) -> Vec<ScheduledSnapshot<'a>> {
     let mut kept: Vec<_> =
         state.snapshots_of(volume).filter_map(|snapshot| scheduled_snapshot(policy, history, snapshot)).collect();
-    kept.sort_by_key(|one| std::cmp::Reverse(one.snapshot.id));
+    kept.sort_by_key(|entry| std::cmp::Reverse(entry.snapshot.id));
     kept
 }
 
 /// Those of `kept` that exceed `keep`, counting one more of level `incoming`. Levels that `keep` lacks count as its
 /// last one.
 pub fn surplus<'a>(kept: &[ScheduledSnapshot<'a>], keep: &[u32], incoming: Option<usize>) -> Vec<&'a Volume> {
-    let mut room = keep.to_vec();
-    let mut take_room = |level: usize| {
-        let left = room.iter_mut().take(level + 1).last();
+    let mut remaining = keep.to_vec();
+    let mut take_slot = |level: usize| {
+        let left = remaining.iter_mut().take(level + 1).last();
         left.is_none_or(|left| std::mem::replace(left, left.saturating_sub(1)) > 0)
     };
     if let Some(level) = incoming {
-        take_room(level);
+        take_slot(level);
     }
-    kept.iter().filter(|one| !take_room(one.level) && one.snapshot.frozen).map(|one| one.snapshot).collect()
+    kept.iter().filter(|entry| !take_slot(entry.level) && entry.snapshot.frozen).map(|entry| entry.snapshot).collect()
 }
 
 /// The snapshots that the schedule keeps now and would delete with the retention counts `keep`.
 pub fn deleted_by_retention<'a>(state: &'a State, policy: &Policy, keep: &[u32]) -> Vec<&'a Volume> {
     let history = RunHistory::load(state, policy);
-    let lost_of = |volume| {
+    let deleted_of = |volume| {
         let kept = retained(state, policy, &history, volume);
         let anyway: BTreeSet<VolumeId> = surplus(&kept, &policy.keep, None).iter().map(|row| row.id).collect();
         surplus(&kept, keep, None).into_iter().rev().filter(move |row| !anyway.contains(&row.id))
     };
-    state.volumes_on_policy(policy.id).flat_map(lost_of).collect()
+    state.volumes_on_policy(policy.id).flat_map(deleted_of).collect()
 }
 
 /// Whether the end of a `RunTick` barrier would delete a snapshot of this volume that must stay. That command derives
@@ -106,7 +106,7 @@ pub fn barrier_deletes_too_much(state: &State, barrier: &Barrier) -> bool {
     let BarrierPurpose::Tick(tick) = barrier.purpose else { return false };
     let Some(policy) = state.policy(tick.policy) else { return false };
     let history = RunHistory::load(state, policy);
-    let mut volumes = barrier.volumes.iter().filter_map(|one| state.volume(one.volume));
+    let mut volumes = barrier.volumes.iter().filter_map(|entry| state.volume(entry.volume));
     volumes.any(|volume| tick_deletes_too_much(state, policy, &history, tick.minute, volume))
 }
 
@@ -137,7 +137,7 @@ pub fn pin_levels(state: &State, policy: &Policy, history: &mut RunHistory) {
     pin(history, &mut members.iter());
     if !history.fits() {
         let followers: BTreeSet<_> = state.volumes_on_policy(policy.id).map(|volume| Some(volume.id)).collect();
-        pin(history, &mut members.iter().filter(|one| followers.contains(&one.snapshot.snapshot_of)));
+        pin(history, &mut members.iter().filter(|entry| followers.contains(&entry.snapshot.snapshot_of)));
     }
 }
 

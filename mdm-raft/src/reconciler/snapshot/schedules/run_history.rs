@@ -20,8 +20,8 @@ use crate::{
     command::{Body, proto},
     state::{
         State,
-        limits::{MAX_LABEL_BYTES, MAX_LABELS},
         model::{Entity, Policy},
+        object_limits::{MAX_LABEL_BYTES, MAX_LABELS},
     },
 };
 
@@ -55,24 +55,24 @@ pub struct RunHistory {
 impl RunHistory {
     /// Reads the history from the schedule's labels. A value that does not parse counts as absent.
     pub fn load(state: &State, policy: &Policy) -> Self {
-        let mut ledger = Self::default();
-        for (key, value) in stored(state, policy) {
-            match (key.as_str(), numbers(value)) {
-                (ORIGIN, [Some(ms), ..]) => ledger.origin_ms = Some(ms),
-                (SINCE, [Some(ms), ..]) => ledger.since_ms = ms,
-                (DUE, [Some(ms), Some(number), _]) => (ledger.due_ms, ledger.number) = (ms, number),
-                (DONE, [Some(number), ..]) => ledger.done = number,
-                (key, _) if key.starts_with(LEVELS) => ledger.levels.extend(value.split(' ').filter_map(entry)),
+        let mut history = Self::default();
+        for (key, value) in stored_labels(state, policy) {
+            match (key.as_str(), parse_numbers(value)) {
+                (ORIGIN, [Some(ms), ..]) => history.origin_ms = Some(ms),
+                (SINCE, [Some(ms), ..]) => history.since_ms = ms,
+                (DUE, [Some(ms), Some(number), _]) => (history.due_ms, history.number) = (ms, number),
+                (DONE, [Some(number), ..]) => history.done = number,
+                (key, _) if key.starts_with(LEVELS) => history.levels.extend(value.split(' ').filter_map(parse_entry)),
                 _unknown => {}
             }
         }
-        ledger
+        history
     }
 
     /// Whether a run of this number is recorded, without parsing the whole history.
     pub fn has_run(state: &State, policy: &Policy, number: u64) -> bool {
         let prefix = format!("{number}:");
-        let levels = stored(state, policy).filter(|(key, _)| key.starts_with(LEVELS));
+        let levels = stored_labels(state, policy).filter(|(key, _)| key.starts_with(LEVELS));
         levels.flat_map(|(_, value)| value.split(' ')).any(|entry| entry.starts_with(&prefix))
     }
 
@@ -84,7 +84,7 @@ impl RunHistory {
     /// The command that stores the history; `None` if it is stored already.
     pub fn save(&self, state: &State, policy: &Policy) -> Option<Body> {
         let mut labels = self.labels();
-        for (key, value) in stored(state, policy) {
+        for (key, value) in stored_labels(state, policy) {
             // An empty value removes a label.
             if labels.entry(key.clone()).or_default().as_str() == value {
                 labels.remove(key);
@@ -134,17 +134,17 @@ pub(super) fn has_free_label(state: &State, policy: &Policy) -> bool {
     row.is_none_or(|row| row.labels.len() < MAX_LABELS)
 }
 
-fn stored<'a>(state: &'a State, policy: &Policy) -> impl Iterator<Item = (&'a String, &'a String)> + use<'a> {
+fn stored_labels<'a>(state: &'a State, policy: &Policy) -> impl Iterator<Item = (&'a String, &'a String)> + use<'a> {
     let row = state.properties_of(Entity { kind: EntityKind::Schedule, id: policy.id.0 });
     row.into_iter().flat_map(|row| &row.labels).filter(|(key, _)| is_reserved(EntityKind::Schedule, key))
 }
 
-fn numbers(text: &str) -> [Option<u64>; 3] {
+fn parse_numbers(text: &str) -> [Option<u64>; 3] {
     let mut parts = text.split(':');
     std::array::from_fn(|_| parts.next()?.parse().ok())
 }
 
-fn entry(text: &str) -> Option<((u64, Option<VolumeId>), usize)> {
-    let [number, level, volume] = numbers(text);
+fn parse_entry(text: &str) -> Option<((u64, Option<VolumeId>), usize)> {
+    let [number, level, volume] = parse_numbers(text);
     Some(((number?, volume.map(VolumeId)), level?.try_into().ok()?))
 }

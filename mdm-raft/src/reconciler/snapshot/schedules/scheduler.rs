@@ -18,8 +18,8 @@ use crate::{
     command::{Body, proto},
     state::{
         SnapshotObstacle, State,
-        limits::MAX_SNAPSHOTS_PER_VOLUME,
         model::{Minute, Policy, Volume},
+        object_limits::MAX_SNAPSHOTS_PER_VOLUME,
     },
 };
 
@@ -108,13 +108,14 @@ impl Scheduler {
             return RunHistory { origin_ms: Some(clocks.wall_ms.saturating_sub(reached_ms)), ..history }
                 .save(state, policy);
         }
-        let view = StepContext { state, policy, history, timetable, clocks };
-        let slot = Some(view.timetable.latest(now_ms)).filter(|slot| slot.at_ms > handled_ms(policy, &view.history));
+        let context = StepContext { state, policy, history, timetable, clocks };
+        let slot =
+            Some(context.timetable.latest(now_ms)).filter(|slot| slot.at_ms > handled_ms(policy, &context.history));
         self.tick = retention::open_tick(state, policy).or(self.tick.filter(|minute| *minute == policy.last));
-        let recorded = Some(view.history.number).filter(|number| *number != view.history.done);
+        let recorded = Some(context.history.number).filter(|number| *number != context.history.done);
         match (self.tick.map(|minute| minute.0).or(recorded), slot) {
-            (Some(number), _) => self.resume(&view, number, slot),
-            (None, Some(slot)) => self.begin(&view, slot),
+            (Some(number), _) => self.resume(&context, number, slot),
+            (None, Some(slot)) => self.begin(&context, slot),
             (None, None) => {
                 self.complete();
                 None
@@ -138,21 +139,21 @@ impl Scheduler {
         self.late_since_ms.is_some()
     }
 
-    fn begin(&mut self, view: &StepContext<'_>, slot: Slot) -> Option<Body> {
-        let StepContext { state, policy, ref history, clocks, .. } = *view;
+    fn begin(&mut self, context: &StepContext<'_>, slot: Slot) -> Option<Body> {
+        let StepContext { state, policy, ref history, clocks, .. } = *context;
         (self.tick, self.next_barrier_ms, self.due_ms) = (None, 0, slot.at_ms);
         self.taken.clear();
         let volumes: Vec<&Volume> = state.volumes_on_policy(policy.id).collect();
-        let is_free = |number| volumes.iter().all(|it| state.volume_by_name(&view.full_name(it, number)).is_none());
+        let is_free = |number| volumes.iter().all(|it| state.volume_by_name(&context.full_name(it, number)).is_none());
         let number = ((slot.at_ms / MINUTE_MS).max(history.number + 1)..).find(|number| is_free(*number))?;
-        let handled = view.timetable.latest(handled_ms(policy, history));
+        let handled = context.timetable.latest(handled_ms(policy, history));
         let of_schedule = timetable::level(&policy.keep, handled.index, slot.index);
-        let level_of = |volume: &&Volume| view.missed_level(volume, slot).max(of_schedule);
+        let level_of = |volume: &&Volume| context.missed_level(volume, slot).max(of_schedule);
         let levels: Vec<usize> = volumes.iter().map(level_of).collect();
 
         let minute = Minute(number);
-        let suits = |volume: &&Volume| {
-            state.snapshot_obstacle(volume, &view.name(number)).is_none()
+        let fits_tick = |volume: &&Volume| {
+            state.snapshot_obstacle(volume, &context.name(number)).is_none()
                 && !retention::tick_deletes_too_much(state, policy, history, minute, volume)
         };
         let is_ordinary = policy.calendar.is_none()
@@ -160,7 +161,7 @@ impl Scheduler {
             && policy.due(Minute::containing(clocks.log)) == Some(minute)
             && slot.at_ms == number * MINUTE_MS
             && levels.iter().all(|level| *level == policy.level(minute));
-        if is_ordinary && volumes.iter().all(suits) {
+        if is_ordinary && volumes.iter().all(fits_tick) {
             self.tick = Some(minute);
             return Some(Body::RunTick(proto::RunTick { policy_id: policy.id.0, minute: number }));
         }
@@ -174,12 +175,12 @@ impl Scheduler {
     }
 
     /// Continues run `number`. A tick that has become due since replaces it.
-    fn resume(&mut self, view: &StepContext<'_>, number: u64, newer: Option<Slot>) -> Option<Body> {
-        let StepContext { state, policy, ref history, clocks, .. } = *view;
+    fn resume(&mut self, context: &StepContext<'_>, number: u64, newer: Option<Slot>) -> Option<Body> {
+        let StepContext { state, policy, ref history, clocks, .. } = *context;
         let volumes: Vec<&Volume> = state.volumes_on_policy(policy.id).collect();
-        let has_it = |volume: &&&Volume| state.volume_by_name(&view.full_name(volume, number)).is_some();
+        let has_it = |volume: &&&Volume| state.volume_by_name(&context.full_name(volume, number)).is_some();
         self.taken.extend(volumes.iter().filter(has_it).map(|volume| volume.id));
-        if let Some(delete) = self.delete_surplus(view, &volumes) {
+        if let Some(delete) = self.delete_surplus(context, &volumes) {
             return Some(delete);
         }
         let missing: Vec<&Volume> = volumes.into_iter().filter(|volume| !self.taken.contains(&volume.id)).collect();
@@ -191,8 +192,8 @@ impl Scheduler {
         let late_ms = now_ms.saturating_sub(*self.late_since_ms.get_or_insert(now_ms));
         let is_being_taken = |volume: &&Volume| {
             let (barrier, name) =
-                (volume.barrier.and_then(|barrier| state.barrier(barrier)), view.full_name(volume, number));
-            barrier.is_some_and(|barrier| barrier.volumes.iter().any(|one| one.name == name))
+                (volume.barrier.and_then(|barrier| state.barrier(barrier)), context.full_name(volume, number));
+            barrier.is_some_and(|barrier| barrier.volumes.iter().any(|entry| entry.name == name))
         };
         if missing.iter().any(is_being_taken) {
             self.next_barrier_ms = now_ms + RETRY_MS;
@@ -208,31 +209,31 @@ impl Scheduler {
             return history.save(state, policy);
         }
         match newer {
-            Some(slot) => self.begin(view, slot),
-            None => self.take_snapshots(view, number, &missing, late_ms),
+            Some(slot) => self.begin(context, slot),
+            None => self.take_snapshots(context, number, &missing, late_ms),
         }
     }
 
     /// Begins the barrier for the volumes that can be taken now, and notes why the others cannot.
     fn take_snapshots(
         &mut self,
-        view: &StepContext<'_>,
+        context: &StepContext<'_>,
         number: u64,
         missing: &[&Volume],
         late_ms: u64,
     ) -> Option<Body> {
-        let (name, now_ms) = (view.name(number), view.clocks.log.get());
+        let (name, now_ms) = (context.name(number), context.clocks.log.get());
         let (mut ready, mut blocked, mut pools) = (Vec::new(), Vec::new(), BTreeMap::new());
         for volume in missing {
-            let of_pool = pools.entry(volume.pool).or_insert_with(|| pool_obstacle(view.state, volume.pool));
-            match view.state.snapshot_obstacle(volume, &name).or_else(|| of_pool.clone()) {
+            let of_pool = pools.entry(volume.pool).or_insert_with(|| pool_obstacle(context.state, volume.pool));
+            match context.state.snapshot_obstacle(volume, &name).or_else(|| of_pool.clone()) {
                 Some(obstacle) => blocked.push((*volume, obstacle)),
                 None => ready.push(*volume),
             }
         }
         let waits_for_group = late_ms < GROUP_WAIT_MS && missing.iter().any(|volume| volume.barrier.is_some());
         if !ready.is_empty() && now_ms >= self.next_barrier_ms && !waits_for_group {
-            if let Some(record) = view.record_own_levels(number, &ready) {
+            if let Some(record) = context.record_own_levels(number, &ready) {
                 return Some(record);
             }
             self.next_barrier_ms = now_ms + RECHECK_MS;
@@ -250,8 +251,8 @@ impl Scheduler {
     }
 
     /// Old snapshots are deleted only once the new one exists, unless the volume is at its snapshot limit.
-    fn delete_surplus(&self, view: &StepContext<'_>, volumes: &[&Volume]) -> Option<Body> {
-        let StepContext { state, policy, ref history, clocks, .. } = *view;
+    fn delete_surplus(&self, context: &StepContext<'_>, volumes: &[&Volume]) -> Option<Body> {
+        let StepContext { state, policy, ref history, clocks, .. } = *context;
         let is_full = |volume: &Volume| state.snapshots_of(volume).count() >= MAX_SNAPSHOTS_PER_VOLUME;
         let snapshots: Vec<String> = volumes
             .iter()
@@ -289,12 +290,14 @@ impl StepContext<'_> {
     /// The command that records a higher retention level than the run's for those of `volumes` that missed a snapshot
     /// of that level.
     fn record_own_levels(&self, number: u64, volumes: &[&Volume]) -> Option<Body> {
-        let (mut ledger, slot) = (self.history.clone(), self.timetable.latest(self.history.due_ms));
-        let used = ledger.levels.keys().filter(|(_, volume)| volume.is_some()).count();
+        let (mut history, slot) = (self.history.clone(), self.timetable.latest(self.history.due_ms));
+        let used = history.levels.keys().filter(|(_, volume)| volume.is_some()).count();
         let missed = volumes.iter().map(|volume| (volume.id, self.missed_level(volume, slot)));
         let higher = missed.filter(|(id, level)| self.history.level(number, *id).is_some_and(|run| *level > run));
-        ledger.levels.extend(higher.take(MAX_OWN_LEVELS.saturating_sub(used)).map(|(id, it)| ((number, Some(id)), it)));
-        ledger.fits().then(|| ledger.save(self.state, self.policy)).flatten()
+        history
+            .levels
+            .extend(higher.take(MAX_OWN_LEVELS.saturating_sub(used)).map(|(id, it)| ((number, Some(id)), it)));
+        history.fits().then(|| history.save(self.state, self.policy)).flatten()
     }
 
     fn name(&self, number: u64) -> String {
@@ -308,12 +311,12 @@ impl StepContext<'_> {
 
 /// Returns the time until the next snapshots of a schedule are due.
 pub fn next_in_ms(state: &State, policy: &Policy, clocks: Clocks) -> u64 {
-    let ledger = RunHistory::load(state, policy);
-    let Ok(timetable) = Timetable::new(policy, ledger.origin_ms.unwrap_or_else(|| origin_now(clocks))) else {
+    let history = RunHistory::load(state, policy);
+    let Ok(timetable) = Timetable::new(policy, history.origin_ms.unwrap_or_else(|| origin_now(clocks))) else {
         return 0;
     };
     let now_ms = timetable.now(clocks);
-    let is_due = ledger.origin_ms.is_some() && timetable.latest(now_ms).at_ms > handled_ms(policy, &ledger);
+    let is_due = history.origin_ms.is_some() && timetable.latest(now_ms).at_ms > handled_ms(policy, &history);
     if is_due { 0 } else { timetable.next(now_ms) - now_ms }
 }
 
@@ -322,14 +325,14 @@ pub fn next_in_ms(state: &State, policy: &Policy, clocks: Clocks) -> u64 {
 /// # Errors
 /// If the levels do not fit into the run history. The change would then delete snapshots that no preview has named.
 pub fn prepare_change(state: &State, old: &Policy, new: &Policy, clocks: Clocks) -> Result<Option<Body>, String> {
-    let mut ledger = RunHistory::load(state, old);
+    let mut history = RunHistory::load(state, old);
     if (old.every_minutes, &old.keep) != (new.every_minutes, &new.keep) {
-        retention::pin_levels(state, old, &mut ledger);
+        retention::pin_levels(state, old, &mut history);
     }
     if new.calendar.is_some() && (old.every_minutes, &old.calendar) != (new.every_minutes, &new.calendar) {
-        ledger.since_ms = ledger.origin_ms.map_or(0, |origin_ms| clocks.wall_ms.saturating_sub(origin_ms));
+        history.since_ms = history.origin_ms.map_or(0, |origin_ms| clocks.wall_ms.saturating_sub(origin_ms));
     }
-    if !ledger.fits() {
+    if !history.fits() {
         let remedy = "delete old snapshots, or unassign volumes that have had no recent snapshot";
         return Err(format!(
             "cannot change schedule {}: its snapshots span too many runs to record their retention levels; \
@@ -337,7 +340,7 @@ pub fn prepare_change(state: &State, old: &Policy, new: &Policy, clocks: Clocks)
             old.name
         ));
     }
-    Ok(ledger.save(state, old))
+    Ok(history.save(state, old))
 }
 
 fn origin_now(clocks: Clocks) -> u64 {
@@ -345,8 +348,8 @@ fn origin_now(clocks: Clocks) -> u64 {
 }
 
 /// Snapshot runs due up to this time have been handled, or predate the schedule.
-fn handled_ms(policy: &Policy, ledger: &RunHistory) -> u64 {
-    ledger.due_ms.max(if policy.calendar.is_some() { ledger.since_ms } else { policy.last.0 * MINUTE_MS })
+fn handled_ms(policy: &Policy, history: &RunHistory) -> u64 {
+    history.due_ms.max(if policy.calendar.is_some() { history.since_ms } else { policy.last.0 * MINUTE_MS })
 }
 
 /// A barrier in a pool with unavailable PGs would fail, and with it the snapshots of the volumes in other pools.

@@ -3,23 +3,22 @@
 //! IO tokens, health samples, new Raft leaderships and exactly-once sessions produce no events. IO tokens have their
 //! own hash-chained record, samples are a record themselves, and the others are routine.
 
-pub(super) mod labels;
+pub(super) mod object_names;
 mod recovery;
 mod replicas;
 
 use pflex_proto::ids::ClientId;
-
-use labels::counted;
 
 use super::Context;
 use crate::{
     command::{Body, Command},
     state::{
         PgState, State,
-        limits::MAX_EVENTS,
         model::{Event, EventPart, Severity},
+        object_limits::MAX_EVENTS,
     },
 };
+use object_names::counted;
 
 /// The maximum number of changes listed individually in an audit event's text.
 const MAX_LISTED: usize = 8;
@@ -47,16 +46,16 @@ impl AuditEvent {
     /// Merges several audit events into one whose text lists the first `MAX_LISTED`. Each is also kept as a part.
     pub(super) fn merged(kind: &'static str, audit_events: Vec<Self>) -> Self {
         let severity = audit_events.iter().map(|audit_event| audit_event.severity).max().unwrap_or(Severity::Info);
-        let mut said: Vec<String> = audit_events
+        let mut texts: Vec<String> = audit_events
             .iter()
             .take(MAX_LISTED)
             .map(|audit_event| format!("{} {}", audit_event.object, audit_event.what))
             .collect();
         if audit_events.len() > MAX_LISTED {
-            said.push(format!("and {} more", audit_events.len() - MAX_LISTED));
+            texts.push(format!("and {} more", audit_events.len() - MAX_LISTED));
         }
         let part = |Self { kind, object, what, .. }| EventPart { kind: kind.to_owned(), object, what };
-        let what = said.join("; ");
+        let what = texts.join("; ");
         Self {
             parts: audit_events.into_iter().map(part).collect(),
             ..Self::new(kind, "cluster", what).with_severity(severity)
@@ -190,7 +189,7 @@ impl State {
             Body::AbandonCut(abandon) => self.abandon_barrier_event(abandon),
             Body::CloneSnapshot(clone) => Self::clone_snapshot_event(clone),
             Body::UndeleteVolume(undelete) => Self::undelete_volume_event(undelete),
-            Body::ThawSnapshot(thaw) => Self::thaw_snapshot_event(thaw),
+            Body::ThawSnapshot(thaw) => Self::make_snapshot_writable_event(thaw),
             Body::ProtectSnapshot(protect) => Self::protect_snapshot_event(protect),
             Body::SetPolicy(set) => Self::set_policy_event(set),
             Body::DeletePolicy(delete) => Self::delete_policy_event(delete),

@@ -1,6 +1,6 @@
 //! Audit events for the recovery that follows a restore from backup.
 
-use super::{AuditEvent, labels::counted};
+use super::{AuditEvent, object_names::counted};
 use crate::{
     command::proto,
     state::{
@@ -26,8 +26,8 @@ impl State {
                 .with_severity(Severity::Critical);
         }
         let what = match self.describe_pg_splits() {
-            Some(doubled) => {
-                format!("device {} reported a change made after the backup: {doubled}", report.device_id)
+            Some(split) => {
+                format!("device {} reported a change made after the backup: {split}", report.device_id)
             }
             None => format!("device {} reported its state from before the restore", report.device_id),
         };

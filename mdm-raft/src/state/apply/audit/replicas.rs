@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use pflex_proto::ids::{DeviceId, PgId, PgIndex, PoolId, SdsId};
 
-use super::labels::counted_replicas;
+use super::object_names::counted_replicas;
 use crate::{command::proto, state::State};
 
 /// Maximum number of PGs that an audit event lists individually.
@@ -83,24 +83,24 @@ impl State {
         reconfigure: &proto::ReconfigurePgs,
     ) -> String {
         let of = |proposal: &proto::Proposal| {
-            let unheard = DeviceId(proposal.unheard_device_id);
+            let unreachable = DeviceId(proposal.unheard_device_id);
             let id = PgId { pool: PoolId(proposal.pool_id), index: PgIndex(proposal.index) };
             // If the primary's proposal was rejected, the unreachable replica is still in sync and is not reported.
-            let is_out = self.pgs.get(id).is_some_and(|pg| pg.config.member(unheard).is_none());
-            self.device(unheard).filter(|_| is_out && proposal.unheard_device_id != 0).map(|device| device.sds)
+            let is_out = self.pgs.get(id).is_some_and(|pg| pg.config.member(unreachable).is_none());
+            self.device(unreachable).filter(|_| is_out && proposal.unheard_device_id != 0).map(|device| device.sds)
         };
-        let unheard: BTreeSet<SdsId> = reconfigure.proposals.iter().filter_map(of).collect();
-        if unheard.is_empty() {
+        let unreachable: BTreeSet<SdsId> = reconfigure.proposals.iter().filter_map(of).collect();
+        if unreachable.is_empty() {
             return String::new();
         }
         let name = |id: SdsId| self.sds(id).map_or_else(|| format!("server #{id}"), |sds| sds.name.clone());
-        let unheard = unheard.into_iter().map(name).collect::<Vec<_>>().join(", ");
-        format!(": {} cannot reach {unheard}", name(SdsId(reconfigure.sds_id)))
+        let unreachable = unreachable.into_iter().map(name).collect::<Vec<_>>().join(", ");
+        format!(": {} cannot reach {unreachable}", name(SdsId(reconfigure.sds_id)))
     }
 
     /// Describes the source and target devices of all replicas that the command reassigned, in one sentence.
     pub(in crate::state::apply) fn describe_reassigned_replicas(&self) -> String {
-        let (mut left, mut came) = (BTreeSet::new(), BTreeSet::new());
+        let (mut left, mut added) = (BTreeSet::new(), BTreeSet::new());
         let mut copies = 0;
         for (_, before, now) in self.pgs.changes() {
             let (Some(before), Some(now)) = (before, now) else { continue };
@@ -108,12 +108,12 @@ impl State {
             let new = now.replicas.iter().copied().filter(|device| !before.replicas.contains(device));
             let new: Vec<DeviceId> = new.collect();
             copies += new.len();
-            came.extend(new);
+            added.extend(new);
         }
         let list = |devices: &BTreeSet<DeviceId>| self.device_labels(devices);
         let copies =
             if copies == 1 { "rebuilding 1 replica".to_owned() } else { format!("rebuilding {copies} replicas") };
-        format!("{copies} elsewhere: from {} to {}", list(&left), list(&came))
+        format!("{copies} elsewhere: from {} to {}", list(&left), list(&added))
     }
 
     /// Describes which devices had no space for replicas, and what happened to those replicas.
@@ -168,9 +168,9 @@ impl State {
 
     /// Describes the PG splits that the command made. Returns `None` if there were none.
     pub(in crate::state::apply) fn describe_pg_splits(&self) -> Option<String> {
-        let doubled = self.pools.changes().filter_map(|(_, before, now)| Some((before?, now?)));
-        let doubled = doubled.filter(|(before, now)| before.pg_count < now.pg_count);
-        let words = doubled.map(|(before, now)| {
+        let split = self.pools.changes().filter_map(|(_, before, now)| Some((before?, now?)));
+        let split = split.filter(|(before, now)| before.pg_count < now.pg_count);
+        let words = split.map(|(before, now)| {
             format!("the placement groups of pool {} were split from {} to {}", now.name, before.pg_count, now.pg_count)
         });
         let words = words.collect::<Vec<_>>().join(", ");

@@ -10,11 +10,11 @@ use crate::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, validate},
         auth::join_token::JoinApplicant,
-        limits::{
+        model::{CaGeneration, CaKey, JoinToken, JoinTokenId, JoinUse, TokenHash, TrustedCa},
+        object_limits::{
             CA_OVERLAP_MS, MAX_CROSS_SIGNED_BYTES, MAX_JOIN_TOKEN_MS, MAX_JOIN_TOKENS, MAX_MDM_IDS, MAX_TEXT_BYTES,
             MAX_TRUSTED_CAS,
         },
-        model::{CaGeneration, CaKey, JoinToken, JoinTokenId, JoinUse, TokenHash, TrustedCa},
         rows::cluster::ConfigRow,
     },
 };
@@ -248,7 +248,7 @@ impl State {
     pub(in crate::state::apply) fn join_event(&self, join: &proto::Join) -> AuditEvent {
         let token = self.join_tokens.get(JoinTokenId(join.token));
         let used = token.and_then(|token| Some((token.part, token.used.as_ref()?.id)));
-        let who = used.and_then(|(part, id)| Some(format!("{part} {}", self.part_name(part, id)?)));
+        let who = used.and_then(|(part, id)| Some(format!("{part} {}", self.process_name(part, id)?)));
         let who = who.unwrap_or_else(|| "process".to_owned());
         AuditEvent::new("component.join", who.clone(), format!("joined from {} with a token", join.from)).by(who)
     }
@@ -287,7 +287,7 @@ impl State {
         let if_not_exists = !token.name.is_empty();
         let name = match (token.name.as_str(), join.name.as_str()) {
             ("", "") => self.free_name(token.part),
-            ("", said) => said.to_owned(),
+            ("", requested) => requested.to_owned(),
             (given, _) => given.to_owned(),
         };
         let answer = if token.part == ProcessRole::Sds {

@@ -3,7 +3,7 @@
 
 use pflex_proto::{
     auth::io_token::Plan,
-    geometry::{CHUNK_SIZE, pg_of},
+    block_and_chunk_sizes::{CHUNK_SIZE, pg_of},
     ids::{
         ByteCount, ByteOffset, ChunkIndex, DeviceId, LogTime, OperationId, PgId, ProcessId, SdcId, TokenId, VolumeId,
     },
@@ -14,8 +14,8 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Context, Effect, done, validate},
-        limits::{MAX_BATCH, MAX_PLANS, MAX_TOKENS, TOKEN_LIFETIME_MS, TOKEN_RETENTION_MS},
         model::{Access, IoToken, Link, Mapping, Pg, Registration, TokenMode, TokenUse, Volume},
+        object_limits::{MAX_BATCH, MAX_PER_IO_TOKENS, MAX_TOKENS, TOKEN_LIFETIME_MS, TOKEN_RETENTION_MS},
     },
 };
 
@@ -45,12 +45,12 @@ impl State {
                 "it is not approved; run `pflex sdc approve`",
             ));
         }
-        let coming = issue.volume_ids.len() + issue.plans.len();
-        if coming > MAX_BATCH {
+        let requested = issue.volume_ids.len() + issue.plans.len();
+        if requested > MAX_BATCH {
             return Err(validate::limit(object, MAX_BATCH, "volumes and operations in one command"));
         }
-        if issue.plans.len() > MAX_PLANS {
-            return Err(validate::limit(object, MAX_PLANS, "operations in one command"));
+        if issue.plans.len() > MAX_PER_IO_TOKENS {
+            return Err(validate::limit(object, MAX_PER_IO_TOKENS, "operations in one command"));
         }
         let mut issued = proto::TokensIssued::default();
         for volume in &issue.volume_ids {

@@ -11,8 +11,8 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
-        limits::{BAD_SOURCE_EVENT_INTERVAL_MS, BAD_SOURCE_RETENTION_MS, MAX_BAD_SOURCES, MAX_BATCH},
         model::{RejectedTokens, RejectionCounts, RejectionSource, Severity},
+        object_limits::{MAX_BATCH, MAX_REJECTION_SOURCES, REJECTION_EVENT_INTERVAL_MS, REJECTION_SOURCE_RETENTION_MS},
     },
 };
 
@@ -41,7 +41,8 @@ impl State {
         sources.dedup();
         for source in sources {
             self.bad_tokens.update(source, |row| {
-                let due = |told: LogTime| context.log_time.get() >= told.get() + BAD_SOURCE_EVENT_INTERVAL_MS;
+                let due =
+                    |last_event: LogTime| context.log_time.get() >= last_event.get() + REJECTION_EVENT_INTERVAL_MS;
                 if row.reported_at.is_none_or(due) {
                     (row.reported, row.reported_at) = (row.refused, Some(context.log_time));
                 }
@@ -69,9 +70,9 @@ impl State {
             .bad_tokens
             .changes()
             .filter_map(|(_, before, now)| {
-                let (now, told_at) = (now?, before.and_then(|before| before.reported_at));
+                let (now, reported_at) = (now?, before.and_then(|before| before.reported_at));
                 let new = now.reported.since(before.map_or(RejectionCounts::default(), |before| before.reported));
-                (now.reported_at != told_at).then(|| audit_event(now, new))
+                (now.reported_at != reported_at).then(|| audit_event(now, new))
             })
             .collect();
         let audit_event =
@@ -97,10 +98,10 @@ impl State {
         more: RejectionCounts,
     ) -> RejectionSource {
         let now = context.log_time;
-        if !self.bad_tokens.contains(source) && self.bad_tokens.len() >= MAX_BAD_SOURCES {
+        if !self.bad_tokens.contains(source) && self.bad_tokens.len() >= MAX_REJECTION_SOURCES {
             self.expire_rejection_sources(now);
         }
-        let full = self.bad_tokens.len() >= MAX_BAD_SOURCES;
+        let full = self.bad_tokens.len() >= MAX_REJECTION_SOURCES;
         let source = if full && !self.bad_tokens.contains(source) { RejectionSource::OTHERS } else { source };
         if !self.bad_tokens.contains(source) {
             let (refused, reported) = (RejectionCounts::default(), RejectionCounts::default());
@@ -124,7 +125,7 @@ impl State {
     /// Removes senders of rejected IO tokens past their retention time. Younger entries stay, so forged client ids
     /// cannot evict them.
     fn expire_rejection_sources(&mut self, now: LogTime) {
-        let old = |row: &&RejectedTokens| row.last.get() + BAD_SOURCE_RETENTION_MS < now.get();
+        let old = |row: &&RejectedTokens| row.last.get() + REJECTION_SOURCE_RETENTION_MS < now.get();
         let old: Vec<RejectionSource> = self.bad_tokens.values().filter(old).map(|row| row.source).collect();
         for source in old {
             self.bad_tokens.remove(source);
@@ -149,7 +150,7 @@ fn rejection_counts(more: &proto::BadTokens) -> RejectionCounts {
 }
 
 fn describe_rejections(rejections: RejectionCounts) -> String {
-    let said = rejections.by_name().into_iter().filter(|(_, count)| *count > 0);
-    let said: Vec<String> = said.map(|(name, count)| format!("{count} {name}")).collect();
-    format!("IO tokens were rejected: {}", said.join(", "))
+    let phrases = rejections.by_name().into_iter().filter(|(_, count)| *count > 0);
+    let phrases: Vec<String> = phrases.map(|(name, count)| format!("{count} {name}")).collect();
+    format!("IO tokens were rejected: {}", phrases.join(", "))
 }

@@ -9,8 +9,8 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
-        limits::TOKEN_LIFETIME_MS,
         model::{Cluster, Secret, SecretRow},
+        object_limits::TOKEN_LIFETIME_MS,
         rows::cluster::ConfigRow,
         why::time_left,
     },

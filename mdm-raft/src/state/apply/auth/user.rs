@@ -7,8 +7,8 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, validate},
-        limits::{MAX_REFUSED_CALLERS, MAX_TEXT_BYTES, MAX_USERS},
         model::{Cluster, CredentialKind, Password, Severity, User, UserId},
+        object_limits::{MAX_REFUSED_CALLERS, MAX_TEXT_BYTES, MAX_USERS},
         rows::cluster::ConfigRow,
     },
 };
@@ -59,13 +59,13 @@ impl State {
 
     pub(in crate::state::apply) fn change_user_event(change: &proto::ChangeUser) -> AuditEvent {
         let role = change.role.and_then(|_| Role::from_log(change.role()));
-        let said = [
+        let phrases = [
             role.map(|role| format!("is {} now", role.label())),
             change.disabled.map(|disabled| if disabled { "was disabled" } else { "was enabled" }.to_owned()),
             (!change.password_hash.is_empty()).then(|| "has a new password".to_owned()),
         ];
-        let said: Vec<String> = said.into_iter().flatten().collect();
-        AuditEvent::new("user.change", format!("user {}", change.name), said.join(", "))
+        let phrases: Vec<String> = phrases.into_iter().flatten().collect();
+        AuditEvent::new("user.change", format!("user {}", change.name), phrases.join(", "))
     }
 
     pub(in crate::state::apply) fn delete_user(&mut self, delete: &proto::DeleteUser) -> Effect {

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use pflex_proto::{
-    history_position::LeadershipMark,
     ids::{ClusterId, KeyId, MdmId, StoreUuid},
+    mdm_history_position::LeadershipMark,
 };
 
 use crate::{
@@ -12,8 +12,8 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, auth::secret_rotation::secret, done, validate},
-        limits::MAX_MDM_IDS,
         model::{Cluster, Kind, Position, SecretRow},
+        object_limits::MAX_MDM_IDS,
         rows::cluster::{ConfigKey, ConfigRow},
     },
 };

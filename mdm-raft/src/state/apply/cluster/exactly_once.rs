@@ -10,8 +10,8 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Context, Effect, validate},
-        limits::{MAX_OUTCOMES_PER_SESSION, MAX_SESSIONS, SESSION_IDLE_MS},
         model::{Session, StoredOutcome, UserId},
+        object_limits::{MAX_OUTCOMES_PER_SESSION, MAX_SESSIONS, SESSION_IDLE_MS},
     },
 };
 
@@ -95,10 +95,10 @@ impl State {
     /// stored.
     pub(in crate::state::apply) fn replace_outcome(&mut self, request: (ClientId, ClientSequence), outcome: Outcome) {
         let Some(before) = self.outcomes.get(request).cloned() else { return };
-        let lighter = before.weight();
+        let old_weight = before.weight();
         let kept = StoredOutcome { outcome, ..before };
         self.sessions.update(kept.client, |session| {
-            session.stored_weight = session.stored_weight.saturating_sub(lighter) + kept.weight()
+            session.stored_weight = session.stored_weight.saturating_sub(old_weight) + kept.weight()
         });
         self.outcomes.put(kept);
     }

@@ -2,6 +2,6 @@
 
 pub(super) mod bootstrap;
 pub(super) mod exactly_once;
-pub(super) mod properties;
+pub(super) mod labels_and_access_limits;
 pub(super) mod rename;
 pub(super) mod settings;

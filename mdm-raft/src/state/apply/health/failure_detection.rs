@@ -15,13 +15,13 @@ use crate::{
         State,
         apply::{
             CommandRejection, Context, Effect,
-            audit::{AuditEvent, labels::describe_readmission_delay},
+            audit::{AuditEvent, object_names::describe_readmission_delay},
             done,
             pg::Restarts,
             validate,
         },
-        limits::MAX_VERDICTS,
         model::{Component, Kind, Severity, Status},
+        object_limits::MAX_VERDICTS,
         why::time_left,
     },
 };
@@ -47,11 +47,11 @@ impl Verdict {
 
 impl State {
     /// Applies all verdicts (server down, server back) from one failure detection scan.
-    pub(in crate::state::apply) fn apply_sds_verdicts(&mut self, context: Context, judge: &proto::JudgeSds) -> Effect {
-        if judge.verdicts.len() > MAX_VERDICTS {
+    pub(in crate::state::apply) fn apply_sds_verdicts(&mut self, context: Context, batch: &proto::JudgeSds) -> Effect {
+        if batch.verdicts.len() > MAX_VERDICTS {
             return Err(validate::limit("cluster", MAX_VERDICTS, "verdicts in one command"));
         }
-        let verdicts: Vec<Option<&Verdict>> = judge.verdicts.iter().map(|verdict| verdict.verdict.as_ref()).collect();
+        let verdicts: Vec<Option<&Verdict>> = batch.verdicts.iter().map(|verdict| verdict.verdict.as_ref()).collect();
         let results = self.apply_verdicts(context, &verdicts).into_iter().map(|result| proto::VerdictResult {
             error: result.err().map(|refusal| proto::Error {
                 code: refusal.code.into(),
@@ -63,10 +63,10 @@ impl State {
     }
 
     /// Builds one audit event for the failure detection verdicts that changed the state, or `None` if none did.
-    pub(in crate::state::apply) fn sds_verdicts_event(&self, judge: &proto::JudgeSds) -> Option<AuditEvent> {
+    pub(in crate::state::apply) fn sds_verdicts_event(&self, batch: &proto::JudgeSds) -> Option<AuditEvent> {
         let mut changed: BTreeSet<SdsId> = self.sds.changes().map(|(id, ..)| id).collect();
         changed.extend(self.devices.changes().filter_map(|(.., now)| Some(now?.sds)));
-        let effective = judge.verdicts.iter().filter_map(|verdict| verdict.verdict.as_ref());
+        let effective = batch.verdicts.iter().filter_map(|verdict| verdict.verdict.as_ref());
         let mut audit_events: Vec<AuditEvent> = effective
             .filter(|verdict| changed.contains(&verdict.sds()))
             .map(|verdict| match verdict {
@@ -110,8 +110,8 @@ impl State {
 
     fn describe_device_readmission_delays(&self, lost: &proto::SdsLost) -> String {
         let now = self.log_time();
-        let device = |life: &proto::DeviceLife| {
-            let id = DeviceId(life.device_id);
+        let device = |named_device: &proto::DeviceLife| {
+            let id = DeviceId(named_device.device_id);
             let until = self.device_readmission_time(id, now)?;
             Some(describe_readmission_delay(self.device(id)?.failures.counts(now)[1], now, until))
         };
@@ -244,12 +244,12 @@ impl State {
     fn devices_in_incarnations(&self, sds: SdsId, incarnations: &[proto::DeviceLife]) -> BTreeSet<DeviceId> {
         incarnations
             .iter()
-            .filter_map(|life| {
-                let device = self.devices.get(DeviceId(life.device_id))?;
+            .filter_map(|named_device| {
+                let device = self.devices.get(DeviceId(named_device.device_id))?;
                 // A device that has not reported its PGs since a restore from backup returns only by registering, not
                 // by a heartbeat (S19).
                 let present =
-                    device.sds == sds && device.incarnation == Incarnation(life.incarnation) && !device.awaited;
+                    device.sds == sds && device.incarnation == Incarnation(named_device.incarnation) && !device.awaited;
                 present.then_some(device.id)
             })
             .collect()

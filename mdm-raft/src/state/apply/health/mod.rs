@@ -4,9 +4,9 @@
 //! groups a resync and its clients a pause. There is no delay if it has the only replica of a placement group: waiting
 //! would then keep data unavailable.
 
+pub(super) mod client_reachability;
 pub(super) mod failure_detection;
 pub(super) mod pool_fullness;
-pub(super) mod reachability;
 pub(super) mod scrub;
 
 use std::collections::BTreeMap;
@@ -15,18 +15,18 @@ use pflex_proto::ids::{DeviceId, LogTime, SdsId};
 
 use super::{
     CommandRejection, Context, Effect,
-    audit::{AuditEvent, labels::kind_label},
+    audit::{AuditEvent, object_names::kind_label},
     done, validate,
 };
 use crate::{
     command::{ErrorCode, proto},
     state::{
         State,
-        limits::{MAX_BATCH, MAX_HEARTBEAT_SAMPLES, MAX_METRIC_SAMPLES, MAX_METRICS_PER_SAMPLE},
         model::{
             ClusterMetrics, Component, Device, FailureHistory, Health, HeartbeatLog, Heartbeats, Kind, Pg, Setting,
             Severity, Status, describe_clock_skew,
         },
+        object_limits::{MAX_BATCH, MAX_HEARTBEAT_SAMPLES, MAX_METRIC_SAMPLES, MAX_METRICS_PER_SAMPLE},
     },
 };
 
@@ -127,9 +127,9 @@ impl State {
         if before.is_some_and(|health| health.status == status) {
             return;
         }
-        let was_well = before.is_none_or(|health| health.status == Status::Active);
+        let was_active = before.is_none_or(|health| health.status == Status::Active);
         let mut failures = before.map(|health| health.failures.clone()).unwrap_or_default();
-        if was_well && status != Status::Active && !planned {
+        if was_active && status != Status::Active && !planned {
             failures.record(context.log_time);
         }
         let before = before.cloned().unwrap_or_else(|| Health::active(component, context.log_time, context.revision));
@@ -139,12 +139,12 @@ impl State {
 
     /// Records the components whose wall clock is skewed against the MDM leader's, or back in tolerance. Skips
     /// components that were removed in the meantime.
-    pub(super) fn record_clock_skew(&mut self, context: Context, judge: &proto::JudgeClock) -> Effect {
-        if judge.verdicts.len() > MAX_BATCH {
+    pub(super) fn record_clock_skew(&mut self, context: Context, report: &proto::JudgeClock) -> Effect {
+        if report.verdicts.len() > MAX_BATCH {
             return Err(validate::limit("components", MAX_BATCH, "clocks in one command"));
         }
         let verdict = |v: &proto::ClockVerdict| Ok((Component { kind: validate::kind(v.kind)?, id: v.id }, v.ahead_ms));
-        let verdicts = judge.verdicts.iter().map(verdict).collect::<Result<Vec<_>, CommandRejection>>()?;
+        let verdicts = report.verdicts.iter().map(verdict).collect::<Result<Vec<_>, CommandRejection>>()?;
         for (component, ahead) in verdicts {
             let ahead = Some(ahead).filter(|ahead| *ahead != 0);
             let known = self.health.get(component);
@@ -196,12 +196,12 @@ impl State {
         (!self.any_pg_lacks_live_replica(|pg| pg.is_complete_on(id))).then_some(until)
     }
 
-    fn readmission_time(&self, losses: &FailureHistory, now: LogTime) -> Option<LogTime> {
+    fn readmission_time(&self, failures: &FailureHistory, now: LogTime) -> Option<LogTime> {
         // The recovery after a restore from backup needs every server, so there is no readmission delay.
         if self.is_recovering() {
             return None;
         }
-        losses.readmission_time(self.settings().get(Setting::ReadmissionMost)).filter(|until| now < *until)
+        failures.readmission_time(self.settings().get(Setting::ReadmissionMost)).filter(|until| now < *until)
     }
 
     /// Returns whether any placement group matching `wanted` has no live in-sync replica.
@@ -238,10 +238,10 @@ impl State {
             let id = DeviceId(journal.device_id);
             // Ignore a device's journal position if it is from an earlier incarnation, such as one from before a
             // reinitialisation.
-            let is_news = |device: &Device| {
+            let is_newer = |device: &Device| {
                 device.incarnation.get() == journal.incarnation && device.journal_groups < journal.groups
             };
-            if self.devices.get(id).is_some_and(is_news) {
+            if self.devices.get(id).is_some_and(is_newer) {
                 self.devices.update(id, |device| device.journal_groups = journal.groups);
             }
         }

@@ -8,8 +8,8 @@ use crate::{
     state::{
         State,
         apply::{Effect, audit::AuditEvent, done, validate},
-        limits::MAX_BATCH,
         model::{Fullness, FullnessWarning, PlacementProblem, Pool, Severity},
+        object_limits::MAX_BATCH,
     },
 };
 
@@ -19,11 +19,11 @@ const PLACEMENT_KIND: &str = "pool.places";
 impl State {
     /// Stores each pool's fullness level and placement problem, as the MDM leader reports them. Skips pools that have
     /// since been deleted.
-    pub(in crate::state::apply) fn record_pool_fullness(&mut self, judge: &proto::JudgeRoom) -> Effect {
-        if judge.pools.len().max(judge.places.len()) > MAX_BATCH {
+    pub(in crate::state::apply) fn record_pool_fullness(&mut self, report: &proto::JudgeRoom) -> Effect {
+        if report.pools.len().max(report.places.len()) > MAX_BATCH {
             return Err(validate::limit("pools", MAX_BATCH, "pools in one command"));
         }
-        for room in &judge.pools {
+        for room in &report.pools {
             let filling = Fullness::from_code(room.stage).map(|stage| FullnessWarning {
                 stage,
                 percent: room.percent,
@@ -34,31 +34,30 @@ impl State {
                 self.pools.update(room.pool_id.into(), |pool| pool.fullness = filling);
             }
         }
-        for replica_targets in &judge.places {
-            let (id, no_place) =
-                (replica_targets.pool_id.into(), PlacementProblem::from_code(replica_targets.no_place));
-            if self.pools.get(id).is_some_and(|pool| pool.placement_problem != no_place) {
-                self.pools.update(id, |pool| pool.placement_problem = no_place);
+        for replica_targets in &report.places {
+            let (id, problem) = (replica_targets.pool_id.into(), PlacementProblem::from_code(replica_targets.no_place));
+            if self.pools.get(id).is_some_and(|pool| pool.placement_problem != problem) {
+                self.pools.update(id, |pool| pool.placement_problem = problem);
             }
         }
         done(0_u64)
     }
 
     /// Builds the audit event, with one part for each change of a pool's fullness level or placement problem.
-    pub(in crate::state::apply) fn pool_fullness_event(&self, judge: &proto::JudgeRoom) -> Option<AuditEvent> {
+    pub(in crate::state::apply) fn pool_fullness_event(&self, report: &proto::JudgeRoom) -> Option<AuditEvent> {
         let replica_targets = |(_, before, now): (_, Option<&Pool>, Option<&Pool>)| {
             let (before, pool) = (before.and_then(|pool| pool.placement_problem), now?);
             let object = format!("pool {}", pool.name);
-            let copies = judge
+            let copies = report
                 .places
                 .iter()
                 .find(|replica_targets| replica_targets.pool_id == pool.id.get())
                 .map_or(0, |row| row.copies);
             let audit_event = match pool.placement_problem {
                 None => AuditEvent::new(PLACEMENT_KIND, object, "no replicas are missing any more"),
-                Some(no_place) => {
+                Some(problem) => {
                     let copies = if copies == 1 { "1 replica".to_owned() } else { format!("{copies} replicas") };
-                    let what = format!("the rebuild of {copies} is blocked: {}", no_place.describe());
+                    let what = format!("the rebuild of {copies} is blocked: {}", problem.describe());
                     AuditEvent::new(PLACEMENT_KIND, object, what).with_severity(Severity::Warning)
                 }
             };

@@ -22,8 +22,8 @@ use crate::{
     placement,
     state::{
         State,
-        limits::MAX_BATCH,
         model::{Pg, Registration, ServingSet, Severity, WritePolicy},
+        object_limits::MAX_BATCH,
         rebuild::replica_moves::ReplicaAssignment,
     },
 };
@@ -73,12 +73,13 @@ impl State {
         let recovering = self.is_recovering();
         let mut primaries = self.primary_counts();
         let follow = |member: &mut Member| {
-            if let Some(life) = restarted.get(&member.device).filter(|life| life.before == member.incarnation) {
-                member.incarnation = life.now;
+            if let Some(restart) = restarted.get(&member.device).filter(|restart| restart.before == member.incarnation)
+            {
+                member.incarnation = restart.now;
             }
         };
         for id in hit {
-            let forgot = self.record_lost_unflushed(id, restarted);
+            let lost_unflushed = self.record_lost_unflushed(id, restarted);
             self.change_holders(id, follow);
             let Some(pg) = self.pgs.get(id) else { continue };
             let config = &pg.config;
@@ -88,7 +89,7 @@ impl State {
                 self.open_epoch(id, in_sync, None);
                 continue;
             }
-            let alive = self.next_in_sync_set(pg, &in_sync, &forgot);
+            let alive = self.next_in_sync_set(pg, &in_sync, &lost_unflushed);
             let primary = config
                 .primary
                 .filter(|device| alive.iter().any(|member| member.device == *device))
@@ -100,8 +101,8 @@ impl State {
                 count_move(&mut primaries, config.primary, primary);
             }
             let is_there = |device| self.devices.get(device).is_some_and(|device| device.alive);
-            let goes_on = primary.is_some() && pg.move_target().is_none_or(is_there);
-            let assignment = if goes_on { pg.assignment() } else { pg.assignment_after_cancel() };
+            let move_continues = primary.is_some() && pg.move_target().is_none_or(is_there);
+            let assignment = if move_continues { pg.assignment() } else { pg.assignment_after_cancel() };
             self.open_epoch_with_assignment(id, assignment, in_sync, primary);
             // A replica that restarted and left the in-sync set still has all durable writes, so it stays a fallback
             // for the PG.
@@ -120,21 +121,26 @@ impl State {
     }
 
     /// Returns the live replicas that form the next in-sync set. An empty result means that the PG is unavailable.
-    pub(super) fn next_in_sync_set(&self, pg: &Pg, in_sync: &[Member], forgot: &BTreeSet<DeviceId>) -> Vec<Member> {
+    pub(super) fn next_in_sync_set(
+        &self,
+        pg: &Pg,
+        in_sync: &[Member],
+        lost_unflushed: &BTreeSet<DeviceId>,
+    ) -> Vec<Member> {
         let alive = |members: &[Member]| -> Vec<Member> {
             members.iter().copied().filter(|member| self.is_alive(member)).collect()
         };
         // If no in-sync replica can serve, fall back to the holders: the last in-sync set that may have acknowledged
         // writes (S11).
         let choices = [alive(in_sync), alive(&pg.holders)];
-        let knows = |member: &Member| !forgot.contains(&member.device);
+        let knows = |member: &Member| !lost_unflushed.contains(&member.device);
         for choice in &choices {
             if choice.iter().any(knows) {
                 return choice.iter().copied().filter(knows).collect();
             }
         }
         let mut all = in_sync.iter().chain(&pg.holders);
-        if !forgot.is_empty() && all.any(|member| knows(member) && self.may_have_unflushed_writes(member)) {
+        if !lost_unflushed.is_empty() && all.any(|member| knows(member) && self.may_have_unflushed_writes(member)) {
             // An absent replica may still have the unflushed writes. The first replica to return must not discard them.
             return Vec::new();
         }
@@ -152,7 +158,9 @@ impl State {
             return BTreeSet::new();
         }
         let now = pg.complete_replicas().iter().filter(|member| {
-            restarted.get(&member.device).is_some_and(|life| life.before == member.incarnation && life.lost_unflushed)
+            restarted
+                .get(&member.device)
+                .is_some_and(|restart| restart.before == member.incarnation && restart.lost_unflushed)
         });
         let now: BTreeSet<DeviceId> = now.map(|member| member.device).collect();
         let all: BTreeSet<DeviceId> = pg.lost_unflushed.union(&now).copied().collect();

@@ -14,8 +14,8 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Effect, audit::AuditEvent, done, validate},
-        limits::MAX_COPIES,
         model::{Pg, Pool, Severity},
+        object_limits::MAX_COPIES,
     },
 };
 
@@ -112,8 +112,9 @@ impl State {
     fn pick_replica_to_remove(&self, pg: &Pg, replicas: &[DeviceId], load: &Load) -> Option<DeviceId> {
         replicas.iter().copied().filter(|device| Some(*device) != pg.config.primary).max_by_key(|id| {
             let device = self.devices.get(*id);
-            let goes = device.is_none_or(|row| !row.alive || row.draining.is_some() || self.is_in_maintenance(row.sds));
-            (pg.config.member(*id).is_none(), goes, self.load_per_byte(*id, load))
+            let is_leaving =
+                device.is_none_or(|row| !row.alive || row.draining.is_some() || self.is_in_maintenance(row.sds));
+            (pg.config.member(*id).is_none(), is_leaving, self.load_per_byte(*id, load))
         })
     }
 

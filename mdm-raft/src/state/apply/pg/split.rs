@@ -22,8 +22,8 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Effect, audit::AuditEvent, done, validate},
-        limits::MAX_PGS_PER_POOL,
         model::{Pg, PgReports, Pool, Registration},
+        object_limits::MAX_PGS_PER_POOL,
     },
 };
 
@@ -32,13 +32,13 @@ const MAX_LISTED: usize = 8;
 
 impl State {
     /// Splits the PGs of a pool. Requesting the current PG count is a no-op, so the command is idempotent.
-    pub(in crate::state::apply) fn split_pgs(&mut self, double: &proto::DoubleGroups) -> Effect {
-        let pool = self.named_pool(&double.pool)?;
+    pub(in crate::state::apply) fn split_pgs(&mut self, split: &proto::DoubleGroups) -> Effect {
+        let pool = self.named_pool(&split.pool)?;
         let (id, count, object) = (pool.id, pool.pg_count, format!("pool {}", pool.name));
-        if double.pg_count == count {
+        if split.pg_count == count {
             return done(id.get());
         }
-        check_new_pg_count(&object, count, double.pg_count)?;
+        check_new_pg_count(&object, count, split.pg_count)?;
         self.check_not_recovering(&object)?;
         if let Some((index, freeze)) = pool.frozen.first_key_value() {
             let what = format!(
@@ -53,24 +53,24 @@ impl State {
         done(id.get())
     }
 
-    pub(in crate::state::apply) fn split_pgs_event(&self, double: &proto::DoubleGroups) -> AuditEvent {
+    pub(in crate::state::apply) fn split_pgs_event(&self, split: &proto::DoubleGroups) -> AuditEvent {
         let what = self.describe_pg_splits().unwrap_or_default();
-        AuditEvent::new("pool.double", format!("pool {}", double.pool), what)
+        AuditEvent::new("pool.double", format!("pool {}", split.pool), what)
     }
 
     /// Doubles the PG count of a pool.
     pub(in crate::state) fn split_pool_once(&mut self, id: PoolId) {
         let Some(count) = self.pools.get(id).map(|pool| pool.pg_count) else { return };
         self.pools.update(id, |pool| pool.pg_count = count * 2);
-        let wholes: Vec<Pg> = self.pgs_of(id).cloned().collect();
-        for mut half in wholes {
-            let whole = half.id;
-            let other = PgId { pool: id, index: PgIndex(whole.index.get() + count) };
-            half.config.epoch = half.config.epoch.next();
-            self.pgs.put(Pg { id: other, ..half.clone() });
-            self.pgs.put(half);
+        let parents: Vec<Pg> = self.pgs_of(id).cloned().collect();
+        for mut child in parents {
+            let parent = child.id;
+            let other = PgId { pool: id, index: PgIndex(parent.index.get() + count) };
+            child.config.epoch = child.config.epoch.next();
+            self.pgs.put(Pg { id: other, ..child.clone() });
+            self.pgs.put(child);
             // What devices reported about the parent PG after a restore from backup applies to both children (S19).
-            if let Some(reports) = self.pg_reports.get(whole).cloned() {
+            if let Some(reports) = self.pg_reports.get(parent).cloned() {
                 self.pg_reports.put(PgReports { pg: other, ..reports });
             }
         }
@@ -79,13 +79,16 @@ impl State {
     /// Rejects a split while an SDS or SDC that uses the pool runs a release without PG split support.
     pub(in crate::state::apply) fn check_split_support(&self, id: PoolId) -> Result<(), CommandRejection> {
         let Some(pool) = self.pools.get(id) else { return Ok(()) };
-        let lags = |process: &Option<Registration>| process.as_ref().is_some_and(Registration::lacks_split_support);
+        let lacks_support =
+            |process: &Option<Registration>| process.as_ref().is_some_and(Registration::lacks_split_support);
         let servers: BTreeSet<_> =
             self.devices.values().filter(|device| device.pool == Some(id)).map(|device| device.sds).collect();
-        let servers = servers.into_iter().filter_map(|sds| self.sds.get(sds)).filter(|sds| lags(&sds.registration));
+        let servers =
+            servers.into_iter().filter_map(|sds| self.sds.get(sds)).filter(|sds| lacks_support(&sds.registration));
         let mapped = self.mappings.values().filter(|mapping| self.pool_of(mapping.volume) == Some(id));
         let clients: BTreeSet<SdcId> = mapped.map(|mapping| mapping.sdc).collect();
-        let clients = clients.into_iter().filter_map(|sdc| self.sdcs.get(sdc)).filter(|sdc| lags(&sdc.registration));
+        let clients =
+            clients.into_iter().filter_map(|sdc| self.sdcs.get(sdc)).filter(|sdc| lacks_support(&sdc.registration));
         let names: Vec<String> = servers
             .map(|sds| format!("server {}", sds.name))
             .chain(clients.map(|sdc| format!("client {}", sdc.name)))

@@ -18,8 +18,8 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
-        limits::OVERCOMMIT_RATIO,
         model::{Moment, Pg},
+        object_limits::OVERCOMMIT_RATIO,
     },
 };
 
@@ -36,8 +36,8 @@ impl State {
             let own: BTreeSet<DeviceId> =
                 devices.iter().copied().filter(|id| self.is_draining_permanently(*id)).collect();
             if own.is_empty() {
-                let lent = devices.iter().any(|id| self.is_draining(*id));
-                return refuse(match lent {
+                let for_maintenance = devices.iter().any(|id| self.is_draining(*id));
+                return refuse(match for_maintenance {
                     false => "it is not draining",
                     true => {
                         "it is draining for a protected maintenance of its server; end that with `pflex sds \
@@ -47,8 +47,10 @@ impl State {
             }
             for id in own {
                 // A device in protected maintenance keeps draining until the maintenance ends.
-                let lent = self.devices.get(id).and_then(|device| self.sds.get(device.sds)?.protected);
-                self.devices.update(id, |device| (device.draining, device.drain_is_temporary) = (lent, lent.is_some()));
+                let for_maintenance = self.devices.get(id).and_then(|device| self.sds.get(device.sds)?.protected);
+                self.devices.update(id, |device| {
+                    (device.draining, device.drain_is_temporary) = (for_maintenance, for_maintenance.is_some())
+                });
             }
             self.cancel_moves_from(|state, leaving| devices.contains(&leaving) && !state.is_draining(leaving));
         } else {
@@ -96,9 +98,9 @@ impl State {
 
     /// Cancels all replica moves that target these devices.
     pub(in crate::state::apply) fn cancel_moves_to(&mut self, devices: &BTreeSet<DeviceId>) {
-        let comes = |pg: &&Pg| pg.move_target().is_some_and(|device| devices.contains(&device));
-        let comes: Vec<PgId> = self.pgs.values().filter(comes).map(|pg| pg.id).collect();
-        comes.into_iter().for_each(|pg| self.cancel_replica_move(pg));
+        let incoming = |pg: &&Pg| pg.move_target().is_some_and(|device| devices.contains(&device));
+        let incoming: Vec<PgId> = self.pgs.values().filter(incoming).map(|pg| pg.id).collect();
+        incoming.into_iter().for_each(|pg| self.cancel_replica_move(pg));
     }
 
     /// Checks that the remaining `candidates` of each pool can take the replicas of `gone` and of all devices that are
@@ -190,13 +192,13 @@ impl State {
                 held.len() - 1
             ));
         }
-        let (limit, promised) =
+        let (limit, provisioned_bytes) =
             ((capacity / u64::from(row.copies)).saturating_mul(OVERCOMMIT_RATIO), self.space_of(row).provisioned.get());
-        if promised > limit {
+        if provisioned_bytes > limit {
             return Err(format!(
                 "pool {} has {} provisioned, and its over-commit limit would drop to {}; add a device first",
                 row.name,
-                format_size(promised),
+                format_size(provisioned_bytes),
                 format_size(limit)
             ));
         }

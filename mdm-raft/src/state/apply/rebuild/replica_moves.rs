@@ -23,12 +23,12 @@ use crate::{
         State,
         apply::{
             CommandRejection, Context, Effect,
-            audit::{AuditEvent, labels::counted_replicas},
+            audit::{AuditEvent, object_names::counted_replicas},
             pg::config_message,
             validate,
         },
-        limits::MAX_MOVES,
         model::{Device, JobKind, Moment, OutOfSpaceBackoff, Pg},
+        object_limits::MAX_MOVES,
         rebuild::replica_moves::ReplicaAssignment,
     },
 };
@@ -176,8 +176,8 @@ impl State {
         if pg.config.primary.is_none() {
             return Err("it has no primary to resync a new replica".to_owned());
         }
-        let place = pg.replicas.iter().position(|device| *device == from);
-        let place = place.ok_or_else(|| format!("device {from} has no replica of it"))?;
+        let position = pg.replicas.iter().position(|device| *device == from);
+        let position = position.ok_or_else(|| format!("device {from} has no replica of it"))?;
         if let Some(sds) = self.sds_of(from).filter(|sds| self.is_in_maintenance(*sds)) {
             return Err(format!("{} is in maintenance, so its replicas do not move", self.server_phrase(sds)));
         }
@@ -219,7 +219,7 @@ impl State {
         }
         let mut assignment = pg.assignment();
         match kind {
-            proto::MoveKind::Lost | proto::MoveKind::NoRoom => assignment.replicas[place] = to,
+            proto::MoveKind::Lost | proto::MoveKind::NoRoom => assignment.replicas[position] = to,
             proto::MoveKind::Drain | proto::MoveKind::Balance | proto::MoveKind::Unspecified => {
                 assignment.replicas.push(to);
                 assignment.leaving = Some(from);

@@ -4,11 +4,11 @@
 //! Until then no PG is served or placed. `state::recovery::replica_choice` explains which configuration is chosen and
 //! why that is safe.
 
+pub(super) mod adopt_snapshot_trees;
 pub(super) mod catalog;
 pub(super) mod late_servers;
-pub(super) mod late_trees;
-pub(super) mod recovered_pools;
-pub(super) mod reported_trees;
+pub(super) mod late_snapshot_trees;
+pub(super) mod pools_newer_than_backup;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,9 +27,9 @@ use crate::{
     placement::FaultDomain,
     state::{
         State,
-        limits::{MAX_COPIES, MAX_PGS_PER_POOL, MAX_REPORTED_PGS, MAX_REPORTED_VOLUMES, MAX_UNKNOWN_PGS},
         model::{Cluster, KnownConfig, Pg, PgReports, Sds, Volume, VolumeData},
-        recovery::replica_choice::{ReplicaChoice, choose, devices_of, is_still_valid},
+        object_limits::{MAX_COPIES, MAX_PGS_PER_POOL, MAX_REPORTED_PGS, MAX_REPORTED_VOLUMES, MAX_UNKNOWN_PGS},
+        recovery::choose_in_sync_replicas::{ReplicaChoice, choose, devices_of, is_still_valid},
         rows::cluster::ConfigRow,
     },
 };
@@ -90,15 +90,15 @@ impl State {
         };
         let groups: Vec<(PgId, KnownConfig)> =
             report.groups.iter().map(|raw| known_config(&object, raw)).collect::<Result<_, _>>()?;
-        let sorted = StorePgCount { pool: PoolId(report.sorted_pool_id), pg_count: report.pg_count };
+        let store_count = StorePgCount { pool: PoolId(report.sorted_pool_id), pg_count: report.pg_count };
         let trees = self.reported_trees(&object, report)?;
-        let counts = self.required_pg_counts(&object, sorted, &groups)?;
-        let groups = self.reports_for_children(groups, sorted, &counts);
-        let is_to_come = |pg: &PgId| {
+        let counts = self.required_pg_counts(&object, store_count, &groups)?;
+        let groups = self.reports_for_children(groups, store_count, &counts);
+        let is_unknown = |pg: &PgId| {
             let placed = self.pgs_of(pg.pool).next().is_some();
             placed && counts.get(&pg.pool).is_some_and(|count| pg.index.get() < *count)
         };
-        let unknown = groups.iter().filter(|(pg, _)| !self.pg_reports.contains(*pg) && !is_to_come(pg)).count();
+        let unknown = groups.iter().filter(|(pg, _)| !self.pg_reports.contains(*pg) && !is_unknown(pg)).count();
         if unknown > 0 && self.unknown_pgs().count() + unknown > MAX_UNKNOWN_PGS {
             return Err(validate::limit(object, MAX_UNKNOWN_PGS, "placement groups that are not in the backup"));
         }
@@ -120,7 +120,7 @@ impl State {
             });
         }
         self.store_reported_trees(trees);
-        self.recover_pool(sds, sorted.pool, sorted.pg_count);
+        self.recover_pool(sds, store_count.pool, store_count.pg_count);
         self.record_volumes_with_data(report);
         if report.last {
             self.devices.update(device, |device| device.reported_by = Some(process));
@@ -132,10 +132,10 @@ impl State {
     /// Records which volumes a device has data for, even if the device was declared lost and reports after the
     /// recovery.
     fn record_volumes_with_data(&mut self, report: &proto::ReportGroups) {
-        let seeks = |volume: &&Volume| volume.data != VolumeData::Presumed;
+        let awaits_data = |volume: &&Volume| volume.data != VolumeData::Presumed;
         let trees = report.vtrees.iter().map(|tree| VtreeId(*tree));
         let found: Vec<VolumeId> =
-            trees.flat_map(|tree| self.volumes_of_tree(tree).filter(seeks)).map(|volume| volume.id).collect();
+            trees.flat_map(|tree| self.volumes_of_tree(tree).filter(awaits_data)).map(|volume| volume.id).collect();
         for id in found {
             self.volumes.update(id, |volume| volume.data = VolumeData::Presumed);
         }
@@ -169,18 +169,18 @@ impl State {
     fn required_pg_counts(
         &self,
         object: &str,
-        sorted: StorePgCount,
+        store_count: StorePgCount,
         groups: &[(PgId, KnownConfig)],
     ) -> Result<BTreeMap<PoolId, u32>, CommandRejection> {
-        let pg_count = sorted.pg_count;
+        let pg_count = store_count.pg_count;
         if pg_count != 0 && (!pg_count.is_power_of_two() || pg_count > MAX_PGS_PER_POOL) {
             return Err(invalid(object, format!("its store has an invalid number of placement groups: {pg_count}")));
         }
         let mut counts = BTreeMap::new();
-        let of_groups = groups.iter().map(|(pg, _)| pg.pool);
-        for pool in of_groups.chain([sorted.pool]).filter_map(|pool| self.pools.get(pool)) {
-            self.check_store_pg_count(object, pool, sorted.for_pool(pool.id))?;
-            counts.insert(pool.id, pool.pg_count.max(sorted.for_pool(pool.id)));
+        let pg_pools = groups.iter().map(|(pg, _)| pg.pool);
+        for pool in pg_pools.chain([store_count.pool]).filter_map(|pool| self.pools.get(pool)) {
+            self.check_store_pg_count(object, pool, store_count.for_pool(pool.id))?;
+            counts.insert(pool.id, pool.pg_count.max(store_count.for_pool(pool.id)));
         }
         Ok(counts)
     }
@@ -189,19 +189,19 @@ impl State {
     fn reports_for_children(
         &self,
         groups: Vec<(PgId, KnownConfig)>,
-        sorted: StorePgCount,
+        store_count: StorePgCount,
         counts: &BTreeMap<PoolId, u32>,
     ) -> Vec<(PgId, KnownConfig)> {
         let mut all = Vec::with_capacity(groups.len());
         for (pg, known) in groups {
             // A store without split support uses the pool's initial PG count.
-            let sorted = match sorted.for_pool(pg.pool) {
+            let store_count = match store_count.for_pool(pg.pool) {
                 0 => self.pools.get(pg.pool).map_or(0, |pool| pool.first_pg_count),
                 count => count,
             };
             let count = counts.get(&pg.pool).copied().unwrap_or_default();
-            let halves = if pg.index.get() < sorted { pg.index.get()..count } else { 0..0 };
-            let others = halves.step_by(sorted.max(1) as usize).skip(1);
+            let children = if pg.index.get() < store_count { pg.index.get()..count } else { 0..0 };
+            let others = children.step_by(store_count.max(1) as usize).skip(1);
             let others = others.map(|index| (PgId { index: PgIndex(index), ..pg }, known.clone()));
             all.extend(others);
             all.push((pg, known));
@@ -363,8 +363,8 @@ impl State {
             return Err(CommandRejection::new(ErrorCode::Precondition, "cluster", what));
         }
         // A device's report may have split a pool's PGs after a process without PG split support registered.
-        let doubled: Vec<PoolId> = self.pools.values().filter(|pool| pool.is_split()).map(|pool| pool.id).collect();
-        doubled.into_iter().try_for_each(|pool| self.check_split_support(pool))?;
+        let split_pools: Vec<PoolId> = self.pools.values().filter(|pool| pool.is_split()).map(|pool| pool.id).collect();
+        split_pools.into_iter().try_for_each(|pool| self.check_split_support(pool))?;
         self.check_layer_support_for_reports()?;
         // Must precede `adopt_reported_config`, which treats the replicas of a never-used pool differently.
         self.mark_reported_pools_used();
@@ -419,11 +419,12 @@ impl State {
         let Some(pg) = self.pgs.get(id).cloned() else { return };
         let Some(choice) = self.choice_for(id) else { return };
         let reports = self.pg_reports.get(id);
-        let said = || reports.into_iter().flat_map(|reports| reports.by.values());
+        let device_configs = || reports.into_iter().flat_map(|reports| reports.by.values());
         // A pool that never had volumes has no data, so its replicas are identical even if no device reported them.
-        let untouched = said().next().is_none() && self.pools.get(id.pool).is_some_and(|pool| !pool.used);
-        let epoch = said().map(|known| known.epoch).max().unwrap_or_default().max(pg.config.epoch);
-        let volatility = said().map(|known| known.volatility).max().unwrap_or_default().max(pg.config.volatility);
+        let untouched = device_configs().next().is_none() && self.pools.get(id.pool).is_some_and(|pool| !pool.used);
+        let epoch = device_configs().map(|known| known.epoch).max().unwrap_or_default().max(pg.config.epoch);
+        let volatility =
+            device_configs().map(|known| known.volatility).max().unwrap_or_default().max(pg.config.volatility);
         // A PG with a move in progress has one extra replica. Keep the in-sync replicas first.
         let copies = pg.replica_count();
         let replicas = if self.is_usable_replica_set(id.pool, &choice.newest, copies) {

@@ -13,17 +13,17 @@ use pflex_proto::{
     tree::{MAX_CHAIN_LENGTH, TreeError},
 };
 
-use super::operations::protection;
+use super::clone_protect_delete::protection;
 use crate::{
     command::{Answer, Command, ErrorCode, Outcome, proto},
     state::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, pg::split::listed, validate},
-        limits::{MAX_BARRIER_VOLUMES, MAX_BARRIERS, MAX_SNAPSHOTS_PER_VOLUME},
         model::{
             Barrier, BarrierId, BarrierPurpose, BarrierRequest, BarrierVolume, Pool, Registration, Severity, Volume,
             VolumeTree,
         },
+        object_limits::{MAX_BARRIER_VOLUMES, MAX_BARRIERS, MAX_SNAPSHOTS_PER_VOLUME},
     },
 };
 
@@ -54,9 +54,9 @@ impl StagedTrees {
         purpose: BarrierPurpose,
         over: Option<BarrierId>,
     ) -> Result<LayerId, CommandRejection> {
-        let longest_way = if purpose.makes_volumes() { MAX_CHAIN_LENGTH } else { 2 * MAX_CHAIN_LENGTH };
+        let max_depth = if purpose.makes_volumes() { MAX_CHAIN_LENGTH } else { 2 * MAX_CHAIN_LENGTH };
         let tree = self.0.entry(volume.vtree).or_insert_with(|| state.working_tree(volume, over));
-        tree.layers.add_layer_within(volume.head, longest_way).map_err(|why| tree_is_full(volume, why))
+        tree.layers.add_layer_within(volume.head, max_depth).map_err(|why| tree_is_full(volume, why))
     }
 
     /// Shrinks a volume by hiding the data of its lower layers from offset `size` onwards.
@@ -462,8 +462,8 @@ impl State {
         let servers: BTreeSet<_> =
             self.devices.values().filter(|device| device.pool == Some(pool)).map(|device| device.sds).collect();
         let servers = servers.into_iter().filter_map(|id| self.sds.get(id));
-        let lag = servers.filter(|sds| sds.registration.as_ref().is_some_and(Registration::lacks_layer_support));
-        let names: Vec<String> = lag.map(|sds| format!("server {}", sds.name)).collect();
+        let outdated = servers.filter(|sds| sds.registration.as_ref().is_some_and(Registration::lacks_layer_support));
+        let names: Vec<String> = outdated.map(|sds| format!("server {}", sds.name)).collect();
         if names.is_empty() {
             return Ok(());
         }

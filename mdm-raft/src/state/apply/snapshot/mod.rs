@@ -1,7 +1,7 @@
 //! Commands for snapshots, clones and snapshot schedules.
 
 pub(super) mod barrier;
-pub(super) mod operations;
+pub(super) mod clone_protect_delete;
 pub(super) mod restore_and_shrink;
 pub(super) mod schedule;
 pub(super) mod undelete;

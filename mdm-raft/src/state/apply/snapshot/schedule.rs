@@ -6,7 +6,7 @@
 
 use pflex_common::display::format_ms;
 use pflex_proto::{
-    id_reference,
+    id_in_place_of_name,
     ids::{LogTime, VolumeId},
 };
 
@@ -17,13 +17,13 @@ use crate::{
         State,
         apply::{
             CommandRejection, Context, Effect,
-            audit::{AuditEvent, labels::counted},
+            audit::{AuditEvent, object_names::counted},
             created, done,
             pg::split::listed,
             validate,
         },
-        limits::{MAX_BARRIER_VOLUMES, MAX_POLICIES, MAX_POLICY_LEVELS, MAX_SNAPSHOTS_PER_VOLUME},
         model::{BarrierId, BarrierPurpose, Calendar, Minute, Policy, PolicyId, Severity, Tick, Volume},
+        object_limits::{MAX_BARRIER_VOLUMES, MAX_POLICIES, MAX_POLICY_LEVELS, MAX_SNAPSHOTS_PER_VOLUME},
     },
 };
 
@@ -92,7 +92,9 @@ impl State {
         let name = match old {
             Some(policy) if set.must_be_new => return Err(validate::exists("schedule", &policy.name)),
             Some(policy) => policy.name.clone(),
-            None if id_reference::id_of(&set.name).is_some() => return Err(validate::not_found("schedule", &set.name)),
+            None if id_in_place_of_name::id_of(&set.name).is_some() => {
+                return Err(validate::not_found("schedule", &set.name));
+            }
             None => validate::name("schedule", &set.name)?,
         };
         let object = format!("schedule {name}");
@@ -148,8 +150,8 @@ impl State {
     /// Deletes a schedule. Its snapshots remain as ordinary snapshots.
     pub(in crate::state::apply) fn delete_policy(&mut self, delete: &proto::DeletePolicy) -> Effect {
         let id = self.named_policy(&delete.name)?.id;
-        let followers: Vec<VolumeId> = self.volumes_on_policy(id).map(|volume| volume.id).collect();
-        followers.into_iter().for_each(|volume| self.volumes.update(volume, |volume| volume.policy = None));
+        let assigned: Vec<VolumeId> = self.volumes_on_policy(id).map(|volume| volume.id).collect();
+        assigned.into_iter().for_each(|volume| self.volumes.update(volume, |volume| volume.policy = None));
         self.policies.remove(id);
         done(id.0)
     }
@@ -211,9 +213,9 @@ impl State {
             // Ignore the error: the volume is skipped, and the event names it.
             drop(staged.add(self, volume, &format!("{}.{}", policy.name, minute.0)));
         }
-        let has_room = staged.check_volume_limits(self).is_ok();
+        let has_space = staged.check_volume_limits(self).is_ok();
         self.policies.update(id, |policy| policy.last = minute);
-        if staged.is_empty() || !has_room {
+        if staged.is_empty() || !has_space {
             return done(id.0);
         }
         let barrier = self.commit_staged_barrier(context, staged);

@@ -8,8 +8,8 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Effect, audit::AuditEvent, created, done, validate},
-        limits::MAX_FAULT_SETS,
         model::FaultSet,
+        object_limits::MAX_FAULT_SETS,
     },
 };
 

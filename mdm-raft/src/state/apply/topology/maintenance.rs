@@ -63,10 +63,11 @@ impl State {
         if !alone.is_empty() {
             return Err(CommandRejection::new(ErrorCode::Precondition, object, describe_dependent_pgs(&alone)));
         }
-        let led = here.iter().filter(|pg| pg.config.primary.is_some_and(|device| self.sds_of(device) == Some(id)));
-        let led: Vec<PgId> = led.map(|pg| pg.id).collect();
+        let primary_pgs =
+            here.iter().filter(|pg| pg.config.primary.is_some_and(|device| self.sds_of(device) == Some(id)));
+        let primary_pgs: Vec<PgId> = primary_pgs.map(|pg| pg.id).collect();
         let mut primaries = self.primary_counts();
-        for group in led {
+        for group in primary_pgs {
             let Some(pg) = self.pgs.get(group) else { continue };
             let (in_sync, before) = (pg.config.in_sync.clone(), pg.config.primary);
             let primary = self.pick_next_primary(&self.replicas_serving_without(pg, id), &primaries);

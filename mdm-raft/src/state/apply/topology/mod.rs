@@ -1,9 +1,9 @@
 //! Creating and deleting domains, pools, SDSs and SDCs. Deleting is refused while anything uses the object.
 
-pub(super) mod device;
+pub(super) mod device_missing_data;
+pub(super) mod device_registration;
 pub(super) mod fault_set;
 pub(super) mod maintenance;
-pub(super) mod refused_device;
 pub(super) mod registration;
 
 use pflex_proto::{
@@ -16,8 +16,8 @@ use crate::{
     command::{ErrorCode, proto},
     state::{
         State,
-        limits::{MAX_COPIES, MAX_DOMAINS, MAX_PGS_PER_POOL, MAX_POOLS, MAX_SDCS, MAX_SDS},
         model::{Component, Domain, Kind, Pool, Sdc, Sds, Setting},
+        object_limits::{MAX_COPIES, MAX_DOMAINS, MAX_PGS_PER_POOL, MAX_POOLS, MAX_SDCS, MAX_SDS},
     },
 };
 

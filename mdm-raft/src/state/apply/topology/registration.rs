@@ -1,6 +1,6 @@
 //! Registration: a process reports its addresses at startup, and an SDS also reports its open devices.
 
-use super::device::OpenedDevice;
+use super::device_registration::OpenedDevice;
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
@@ -9,14 +9,14 @@ use crate::{
             CommandRejection, Context, Effect,
             audit::{
                 AuditEvent,
-                labels::{counted, kind_label},
+                object_names::{counted, kind_label},
             },
             pg::split,
             snapshot::barrier,
             validate::{self, not_found},
         },
-        limits::{MAX_DEVICES_PER_SDS, MAX_NODES, MAX_REGISTRATIONS, MAX_REGISTRATIONS_KEPT},
         model::{Component, HistoryRow, Kind, Node, NodeMetadata, Registration, Status},
+        object_limits::{MAX_DEVICES_PER_SDS, MAX_NODES, MAX_REGISTRATIONS, MAX_REGISTRATIONS_KEPT},
     },
 };
 
@@ -152,9 +152,9 @@ impl State {
 
         // Keep a second server with the same name from displacing a live one. A restart brings at least one known
         // device, even with a new disk. A replacement server must wait until the old one is declared down.
-        let stranger = !opened.is_empty() && opened.iter().all(|device| device.known().is_none());
+        let has_only_new_devices = !opened.is_empty() && opened.iter().all(|device| device.known().is_none());
         let has_devices = self.devices_of(id).any(|device| device.alive);
-        if sds_alive && has_devices && !same_process && stranger {
+        if sds_alive && has_devices && !same_process && has_only_new_devices {
             let what = "another active server has this name and different devices; give this server another name, or \
                  stop the other one first if this one replaces it";
             return Err(CommandRejection::new(ErrorCode::Precondition, format!("sds {name}"), what));

@@ -11,8 +11,8 @@ use crate::{
     state::{
         State,
         apply::{Context, Effect, audit::AuditEvent, done, snapshot::barrier::merge_events, validate},
-        limits::{MAX_REWRAPPED_KEYS, MAX_WRAPPED_KEY_BYTES},
         model::Volume,
+        object_limits::{MAX_REWRAPPED_KEYS, MAX_WRAPPED_KEY_BYTES},
     },
 };
 

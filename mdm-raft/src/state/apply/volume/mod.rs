@@ -5,7 +5,7 @@ pub(super) mod volume_move;
 
 use pflex_common::display::size::format_size;
 use pflex_proto::{
-    geometry::BLOCK_SIZE,
+    block_and_chunk_sizes::BLOCK_SIZE,
     ids::{ByteCount, LayerId, SdcId, VolumeEpoch, VolumeId, VtreeId},
 };
 
@@ -14,11 +14,11 @@ use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
         State,
-        limits::{
+        model::{Access, Mapping, Pool, Volume, VolumeData},
+        object_limits::{
             MAX_MAPPINGS_PER_VOLUME, MAX_VOLUME_BYTES, MAX_VOLUMES, MAX_WRAPPED_KEY_BYTES, OVERCOMMIT_RATIO,
             REVOKED_WITHIN_MS,
         },
-        model::{Access, Mapping, Pool, Volume, VolumeData},
     },
 };
 

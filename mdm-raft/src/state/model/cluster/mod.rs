@@ -1,7 +1,7 @@
 //! The cluster's identity, id counters, secrets and registered components.
 
 pub(super) mod exactly_once;
-pub(super) mod properties;
+pub(super) mod labels_and_access_limits;
 pub(super) mod settings;
 
 use std::{collections::BTreeMap, fmt};
@@ -111,7 +111,7 @@ impl EvictionHold {
     const DURATION_MS: u64 = 60_000;
     /// A leadership transfer takes a second or two, even on a busy machine. A later leadership is unrelated to the
     /// transfer that the mass-failure guard started.
-    const HAND_OVER_MS: u64 = 10_000;
+    const LEADER_TRANSFER_MS: u64 = 10_000;
 
     /// Returns whether the mass-failure guard triggered so recently that the unresponsive servers may still be missing.
     pub fn is_recent(&self, now: LogTime) -> bool {
@@ -121,7 +121,7 @@ impl EvictionHold {
     /// Returns whether the Raft leadership that started at `began` resulted from the mass-failure guard's leadership
     /// transfer, and must check the same servers again.
     pub fn caused_leadership(&self, began: LogTime, now: LogTime) -> bool {
-        self.is_recent(now) && began.get().saturating_sub(self.at.get()) < Self::HAND_OVER_MS
+        self.is_recent(now) && began.get().saturating_sub(self.at.get()) < Self::LEADER_TRANSFER_MS
     }
 }
 

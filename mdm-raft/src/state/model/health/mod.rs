@@ -1,6 +1,6 @@
 //! Component health and recent failure counts.
 
-pub(super) mod samples;
+pub(super) mod metric_history;
 pub(super) mod scrub;
 
 use std::fmt;
@@ -135,13 +135,13 @@ impl FailureHistory {
     }
 
     /// Returns the end of the delay before a flapping server or device is readmitted, or `None` if there is none. A few
-    /// failures per hour are free; then the delay starts at one second and doubles up to `most_ms`. It depends only on
+    /// failures per hour are free; then the delay starts at one second and doubles up to `max_ms`. It depends only on
     /// recorded times, so all MDMs agree.
-    pub fn readmission_time(&self, most_ms: u64) -> Option<LogTime> {
+    pub fn readmission_time(&self, max_ms: u64) -> Option<LogTime> {
         let last = *self.0.last()?;
         let [_, within_an_hour, _] = self.counts(last);
         let beyond = within_an_hour.checked_sub(FAILURES_WITHOUT_DELAY + 1)?;
-        let wait = FIRST_DELAY_MS.checked_shl(beyond).filter(|_| beyond < 32).unwrap_or(u64::MAX).min(most_ms);
+        let wait = FIRST_DELAY_MS.checked_shl(beyond).filter(|_| beyond < 32).unwrap_or(u64::MAX).min(max_ms);
         (wait > 0).then(|| LogTime(last.get().saturating_add(wait)))
     }
 }
@@ -151,16 +151,16 @@ mod tests {
     use super::*;
 
     fn failing_every(step_ms: u64, times: u64) -> FailureHistory {
-        let mut losses = FailureHistory::default();
-        (1..=times).for_each(|n| losses.record(LogTime(n * step_ms)));
-        losses
+        let mut failures = FailureHistory::default();
+        (1..=times).for_each(|n| failures.record(LogTime(n * step_ms)));
+        failures
     }
 
     #[test]
     fn the_delay_doubles_from_the_fourth_failure_in_an_hour_up_to_the_maximum() {
         let wait = |times| {
-            let losses = failing_every(10_000, times);
-            losses.readmission_time(300_000).map(|until| until.get() - times * 10_000)
+            let failures = failing_every(10_000, times);
+            failures.readmission_time(300_000).map(|until| until.get() - times * 10_000)
         };
         assert_eq!(
             [1, 3, 4, 5, 6, 12, 13, 100].map(wait).map(Option::unwrap_or_default),

@@ -82,7 +82,7 @@ impl DeviceFaults {
     /// Describes the faults, as the end of a sentence about the device.
     pub fn describe(&self) -> String {
         let of = |count: u64, what: &str| (count > 0).then(|| format!("{count} {what}"));
-        let said = [
+        let counters = [
             of(
                 self.unreadable_blocks,
                 "reads of blocks that are unreadable on every replica: their data is lost until it is rewritten",
@@ -94,6 +94,6 @@ impl DeviceFaults {
             of(self.repaired_blocks, "unreadable blocks were repaired from another replica"),
             of(self.scrub_bad_blocks, "unreadable blocks found by scrubbing the PGs for which it is the primary"),
         ];
-        said.into_iter().flatten().collect::<Vec<_>>().join("; ")
+        counters.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
 }

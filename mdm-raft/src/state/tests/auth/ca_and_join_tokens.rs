@@ -7,9 +7,9 @@ use crate::{
     command::{Answer, Body, ErrorCode, proto},
     state::{
         JoinApplicant, JoinRejection, State, Table,
-        limits::{CA_OVERLAP_MS, MAX_JOIN_TOKEN_MS, MAX_JOIN_TOKENS, MAX_TRUSTED_CAS},
         model::{JoinTokenId, TokenHash},
-        tests::testing::world::World,
+        object_limits::{CA_OVERLAP_MS, MAX_JOIN_TOKEN_MS, MAX_JOIN_TOKENS, MAX_TRUSTED_CAS},
+        tests::testing::state_machine_fixture::World,
     },
 };
 
@@ -135,7 +135,7 @@ fn only_a_named_token_replaces_a_component() {
 }
 
 #[test]
-fn an_mdm_gets_a_number_that_belongs_to_its_store_from_then_on() {
+fn a_joining_mdm_gets_an_id_that_is_bound_to_its_store() {
     let mut world = secured();
     let token = world.token(proto::Part::Mdm, "");
     assert_eq!(world.joins(token, proto::Part::Mdm, "", 1), (4, false));
@@ -156,11 +156,11 @@ fn a_removed_mdm_is_rejected_until_it_is_added_again() {
         Body::RecordMdms(proto::RecordMdms { stores, removed: removed.to_vec(), what: "members".into() })
     };
     world.ok(record(&[4]));
-    assert_eq!(world.state.part_name(ProcessRole::Mdm, 4), None);
+    assert_eq!(world.state.process_name(ProcessRole::Mdm, 4), None);
     assert_eq!(world.refused(create_join_token(proto::Part::Mdm, "mdm4")), ErrorCode::NotFound);
     assert_eq!(world.reloaded(), world.state);
     world.ok(record(&[]));
-    assert_eq!(world.state.part_name(ProcessRole::Mdm, 4).as_deref(), Some("mdm4"));
+    assert_eq!(world.state.process_name(ProcessRole::Mdm, 4).as_deref(), Some("mdm4"));
 }
 
 #[test]
@@ -241,12 +241,12 @@ fn a_console_is_known_until_its_token_is_deleted_or_another_takes_its_name() {
         world.now += HOUR;
         world.token(proto::Part::Sdc, "");
     }
-    assert_eq!(world.state.part_name(ProcessRole::Mgmt, first).as_deref(), Some("mgmt1"));
-    assert_eq!(world.state.part_name(ProcessRole::Mgmt, second).as_deref(), Some("mgmt2"));
+    assert_eq!(world.state.process_name(ProcessRole::Mgmt, first).as_deref(), Some("mgmt1"));
+    assert_eq!(world.state.process_name(ProcessRole::Mgmt, second).as_deref(), Some("mgmt2"));
     assert_eq!(world.reloaded(), world.state);
 
     let (successor, unused) = (joins(&mut world, "mgmt1", 3), world.token(proto::Part::Mgmt, "mgmt3"));
     world.ok(Body::DeleteJoinToken(proto::DeleteJoinToken { id: second }));
-    let names = [first, second, unused, successor].map(|id| world.state.part_name(ProcessRole::Mgmt, id));
+    let names = [first, second, unused, successor].map(|id| world.state.process_name(ProcessRole::Mgmt, id));
     assert_eq!(names, [None, None, None, Some("mgmt1".to_owned())]);
 }

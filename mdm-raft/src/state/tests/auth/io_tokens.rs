@@ -9,10 +9,10 @@ use crate::{
     command::{Answer, Body, ErrorCode, proto},
     state::{
         Table,
-        limits::{TOKEN_LIFETIME_MS, TOKEN_RETENTION_MS},
         model::{Access, IoToken},
+        object_limits::{TOKEN_LIFETIME_MS, TOKEN_RETENTION_MS},
         rows::Row as _,
-        tests::testing::world::{
+        tests::testing::state_machine_fixture::{
             GIB, World, create_sdc, create_sds, create_volume, map, register_sdc, register_sds, unmap,
         },
     },
@@ -124,7 +124,7 @@ fn tokens_go_to_one_process_per_sdc() {
 }
 
 #[test]
-fn uses_add_up_and_the_chain_holds_through_pruning() {
+fn token_usage_adds_up_and_the_hash_chain_survives_pruning() {
     let mut world = mapped();
     for _ in 0..5 {
         world.now += 15_000;

@@ -5,8 +5,8 @@ use pflex_proto::ids::{KeyId, TokenId};
 use crate::{
     command::{Body, ErrorCode, proto},
     state::{
-        limits::TOKEN_LIFETIME_MS,
-        tests::testing::world::{GIB, World, create_sdc, create_volume, map, register_sdc},
+        object_limits::TOKEN_LIFETIME_MS,
+        tests::testing::state_machine_fixture::{GIB, World, create_sdc, create_volume, map, register_sdc},
     },
 };
 
@@ -40,7 +40,7 @@ fn key_of(world: &World, token: u64) -> KeyId {
 }
 
 #[test]
-fn a_generation_is_made_then_signs_and_the_old_one_goes_with_its_last_token() {
+fn a_new_secret_signs_and_the_old_one_is_dropped_after_its_last_token() {
     let mut world = mapped();
     assert_eq!(world.refused(sign(2)), ErrorCode::Stale, "no generation is pending");
     assert_eq!(world.refused(drop_old(1)), ErrorCode::Stale, "the signing generation cannot be dropped");
@@ -77,14 +77,14 @@ fn each_step_leaves_an_event_and_none_shows_the_secret() {
     world.ok(sign(2));
     world.now += TOKEN_LIFETIME_MS + 1;
     world.ok(drop_old(1));
-    let said: Vec<String> = world
+    let texts: Vec<String> = world
         .state
         .events_after(pflex_proto::ids::Revision(0))
         .filter(|event| event.kind == "cluster.rotate-secret")
         .map(|event| format!("{event:?}"))
         .collect();
-    assert_eq!(said.len(), 3, "{said:?}");
-    let shown = format!("{said:?} {:?} {:?} {:?}", world.state, world.last, rotate());
+    assert_eq!(texts.len(), 3, "{texts:?}");
+    let shown = format!("{texts:?} {:?} {:?} {:?}", world.state, world.last, rotate());
     assert!(!shown.contains("171, 171") && !shown.contains("ABAB"), "{shown}");
     let short = Body::RotateSecret(proto::RotateSecret { secret: vec![1; 31] });
     assert_eq!(world.refused(short), ErrorCode::Invalid);

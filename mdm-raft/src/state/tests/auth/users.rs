@@ -6,9 +6,9 @@ use crate::{
     command::{Answer, Body, ErrorCode, Request, proto},
     state::{
         BearerRejection,
-        limits::{ACCESS_TOKEN_MS, LOGIN_CODE_MS, LOGIN_IDLE_MS, LOGIN_LIFETIME_MS, MAX_LOGINS_PER_USER},
         model::{CredentialId, Severity, TokenHash},
-        tests::testing::world::World,
+        object_limits::{ACCESS_TOKEN_MS, LOGIN_CODE_MS, LOGIN_IDLE_MS, LOGIN_LIFETIME_MS, MAX_LOGINS_PER_USER},
+        tests::testing::state_machine_fixture::World,
     },
 };
 
@@ -137,7 +137,7 @@ fn logins_and_keys_are_bounded_and_expired_ones_are_purged() {
 }
 
 #[test]
-fn a_request_that_comes_again_with_another_hash_of_the_password_is_the_same_one() {
+fn a_retry_with_another_password_hash_is_the_same_request() {
     let mut world = World::with_sds(1);
     let Answer::SessionOpened(session) = world.ok(Body::OpenClientSession(proto::OpenClientSession::default())) else {
         panic!("no session")
@@ -162,9 +162,9 @@ fn user_changes_are_audited_without_hashes() {
     let caller = |who: &str| proto::RefusedCaller { who: who.into(), what: "wrong password".into(), times: 3 };
     world.ok(Body::NoteRefusals(proto::NoteRefusals { callers: vec![caller("mallory"), caller("eve")] }));
     let events: Vec<_> = world.state.events.values().rev().take(4).collect();
-    let said: Vec<String> = events.iter().map(|event| format!("{} {}", event.object, event.what)).collect();
+    let texts: Vec<String> = events.iter().map(|event| format!("{} {}", event.object, event.what)).collect();
     assert_eq!(
-        said,
+        texts,
         [
             "cluster mallory was refused 3 times: wrong password; eve was refused 3 times: wrong password",
             "cluster authentication is on: the API accepts only authenticated requests",

@@ -12,9 +12,9 @@ use self::simulated_cluster::{Cluster, MIB};
 use super::{
     snapshot::{
         barrier::take_snapshots,
-        operations::{clone, delete_volume, volume},
+        clone_protect_delete::{clone, delete_volume, volume},
     },
-    testing::{leader::settle, world::lost},
+    testing::{leader_actions::settle, state_machine_fixture::lost},
     volume::volume_move::begin_move,
 };
 use crate::{
@@ -29,8 +29,8 @@ fn three() -> Cluster {
 }
 
 fn refusal(cluster: &mut Cluster, operation: Operation<'_>) -> String {
-    let facts = cluster.reports();
-    cluster.world.state.admit(operation, &facts).err().map(|why| why.to_string()).unwrap_or_default()
+    let device_reports = cluster.reports();
+    cluster.world.state.admit(operation, &device_reports).err().map(|why| why.to_string()).unwrap_or_default()
 }
 
 fn move_refusal(cluster: &mut Cluster, volume: &str, pool: &str) -> String {
@@ -38,13 +38,13 @@ fn move_refusal(cluster: &mut Cluster, volume: &str, pool: &str) -> String {
 }
 
 /// What servers of release 0.3.0 would have reported.
-fn as_of_older_servers(mut facts: DeviceReports) -> DeviceReports {
-    for count in facts.counts.values_mut().map(Arc::make_mut) {
+fn as_of_older_servers(mut device_reports: DeviceReports) -> DeviceReports {
+    for count in device_reports.counts.values_mut().map(Arc::make_mut) {
         (count.pool_pg_count, count.other_blocks) = (0, 0);
         count.allocations.clear();
         count.replica_blocks.clear();
     }
-    facts
+    device_reports
 }
 
 #[test]
@@ -88,48 +88,48 @@ fn used_stays_and_capacity_follows_when_a_server_is_lost_and_rebuilt() {
 fn used_is_the_count_of_the_primaries_plus_what_was_written_since() {
     let mut cluster = three();
     cluster.write("p", 0..100);
-    let mut facts = cluster.reports();
+    let mut device_reports = cluster.reports();
     let pg = cluster.world.state.all_pgs().find(|pg| cluster.data.keys().any(|(id, _)| *id == pg.id)).unwrap();
     let secondary = *pg.replicas.iter().find(|device| Some(**device) != pg.config.primary).unwrap();
-    let count = Arc::make_mut(facts.counts.get_mut(&secondary).unwrap());
+    let count = Arc::make_mut(device_reports.counts.get_mut(&secondary).unwrap());
     *count.replica_blocks.get_mut(&pg.id.index.get()).unwrap() -= 128;
-    facts.spaces.get_mut(&secondary).unwrap().used.0 -= MIB / 2;
-    assert_eq!(cluster.world.state.pool_space(cluster.pool("p"), &facts).used.get(), 100 * MIB);
+    device_reports.spaces.get_mut(&secondary).unwrap().used.0 -= MIB / 2;
+    assert_eq!(cluster.world.state.pool_space(cluster.pool("p"), &device_reports).used.get(), 100 * MIB);
 
     let counts = cluster.reports().counts;
     cluster.write("p", 100..130);
-    let facts = DeviceReports { counts, ..cluster.reports() };
-    assert_eq!(cluster.world.state.pool_space(cluster.pool("p"), &facts).used.get(), 130 * MIB);
+    let device_reports = DeviceReports { counts, ..cluster.reports() };
+    assert_eq!(cluster.world.state.pool_space(cluster.pool("p"), &device_reports).used.get(), 130 * MIB);
 }
 
 #[test]
 fn older_servers_give_pool_figures_and_admission_but_no_allocations() {
     let mut cluster = three();
     cluster.write("q", 0..400);
-    let facts = as_of_older_servers(cluster.reports());
+    let device_reports = as_of_older_servers(cluster.reports());
     let state = &cluster.world.state;
-    assert_eq!(state.pool_space(cluster.pool("q"), &facts).used.get() / MIB, 400);
-    assert!(state.allocations(state.all_volumes(), &facts).is_empty());
-    let refusal = state.admit(Operation::Move { volume: "q", pool: "p", copied: &BTreeMap::new() }, &facts);
+    assert_eq!(state.pool_space(cluster.pool("q"), &device_reports).used.get() / MIB, 400);
+    assert!(state.allocations(state.all_volumes(), &device_reports).is_empty());
+    let refusal = state.admit(Operation::Move { volume: "q", pool: "p", copied: &BTreeMap::new() }, &device_reports);
     assert!(refusal.unwrap_err().to_string().contains("it needs 400 MiB"));
 
     cluster.world.ok(lost(3, 3));
-    let facts = as_of_older_servers(cluster.reports());
-    let estimate = cluster.world.state.pool_space(cluster.pool("q"), &facts).used.get() / MIB;
+    let device_reports = as_of_older_servers(cluster.reports());
+    let estimate = cluster.world.state.pool_space(cluster.pool("q"), &device_reports).used.get() / MIB;
     assert!((380..=420).contains(&estimate), "{estimate}");
 }
 
 #[test]
 fn a_pool_is_not_measured_until_every_device_has_reported() {
     let mut cluster = three();
-    let mut facts = cluster.reports();
-    assert!(cluster.world.state.pool_space(cluster.pool("p"), &facts).is_measured);
-    facts.spaces.remove(&DeviceId(1));
-    facts.counts.remove(&DeviceId(1));
+    let mut device_reports = cluster.reports();
+    assert!(cluster.world.state.pool_space(cluster.pool("p"), &device_reports).is_measured);
+    device_reports.spaces.remove(&DeviceId(1));
+    device_reports.counts.remove(&DeviceId(1));
     let state = &cluster.world.state;
-    assert_eq!(["p", "q"].map(|pool| state.pool_space(cluster.pool(pool), &facts).is_measured), [false, true]);
+    assert_eq!(["p", "q"].map(|pool| state.pool_space(cluster.pool(pool), &device_reports).is_measured), [false, true]);
     assert_eq!(
-        state.allocations(state.all_volumes(), &facts).into_keys().collect::<Vec<_>>(),
+        state.allocations(state.all_volumes(), &device_reports).into_keys().collect::<Vec<_>>(),
         [volume(&cluster.world, "q").id]
     );
 }
@@ -141,8 +141,8 @@ fn snapshots_count_with_their_volume_until_it_is_deleted() {
     cluster.world.ok(clone("p@s", "c"));
     [("p", 0..10), ("p@s", 10..14), ("c", 14..15)].into_iter().for_each(|(name, chunks)| cluster.write(name, chunks));
     let allocated = |cluster: &mut Cluster, name: &str| {
-        let (facts, volume) = (cluster.reports(), volume(&cluster.world, name));
-        cluster.world.state.allocations([volume].into_iter(), &facts)[&volume.id]
+        let (device_reports, volume) = (cluster.reports(), volume(&cluster.world, name));
+        cluster.world.state.allocations([volume].into_iter(), &device_reports)[&volume.id]
             .allocated
             .map(|bytes| bytes.get() / MIB)
     };

@@ -10,10 +10,10 @@ use crate::{
     reconciler::primary_balance::BalancerState,
     state::tests::{
         rebuild::jobs::complete_all_resyncs,
-        snapshot::{barrier::take_snapshots, operations::volume},
-        testing::{leader::run_planner, world::lost},
+        snapshot::{barrier::take_snapshots, clone_protect_delete::volume},
+        testing::{leader_actions::run_planner, state_machine_fixture::lost},
     },
-    testing::{Seeds, rng},
+    test_seeds::{Seeds, rng},
 };
 
 const STEPS: u64 = 20;
@@ -26,7 +26,7 @@ fn the_figures_agree_with_the_model() {
 }
 
 #[test]
-fn planted_bugs_are_found() {
+fn injected_bugs_are_detected() {
     for (bug, figure) in [
         (Bug::MixesPools, "USED"),
         (Bug::HidesStaleReplicas, "USED"),
@@ -38,7 +38,7 @@ fn planted_bugs_are_found() {
     }
 }
 
-fn run(seed: u64, planted: Option<Bug>) -> Result<(), String> {
+fn run(seed: u64, injected: Option<Bug>) -> Result<(), String> {
     let mut random = rng(seed);
     let server = |n| {
         // The first three servers are in different fault domains, so that every pool can have three copies.
@@ -48,7 +48,7 @@ fn run(seed: u64, planted: Option<Bug>) -> Result<(), String> {
     };
     let servers: Vec<_> = (0..3 + seed as usize % 4).map(server).collect();
     let mut cluster = Cluster::new(1 << random.random_range(3..=5), &servers);
-    cluster.planted = planted;
+    cluster.injected = injected;
     let mut planner_state = BalancerState::default();
     for number in 0..STEPS {
         step(&mut cluster, &mut planner_state, &mut random, number);
@@ -95,13 +95,13 @@ fn step(cluster: &mut Cluster, planner_state: &mut BalancerState, random: &mut C
 }
 
 fn check_used(cluster: &mut Cluster, pool: &str) -> Result<(), String> {
-    let (facts, expected) = (cluster.reports(), cluster.bytes_in(pool));
+    let (device_reports, expected) = (cluster.reports(), cluster.bytes_in(pool));
     let state = &cluster.world.state;
-    let used = state.pool_space(cluster.pool(pool), &facts).used.get();
+    let used = state.pool_space(cluster.pool(pool), &device_reports).used.get();
     if used != expected {
         return Err(format!("USED of pool {pool} is {used}, not {expected}"));
     }
-    let allocations = state.allocations([volume(&cluster.world, pool)].into_iter(), &facts);
+    let allocations = state.allocations([volume(&cluster.world, pool)].into_iter(), &device_reports);
     let volumes: u64 = allocations.values().filter_map(|allocation| Some(allocation.allocated?.get())).sum();
     if volumes != used {
         return Err(format!("the volumes of pool {pool} add up to {volumes}, and USED is {used}"));

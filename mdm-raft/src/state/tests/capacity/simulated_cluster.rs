@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use pflex_proto::{
-    geometry::{BLOCK_SIZE, pg_of},
+    block_and_chunk_sizes::{BLOCK_SIZE, pg_of},
     ids::{ByteCount, ChunkIndex, DeviceId, PgId, VolumeId, VtreeId},
     pb::{DeviceCensus, VolumeCensus},
 };
@@ -14,8 +14,8 @@ use crate::{
         DeviceReports, DeviceSpace, PoolSpace,
         model::{Device, Pool},
         tests::{
-            snapshot::operations::volume,
-            testing::world::{GIB, World, create_pool, opened, register_sds},
+            snapshot::clone_protect_delete::volume,
+            testing::state_machine_fixture::{GIB, World, create_pool, opened, register_sds},
         },
     },
 };
@@ -49,7 +49,7 @@ pub(super) struct Cluster {
     pub(super) data: BTreeMap<(PgId, VolumeId), Share>,
     /// Bytes on each device, also of replicas that it no longer needs.
     stored: BTreeMap<DeviceId, BTreeMap<PgId, u64>>,
-    pub(super) planted: Option<Bug>,
+    pub(super) injected: Option<Bug>,
 }
 
 impl Cluster {
@@ -77,7 +77,7 @@ impl Cluster {
             let (name, pool) = (pool.to_owned(), pool.to_owned());
             world.ok(Body::CreateVolume(proto::CreateVolume { name, pool, size_bytes: GIB / 4, ..Default::default() }));
         }
-        Self { world, data: BTreeMap::new(), stored: BTreeMap::new(), planted: None }
+        Self { world, data: BTreeMap::new(), stored: BTreeMap::new(), injected: None }
     }
 
     pub(super) fn pool(&self, name: &str) -> &Pool {
@@ -133,8 +133,8 @@ impl Cluster {
     }
 
     pub(super) fn space(&mut self, pool: &str) -> PoolSpace {
-        let facts = self.reports();
-        self.world.state.pool_space(self.pool(pool), &facts)
+        let device_reports = self.reports();
+        self.world.state.pool_space(self.pool(pool), &device_reports)
     }
 
     fn stored_on(&self, device: &Device) -> impl Iterator<Item = (&PgId, &u64)> {
@@ -143,11 +143,11 @@ impl Cluster {
 
     fn device_space(&self, device: &Device) -> DeviceSpace {
         let used = |device| self.stored_on(device).map(|(_, bytes)| bytes).sum::<u64>();
-        let used = match self.planted {
+        let used = match self.injected {
             Some(Bug::MixesPools) => self.world.state.devices_of(device.sds).map(used).sum::<u64>() / 2,
             _ => used(device),
         };
-        let of = if self.planted == Some(Bug::ForgetsSpare) { device.capacity.get() } else { for_clients(device) };
+        let of = if self.injected == Some(Bug::ForgetsSpare) { device.capacity.get() } else { for_clients(device) };
         DeviceSpace { free: ByteCount(of.saturating_sub(used)), usable: ByteCount(of), used: ByteCount(used) }
     }
 
@@ -159,7 +159,7 @@ impl Cluster {
             let config = &state.pg(*id).unwrap().config;
             if config.member(device.id).is_some() {
                 count.replica_blocks.insert(id.index.get(), bytes / BLOCK);
-            } else if self.planted != Some(Bug::HidesStaleReplicas) {
+            } else if self.injected != Some(Bug::HidesStaleReplicas) {
                 count.other_blocks += bytes / BLOCK;
             }
             if config.primary == Some(device.id) {
@@ -176,7 +176,7 @@ impl Cluster {
                 }
             }
         }
-        if self.planted == Some(Bug::CountsWrittenBlocks) {
+        if self.injected == Some(Bug::CountsWrittenBlocks) {
             count.allocations.clear();
         }
         count

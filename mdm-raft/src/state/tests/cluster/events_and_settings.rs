@@ -5,9 +5,11 @@ use pflex_proto::ids::{LogTime, Revision};
 use crate::{
     command::{Body, ErrorCode, Request, proto},
     state::{
-        limits::MAX_EVENTS,
         model::{Event, Setting, Severity},
-        tests::testing::world::{GIB, World, create_sdc, create_volume, lost, map, register_sds, returned},
+        object_limits::MAX_EVENTS,
+        tests::testing::state_machine_fixture::{
+            GIB, World, create_sdc, create_volume, lost, map, register_sds, returned,
+        },
     },
 };
 

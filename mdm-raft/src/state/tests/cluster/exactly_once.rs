@@ -7,10 +7,10 @@ use prost::Message as _;
 use crate::{
     command::{Answer, Body, ErrorCode, Request, proto},
     state::{
-        limits::{MAX_OUTCOMES_PER_SESSION, SESSION_IDLE_MS},
+        object_limits::{MAX_OUTCOMES_PER_SESSION, SESSION_IDLE_MS},
         tests::{
             World, code,
-            testing::world::{create_sdc, register_sdc},
+            testing::state_machine_fixture::{create_sdc, register_sdc},
         },
     },
 };
@@ -36,7 +36,7 @@ fn a_retry_returns_the_first_outcome_and_does_nothing() {
 
     let refused = world.apply_once(request(client, 2, 0), create_sdc("c"));
     assert_eq!(code(&refused), Some(ErrorCode::AlreadyExists));
-    world.ok(crate::state::tests::testing::world::delete(proto::Object::Sdc, "c"));
+    world.ok(crate::state::tests::testing::state_machine_fixture::delete(proto::Object::Sdc, "c"));
     let retry = world.apply_once(request(client, 2, 0), create_sdc("c"));
     assert_eq!(retry, refused, "a refusal is an outcome too");
 }
@@ -51,7 +51,7 @@ fn outcomes_survive_a_restart() {
 }
 
 #[test]
-fn an_unknown_session_says_so_and_executes_nothing() {
+fn an_unknown_session_is_rejected_and_executes_nothing() {
     let mut world = World::new();
     let outcome = world.apply_once(request(ClientId(99), 1, 0), create_sdc("c"));
     assert_eq!(code(&outcome), Some(ErrorCode::SessionExpired));
@@ -74,7 +74,7 @@ fn an_idle_session_expires_by_log_time() {
 }
 
 #[test]
-fn the_low_water_mark_forgets_and_refuses_what_is_below() {
+fn the_low_water_mark_drops_outcomes_and_rejects_lower_sequences() {
     let mut world = World::new();
     let client = open(&mut world);
     for sequence in 1..=3 {
@@ -110,7 +110,7 @@ fn at_most_1024_answers_are_outstanding() {
 
 /// A client that never acknowledges its results cannot make the MDMs store unbounded amounts of large results.
 #[test]
-fn long_answers_count_for_several() {
+fn large_outcomes_count_as_several() {
     let mut world = World::new();
     let client = open(&mut world);
     world.ok(create_sdc("c"));

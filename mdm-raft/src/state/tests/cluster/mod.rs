@@ -2,4 +2,4 @@
 
 pub(super) mod events_and_settings;
 pub(super) mod exactly_once;
-pub(super) mod properties;
+pub(super) mod labels_and_access_limits;

@@ -6,12 +6,12 @@ use crate::{
         model::{Severity, Status},
         tests::{
             health,
-            testing::world::{World, create_sdc, register_sdc},
+            testing::state_machine_fixture::{World, create_sdc, register_sdc},
         },
     },
 };
 
-fn judge(verdicts: &[(proto::Kind, u32, i64)]) -> Body {
+fn skew_report(verdicts: &[(proto::Kind, u32, i64)]) -> Body {
     let verdict = |(kind, id, ahead_ms): &(proto::Kind, u32, i64)| proto::ClockVerdict {
         kind: (*kind).into(),
         id: *id,
@@ -30,7 +30,7 @@ fn clock_skew_is_reported_and_survives_status_changes_until_corrected() {
     let mut world = World::with_sds(2);
     world.ok(create_sdc("c"));
     world.ok(register_sdc("c", 1));
-    world.ok(judge(&[(proto::Kind::Sdc, 1, -12_340), (proto::Kind::Sdc, 9, 5_000)]));
+    world.ok(skew_report(&[(proto::Kind::Sdc, 1, -12_340), (proto::Kind::Sdc, 9, 5_000)]));
     let words = "its clock is 12.3 s behind the leader's; IO is not affected, but its log timestamps are off; check \
                  NTP on its host";
     assert_eq!(
@@ -38,7 +38,7 @@ fn clock_skew_is_reported_and_survives_status_changes_until_corrected() {
         [(Severity::Warning, format!("sdc c {words}"))],
         "an unknown component is skipped"
     );
-    world.ok(judge(&[(proto::Kind::Sdc, 1, -12_340)]));
+    world.ok(skew_report(&[(proto::Kind::Sdc, 1, -12_340)]));
     assert_eq!(recorded_events(&world).len(), 1, "a repeated report creates no event");
 
     world.ok(health::set(vec![health::entry(proto::Kind::Sdc, 1, proto::Status::Stale)]));
@@ -47,7 +47,7 @@ fn clock_skew_is_reported_and_survives_status_changes_until_corrected() {
     assert_eq!(off, [(1, -12_340)]);
     assert_eq!(world.reloaded(), world.state);
 
-    world.ok(judge(&[(proto::Kind::Sdc, 1, 0), (proto::Kind::Sds, 1, 70_000), (proto::Kind::Sds, 2, 70_000)]));
+    world.ok(skew_report(&[(proto::Kind::Sdc, 1, 0), (proto::Kind::Sds, 1, 70_000), (proto::Kind::Sds, 2, 70_000)]));
     assert_eq!(world.state.skewed_clocks().count(), 2);
     let last = recorded_events(&world).pop().unwrap();
     assert_eq!(last.0, Severity::Warning);

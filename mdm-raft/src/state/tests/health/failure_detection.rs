@@ -6,9 +6,11 @@ use crate::{
     command::{Answer, Body, ErrorCode, proto},
     state::{
         MapChange,
-        limits::MAX_VERDICTS,
         model::Severity,
-        tests::testing::world::{GIB, World, batch_verdicts, create_volume, lost, register_sds, returned},
+        object_limits::MAX_VERDICTS,
+        tests::testing::state_machine_fixture::{
+            GIB, World, batch_verdicts, create_volume, lost, register_sds, returned,
+        },
     },
 };
 
@@ -30,14 +32,14 @@ fn a_hundred_servers_are_lost_and_return_in_one_revision_each() {
     assert_eq!(results(&mut world, batch_verdicts((1..=100).map(|n| lost(n, n)))), vec![None; 100]);
     assert_eq!(alive(&world), [101, 102, 103, 104]);
     assert_eq!(world.revision, revision + 1);
-    let told = |world: &World| {
+    let published = |world: &World| {
         let events = &world.last.as_ref().unwrap().events;
         assert!(events.iter().all(|event| event.revision == Revision(world.revision)), "one update to each watcher");
         events.iter().filter(|event| matches!(event.change, MapChange::Sds(_))).count()
     };
-    assert_eq!(told(&world), 100);
+    assert_eq!(published(&world), 100);
     assert_eq!(results(&mut world, batch_verdicts((1..=100).map(|n| returned(n, n, 1)))), vec![None; 100]);
-    assert_eq!((alive(&world).len(), told(&world), world.revision), (104, 100, revision + 2));
+    assert_eq!((alive(&world).len(), published(&world), world.revision), (104, 100, revision + 2));
     assert!(world.reloaded() == world.state);
 }
 
@@ -166,16 +168,16 @@ fn a_batch_event_has_a_part_for_each_server() {
 
 #[test]
 fn a_slow_disk_is_recorded_and_explained_until_it_recovers() {
-    let judge = |device_id, why: &str| Body::JudgeDisk(proto::JudgeDisk { device_id, why: why.into() });
+    let verdict = |device_id, why: &str| Body::JudgeDisk(proto::JudgeDisk { device_id, why: why.into() });
     let mut world = World::with_sds(3);
-    world.ok(judge(2, "25 ms an operation"));
-    let told = world.state.events_after(Revision(0)).next_back().cloned().expect("an event was recorded");
-    assert_eq!((told.kind.as_str(), told.object.as_str()), ("device.slow", "device 2"));
+    world.ok(verdict(2, "25 ms an operation"));
+    let published = world.state.events_after(Revision(0)).next_back().cloned().expect("an event was recorded");
+    assert_eq!((published.kind.as_str(), published.object.as_str()), ("device.slow", "device 2"));
     world.state = world.reloaded();
     let causes = |world: &World| world.state.why("device 2").remove(0).causes;
     let says = |world: &World| causes(world).iter().any(|cause| cause.what == "it is slow: 25 ms an operation");
     assert!(says(&world), "{:?}", causes(&world));
-    world.ok(judge(2, ""));
+    world.ok(verdict(2, ""));
     assert!(!says(&world));
-    assert_eq!(world.refused(judge(9, "slow")), ErrorCode::NotFound);
+    assert_eq!(world.refused(verdict(9, "slow")), ErrorCode::NotFound);
 }

@@ -1,20 +1,20 @@
 //! Tests of component health: batched transitions, flapping, samples, host metadata, and two servers with one name.
 
+pub(super) mod client_reachability;
 pub(super) mod clock_skew;
 pub(super) mod failure_detection;
-pub(super) mod reachability;
 pub(super) mod scrub;
 
 use pflex_proto::ids::{LogTime, Revision, SdsId};
 
-use super::testing::world::{
+use super::testing::state_machine_fixture::{
     GIB, World, create_pool, create_sdc, create_volume, delete, lost, opened, register_sdc, register_sds, returned,
 };
 use crate::{
     command::{Body, ErrorCode, proto},
     state::{
-        limits::{MAX_HEARTBEAT_SAMPLES, MAX_METRIC_SAMPLES, MAX_REGISTRATIONS_KEPT},
         model::{Component, Event, Kind, Severity, Status},
+        object_limits::{MAX_HEARTBEAT_SAMPLES, MAX_METRIC_SAMPLES, MAX_REGISTRATIONS_KEPT},
     },
 };
 
@@ -211,8 +211,8 @@ fn host_metadata_and_recent_starts_are_stored() {
     let mut world = World::with_sds(1);
     let component = Component { kind: Kind::Sds, id: 1 };
     assert_eq!(world.state.host_of(component).unwrap().host_name, "host1");
-    for life in 2..=30_u8 {
-        world.ok(register_sds(1, life, life.into()));
+    for incarnation in 2..=30_u8 {
+        world.ok(register_sds(1, incarnation, incarnation.into()));
     }
     let kept: Vec<_> = world.state.registrations_of(component).collect();
     assert_eq!((kept.len(), kept[0].count, kept[15].count), (MAX_REGISTRATIONS_KEPT, 15, 30));

@@ -10,7 +10,7 @@ use crate::{
     reconciler::scrub,
     state::{
         model::{DeviceFaults, ScrubFindings, Severity},
-        tests::testing::world::{GIB, World, create_volume, lost},
+        tests::testing::state_machine_fixture::{GIB, World, create_volume, lost},
     },
 };
 
@@ -24,7 +24,7 @@ fn start() -> Body {
     Body::StartScrub(proto::StartScrub { pool: NAME.into() })
 }
 
-fn note(unreadable_blocks: u64, repaired_blocks: u64) -> Body {
+fn fault_report(unreadable_blocks: u64, repaired_blocks: u64) -> Body {
     Body::NoteDevice(proto::NoteDevice {
         device_id: 1,
         incarnation: 1,
@@ -102,12 +102,12 @@ fn a_pool_is_scrubbed_when_it_is_due_and_once_at_a_time() {
 fn disk_faults_are_reported_once_with_the_increase() {
     let mut world = with_two();
     let events = |world: &World| world.state.events_after(Revision(0)).count();
-    world.ok(note(0, 3));
+    world.ok(fault_report(0, 3));
     assert_eq!(last(&world), (Severity::Warning, "3 unreadable blocks were repaired from another replica".into()));
     let before = events(&world);
-    world.ok(note(0, 3));
+    world.ok(fault_report(0, 3));
     assert_eq!(events(&world), before, "a repeated report creates no event");
-    world.ok(note(2, 5));
+    world.ok(fault_report(2, 5));
     let (severity, what) = last(&world);
     assert_eq!(severity, Severity::Critical);
     assert!(

@@ -17,12 +17,12 @@ use crate::{
                 jobs::{complete_all_resyncs, complete_resync},
                 replica_targets::move_replicas,
             },
-            testing::world::{
+            testing::state_machine_fixture::{
                 GIB, POOL, World, create_volume, lost, member, member_message, opened, register_sds, returned,
             },
         },
     },
-    testing::{Seeds, rng},
+    test_seeds::{Seeds, rng},
 };
 
 /// Returns three SDSs with a volume, and a placement group (PG) with its primary on SDS 1 and its secondary on SDS 2.
@@ -118,7 +118,7 @@ fn a_change_that_excludes_no_replica_needs_no_activation() {
     assert!(world.pg(pg).is_activated());
     world.ok(register_sds(1, 11, 2));
     assert!(world.pg(pg).is_activated());
-    world.ok(crate::state::tests::testing::world::batch_verdicts([lost(1, 11), lost(2, 2)]));
+    world.ok(crate::state::tests::testing::state_machine_fixture::batch_verdicts([lost(1, 11), lost(2, 2)]));
     assert!(world.pg(pg).is_activated(), "both stay in sync");
     world.ok(register_sds(2, 12, 2));
     assert_eq!(devices(world.pg(pg)), [DeviceId(1), DeviceId(2)]);
@@ -178,19 +178,19 @@ impl Model {
         Self { world, has, acknowledged, epochs, incarnations, writes: 0, chosen: 0, answers_early }
     }
 
-    fn groups(&self) -> Vec<Pg> {
+    fn pgs(&self) -> Vec<Pg> {
         self.world.state.pgs_of(POOL).cloned().collect()
     }
 
     fn step(&mut self, rng: &mut ChaCha8Rng) {
-        let before = self.groups();
+        let before = self.pgs();
         let n = rng.random_range(1..=4_u8);
-        let (process, life) = self.incarnations[&n];
+        let (process, incarnation) = self.incarnations[&n];
         let pg = before.choose(rng).expect("eight PGs").clone();
         let answers = pg.config.primary.is_some() && (pg.is_activated() || self.answers_early);
         match rng.random_range(0..20_u32) {
             0..=2 => drop(self.world.apply(lost(n, process))),
-            3..=5 => drop(self.world.apply(returned(n, process, life))),
+            3..=5 => drop(self.world.apply(returned(n, process, incarnation))),
             6..=7 => self.restart(n, rng.random_bool(0.3)),
             8..=12 if answers => self.write(&pg),
             13..=14 => self.activate(&pg),
@@ -202,11 +202,11 @@ impl Model {
     }
 
     fn restart(&mut self, n: u8, empty: bool) {
-        let (process, life) = self.incarnations[&n];
-        let (process, life) = (process + 10, life + 1);
-        self.incarnations.insert(n, (process, life));
-        let Body::RegisterComponent(mut restart) = register_sds(n, process, life) else { unreachable!() };
-        restart.devices = vec![proto::OpenedDevice { empty, ..opened(n, life) }];
+        let (process, incarnation) = self.incarnations[&n];
+        let (process, incarnation) = (process + 10, incarnation + 1);
+        self.incarnations.insert(n, (process, incarnation));
+        let Body::RegisterComponent(mut restart) = register_sds(n, process, incarnation) else { unreachable!() };
+        restart.devices = vec![proto::OpenedDevice { empty, ..opened(n, incarnation) }];
         self.world.ok(Body::RegisterComponent(restart));
         if empty {
             self.has.retain(|(_, device), _| *device != DeviceId(n.into()));
@@ -240,9 +240,9 @@ impl Model {
         let full = self.has.get(&(pg.id, primary)).cloned().unwrap_or_default();
         let mut in_sync: Vec<_> =
             pg.config.in_sync.iter().map(|m| member_message(m.device.get(), m.incarnation.get())).collect();
-        for (device, life) in joiners {
+        for (device, incarnation) in joiners {
             self.has.insert((pg.id, device), full.clone());
-            in_sync.push(member_message(device.get(), life.get()));
+            in_sync.push(member_message(device.get(), incarnation.get()));
         }
         self.propose(pg, proto::Proposal { in_sync, ..Default::default() });
     }
@@ -255,7 +255,7 @@ impl Model {
 
     /// Asserts that no primary lacks an acknowledged write, and copies its data to the others in each new epoch (S1).
     fn reconcile(&mut self, before: &[Pg]) {
-        for (before, pg) in before.iter().zip(self.groups()) {
+        for (before, pg) in before.iter().zip(self.pgs()) {
             let Some(primary) = pg.config.primary else { continue };
             let has = self.has.get(&(pg.id, primary)).cloned().unwrap_or_default();
             let acknowledged = self.acknowledged.get(&pg.id).cloned().unwrap_or_default();

@@ -7,7 +7,7 @@ use crate::{
     state::{
         PgState,
         model::Severity,
-        tests::testing::world::{
+        tests::testing::state_machine_fixture::{
             GIB, POOL, World, create_sdc, create_volume, lost, map, member, register_sdc, register_sds, returned,
         },
     },
@@ -82,8 +82,8 @@ fn a_stale_replica_is_promoted_only_after_a_freeze_and_the_loss_is_reported() {
             index: pg,
             expected_epoch: world.pg(pg).config.epoch.get(),
             in_sync: vec![
-                crate::state::tests::testing::world::member_message(2, 1),
-                crate::state::tests::testing::world::member_message(1, 1),
+                crate::state::tests::testing::state_machine_fixture::member_message(2, 1),
+                crate::state::tests::testing::state_machine_fixture::member_message(1, 1),
             ],
             primary_device_id: 0,
             activate: false,

@@ -10,7 +10,9 @@ pub(super) mod writeback;
 
 use pflex_proto::ids::{DeviceId, Epoch, Revision, VolatilityId};
 
-use super::testing::world::{GIB, World, create_volume, lost, member, member_message, opened, register_sds, returned};
+use super::testing::state_machine_fixture::{
+    GIB, World, create_volume, lost, member, member_message, opened, register_sds, returned,
+};
 use crate::{
     command::{Answer, Body, ErrorCode, proto},
     state::PgState,
@@ -21,7 +23,7 @@ fn proposal(index: u32, epoch: u64, in_sync: &[(u32, u64)], primary: u32) -> pro
         pool_id: 1,
         index,
         expected_epoch: epoch,
-        in_sync: in_sync.iter().map(|(n, life)| member_message(*n, *life)).collect(),
+        in_sync: in_sync.iter().map(|(n, incarnation)| member_message(*n, *incarnation)).collect(),
         primary_device_id: primary,
         activate: false,
         lost_writes_device_id: 0,
@@ -40,7 +42,7 @@ fn three() -> (World, u32, u64) {
 }
 
 #[test]
-fn a_pool_is_placed_when_enough_sdss_have_come_and_anew_until_its_first_volume() {
+fn a_pool_is_placed_with_enough_servers_and_again_until_its_first_volume() {
     let mut world = World::with_sds(1);
     assert_eq!(world.state.all_pgs().len(), 0, "one SDS cannot hold two copies");
     assert_eq!(world.refused(create_volume("v", GIB)), ErrorCode::Precondition);
@@ -48,12 +50,12 @@ fn a_pool_is_placed_when_enough_sdss_have_come_and_anew_until_its_first_volume()
     let mut world = World::with_sds(2);
     assert!(world.state.all_pgs().all(|pg| pg.config.epoch == Epoch(1) && pg.config.in_sync.len() == 2));
 
-    world.ok(super::testing::world::create_sds("s3"));
+    world.ok(super::testing::state_machine_fixture::create_sds("s3"));
     world.ok(register_sds(3, 3, 1));
     assert!(world.state.all_pgs().any(|pg| pg.replicas.contains(&DeviceId(3))), "the third gets its share");
 
     world.ok(create_volume("v", GIB));
-    world.ok(super::testing::world::create_sds("s4"));
+    world.ok(super::testing::state_machine_fixture::create_sds("s4"));
     world.ok(register_sds(4, 4, 1));
     assert!(!world.state.all_pgs().any(|pg| pg.replicas.contains(&DeviceId(4))), "a used pool is not placed again");
 }
@@ -131,8 +133,8 @@ fn an_emptied_replica_leaves_and_is_never_promoted() {
 #[test]
 fn only_the_primary_reconfigures_its_pg_and_only_from_the_current_epoch() {
     let (mut world, pg, epoch) = three();
-    let by_backup = world.propose(2, 2, proposal(pg, epoch, &[(2, 1)], 2));
-    assert!(!by_backup.accepted, "{}", by_backup.why);
+    let by_secondary = world.propose(2, 2, proposal(pg, epoch, &[(2, 1)], 2));
+    assert!(!by_secondary.accepted, "{}", by_secondary.why);
 
     let accepted = world.propose(1, 1, proposal(pg, epoch, &[(1, 1)], 0));
     assert!(accepted.accepted, "{}", accepted.why);
@@ -148,8 +150,8 @@ fn a_joiner_counts_only_in_the_incarnation_that_was_resynced() {
     let (mut world, pg, epoch) = three();
     world.ok(lost(2, 2));
     world.ok(register_sds(2, 12, 2));
-    let old_life = world.propose(1, 1, proposal(pg, epoch + 1, &[(1, 1), (2, 1)], 0));
-    assert!(!old_life.accepted, "{}", old_life.why);
+    let old_incarnation = world.propose(1, 1, proposal(pg, epoch + 1, &[(1, 1), (2, 1)], 0));
+    assert!(!old_incarnation.accepted, "{}", old_incarnation.why);
     let no_replica = world.propose(1, 1, proposal(pg, epoch + 1, &[(1, 1), (3, 1)], 0));
     assert!(!no_replica.accepted, "{}", no_replica.why);
     let twice = world.propose(1, 1, proposal(pg, epoch + 1, &[(1, 1), (1, 1)], 0));
@@ -162,7 +164,7 @@ fn a_joiner_counts_only_in_the_incarnation_that_was_resynced() {
 }
 
 #[test]
-fn a_primary_may_step_out() {
+fn a_primary_may_leave_the_in_sync_set() {
     let (mut world, pg, epoch) = three();
     let handed = world.propose(1, 1, proposal(pg, epoch, &[(2, 1)], 2));
     assert!(handed.accepted, "{}", handed.why);
@@ -222,15 +224,15 @@ fn fault_sets_keep_replicas_apart() {
 fn excluding_a_replica_names_the_unreachable_server() {
     let (mut world, pg, epoch) = three();
     let silent = proto::Proposal { unheard_device_id: 2, ..proposal(pg, epoch, &[(1, 1)], 1) };
-    let said = |world: &World| {
+    let last_event = |world: &World| {
         let event = world.state.events_after(Revision(0)).next_back().expect("an event was recorded");
         event.what.clone()
     };
-    let before = said(&world);
+    let before = last_event(&world);
     assert!(!world.propose(1, 1, proto::Proposal { expected_epoch: epoch + 7, ..silent.clone() }).accepted);
-    assert_eq!(said(&world), before, "nothing happened");
+    assert_eq!(last_event(&world), before, "nothing happened");
     assert!(world.propose(1, 1, silent).accepted);
-    let what = said(&world);
+    let what = last_event(&world);
     assert!(what.starts_with("as primary, marked replicas on device 2 out of sync: s1 cannot reach s2;"), "{what}");
     let why = format!("{:?}", world.state.why(&format!("pg 1.{pg}")));
     assert!(why.contains("s1 cannot reach s2"), "{why}");

@@ -6,13 +6,15 @@ use crate::{
     command::{Body, ErrorCode, proto},
     reconciler::primary_balance::BalancerState,
     state::{
-        limits::MAX_MOVES,
         model::{Event, Pg},
+        object_limits::MAX_MOVES,
         tests::{
             rebuild::jobs::complete_all_resyncs,
             testing::{
-                leader::{all_accepted, primaries_on, results},
-                world::{GIB, POOL, World, create_pool, create_sds, create_volume, lost, register_sds, returned},
+                leader_actions::{all_accepted, primaries_on, results},
+                state_machine_fixture::{
+                    GIB, POOL, World, create_pool, create_sds, create_volume, lost, register_sds, returned,
+                },
             },
             topology::maintenance::{enter, exit},
         },
@@ -79,12 +81,12 @@ fn primaries_return_after_maintenance_and_restart_and_then_stay() {
     assert!((20..=23).contains(&moved) && (20..=23).contains(&primaries_on(&world, 1)), "{moved}");
     assert!((2..=3).all(|n| (20..=23).contains(&primaries_on(&world, n))));
     assert_eq!(watch(&mut world, &mut planner_state, 60), 0);
-    let told = |event: &Event| {
+    let is_transfer = |event: &Event| {
         event.kind == "pg.lead"
             && event.what.starts_with("rebalanced ")
             && event.what.contains(" to device 1 on server s1")
     };
-    assert!(world.state.events_after(Revision(0)).any(told), "no event reports the transfer");
+    assert!(world.state.events_after(Revision(0)).any(is_transfer), "no event reports the transfer");
 
     // After a restart, the server regains primary roles in batches once its replicas are in sync.
     world.ok(lost(1, 1));

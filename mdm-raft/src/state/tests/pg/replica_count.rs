@@ -3,8 +3,8 @@
 use crate::{
     command::{Body, ErrorCode, proto},
     state::tests::{
-        snapshot::operations::refused,
-        testing::world::{GIB, World, create_volume, lost},
+        snapshot::clone_protect_delete::refused,
+        testing::state_machine_fixture::{GIB, World, create_volume, lost},
     },
 };
 

@@ -7,7 +7,7 @@ use crate::{
     state::{
         PgState,
         model::{Pg, Severity},
-        tests::testing::world::{GIB, World, create_volume, lost, member, register_sds, returned},
+        tests::testing::state_machine_fixture::{GIB, World, create_volume, lost, member, register_sds, returned},
     },
 };
 

@@ -6,13 +6,13 @@ use prost::Message as _;
 
 use super::forced_promotion::{freeze, in_sync_replica_down, promote, unfreeze};
 use crate::{
-    api::convert,
+    api::state_to_protobuf,
     command::{Body, ErrorCode, Request, proto},
     reconciler::primary_balance::BalancerState,
     state::{
         MapChange, PgState,
-        limits::MAX_PGS_PER_POOL,
         model::{JobState, Pg, Pool, Setting},
+        object_limits::MAX_PGS_PER_POOL,
         tests::{
             rebuild::{
                 jobs::{complete_all_resyncs, complete_resync},
@@ -20,8 +20,8 @@ use crate::{
             },
             recovery::{comes_back, end, report, restored},
             testing::{
-                leader::{rejection_text, results, set, settle},
-                world::{
+                leader_actions::{rejection_text, results, set, settle},
+                state_machine_fixture::{
                     GIB, POOL, World, batch_verdicts, code, create_pool, create_sdc, create_sds, create_volume, lost,
                     map, member, opened, register_sdc, register_sds, returned, split_pgs, unmap,
                 },
@@ -51,11 +51,11 @@ fn assert_children_of(world: &World, before: &[Pg]) {
     let after = pgs(world);
     assert_eq!(after.len(), before.len() * 2);
     for (index, pg) in (0..).zip(&after) {
-        let mut whole = before[index as usize % before.len()].clone();
-        whole.config.epoch = whole.config.epoch.next();
-        whole.since = world.last_revision;
-        whole.id = PgId { pool: POOL, index: PgIndex(index) };
-        assert_eq!(*pg, whole);
+        let mut parent = before[index as usize % before.len()].clone();
+        parent.config.epoch = parent.config.epoch.next();
+        parent.since = world.last_revision;
+        parent.id = PgId { pool: POOL, index: PgIndex(index) };
+        assert_eq!(*pg, parent);
     }
     assert!(world.reloaded() == world.state);
 }
@@ -84,8 +84,8 @@ fn both_children_equal_their_parent_one_epoch_later() {
 
     let event = world.state.event(world.last_revision).unwrap();
     assert_eq!((event.kind.as_str(), event.object.as_str()), ("pool.double", "pool p"));
-    let said = "the placement groups of pool p were split from 8 to 16; 16 placement groups reconfigured";
-    assert_eq!(event.what, said);
+    let message = "the placement groups of pool p were split from 8 to 16; 16 placement groups reconfigured";
+    assert_eq!(event.what, message);
 
     let again = pgs(&world);
     world.ok(split_pgs(32));
@@ -107,7 +107,7 @@ fn the_pool_and_all_pgs_are_in_one_update() {
     world.ok(split_pgs(MAX_PGS_PER_POOL));
     let events = &world.last.as_ref().unwrap().events;
     assert!(matches!(&events[0].change, MapChange::Pool(pool) if pool.pg_count == MAX_PGS_PER_POOL));
-    let update = convert::update(Revision(world.revision), events);
+    let update = state_to_protobuf::update(Revision(world.revision), events);
     assert_eq!((update.pools.len(), update.pgs.len()), (1, MAX_PGS_PER_POOL as usize));
     assert_eq!(update.pools[0].first_pg_count, MAX_PGS_PER_POOL / 2);
     // The size limit of a map update is 4 MiB. In a restored cluster, ids and epochs are five bytes longer.
@@ -136,7 +136,7 @@ fn a_repeated_split_changes_nothing() {
 #[test]
 fn invalid_pg_counts_are_rejected_with_the_valid_ones() {
     let mut world = three();
-    for (asked, said) in [
+    for (asked, message) in [
         (0, "cannot change to 0 placement groups: it has 8, and the count can only double; use 16"),
         (4, "cannot change to 4 placement groups: it has 8, and the count can only double; use 16"),
         (12, "cannot change to 12 placement groups: it has 8, and the count can only double; use 16"),
@@ -144,7 +144,7 @@ fn invalid_pg_counts_are_rejected_with_the_valid_ones() {
         (8_192, "8192 placement groups exceed the maximum of 4096 (it has 8)"),
         (u32::MAX, "4294967295 placement groups exceed the maximum of 4096 (it has 8)"),
     ] {
-        assert_eq!(rejection_text(&mut world, split_pgs(asked)), said);
+        assert_eq!(rejection_text(&mut world, split_pgs(asked)), message);
     }
     let strange = Body::DoubleGroups(proto::DoubleGroups { pool: "q".into(), pg_count: 16 });
     assert_eq!(world.refused(strange), ErrorCode::NotFound);
@@ -175,20 +175,23 @@ fn a_process_without_split_support_blocks_the_split_and_is_named() {
     world.ok(without_split_support(register_sdc("idle", 2)));
     world.ok(map("v", "c"));
     world.ok(without_split_support(register_sds(2, 12, 2)));
-    let said = rejection_text(&mut world, split_pgs(16));
-    assert!(said.contains("by server s2, client c; upgrade them first"), "{said}");
+    let message = rejection_text(&mut world, split_pgs(16));
+    assert!(message.contains("by server s2, client c; upgrade them first"), "{message}");
     // A server that is down still blocks the split, because the same process may return.
     world.ok(lost(2, 12));
     assert!(rejection_text(&mut world, split_pgs(16)).contains("server s2"));
     world.ok(register_sds(2, 13, 3));
-    let said = rejection_text(&mut world, split_pgs(16));
-    assert!(said.contains("by client c;"), "{said}");
+    let message = rejection_text(&mut world, split_pgs(16));
+    assert!(message.contains("by client c;"), "{message}");
     world.ok(register_sdc("c", 3));
     world.ok(split_pgs(16));
 
     // After the split, old builds cannot register or map volumes of the pool.
-    let said = rejection_text(&mut world, without_split_support(register_sds(2, 14, 4)));
-    assert!(said.contains("does not support split placement groups, and pool p was split from 8 to 16"), "{said}");
+    let message = rejection_text(&mut world, without_split_support(register_sds(2, 14, 4)));
+    assert!(
+        message.contains("does not support split placement groups, and pool p was split from 8 to 16"),
+        "{message}"
+    );
     assert_eq!(world.refused(without_split_support(register_sdc("c", 4))), ErrorCode::Precondition);
     assert_eq!(world.refused(map("v", "idle")), ErrorCode::Precondition);
     world.ok(unmap("v", "c"));
@@ -211,8 +214,8 @@ fn a_process_without_split_support_blocks_the_split_and_is_named() {
 fn a_frozen_pg_blocks_the_split_and_one_without_a_primary_does_not() {
     let (mut world, pg) = in_sync_replica_down();
     world.ok(freeze(pg, 2));
-    let said = rejection_text(&mut world, split_pgs(16));
-    assert!(said.contains(&format!("group 1.{pg} is frozen")) && said.contains("device 2"), "{said}");
+    let message = rejection_text(&mut world, split_pgs(16));
+    assert!(message.contains(&format!("group 1.{pg} is frozen")) && message.contains("device 2"), "{message}");
     world.ok(unfreeze(pg));
     let before = pgs(&world);
     assert_eq!(world.pg(pg).config.primary, None);
@@ -239,8 +242,8 @@ fn a_replica_move_continues_in_both_children() {
     let moving = now(&world, &moving);
     world.ok(split_pgs(16));
     assert_children_of(&world, &before);
-    let halves = [moving.id, PgId { index: PgIndex(moving.id.index.get() + 8), ..moving.id }];
-    for id in halves {
+    let children = [moving.id, PgId { index: PgIndex(moving.id.index.get() + 8), ..moving.id }];
+    for id in children {
         let pg = world.state.pg(id).unwrap();
         assert_eq!((pg.leaving, pg.move_target()), (moving.leaving, moving.move_target()));
         assert_eq!(world.state.joiners(pg).map(|device| device.id).collect::<Vec<_>>(), [DeviceId(4)]);
@@ -255,17 +258,17 @@ fn a_replica_move_continues_in_both_children() {
         expected_epoch: moving.config.epoch.get(),
         in_sync: in_sync
             .into_iter()
-            .map(|(n, life)| crate::state::tests::testing::world::member_message(n, life))
+            .map(|(n, incarnation)| crate::state::tests::testing::state_machine_fixture::member_message(n, incarnation))
             .collect(),
         ..Default::default()
     };
     assert!(!world.propose(leader as u8, leader as u8, late).accepted);
     // One child PG's replica move completes; the other's target fails.
-    complete_resync(&mut world, halves[0]);
-    assert_eq!(world.state.pg(halves[0]).unwrap().leaving, None);
-    assert!(world.state.pg(halves[0]).unwrap().replicas.contains(&DeviceId(4)));
+    complete_resync(&mut world, children[0]);
+    assert_eq!(world.state.pg(children[0]).unwrap().leaving, None);
+    assert!(world.state.pg(children[0]).unwrap().replicas.contains(&DeviceId(4)));
     world.ok(lost(4, 4));
-    assert_eq!(world.state.pg(halves[1]).unwrap().replicas, before[moving.id.index.get() as usize].replicas[..2]);
+    assert_eq!(world.state.pg(children[1]).unwrap().replicas, before[moving.id.index.get() as usize].replicas[..2]);
 }
 
 #[test]
@@ -302,9 +305,9 @@ fn both_children_inherit_a_pending_activation() {
         activate: true,
         ..Default::default()
     };
-    let whole = before[pg as usize].config.epoch;
-    assert!(!world.propose(2, 2, activation(pg, whole)).accepted, "that is the parent's epoch");
-    assert!(world.propose(2, 2, activation(pg, whole.next())).accepted);
+    let parent = before[pg as usize].config.epoch;
+    assert!(!world.propose(2, 2, activation(pg, parent)).accepted, "that is the parent's epoch");
+    assert!(world.propose(2, 2, activation(pg, parent.next())).accepted);
     world.ok(lost(2, 2));
     world.ok(returned(1, 1, 1));
     assert_eq!(world.pg(pg).config.primary, None, "1 may lack writes that 2 acknowledged");
@@ -355,9 +358,9 @@ fn a_rebalance_continues_across_a_split() {
     world.ok(rebalance("p", 4, false));
     let mut planner_state = BalancerState::default();
     world.now += 1_000;
-    crate::state::tests::testing::leader::run_planner(&mut world, &mut planner_state);
+    crate::state::tests::testing::leader_actions::run_planner(&mut world, &mut planner_state);
     world.now += 6_000;
-    assert!(crate::state::tests::testing::leader::run_planner(&mut world, &mut planner_state) > 0);
+    assert!(crate::state::tests::testing::leader_actions::run_planner(&mut world, &mut planner_state) > 0);
     world.ok(split_pgs(16));
     settle(&mut world, &mut planner_state);
     assert_eq!((1..=4).map(|n| world.state.replicas_on(DeviceId(n))).collect::<Vec<_>>(), [8; 4]);
@@ -373,11 +376,12 @@ fn a_store_may_have_fewer_pgs_than_its_pool_but_never_more() {
     world.ok(register_with_pg_count(1, 11, 2, 0));
     world.ok(register_with_pg_count(1, 12, 3, 8));
     world.ok(register_with_pg_count(1, 13, 4, 16));
-    let said = rejection_text(&mut world, register_with_pg_count(1, 14, 5, 32));
+    let message = rejection_text(&mut world, register_with_pg_count(1, 14, 5, 32));
     assert!(
-        said.starts_with("its store has 32 placement groups, but pool p has 16: the pool was split after the backup")
-            && said.ends_with("remove the device, and add it again empty"),
-        "{said}"
+        message
+            .starts_with("its store has 32 placement groups, but pool p has 16: the pool was split after the backup")
+            && message.ends_with("remove the device, and add it again empty"),
+        "{message}"
     );
     // A new device's store may not have more PGs than its pool either.
     let Body::RegisterComponent(mut start) = register_with_pg_count(1, 14, 5, 16) else { unreachable!() };
@@ -412,9 +416,9 @@ fn an_older_backup_recovers_a_pool_that_was_split_later() {
     assert_eq!((pool(&world).pg_count, pool(&world).first_pg_count, pgs(&world).len()), (16, 8, 16));
     let doubled = world.state.all_pgs().all(|pg| pg.config.primary.is_none());
     assert!(doubled && world.reloaded() == world.state);
-    let Body::ReportGroups(said) = report(&world, &before.state, 2, 22, 2) else { unreachable!() };
-    world.ok(Body::ReportGroups(said.clone()));
-    world.ok(Body::ReportGroups(said));
+    let Body::ReportGroups(message) = report(&world, &before.state, 2, 22, 2) else { unreachable!() };
+    world.ok(Body::ReportGroups(message.clone()));
+    world.ok(Body::ReportGroups(message));
     world.ok(register_with_pg_count(2, 22, 2, 16));
     comes_back(&mut world, &before.state, 1);
     assert_eq!(pgs(&world).len(), 16, "three reports cause one split");
@@ -435,15 +439,15 @@ fn a_report_that_causes_a_split_is_audited() {
     before.ok(split_pgs(16));
     before.ok(split_pgs(32));
     let mut world = restored(&backup);
-    let Body::ReportGroups(said) = report(&world, &before.state, 1, 21, 2) else { unreachable!() };
-    world.ok(Body::ReportGroups(proto::ReportGroups { last: false, ..said.clone() }));
+    let Body::ReportGroups(message) = report(&world, &before.state, 1, 21, 2) else { unreachable!() };
+    world.ok(Body::ReportGroups(proto::ReportGroups { last: false, ..message.clone() }));
     assert_eq!(pgs(&world).len(), 32);
     let event = world.state.event(world.last_revision).unwrap();
     let words =
         "device 1 reported a change made after the backup: the placement groups of pool p were split from 8 to 32";
     assert!(event.kind == "cluster.report" && event.what.starts_with(words), "{event:?}");
     for (pg_count, what) in [(33, "no power of two"), (8_192, "more than there may be")] {
-        let bad = proto::ReportGroups { pg_count, ..said.clone() };
+        let bad = proto::ReportGroups { pg_count, ..message.clone() };
         assert_eq!(world.refused(Body::ReportGroups(bad)), ErrorCode::Invalid, "{what}");
     }
 }
@@ -451,16 +455,16 @@ fn a_report_that_causes_a_split_is_audited() {
 /// All devices with replicas are lost. The one without replicas still reports the pool's PG count.
 #[test]
 fn a_device_without_replicas_also_reports_a_split() {
-    let mut before = crate::state::tests::testing::leader::with_extra_sds(3);
+    let mut before = crate::state::tests::testing::leader_actions::with_extra_sds(3);
     let backup = before.state.dump();
     before.ok(split_pgs(16));
     let mut world = restored(&backup);
-    let Body::ReportGroups(said) = report(&world, &before.state, 4, 24, 2) else { unreachable!() };
-    assert_eq!((said.groups.as_slice(), said.pg_count), (&[][..], 16));
-    let elsewhere = proto::ReportGroups { sorted_pool_id: POOL.get() + 70, last: false, ..said.clone() };
+    let Body::ReportGroups(message) = report(&world, &before.state, 4, 24, 2) else { unreachable!() };
+    assert_eq!((message.groups.as_slice(), message.pg_count), (&[][..], 16));
+    let elsewhere = proto::ReportGroups { sorted_pool_id: POOL.get() + 70, last: false, ..message.clone() };
     world.ok(Body::ReportGroups(elsewhere));
     assert_eq!((pool(&world).pg_count, pgs(&world).len()), (8, 8), "an unknown pool is ignored");
-    world.ok(Body::ReportGroups(said));
+    world.ok(Body::ReportGroups(message));
     assert_eq!((pool(&world).pg_count, pgs(&world).len()), (16, 16));
     world.ok(register_with_pg_count(4, 24, 2, 16));
     world.ok(end(&["s1", "s2", "s3"]));
@@ -484,8 +488,8 @@ fn a_device_that_missed_the_split_counts_in_both_children() {
 
             let mut world = restored(&backup);
             let say = |world: &mut World| {
-                let Body::ReportGroups(said) = report(world, &last, 2, 22, 2) else { unreachable!() };
-                world.ok(Body::ReportGroups(proto::ReportGroups { pg_count, ..said }));
+                let Body::ReportGroups(message) = report(world, &last, 2, 22, 2) else { unreachable!() };
+                world.ok(Body::ReportGroups(proto::ReportGroups { pg_count, ..message }));
                 world.ok(register_with_pg_count(2, 22, 2, pg_count));
             };
             if reports_first {
@@ -519,8 +523,8 @@ fn a_split_device_is_rejected_after_the_recovery() {
     comes_back(&mut world, &last, 3);
     world.ok(end(&["s1"]));
     let late = report(&world, &before.state, 1, 21, 2);
-    let said = rejection_text(&mut world, late);
-    assert!(said.contains("has 16 placement groups, but pool p has 8"), "{said}");
+    let message = rejection_text(&mut world, late);
+    assert!(message.contains("has 16 placement groups, but pool p has 8"), "{message}");
     assert_eq!(pgs(&world).len(), 8);
 
     // After a new split, a report from before the old one applies to both children.
@@ -555,13 +559,13 @@ fn recovery_of_a_split_pool_needs_split_support() {
     let backup = before.state.dump();
     before.ok(split_pgs(16));
     let mut world = restored(&backup);
-    let said = report(&world, &World::with_sds(3).state, 1, 21, 2);
-    world.ok(said);
+    let message = report(&world, &World::with_sds(3).state, 1, 21, 2);
+    world.ok(message);
     world.ok(without_split_support(register_sds(1, 21, 2)));
     comes_back(&mut world, &before.state, 2);
     comes_back(&mut world, &before.state, 3);
-    let said = rejection_text(&mut world, end(&[]));
-    assert!(said.contains("by server s1; upgrade them first"), "{said}");
+    let message = rejection_text(&mut world, end(&[]));
+    assert!(message.contains("by server s1; upgrade them first"), "{message}");
     world.ok(register_sds(1, 22, 3));
     world.ok(end(&[]));
 }

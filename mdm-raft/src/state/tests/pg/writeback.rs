@@ -8,8 +8,10 @@ use crate::{
     state::{
         PgState,
         tests::{
-            testing::world::{GIB, World, create_volume, lost, member, member_message, register_sds, returned},
-            topology::refused_device::{refuse, start_without},
+            testing::state_machine_fixture::{
+                GIB, World, create_volume, lost, member, member_message, register_sds, returned,
+            },
+            topology::device_missing_data::{refuse, start_without},
         },
     },
 };
@@ -68,7 +70,7 @@ fn the_only_replica_restarts_with_a_new_volatility_id() {
 /// Both SDSs time out, so either may still have its unflushed writes. Then the first restarts.
 fn one_restarts_while_the_other_is_silent() -> (World, u32) {
     let (mut world, pg) = two();
-    world.ok(crate::state::tests::testing::world::batch_verdicts([lost(1, 1), lost(2, 2)]));
+    world.ok(crate::state::tests::testing::state_machine_fixture::batch_verdicts([lost(1, 1), lost(2, 2)]));
     world.ok(register_sds(1, 11, 2));
     (world, pg)
 }
@@ -76,7 +78,7 @@ fn one_restarts_while_the_other_is_silent() -> (World, u32) {
 #[test]
 fn the_pg_waits_while_the_other_replica_may_have_unflushed_writes() {
     let (mut world, pg) = two();
-    world.ok(crate::state::tests::testing::world::batch_verdicts([lost(1, 1), lost(2, 2)]));
+    world.ok(crate::state::tests::testing::state_machine_fixture::batch_verdicts([lost(1, 1), lost(2, 2)]));
     assert_eq!(present(&world, pg), (vec![(1, 1), (2, 1)], None, 1));
     world.ok(register_sds(1, 11, 2));
     assert_eq!(present(&world, pg), (vec![(1, 2), (2, 1)], None, 1), "2 may still have unflushed writes");
@@ -103,7 +105,10 @@ fn a_replica_that_returns_with_its_unflushed_writes_continues_alone() {
 #[test]
 fn a_process_proven_dead_has_no_unflushed_writes() {
     let (mut world, pg) = two();
-    world.ok(crate::state::tests::testing::world::batch_verdicts([proven_dead(1, 1), proven_dead(2, 2)]));
+    world.ok(crate::state::tests::testing::state_machine_fixture::batch_verdicts([
+        proven_dead(1, 1),
+        proven_dead(2, 2),
+    ]));
     world.ok(register_sds(1, 11, 2));
     assert_eq!(present(&world, pg), (vec![(1, 2)], Some(1), 2));
 }
@@ -121,7 +126,7 @@ fn pgs_name_the_server_whose_unflushed_writes_they_wait_for() {
     world.ok(register_sds(2, 12, 2));
     assert_eq!(present(&world, pg).1, None);
     assert_eq!(world.state.servers_with_unflushed_writes().into_iter().collect::<Vec<_>>(), [SdsId(1)]);
-    world.ok(crate::state::tests::testing::world::batch_verdicts([proven_dead(1, 1)]));
+    world.ok(crate::state::tests::testing::state_machine_fixture::batch_verdicts([proven_dead(1, 1)]));
     assert_eq!(present(&world, pg), (vec![(2, 2)], Some(2), 3));
     assert!(world.state.servers_with_unflushed_writes().is_empty());
 }
@@ -148,7 +153,7 @@ fn a_closed_device_has_no_unflushed_writes() {
 #[test]
 fn an_emptied_replica_has_no_unflushed_writes() {
     let (mut world, pg) = two();
-    world.ok(crate::state::tests::testing::world::batch_verdicts([lost(1, 1), lost(2, 2)]));
+    world.ok(crate::state::tests::testing::state_machine_fixture::batch_verdicts([lost(1, 1), lost(2, 2)]));
     let Body::RegisterComponent(mut empty) = register_sds(1, 11, 2) else { unreachable!() };
     empty.devices[0].empty = true;
     world.ok(Body::RegisterComponent(empty));
@@ -160,7 +165,7 @@ fn an_emptied_replica_has_no_unflushed_writes() {
 #[test]
 fn promoting_the_waiting_replica_changes_the_volatility_id() {
     let (mut world, pg) = two();
-    world.ok(crate::state::tests::testing::world::batch_verdicts([lost(1, 1), lost(2, 2)]));
+    world.ok(crate::state::tests::testing::state_machine_fixture::batch_verdicts([lost(1, 1), lost(2, 2)]));
     world.ok(register_sds(1, 11, 2));
     world.ok(Body::FreezePg(proto::FreezePg { pool: "p".into(), index: pg, device_id: 1 }));
     world.ok(Body::PromotePg(proto::PromotePg {

@@ -6,17 +6,17 @@ fn name(rng: &mut ChaCha8Rng, prefix: &str, n: u32) -> String {
     format!("{prefix}{}", rng.random_range(1..=n))
 }
 
-fn start_sds(rng: &mut ChaCha8Rng, memory: &mut GeneratorState) -> Body {
+fn start_sds(rng: &mut ChaCha8Rng, generator: &mut GeneratorState) -> Body {
     let n = rng.random_range(1..=5_u8);
-    let (process, incarnation) = memory.starts.get(&n).copied().unwrap_or((0, 0));
+    let (process, incarnation) = generator.starts.get(&n).copied().unwrap_or((0, 0));
     // Mostly a proper restart; now and then a retry or a process with an old incarnation.
     let (process, incarnation) = if rng.random_bool(0.8) {
-        memory.processes = memory.processes.wrapping_add(1);
-        (memory.processes, incarnation + 1)
+        generator.processes = generator.processes.wrapping_add(1);
+        (generator.processes, incarnation + 1)
     } else {
         (process, incarnation.max(1))
     };
-    memory.starts.insert(n, (process, incarnation));
+    generator.starts.insert(n, (process, incarnation));
     let mut devices = vec![proto::OpenedDevice { empty: rng.random_bool(0.1), ..opened(n, incarnation) }];
     if rng.random_bool(0.3) {
         devices.push(opened(100 + n, incarnation));
@@ -28,11 +28,11 @@ fn start_sds(rng: &mut ChaCha8Rng, memory: &mut GeneratorState) -> Body {
         kind: proto::Kind::Sds.into(),
         name: format!("s{n}"),
         process_id: vec![process; 16],
-        host: Some(crate::state::tests::testing::world::host(n)),
+        host: Some(crate::state::tests::testing::state_machine_fixture::host(n)),
         devices,
         // Occasionally an older build without PG split support.
         follows_doubling: rng.random_bool(0.95),
-        follows_layers: !memory.snapshots || rng.random_bool(0.98),
+        follows_layers: !generator.snapshots || rng.random_bool(0.98),
         ..Default::default()
     })
 }
@@ -215,11 +215,11 @@ fn random_primary_transfer(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> 
 }
 
 /// Generates the verdicts of one failure detection scan, some of them wrong, stale or duplicated.
-fn random_verdicts(rng: &mut ChaCha8Rng, memory: &GeneratorState) -> Body {
+fn random_verdicts(rng: &mut ChaCha8Rng, generator: &GeneratorState) -> Body {
     let verdicts: Vec<Body> = (0..rng.random_range(1..=5))
         .map(|_| {
             let n = rng.random_range(1..=6_u8);
-            let (process, incarnation) = memory.starts.get(&n).copied().unwrap_or((0, 0));
+            let (process, incarnation) = generator.starts.get(&n).copied().unwrap_or((0, 0));
             let process = if rng.random_bool(0.1) { process.wrapping_sub(1) } else { process };
             if rng.random_bool(0.5) { lost(n, process) } else { returned(n, process, incarnation) }
         })
@@ -228,9 +228,9 @@ fn random_verdicts(rng: &mut ChaCha8Rng, memory: &GeneratorState) -> Body {
 }
 
 /// Generates an SDS's refusal of its device.
-fn random_device_refusal(rng: &mut ChaCha8Rng, memory: &GeneratorState) -> Body {
+fn random_device_refusal(rng: &mut ChaCha8Rng, generator: &GeneratorState) -> Body {
     let n = rng.random_range(1..=5_u8);
-    let Body::RefuseDevice(mut refuse) = refuse(n, memory.starts.get(&n).map_or(0, |start| start.0)) else {
+    let Body::RefuseDevice(mut refuse) = refuse(n, generator.starts.get(&n).map_or(0, |start| start.0)) else {
         unreachable!()
     };
     (refuse.asks, refuse.closed) = (rng.random_bool(0.3), rng.random_bool(0.8));
@@ -299,20 +299,20 @@ fn random_snapshot_command(rng: &mut ChaCha8Rng, world: &World) -> Body {
     }
 }
 
-pub(super) fn next(rng: &mut ChaCha8Rng, world: &World, memory: &mut GeneratorState) -> Body {
+pub(super) fn next(rng: &mut ChaCha8Rng, world: &World, generator: &mut GeneratorState) -> Body {
     // Snapshot commands are drawn separately, so that seeds without snapshots keep their command sequences.
-    if memory.snapshots && rng.random_bool(0.25) {
+    if generator.snapshots && rng.random_bool(0.25) {
         return random_snapshot_command(rng, world);
     }
     match rng.random_range(0..40_u32) {
-        0..=4 => start_sds(rng, memory),
+        0..=4 => start_sds(rng, generator),
         5..=6 => {
             let n = rng.random_range(1..=5_u8);
-            lost(n, memory.starts.get(&n).map_or(0, |start| start.0))
+            lost(n, generator.starts.get(&n).map_or(0, |start| start.0))
         }
         7..=8 => {
             let n = rng.random_range(1..=5_u8);
-            let (process, incarnation) = memory.starts.get(&n).copied().unwrap_or((0, 0));
+            let (process, incarnation) = generator.starts.get(&n).copied().unwrap_or((0, 0));
             returned(n, process, incarnation)
         }
         9..=13 => random_proposal(rng, world).unwrap_or_else(|| create_pool("p", 2, 8)),
@@ -378,7 +378,11 @@ pub(super) fn next(rng: &mut ChaCha8Rng, world: &World, memory: &mut GeneratorSt
         26 if rng.random_bool(0.2) => random_user_command(rng, world),
         26 if rng.random_bool(0.3) => {
             let servers = (1..=3).filter(|_| rng.random_bool(0.3)).collect::<Vec<_>>();
-            crate::state::tests::health::reachability::judge(rng.random_range(1..=3), &servers, &[1])
+            crate::state::tests::health::client_reachability::unreachable_report(
+                rng.random_range(1..=3),
+                &servers,
+                &[1],
+            )
         }
         26 if rng.random_bool(0.5) => Body::JudgeClock(proto::JudgeClock {
             verdicts: vec![proto::ClockVerdict {
@@ -387,13 +391,13 @@ pub(super) fn next(rng: &mut ChaCha8Rng, world: &World, memory: &mut GeneratorSt
                 ahead_ms: rng.random_range(-1..=1) * 9_000,
             }],
         }),
-        26 => Body::NoteBadTokens(crate::state::tests::auth::rejected_tokens::note(
+        26 => Body::NoteBadTokens(crate::state::tests::auth::rejected_tokens::rejection_report(
             1,
             rng.random_range(0..3),
             rng.random_range(1..=3),
         )),
-        23..=24 => random_verdicts(rng, memory),
-        25 if rng.random_bool(0.5) => random_device_refusal(rng, memory),
+        23..=24 => random_verdicts(rng, generator),
+        25 if rng.random_bool(0.5) => random_device_refusal(rng, generator),
         25 => random_rotation(rng, world),
         29 if rng.random_bool(0.3) => protect(&name(rng, "s", 5)),
         29 => enter(&name(rng, "s", 5)),

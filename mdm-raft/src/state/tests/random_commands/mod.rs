@@ -25,25 +25,25 @@ use super::{
     },
     snapshot::{
         barrier::{abandon, begin, end, retry},
-        operations::{clone, protect as protect_snapshot, thaw},
+        clone_protect_delete::{clone, protect as protect_snapshot, thaw},
         schedule_commands::{assign_policy, delete_policy, set_policy},
     },
-    testing::world::{
+    testing::state_machine_fixture::{
         GIB, World, batch_verdicts, create_pool, create_sdc, create_volume, delete, lost, map, opened, register_sdc,
         returned, split_pgs, unmap,
     },
     topology::{
         assign, create_fault_set,
+        device_missing_data::refuse,
         maintenance::{enter, exit},
         protected_maintenance::protect,
-        refused_device::refuse,
         rename,
     },
 };
 use crate::{
     command::{Answer, Body, Request, proto},
     reconciler::{drain_and_rebalance::MoveInputs, primary_balance::BalancerState, rebuild::RebuildInputs},
-    testing::{Seeds, rng},
+    test_seeds::{Seeds, rng},
 };
 
 const STEPS: usize = 250;
@@ -65,17 +65,17 @@ struct GeneratorState {
 }
 
 /// Applies a command, half of the time in a session, where a retry must return the same outcome and change nothing.
-fn apply_with_retry(rng: &mut ChaCha8Rng, world: &mut World, memory: &mut GeneratorState, body: Body, seed: u64) {
-    let Some((client, sequence)) = memory.client.filter(|_| rng.random_bool(0.5)) else {
+fn apply_with_retry(rng: &mut ChaCha8Rng, world: &mut World, generator: &mut GeneratorState, body: Body, seed: u64) {
+    let Some((client, sequence)) = generator.client.filter(|_| rng.random_bool(0.5)) else {
         world.apply(body);
         return;
     };
     let low_water = sequence.saturating_sub(rng.random_range(0..4));
     let request = Request { client: client.into(), sequence: sequence.into(), low_water: low_water.into() };
     let outcome = world.apply_once(request, body.clone());
-    memory.client = Some((client, sequence + 1));
+    generator.client = Some((client, sequence + 1));
     if rng.random_bool(0.3) {
-        if memory.forgets {
+        if generator.forgets {
             world.drop_outcome(request);
         }
         let before = world.state.clone();
@@ -85,7 +85,7 @@ fn apply_with_retry(rng: &mut ChaCha8Rng, world: &mut World, memory: &mut Genera
         assert_eq!(last.rows.len(), 1, "seed {seed}: a retry writes only its position: {:?}", last.rows);
         assert!(last.events.is_empty() && before.all_volumes().len() == world.state.all_volumes().len());
     }
-    memory.last = Some((request, body, outcome));
+    generator.last = Some((request, body, outcome));
 }
 
 fn epochs(world: &World) -> BTreeMap<PgId, Epoch> {
@@ -113,10 +113,10 @@ fn a_session_table_that_drops_outcomes_is_detected() {
     for seed in 0..5 {
         let found = std::panic::catch_unwind(|| {
             let (mut rng, mut world) = (rng(seed), World::with_sds(4));
-            let mut memory = GeneratorState { forgets: true, ..start(&mut world) };
+            let mut generator = GeneratorState { forgets: true, ..start(&mut world) };
             for _ in 0..STEPS {
-                let body = next(&mut rng, &world, &mut memory);
-                apply_with_retry(&mut rng, &mut world, &mut memory, body, seed);
+                let body = next(&mut rng, &world, &mut generator);
+                apply_with_retry(&mut rng, &mut world, &mut generator, body, seed);
             }
         });
         let why = found.expect_err("it was not found");
@@ -136,10 +136,10 @@ fn tokens_verify(world: &World) -> bool {
 
 #[test]
 fn any_command_sequence_keeps_the_invariants_and_reloads_at_any_point() {
-    let (mut conversations, mut rotations) = (0, 0);
+    let (mut runs, mut rotations) = (0, 0);
     // Guard against a vacuous test: some runs must lose and rebuild replicas.
     let mut rebuilds = 0;
-    let (mut moves, mut arrivals, mut leads, mut rests, mut splits) = (0, 0, 0, 0, 0);
+    let (mut moves, mut arrivals, mut transfers, mut maintenances, mut splits) = (0, 0, 0, 0, 0);
     let (mut made, mut void) = (0, 0);
     // Every other run uses a writeback pool, which also tracks lost unflushed writes (S14).
     let policies = [proto::WritePolicy::Sync, proto::WritePolicy::Writeback];
@@ -148,22 +148,22 @@ fn any_command_sequence_keeps_the_invariants_and_reloads_at_any_point() {
     let policy_of = |seed: u64| policies[usize::from(!seed.is_multiple_of(2))];
     for (seed, policy) in found.chain(Seeds::half_fixed(62).map(|seed| (seed, policy_of(seed)))) {
         let mut rng = rng(seed);
-        let mut twin_rng = crate::testing::rng(seed);
+        let mut twin_rng = crate::test_seeds::rng(seed);
         let (mut world, mut twin) = (World::with_policy(4, policy), World::with_policy(4, policy));
-        let (mut memory, mut twin_memory) = (start(&mut world), start(&mut twin));
+        let (mut generator, mut twin_generator) = (start(&mut world), start(&mut twin));
         // Half of the runs take snapshots, under both write policies.
         let snapshots = seed & 2 != 0 && !REGRESSION_SEEDS.iter().chain(&LIVE_MOVE_SEEDS).any(|old| *old == seed);
-        (memory.snapshots, twin_memory.snapshots) = (snapshots, snapshots);
+        (generator.snapshots, twin_generator.snapshots) = (snapshots, snapshots);
         for step in 0..STEPS {
             let before = epochs(&world);
             let on_their_way = moving(&world);
             world.now += rng.random_range(0..5_000_u64);
-            let body = next(&mut rng, &world, &mut memory);
-            let (lead, twice) = (matches!(body, Body::MoveLeads(_)), matches!(body, Body::DoubleGroups(_)));
+            let body = next(&mut rng, &world, &mut generator);
+            let (is_transfer, is_split) = (matches!(body, Body::MoveLeads(_)), matches!(body, Body::DoubleGroups(_)));
             let (is_move, rest) = (matches!(body, Body::MoveCopies(_)), matches!(body, Body::EnterMaintenance(_)));
             let barriers = world.state.all_barriers().filter(|barrier| barrier.void.is_none()).count();
             let ends = matches!(body, Body::EndCut(_));
-            apply_with_retry(&mut rng, &mut world, &mut memory, body, seed);
+            apply_with_retry(&mut rng, &mut world, &mut generator, body, seed);
             void += usize::from(
                 !ends && world.state.all_barriers().filter(|barrier| barrier.void.is_none()).count() < barriers,
             );
@@ -173,9 +173,9 @@ fn any_command_sequence_keeps_the_invariants_and_reloads_at_any_point() {
             let events = &world.last.as_ref().expect("just applied").events;
             moves += usize::from(is_move && !events.is_empty());
             arrivals += on_their_way.iter().filter(|(id, to)| arrived(&world, **id, to)).count();
-            leads += usize::from(lead && !events.is_empty());
-            splits += usize::from(twice && !events.is_empty());
-            rests += usize::from(rest && !events.is_empty());
+            transfers += usize::from(is_transfer && !events.is_empty());
+            splits += usize::from(is_split && !events.is_empty());
+            maintenances += usize::from(rest && !events.is_empty());
             assert!(tokens_verify(&world), "seed {seed}, step {step}: a live token has no secret");
             for (pg, epoch) in epochs(&world) {
                 assert!(before.get(&pg).is_none_or(|old| *old <= epoch), "seed {seed}: an epoch of {pg} went back");
@@ -190,12 +190,12 @@ fn any_command_sequence_keeps_the_invariants_and_reloads_at_any_point() {
             }
 
             twin.now += twin_rng.random_range(0..5_000_u64);
-            let body = next(&mut twin_rng, &twin, &mut twin_memory);
-            apply_with_retry(&mut twin_rng, &mut twin, &mut twin_memory, body, seed);
+            let body = next(&mut twin_rng, &twin, &mut twin_generator);
+            apply_with_retry(&mut twin_rng, &mut twin, &mut twin_generator, body, seed);
             let _ = twin_rng.random_bool(0.1);
             rebuilds = rebuilds.max(world.state.all_jobs().len());
         }
-        conversations += 1;
+        runs += 1;
         rotations += world.state.all_secrets().next().map_or(0, |(oldest, _)| oldest.get() - 1);
         assert!(
             world.state == twin.state && world.store == twin.store,
@@ -203,19 +203,19 @@ fn any_command_sequence_keeps_the_invariants_and_reloads_at_any_point() {
         );
     }
     println!(
-        "{moves} moves, {arrivals} completed, {leads} primary transfers, {rests} maintenances, {splits} PG \
+        "{moves} moves, {arrivals} completed, {transfers} primary transfers, {maintenances} maintenances, {splits} PG \
              splits, {rebuilds} rebuilds"
     );
-    println!("{rotations} rotations of the secret in {conversations} runs");
-    assert!(rotations > 0 || conversations < 50, "no rotation ever finished");
-    assert!(moves > 0 || conversations < 50, "no replica ever moved");
-    assert!(arrivals > 0 || conversations < 50, "no live replica ever moved");
-    assert!(leads > 0 || conversations < 50, "no primary ever moved");
-    assert!(rests > 0 || conversations < 50, "no SDS ever entered maintenance");
-    assert!(splits > 0 || conversations < 50, "no PG was ever split");
-    assert!(rebuilds > 1 || conversations < 50, "fewer than two rebuilds ran");
+    println!("{rotations} rotations of the secret in {runs} runs");
+    assert!(rotations > 0 || runs < 50, "no rotation ever finished");
+    assert!(moves > 0 || runs < 50, "no replica ever moved");
+    assert!(arrivals > 0 || runs < 50, "no live replica ever moved");
+    assert!(transfers > 0 || runs < 50, "no primary ever moved");
+    assert!(maintenances > 0 || runs < 50, "no SDS ever entered maintenance");
+    assert!(splits > 0 || runs < 50, "no PG was ever split");
+    assert!(rebuilds > 1 || runs < 50, "fewer than two rebuilds ran");
     println!("{made} snapshot barriers committed, {void} attempts were voided or abandoned");
-    assert!(made > 10 && void > 10 || conversations < 50, "snapshots were hardly ever taken");
+    assert!(made > 10 && void > 10 || runs < 50, "snapshots were hardly ever taken");
 }
 
 fn start(world: &mut World) -> GeneratorState {

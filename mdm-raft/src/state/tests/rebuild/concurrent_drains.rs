@@ -11,8 +11,8 @@ use crate::{
         model::Setting,
         tests::{
             testing::{
-                leader::{rejection_text, replicas_on, set, settle, with_extra_sds},
-                world::{World, create_pool, create_sds, register_sds},
+                leader_actions::{rejection_text, replicas_on, set, settle, with_extra_sds},
+                state_machine_fixture::{World, create_pool, create_sds, register_sds},
             },
             topology::{assign, maintenance::exit, protected_maintenance::protect, remove},
         },

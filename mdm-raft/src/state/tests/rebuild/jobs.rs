@@ -5,11 +5,11 @@ use pflex_proto::ids::{DeviceId, LogTime, PgId};
 use crate::{
     command::{Body, proto},
     state::{
-        limits::MAX_JOBS_KEPT,
         model::{Job, JobId, JobState},
+        object_limits::MAX_JOBS_KEPT,
         tests::{
             recovery::restored,
-            testing::world::{
+            testing::state_machine_fixture::{
                 GIB, POOL, World, create_pool, create_volume, delete, lost, opened, register_sds, returned,
             },
         },
@@ -94,8 +94,8 @@ fn a_server_failure_opens_a_rebuild_that_ends_at_full_redundancy() {
         event(&world)
     );
     assert_eq!(job.opened.revision, world.last_revision);
-    let said = world.state.event(world.last_revision).and_then(|event| event.for_object("pool p"));
-    assert_eq!(said.map(|said| said.kind), Some("rebuild.begin"), "the pool's events have it");
+    let pool_event = world.state.event(world.last_revision).and_then(|event| event.for_object("pool p"));
+    assert_eq!(pool_event.map(|pool_event| pool_event.kind), Some("rebuild.begin"), "the pool's events have it");
 
     world.now += 5_000;
     world.ok(returned(3, 3, 1));
@@ -219,7 +219,7 @@ fn a_deleted_pool_drops_its_rebuilds_and_a_newly_placed_one_needs_none() {
     world.ok(lost(3, 3));
     assert_eq!(newest(&world).state, JobState::Waiting);
     // The pool never held data, so a new server causes it to be placed again.
-    world.ok(crate::state::tests::testing::world::create_sds("s4"));
+    world.ok(crate::state::tests::testing::state_machine_fixture::create_sds("s4"));
     world.ok(register_sds(4, 4, 1));
     assert_eq!(newest(&world).state, JobState::Done, "{:?}", newest(&world));
 

@@ -18,11 +18,13 @@ use crate::{
     state::{
         model::{OutOfSpaceBackoff, Pg, PlacementProblem, Setting},
         tests::testing::{
-            leader::{all_accepted, first_on, refused, replicas_on, results, run_planner, set, step, with_extra_sds},
-            world::{World, create_volume, lost, register_sds},
+            leader_actions::{
+                all_accepted, first_on, refused, replicas_on, results, run_planner, set, step, with_extra_sds,
+            },
+            state_machine_fixture::{World, create_volume, lost, register_sds},
         },
     },
-    testing::{Seeds, rng},
+    test_seeds::{Seeds, rng},
 };
 
 const PAUSE_MS: u64 = 600_000;
@@ -103,13 +105,13 @@ fn a_replica_on_a_full_device_gets_another_target_or_one_event() {
     assert!(began.accepted, "{}", began.why);
     assert_eq!(report(&mut world, &[(pg.id, 5)]), 1);
     let elsewhere = now(&world, pg.id);
-    let home = *elsewhere.replicas.iter().find(|device| !pg.replicas.contains(device)).unwrap();
-    assert!([third, fourth].contains(&home.get()), "{elsewhere:?}");
+    let target = *elsewhere.replicas.iter().find(|device| !pg.replicas.contains(device)).unwrap();
+    assert!([third, fourth].contains(&target.get()), "{elsewhere:?}");
     assert!(last_event_text(&world).contains("no space on device 5 on server s5"), "{}", last_event_text(&world));
-    assert!(last_event_text(&world).contains(&format!("reassigned to device {home}")), "{}", last_event_text(&world));
+    assert!(last_event_text(&world).contains(&format!("reassigned to device {target}")), "{}", last_event_text(&world));
 
-    let last = third + fourth - home.get();
-    assert_eq!(report(&mut world, &[(pg.id, home.get())]), 1);
+    let last = third + fourth - target.get();
+    assert_eq!(report(&mut world, &[(pg.id, target.get())]), 1);
     assert!(now(&world, pg.id).replicas.contains(&DeviceId(last)));
     let (epoch, at) = (now(&world, pg.id).config.epoch, world.last_revision);
     assert_eq!(report(&mut world, &[(pg.id, last)]), 1);
@@ -178,10 +180,10 @@ fn random_clusters_with_full_devices_converge() {
             _ => {}
         }
         let mut planner_state = BalancerState::default();
-        let mut said = Vec::new();
+        let mut activity = Vec::new();
         for _ in 0..1_000 {
             world.now += 1_000;
-            let mut told = run_planner(&mut world, &mut planner_state);
+            let mut changes = run_planner(&mut world, &mut planner_state);
             let mut refused = Vec::new();
             for id in resyncable(&world) {
                 let pg = now(&world, id);
@@ -192,12 +194,12 @@ fn random_clusters_with_full_devices_converge() {
                 }
             }
             refused.retain(|(_, device)| full.contains(&DeviceId(*device)));
-            told += report(&mut world, &refused);
-            said.push(told);
+            changes += report(&mut world, &refused);
+            activity.push(changes);
         }
         // Each full device is retried once, after ten minutes.
-        let quiet = said.iter().rev().take(300).filter(|told| **told > 0).count();
-        assert!(quiet < 60, "seed {seed}: the moves do not converge: {said:?}");
+        let quiet = activity.iter().rev().take(300).filter(|changes| **changes > 0).count();
+        assert!(quiet < 60, "seed {seed}: the moves do not converge: {activity:?}");
         assert!(world.reloaded() == world.state);
         let stuck: Vec<PgId> = resyncable(&world);
         let assignment: BTreeSet<DeviceId> = stuck

@@ -17,11 +17,11 @@ use crate::{
             pg::primary_transfer::transfer_primaries,
             recovery::restored,
             testing::{
-                leader::{
+                leader_actions::{
                     first_on, primaries_on, refused, rejection_text, replicas_on, results, run_planner, set, settle,
                     step, with_extra_sds,
                 },
-                world::{
+                state_machine_fixture::{
                     GIB, POOL, World, create_pool, create_sds, create_volume, delete, lost, member_message, opened,
                     register_sds, returned,
                 },
@@ -32,7 +32,7 @@ use crate::{
             },
         },
     },
-    testing::{Seeds, rng},
+    test_seeds::{Seeds, rng},
 };
 
 pub(crate) fn move_live(kind: proto::MoveKind, moves: Vec<proto::CopyMove>) -> Body {
@@ -71,7 +71,7 @@ pub(crate) fn now(world: &World, pg: &Pg) -> Pg {
 
 #[test]
 fn the_source_leaves_in_the_epoch_in_which_the_target_is_in_sync() {
-    for led in [true, false] {
+    for was_primary in [true, false] {
         let (mut world, before) = move_in_flight();
         let other = before.replicas.iter().find(|device| device.get() != 1).unwrap().get();
         let moving = now(&world, &before);
@@ -85,7 +85,7 @@ fn the_source_leaves_in_the_epoch_in_which_the_target_is_in_sync() {
         let event = world.state.event(world.state.revision()).unwrap();
         let words = "started moving 1 replica for a rebalance: from device 1 on server s1 to device 4 on server s4; ";
         assert!(event.kind == "pg.move" && event.what.starts_with(words), "{event:?}");
-        let leader = if led { 1 } else { other };
+        let leader = if was_primary { 1 } else { other };
         if moving.config.primary != Some(DeviceId(leader)) {
             let index = moving.id.index.get();
             let to = proto::LeadMove { index, expected_epoch: moving.config.epoch.get(), to_device_id: leader };
@@ -99,7 +99,7 @@ fn the_source_leaves_in_the_epoch_in_which_the_target_is_in_sync() {
         assert_eq!(after.config.epoch, moving.config.epoch.next());
         assert_eq!(after.replicas.iter().map(|d| d.get()).collect::<BTreeSet<_>>(), BTreeSet::from([other, 4]));
         assert_eq!((after.leaving, after.config.in_sync.len(), after.is_fully_redundant()), (None, 2, true));
-        assert!(led == (after.config.primary != Some(DeviceId(other))) || primaries_on(&world, 4) == 0);
+        assert!(was_primary == (after.config.primary != Some(DeviceId(other))) || primaries_on(&world, 4) == 0);
         let event = world.state.event(world.state.revision()).unwrap();
         assert!(
             event.what.contains("finished resyncing replicas on device 4, replacing replicas on device 1"),
@@ -301,8 +301,8 @@ fn a_server_is_drained_and_removed_at_full_redundancy() {
     assert_eq!((job.pgs_left as usize, job.state), (held, JobState::Waiting));
     assert!(job.why.starts_with("sds s1: is draining"), "{job:?}");
     let [why] = world.state.why("sds s1").try_into().unwrap();
-    let said = format!("device 1 is draining: {held} replicas are still to move");
-    assert!(why.state == "being drained" && why.causes.iter().any(|cause| cause.what == said), "{why:?}");
+    let expected_text = format!("device 1 is draining: {held} replicas are still to move");
+    assert!(why.state == "being drained" && why.causes.iter().any(|cause| cause.what == expected_text), "{why:?}");
     world.now += 1_000;
     world.ok(set(Setting::MovesPerDevice, 1));
     let most = run_planner(&mut world, &mut planner_state);
@@ -393,7 +393,7 @@ fn a_new_server_gets_its_share_of_replicas_and_primaries() {
 }
 
 #[test]
-fn a_rebalance_that_is_asked_for_is_a_job_and_ends() {
+fn a_requested_rebalance_is_a_job_and_ends() {
     let mut world = with_extra_sds(3);
     world.ok(set(Setting::RebalanceAuto, 0));
     let mut planner_state = BalancerState::default();
@@ -423,7 +423,7 @@ fn a_rebalance_that_is_asked_for_is_a_job_and_ends() {
 }
 
 #[test]
-fn a_rebalance_that_an_operator_ended_does_not_begin_again_by_itself() {
+fn a_cancelled_rebalance_does_not_restart_automatically() {
     let mut world = with_extra_sds(3);
     let mut planner_state = BalancerState::default();
     world.now += 1_000;
@@ -474,7 +474,7 @@ fn a_drain_ends_when_the_device_leaves_its_pool() {
 }
 
 #[test]
-fn a_restore_in_the_middle_of_a_move_knows_who_has_the_data() {
+fn a_restore_during_a_move_keeps_the_replicas_with_the_data() {
     let (world, before) = move_in_flight();
     let mut back = restored(&world.state.dump());
     assert_eq!(now(&back, &before).leaving, Some(DeviceId(1)));
@@ -521,7 +521,7 @@ fn random_clusters_drain_and_rebalance_under_failures() {
         for _ in 0..120 {
             world.now += rng.random_range(0..20_000_u64);
             let n = rng.random_range(1..=count);
-            let life: Vec<proto::DeviceLife> = world
+            let device_list: Vec<proto::DeviceLife> = world
                 .state
                 .devices_of(SdsId(n.into()))
                 .map(|device| proto::DeviceLife { device_id: device.id.get(), incarnation: 1 })
@@ -530,7 +530,7 @@ fn random_clusters_drain_and_rebalance_under_failures() {
                 0 => drop(world.apply(lost(n, n))),
                 1..=3 => drop(world.apply(Body::SdsReturned(proto::SdsReturned {
                     sds_id: n.into(),
-                    devices: life,
+                    devices: device_list,
                     process_id: vec![n; 16],
                 }))),
                 4 => drop(world.apply(drain(&format!("s{n}")))),
@@ -550,10 +550,13 @@ fn random_clusters_drain_and_rebalance_under_failures() {
         // Bring all servers back, so that the remaining drains can finish.
         for n in 1..=count {
             drop(world.apply(exit(&format!("s{n}"))));
-            let life = world.state.devices_of(SdsId(n.into())).map(|device| device.id.get()).collect::<Vec<_>>();
+            let device_list = world.state.devices_of(SdsId(n.into())).map(|device| device.id.get()).collect::<Vec<_>>();
             world.ok(Body::SdsReturned(proto::SdsReturned {
                 sds_id: n.into(),
-                devices: life.into_iter().map(|device_id| proto::DeviceLife { device_id, incarnation: 1 }).collect(),
+                devices: device_list
+                    .into_iter()
+                    .map(|device_id| proto::DeviceLife { device_id, incarnation: 1 })
+                    .collect(),
                 process_id: vec![n; 16],
             }));
         }
@@ -573,5 +576,5 @@ fn random_clusters_drain_and_rebalance_under_failures() {
         assert_eq!(plan.moves, [], "seed {seed}: the pool is not balanced");
         assert!(world.reloaded() == world.state, "seed {seed}");
     }
-    assert!((moved > 0 && drained > 0) || pflex_proto::testing::seed_from_env().is_some(), "nothing ever moved");
+    assert!((moved > 0 && drained > 0) || pflex_proto::test_seed::seed_from_env().is_some(), "nothing ever moved");
 }

@@ -12,19 +12,19 @@ use crate::{
     reconciler::{pool_fullness::placement_changes, rebuild::RebuildInputs},
     state::{
         RebuildOutlook,
-        limits::MAX_MOVES,
         model::{JobState, Pg, Setting, Severity},
+        object_limits::MAX_MOVES,
         tests::{
             recovery::restored,
             testing::{
-                leader::{all_accepted, first_on, refused, results, step, with_extra_sds},
-                world::{
+                leader_actions::{all_accepted, first_on, refused, results, step, with_extra_sds},
+                state_machine_fixture::{
                     GIB, POOL, World, create_pool, create_sds, create_volume, lost, opened, register_sds, returned,
                 },
             },
         },
     },
-    testing::{Seeds, rng},
+    test_seeds::{Seeds, rng},
 };
 
 const DELAY_MS: u64 = 600_000;
@@ -369,14 +369,14 @@ fn random_clusters_heal_by_themselves_and_only_what_is_lost_moves() {
             world.now += rng.random_range(0..400_000_u64);
             let n = rng.random_range(1..=count);
             let alive = device(&world, n.into()).alive;
-            let process = |life: u64| n.wrapping_add((life as u8).wrapping_sub(1).wrapping_mul(64));
-            let life = &mut incarnations[usize::from(n)];
+            let process = |incarnation: u64| n.wrapping_add((incarnation as u8).wrapping_sub(1).wrapping_mul(64));
+            let incarnation = &mut incarnations[usize::from(n)];
             match (alive, rng.random_range(0..3_u32)) {
-                (true, 0..=1) => drop(world.apply(lost(n, process(*life)))),
-                (false, 0) => drop(world.apply(returned(n, process(*life), *life))),
+                (true, 0..=1) => drop(world.apply(lost(n, process(*incarnation)))),
+                (false, 0) => drop(world.apply(returned(n, process(*incarnation), *incarnation))),
                 (_, 2) => {
-                    *life += 1;
-                    world.ok(register_sds(n, process(*life), *life));
+                    *incarnation += 1;
+                    world.ok(register_sds(n, process(*incarnation), *incarnation));
                 }
                 _ => {}
             }
@@ -412,14 +412,18 @@ fn random_clusters_heal_by_themselves_and_only_what_is_lost_moves() {
         // The cluster heals completely once all servers are back.
         for n in 1..=count {
             incarnations[usize::from(n)] += 1;
-            let life = incarnations[usize::from(n)];
-            world.ok(register_sds(n, n.wrapping_add((life as u8).wrapping_sub(1).wrapping_mul(64)), life));
+            let incarnation = incarnations[usize::from(n)];
+            world.ok(register_sds(
+                n,
+                n.wrapping_add((incarnation as u8).wrapping_sub(1).wrapping_mul(64)),
+                incarnation,
+            ));
         }
         complete_all_resyncs(&mut world);
         assert_eq!(world.state.open_rebuild(POOL), None, "seed {seed}");
         assert!(device(&world, 1).incarnation > Incarnation(1));
     }
-    assert!(moves > 0 || pflex_proto::testing::seed_from_env().is_some(), "nothing ever moved");
+    assert!(moves > 0 || pflex_proto::test_seed::seed_from_env().is_some(), "nothing ever moved");
 }
 
 /// Apply rejects the moves that a buggy planner would make.

@@ -1,13 +1,15 @@
 //! Tests of recovery from a backup (S19): the configurations that devices report override the backup.
 
-pub(super) mod catalogs;
-pub(super) mod log_lineage;
-pub(super) mod replica_choice;
-pub(super) mod reported_trees;
+pub(super) mod adopt_snapshot_trees;
+pub(super) mod choose_in_sync_replicas;
+pub(super) mod leadership_history;
+pub(super) mod server_map_catalogs;
 
 use pflex_proto::ids::{DeviceId, Member};
 
-use super::testing::world::{GIB, POOL, World, create_volume, lost, member, member_message, opened, register_sds};
+use super::testing::state_machine_fixture::{
+    GIB, POOL, World, create_volume, lost, member, member_message, opened, register_sds,
+};
 use crate::{
     command::{Answer, Body, ErrorCode, proto},
     state::{
@@ -146,8 +148,8 @@ fn a_pg_whose_only_replica_is_lost_stays_unavailable_and_says_so() {
     assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable, "a stale replica is never promoted");
     assert_eq!(world.pg(pg).config.in_sync, [member(1, 1)]);
     let why = world.state.why(&format!("pg 1.{pg}"));
-    let said: Vec<&str> = why[0].causes.iter().map(|cause| cause.what.as_str()).collect();
-    assert!(said.iter().any(|what| what.contains("devices 1 have not reported")), "{said:#?}");
+    let texts: Vec<&str> = why[0].causes.iter().map(|cause| cause.what.as_str()).collect();
+    assert!(texts.iter().any(|what| what.contains("devices 1 have not reported")), "{texts:#?}");
     let event = world.state.event(world.state.revision()).unwrap();
     assert!(event.what.contains("without s1") && event.severity == crate::state::model::Severity::Critical);
 
@@ -219,7 +221,7 @@ fn an_emptied_replica_stays_out_across_restarts() {
 fn devices_and_pools_newer_than_the_backup_are_adopted_or_named() {
     let mut before = World::with_sds(2);
     let backup = before.state.dump();
-    before.ok(super::testing::world::create_pool("late", 2, 8));
+    before.ok(super::testing::state_machine_fixture::create_pool("late", 2, 8));
     let Body::RegisterComponent(mut two) = register_sds(1, 11, 2) else { unreachable!() };
     two.devices.push(proto::OpenedDevice { pool: "late".into(), ..opened(50, 1) });
     before.ok(Body::RegisterComponent(two));
@@ -289,8 +291,8 @@ fn a_volume_without_data_is_flagged_until_it_is_mapped() {
         world.state.why("volume deleted")[0].causes.iter().any(|cause| cause.what.contains("deleted after the backup"))
     );
     assert!(world.reloaded() == world.state);
-    world.ok(super::testing::world::create_sdc("c1"));
-    world.ok(super::testing::world::map("deleted", "c1"));
+    world.ok(super::testing::state_machine_fixture::create_sdc("c1"));
+    world.ok(super::testing::state_machine_fixture::map("deleted", "c1"));
     assert_eq!(without_data(&world), [""; 0]);
 }
 
@@ -300,10 +302,13 @@ fn nothing_is_removed_during_a_recovery() {
     world.ok(super::rebuild::replica_moves::drain("s3"));
     let mut back = restored(&world.state.dump());
     assert_eq!(back.state.replicas_on(DeviceId(3)), 0, "as far as the backup knows");
-    assert_eq!(back.refused(super::testing::world::delete(proto::Object::Sds, "s3")), ErrorCode::Precondition);
+    assert_eq!(
+        back.refused(super::testing::state_machine_fixture::delete(proto::Object::Sds, "s3")),
+        ErrorCode::Precondition
+    );
     assert_eq!(back.refused(Body::RemoveDevice(proto::RemoveDevice { device_id: 3 })), ErrorCode::Precondition);
     back.ok(end(&["s1", "s2", "s3"]));
-    back.ok(super::testing::world::delete(proto::Object::Sds, "s3"));
+    back.ok(super::testing::state_machine_fixture::delete(proto::Object::Sds, "s3"));
 }
 
 #[test]
@@ -311,7 +316,7 @@ fn a_running_server_must_register_again() {
     let Scenario { backup, .. } = two_left_after_the_backup();
     let mut world = restored(&backup);
     // The process from the backup still runs. Verdicts about it are rejected until it has reported and registered.
-    assert_eq!(world.refused(super::testing::world::returned(1, 1, 1)), ErrorCode::Precondition);
+    assert_eq!(world.refused(super::testing::state_machine_fixture::returned(1, 1, 1)), ErrorCode::Precondition);
     assert_eq!(world.refused(lost(1, 1)), ErrorCode::Precondition);
     let older = proto::ReportGroups { generation: 1, ..report_of(&world) };
     assert_eq!(

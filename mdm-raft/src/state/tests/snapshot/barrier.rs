@@ -8,7 +8,7 @@ use crate::{
         MapChange, State,
         model::{Barrier, BarrierId, OpenBarrier, Severity},
         tests::{
-            testing::world::{
+            testing::state_machine_fixture::{
                 GIB, World, create_sds, create_volume, delete, lost, opened, register_sds, returned, split_pgs,
             },
             topology::assign,
@@ -22,16 +22,16 @@ pub(crate) fn begin(targets: &[(&str, &str)]) -> Body {
     Body::BeginCut(proto::BeginCut { purpose, targets: targets.iter().map(target).collect(), options: None })
 }
 
-pub(crate) fn retry(cut_id: u64, attempt: u32) -> Body {
-    Body::RetryCut(proto::RetryCut { cut_id, attempt })
+pub(crate) fn retry(barrier_id: u64, attempt: u32) -> Body {
+    Body::RetryCut(proto::RetryCut { cut_id: barrier_id, attempt })
 }
 
-pub(crate) fn end(cut_id: u64, attempt: u32) -> Body {
-    Body::EndCut(proto::EndCut { cut_id, attempt })
+pub(crate) fn end(barrier_id: u64, attempt: u32) -> Body {
+    Body::EndCut(proto::EndCut { cut_id: barrier_id, attempt })
 }
 
-pub(crate) fn abandon(cut_id: u64) -> Body {
-    Body::AbandonCut(proto::AbandonCut { cut_id, why: "a group is not served".into() })
+pub(crate) fn abandon(barrier_id: u64) -> Body {
+    Body::AbandonCut(proto::AbandonCut { cut_id: barrier_id, why: "a group is not served".into() })
 }
 
 fn started(world: &mut World, targets: &[(&str, &str)]) -> u64 {
@@ -169,7 +169,7 @@ fn a_primary_restart_a_pg_split_and_a_primary_transfer_void_the_attempt() {
 fn the_map_has_the_old_and_new_head_and_the_void_flag() {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
-    let told = |world: &World| {
+    let published = |world: &World| {
         let events = &world.last.as_ref().unwrap().events;
         events.iter().find_map(|event| match &event.change {
             MapChange::Volume(volume, _, barrier) => Some((volume.head, *barrier)),
@@ -190,13 +190,13 @@ fn the_map_has_the_old_and_new_head_and_the_void_flag() {
             purpose: crate::state::model::BarrierPurpose::Snapshots,
         })
     };
-    assert_eq!((told(&world), trees(&world)), (Some((LayerId(1), open(1, 0, false))), 1));
+    assert_eq!((published(&world), trees(&world)), (Some((LayerId(1), open(1, 0, false))), 1));
     world.ok(lost(3, 3));
-    assert_eq!(told(&world), Some((LayerId(1), open(1, 0, true))), "in the same revision as the new primaries");
+    assert_eq!(published(&world), Some((LayerId(1), open(1, 0, true))), "in the same revision as the new primaries");
     world.ok(retry(id, 1));
-    assert_eq!((told(&world), trees(&world)), (Some((LayerId(2), open(2, 1, false))), 1));
+    assert_eq!((published(&world), trees(&world)), (Some((LayerId(2), open(2, 1, false))), 1));
     world.ok(end(id, 2));
-    assert_eq!(told(&world), Some((LayerId(2), None)));
+    assert_eq!(published(&world), Some((LayerId(2), None)));
 }
 
 #[test]

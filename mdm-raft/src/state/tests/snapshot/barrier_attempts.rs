@@ -10,7 +10,7 @@ use crate::{
     },
     state::{
         model::BarrierId,
-        tests::testing::world::{GIB, World, create_volume, lost, member},
+        tests::testing::state_machine_fixture::{GIB, World, create_volume, lost, member},
     },
 };
 
@@ -36,7 +36,7 @@ fn primaries() -> [Member; 3] {
 fn closed(world: &World) -> BarrierAttempt {
     let mut attempt_state = running_attempt(world);
     (1..=3).for_each(|n| drop(attempt_state.handle(AttemptInput::Prepared(SdsId(n)))));
-    primaries().into_iter().for_each(|lead| drop(attempt_state.handle(AttemptInput::Closed(lead))));
+    primaries().into_iter().for_each(|primary| drop(attempt_state.handle(AttemptInput::Closed(primary))));
     assert_eq!(attempt_state.step(), Step::Opening);
     attempt_state
 }
@@ -71,11 +71,11 @@ fn writes_pause_after_all_prepared_and_resume_after_all_paused() {
     assert_eq!(attempt_state.handle(AttemptInput::Closed(member(1, 1))), []);
     assert_eq!(attempt_state.handle(AttemptInput::Closed(member(3, 1))), primaries().map(Order::Open));
 
-    for lead in primaries() {
+    for primary in primaries() {
         assert_eq!(attempt_state.result(), None);
-        attempt_state.handle(AttemptInput::Opened(lead, true));
+        attempt_state.handle(AttemptInput::Opened(primary, true));
         assert_eq!(attempt_state.result(), None, "the writes are not durable yet");
-        attempt_state.handle(AttemptInput::Settled(lead));
+        attempt_state.handle(AttemptInput::Settled(primary));
     }
     assert_eq!(attempt_state.result(), Some(AttemptResult::Succeeded));
 }
@@ -102,7 +102,7 @@ fn an_attempt_fails_when_a_gate_was_open_or_an_answer_does_not_come() {
     late.handle(AttemptInput::TimedOut);
     failed(&late, "sds 1 device 1 incarnation 1 has not confirmed that writes have resumed");
     let mut late = closed(&world);
-    primaries().into_iter().for_each(|lead| drop(late.handle(AttemptInput::Opened(lead, true))));
+    primaries().into_iter().for_each(|primary| drop(late.handle(AttemptInput::Opened(primary, true))));
     late.handle(AttemptInput::TimedOut);
     failed(&late, "has not confirmed that earlier writes are durable");
 }
@@ -187,9 +187,9 @@ fn a_void_attempt_is_retried_and_a_valid_one_commits() {
         assert_eq!(leader.barriers.handle_reply(ID, heard), [], "a reply to the previous attempt");
         leader.barriers.handle_reply(id, heard);
     }
-    let leads = [member(1, 1), member(2, 1)];
-    for heard in [AttemptInput::Closed, |lead| AttemptInput::Opened(lead, true), AttemptInput::Settled] {
-        leads.iter().for_each(|lead| drop(leader.barriers.handle_reply(id, heard(*lead))));
+    let remaining_primaries = [member(1, 1), member(2, 1)];
+    for heard in [AttemptInput::Closed, |primary| AttemptInput::Opened(primary, true), AttemptInput::Settled] {
+        remaining_primaries.iter().for_each(|primary| drop(leader.barriers.handle_reply(id, heard(*primary))));
     }
     let (_, commands) = leader.scan(&mut world, at + 130);
     assert_eq!(commands, [Body::EndCut(proto::EndCut { cut_id: 1, attempt: 2 })]);

@@ -3,7 +3,7 @@
 pub(super) mod barrier;
 pub(super) mod barrier_attempts;
 pub(super) mod barrier_simulation;
-pub(super) mod operations;
+pub(super) mod clone_protect_delete;
 pub(super) mod restore_and_shrink;
 pub(super) mod schedule_commands;
 pub(super) mod scheduler;

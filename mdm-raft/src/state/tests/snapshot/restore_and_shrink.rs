@@ -4,14 +4,14 @@ use pflex_proto::ids::{ByteOffset, ClientId, ClientSequence, LayerId};
 
 use super::{
     barrier::{abandon, end, retry, take_snapshots},
-    operations::{delete_volume, refused, sees, thaw, volume},
+    clone_protect_delete::{delete_volume, refused, sees, thaw, volume},
 };
 use crate::{
     command::{
         Answer, Body, ErrorCode, Request,
         proto::{self, CutOptions, CutPurpose},
     },
-    state::tests::testing::world::{GIB, World, create_sdc, create_volume, map},
+    state::tests::testing::state_machine_fixture::{GIB, World, create_sdc, create_volume, map},
 };
 
 fn request(purpose: CutPurpose, volume: &str, name: &str, options: CutOptions) -> Body {
@@ -52,7 +52,7 @@ fn world() -> World {
 }
 
 #[test]
-fn a_restore_gives_content_and_size_and_keeps_what_was_there() {
+fn a_restore_sets_content_and_size_and_keeps_a_safety_snapshot() {
     let mut world = world();
     done(&mut world, shrink("v", GIB));
     world.ok(create_sdc("c"));

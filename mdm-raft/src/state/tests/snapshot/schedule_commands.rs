@@ -5,14 +5,14 @@ use pflex_proto::ids::LogTime;
 
 use super::{
     barrier::{abandon, begin, end},
-    operations::protect,
+    clone_protect_delete::protect,
 };
 use crate::{
     command::{Answer, Body, ErrorCode, proto},
     state::{
         State,
         model::{Minute, Policy, Severity},
-        tests::testing::world::{GIB, World, create_sdc, create_volume, delete, map},
+        tests::testing::state_machine_fixture::{GIB, World, create_sdc, create_volume, delete, map},
     },
 };
 
@@ -89,7 +89,7 @@ fn each_level_keeps_its_newest_snapshots() {
     let barrier = tick(&mut world, 13).unwrap();
     world.ok(end(barrier, 1));
     assert_eq!((minutes(&world, "v"), minutes(&world, "w")), (vec![8, 9, 10, 11, 12, 13], vec![8, 9, 10, 11, 12, 13]));
-    world.ok(crate::state::tests::testing::world::unmap("v@p.8", "c"));
+    world.ok(crate::state::tests::testing::state_machine_fixture::unmap("v@p.8", "c"));
     let barrier = tick(&mut world, 14).unwrap();
     world.ok(end(barrier, 1));
     assert_eq!((minutes(&world, "v"), minutes(&world, "w")), (vec![9, 11, 12, 13, 14], vec![8, 9, 11, 12, 13, 14]));

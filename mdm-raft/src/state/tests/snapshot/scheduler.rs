@@ -5,7 +5,7 @@ use pflex_proto::ids::LogTime;
 
 use super::{
     barrier::{abandon, begin, end, take_snapshots},
-    operations::{delete_volume, volume},
+    clone_protect_delete::{delete_volume, volume},
     schedule_commands::{assign_policy, delete_policy, set_policy},
 };
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
     reconciler::snapshot::schedules::{Clocks, RunHistory, Scheduler, next_in_ms, prepare_change, retention},
     state::{
         model::Policy,
-        tests::testing::world::{GIB, World, create_volume, lost, returned},
+        tests::testing::state_machine_fixture::{GIB, World, create_volume, lost, returned},
     },
 };
 
@@ -319,13 +319,13 @@ fn a_schedule_deletes_no_snapshot_that_it_did_not_take() {
 }
 
 #[test]
-fn the_ledger_of_the_longest_retention_fits_into_labels() {
+fn the_run_history_of_the_longest_retention_fits_into_labels() {
     let mut cluster = Cluster::new(1, &[125]);
     let levels = (0..125).map(|n| ((30_000_000 + n, None), 5)).collect();
-    let ledger = RunHistory { origin_ms: Some(START_MS), since_ms: 1, due_ms: 2, number: 3, done: 4, levels };
-    cluster.world.ok(ledger.save(&cluster.world.state, cluster.policy()).unwrap());
-    assert_eq!(RunHistory::load(&cluster.world.state, cluster.policy()), ledger);
-    assert_eq!(ledger.save(&cluster.world.state, cluster.policy()), None);
+    let run_history = RunHistory { origin_ms: Some(START_MS), since_ms: 1, due_ms: 2, number: 3, done: 4, levels };
+    cluster.world.ok(run_history.save(&cluster.world.state, cluster.policy()).unwrap());
+    assert_eq!(RunHistory::load(&cluster.world.state, cluster.policy()), run_history);
+    assert_eq!(run_history.save(&cluster.world.state, cluster.policy()), None);
 }
 
 #[test]
@@ -343,8 +343,8 @@ fn many_blocked_volumes_leave_the_levels_of_the_others_alone() {
         cluster.wait_ms(MINUTE);
     }
     assert_eq!(cluster.kept("v"), "3* 5 6* 7 8");
-    let ledger = RunHistory::load(&cluster.world.state, cluster.policy());
-    assert!(ledger.levels.keys().all(|(_, volume)| volume.is_none()), "{ledger:?}");
+    let run_history = RunHistory::load(&cluster.world.state, cluster.policy());
+    assert!(run_history.levels.keys().all(|(_, volume)| volume.is_none()), "{run_history:?}");
     cluster.stuck_barriers = 0;
     cluster.settle();
     cluster.wait_ms(10_000);

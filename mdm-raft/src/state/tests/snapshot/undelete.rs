@@ -2,11 +2,11 @@
 
 use super::{
     barrier::take_snapshots,
-    operations::{clone, delete_volume, protect, refused, sees, thaw, volume},
+    clone_protect_delete::{clone, delete_volume, protect, refused, sees, thaw, volume},
 };
 use crate::{
     command::{Body, ErrorCode, proto},
-    state::tests::testing::world::{GIB, World, create_volume},
+    state::tests::testing::state_machine_fixture::{GIB, World, create_volume},
 };
 
 fn undelete(snapshot: &str) -> Body {

@@ -1,4 +1,4 @@
 //! Fixtures that the state tests share.
 
-pub(super) mod leader;
-pub(super) mod world;
+pub(super) mod leader_actions;
+pub(super) mod state_machine_fixture;

@@ -14,8 +14,10 @@ use crate::{
             rebuild::jobs::complete_all_resyncs,
             recovery::restored,
             testing::{
-                leader::{primaries_on, rejection_text},
-                world::{GIB, POOL, World, create_pool, create_sds, create_volume, lost, register_sds, returned},
+                leader_actions::{primaries_on, rejection_text},
+                state_machine_fixture::{
+                    GIB, POOL, World, create_pool, create_sds, create_volume, lost, register_sds, returned,
+                },
             },
         },
     },
@@ -161,10 +163,10 @@ fn a_stop_in_maintenance_moves_nothing_and_is_no_warning() {
 
     // Repeated restarts do not count as flapping.
     let component = Component { kind: Kind::Sds, id: 1 };
-    for life in 2..8 {
-        world.ok(register_sds(1, life, life.into()));
+    for incarnation in 2..8 {
+        world.ok(register_sds(1, incarnation, incarnation.into()));
         assert_eq!(primaries_on(&world, 1), 0, "the server returns as a secondary");
-        world.ok(lost(1, life));
+        world.ok(lost(1, incarnation));
     }
     assert_eq!(world.state.failure_counts(component, LogTime(world.now)), [0; 3]);
     assert!(world.state.sds_readmission_time(SdsId(1), LogTime(world.now)).is_none());
@@ -222,7 +224,7 @@ fn no_replica_is_placed_on_a_server_in_maintenance() {
 fn a_pool_without_volumes_uses_the_server_again_afterwards() {
     let mut world = World::with_sds(2);
     world.ok(enter("s2"));
-    world.ok(crate::state::tests::testing::world::delete(proto::Object::Pool, "p"));
+    world.ok(crate::state::tests::testing::state_machine_fixture::delete(proto::Object::Pool, "p"));
     world.ok(create_pool("q", 2, 8));
     assert_eq!(world.state.all_pgs().count(), 0, "one server cannot hold two copies");
     world.ok(exit("s2"));

@@ -1,13 +1,13 @@
 //! Tests of fault sets, renames and the assignment of devices to pools.
 
+pub(super) mod device_missing_data;
 pub(super) mod maintenance;
 pub(super) mod protected_maintenance;
-pub(super) mod refused_device;
 pub(super) mod registration;
 
 use std::collections::BTreeSet;
 
-use super::testing::world::{
+use super::testing::state_machine_fixture::{
     GIB, World, create_pool, create_sdc, create_sds, create_volume, delete, opened, register_sdc, register_sds,
 };
 use crate::{

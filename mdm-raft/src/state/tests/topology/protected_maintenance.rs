@@ -5,7 +5,7 @@ use pflex_proto::ids::{DeviceId, Revision, SdsId};
 use super::maintenance::{enter, exit};
 use crate::{
     command::{Body, ErrorCode, proto},
-    reconciler::{maintenance, primary_balance::BalancerState},
+    reconciler::{finish_maintenance_entry, primary_balance::BalancerState},
     state::{
         model::{JobKind, JobState, Setting},
         tests::{
@@ -15,8 +15,8 @@ use crate::{
             },
             recovery::restored,
             testing::{
-                leader::{primaries_on, rejection_text, replicas_on, run_planner, set, settle, with_extra_sds},
-                world::{
+                leader_actions::{primaries_on, rejection_text, replicas_on, run_planner, set, settle, with_extra_sds},
+                state_machine_fixture::{
                     GIB, POOL, World, create_pool, create_sds, create_volume, delete, lost, opened, register_sds,
                     returned,
                 },
@@ -290,7 +290,7 @@ fn a_restored_cluster_goes_on_preparing_when_its_recovery_is_over() {
     let mut world = with_extra_sds(3);
     world.ok(protect("s1"));
     let mut back = restored(&world.state.dump());
-    assert!(is_preparing(&back, 1) && maintenance::commands(&back.state).is_empty());
+    assert!(is_preparing(&back, 1) && finish_maintenance_entry::commands(&back.state).is_empty());
     assert_eq!(back.refused(protect("s1")), ErrorCode::Precondition);
     back.ok(exit("s1"));
     assert!(none_drains(&back, 1));

@@ -5,7 +5,7 @@ use crate::{
     state::{
         MapChange,
         model::{Component, Kind, Status},
-        tests::testing::world::{World, create_sdc, delete, opened, register_sdc, register_sds},
+        tests::testing::state_machine_fixture::{World, create_sdc, delete, opened, register_sdc, register_sds},
     },
 };
 
@@ -137,7 +137,7 @@ fn only_unused_objects_are_deleted() {
 fn a_new_pool_takes_the_devices_that_have_none() {
     let mut world = World::with_sds(2);
     world.ok(delete(proto::Object::Pool, "p"));
-    world.ok(crate::state::tests::testing::world::create_pool("q", 2, 4));
+    world.ok(crate::state::tests::testing::state_machine_fixture::create_pool("q", 2, 4));
     assert_eq!(world.state.all_pgs().len(), 4);
     assert!(world.state.all_pgs().all(|pg| pg.id.pool.get() == 2), "pool ids are never used again");
 }
@@ -145,9 +145,11 @@ fn a_new_pool_takes_the_devices_that_have_none() {
 #[test]
 fn a_clients_registration_count_exceeds_the_one_it_reports() {
     let mut world = World::new();
-    world.ok(crate::state::tests::testing::world::create_sdc("c"));
+    world.ok(crate::state::tests::testing::state_machine_fixture::create_sdc("c"));
     let mut register = |process, registrations_seen| {
-        let Body::RegisterComponent(body) = crate::state::tests::testing::world::register_sdc("c", process) else {
+        let Body::RegisterComponent(body) =
+            crate::state::tests::testing::state_machine_fixture::register_sdc("c", process)
+        else {
             unreachable!()
         };
         let body = Body::RegisterComponent(proto::RegisterComponent { registrations_seen, ..body });

@@ -5,9 +5,9 @@ pub(super) mod volume_move;
 use super::{
     snapshot::{
         barrier::take_snapshots,
-        operations::{clone, protect},
+        clone_protect_delete::{clone, protect},
     },
-    testing::world::{GIB, World, create_sdc, create_volume, delete, map, unmap},
+    testing::state_machine_fixture::{GIB, World, create_sdc, create_volume, delete, map, unmap},
 };
 use crate::{
     command::{Answer, Body, ErrorCode, proto},
@@ -113,12 +113,12 @@ fn renaming_keeps_names_unique() {
 }
 
 #[test]
-fn a_pool_that_had_a_volume_is_not_placed_anew_after_its_last() {
+fn a_used_pool_is_not_placed_again_after_its_last_volume_is_deleted() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     world.ok(delete(proto::Object::Volume, "v"));
-    world.ok(super::testing::world::create_sds("s3"));
-    world.ok(super::testing::world::register_sds(3, 3, 1));
+    world.ok(super::testing::state_machine_fixture::create_sds("s3"));
+    world.ok(super::testing::state_machine_fixture::register_sds(3, 3, 1));
     assert!(!world.state.all_pgs().any(|pg| pg.replicas.contains(&3.into())), "a used pool is not placed again");
 }
 

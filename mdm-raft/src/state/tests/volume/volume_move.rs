@@ -16,10 +16,10 @@ use crate::{
         pg::forced_promotion::{freeze, promote},
         snapshot::{
             barrier::{begin, end, retry, take_snapshots},
-            operations::{clone, delete_volume, refused, sees, thaw, volume},
+            clone_protect_delete::{clone, delete_volume, refused, sees, thaw, volume},
             restore_and_shrink::{restore, shrink},
         },
-        testing::world::{
+        testing::state_machine_fixture::{
             GIB, World, create_pool, create_sdc, create_sds, create_volume, delete, lost, map, register_sdc,
             register_sds, returned,
         },
@@ -130,22 +130,22 @@ fn the_leader_switches_only_after_every_pg_has_copied_the_last_round() {
     world.ok(begin_move("v", "q"));
     end_barrier(&mut world);
     let to_tree_id = moving(&world).unwrap().to_tree.get();
-    let mut look = |world: &World, round, groups: u32, now| {
+    let mut scan = |world: &World, round, groups: u32, now| {
         let report =
             MoveProgress { to_tree_id, round, pg_count: 8, done_pgs: (0..groups).collect(), ..Default::default() };
         rounds.poll(&world.state, &[&report], LogTime(now))
     };
-    assert_eq!(look(&world, 1, 7, 0), []);
-    assert_eq!(look(&world, 1, 8, 50), [advance(&world, MoveStep::LastRound)]);
-    assert_eq!(look(&world, 1, 8, 900), [advance(&world, MoveStep::NextRound)]);
+    assert_eq!(scan(&world, 1, 7, 0), []);
+    assert_eq!(scan(&world, 1, 8, 50), [advance(&world, MoveStep::LastRound)]);
+    assert_eq!(scan(&world, 1, 8, 900), [advance(&world, MoveStep::NextRound)]);
     world.ok(advance(&world, MoveStep::LastRound));
     end_barrier(&mut world);
-    assert_eq!(look(&world, 1, 8, 1_000), [], "a report of the previous round");
-    assert_eq!(look(&world, 2, 8, 1_010), [advance(&world, MoveStep::Switch)]);
-    assert_eq!(look(&world, 2, 7, 9_000), [advance(&world, MoveStep::Resume)]);
+    assert_eq!(scan(&world, 1, 8, 1_000), [], "a report of the previous round");
+    assert_eq!(scan(&world, 2, 8, 1_010), [advance(&world, MoveStep::Switch)]);
+    assert_eq!(scan(&world, 2, 7, 9_000), [advance(&world, MoveStep::Resume)]);
     world.ok(advance(&world, MoveStep::Resume));
     assert_eq!(world.refused(advance(&world, MoveStep::Switch)), ErrorCode::Stale, "the volume may be written again");
-    assert_eq!(look(&world, 2, 7, 9_100), [], "what is left of the round is still to be copied");
+    assert_eq!(scan(&world, 2, 7, 9_100), [], "what is left of the round is still to be copied");
 }
 
 #[test]
@@ -179,14 +179,14 @@ fn an_unresponsive_server_pauses_io_at_the_last_barrier_briefly_and_once() {
     end_barrier(&mut world);
     let to_tree_id = moving(&world).unwrap().to_tree.get();
     let copied = MoveProgress { to_tree_id, round: 1, pg_count: 8, done_pgs: (0..8).collect(), ..Default::default() };
-    let mut look = |world: &World, after_ms| {
+    let mut scan = |world: &World, after_ms| {
         let now = LogTime(world.now + after_ms);
         [barriers.poll(&world.state, Revision(0), now).commands, rounds.poll(&world.state, &[&copied], now)].concat()
     };
-    assert_eq!(look(&world, 0), [advance(&world, MoveStep::LastRound)]);
+    assert_eq!(scan(&world, 0), [advance(&world, MoveStep::LastRound)]);
     world.ok(advance(&world, MoveStep::LastRound));
-    assert_eq!(look(&world, 0), []);
-    let given_up = look(&world, 5_000).pop().unwrap();
-    world.ok(given_up);
-    assert_eq!(look(&world, 5_000), [advance(&world, MoveStep::NextRound)]);
+    assert_eq!(scan(&world, 0), []);
+    let abandoned = scan(&world, 5_000).pop().unwrap();
+    world.ok(abandoned);
+    assert_eq!(scan(&world, 5_000), [advance(&world, MoveStep::NextRound)]);
 }

@@ -7,12 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use pflex_common::frame_io::{Frame, FrameQueue, FrameReader};
 use pflex_proto::auth::io_token::{self, SessionKey};
+use pflex_proto::block_and_chunk_sizes::pg_of;
 use pflex_proto::data::{
     AllocationReply, Checksums, FlushReply, FlushRequest, Hello, HelloReply, IoHeader, OpenSession, ReadReply,
     ReadRequest, Refusal, RefusalCode, SessionOpened, WriteKind, WriteRequest, ZerosReply, ZerosRequest,
 };
 use pflex_proto::frame::FrameKind;
-use pflex_proto::geometry::pg_of;
 use pflex_proto::ids::{
     ChunkId, ChunkIndex, DeviceId, Generation, Incarnation, LogTime, PgId, SessionId, TokenId, VolumeId,
 };
@@ -177,7 +177,7 @@ fn io(
     session.sequence = io.session_sequence;
     let (generation, token) = (session.generation, session.token);
     // An allocation request has the same body as a read.
-    let asks = frame.header.kind == FrameKind::Allocation;
+    let is_allocation = frame.header.kind == FrameKind::Allocation;
     if let Some(write) = &write {
         let expected = if write.kind == WriteKind::Data { io.length as usize } else { 0 };
         assert_eq!(frame.payload.len(), expected);
@@ -212,7 +212,7 @@ fn io(
         tokio::spawn(async move {
             tokio::time::sleep(pause).await;
             let mut locked = shared.lock().unwrap();
-            let answer = execute(&mut locked, device, (id, asks), &io, write.as_ref(), &payload, &generation);
+            let answer = execute(&mut locked, device, (id, is_allocation), &io, write.as_ref(), &payload, &generation);
             if !mute {
                 let _ = answers.send(answer);
             }
@@ -221,7 +221,7 @@ fn io(
     }
     if locked.chance(faults.unknown) {
         if locked.random.random() {
-            execute(&mut locked, device, (id, asks), &io, write.as_ref(), &frame.payload, &generation);
+            execute(&mut locked, device, (id, is_allocation), &io, write.as_ref(), &frame.payload, &generation);
         }
         let _ = answers.send(Answer::new(
             FrameKind::Refusal,
@@ -231,7 +231,7 @@ fn io(
         ));
         return true;
     }
-    let answer = execute(&mut locked, device, (id, asks), &io, write.as_ref(), &frame.payload, &generation);
+    let answer = execute(&mut locked, device, (id, is_allocation), &io, write.as_ref(), &frame.payload, &generation);
     if locked.chance(faults.break_after) {
         return false;
     }
@@ -286,7 +286,7 @@ fn zeros(frame: &Frame, device: DeviceId, shared: &mut Shared, sessions: &mut Ha
 fn execute(
     shared: &mut Shared,
     device: DeviceId,
-    (id, asks): (u64, bool),
+    (id, is_allocation): (u64, bool),
     io: &IoHeader,
     write: Option<&WriteRequest>,
     payload: &[u8],
@@ -300,7 +300,7 @@ fn execute(
     if let Some(write) = write {
         return Answer::new(FrameKind::WriteReply, id, &shared.write(write, payload), Bytes::new());
     }
-    if asks {
+    if is_allocation {
         let mut reply = AllocationReply { written: [0; 4] };
         let chunk = shared.chunks.get(&io.chunk).map_or(&[][..], |chunk| chunk);
         for (block, data) in chunk.chunks(4096).enumerate() {

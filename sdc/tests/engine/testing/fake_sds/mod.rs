@@ -14,13 +14,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use pflex_common::net::{Endpoint, TlsContext};
 use pflex_proto::auth::io_token::{Rights, Secret, Token, TokenKey, TokenMode};
+use pflex_proto::block_and_chunk_sizes::{CHUNK_SIZE, pg_of};
 use pflex_proto::data::{IoHeader, Refusal, RefusalCode, WriteKind, WriteReply, WriteRequest};
-use pflex_proto::geometry::{CHUNK_SIZE, pg_of};
 use pflex_proto::ids::{
     ByteOffset, ChunkId, ClusterId, DeviceId, Epoch, Generation, Incarnation, KeyId, LogTime, Member, OperationId,
     PgId, PgIndex, PoolId, ProcessId, SdcId, SdsId, TokenId, Version, VolatilityId, VolumeEpoch, VolumeId,
 };
-use pflex_proto::pg::PgConfig;
+use pflex_proto::pg_config::PgConfig;
 use pflex_sdc::engine::Routes;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -302,10 +302,10 @@ impl Shared {
         }
         self.writes.push((request.kind, request.io.length, request.fua));
         let chunk = self.chunks.entry(request.io.chunk).or_insert_with(|| vec![0; CHUNK_SIZE as usize]);
-        let place = &mut chunk[request.io.offset as usize..(request.io.offset + request.io.length) as usize];
+        let target = &mut chunk[request.io.offset as usize..(request.io.offset + request.io.length) as usize];
         match request.kind {
-            WriteKind::Data => place.copy_from_slice(data),
-            WriteKind::Zero | WriteKind::ZeroNoHole | WriteKind::Trim => place.fill(0),
+            WriteKind::Data => target.copy_from_slice(data),
+            WriteKind::Zero | WriteKind::ZeroNoHole | WriteKind::Trim => target.fill(0),
         }
         self.sequence += 1;
         let version = Version { epoch: request.io.epoch, sequence: self.sequence.into() };

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use pflex_common::mdm::{CallTimeouts, MdmClient, MdmError};
 use pflex_proto::{
+    grpc_error_status::Reason,
     ids::{ClusterGeneration, ProcessId},
     pb::{CatalogPart, ReportCatalogReply, ReportCatalogRequest, recovery_client::RecoveryClient},
-    status::Reason,
 };
 use prost::Message as _;
 

@@ -7,8 +7,8 @@ use pflex_proto::tree::Tree;
 
 use super::{
     client::{Action, Pending},
-    node::Node,
     pg_split::PgLayout,
+    simulated_device::Node,
     store::{BLOCKS, Chunk, Data, Image, layers::stack_of},
 };
 use crate::replication::{ClientKey, Outcome, PgRejection, RoleName};
@@ -68,9 +68,9 @@ impl Oracle {
         let others: Vec<_> = in_sync.iter().filter(|member| member.device != device).collect();
         let store = |device: DeviceId| nodes[&device].store_with(chunk, self.layout);
         // Match the block in any layer.
-        let of_it = |(of, at): &(ChunkId, usize), block| stack_of(*of) == chunk && *at == block;
+        let is_same_block = |(of, at): &(ChunkId, usize), block| stack_of(*of) == chunk && *at == block;
         let bad = |device: DeviceId, block| {
-            store(device).is_some_and(|store| store.applied.bad.iter().any(|at| of_it(at, block)))
+            store(device).is_some_and(|store| store.applied.bad.iter().any(|at| is_same_block(at, block)))
         };
         // Under load, the primary's bad block may have been overwritten since.
         let lost =
@@ -127,7 +127,7 @@ impl Oracle {
         device: DeviceId,
         (pg, chunk): (PgId, ChunkId),
         outcome: &Outcome<Data>,
-        asked: Option<&Pending>,
+        pending: Option<&Pending>,
     ) -> Result<(), String> {
         // A node that has not split yet may serve the chunk in the parent PG. A FLUSH names a PG, not a chunk.
         let is_flush = matches!(outcome, Outcome::Flushed { .. });
@@ -148,7 +148,7 @@ impl Oracle {
             }
             // S14: every write acknowledged before the FLUSH must be durable on all in-sync replicas.
             Outcome::Flushed { .. } => {
-                let Some(Action::Flush(_, covered)) = asked.map(|asked| &asked.action) else { return Ok(()) };
+                let Some(Action::Flush(_, covered)) = pending.map(|pending| &pending.action) else { return Ok(()) };
                 let config = nodes[&device].pgs[&pg].config().expect("a serving primary has a configuration");
                 let in_sync =
                     config.in_sync.iter().filter(|member| nodes[&member.device].counts_in(config, self.layout));
@@ -159,11 +159,11 @@ impl Oracle {
                     if (PgLayout { is_split: nodes[&member.device].is_split, ..self.layout }).pg_of(*chunk) != pg {
                         continue;
                     }
-                    let copy = store(member.device, *chunk).durable.chunks.get(chunk);
-                    if copy.is_none_or(|copy| copy.version.is_none_or(|has| has < *version)) {
+                    let stored = store(member.device, *chunk).durable.chunks.get(chunk);
+                    if stored.is_none_or(|stored| stored.version.is_none_or(|has| has < *version)) {
                         return Err(format!(
                             "S14: pg {pg}: {version} of {chunk} is flushed, {member} has {:?}",
-                            copy.map(|copy| copy.version)
+                            stored.map(|stored| stored.version)
                         ));
                     }
                 }
@@ -173,7 +173,7 @@ impl Oracle {
             // without this primary's knowledge do not count.
             Outcome::Written { version, .. } => {
                 let config = nodes[&device].pgs[&pg].config().expect("a serving primary has a configuration");
-                let durable = !config.writeback || asked.is_some_and(|asked| asked.fua);
+                let durable = !config.writeback || pending.is_some_and(|pending| pending.fua);
                 for member in
                     config.in_sync.iter().filter(|member| nodes[&member.device].counts_in(config, self.layout))
                 {
@@ -182,11 +182,11 @@ impl Oracle {
                         continue;
                     }
                     let store = store(member.device, chunk);
-                    let copy = if durable { &store.durable } else { &store.applied }.chunks.get(&chunk);
-                    if copy.is_none_or(|copy| copy.version.is_none_or(|has| has < *version)) {
+                    let stored = if durable { &store.durable } else { &store.applied }.chunks.get(&chunk);
+                    if stored.is_none_or(|stored| stored.version.is_none_or(|has| has < *version)) {
                         return Err(format!(
                             "S4: pg {pg}: {version} of {chunk} is acknowledged, {member} has {:?}",
-                            copy.map(|copy| copy.version)
+                            stored.map(|stored| stored.version)
                         ));
                     }
                 }
@@ -218,8 +218,8 @@ impl Oracle {
 
     /// Checks that a replica with a configuration row has none of its chunks deleted (S19).
     pub(super) fn check_no_partial_replicas(&self, node: &Node) -> Result<(), String> {
-        let half = |store: &&super::store::PgStore| store.row && store.dropped > 0;
-        match node.stores.iter().find(|(_, store)| half(store)) {
+        let is_partial = |store: &&super::store::PgStore| store.row && store.dropped > 0;
+        match node.stores.iter().find(|(_, store)| is_partial(store)) {
             Some((pg, _)) => {
                 Err(format!("S19: pg {pg} on {}: a partly deleted replica has a configuration row", node.device))
             }
@@ -235,7 +235,7 @@ impl Oracle {
         tree: Option<&Tree>,
     ) -> Result<(), String> {
         let images: Vec<_> = devices.iter().map(|device| (device, &nodes[device].stores[&pg].durable)).collect();
-        let living = |image: &Image| {
+        let live = |image: &Image| {
             let of = |(id, chunk): (&ChunkId, &Chunk)| {
                 (*id, chunk.version, tree.map(|tree| chunk.live_layers(tree, id.index)))
             };
@@ -243,7 +243,7 @@ impl Oracle {
         };
         for pair in images.windows(2) {
             let (one, other) = (pair[0].1, pair[1].1);
-            if living(one) != living(other) || (tree.is_none() && one.chunks != other.chunks) {
+            if live(one) != live(other) || (tree.is_none() && one.chunks != other.chunks) {
                 return Err(format!(
                     "I4: pg {pg}: {} has {:?}, {} has {:?}",
                     pair[0].0, pair[0].1.chunks, pair[1].0, pair[1].1.chunks

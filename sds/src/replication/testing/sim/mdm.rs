@@ -99,9 +99,9 @@ impl Mdm {
         for pg in self.pgs() {
             let placement = self.pgs.get_mut(&pg).expect("just seen");
             placement.config.epoch = placement.config.epoch.next();
-            let mut half = placement.clone();
-            half.config.pg.index.0 += apart;
-            self.pgs.insert(half.config.pg, half);
+            let mut child = placement.clone();
+            child.config.pg.index.0 += apart;
+            self.pgs.insert(child.config.pg, child);
         }
     }
 
@@ -144,15 +144,15 @@ impl Mdm {
     pub(super) fn move_lost(&mut self, pg: PgId, to: DeviceId) -> bool {
         let Placement { config, targets, .. } = &self.pgs[&pg];
         let lost = |device: &DeviceId| self.lost.contains(device) && !self.counts(pg, *device);
-        let place = targets.replicas.iter().position(lost);
-        let Some(place) = place.filter(|_| config.primary.is_some() && targets.leaving.is_none()) else {
+        let index = targets.replicas.iter().position(lost);
+        let Some(index) = index.filter(|_| config.primary.is_some() && targets.leaving.is_none()) else {
             return false;
         };
         if targets.replicas.contains(&to) || self.alive(to).is_none() {
             return false;
         }
         let mut replicas = targets.replicas.clone();
-        replicas[place] = to;
+        replicas[index] = to;
         self.assign(pg, Targets { replicas, leaving: None });
         true
     }
@@ -175,7 +175,7 @@ impl Mdm {
     /// Cancels a move to a lost target. The target stayed assigned while it could still be made primary (S11).
     fn cancel_move_to_down(&mut self, pg: PgId) {
         let placement = &self.pgs[&pg];
-        if placement.move_target().is_some_and(|newcomer| self.lost.contains(&newcomer)) {
+        if placement.move_target().is_some_and(|target| self.lost.contains(&target)) {
             self.assign(pg, placement.without_move());
         }
     }
@@ -227,8 +227,9 @@ impl Mdm {
 
     /// Declares devices lost whose heartbeats have timed out.
     pub(super) fn detect_failures(&mut self, now: u64) {
-        let silent = |known: &(Incarnation, u64)| now.saturating_sub(known.1) > DOWN_AFTER_NS;
-        let newly: Vec<DeviceId> = self.devices.iter().filter(|(_, known)| silent(known)).map(|(d, _)| *d).collect();
+        let is_overdue = |known: &(Incarnation, u64)| now.saturating_sub(known.1) > DOWN_AFTER_NS;
+        let newly: Vec<DeviceId> =
+            self.devices.iter().filter(|(_, known)| is_overdue(known)).map(|(d, _)| *d).collect();
         let newly: BTreeSet<DeviceId> = newly.into_iter().filter(|device| self.lost.insert(*device)).collect();
         if !newly.is_empty() {
             self.settle(&newly, None);
@@ -246,10 +247,10 @@ impl Mdm {
     }
 
     fn settle_one(&mut self, pg: PgId, restart: Option<Restart>) {
-        let forgot = self.note_memory_loss(pg, restart);
+        let lost_memory = self.note_memory_loss(pg, restart);
         let follow = |member: &mut Member| {
-            if let Some(life) = restart.filter(|life| life.is_of(member)) {
-                member.incarnation = life.now;
+            if let Some(restarted) = restart.filter(|restarted| restarted.is_of(member)) {
+                member.incarnation = restarted.now;
             }
         };
         let placement = self.pgs.get_mut(&pg).expect("known PG");
@@ -257,14 +258,14 @@ impl Mdm {
         let mut in_sync = placement.config.in_sync.clone();
         in_sync.iter_mut().for_each(follow);
         let placement = &self.pgs[&pg];
-        let goes_on = self.next_in_sync(placement, &in_sync, &forgot);
-        let primary = self.choose_primary(placement.config.primary, &goes_on, placement.config.epoch);
+        let survivors = self.next_in_sync(placement, &in_sync, &lost_memory);
+        let primary = self.choose_primary(placement.config.primary, &survivors, placement.config.epoch);
         // S14: no replica remains that has the acknowledged but unflushed writes.
-        let lost = !goes_on.is_empty() && goes_on.iter().all(|member| forgot.contains(&member.device));
-        if !goes_on.is_empty() {
-            in_sync = goes_on;
+        let lost = !survivors.is_empty() && survivors.iter().all(|member| lost_memory.contains(&member.device));
+        if !survivors.is_empty() {
+            in_sync = survivors;
         }
-        let is_there = placement.move_target().is_none_or(|newcomer| !self.lost.contains(&newcomer));
+        let is_there = placement.move_target().is_none_or(|target| !self.lost.contains(&target));
         let targets = if primary.is_some() && is_there { placement.targets.clone() } else { placement.without_move() };
         self.open_epoch_on(pg, targets, in_sync, primary);
         // A replica that restarted and left the in-sync set still has all durable writes.
@@ -283,17 +284,17 @@ impl Mdm {
     }
 
     /// Returns the live replicas that form the next in-sync set; empty if none may serve (S2, S11, S14).
-    fn next_in_sync(&self, placement: &Placement, in_sync: &[Member], forgot: &BTreeSet<DeviceId>) -> Vec<Member> {
+    fn next_in_sync(&self, placement: &Placement, in_sync: &[Member], lost_memory: &BTreeSet<DeviceId>) -> Vec<Member> {
         let alive = |members: &[Member]| -> Vec<Member> {
             members.iter().copied().filter(|member| self.is_alive(*member)).collect()
         };
         let choices = [alive(in_sync), alive(&placement.holders)];
-        let knows = |member: &Member| !forgot.contains(&member.device);
+        let knows = |member: &Member| !lost_memory.contains(&member.device);
         if let Some(choice) = choices.iter().find(|choice| choice.iter().any(knows)) {
             return choice.iter().copied().filter(knows).collect();
         }
         let mut all = in_sync.iter().chain(&placement.holders);
-        if !forgot.is_empty() && all.any(|member| knows(member) && self.is_registered(*member)) {
+        if !lost_memory.is_empty() && all.any(|member| knows(member) && self.is_registered(*member)) {
             return Vec::new();
         }
         let [in_sync, holders] = choices;
@@ -301,12 +302,12 @@ impl Mdm {
     }
 
     fn note_memory_loss(&mut self, pg: PgId, restart: Option<Restart>) -> BTreeSet<DeviceId> {
-        let restart = restart.filter(|life| self.complete(pg).iter().any(|member| life.is_of(member)));
-        let forgot = &mut self.pgs.get_mut(&pg).expect("known PG").lost_memory;
+        let restart = restart.filter(|restarted| self.complete(pg).iter().any(|member| restarted.is_of(member)));
+        let lost_memory = &mut self.pgs.get_mut(&pg).expect("known PG").lost_memory;
         if self.writeback && !self.injected.is(Bug::RestartStaysInSync) {
-            forgot.extend(restart.map(|life| life.device));
+            lost_memory.extend(restart.map(|restarted| restarted.device));
         }
-        forgot.clone()
+        lost_memory.clone()
     }
 
     /// Applies a primary's proposal by compare-and-set. Returns `false` if it can never commit.
@@ -336,16 +337,16 @@ impl Mdm {
         }
         let placement = &self.pgs[&pg];
         let new = |member: &&Member| !config.in_sync.contains(member);
-        let takes_in = proposal.in_sync.iter().any(|member| new(&member));
+        let adds_member = proposal.in_sync.iter().any(|member| new(&member));
         // S11: only an activated primary adds a joiner, and only in the incarnation that was resynced (S2).
-        let may_come = |member: &Member| placement.holders.is_empty() && self.is_alive(*member);
-        if !proposal.in_sync.iter().filter(new).all(may_come) {
+        let may_join = |member: &Member| placement.holders.is_empty() && self.is_alive(*member);
+        if !proposal.in_sync.iter().filter(new).all(may_join) {
             return false;
         }
         let Some(primary) = self.choose_primary(config.primary, &proposal.in_sync, config.epoch) else { return false };
         let (targets, in_sync, primary) = self.complete_move(placement, proposal.in_sync.clone(), primary);
         let arrived = targets != placement.targets;
-        let swaps = takes_in && in_sync.len() >= config.in_sync.len();
+        let swaps = adds_member && in_sync.len() >= config.in_sync.len();
         self.open_epoch_on(pg, targets, in_sync, Some(primary));
         let placement = self.pgs.get_mut(&pg).expect("known PG");
         if swaps {
@@ -391,12 +392,12 @@ impl Mdm {
             return false;
         }
         placement.holders = without(&placement.holders);
-        let forgot = placement.lost_memory.clone();
+        let lost_memory = placement.lost_memory.clone();
         let placement = &self.pgs[&pg];
-        let goes_on = self.next_in_sync(placement, &rest, &forgot);
-        let primary = self.choose_primary(placement.config.primary, &goes_on, placement.config.epoch);
+        let survivors = self.next_in_sync(placement, &rest, &lost_memory);
+        let primary = self.choose_primary(placement.config.primary, &survivors, placement.config.epoch);
         let targets = if primary.is_some() { placement.targets.clone() } else { placement.without_move() };
-        self.open_epoch_on(pg, targets, if goes_on.is_empty() { rest } else { goes_on }, primary);
+        self.open_epoch_on(pg, targets, if survivors.is_empty() { rest } else { survivors }, primary);
         let placement = self.pgs.get_mut(&pg).expect("known PG");
         placement.holders = without(&placement.holders);
         if placement.holders.iter().all(|holder| placement.config.in_sync.contains(holder)) {
@@ -463,17 +464,17 @@ impl Placement {
     /// Returns the PG's devices with any replica move cancelled, unless the new replica already has every write.
     fn without_move(&self) -> Targets {
         let counts = |device| self.complete().iter().any(|member| member.device == device);
-        let Some(newcomer) = self.move_target().filter(|newcomer| !counts(*newcomer)) else {
+        let Some(target) = self.move_target().filter(|target| !counts(*target)) else {
             return self.targets.clone();
         };
-        self.targets.without(newcomer)
+        self.targets.without(target)
     }
 
     /// Returns the PG's devices after its replica move, if this in-sync set allows removing the old replica.
     fn after_move(&self, in_sync: &[Member]) -> Option<Targets> {
-        let (leaving, newcomer) = (self.targets.leaving?, self.move_target()?);
+        let (leaving, target) = (self.targets.leaving?, self.move_target()?);
         let others = in_sync.iter().filter(|member| member.device != leaving).count();
-        let has = in_sync.iter().any(|member| member.device == newcomer);
+        let has = in_sync.iter().any(|member| member.device == target);
         (has && others + 1 >= self.targets.replicas.len()).then(|| self.targets.without(leaving))
     }
 
@@ -505,12 +506,12 @@ impl Placement {
     /// Prunes `lost_memory` (S14): a serving PG's members have the authoritative memory, and stale replicas are
     /// irrelevant.
     fn prune_lost_memory(&mut self) {
-        let mut forgot = std::mem::take(&mut self.lost_memory);
-        forgot.retain(|device| match self.config.in_sync.iter().any(|member| member.device == *device) {
+        let mut lost_memory = std::mem::take(&mut self.lost_memory);
+        lost_memory.retain(|device| match self.config.in_sync.iter().any(|member| member.device == *device) {
             true => self.config.primary.is_none(),
             false => self.complete().iter().any(|member| member.device == *device),
         });
-        self.lost_memory = forgot;
+        self.lost_memory = lost_memory;
     }
 }
 

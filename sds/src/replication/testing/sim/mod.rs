@@ -5,26 +5,26 @@
 //! seed.
 
 mod client;
+mod cluster_and_event_queue;
 mod faults;
 mod invariants;
 mod linearizability;
 mod mdm;
 mod network;
-mod node;
 mod peer_traffic;
 mod pg_split;
 mod replica_moves;
 mod rng;
+mod simulated_device;
 mod snapshots;
 mod store;
 mod workload;
-mod world;
 mod write_zeroes;
 
 use super::injected_bugs::Bug;
+use cluster_and_event_queue::{MS, World};
 use faults::{disk_rollback::run_with_disk_rollback, frozen_device::run_with_a_frozen_device};
 use invariants::Oracle;
-use world::{MS, World};
 
 /// Seeds of an ordinary test run: under a minute unoptimised.
 const DEFAULT_RUNS: u64 = 150;
@@ -50,7 +50,7 @@ fn run_with_moves(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     let until = world.now + RECOVERY;
     world.run(until, |world| world.check_no_stale_chunks().is_ok())?;
     world.check_no_stale_chunks()?;
-    Ok((world.mdm.moves_done, world.plans.as_ref().map_or(0, |plans| plans.dropped)))
+    Ok((world.mdm.moves_done, world.rebalancer.as_ref().map_or(0, |plans| plans.dropped)))
 }
 
 /// Runs one seed with a PG split. Returns the number of completed operations, and 1 if every node has split.
@@ -128,9 +128,9 @@ fn run_with_a_forced_promotion(seed: u64, bug: Option<Bug>) -> Result<(u64, u64)
     let devices: Vec<_> = world.nodes.keys().copied().collect();
     let first = *world.rng.pick(&devices);
     // Stay down long enough to be removed, and be resyncing, or about to, when the others crash.
-    let (away, joins) = (world.rng.between(4_000, 6_000), world.rng.between(0, 900));
-    world.crash(first, away * MS);
-    calm(&mut world, away)?;
+    let (downtime, joins) = (world.rng.between(4_000, 6_000), world.rng.between(0, 900));
+    world.crash(first, downtime * MS);
+    calm(&mut world, downtime)?;
     let half_copied = |world: &World| {
         let mut stores = world.nodes[&first].stores.values();
         stores.any(|store| store.applied.chunks.values().any(|chunk| chunk.version.is_none()))
@@ -180,12 +180,12 @@ fn settle(world: &mut World, when: &str) -> Result<(), String> {
     }
     let mut stuck = Vec::new();
     for pg in world.mdm.pgs() {
-        let copies: Vec<_> = world
+        let replicas: Vec<_> = world
             .nodes
             .values()
             .filter_map(|node| Some((node.member().to_string(), node.pgs.get(&pg)?.status())))
             .collect();
-        stuck.push(format!("{:?} joiners {:?}: {copies:#?}", world.mdm.config(pg), world.mdm.joiners(pg)));
+        stuck.push(format!("{:?} joiners {:?}: {replicas:#?}", world.mdm.config(pg), world.mdm.joiners(pg)));
     }
     let pending: Vec<_> = world.clients.iter().map(|client| &client.pending).collect();
     Err(format!("not recovered {when}: requests {pending:#?}, PGs {}", stuck.join("\n")))
@@ -205,9 +205,9 @@ struct Totals {
 /// Runs the seeds that the environment asks for, or the first `runs`, and panics at the first violation.
 fn over_seeds(runs: u64, run: Run) -> Totals {
     let environment = |name| std::env::var(name).ok().map(|value| value.parse().expect("a whole number"));
-    let (first, asked) = (pflex_proto::testing::seed_from_env(), environment("PFLEX_SIM_RUNS"));
+    let (first, requested) = (pflex_proto::test_seed::seed_from_env(), environment("PFLEX_SIM_RUNS"));
     let start = first.unwrap_or(1);
-    let runs = asked.unwrap_or(if first.is_some() { 1 } else { runs });
+    let runs = requested.unwrap_or(if first.is_some() { 1 } else { runs });
     assert!(runs > 0, "there is no seed to run");
     let mut counters = (0, 0);
     for seed in start..start + runs {
@@ -239,16 +239,16 @@ fn replicas_move_and_no_seed_breaks_a_rule() {
 
 #[test]
 fn pgs_split_and_no_seed_breaks_a_rule() {
-    let Totals { runs, counters: (_, doubled), is_default } = over_seeds(DEFAULT_RUNS / 2, run_with_pg_split);
-    assert!(!is_default || doubled > runs * 9 / 10, "{doubled} of {runs} runs split their PGs");
+    let Totals { runs, counters: (_, split), is_default } = over_seeds(DEFAULT_RUNS / 2, run_with_pg_split);
+    assert!(!is_default || split > runs * 9 / 10, "{split} of {runs} runs split their PGs");
 }
 
 #[test]
 fn chunks_that_are_zeros_stay_so_and_no_seed_breaks_a_rule() {
-    let Totals { runs, counters: (told, written), is_default } = over_seeds(DEFAULT_RUNS / 2, run_with_zeros);
+    let Totals { runs, counters: (reported, written), is_default } = over_seeds(DEFAULT_RUNS / 2, run_with_zeros);
     assert!(
-        !is_default || (told > runs * 10 && written > runs * 10),
-        "{told}, {written} written before, in {runs} runs"
+        !is_default || (reported > runs * 10 && written > runs * 10),
+        "{reported}, {written} written before, in {runs} runs"
     );
 }
 
@@ -260,10 +260,10 @@ fn replicas_merge_layers_and_no_seed_breaks_a_rule() {
 
 #[test]
 fn after_a_forced_promotion_the_old_replicas_are_stale() {
-    let Totals { runs, counters: (promoted, halves), is_default } =
+    let Totals { runs, counters: (promoted, partial), is_default } =
         over_seeds(DEFAULT_RUNS / 3, run_with_a_forced_promotion);
-    let enough = promoted > runs / 2 && halves > 0;
-    assert!(!is_default || enough, "{promoted} PGs promoted, {halves} chunks partly copied in {runs} runs");
+    let enough = promoted > runs / 2 && partial > 0;
+    assert!(!is_default || enough, "{promoted} PGs promoted, {partial} chunks partly copied in {runs} runs");
 }
 
 #[test]

@@ -4,8 +4,7 @@ use std::collections::HashMap;
 
 use pflex_proto::ids::DeviceId;
 
-use super::rng::Rng;
-use super::world::MS;
+use super::{cluster_and_event_queue::MS, rng::Rng};
 
 /// Two devices, the lower one first.
 pub(super) type Pair = (DeviceId, DeviceId);
@@ -39,10 +38,10 @@ impl Network {
             return None;
         }
         let delay = if rng.percent(2) { rng.below(300 * MS) } else { rng.between(MS / 50, 2 * MS) };
-        let under_way = link.in_flight.entry(from).or_default();
-        under_way.retain(|(_, arrives)| *arrives >= now);
+        let in_flight = link.in_flight.entry(from).or_default();
+        in_flight.retain(|(_, arrives)| *arrives >= now);
         // Messages on one connection arrive in the order in which they were sent.
-        let last = under_way.last().map_or(0, |(_, arrives)| *arrives);
+        let last = in_flight.last().map_or(0, |(_, arrives)| *arrives);
         Some((now.max(link.blocked_until) + delay).max(last))
     }
 

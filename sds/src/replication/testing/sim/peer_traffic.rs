@@ -3,11 +3,11 @@
 use pflex_proto::ids::{DeviceId, Incarnation, PgId};
 
 use super::{
+    cluster_and_event_queue::{Item, MS, SimEvent, World},
     network::Pair,
     replica_moves::PgUpdate,
     snapshots::Volumes,
     store::Data,
-    world::{Item, MS, SimEvent, World},
 };
 use crate::replication::{Event, LeaseRequest, Message, Proposal, ProposalReason};
 
@@ -38,8 +38,8 @@ impl World {
 
     /// Breaks a connection. Some in-flight messages are lost, and each end notices after its own delay.
     pub(super) fn disconnect(&mut self, pair: Pair) {
-        let Some(under_way) = self.network.disconnect(pair) else { return };
-        for mut direction in under_way {
+        let Some(in_flight) = self.network.disconnect(pair) else { return };
+        for mut direction in in_flight {
             let kept = self.rng.below(direction.len() as u64 + 1) as usize;
             for id in direction.drain(kept..) {
                 self.events.insert(id, SimEvent::Resume(DeviceId(0)));
@@ -61,7 +61,7 @@ impl World {
             let node = &self.nodes[&device];
             let request = node.leases.request(node.clock(self.now), self.nodes[&peer].member());
             if let Some(delay) = self.network.datagram(self.now, (device, peer), &mut self.rng) {
-                self.node_after(delay, peer, Item::LeaseAsk(request));
+                self.node_after(delay, peer, Item::LeaseRequest(request));
             }
         }
     }
@@ -73,13 +73,13 @@ impl World {
         let Some(grant) = node.leases.grant(clock, request, epochs) else { return };
         let to = request.from.device;
         if let Some(delay) = self.network.datagram(self.now, (device, to), &mut self.rng) {
-            self.node_after(delay, to, Item::LeaseGive(grant));
+            self.node_after(delay, to, Item::LeaseGrant(grant));
         }
     }
 
     pub(super) fn mdm_delay(&mut self, device: DeviceId) -> u64 {
-        let cut = self.nodes[&device].mdm_blocked_until.saturating_sub(self.now);
-        cut + self.rng.between(MS / 2, 8 * MS)
+        let partition_left = self.nodes[&device].mdm_blocked_until.saturating_sub(self.now);
+        partition_left + self.rng.between(MS / 2, 8 * MS)
     }
 
     pub(super) fn mdm_round(&mut self) {
@@ -96,10 +96,10 @@ impl World {
             for pg in self.mdm.pgs() {
                 let joiners = self.mdm.joiners(pg);
                 let trusted = self.mdm.is_registered(super::mdm::member(device, incarnation));
-                let news = (self.mdm.config(pg).epoch, joiners, trusted);
+                let state = (self.mdm.config(pg).epoch, joiners, trusted);
                 let concerned = self.mdm.replicas(pg).contains(&device) || self.nodes[&device].pgs.contains_key(&pg);
-                if up && self.told.get(&(device, pg)) != Some(&news) && concerned {
-                    self.told.insert((device, pg), news);
+                if up && self.sent_configs.get(&(device, pg)) != Some(&state) && concerned {
+                    self.sent_configs.insert((device, pg), state);
                     super::faults::crash_new_primary(self, device, pg);
                     self.send_config(device, incarnation, pg);
                 }
@@ -118,8 +118,8 @@ impl World {
         let (replicas, leaving) = (self.mdm.replicas(pg).to_vec(), self.mdm.leaving(pg));
         let trusted = self.mdm.is_registered(super::mdm::member(device, incarnation));
         let trees = self.volumes.as_ref().map_or(0, Volumes::newest);
-        let told = PgUpdate { config, joiners, replicas, leaving, trusted, is_split: self.layout.is_split, trees };
-        let item = Item::Map(pg, told);
+        let update = PgUpdate { config, joiners, replicas, leaving, trusted, is_split: self.layout.is_split, trees };
+        let item = Item::Map(pg, update);
         self.at(when, SimEvent::ToNode(device, incarnation, item));
     }
 

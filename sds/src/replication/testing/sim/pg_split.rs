@@ -6,11 +6,11 @@
 use pflex_proto::ids::{ChunkId, DeviceId, PgId, PgIndex};
 
 use super::{
-    node::Node,
+    cluster_and_event_queue::{MS, World},
     replica_moves::GcStage,
+    simulated_device::Node,
     store::{Image, PgStore},
     workload::CHUNKS_PER_PG,
-    world::{MS, World},
 };
 use crate::replication::EffectTicket;
 
@@ -84,12 +84,12 @@ impl Node {
         let wholes: Vec<PgId> = self.stores.keys().copied().filter(|pg| !layout.is_child(*pg)).collect();
         for pg in wholes {
             let child = layout.child(pg);
-            let goes = |chunk| layout.pg_of(chunk) == child;
-            let store = self.stores.get_mut(&pg).expect("just seen").split(goes);
+            let is_moved = |chunk| layout.pg_of(chunk) == child;
+            let store = self.stores.get_mut(&pg).expect("just seen").split(is_moved);
             self.stores.insert(child, store);
             let earlier = self.pgs.remove(&child);
             if let Some(core) = self.pgs.get_mut(&pg) {
-                let mut core = core.split_off(child, goes);
+                let mut core = core.split_off(child, is_moved);
                 if let Some(earlier) = earlier {
                     core.adopt_early_message(earlier);
                 }
@@ -117,13 +117,13 @@ impl Node {
 }
 
 impl PgStore {
-    /// Makes all pending changes durable, then splits off the chunks for which `goes` is true.
-    fn split(&mut self, goes: impl Fn(ChunkId) -> bool) -> Self {
+    /// Makes all pending changes durable, then splits off the chunks for which `is_moved` is true.
+    fn split(&mut self, is_moved: impl Fn(ChunkId) -> bool) -> Self {
         self.flush_all();
         self.reserved.clear();
         self.reserved_slots = 0;
         let mut child = Self::default();
-        (child.applied, child.durable) = (self.applied.split(&goes), self.durable.split(&goes));
+        (child.applied, child.durable) = (self.applied.split(&is_moved), self.durable.split(&is_moved));
         child.failed = self.failed.map(|_| EffectTicket(0));
         (child.row, child.dropped) = (self.row, self.dropped);
         child
@@ -131,15 +131,15 @@ impl PgStore {
 }
 
 impl Image {
-    fn split(&mut self, goes: impl Fn(ChunkId) -> bool) -> Self {
+    fn split(&mut self, is_moved: impl Fn(ChunkId) -> bool) -> Self {
         self.floor = self.recovered().highest;
         let mut child = self.clone();
-        child.chunks.retain(|chunk, _| goes(*chunk));
-        child.bad.retain(|(chunk, _)| goes(*chunk));
-        child.operations.retain_chunks(&goes);
-        self.chunks.retain(|chunk, _| !goes(*chunk));
-        self.bad.retain(|(chunk, _)| !goes(*chunk));
-        self.operations.retain_chunks(|chunk| !goes(chunk));
+        child.chunks.retain(|chunk, _| is_moved(*chunk));
+        child.bad.retain(|(chunk, _)| is_moved(*chunk));
+        child.operations.retain_chunks(&is_moved);
+        self.chunks.retain(|chunk, _| !is_moved(*chunk));
+        self.bad.retain(|(chunk, _)| !is_moved(*chunk));
+        self.operations.retain_chunks(|chunk| !is_moved(chunk));
         child
     }
 }

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use pflex_proto::ids::{ChunkId, DeviceId, Epoch, Member, PgId};
 
 use super::{
+    cluster_and_event_queue::{MS, SimEvent, World},
     rng::Rng,
-    world::{MS, SimEvent, World},
 };
 use crate::replication::{CoreConfig, Event, Pg, RoleName, testing::injected_bugs::Bug};
 
@@ -69,37 +69,41 @@ impl Rebalancer {
 impl World {
     /// Starts random drains and moves. Called in each MDM round of the fault phase.
     pub(super) fn plan_moves(&mut self) {
-        let (now, stormy) = (self.now, self.faulty);
+        let (now, faulty) = (self.now, self.faulty);
         let devices: Vec<DeviceId> = self.nodes.keys().copied().collect();
-        let Some(plans) = &mut self.plans else { return };
-        if !stormy || plans.draining.is_some_and(|(_, until)| now > until) {
-            plans.draining = None;
+        let Some(rebalancer) = &mut self.rebalancer else { return };
+        if !faulty || rebalancer.draining.is_some_and(|(_, until)| now > until) {
+            rebalancer.draining = None;
         }
-        if !stormy {
+        if !faulty {
             return;
         }
-        if plans.draining.is_none() && plans.rng.percent(2) {
-            let device = *plans.rng.pick(&devices);
-            plans.draining = Some((device, now + plans.rng.between(2000, 8000) * MS));
+        if rebalancer.draining.is_none() && rebalancer.rng.percent(2) {
+            let device = *rebalancer.rng.pick(&devices);
+            rebalancer.draining = Some((device, now + rebalancer.rng.between(2000, 8000) * MS));
         }
-        let draining = plans.draining.map(|(device, _)| device);
+        let draining = rebalancer.draining.map(|(device, _)| device);
         for pg in self.mdm.pgs() {
-            let (drain, balance, lead, home) =
-                (plans.rng.percent(20), plans.rng.percent(4), plans.rng.percent(3), plans.rng.percent(5));
-            let target = *plans.rng.pick(&devices);
+            let (drain, balance, moves_primary, moves_target) = (
+                rebalancer.rng.percent(20),
+                rebalancer.rng.percent(4),
+                rebalancer.rng.percent(3),
+                rebalancer.rng.percent(5),
+            );
+            let target = *rebalancer.rng.pick(&devices);
             let replicas = self.mdm.replicas(pg).to_vec();
             let from = match draining.filter(|device| drain && replicas.contains(device)) {
                 Some(drained) => Some(drained),
-                None => balance.then(|| *plans.rng.pick(&replicas)),
+                None => balance.then(|| *rebalancer.rng.pick(&replicas)),
             };
             let free = Some(target) != draining;
             let made = match from {
                 Some(from) => free && self.mdm.begin_move(pg, from, target),
-                None => home && free && self.mdm.move_lost(pg, target),
+                None => moves_target && free && self.mdm.move_lost(pg, target),
             };
             if made {
                 self.made.push((target, pg));
-            } else if lead && from.is_none() {
+            } else if moves_primary && from.is_none() {
                 self.mdm.move_primary(pg, target);
             }
         }
@@ -110,7 +114,7 @@ impl World {
 
     /// Creates a replica's store and state machine if missing, as the driver does when it first sees a PG.
     fn ensure_replica(&mut self, device: DeviceId, pg: PgId) {
-        let (now, injected) = (self.now, self.planted);
+        let (now, injected) = (self.now, self.injected);
         let node = self.nodes.get_mut(&device).expect("known node");
         node.stores.entry(pg).or_default();
         if !node.up || node.pgs.contains_key(&pg) {
@@ -134,7 +138,7 @@ impl World {
         }
         let is_assigned = replicas.contains(&device) || config.in_sync.iter().any(|member| member.device == device);
         let copies = replicas.len() - usize::from(leaving.is_some());
-        let early = self.planted.is(Bug::DropLeaving);
+        let early = self.injected.is(Bug::DropLeaving);
         let is_healthy =
             config.primary.is_some() && config.in_sync.len() >= if early { copies } else { replicas.len() };
         let assignment = Assignment {
@@ -152,15 +156,15 @@ impl World {
         if !node.stores.contains_key(&pg) {
             return Ok(());
         }
-        let half = node.stale_replicas.get(&pg) == Some(&GcStage::DeletingChunks);
-        if is_assigned && !half {
+        let is_partial = node.stale_replicas.get(&pg) == Some(&GcStage::DeletingChunks);
+        if is_assigned && !is_partial {
             node.stale_replicas.remove(&pg);
         }
         // A partly deleted replica must not take part in its PG.
-        if half && !self.planted.is(Bug::UsePartlyDeleted) {
+        if is_partial && !self.injected.is(Bug::UsePartlyDeleted) {
             return Ok(());
         }
-        if is_assigned && !half {
+        if is_assigned && !is_partial {
             node.stores.get_mut(&pg).expect("seen above").row = true;
         }
         self.step(device, pg, Event::Config { config, joiners })
@@ -168,10 +172,10 @@ impl World {
 
     /// Advances the garbage collection of a device's stale replicas. Called on each tick.
     pub(super) fn advance_gc(&mut self, device: DeviceId) -> Result<(), String> {
-        let early = self.planted.is(Bug::DropLeaving);
-        let places: BTreeMap<PgId, Assignment> = self.nodes[&device].assignments.clone();
-        for (pg, assignment) in places {
-            let away = assignment.trusted && (!assignment.is_assigned || (early && assignment.is_move_source));
+        let early = self.injected.is(Bug::DropLeaving);
+        let assignments: BTreeMap<PgId, Assignment> = self.nodes[&device].assignments.clone();
+        for (pg, assignment) in assignments {
+            let is_stale = assignment.trusted && (!assignment.is_assigned || (early && assignment.is_move_source));
             let node = self.nodes.get_mut(&device).expect("known node");
             let (Some(store), Some(core)) = (node.stores.get_mut(&pg), node.pgs.get(&pg)) else { continue };
             let stage = node.stale_replicas.get(&pg).copied();
@@ -185,7 +189,7 @@ impl World {
                     self.dropped(device, pg)?;
                     continue;
                 }
-                _ if !away => None,
+                _ if !is_stale => None,
                 None if store.row => Some(GcStage::Unassigned { since: self.now }),
                 None => None,
                 Some(GcStage::Unassigned { since }) => {
@@ -200,7 +204,7 @@ impl World {
                     }
                 }
                 Some(GcStage::DeletingConfig { until }) if self.now < until => {
-                    if self.planted.is(Bug::DropChunksFirst) {
+                    if self.injected.is(Bug::DropChunksFirst) {
                         store.drop_some();
                     }
                     stage
@@ -220,10 +224,10 @@ impl World {
 
     /// Finishes deleting a replica and fetches the configuration that was withheld meanwhile.
     fn dropped(&mut self, device: DeviceId, pg: PgId) -> Result<(), String> {
-        if let Some(plans) = &mut self.plans {
-            plans.dropped += 1;
+        if let Some(rebalancer) = &mut self.rebalancer {
+            rebalancer.dropped += 1;
         }
-        if !self.planted.is(Bug::KeepWatermarkOfDeleted) {
+        if !self.injected.is(Bug::KeepWatermarkOfDeleted) {
             self.step(device, pg, Event::ReplicaDeleted)?;
         }
         let delay = self.mdm_delay(device);

@@ -16,10 +16,10 @@ use pflex_proto::tree::Tree;
 
 use super::{
     client::{Action, Pending},
+    cluster_and_event_queue::{Item, MS, SimEvent, World},
     linearizability::Moment,
     rng::Rng,
     store::{BLOCKS, Data, layers::blocks_of},
-    world::{Item, MS, SimEvent, World},
 };
 use crate::replication::{Effect, Event, Head, Trees, testing::injected_bugs::Bug};
 
@@ -80,7 +80,7 @@ impl Volumes {
 
     fn pick(&mut self, of: impl Fn(&Volume) -> bool) -> Option<u32> {
         let some: Vec<u32> =
-            self.all.iter().filter(|(number, of_it)| **number > 0 && of(of_it)).map(|(n, _)| *n).collect();
+            self.all.iter().filter(|(number, volume)| **number > 0 && of(volume)).map(|(n, _)| *n).collect();
         (!some.is_empty()).then(|| *self.rng.pick(&some))
     }
 }
@@ -172,14 +172,14 @@ impl World {
                 self.forget_volume(number);
             }
             6 if self.faulty => {
-                self.end_primary(self.mdm.pgs()[0]);
+                self.crash_primary(self.mdm.pgs()[0]);
                 return Ok(());
             }
             // Partition the primary from the MDM, so that it is replaced without knowing.
             7 if self.faulty && volumes.rng.percent(20) => {
-                let (pg, away) = (self.mdm.pgs()[0], volumes.rng.between(3500, 6000) * MS);
+                let (pg, downtime) = (self.mdm.pgs()[0], volumes.rng.between(3500, 6000) * MS);
                 if let Some(primary) = self.mdm.config(pg).primary {
-                    self.nodes.get_mut(&primary).expect("known node").mdm_blocked_until = self.now + away;
+                    self.nodes.get_mut(&primary).expect("known node").mdm_blocked_until = self.now + downtime;
                 }
                 return Ok(());
             }
@@ -208,12 +208,12 @@ impl World {
         if volumes.rng.percent(40) {
             let pgs = self.mdm.pgs();
             let pg = *volumes.rng.pick(&pgs);
-            self.end_primary(pg);
+            self.crash_primary(pg);
         }
         Ok(())
     }
 
-    fn end_primary(&mut self, pg: PgId) {
+    fn crash_primary(&mut self, pg: PgId) {
         let Some(volumes) = &mut self.volumes else { return };
         let (delay, back) = (volumes.rng.below(6 * MS), volumes.rng.between(50, 900) * MS);
         if let Some(primary) = self.mdm.config(pg).primary {
@@ -262,7 +262,7 @@ impl World {
         let Some(volumes) = self.volumes.as_ref().filter(|_| body.volume > 0) else {
             return self.history.read((body.register(), block), value, body.called, returned);
         };
-        let Some(Volume { frozen, taken_at: Some(cut), .. }) = volumes.all.get(&body.volume).copied() else {
+        let Some(Volume { frozen, taken_at: Some(barrier_at), .. }) = volumes.all.get(&body.volume).copied() else {
             return Ok(());
         };
         if value >> VOLUME == u64::from(body.volume) {
@@ -271,7 +271,7 @@ impl World {
         if !frozen {
             self.history.read((body.register(), block), 0, body.called, returned)?;
         }
-        self.history.read((body.chunk, block), value, cut, cut)
+        self.history.read((body.chunk, block), value, barrier_at, barrier_at)
     }
 
     // ---- snapshot layer trees
@@ -306,8 +306,8 @@ impl World {
                 continue;
             }
             let (delay, incarnation) = (self.mdm_delay(device), self.nodes[&device].incarnation);
-            let beat = Item::MayMerge(Arc::clone(&permission));
-            self.after(delay, SimEvent::ToNode(device, incarnation, beat));
+            let item = Item::MayMerge(Arc::clone(&permission));
+            self.after(delay, SimEvent::ToNode(device, incarnation, item));
             let sent = self.volumes.as_mut().expect("seen above").sent.insert(device, newest);
             if sent != Some(newest) || self.nodes[&device].trees < newest {
                 let arrives = self.watch_ends.entry(device).or_default();
@@ -335,12 +335,12 @@ impl World {
         let Some(volumes) = &mut self.volumes else { return };
         let node = self.nodes.get_mut(&device).expect("known node");
         let permission = Arc::clone(&node.may_merge);
-        let revision = if self.planted.is(Bug::MergeUnknown) { node.trees } else { permission.tree };
+        let revision = if self.injected.is(Bug::MergeUnknown) { node.trees } else { permission.tree };
         let tree = Arc::clone(&volumes.trees[revision][&VtreeId(1)]);
         for (pg, store) in &mut node.stores {
             let epoch = node.pgs.get(pg).and_then(|core| core.epoch());
             let in_force = node.trees >= revision && epoch >= permission.epochs.get(pg).copied();
-            if !in_force && !self.planted.is(Bug::MergeBeforeMap) {
+            if !in_force && !self.injected.is(Bug::MergeBeforeMap) {
                 continue;
             }
             let compared = |chunk| node.pgs.get(pg).is_some_and(|core| !core.may_merge(chunk));
@@ -362,8 +362,8 @@ impl World {
         if write.layer == LayerId(0) || !serves {
             return Ok(());
         }
-        let copy = store.applied.chunks.get(&write.chunk);
-        let has = copy.is_some_and(|copy| copy.is_allocated(write.layer, write.extent));
+        let stored = store.applied.chunks.get(&write.chunk);
+        let has = stored.is_some_and(|stored| stored.is_allocated(write.layer, write.extent));
         if !has && (taken as usize) < blocks_of(write.extent).len() {
             return Err(format!("L14: pg {pg} on {device}: {write:?} is ordered without reserved space"));
         }

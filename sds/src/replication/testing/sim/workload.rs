@@ -4,9 +4,9 @@ use pflex_proto::ids::{ChunkId, ChunkIndex, DeviceId, Epoch, LayerId, OperationI
 
 use super::{
     client::{Action, Pending},
+    cluster_and_event_queue::{Item, MS, SimEvent, World},
     pg_split::PgLayout,
     store::{BLOCKS, Data, ZEROS},
-    world::{Item, MS, SimEvent, World},
 };
 use crate::replication::{
     ClientFlush, ClientRead, ClientWrite, CoreConfig, Event, Extent, Outcome, PgRejection, RequestId, WriteKind,
@@ -32,8 +32,8 @@ impl World {
         let wholes = self.parent_pgs();
         let pg = *self.rng.pick(&wholes);
         if self.mdm.writeback && self.rng.percent(12) {
-            let half = self.layout.is_split && self.rng.percent(50);
-            return self.begin_flush(client, if half { self.layout.child(pg) } else { pg });
+            let in_child = self.layout.is_split && self.rng.percent(50);
+            return self.begin_flush(client, if in_child { self.layout.child(pg) } else { pg });
         }
         let mut chunk = chunk(pg, self.rng.below(CHUNKS_PER_PG));
         let mut block = self.rng.below(BLOCKS as u64) as usize;
@@ -113,8 +113,8 @@ impl World {
             self.check_history()?;
             self.memory_losses += 1;
             self.next += 1;
-            let groups = self.layout;
-            self.history.lose_unflushed(self.next, |of| groups.pg_of(of) == pg);
+            let layout = self.layout;
+            self.history.lose_unflushed(self.next, |of| layout.pg_of(of) == pg);
         }
         Ok(())
     }
@@ -172,7 +172,7 @@ impl World {
     pub(super) fn force_promotions(&mut self) -> Result<(u64, u64), String> {
         // Check linearizability now, because recording the data loss weakens the check.
         self.check_history()?;
-        let (mut promoted, mut halves) = (0, 0);
+        let (mut promoted, mut partial) = (0, 0);
         for pg in self.mdm.pgs() {
             // Skip PGs whose old replicas still run: real IO tokens would have expired by now, but they are not
             // modelled.
@@ -182,12 +182,12 @@ impl World {
             let Some(device) = self.mdm.force(pg) else { continue };
             promoted += 1;
             let store = &self.nodes[&device].stores[&pg].applied;
-            halves += store.chunks.values().filter(|chunk| chunk.version.is_none()).count() as u64;
+            partial += store.chunks.values().filter(|chunk| chunk.version.is_none()).count() as u64;
             self.abandon_writes(pg);
             self.history.lose(|of| (0..CHUNKS_PER_PG).any(|index| chunk(pg, index) == of));
             self.oracle.forget_operations();
         }
-        Ok((promoted, halves))
+        Ok((promoted, partial))
     }
 
     /// Abandons a PG's pending writes and FLUSHes. A partly resynced replica may have a write's data without its
@@ -244,8 +244,8 @@ impl World {
         let (pg, chunk, extent) = (body.pg, body.chunk, body.extent());
         let node = &self.nodes[&device];
         // If client and device disagree about the split, the request never reaches a state machine.
-        let groups = PgLayout { is_split: node.is_split, ..self.layout };
-        if groups.pg_of(chunk) != pg && !matches!(body.action, Action::Flush(..)) {
+        let layout = PgLayout { is_split: node.is_split, ..self.layout };
+        if layout.pg_of(chunk) != pg && !matches!(body.action, Action::Flush(..)) {
             return Ok(());
         }
         if !matches!(body.action, Action::Flush(..)) {
@@ -253,10 +253,10 @@ impl World {
         }
         let Some(store) = self.nodes[&device].stores.get(&pg) else { return Ok(()) };
         let Some(head) = self.head_of(body.volume) else { return Ok(()) };
-        let copy = store.applied.chunks.get(&chunk);
+        let stored = store.applied.chunks.get(&chunk);
         let creates_chunk = match head.is_upper_layer() {
-            true => copy.is_none_or(|copy| !copy.is_allocated(head.layer, extent)),
-            false => copy.is_none(),
+            true => stored.is_none_or(|stored| !stored.is_allocated(head.layer, extent)),
+            false => stored.is_none(),
         };
         self.requests.insert((device, id), (client, pending, chunk));
         super::faults::media_errors::corrupt_before_request(self, device, pg, chunk);
@@ -293,9 +293,10 @@ impl World {
         let Some((client, pending, chunk)) = self.requests.remove(&(device, request)) else {
             return Err(format!("request {request:?} was answered twice"));
         };
-        let asked = self.clients[client].pending.get(&pending);
-        self.oracle.check_reply(self.now, &self.nodes, device, (pg, chunk), &outcome, asked)?;
-        if let (Outcome::Flushed { .. }, Some(Action::Flush(named, _))) = (&outcome, asked.map(|asked| &asked.action))
+        let operation = self.clients[client].pending.get(&pending);
+        self.oracle.check_reply(self.now, &self.nodes, device, (pg, chunk), &outcome, operation)?;
+        if let (Outcome::Flushed { .. }, Some(Action::Flush(named, _))) =
+            (&outcome, operation.map(|operation| &operation.action))
             && self.nodes[&device].pgs[&pg].config().is_none_or(|config| config.volatility != *named)
         {
             // Compare with the replica's id, not the MDM's: a past epoch may still reply. The writes that it covers
@@ -342,8 +343,8 @@ impl World {
                 if let Some(dirty) = self.clients[client].dirty.get_mut(&body.pg) {
                     // Writes acknowledged after the FLUSH was issued stay dirty.
                     let is_covered = |of: &ChunkId, version| {
-                        let place = ChunkId { layer: LayerId(0), ..*of };
-                        covered.get(&place).is_some_and(|to| version <= *to)
+                        let stack = ChunkId { layer: LayerId(0), ..*of };
+                        covered.get(&stack).is_some_and(|to| version <= *to)
                     };
                     for (register, value) in &dirty.values {
                         if self

@@ -6,9 +6,9 @@
 use pflex_proto::ids::{ChunkId, DeviceId, PgId};
 
 use super::{
+    cluster_and_event_queue::World,
     rng::Rng,
     store::{BLOCKS, is_zeros},
-    world::World,
 };
 use crate::replication::{ChunkEntry, testing::injected_bugs::Bug};
 
@@ -40,9 +40,9 @@ impl World {
         }
         let node = &self.nodes[&device];
         let (Some(core), Some(store)) = (node.pgs.get(&pg), node.stores.get(&pg)) else { return Ok(()) };
-        let copy = store.applied.chunks.get(&chunk).cloned();
-        let found = copy.as_ref().map(|copy| ChunkEntry { chunk, version: copy.version });
-        let blocks = copy.map_or([0; BLOCKS], |copy| copy.blocks);
+        let stored = store.applied.chunks.get(&chunk).cloned();
+        let found = stored.as_ref().map(|stored| ChunkEntry { chunk, version: stored.version });
+        let blocks = stored.map_or([0; BLOCKS], |stored| stored.blocks);
         if !blocks.iter().all(|value| is_zeros(*value)) || !core.reads_zeros(node.clock(self.now), &node.leases, found)
         {
             return Ok(());

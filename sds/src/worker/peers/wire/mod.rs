@@ -5,28 +5,28 @@
 //! `pflex_proto::codec`.
 //!
 //! A message about layers above 0 has the tag [`LAYERED`] and a tree before its own tag, and its lists name layers
-//! ([`layers`]). All other messages are encoded as in protocol versions without layers.
+//! ([`snapshot_layer_fields`]). All other messages are encoded as in protocol versions without layers.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use pflex_proto::{
+    block_and_chunk_sizes::BLOCKS_PER_CHUNK,
     codec::{CodecError, Reader, Wire},
-    geometry::BLOCKS_PER_CHUNK,
     ids::{Epoch, LayerId, Member, OperationId, PgId},
     tree::Tree,
 };
 
-pub(in crate::worker) use self::layers::{LAYERS_SINCE, LastTrees, is_layered};
+pub(in crate::worker) use self::snapshot_layer_fields::{LAYERS_SINCE, LastTrees, is_layered};
 use crate::{
-    payload::Payload,
+    checksummed_payload::Payload,
     replication::{
         Body, ChunkEntry, ClientKey, Extent, LeaseGrant, LeaseRequest, Message, OperationEntry, OperationSnapshot,
         OrderedWrite, ReservationId, Round, Time, VerifiedChunk, WriteKind, limits,
     },
 };
 
-mod layers;
+mod snapshot_layer_fields;
 
 /// The first protocol version in which a chunk reservation may use spare space.
 pub(crate) const SPARE_SINCE: u16 = 3;
@@ -87,14 +87,14 @@ impl Encoder<'_> {
             }
             Body::SumsRequest { round, chunk, tree: _ } => self.put(&9_u8).put(&round.0).put(chunk),
             Body::Sums { round, chunk, sums } => self.put(&10_u8).put(&round.0).put(chunk).sums(sums),
-            Body::Fix { round, chunk, image, operations } => {
-                self.put(&11_u8).put(&round.0).put(chunk).image(image);
+            Body::Fix { round, chunk, delta, operations } => {
+                self.put(&11_u8).put(&round.0).put(chunk).delta(delta);
                 self.list(operations, Self::operation)
             }
             Body::Fixed { round, chunk } => self.put(&12_u8).put(&round.0).put(chunk),
             Body::Open { round, last, operations } => self.put(&13_u8).put(&round.0).put(last).operations(operations),
             Body::Opened { round } => self.put(&14_u8).put(&round.0),
-            Body::SyncChunk { round, chunk, image } => self.put(&15_u8).put(&round.0).put(chunk).image(image),
+            Body::SyncChunk { round, chunk, delta } => self.put(&15_u8).put(&round.0).put(chunk).delta(delta),
             Body::ChunkSynced { round, chunk } => self.put(&16_u8).put(&round.0).put(chunk),
             Body::JoinEnd { round, last, watermark, operations } => {
                 self.put(&17_u8).put(&round.0).put(last).put(watermark).operations(operations)
@@ -163,7 +163,7 @@ impl Encoder<'_> {
             WriteKind::Zeroes => self.data(None),
         }
         if self.layered {
-            self.put(&write.layer).put(&write.reservation.map(|ask| ask.0));
+            self.put(&write.layer).put(&write.reservation.map(|id| id.0));
         }
         self
     }
@@ -241,13 +241,13 @@ impl Decoder<'_> {
             11 => Body::Fix {
                 round: self.round()?,
                 chunk: self.get()?,
-                image: self.image()?,
+                delta: self.delta()?,
                 operations: self.list(MAX_OPERATIONS, Self::operation)?,
             },
             12 => Body::Fixed { round: self.round()?, chunk: self.get()? },
             13 => Body::Open { round: self.round()?, last: self.get()?, operations: self.operations()? },
             14 => Body::Opened { round: self.round()? },
-            15 => Body::SyncChunk { round: self.round()?, chunk: self.get()?, image: self.image()? },
+            15 => Body::SyncChunk { round: self.round()?, chunk: self.get()?, delta: self.delta()? },
             16 => Body::ChunkSynced { round: self.round()?, chunk: self.get()? },
             17 => Body::JoinEnd {
                 round: self.round()?,
@@ -370,8 +370,8 @@ pub(crate) fn payloads(message: &Message<Payload>) -> Vec<&Payload> {
     match &message.body {
         Body::Write { write: OrderedWrite { kind: WriteKind::Data(payload), .. }, .. } => vec![payload],
         Body::Blocks { data: Some(payload), .. } => vec![payload],
-        Body::Fix { image, .. } | Body::SyncChunk { image, .. } => {
-            image.runs.iter().filter_map(|run| run.content.data()).collect()
+        Body::Fix { delta, .. } | Body::SyncChunk { delta, .. } => {
+            delta.runs.iter().filter_map(|run| run.content.data()).collect()
         }
         _ => Vec::new(),
     }

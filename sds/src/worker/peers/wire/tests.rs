@@ -77,11 +77,11 @@ fn bodies() -> Vec<Body<Payload>> {
         },
         Body::SumsRequest { round, chunk, tree: None },
         Body::Sums { round, chunk, sums: Sums::Plain(vec![1, 2, 3]) },
-        Body::Fix { round, chunk, image: image.clone(), operations: operations() },
+        Body::Fix { round, chunk, delta: image.clone(), operations: operations() },
         Body::Fixed { round, chunk },
         Body::Open { round, last: seq, operations: snapshot.clone() },
         Body::Opened { round },
-        Body::SyncChunk { round, chunk, image },
+        Body::SyncChunk { round, chunk, delta: image },
         Body::ChunkSynced { round, chunk },
         Body::JoinEnd { round, last: seq, watermark: seq, operations: snapshot },
         Body::JoinReady { round },
@@ -129,7 +129,7 @@ fn layered_bodies() -> Vec<Body<Payload>> {
     let sums = Sums::Layers(tree.clone().unwrap(), vec![of]);
     let bad = vec![LayerBlock { layer: head, block: 9 }];
     let verified = VerifiedChunk { version, sums: sums.clone(), bad };
-    let living = LiveLayer { layer: head, tree: tree.clone() };
+    let live = LiveLayer { layer: head, tree: tree.clone() };
     let Body::Write { write, .. } = bodies().swap_remove(0) else { panic!("it is the first one") };
     let write = OrderedWrite { layer: head, reservation: Some(ReservationId(77)), ..write };
     let (previous, committed) = (Sequence(1), Sequence(1));
@@ -138,12 +138,12 @@ fn layered_bodies() -> Vec<Body<Payload>> {
         Body::SumsRequest { round, chunk, tree: tree.clone() },
         Body::SumsRequest { round, chunk, tree: other },
         Body::Sums { round, chunk, sums },
-        Body::Fix { round, chunk, image: image.clone(), operations: operations() },
-        Body::SyncChunk { round, chunk, image },
+        Body::Fix { round, chunk, delta: image.clone(), operations: operations() },
+        Body::SyncChunk { round, chunk, delta: image },
         Body::Verify { round, scrub: round, chunk, tree },
         Body::Verified { round, scrub: round, chunk, verified },
-        Body::FetchBlocks { round, chunk, live_layer: living.clone(), extent: Extent::block(9) },
-        Body::Blocks { round, chunk, live_layer: living, extent: Extent::block(9), version, data: Some(data(1, 5)) },
+        Body::FetchBlocks { round, chunk, live_layer: live.clone(), extent: Extent::block(9) },
+        Body::Blocks { round, chunk, live_layer: live, extent: Extent::block(9), version, data: Some(data(1, 5)) },
         Body::ReserveBlocks { round, reservation: ReservationId(77), blocks: 9, spare: true },
         Body::BlocksReserved { round, reservation: ReservationId(77), granted: false },
         Body::KeepBlocks { round, wanted: vec![ReservationId(77), ReservationId(78)] },
@@ -161,8 +161,8 @@ fn every_message_arrives_as_sent_and_no_prefix_of_it_is_a_message() {
         let payload = encode(&message, &mut trees, &mut bytes);
         let decode = |bytes: &[u8], payload| decode(bytes, payload, &mut LastTrees::default());
         assert_eq!(decode(&bytes, payload.clone()), Ok(message.clone()));
-        for cut in 0..bytes.len() {
-            assert!(decode(&bytes[..cut], payload.clone()).is_err(), "{message:?} truncated to {cut}");
+        for length in 0..bytes.len() {
+            assert!(decode(&bytes[..length], payload.clone()).is_err(), "{message:?} truncated to {length}");
         }
         if !payload.is_empty() {
             assert!(decode(&bytes, payload.slice(1..)).is_err(), "truncated payload");
@@ -208,7 +208,7 @@ fn leases_arrive_as_sent() {
 }
 
 proptest! {
-    #![proptest_config(pflex_proto::testing::proptest_config())]
+    #![proptest_config(pflex_proto::test_seed::proptest_config())]
 
     #[test]
     fn garbage_never_panics(bytes: Vec<u8>, payload: Vec<u8>) {

@@ -7,14 +7,14 @@
 use std::sync::Arc;
 
 use pflex_proto::{
+    block_and_chunk_sizes::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
     data::BLOCK_WORDS,
-    geometry::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
     ids::{ChunkId, LayerId, PgId, Version, VolumeId},
     tree::{LayerResolution, Tree, View},
 };
 
 use crate::{
-    payload::Payload,
+    checksummed_payload::Payload,
     replication::{
         BlockRun, ChunkDelta, Event, Extent, LayerBlock, LayerSums, LiveLayer, Round, RunContent, Sums, Trees,
         VerifiedChunk,
@@ -22,12 +22,12 @@ use crate::{
     store::{BlockRange, LayerRun, Read, Run, Store},
     worker::{
         io::store_reads::{DiskReader, ReadCompletion},
-        snapshot::head_layers::HeadLayers,
+        snapshot::writable_layer_choice::HeadLayers,
     },
 };
 
 /// Maximum number of data blocks in one delta: 1 MiB, as for a chunk without layers.
-const MAX_IMAGE_BLOCKS: u16 = BLOCKS_PER_CHUNK as u16;
+const MAX_DELTA_BLOCKS: u16 = BLOCKS_PER_CHUNK as u16;
 
 /// A run of blocks in one layer where another replica differs, and what the local layer holds there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -82,7 +82,7 @@ impl DiskReader<'_> {
         theirs: &[LayerSums],
     ) {
         let version = self.store.chunk(chunk).and_then(|entry| entry.version);
-        let (differs, more) = truncate_runs(compare(&layer_sums(self.store, chunk, &tree), theirs), MAX_IMAGE_BLOCKS);
+        let (differs, more) = truncate_runs(compare(&layer_sums(self.store, chunk, &tree), theirs), MAX_DELTA_BLOCKS);
         let mut read = |part: &DifferingRun| {
             (part.content == BlockContent::Data)
                 .then(|| self.store.read_through(&tree.layer_view(part.layer), chunk, part.blocks))
@@ -91,8 +91,8 @@ impl DiskReader<'_> {
         let fetched = self.completions.clone();
         tokio::task::spawn_local(async move {
             let runs = read_runs(parts).await;
-            let image = runs.map(|runs| ChunkDelta { version, tree: Some(tree), runs, more });
-            let found = Event::DeltaRead { round, chunk, image };
+            let delta = runs.map(|runs| ChunkDelta { version, tree: Some(tree), runs, more });
+            let found = Event::DeltaRead { round, chunk, delta };
             // The receiver is gone if the event loop has ended.
             drop(fetched.send(ReadCompletion::Event { pg, found }));
         });
@@ -176,22 +176,22 @@ pub(crate) fn changed_blocks(
 }
 
 /// Reads a live layer's data for another replica.
-pub(crate) fn read_layer(store: &mut Store, of: &LiveLayer, chunk: ChunkId, range: BlockRange) -> Read {
-    match &of.tree {
+pub(crate) fn read_layer(store: &mut Store, live_layer: &LiveLayer, chunk: ChunkId, range: BlockRange) -> Read {
+    match &live_layer.tree {
         None => store.read(chunk, range),
-        Some(tree) => store.read_through(&tree.layer_view(of.layer), chunk, range),
+        Some(tree) => store.read_through(&tree.layer_view(live_layer.layer), chunk, range),
     }
 }
 
 /// Returns whether this replica can supply a block of a live layer for a repair. A hole stands for zeros that the other
 /// replica has written, but only under the tree in force here: under an older one, the block may have been merged into
 /// another layer.
-pub(crate) fn can_supply(store: &Store, trees: &Trees, of: &LiveLayer, stack: ChunkId, extent: Extent) -> bool {
-    let Some(tree) = &of.tree else { return true };
-    let reads_zeros = |block| store.source_layer(&tree.view(of.layer), stack, block).is_none();
-    find_stored_block(store, of, stack, extent).is_some()
+pub(crate) fn can_supply(store: &Store, trees: &Trees, live_layer: &LiveLayer, stack: ChunkId, extent: Extent) -> bool {
+    let Some(tree) = &live_layer.tree else { return true };
+    let reads_zeros = |block| store.source_layer(&tree.view(live_layer.layer), stack, block).is_none();
+    find_stored_block(store, live_layer, stack, extent).is_some()
         || (trees.get(&stack.vtree) == Some(tree)
-            && tree.resolve(of.layer) == LayerResolution::Live(of.layer)
+            && tree.resolve(live_layer.layer) == LayerResolution::Live(live_layer.layer)
             && u16::try_from(extent.offset / BLOCK_SIZE).is_ok_and(reads_zeros))
 }
 
@@ -199,35 +199,35 @@ pub(crate) fn can_supply(store: &Store, trees: &Trees, of: &LiveLayer, stack: Ch
 /// checksum.
 pub(crate) fn find_stored_block(
     store: &Store,
-    of: &LiveLayer,
+    live_layer: &LiveLayer,
     stack: ChunkId,
     extent: Extent,
 ) -> Option<(ChunkId, u32)> {
     let block = u16::try_from(extent.offset / BLOCK_SIZE).ok()?;
-    match &of.tree {
+    match &live_layer.tree {
         None => Some((stack, *store.checksums(stack)?.blocks.get(usize::from(block))?)),
         Some(tree) => {
-            let (layer, checksum) = store.source_layer(&tree.layer_view(of.layer), stack, block)?;
+            let (layer, checksum) = store.source_layer(&tree.layer_view(live_layer.layer), stack, block)?;
             Some((ChunkId { layer, ..stack }, checksum))
         }
     }
 }
 
 fn layer_sums(store: &Store, stack: ChunkId, tree: &Tree) -> Vec<LayerSums> {
-    let of = |sums: crate::store::LayerSums| {
+    let live_layer = |sums: crate::store::LayerSums| {
         let crate::store::LayerSums { layer, written, zeroed, sums } = sums;
         LayerSums { layer, written, zeroed, sums }
     };
-    store.sums(stack, tree).into_iter().map(of).collect()
+    store.sums(stack, tree).into_iter().map(live_layer).collect()
 }
 
 /// Converts a delta into store changes, using the tree that the delta was made with (L11): a block marked `Absent` is
 /// removed from every layer that counted as the named layer in that tree, whatever was merged since. Returns `None` for
 /// an invalid block range.
-pub(crate) fn image_to_changes(store: &Store, stack: ChunkId, image: ChunkDelta<Payload>) -> Option<Vec<LayerRun>> {
+pub(crate) fn delta_to_changes(store: &Store, stack: ChunkId, delta: ChunkDelta<Payload>) -> Option<Vec<LayerRun>> {
     let present = store.layers_of(stack);
-    let mut changes = Vec::with_capacity(image.runs.len());
-    for BlockRun { layer, first_block, blocks, content } in image.runs {
+    let mut changes = Vec::with_capacity(delta.runs.len());
+    for BlockRun { layer, first_block, blocks, content } in delta.runs {
         let blocks = BlockRange::new(first_block, blocks)?;
         match content {
             RunContent::Data(Payload { data, checksums }) => {
@@ -236,7 +236,7 @@ pub(crate) fn image_to_changes(store: &Store, stack: ChunkId, image: ChunkDelta<
             }
             RunContent::Zeros => changes.push(LayerRun { layer, run: Run::zeros(blocks), is_zero_marker: true }),
             RunContent::Absent => {
-                let counts = |known: &LayerId| image.tree.as_ref().map(|tree| tree.resolve(*known));
+                let counts = |known: &LayerId| delta.tree.as_ref().map(|tree| tree.resolve(*known));
                 let same = |known: &&LayerId| **known == layer || counts(known) == Some(LayerResolution::Live(layer));
                 let all = present.iter().filter(same);
                 changes.extend(all.map(|layer| LayerRun {
@@ -274,12 +274,12 @@ fn block_contents(sums: Option<&LayerSums>) -> Vec<(BlockContent, u32)> {
         return vec![(BlockContent::Absent, 0); usize::from(BlockRange::WHOLE.count())];
     };
     let mut sums = sums.iter().copied();
-    let of = |block: usize| match (has(written, block), has(zeroed, block)) {
+    let live_layer = |block: usize| match (has(written, block), has(zeroed, block)) {
         (true, _) => (BlockContent::Data, sums.next().unwrap_or_default()),
         (false, true) => (BlockContent::Zeros, 0),
         (false, false) => (BlockContent::Absent, 0),
     };
-    (0..usize::from(BlockRange::WHOLE.count())).map(of).collect()
+    (0..usize::from(BlockRange::WHOLE.count())).map(live_layer).collect()
 }
 
 /// Returns the runs in which two replicas differ, lowest layer first, each with its state in `own`.
@@ -312,19 +312,19 @@ fn compare(own: &[LayerSums], theirs: &[LayerSums]) -> Vec<DifferingRun> {
     parts
 }
 
-/// Truncates `parts` to at most `most` data blocks. Also returns whether anything was left out.
-fn truncate_runs(parts: Vec<DifferingRun>, most: u16) -> (Vec<DifferingRun>, bool) {
-    let (mut taken, mut room) = (Vec::with_capacity(parts.len()), most);
+/// Truncates `parts` to at most `max_blocks` data blocks. Also returns whether anything was left out.
+fn truncate_runs(parts: Vec<DifferingRun>, max_blocks: u16) -> (Vec<DifferingRun>, bool) {
+    let (mut taken, mut budget) = (Vec::with_capacity(parts.len()), max_blocks);
     for mut part in parts {
         let count = part.blocks.count();
-        if part.content == BlockContent::Data && count > room {
-            if let Some(blocks) = BlockRange::new(part.blocks.first(), room) {
+        if part.content == BlockContent::Data && count > budget {
+            if let Some(blocks) = BlockRange::new(part.blocks.first(), budget) {
                 part.blocks = blocks;
                 taken.push(part);
             }
             return (taken, true);
         }
-        room -= if part.content == BlockContent::Data { count } else { 0 };
+        budget -= if part.content == BlockContent::Data { count } else { 0 };
         taken.push(part);
     }
     (taken, false)

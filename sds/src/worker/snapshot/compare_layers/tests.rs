@@ -89,16 +89,16 @@ impl TestReplica {
     }
 
     /// Returns the delta that makes `other` equal to this replica.
-    async fn image_for(&mut self, other: &Self, tree: &Arc<Tree>) -> ChunkDelta<Payload> {
+    async fn delta_for(&mut self, other: &Self, tree: &Arc<Tree>) -> ChunkDelta<Payload> {
         let theirs = checksums(&other.worker.store, stack(), Some(Arc::clone(tree)));
         let found = self.execute(Effect::ReadDelta { round: Round(1), chunk: stack(), theirs }).await;
-        let Event::DeltaRead { image: Some(image), .. } = found else { panic!("{found:?}") };
-        image
+        let Event::DeltaRead { delta: Some(delta), .. } = found else { panic!("{found:?}") };
+        delta
     }
 
-    async fn fix(&mut self, image: ChunkDelta<Payload>) {
+    async fn fix(&mut self, delta: ChunkDelta<Payload>) {
         let (chunk, operations) = (stack(), Vec::new());
-        self.change(|ticket| Effect::FixChunk { ticket, chunk, image, operations }).await;
+        self.change(|ticket| Effect::FixChunk { ticket, chunk, delta, operations }).await;
     }
 
     async fn merge(&mut self, tree: &Tree) {
@@ -134,23 +134,26 @@ async fn local(test: impl Future<Output = ()>) {
 
 /// A resyncing replica receives its delta in parts, in any order.
 #[tokio::test]
-async fn zeros_that_come_before_the_data_below_them_hide_it_all_the_same() {
+async fn zeros_that_arrive_before_lower_layer_data_still_hide_it() {
     local(async {
         let (tree, _, [snapshot, head]) = trees();
         let of = |layer, content| BlockRun { layer, first_block: 1, blocks: 1, content };
         let part = |run| ChunkDelta { version: None, tree: Some(Arc::clone(&tree)), runs: vec![run], more: true };
         for (noted, seen) in [(true, 0), (false, 7)] {
-            let mut copy = TestReplica::new();
-            copy.change(|ticket| Effect::MarkUnsynced { ticket, chunk: stack() }).await;
+            let mut replica = TestReplica::new();
+            replica.change(|ticket| Effect::MarkUnsynced { ticket, chunk: stack() }).await;
             // Nothing is below the zeros yet. An ordinary zero write would record no marker, and the trimmed data would
             // reappear.
             let zeros = part(of(head, if noted { RunContent::Zeros } else { RunContent::Absent }));
-            copy.change(|ticket| Effect::WriteBlocks { ticket, chunk: stack(), image: zeros }).await;
+            replica.change(|ticket| Effect::WriteBlocks { ticket, chunk: stack(), delta: zeros }).await;
             let below = part(of(snapshot, RunContent::Data(bytes(7))));
-            copy.change(|ticket| Effect::WriteBlocks { ticket, chunk: stack(), image: below }).await;
+            replica.change(|ticket| Effect::WriteBlocks { ticket, chunk: stack(), delta: below }).await;
             let version = Some(version(9));
-            copy.change(|ticket| Effect::SetVersion { ticket, chunk: stack(), version }).await;
-            assert_eq!((copy.first_bytes(&tree, snapshot).await[1], copy.first_bytes(&tree, head).await[1]), (7, seen));
+            replica.change(|ticket| Effect::SetVersion { ticket, chunk: stack(), version }).await;
+            assert_eq!(
+                (replica.first_bytes(&tree, snapshot).await[1], replica.first_bytes(&tree, head).await[1]),
+                (7, seen)
+            );
         }
     })
     .await;
@@ -158,31 +161,31 @@ async fn zeros_that_come_before_the_data_below_them_hide_it_all_the_same() {
 
 /// Only one of two replicas has merged snapshot layers. Whichever tree they are compared by, they end up equal.
 #[tokio::test]
-async fn an_image_is_applied_by_the_tree_that_it_was_made_with() {
+async fn a_delta_is_applied_by_the_tree_that_it_was_made_with() {
     local(async {
         let (with, without, [snapshot, head]) = trees();
-        let mut copies = [TestReplica::new(), TestReplica::new()];
-        for copy in &mut copies {
-            copy.write(LayerId(0), 0, Some(1)).await;
-            copy.write(snapshot, 1, Some(2)).await;
-            copy.write(head, 2, Some(3)).await;
+        let mut replicas = [TestReplica::new(), TestReplica::new()];
+        for replica in &mut replicas {
+            replica.write(LayerId(0), 0, Some(1)).await;
+            replica.write(snapshot, 1, Some(2)).await;
+            replica.write(head, 2, Some(3)).await;
         }
-        let [primary, other] = &mut copies;
+        let [primary, other] = &mut replicas;
         other.merge(&without).await;
         assert_eq!(other.worker.store.layers_of(stack()), [LayerId(0), head]);
-        let image = primary.image_for(other, &without).await;
-        assert_eq!(image.runs, [], "no difference under the newer tree");
+        let delta = primary.delta_for(other, &without).await;
+        assert_eq!(delta.runs, [], "no difference under the newer tree");
         // A delta from a deposed primary that has the older tree.
-        let image = primary.image_for(other, &with).await;
-        other.fix(image).await;
+        let delta = primary.delta_for(other, &with).await;
+        other.fix(delta).await;
         assert_eq!(other.first_bytes(&without, head).await, [1, 2, 3, 0]);
         // Undo, in the upper layer, a write that only `other` has. Under its own tree the lower layer would lose the
         // block too.
         other.write(head, 1, Some(9)).await;
-        let image = primary.image_for(other, &with).await;
-        let wrong = ChunkDelta { tree: Some(Arc::clone(&without)), ..image.clone() };
-        for (image, seen) in [(image, [1, 2, 3, 0]), (wrong, [1, 0, 3, 0])] {
-            other.fix(image).await;
+        let delta = primary.delta_for(other, &with).await;
+        let wrong = ChunkDelta { tree: Some(Arc::clone(&without)), ..delta.clone() };
+        for (delta, seen) in [(delta, [1, 2, 3, 0]), (wrong, [1, 0, 3, 0])] {
+            other.fix(delta).await;
             assert_eq!(other.first_bytes(&without, head).await, seen);
         }
     })
@@ -191,22 +194,22 @@ async fn an_image_is_applied_by_the_tree_that_it_was_made_with() {
 
 /// Shows why `Pg::may_merge` forbids merging layers between sending checksums and receiving the delta.
 #[tokio::test]
-async fn a_stack_merged_between_its_checksums_and_an_image_loses_a_block() {
+async fn a_stack_merged_between_its_checksums_and_a_delta_loses_a_block() {
     local(async {
         for merges in [false, true] {
             let (with, without, [snapshot, head]) = trees();
-            let mut copies = [TestReplica::new(), TestReplica::new()];
-            for copy in &mut copies {
-                copy.write(snapshot, 1, Some(2)).await;
+            let mut replicas = [TestReplica::new(), TestReplica::new()];
+            for replica in &mut replicas {
+                replica.write(snapshot, 1, Some(2)).await;
             }
-            let [primary, other] = &mut copies;
+            let [primary, other] = &mut replicas;
             // `other` has a write that the new primary lacks.
             other.write(head, 1, Some(9)).await;
-            let image = primary.image_for(other, &with).await;
+            let delta = primary.delta_for(other, &with).await;
             if merges {
                 other.merge(&without).await;
             }
-            other.fix(image).await;
+            other.fix(delta).await;
             assert_eq!(other.first_bytes(&without, head).await[1] == 2, !merges);
         }
     })
@@ -236,14 +239,14 @@ async fn replicas_that_differ_by_more_than_one_message_converge_in_parts() {
         joiner.change(|ticket| Effect::MarkUnsynced { ticket, chunk: stack() }).await;
         let mut parts = 0;
         loop {
-            let image = primary.image_for(&joiner, &tree).await;
-            let blocks: u16 = image.runs.iter().map(|run| run.blocks).sum();
+            let delta = primary.delta_for(&joiner, &tree).await;
+            let blocks: u16 = delta.runs.iter().map(|run| run.blocks).sum();
             assert!(blocks <= 256, "one message");
             if blocks == 0 {
                 break;
             }
-            assert_eq!(image.more, parts < 3);
-            joiner.change(|ticket| Effect::WriteBlocks { ticket, chunk: stack(), image }).await;
+            assert_eq!(delta.more, parts < 3);
+            joiner.change(|ticket| Effect::WriteBlocks { ticket, chunk: stack(), delta }).await;
             parts += 1;
         }
         assert_eq!(parts, 4);
@@ -260,8 +263,8 @@ async fn replicas_that_differ_by_more_than_one_message_converge_in_parts() {
 async fn a_bad_block_is_reported_and_repaired_in_its_layer() {
     local(async {
         let (tree, _, [snapshot, head]) = trees();
-        let mut copies = [TestReplica::new(), TestReplica::new()];
-        for copy in &mut copies {
+        let mut replicas = [TestReplica::new(), TestReplica::new()];
+        for replica in &mut replicas {
             // Large writes bypass the journal and go straight to the data area.
             for (fill, layer) in [(1, LayerId(0)), (2, snapshot), (3, head)] {
                 let run = Run::data(BlockRange::new(0, 64).unwrap(), vec![fill; 64 * BLOCK_SIZE as usize].into());
@@ -273,16 +276,16 @@ async fn a_bad_block_is_reported_and_repaired_in_its_layer() {
                     runs: vec![],
                     operations: vec![],
                 };
-                copy.worker.store.fix_stack(fix, changes).unwrap();
-                copy.change(|ticket| Effect::ClearFailure { ticket }).await;
+                replica.worker.store.fix_stack(fix, changes).unwrap();
+                replica.change(|ticket| Effect::ClearFailure { ticket }).await;
             }
         }
-        let [copy, other] = &mut copies;
+        let [replica, other] = &mut replicas;
         let (round, chunk) = (Round(3), stack());
         let verify = || Effect::Verify { round, chunk, tree: Some(Arc::clone(&tree)) };
         let geometry = Geometry { units: 16, ..Geometry::for_size(1 << 30, 0).unwrap() };
-        (0..16).for_each(|unit| copy.device.corrupt(geometry.unit_offset(unit) + 5 * u64::from(BLOCK_SIZE) + 17));
-        let Event::Verified { verified, .. } = copy.execute(verify()).await else { panic!("expected `Verified`") };
+        (0..16).for_each(|unit| replica.device.corrupt(geometry.unit_offset(unit) + 5 * u64::from(BLOCK_SIZE) + 17));
+        let Event::Verified { verified, .. } = replica.execute(verify()).await else { panic!("expected `Verified`") };
         assert!(!verified.bad.is_empty(), "some layer has that position of a unit");
         for LayerBlock { layer, block } in verified.bad {
             let (of, extent) = (LiveLayer { layer, tree: Some(Arc::clone(&tree)) }, Extent::block(block));
@@ -291,12 +294,15 @@ async fn a_bad_block_is_reported_and_repaired_in_its_layer() {
             let wrong = bytes(9);
             let repair =
                 |of, data| move |ticket| Effect::Repair { ticket, chunk, live_layer: of, version, extent, data };
-            copy.change(repair(of.clone(), wrong)).await;
-            copy.change(repair(of, data)).await;
+            replica.change(repair(of.clone(), wrong)).await;
+            replica.change(repair(of, data)).await;
         }
-        let Event::Verified { verified, .. } = copy.execute(verify()).await else { panic!("expected `Verified`") };
+        let Event::Verified { verified, .. } = replica.execute(verify()).await else { panic!("expected `Verified`") };
         assert_eq!(verified.bad, []);
-        assert_eq!([copy.first_bytes(&tree, snapshot).await, copy.first_bytes(&tree, head).await], [[2; 4], [3; 4]]);
+        assert_eq!(
+            [replica.first_bytes(&tree, snapshot).await, replica.first_bytes(&tree, head).await],
+            [[2; 4], [3; 4]]
+        );
     })
     .await;
 }
@@ -305,11 +311,11 @@ async fn a_bad_block_is_reported_and_repaired_in_its_layer() {
 async fn a_block_absent_from_a_layer_is_not_supplied_as_zeros() {
     local(async {
         let (tree, _, [snapshot, head]) = trees();
-        let mut copy = TestReplica::new();
-        copy.write(snapshot, 1, Some(2)).await;
+        let mut replica = TestReplica::new();
+        replica.write(snapshot, 1, Some(2)).await;
         for (layer, has) in [(snapshot, true), (head, false)] {
             let of = LiveLayer { layer, tree: Some(Arc::clone(&tree)) };
-            let found = copy
+            let found = replica
                 .execute(Effect::ReadBlocks {
                     round: Round(1),
                     chunk: stack(),
@@ -328,15 +334,15 @@ async fn a_block_absent_from_a_layer_is_not_supplied_as_zeros() {
 async fn a_hole_repairs_written_zeros_unless_the_layer_may_have_been_merged() {
     local(async {
         let (with, without, [snapshot, head]) = trees();
-        let mut copy = TestReplica::new();
-        copy.write(snapshot, 1, Some(2)).await;
+        let mut replica = TestReplica::new();
+        replica.write(snapshot, 1, Some(2)).await;
         let zeros = Some(bytes(0).data);
         for (in_force, layer, expected) in
             [(&with, LayerId(0), zeros), (&without, LayerId(0), None), (&with, head, None)]
         {
-            copy.worker.pgs.set_trees(Arc::new([(stack().vtree, Arc::clone(in_force))].into()));
+            replica.worker.pgs.set_trees(Arc::new([(stack().vtree, Arc::clone(in_force))].into()));
             let of = LiveLayer { layer, tree: Some(Arc::clone(&with)) };
-            let found = copy
+            let found = replica
                 .execute(Effect::ReadBlocks {
                     round: Round(1),
                     chunk: stack(),

@@ -19,8 +19,8 @@ use std::{
 };
 
 use crate::{
+    checksummed_payload::Payload,
     device::{DurabilityBug, MemoryDevice, SECTORS},
-    payload::Payload,
     replication::{
         Body, ClientFlush, ClientKey, ClientWrite, CoreConfig, Effect, Event, Extent, Head, Message, Outcome,
         PgRejection, Proposal, ProposalReason, RequestId, Time, WriteKind,
@@ -32,7 +32,7 @@ use crate::{
     },
 };
 use pflex_proto::{
-    geometry::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
+    block_and_chunk_sizes::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
     ids::{
         ChunkId, ChunkIndex, Epoch, LayerId, Member, OperationId, PgId, PgIndex, PoolId, Revision, SdcId, VolatilityId,
         VolumeId, VtreeId,
@@ -163,8 +163,8 @@ impl Pair {
         }
     }
 
-    fn primary(&self, of: PgId) -> usize {
-        let index = of.index.get() as usize;
+    fn primary(&self, pg_id: PgId) -> usize {
+        let index = pg_id.index.get() as usize;
         (self.first + index + usize::from(self.handed_over[index])) % 2
     }
 
@@ -178,17 +178,17 @@ impl Pair {
     fn configure(&mut self) {
         let members = [self.replicas[0].own(), self.replicas[1].own()];
         for (replica, peer) in [(0, members[1]), (1, members[0])] {
-            for of in [pg(0), pg(1)] {
-                let primary = Some(members[self.primary(of)].device);
+            for pg_id in [pg(0), pg(1)] {
+                let primary = Some(members[self.primary(pg_id)].device);
                 let (epoch, in_sync, volatility) = (self.epoch, members.to_vec(), self.volatility());
                 let (writeback, forced, needs_activation) = (self.writeback, false, false);
                 let config =
-                    CoreConfig { pg: of, epoch, primary, in_sync, volatility, writeback, forced, needs_activation };
+                    CoreConfig { pg: pg_id, epoch, primary, in_sync, volatility, writeback, forced, needs_activation };
                 let worker = &mut self.replicas[replica].worker;
-                worker.pgs.get_or_create(&worker.links, of);
-                worker.pgs.push(of, Event::PeerConnected(peer));
-                worker.pgs.extend(self.volumes.as_ref().map(|volumes| (of, volumes.trees_event())));
-                worker.pgs.push(of, Event::Config { config, joiners: Vec::new() });
+                worker.pgs.get_or_create(&worker.links, pg_id);
+                worker.pgs.push(pg_id, Event::PeerConnected(peer));
+                worker.pgs.extend(self.volumes.as_ref().map(|volumes| (pg_id, volumes.trees_event())));
+                worker.pgs.push(pg_id, Event::Config { config, joiners: Vec::new() });
             }
         }
     }
@@ -211,7 +211,7 @@ impl Pair {
                 self.configure();
                 continue;
             }
-            let served = |of: PgId| self.replicas[self.primary(of)].worker.pgs[&of].core.is_serving();
+            let served = |pg_id: PgId| self.replicas[self.primary(pg_id)].worker.pgs[&pg_id].core.is_serving();
             if served(pg(0)) && served(pg(1)) {
                 return;
             }
@@ -234,7 +234,7 @@ impl Pair {
         }
         some |= !replica.worker.pgs.events().is_empty();
         let mut effects = Vec::new();
-        while let Some((of, _)) = self.replicas[at].worker.pgs.handle_next(|| self.now, &mut effects) {
+        while let Some((pg_id, _)) = self.replicas[at].worker.pgs.handle_next(|| self.now, &mut effects) {
             for effect in effects.drain(..) {
                 match effect {
                     Effect::Send(message) => self.send(message),
@@ -242,16 +242,16 @@ impl Pair {
                     Effect::Propose(Proposal { reason: ProposalReason::HasNewerWrites(_), expected_epoch, .. })
                         if expected_epoch == self.epoch =>
                     {
-                        self.handed_over[of.index.get() as usize] ^= true;
+                        self.handed_over[pg_id.index.get() as usize] ^= true;
                     }
                     Effect::Propose(_) | Effect::FetchConfig { .. } | Effect::RenewLeases => {}
                     other => {
                         if let Effect::Apply { write, .. } = &other
-                            && self.primary(of) == at
+                            && self.primary(pg_id) == at
                         {
                             self.on_ordered(write.chunk, RequestId(write.operation.0));
                         }
-                        self.replicas[at].worker.execute(of, other);
+                        self.replicas[at].worker.execute(pg_id, other);
                     }
                 }
             }
@@ -305,15 +305,15 @@ impl Pair {
     }
 
     /// Sends a FLUSH to one PG, covering every write acknowledged there so far (S14).
-    fn flush(&mut self, of: PgId) {
+    fn flush(&mut self, pg_id: PgId) {
         self.operation += 1;
         let request = RequestId(self.operation);
-        let writes = (0..CHUNKS).filter(|index| pg(*index) == of).flat_map(|index| &self.history[&chunk(index)]);
+        let writes = (0..CHUNKS).filter(|index| pg(*index) == pg_id).flat_map(|index| &self.history[&chunk(index)]);
         let covered = writes.filter(|write| write.answered && !write.must_survive).map(|write| write.request).collect();
         self.flushes.insert(request, covered);
         let flush = ClientFlush { request, epoch: self.epoch, volatility: self.volatility() };
-        let primary = self.primary(of);
-        self.replicas[primary].worker.pgs.push(of, Event::Flush(flush));
+        let primary = self.primary(pg_id);
+        self.replicas[primary].worker.pgs.push(pg_id, Event::Flush(flush));
         self.pump(primary);
     }
 
@@ -340,13 +340,13 @@ impl Pair {
     }
 
     fn write(&mut self, index: u64, blocks: BlockRange, tag: u32) {
-        let (id, of) = (chunk(index), pg(index));
-        let primary = self.primary(of);
+        let (id, pg_id) = (chunk(index), pg(index));
+        let primary = self.primary(pg_id);
         let layer = self.volumes.as_ref().map_or(LayerId(0), |volumes| volumes.random_head(&mut self.random));
         let head = self.volumes.as_ref().map(|volumes| Head::layered(layer, Arc::new(volumes.tree.view(layer))));
         let worker = &mut self.replicas[primary].worker;
         let creates_chunk = tag != 0 && !worker.store.is_allocated(ChunkId { layer, ..id }, blocks);
-        if creates_chunk && layer == LayerId(0) && !worker.store.reserve(of, id, 0) {
+        if creates_chunk && layer == LayerId(0) && !worker.store.reserve(pg_id, id, 0) {
             return;
         }
         self.operation += 1;
@@ -371,7 +371,7 @@ impl Pair {
         };
         let write_of = Write { request, layer, blocks, tag, fua, ordered: false, answered: false, must_survive: false };
         self.history.get_mut(&id).expect("a chunk of the test").push(write_of);
-        worker.pgs.push(of, Event::Write(write));
+        worker.pgs.push(pg_id, Event::Write(write));
         self.pump(primary);
     }
 
@@ -462,23 +462,23 @@ impl Pair {
                 assert_eq!(own, theirs, "L11: the live layers of chunk {index} match, however far each replica merged");
             }
             let writes = self.history.get_mut(&id).expect("a chunk of the test");
-            let promised = writes.iter().rposition(|write| write.must_survive).map_or(0, |last| last + 1);
+            let required = writes.iter().rposition(|write| write.must_survive).map_or(0, |last| last + 1);
             // All volumes must reflect the same prefix of the write order.
             let mut layers = Layers::default();
-            writes[..promised].iter().for_each(|write| layers.put(write));
-            let stands = (promised..=writes.len()).find(|count| {
-                writes[promised..*count].last().into_iter().for_each(|write| layers.put(write));
+            writes[..required].iter().for_each(|write| layers.put(write));
+            let surviving = (required..=writes.len()).find(|count| {
+                writes[required..*count].last().into_iter().for_each(|write| layers.put(write));
                 views.iter().zip(&tags).all(|(view, tags)| layers.visible_tags(view, id.index) == *tags)
             });
-            let Some(stands) = stands else {
-                panic!("I2: chunk {index} matches no prefix of at least {promised} of its writes");
+            let Some(surviving) = surviving else {
+                panic!("I2: chunk {index} matches no prefix of at least {required} of its writes");
             };
             // Non-durable writes that the power loss dropped never come back.
-            writes.truncate(stands);
+            writes.truncate(surviving);
         }
-        for of in [pg(0), pg(1)] {
-            let [own, theirs] = [0, 1].map(|at| sorted(self.replicas[at].worker.store.operations(of)));
-            assert_eq!(own, theirs, "I4: the operation ids of {of}");
+        for pg_id in [pg(0), pg(1)] {
+            let [own, theirs] = [0, 1].map(|at| sorted(self.replicas[at].worker.store.operations(pg_id)));
+            assert_eq!(own, theirs, "I4: the operation ids of {pg_id}");
         }
     }
 }
@@ -511,19 +511,19 @@ async fn run_scenario(seed: u64, kind: Scenario, fault: Option<InjectedFault>) {
         replica.meta.set_manual(true);
     }
     pair.fault = fault;
-    if let Some(InjectedFault::Lie(lie)) = fault {
-        pair.replicas[1].device.set_durability_bug(lie);
+    if let Some(InjectedFault::Lie(disk_bug)) = fault {
+        pair.replicas[1].device.set_durability_bug(disk_bug);
     }
-    let (mut cuts, mut last) = (0, pair.boundary());
-    while cuts < POWER_LOSSES {
+    let (mut power_losses, mut last) = (0, pair.boundary());
+    while power_losses < POWER_LOSSES {
         pair.random_action().await;
-        if cuts >= POWER_LOSSES / 2 && pair.merged == 0 {
+        if power_losses >= POWER_LOSSES / 2 && pair.merged == 0 {
             pair.force_merge().await;
         }
         if pair.boundary() == std::mem::replace(&mut last, pair.boundary()) {
             continue;
         }
-        cuts += 1;
+        power_losses += 1;
         let mut after = pair.after_power_loss();
         after.serve().await;
         after.check().await;
@@ -532,7 +532,7 @@ async fn run_scenario(seed: u64, kind: Scenario, fault: Option<InjectedFault>) {
         after.run_until_idle().await;
         assert!(after.history.values().all(|writes| writes.last().is_some_and(|write| write.answered)));
         if writeback {
-            [pg(0), pg(1)].into_iter().for_each(|of| after.flush(of));
+            [pg(0), pg(1)].into_iter().for_each(|pg_id| after.flush(pg_id));
             after.run_until_idle().await;
             assert!(after.flushes.is_empty(), "a FLUSH hangs");
         }
@@ -554,7 +554,7 @@ fn run(seed: u64, kind: Scenario, fault: Option<InjectedFault>) {
 
 #[test]
 fn power_loss_at_both_replicas_loses_no_acknowledged_write_and_leaves_them_equal() {
-    let given = pflex_proto::testing::seed_from_env();
+    let given = pflex_proto::test_seed::seed_from_env();
     for seed in given.map_or(vec![1, rand::random()], |seed| vec![seed]) {
         println!("PFLEX_SEED={seed}");
         run(seed, Scenario::Sync, None);

@@ -16,7 +16,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::{CHUNKS, Pair, Write, pg};
 use crate::{
-    payload::Payload,
+    checksummed_payload::Payload,
     replication::{Event, RequestId},
     store::BlockRange,
     worker::event_loop::Worker,
@@ -122,8 +122,8 @@ impl Pair {
     /// Gives the tree to both replicas at once; `replication::testing::sim` tests replicas with different trees.
     fn send_trees(&mut self) {
         for replica in &mut self.replicas {
-            let told = self.volumes.as_ref().map(Volumes::trees_event);
-            replica.worker.pgs.extend(told.into_iter().flat_map(|told| [pg(0), pg(1)].map(|of| (of, told.clone()))));
+            let event = self.volumes.as_ref().map(Volumes::trees_event);
+            replica.worker.pgs.extend(event.into_iter().flat_map(|event| [pg(0), pg(1)].map(|of| (of, event.clone()))));
         }
         (0..2).for_each(|at| _ = self.pump(at));
     }
@@ -166,8 +166,10 @@ impl Pair {
         let Some(volumes) = &self.volumes else { return };
         let Worker { store, pgs, .. } = &mut self.replicas[at].worker;
         let before = store.stats().pending_changes;
-        let stays = |of: PgId, stack| pgs.get(&of).is_some_and(|replica| !replica.core.may_merge(stack));
-        store.merge_some(|_| Some(&volumes.tree), stays, None, CHUNKS as usize).expect("the store is not poisoned");
+        let is_excluded = |of: PgId, stack| pgs.get(&of).is_some_and(|replica| !replica.core.may_merge(stack));
+        store
+            .merge_some(|_| Some(&volumes.tree), is_excluded, None, CHUNKS as usize)
+            .expect("the store is not poisoned");
         self.merged += store.stats().pending_changes - before;
     }
 }
@@ -183,8 +185,8 @@ impl Layers {
         let mut tags = vec![0; 256];
         for (layer, blocks) in &self.0 {
             let end = usize::from(view.blocks(*layer, index));
-            for (tag, said) in tags.iter_mut().zip(&blocks[..end]) {
-                *tag = said.unwrap_or(*tag);
+            for (tag, written) in tags.iter_mut().zip(&blocks[..end]) {
+                *tag = written.unwrap_or(*tag);
             }
         }
         tags

@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 
 use futures::FutureExt as _;
-use pflex_common::clock::MonotonicTime;
+use pflex_common::monotonic_and_log_time::MonotonicTime;
 use pflex_proto::{
     auth::io_token::Token,
+    block_and_chunk_sizes::{BLOCK_SIZE, CHUNK_SIZE, locate, pg_of},
     data::IoHeader,
     frame::FrameKind,
-    geometry::{BLOCK_SIZE, CHUNK_SIZE, locate, pg_of},
     ids::{ByteOffset, ChunkId, LayerId, LogTime, OperationId, SdcId, SessionId, VolumeId},
     tree::View,
 };
@@ -20,8 +20,8 @@ use rand::{RngExt, seq::IteratorRandom};
 
 use super::{CheckResult, STEPS, SentFrame, World, mdm_leader::Volume, nodes::NODES};
 use crate::{
-    admission::{Authorization, ConnectionId, IoIntent, test_authorization},
-    payload::Payload,
+    checksummed_payload::Payload,
+    io_authorization::{Authorization, ConnectionId, IoIntent, test_authorization},
     replication::{ClientKey, ClientWrite, Extent, Head, WriteKind},
     store::BlockRange,
     worker::{
@@ -30,7 +30,7 @@ use crate::{
             pending_requests::{PendingRequest, RequestKind},
             trace_spans::RequestSpan,
         },
-        snapshot::barrier_gate::AdmittedRequest,
+        snapshot::barrier_io_queue::AdmittedRequest,
     },
 };
 
@@ -251,9 +251,9 @@ impl World {
     /// Returns a cell's chunk stack and block, and the nodes that store it.
     fn locate(&self, volume: Volume, cell: usize) -> (ChunkId, BlockRange, [usize; 2]) {
         let (index, offset) = locate(ByteOffset(offset_of(cell)));
-        let group = pg_of(volume.tree, index, self.leader.pgs.len() as u32);
+        let pg_index = pg_of(volume.tree, index, self.leader.pgs.len() as u32);
         let stack = ChunkId { vtree: volume.tree, layer: LayerId(0), index };
-        (stack, BlockRange::from_bytes(offset, BLOCK_SIZE).unwrap(), self.leader.pgs[group.0 as usize].1)
+        (stack, BlockRange::from_bytes(offset, BLOCK_SIZE).unwrap(), self.leader.pgs[pg_index.0 as usize].1)
     }
 
     /// Reads a volume's content from the stores. Fails if the two replicas differ (L7).

@@ -161,12 +161,12 @@ impl Leader {
             pool_id: POOL.0,
             ..Default::default()
         };
-        let group = |(index, (epoch, copies)): (u32, &PgModel)| pb::Pg {
+        let group = |(index, (epoch, replicas)): (u32, &PgModel)| pb::Pg {
             id: Some(pb::PgId { pool_id: POOL.0, index }),
             epoch: *epoch,
-            primary_device_id: nodes.member(copies[0]).device.0,
-            in_sync: copies.map(|node| nodes.member(node).into()).into(),
-            replica_device_ids: copies.map(|node| nodes.member(node).device.0).into(),
+            primary_device_id: nodes.member(replicas[0]).device.0,
+            in_sync: replicas.map(|node| nodes.member(node).into()).into(),
+            replica_device_ids: replicas.map(|node| nodes.member(node).device.0).into(),
             volatility: 1,
             ..Default::default()
         };
@@ -235,17 +235,17 @@ impl World {
             leader.volumes.iter().filter(|(_, row)| row.origin.is_none()).map(|(id, _)| *id).collect();
         let relative =
             writable.iter().copied().filter(|other| leader.volumes[other].tree == volume.tree).choose(random);
-        let has_room = leader.volumes.len() < MAX_VOLUMES;
+        let may_add = leader.volumes.len() < MAX_VOLUMES;
         self.clients.begin_command();
         let draw = match (self.focus, volume.origin, random.random_range(0..16)) {
             (Focus::LateOrders | Focus::Failovers, None, 5..) => 0,
             (Focus::Reshaping, None, 10..) => 5,
-            (Focus::Reshaping, Some(_), 10..) if has_room => 2,
+            (Focus::Reshaping, Some(_), 10..) if may_add => 2,
             (Focus::Moves, None, 7..) => 6,
             (_, _, draw) => draw % 10,
         };
         match (volume.origin, draw, relative) {
-            (None, 0..5, _) if has_room => leader.begin_attempt(BarrierPurpose::Snapshots, writable),
+            (None, 0..5, _) if may_add => leader.begin_attempt(BarrierPurpose::Snapshots, writable),
             (None, 5..=8, _) if volume.size < SIZE => _ = leader.volumes.insert(id, Volume { size: SIZE, ..volume }),
             (None, 5, _) => {
                 let size = offset_of(random.random_range(1..CELLS));
@@ -419,7 +419,7 @@ impl World {
     pub(super) fn after_restart(&mut self, node: usize) {
         for (epoch, nodes) in &mut self.leader.pgs {
             *epoch += 1;
-            nodes.sort_by_key(|copy| *copy == node);
+            nodes.sort_by_key(|replica| *replica == node);
         }
         self.primaries_changed();
     }

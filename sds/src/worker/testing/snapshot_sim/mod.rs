@@ -23,7 +23,7 @@ use self::{
     mdm_leader::Leader,
     nodes::{NODES, Nodes},
 };
-use crate::admission::ConnectionId;
+use crate::io_authorization::ConnectionId;
 
 const STEPS: u64 = 4_000;
 /// Fault-free steps within which all work must finish.
@@ -142,8 +142,8 @@ impl World {
     }
 
     fn move_random_primary(&mut self) {
-        let group = self.random.random_range(0..self.leader.pgs.len());
-        self.move_primary(group);
+        let pg_index = self.random.random_range(0..self.leader.pgs.len());
+        self.move_primary(pg_index);
     }
 
     /// Runs one step: a random node does some of its work, then the clients and the leader react.
@@ -188,15 +188,15 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<Vec<&'static str>, String> {
             clients: Clients::default(),
             slow: None,
         };
-        let lived = world.run_scenario().await.map_err(|why| format!("PFLEX_SEED={seed}, step {}: {why}", world.step));
-        lived.map(|()| world.leader.finished)
+        let result = world.run_scenario().await.map_err(|why| format!("PFLEX_SEED={seed}, step {}: {why}", world.step));
+        result.map(|()| world.leader.finished)
     })
 }
 
 #[test]
 fn volumes_match_their_model_under_all_faults() {
     let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
-    if let Some(seed) = pflex_proto::testing::seed_from_env() {
+    if let Some(seed) = pflex_proto::test_seed::seed_from_env() {
         run(seed, None).unwrap();
         return;
     }

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::clock::MonotonicTime;
+use pflex_common::monotonic_and_log_time::MonotonicTime;
 use pflex_proto::{
     codec::Wire as _,
     data::CopyRequest,
@@ -20,16 +20,16 @@ use tokio::sync::mpsc;
 
 use super::{Bug, CheckResult, SentFrame, World, clients::CLIENT};
 use crate::{
-    admission::ConnectionId,
+    checksummed_payload::Payload,
     device::MemoryDevice,
-    payload::Payload,
+    io_authorization::ConnectionId,
     replication::{Event, Message, RequestId, Time},
     store::{MemoryMeta, MetaError},
     worker::{
         Report,
         event_loop::Worker,
         io::store_reads::ReadCompletion,
-        recovery::{persisted_configs::PersistedConfigs, persisted_trees::PersistedTrees},
+        recovery::{persist_pg_configs::PersistedConfigs, persist_snapshot_trees::PersistedTrees},
         testing,
         volume_move::target::on_copy,
     },
@@ -135,9 +135,9 @@ impl World {
         let peers: Vec<Member> =
             (0..NODES).filter(|other| *other != index).map(|other| self.nodes.member(other)).collect();
         let (node, random) = (&mut self.nodes.all[index], &mut self.random);
-        let lacks_groups = node.worker.pgs.ids().len() < self.leader.pgs.len();
-        let groups = lacks_groups.then(|| self.leader.map.pgs.keys()).into_iter().flatten();
-        for pg in groups.filter(|pg| !node.worker.pgs.contains(pg)).collect::<Vec<_>>() {
+        let lacks_pgs = node.worker.pgs.ids().len() < self.leader.pgs.len();
+        let pg_ids = lacks_pgs.then(|| self.leader.map.pgs.keys()).into_iter().flatten();
+        for pg in pg_ids.filter(|pg| !node.worker.pgs.contains(pg)).collect::<Vec<_>>() {
             node.worker.pgs.get_or_create(&node.worker.links, *pg);
             node.worker.pgs.extend(peers.iter().map(|peer| (*pg, Event::PeerConnected(*peer))));
         }

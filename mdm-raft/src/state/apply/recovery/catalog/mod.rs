@@ -24,13 +24,13 @@ use crate::{
         State,
         apply::{
             CommandRejection, Context, Effect,
-            audit::{AuditEvent, labels::counted},
+            audit::{AuditEvent, object_names::counted},
             done,
             pg::split::listed,
             validate,
         },
-        limits::MAX_CATALOG_PARTS,
         model::{CatalogPart, CatalogRecovery, Cluster, Severity},
+        object_limits::MAX_CATALOG_PARTS,
         rows::cluster::ConfigRow,
     },
 };

@@ -12,7 +12,7 @@ use pflex_proto::{
         ClusterGeneration, DeviceId, DomainId, Epoch, FaultSetId, Member, PgId, PgIndex, PoolId, SdcId, SdsId,
         VolatilityId,
     },
-    pg::PgConfig,
+    pg_config::PgConfig,
 };
 
 use super::{Adoption, claim_name};
@@ -23,11 +23,11 @@ use crate::state::{
         recovery::{in_sync_devices_first, invalidate_incarnation},
         validate,
     },
-    limits::{MAX_COPIES, MAX_PGS_PER_POOL},
     model::{
         Component, Device, Domain, FailureHistory, FaultSet, Kind, KnownConfig, Pg, PgReports, Pool, Registration, Sdc,
         Sds, ServingSet, WritePolicy,
     },
+    object_limits::{MAX_COPIES, MAX_PGS_PER_POOL},
 };
 
 impl State {
@@ -116,8 +116,8 @@ impl State {
                 self.devices.remove(id);
             }
         }
-        let homeless = self.devices.values().filter(|it| it.pool.is_some_and(|pool| !self.pools.contains(pool)));
-        for id in homeless.map(|device| device.id).collect::<Vec<_>>() {
+        let without_pool = self.devices.values().filter(|it| it.pool.is_some_and(|pool| !self.pools.contains(pool)));
+        for id in without_pool.map(|device| device.id).collect::<Vec<_>>() {
             self.devices.update(id, |device| device.pool = None);
         }
         Ok(owners)

@@ -13,9 +13,9 @@ use pflex_proto::{
 use super::{Adoption, claim_name};
 use crate::state::{
     State,
-    apply::{Context, recovery::reported_trees::decode_reported_volume},
+    apply::{Context, recovery::adopt_snapshot_trees::decode_reported_volume},
     model::{Access, Mapping, Protection, Volume, VolumeTree},
-    snapshot::layers::skip_after_restore,
+    snapshot::release_unused_layers::skip_after_restore,
 };
 
 impl State {

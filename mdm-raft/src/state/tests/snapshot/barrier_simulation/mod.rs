@@ -5,7 +5,7 @@
 //!
 //! A failure prints its seed; `PFLEX_SEED` runs it again. Each of the rules L1 to L4 is shown to be needed.
 
-mod threads;
+mod data_thread_model;
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -17,15 +17,15 @@ use crate::{
         model::BarrierId,
         tests::{
             pg::primary_transfer::transfer_primaries,
-            testing::world::{GIB, POOL, World, create_volume, register_sds},
+            testing::state_machine_fixture::{GIB, POOL, World, create_volume, register_sds},
         },
     },
-    testing::{Seeds, rng},
+    test_seeds::{Seeds, rng},
 };
+use data_thread_model::{Map, Message, Thread};
 use pflex_proto::ids::{ByteOffset, DeviceId, LogTime, PgId, PgIndex, Revision, VolumeId};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
-use threads::{Map, Message, Thread};
 
 const SERVERS: u8 = 3;
 const CLIENTS: usize = 4;
@@ -43,7 +43,7 @@ enum InjectedBug {
     /// Injected bug (L2): servers take part in a snapshot barrier with an outdated map.
     OldMaps,
     /// Injected bug (L3): a write pause that timed out is not reported.
-    GatesThatLie,
+    UnreportedGateTimeout,
     /// Injected bug (L4): a primary change does not void the snapshot barrier attempt.
     AnyPrimary,
 }
@@ -74,7 +74,7 @@ enum Event {
 
 struct Simulation {
     random: ChaCha8Rng,
-    planted: InjectedBug,
+    injected: InjectedBug,
     now: u64,
     /// Pending events, ordered by time and sequence number.
     events: BTreeMap<(u64, u64), Event>,
@@ -91,18 +91,18 @@ struct Simulation {
 }
 
 impl Simulation {
-    fn new(seed: u64, planted: InjectedBug) -> Self {
+    fn new(seed: u64, injected: InjectedBug) -> Self {
         let mut world = World::with_sds(SERVERS);
         ["v", "w"].into_iter().for_each(|name| drop(world.ok(create_volume(name, GIB))));
         let newest = Rc::new(Map::of(&world.state));
         let threads = (1..=u32::from(SERVERS)).map(DeviceId);
         let mut simulation = Self {
             random: rng(seed),
-            planted,
+            injected,
             now: 0,
             events: BTreeMap::new(),
             happened: 0,
-            threads: threads.map(|device| (device, Thread::new(device, planted == InjectedBug::NoGate))).collect(),
+            threads: threads.map(|device| (device, Thread::new(device, injected == InjectedBug::NoGate))).collect(),
             newest,
             barriers: BarrierCoordinator::default(),
             leader_since: world.state.revision().next(),
@@ -150,7 +150,7 @@ impl Simulation {
         if answer.is_ok() {
             self.world.activate_all();
         }
-        if self.planted == InjectedBug::AnyPrimary {
+        if self.injected == InjectedBug::AnyPrimary {
             let void: Vec<BarrierId> = self.world.state.barriers.keys().collect();
             void.into_iter().for_each(|id| self.world.state.barriers.update(id, |barrier| barrier.void = None));
             self.world.state.barriers.drain(&mut Vec::new());
@@ -188,18 +188,18 @@ impl Simulation {
             Event::Map(device, map) => self.at(device, |thread| thread.apply_map(map)),
             Event::Order(id, Order::Prepare(sds, since)) => {
                 let device = DeviceId(sds.get());
-                if self.planted == InjectedBug::OldMaps {
+                if self.injected == InjectedBug::OldMaps {
                     self.after(100, Event::Answer(id, AttemptInput::Prepared(sds)));
                 } else {
                     self.at(device, |thread| thread.prepare(id, since));
                 }
             }
             Event::Order(id, Order::Close(member)) => {
-                let any_map = self.planted == InjectedBug::OldMaps;
+                let any_map = self.injected == InjectedBug::OldMaps;
                 self.at(member.device, |thread| thread.close(id, member, any_map));
             }
             Event::Order(id, Order::Open(member)) => {
-                let lies = self.planted == InjectedBug::GatesThatLie || self.planted == InjectedBug::OldMaps;
+                let lies = self.injected == InjectedBug::UnreportedGateTimeout || self.injected == InjectedBug::OldMaps;
                 self.at(member.device, |thread| thread.open(id, member, lies));
             }
             Event::Answer(id, heard) => {
@@ -300,8 +300,8 @@ impl Simulation {
                 let n = self.random.random_range(1..=SERVERS);
                 self.process += 1;
                 let device = DeviceId(n.into());
-                let life = self.world.state.device(device).map_or(1, |device| device.incarnation.get());
-                drop(self.execute(register_sds(n, self.process, life + 1)));
+                let incarnation = self.world.state.device(device).map_or(1, |device| device.incarnation.get());
+                drop(self.execute(register_sds(n, self.process, incarnation + 1)));
                 let map = Rc::clone(&self.newest);
                 self.at(device, |thread| thread.restart(map));
             }
@@ -332,9 +332,9 @@ impl Simulation {
                 .filter_map(|one| Some((one.snapshot_of?, one)))
                 .collect();
             snapshots += made.len();
-            let of_cut = self.writes.iter().enumerate().filter(|(_, write)| made.contains_key(&write.volume));
+            let barrier_writes = self.writes.iter().enumerate().filter(|(_, write)| made.contains_key(&write.volume));
             let mut all = Vec::new();
-            for (number, write) in of_cut {
+            for (number, write) in barrier_writes {
                 let snapshot = made[&write.volume];
                 let view = state.tree(snapshot.vtree).expect("it has layers").layers.view(snapshot.head);
                 let pg = state.pg(write.pg).expect("it is placed");
@@ -378,10 +378,12 @@ fn every_snapshot_is_consistent_under_faults() {
 
 #[test]
 fn disabling_any_rule_makes_a_snapshot_inconsistent() {
-    for planted in [InjectedBug::NoGate, InjectedBug::OldMaps, InjectedBug::GatesThatLie, InjectedBug::AnyPrimary] {
-        let found = (0..400).find_map(|seed| Some((seed, Simulation::new(seed, planted).run().err()?)));
-        let (seed, why) = found.unwrap_or_else(|| panic!("{planted:?} was not detected"));
-        println!("{planted:?} at seed {seed}: {why}");
-        assert!(why.starts_with("barrier"), "{planted:?}: {why}");
+    for injected in
+        [InjectedBug::NoGate, InjectedBug::OldMaps, InjectedBug::UnreportedGateTimeout, InjectedBug::AnyPrimary]
+    {
+        let found = (0..400).find_map(|seed| Some((seed, Simulation::new(seed, injected).run().err()?)));
+        let (seed, why) = found.unwrap_or_else(|| panic!("{injected:?} was not detected"));
+        println!("{injected:?} at seed {seed}: {why}");
+        assert!(why.starts_with("barrier"), "{injected:?}: {why}");
     }
 }

@@ -15,11 +15,11 @@ use crate::replication::{
     testing::{
         injected_bugs::Bug,
         sim::{
+            cluster_and_event_queue::{MS, SimEvent, World},
             faults,
             invariants::Oracle,
             settle,
             store::Image,
-            world::{MS, SimEvent, World},
         },
     },
 };

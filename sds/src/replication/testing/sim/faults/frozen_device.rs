@@ -4,9 +4,9 @@
 use crate::replication::testing::{
     injected_bugs::Bug,
     sim::{
+        cluster_and_event_queue::{MS, World},
         faults,
         rng::Rng,
-        world::{MS, World},
     },
 };
 
@@ -20,7 +20,7 @@ const MAX_LATENCY: u64 = 3_000 * MS;
 /// Returns the operations completed during the freeze, and the device's resyncs in progress when it froze.
 pub(crate) fn run_with_a_frozen_device(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     let mut world = World::new(seed, bug, seed.is_multiple_of(4));
-    (world.spared, world.decays) = (true, false);
+    (world.no_faults, world.decays) = (true, false);
     // A separate random generator, so that these draws do not change the rest of the seed's run.
     let mut moments = Rng::new(seed ^ 0xf0_5e11);
     run_without_faults(&mut world, 3_000)?;
@@ -43,14 +43,14 @@ pub(crate) fn run_with_a_frozen_device(seed: u64, bug: Option<Bug>) -> Result<(u
             let clients = world.clients.iter().enumerate();
             clients.flat_map(|(client, of)| of.pending.keys().map(move |pending| (client, *pending))).collect()
         };
-        let asked = waiting(&world);
+        let outstanding = waiting(&world);
         run_without_faults(&mut world, MAX_LATENCY / MS)?;
-        let stuck: Vec<_> = waiting(&world).into_iter().filter(|one| asked.contains(one)).collect();
+        let stuck: Vec<_> = waiting(&world).into_iter().filter(|one| outstanding.contains(one)).collect();
         if !stuck.is_empty() {
-            let groups: Vec<_> =
+            let pgs: Vec<_> =
                 stuck.iter().map(|(client, pending)| world.clients[*client].pending[pending].pg).collect();
-            let configs: Vec<_> = groups.iter().map(|pg| world.mdm.config(*pg).clone()).collect();
-            return Err(format!("stuck while {device} is frozen: requests to {groups:?}: {configs:?}"));
+            let configs: Vec<_> = pgs.iter().map(|pg| world.mdm.config(*pg).clone()).collect();
+            return Err(format!("stuck while {device} is frozen: requests to {pgs:?}: {configs:?}"));
         }
     }
     let finished = world.finished_operations - before;

@@ -7,9 +7,9 @@ use pflex_proto::tree::Tree;
 use crate::replication::{
     Body, Event, LayerBlock, ScrubOutcome,
     testing::sim::{
-        node::Node,
+        cluster_and_event_queue::World,
+        simulated_device::Node,
         store::{BLOCKS, Data},
-        world::World,
     },
 };
 

@@ -7,9 +7,9 @@ pub(super) mod media_errors;
 use pflex_proto::ids::{DeviceId, PgId};
 
 use super::{
+    cluster_and_event_queue::{MS, SimEvent, World},
     rng::Rng,
     store::Data,
-    world::{MS, SimEvent, World},
 };
 use crate::replication::{Body, Proposal, ProposalReason, testing::injected_bugs::Bug};
 
@@ -137,7 +137,7 @@ pub(super) fn heal(world: &mut World) {
 impl World {
     /// Returns whether random faults are enabled.
     fn injects_faults(&self) -> bool {
-        self.faulty && !self.spared
+        self.faulty && !self.no_faults
     }
 
     pub(super) fn pause(&mut self, device: DeviceId, length: u64) {
@@ -152,7 +152,7 @@ impl World {
 
     /// Marks a device unresponsive. Its peers take that for proof of death only with `Bug::TimeoutIsProof` (S8).
     pub(super) fn mark_unresponsive(&mut self, device: DeviceId, within: u64) {
-        if self.planted.is(Bug::TimeoutIsProof) {
+        if self.injected.is(Bug::TimeoutIsProof) {
             self.prove_dead(device, within);
         }
     }

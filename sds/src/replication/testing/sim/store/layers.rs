@@ -99,7 +99,7 @@ pub(crate) const fn stack_of(chunk: ChunkId) -> ChunkId {
 /// Returns the snapshot layer that `layer` merges into, possibly itself; `None` if no volume uses it.
 fn live_layer_of(tree: &Tree, layer: LayerId) -> Option<LayerId> {
     match tree.resolve(layer) {
-        LayerResolution::Live(living) => Some(living),
+        LayerResolution::Live(live) => Some(live),
         LayerResolution::Unreferenced => None,
         LayerResolution::Newer => Some(layer),
     }
@@ -172,10 +172,10 @@ impl Image {
 impl PgStore {
     /// Returns the unreadable blocks of the live layers.
     pub(crate) fn bad_layers(&self, chunk: ChunkId, tree: &Tree) -> Vec<LayerBlock> {
-        let living = self.live_layers(chunk, tree);
+        let live = self.live_layers(chunk, tree);
         let bad = self.applied.bad_blocks(chunk).into_iter().filter_map(|(layer, block, value)| {
             let layer = live_layer_of(tree, layer)?;
-            let shows = living.get(&layer).is_some_and(|blocks| blocks[block] == Some(value));
+            let shows = live.get(&layer).is_some_and(|blocks| blocks[block] == Some(value));
             shows.then_some(LayerBlock { layer, block: block as u16 })
         });
         bad.collect()
@@ -209,7 +209,7 @@ impl PgStore {
     }
 
     fn live_layers(&self, chunk: ChunkId, tree: &Tree) -> Layers {
-        self.applied.chunks.get(&chunk).map(|copy| copy.live_layers(tree, chunk.index)).unwrap_or_default()
+        self.applied.chunks.get(&chunk).map(|stored| stored.live_layers(tree, chunk.index)).unwrap_or_default()
     }
 
     pub(crate) fn layer_sums(&self, chunk: ChunkId, tree: &Tree) -> Vec<LayerSums> {
@@ -237,8 +237,8 @@ impl PgStore {
         let own = self.live_layers(chunk, tree);
         let sum = |layer: LayerId, block: usize| {
             let of = theirs.iter().find(|sums| sums.layer == layer)?;
-            let place = (of.written[0] & ((1 << block) - 1)).count_ones() as usize;
-            (of.written[0] >> block & 1 == 1).then(|| of.sums[place])
+            let position = (of.written[0] & ((1 << block) - 1)).count_ones() as usize;
+            (of.written[0] >> block & 1 == 1).then(|| of.sums[position])
         };
         let mut layers: Vec<LayerId> = own.keys().copied().chain(theirs.iter().map(|sums| sums.layer)).collect();
         layers.sort_unstable();
@@ -246,21 +246,21 @@ impl PgStore {
         if top_first {
             layers.reverse();
         }
-        let (mut runs, mut room, mut more) = (Vec::new(), BLOCKS, false);
+        let (mut runs, mut budget, mut more) = (Vec::new(), BLOCKS, false);
         let bad = self.bad_layers(chunk, tree);
         for (layer, block) in layers.into_iter().flat_map(|layer| (0..BLOCKS).map(move |block| (layer, block))) {
             let value = own.get(&layer).and_then(|blocks| blocks[block]);
             if value.map(|value| value as u32) == sum(layer, block) {
                 continue;
             }
-            if value.is_some() && room == 0 {
+            if value.is_some() && budget == 0 {
                 more = true;
                 break;
             }
             if value.is_some() && bad.contains(&LayerBlock { layer, block: block as u16 }) {
                 return None;
             }
-            room -= usize::from(value.is_some());
+            budget -= usize::from(value.is_some());
             let content = value.map_or(RunContent::Absent, |value| RunContent::Data(vec![value]));
             runs.push(BlockRun { layer, first_block: block as u16, blocks: 1, content });
         }

@@ -47,7 +47,7 @@ pub(super) struct Image {
     pub(super) chunks: BTreeMap<ChunkId, Chunk>,
     pub(super) operations: OperationTable,
     pub(super) watermark: Sequence,
-    mark_volatility: VolatilityId,
+    watermark_volatility: VolatilityId,
     pub(super) floor: Sequence,
     /// Blocks that cannot be read; their checksums are known.
     pub(super) bad: BTreeSet<(ChunkId, usize)>,
@@ -79,13 +79,13 @@ impl Image {
                 self.raise_watermark(watermark, volatility);
                 self.write(&write);
             }
-            Effect::FixChunk { chunk, image, operations, .. } => {
+            Effect::FixChunk { chunk, delta, operations, .. } => {
                 self.operations.replace_chunk(chunk, &operations);
-                self.put(chunk, &image);
-                self.version(chunk, image.version);
+                self.put(chunk, &delta);
+                self.version(chunk, delta.version);
             }
             Effect::MarkUnsynced { chunk, .. } => self.chunks.entry(chunk).or_default().version = None,
-            Effect::WriteBlocks { chunk, image, .. } => self.put(chunk, &image),
+            Effect::WriteBlocks { chunk, delta, .. } => self.put(chunk, &delta),
             Effect::SetVersion { chunk, version, .. } => self.version(chunk, version),
             Effect::Repair { chunk, live_layer, extent, data, .. } if live_layer.tree.is_some() => {
                 self.repair(chunk, &live_layer, extent, &data)
@@ -98,7 +98,7 @@ impl Image {
             Effect::ReplaceOperations { operations, watermark, last, .. } => {
                 self.operations.replace(&operations);
                 self.floor = self.floor.max(last);
-                (self.watermark, self.mark_volatility) = (watermark, volatility);
+                (self.watermark, self.watermark_volatility) = (watermark, volatility);
             }
             other => panic!("not a store change: {other:?}"),
         }
@@ -107,7 +107,7 @@ impl Image {
     /// Raises the persisted watermark: the write sequence up to which in-sync replicas are identical.
     pub(super) fn raise_watermark(&mut self, watermark: Sequence, volatility: VolatilityId) {
         if watermark >= self.watermark {
-            (self.watermark, self.mark_volatility) = (watermark, volatility);
+            (self.watermark, self.watermark_volatility) = (watermark, volatility);
         }
     }
 
@@ -171,7 +171,7 @@ impl Image {
         let executed = operations.entries.iter().map(|entry| entry.version);
         let highest = chunks.chain(executed).map(|version| version.sequence).max().unwrap_or_default();
         let highest = highest.max(self.floor);
-        Recovered { highest, watermark: self.watermark, mark_volatility: self.mark_volatility, operations }
+        Recovered { highest, watermark: self.watermark, watermark_volatility: self.watermark_volatility, operations }
     }
 }
 
@@ -238,7 +238,7 @@ impl PgStore {
     /// Persists the watermark if no changes are pending.
     pub(super) fn flush_if_idle(&mut self) {
         if self.queue.is_empty() {
-            self.durable.raise_watermark(self.applied.watermark, self.applied.mark_volatility);
+            self.durable.raise_watermark(self.applied.watermark, self.applied.watermark_volatility);
         }
     }
 
@@ -281,11 +281,11 @@ impl PgStore {
                     lost.push(chunk);
                     all = false;
                     // Block writes into an unsynced chunk need not be atomic.
-                    if let Effect::WriteBlocks { ticket, chunk, mut image } = effect
+                    if let Effect::WriteBlocks { ticket, chunk, mut delta } = effect
                         && rng.percent(50)
                     {
-                        image.runs.truncate(1);
-                        self.durable.apply(&Effect::WriteBlocks { ticket, chunk, image }, volatility);
+                        delta.runs.truncate(1);
+                        self.durable.apply(&Effect::WriteBlocks { ticket, chunk, delta }, volatility);
                     }
                 }
                 Some(_) => self.durable.apply(&effect, volatility),
@@ -301,14 +301,14 @@ impl PgStore {
 
     /// Reads an extent; `None` if any of its blocks is bad.
     pub(super) fn read(&self, chunk: ChunkId, view: Option<&View>, extent: Extent) -> Option<Data> {
-        let (blocks, sound) = match (view, self.applied.chunks.get(&chunk)) {
+        let (blocks, is_readable) = match (view, self.applied.chunks.get(&chunk)) {
             (Some(view), Some(copy)) => {
                 let seen = copy.visible(view, chunk.index);
                 (seen, !self.sees_bad(chunk, &seen, extent))
             }
             (_, _) => (self.blocks(chunk), self.unreadable(chunk, extent).is_empty()),
         };
-        sound.then(|| blocks[blocks_of(extent)].to_vec())
+        is_readable.then(|| blocks[blocks_of(extent)].to_vec())
     }
 
     pub(super) fn unreadable(&self, chunk: ChunkId, extent: Extent) -> Vec<u16> {
@@ -414,10 +414,10 @@ mod tests {
         let mut store = PgStore::default();
         let (chunk, version) = (ChunkId::default(), Version { epoch: Epoch(1), sequence: Sequence(1) });
         let change = |n| Effect::SetVersion { ticket: EffectTicket(n), chunk, version: Some(version) };
-        let mut ask =
+        let mut submit =
             |n, effect, fails| store.change(EffectTicket(n), effect, VolatilityId(1), fails, InjectedBug::default());
-        assert!(!ask(1, change(1), false) && ask(2, change(2), true));
-        ask(3, Effect::ClearFailure { ticket: EffectTicket(3) }, false);
+        assert!(!submit(1, change(1), false) && submit(2, change(2), true));
+        submit(3, Effect::ClearFailure { ticket: EffectTicket(3) }, false);
         assert_eq!(store.flush(EffectTicket(3)), Some(EffectTicket(3)));
         assert_eq!(store.durable.chunks[&chunk].version, Some(version));
     }

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::replication::{
     Effect, Event, Extent, Sums, VerifiedChunk,
-    testing::{injected_bugs::Bug, sim::world::World},
+    testing::{injected_bugs::Bug, sim::cluster_and_event_queue::World},
 };
 
 impl World {
@@ -21,11 +21,11 @@ impl World {
             Effect::ListVersions { round, above } => Event::Listed { round, entries: store.list(above) },
             Effect::ReadSums { round, chunk, tree } => Event::SumsRead { round, chunk, sums: sums(store, chunk, tree) },
             Effect::ReadDelta { round, chunk, theirs: Sums::Plain(theirs) } => {
-                Event::DeltaRead { round, chunk, image: store.delta(chunk, &theirs) }
+                Event::DeltaRead { round, chunk, delta: store.delta(chunk, &theirs) }
             }
             Effect::ReadDelta { round, chunk, theirs: Sums::Layers(tree, theirs) } => {
                 let image = store.layered_delta(chunk, &tree, &theirs, self.next.is_multiple_of(2));
-                Event::DeltaRead { round, chunk, image }
+                Event::DeltaRead { round, chunk, delta: image }
             }
             Effect::FindUnreadable { round, chunk, tree, extent } => {
                 let blocks = match tree {
@@ -40,7 +40,7 @@ impl World {
                     None => store.read(chunk, None, extent),
                     Some(_) => store.read_layer(chunk, &live_layer, extent),
                 };
-                if self.planted.is(Bug::RepairUnverified) {
+                if self.injected.is(Bug::RepairUnverified) {
                     data = data.or_else(|| Some(vec![u64::MAX]));
                 }
                 let version = store.version(chunk);

@@ -1,0 +1,260 @@
+//! The objects of the cluster map, validated when they arrive from an MDM.
+
+use pflex_proto::{
+    auth::io_token::TokenMode,
+    ids::{
+        ByteCount, DeviceId, DeviceUuid, DomainId, FaultSetId, Incarnation, LayerId, PgIndex, PoolId, SdcId, SdsId,
+        VolumeEpoch, VolumeId, VtreeId,
+    },
+    pb,
+    pg_config::MalformedMessage,
+    rebuild_policy::RebuildPolicy,
+};
+
+use super::VolumeLayers;
+use crate::net::Endpoint;
+
+/// A storage pool, as the cluster map describes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PoolInfo {
+    /// The pool's id.
+    pub id: PoolId,
+    /// The pool's name.
+    pub name: String,
+    /// The protection domain that the pool belongs to.
+    pub domain: DomainId,
+    /// How many replicas each chunk has.
+    pub copies: u32,
+    /// How many placement groups; a power of two.
+    pub pg_count: u32,
+    /// The PG count at creation, before any PG split (S25).
+    pub first_pg_count: u32,
+    /// Whether writes are acknowledged from memory.
+    pub writeback: bool,
+    /// PGs in which an operator is forcing a replica to become primary, each with that replica's device. No IO tokens
+    /// are issued for the pool meanwhile, so that the old primary loses its clients (S12).
+    pub frozen: Vec<(PgIndex, DeviceId)>,
+    /// The policy that limits the resync rate.
+    pub rebuild: RebuildPolicy,
+}
+
+/// A storage server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SdsInfo {
+    /// The server's id.
+    pub id: SdsId,
+    /// The server's name.
+    pub name: String,
+    /// The protection domain that the server belongs to.
+    pub domain: DomainId,
+    /// The server's fault set: the servers that may fail together with it.
+    pub fault_set: FaultSetId,
+    /// The server's data-plane address; `None` before its first registration.
+    pub data: Option<Endpoint>,
+    /// The server's control-plane address.
+    pub control: Option<Endpoint>,
+    /// The server's management-plane address.
+    pub management: Option<Endpoint>,
+    /// Whether the MDM considers the server up.
+    pub alive: bool,
+    /// The MDM leader has proof, not just a timeout, that the server's process has exited (S8).
+    pub proven_dead: bool,
+}
+
+/// A device of an SDS.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeviceInfo {
+    /// The device's id.
+    pub id: DeviceId,
+    /// The server that has the device.
+    pub sds: SdsId,
+    /// The UUID assigned when the device was formatted.
+    pub uuid: DeviceUuid,
+    /// The device's incarnation, which increases with each open, as of its last registration.
+    pub incarnation: Incarnation,
+    /// The pool that the device belongs to, if any.
+    pub pool: Option<PoolId>,
+    /// The size of the device's data area.
+    pub capacity: ByteCount,
+    /// In service: open in its server's registered process, and not found down since.
+    pub alive: bool,
+}
+
+/// A client host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SdcInfo {
+    /// The client's id.
+    pub id: SdcId,
+    /// The client's name.
+    pub name: String,
+    /// Whether the client may obtain IO tokens.
+    pub approved: bool,
+}
+
+/// What a volume's mapping allows its client to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// The client may only read.
+    ReadOnly,
+    /// The client may read and write.
+    ReadWrite,
+}
+
+/// The QoS limits of a mapping.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Limits {
+    /// Operations per second; 0 means unlimited.
+    pub iops: u64,
+    /// Bytes per second; 0 means unlimited.
+    pub bandwidth: u64,
+}
+
+/// The mapping of a volume to one client (SDC), which lets that client use it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mapping {
+    /// The client that the volume is mapped to.
+    pub sdc: SdcId,
+    /// The access mode.
+    pub access: Access,
+    /// The QoS limits.
+    pub limits: Limits,
+}
+
+/// A volume, as the cluster map describes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VolumeInfo {
+    /// The volume's id.
+    pub id: VolumeId,
+    /// The volume's name, which is also its NBD export name.
+    pub name: String,
+    /// The pool that stores the volume.
+    pub pool: PoolId,
+    /// The volume's size; a multiple of 4 KiB.
+    pub size: ByteCount,
+    /// The snapshot tree whose chunks the volume shares.
+    pub vtree: VtreeId,
+    /// The volume's first layer in its snapshot tree. Client requests keep naming it after snapshots are taken.
+    pub layer: LayerId,
+    /// The volume's position in its snapshot tree.
+    pub layers: VolumeLayers,
+    /// The volume's epoch, raised to revoke access: IO tokens of a lower epoch are invalid (S20).
+    pub epoch: VolumeEpoch,
+    /// Whether one IO token covers all of the volume's IO, or each operation needs its own.
+    pub token_mode: TokenMode,
+    /// The volume's mappings to clients.
+    pub mappings: Vec<Mapping>,
+    /// The data encryption key, wrapped by a key that only clients hold; empty if the volume is unencrypted.
+    pub wrapped_key: Vec<u8>,
+    /// When the volume was created, by the wall clock.
+    pub created_at_ms: u64,
+}
+
+impl VolumeInfo {
+    /// Returns this volume's mapping to the client `sdc`, if any.
+    pub fn mapping(&self, sdc: SdcId) -> Option<&Mapping> {
+        self.mappings.iter().find(|mapping| mapping.sdc == sdc)
+    }
+}
+
+impl TryFrom<pb::Pool> for PoolInfo {
+    type Error = MalformedMessage;
+
+    fn try_from(pool: pb::Pool) -> Result<Self, MalformedMessage> {
+        if !pool.pg_count.is_power_of_two() {
+            return Err(MalformedMessage::Value { field: "pool.pg_count", value: pool.pg_count.into() });
+        }
+        let first = if pool.first_pg_count == 0 { pool.pg_count } else { pool.first_pg_count };
+        if !first.is_power_of_two() || first > pool.pg_count {
+            return Err(MalformedMessage::Value { field: "pool.first_pg_count", value: first.into() });
+        }
+        Ok(Self {
+            id: PoolId(pool.id),
+            writeback: pool.write_policy() == pb::WritePolicy::Writeback,
+            name: pool.name,
+            domain: DomainId(pool.domain_id),
+            copies: pool.copies,
+            pg_count: pool.pg_count,
+            first_pg_count: first,
+            frozen: pool.frozen.iter().map(|one| (PgIndex(one.index), DeviceId(one.device_id))).collect(),
+            rebuild: pool.rebuild.map(RebuildPolicy::try_from).transpose()?.unwrap_or_default(),
+        })
+    }
+}
+
+impl TryFrom<pb::Sds> for SdsInfo {
+    type Error = MalformedMessage;
+
+    fn try_from(sds: pb::Sds) -> Result<Self, MalformedMessage> {
+        let addresses = sds.addresses.unwrap_or_default();
+        Ok(Self {
+            id: SdsId(sds.id),
+            name: sds.name,
+            domain: DomainId(sds.domain_id),
+            fault_set: FaultSetId(sds.fault_set_id),
+            data: addresses.data.parse().ok(),
+            control: addresses.control.parse().ok(),
+            management: addresses.management.parse().ok(),
+            alive: sds.alive,
+            proven_dead: sds.proven_dead,
+        })
+    }
+}
+
+impl TryFrom<pb::Device> for DeviceInfo {
+    type Error = MalformedMessage;
+
+    fn try_from(device: pb::Device) -> Result<Self, MalformedMessage> {
+        let uuid = DeviceUuid::from_slice(&device.uuid)
+            .map_err(|source| MalformedMessage::Uuid { field: "device.uuid", source })?;
+        Ok(Self {
+            id: DeviceId(device.id),
+            sds: SdsId(device.sds_id),
+            uuid,
+            incarnation: Incarnation(device.incarnation),
+            pool: (device.pool_id != 0).then_some(PoolId(device.pool_id)),
+            capacity: ByteCount(device.capacity_bytes),
+            alive: device.alive,
+        })
+    }
+}
+
+impl TryFrom<pb::Sdc> for SdcInfo {
+    type Error = MalformedMessage;
+
+    fn try_from(sdc: pb::Sdc) -> Result<Self, MalformedMessage> {
+        Ok(Self { id: SdcId(sdc.id), name: sdc.name, approved: sdc.approved })
+    }
+}
+
+impl TryFrom<pb::Volume> for VolumeInfo {
+    type Error = MalformedMessage;
+
+    fn try_from(volume: pb::Volume) -> Result<Self, MalformedMessage> {
+        let token_mode = match volume.token_mode() {
+            pb::TokenMode::PerIo => TokenMode::PerIo,
+            pb::TokenMode::Lease | pb::TokenMode::Unspecified => TokenMode::Lease,
+        };
+        let mappings = volume.mappings.iter().map(|mapping| Mapping {
+            sdc: SdcId(mapping.sdc_id),
+            access: match mapping.access() {
+                pb::Access::ReadWrite => Access::ReadWrite,
+                pb::Access::ReadOnly | pb::Access::Unspecified => Access::ReadOnly,
+            },
+            limits: Limits { iops: mapping.iops_limit, bandwidth: mapping.bandwidth_limit },
+        });
+        Ok(Self {
+            id: VolumeId(volume.id),
+            mappings: mappings.collect(),
+            layers: VolumeLayers::from(&volume),
+            name: volume.name,
+            pool: PoolId(volume.pool_id),
+            size: ByteCount(volume.size_bytes),
+            vtree: VtreeId(volume.vtree_id),
+            layer: LayerId(volume.layer_id),
+            epoch: VolumeEpoch(volume.epoch),
+            token_mode,
+            wrapped_key: volume.wrapped_key,
+            created_at_ms: volume.created_at_ms,
+        })
+    }
+}

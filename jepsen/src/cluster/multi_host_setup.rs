@@ -1,0 +1,190 @@
+//! Sets up a cluster with one host (network namespace) per process, using configuration files like the samples in
+//! `deploy/` and an operator's commands. Commands run on an additional admin host, which is never partitioned.
+
+use std::{
+    fmt::Write as _,
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use super::{Cluster, ClusterError, Process, Role, failed, port};
+use crate::{
+    nemesis::Link,
+    network::{Host, Network, Rule},
+};
+
+/// Timeout for the cluster to come up. Generous, because builds may be running on the same machine.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(300);
+const SOCKET: &str = "nbd";
+/// The size of each device. The file is sparse, so it uses only the space that is written.
+const DEVICE_BYTES: u64 = 4 << 30;
+
+impl Cluster {
+    /// Creates the hosts and bootstraps the cluster on them.
+    pub(super) fn bootstrap_on_hosts(&mut self) -> Result<(), ClusterError> {
+        let processes = self.processes();
+        let names = processes.iter().map(ToString::to_string).chain(["admin".to_owned()]).collect();
+        self.network = Some(Network::create(names)?);
+        let cluster = random_uuid()?;
+        for &process in &processes {
+            let dir = self.process_dir(process);
+            fs::create_dir_all(&dir).map_err(failed(format!("create {}", dir.display())))?;
+            let file = self.config_file(process);
+            let text = config(process, &processes, cluster.trim(), &dir);
+            fs::write(&file, text).map_err(failed(format!("write {}", file.display())))?;
+        }
+        let of = |role| processes.iter().copied().filter(move |process| process.role == role);
+        for mdm in of(Role::Mdm) {
+            self.expect("cluster init --config", &[&self.config_file(mdm).display().to_string()])?;
+        }
+        of(Role::Mdm).try_for_each(|mdm| self.start_one(mdm))?;
+        self.expect("domain create default --timeout 60s", &[])?;
+        for one in of(Role::Sds).chain(of(Role::Sdc)) {
+            let domain: &[&str] = if one.role == Role::Sds { &["--domain", "default"] } else { &[] };
+            self.expect(&format!("{} add {}", one.role, one), domain)?;
+            self.start_one(one)?;
+        }
+        // Wait for all devices: a new pool places its PGs on the devices that exist at that time.
+        self.wait_for(
+            BOOTSTRAP_TIMEOUT,
+            || match self.expect("device list -o name", &[]) {
+                Ok(devices) if devices.lines().count() == of(Role::Sds).count() => Ok(()),
+                Ok(devices) => Err(failed(format!("wait for all devices, not only: {devices}"))(
+                    std::io::ErrorKind::TimedOut.into(),
+                )),
+                Err(error) => Err(error),
+            },
+            &|| false,
+        )?;
+        self.expect("pool create default --domain default", &[])?;
+        self.wait_until_healthy(BOOTSTRAP_TIMEOUT, &|| false)
+    }
+
+    /// Starts all stopped processes on their hosts, and waits until the cluster is healthy.
+    pub(super) fn up_on_hosts(&mut self) -> Result<(), ClusterError> {
+        for process in self.processes() {
+            if self.find(process).is_none() {
+                self.start_one(process)?;
+            }
+        }
+        self.wait_until_healthy(BOOTSTRAP_TIMEOUT, &|| false)
+    }
+
+    /// Breaks these links, and heals all others.
+    ///
+    /// # Errors
+    /// If the processes have no hosts of their own, or the firewall rules cannot be applied.
+    pub fn set_broken(&self, links: &[Link]) -> Result<(), ClusterError> {
+        let network = self.network.as_ref().ok_or(ClusterError::NoHosts)?;
+        let rules: Vec<_> = links
+            .iter()
+            .map(|link| Rule {
+                from: self.host(link.from),
+                to: self.host(link.to),
+                port: link.port,
+                action: link.action,
+            })
+            .collect();
+        Ok(network.set_rules(&rules)?)
+    }
+
+    /// Heals all links. Does nothing on a single host.
+    ///
+    /// # Errors
+    /// If the firewall rules cannot be applied.
+    pub fn heal(&self) -> Result<(), ClusterError> {
+        if self.network.is_some() { self.set_broken(&[]) } else { Ok(()) }
+    }
+
+    pub(super) fn host(&self, process: Process) -> Host {
+        host(process, &self.processes())
+    }
+
+    /// Returns an SDC's NBD unix socket, which is reachable from outside the network namespaces.
+    pub(super) fn nbd_socket(&self, index: u32) -> PathBuf {
+        self.process_dir(Process { role: Role::Sdc, index }).join(SOCKET)
+    }
+
+    /// Returns the MDM addresses in the format of `PFLEX_MDM`.
+    pub(super) fn members(&self) -> String {
+        members(&self.processes()).join(",")
+    }
+}
+
+/// Returns the host of a process: hosts are created in the order of the processes.
+fn host(process: Process, all: &[Process]) -> Host {
+    Host(all.iter().position(|one| *one == process).expect("the process belongs to the cluster") as u8)
+}
+
+fn members(all: &[Process]) -> Vec<String> {
+    let mdms = all.iter().filter(|process| process.role == Role::Mdm);
+    mdms.map(|mdm| format!("{}:{}", host(*mdm, all).address(), port::API)).collect()
+}
+
+/// Returns the configuration file of one process. Relative paths resolve against the process's directory.
+fn config(process: Process, all: &[Process], cluster: &str, dir: &Path) -> String {
+    let address = host(process, all).address();
+    let path = |name: &str| dir.join(name).display().to_string();
+    let (pid, data) = (path("pid"), path("data"));
+    let at = |names: &[(&str, u16)]| {
+        names.iter().map(|(name, port)| format!("{name} = \"{address}:{port}\"\n")).collect::<String>()
+    };
+    let common = |ports: &[(&str, u16)]| {
+        let (name, mdms) = (process.to_string(), members(all));
+        format!("name = {name:?}\nmdm = {mdms:?}\npid_file = {pid:?}\ndata_dir = {data:?}\n{}", at(ports))
+    };
+    match process.role {
+        Role::Mdm => {
+            let mut text =
+                format!("cluster = {cluster:?}\nid = {}\npid_file = {pid:?}\ndata_dir = {data:?}\n", process.index + 1);
+            for mdm in all.iter().filter(|process| process.role == Role::Mdm) {
+                let (id, address) = (mdm.index + 1, host(*mdm, all).address());
+                write!(
+                    text,
+                    "[[members]]\nid = {id}\napi = \"{address}:{}\"\nraft = \"{address}:{}\"\n\
+                     store = \"00000000-0000-4000-8000-{id:012}\"\n",
+                    port::API,
+                    port::RAFT
+                )
+                .expect("writing to a string does not fail");
+            }
+            text
+        }
+        Role::Sds => {
+            let ports = [("data", port::DATA), ("control", port::SDS_CONTROL), ("management", port::SDS_MANAGEMENT)];
+            format!("{}[[device]]\npath = {:?}\nsize_bytes = {DEVICE_BYTES}\n", common(&ports), path("device"))
+        }
+        Role::Sdc => {
+            let ports = [("control", port::SDC_CONTROL), ("management", port::SDC_MANAGEMENT), ("nbd", port::NBD)];
+            // Relative to the working directory, because the length of a unix socket path is limited.
+            format!("{}nbd_socket = {SOCKET:?}\n", common(&ports))
+        }
+    }
+}
+
+fn random_uuid() -> Result<String, ClusterError> {
+    let path = "/proc/sys/kernel/random/uuid";
+    fs::read_to_string(path).map_err(failed(format!("read {path}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_process_listens_on_its_own_host_and_knows_all_mdms() {
+        let of = |role, count| (0..count).map(move |index| Process { role, index });
+        let all: Vec<_> = of(Role::Mdm, 3).chain(of(Role::Sds, 2)).chain(of(Role::Sdc, 1)).collect();
+        let text = |process| config(process, &all, "c", Path::new("/x"));
+        let mdms = r#"mdm = ["10.77.0.1:8001", "10.77.0.2:8001", "10.77.0.3:8001"]"#;
+        let sds = text(Process { role: Role::Sds, index: 1 });
+        assert!(sds.contains("name = \"sds2\"") && sds.contains(mdms), "{sds}");
+        assert!(sds.contains("data = \"10.77.0.5:9700\"") && sds.contains("path = \"/x/device\""), "{sds}");
+        let sdc = text(Process { role: Role::Sdc, index: 0 });
+        assert!(sdc.contains(mdms) && sdc.contains("nbd_socket = \"nbd\""), "{sdc}");
+        let mdm = text(Process { role: Role::Mdm, index: 2 });
+        assert!(mdm.starts_with("cluster = \"c\"\nid = 3\n") && mdm.matches("[[members]]").count() == 3, "{mdm}");
+        assert!(mdm.contains("raft = \"10.77.0.3:8002\""), "{mdm}");
+    }
+}

@@ -1,0 +1,61 @@
+//! An MDM that joined with a join token requests its own addition to the Raft group, so that no operator has to.
+
+use std::time::Duration;
+
+use pflex_common::{
+    mdm::{CallTimeouts, MdmClient},
+    shutdown::Shutdown,
+};
+use pflex_proto::{
+    grpc_error_status::Reason,
+    pb::{AddNodeRequest, cluster_client::ClusterClient},
+};
+
+use super::MdmConfig;
+use crate::raft::{MemberStatus, RaftGroup};
+
+/// The timeout of one `AddNode` call; each call advances the change by one step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The retry delay after a transient error.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The retry delay after an authorization failure: this MDM was removed, and only an administrator can undo that.
+const DENIED_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// Calls `AddNode` until this MDM is a voter or was removed, or until `shutdown`. A removed MDM never rejoins by
+/// itself.
+pub(super) async fn request_membership(config: MdmConfig, group: RaftGroup, shutdown: Shutdown) {
+    if config.expected_store.is_none() {
+        return;
+    }
+    // Present the certificate even to an MDM on the same host, which would otherwise treat the caller as the
+    // cluster owner and readmit a removed MDM.
+    let client =
+        MdmClient::new(format!("mdm{}", config.id), config.apis.clone(), &group.tls().presenting_certificate());
+    client.set_cluster(config.cluster);
+    let request = AddNodeRequest {
+        id: config.id.get(),
+        api_address: config.addresses.api.clone(),
+        raft_address: config.addresses.raft.clone(),
+    };
+    let work = async {
+        while group.member_status() != MemberStatus::Removed {
+            let step = client.read(CallTimeouts::within(STEP_TIMEOUT), |connection| {
+                let request = request.clone();
+                async move { ClusterClient::new(connection).add_node(request).await }
+            });
+            match step.await {
+                Ok(reply) if reply.done => return tracing::info!("{}", reply.step),
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::info!(%error, "this MDM has not been added to the cluster yet; retrying");
+                    let is_denied = matches!(error.reason(), Some(Reason::NotLoggedIn | Reason::NotAllowed));
+                    tokio::time::sleep(if is_denied { DENIED_RETRY_DELAY } else { RETRY_DELAY }).await;
+                }
+            }
+        }
+    };
+    tokio::select! {
+        () = shutdown.cancelled() => {}
+        () = work => {}
+    }
+}

@@ -1,0 +1,181 @@
+//! Whether the data still fits after an operation that copies it or takes space away.
+//!
+//! The leader checks this before it proposes the command. Whatever else is wrong with a request passes here and is refused when
+//! the command is applied. A request that repeats one in progress passes too, so a retry gets the first answer.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pflex_common::display::size::format_size;
+use pflex_proto::{
+    ids::{ByteCount, DeviceId, PoolId, VtreeId},
+    pb::EntityKind,
+    rebuild_policy::RebuildPolicy,
+};
+
+use super::{DeviceReports, sum};
+use crate::state::{
+    State,
+    model::{Device, Pool, Volume},
+};
+
+/// An operation that needs free space. Names are as in the request.
+#[derive(Clone, Copy, Debug)]
+#[allow(missing_docs, reason = "the fields are those of the requests")]
+pub enum Operation<'a> {
+    /// Changes a pool's number of copies.
+    SetCopies { pool: &'a str, copies: u32 },
+    /// Changes the spare space of a pool, or of all pools if the name is empty.
+    SetSpare { pool: &'a str, percent: u32 },
+    /// Empties a server, or a device if the name is empty: a drain or a protected maintenance.
+    Evacuate { sds: &'a str, device: DeviceId },
+    /// Moves a volume, or flattens it if the pool's name is empty. `copied` has the bytes that running moves have copied.
+    Move { volume: &'a str, pool: &'a str, copied: &'a BTreeMap<VtreeId, u64> },
+}
+
+/// Why a pool's data would not fit after an operation, with the space needed, the space available and the remedy.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct DoesNotFit(String);
+
+impl State {
+    /// Returns the pools whose capacity decides whether an operation is admitted.
+    pub fn pools_affected(&self, operation: Operation<'_>) -> Vec<&Pool> {
+        match operation {
+            Operation::SetSpare { pool: "", .. } => self.all_pools().collect(),
+            Operation::SetCopies { pool, .. } | Operation::SetSpare { pool, .. } => {
+                self.pool_by_name(&self.resolve(EntityKind::Pool, pool)).into_iter().collect()
+            }
+            Operation::Evacuate { sds, device } => {
+                let pools: BTreeSet<PoolId> = self.evacuated(sds, device).filter_map(|device| device.pool).collect();
+                pools.into_iter().filter_map(|pool| self.pool(pool)).collect()
+            }
+            Operation::Move { volume, pool, .. } => self.new_move(volume, pool).map(|(_, to)| to).into_iter().collect(),
+        }
+    }
+
+    /// Checks that the affected pools' data still fits after the operation.
+    ///
+    /// # Errors
+    /// If it does not.
+    pub fn admit(&self, operation: Operation<'_>, device_reports: &DeviceReports) -> Result<(), DoesNotFit> {
+        self.pools_affected(operation).into_iter().try_for_each(|pool| match operation {
+            Operation::SetCopies { copies, .. } if copies > pool.copies => {
+                let capacity =
+                    self.capacity_on(&Pool { copies, ..pool.clone() }, |device| self.is_eligible_target(device));
+                self.check_data_fits(
+                    pool,
+                    device_reports,
+                    capacity,
+                    &format!("with {copies} copies"),
+                    "add devices first",
+                )
+            }
+            Operation::SetSpare { percent, .. }
+                if percent > pool.rebuild.spare_percent && percent <= RebuildPolicy::MAX_SPARE_PERCENT =>
+            {
+                let rebuild = RebuildPolicy { spare_percent: percent, ..pool.rebuild };
+                let capacity = self.capacity_of(&Pool { rebuild, ..pool.clone() });
+                self.check_data_fits(
+                    pool,
+                    device_reports,
+                    capacity,
+                    &format!("with {percent} % spare"),
+                    "add devices or free space first",
+                )
+            }
+            Operation::SetCopies { .. } | Operation::SetSpare { .. } => Ok(()),
+            Operation::Evacuate { sds, device } => {
+                let leaving: BTreeSet<DeviceId> = self.evacuated(sds, device).map(|device| device.id).collect();
+                let capacity =
+                    self.capacity_on(pool, |device| self.is_eligible_target(device) && !leaving.contains(&device.id));
+                let without =
+                    if sds.is_empty() { format!("without device {device}") } else { format!("without server {sds}") };
+                let remedy = "add a device first, or lower the spare space (`pflex rebuild policy --spare`)";
+                self.check_data_fits(pool, device_reports, capacity, &without, remedy)
+            }
+            Operation::Move { volume, pool: name, copied } => self
+                .new_move(volume, name)
+                .map_or(Ok(()), |(volume, _)| self.check_move_fits(pool, volume, copied, device_reports)),
+        })
+    }
+
+    /// Checks that a pool's data fits into `capacity`. A capacity of 0 means too few fault domains, for which the
+    /// command has its own refusal.
+    fn check_data_fits(
+        &self,
+        pool: &Pool,
+        device_reports: &DeviceReports,
+        capacity: ByteCount,
+        condition: &str,
+        remedy: &str,
+    ) -> Result<(), DoesNotFit> {
+        let used = self.pool_space(pool, device_reports).used;
+        if used <= capacity || capacity == ByteCount(0) {
+            return Ok(());
+        }
+        let (used, capacity) = (format_size(used.get()), format_size(capacity.get()));
+        Err(DoesNotFit(format!(
+            "pool {}: it holds {used}, and {condition} its capacity would be {capacity}; {remedy}",
+            pool.name
+        )))
+    }
+
+    fn check_move_fits(
+        &self,
+        pool: &Pool,
+        volume: &Volume,
+        copied: &BTreeMap<VtreeId, u64>,
+        device_reports: &DeviceReports,
+    ) -> Result<(), DoesNotFit> {
+        let Some(left) = self.pool_space(pool, device_reports).left.map(|left| left.writable.get()) else {
+            return Ok(());
+        };
+        let running = self.all_moves().filter(|(_, moving)| moving.to_pool == pool.id);
+        let arriving = sum(running.filter_map(|(_, moving)| {
+            let bytes = self.bytes_to_move(self.volume(*moving.volumes.first()?)?, device_reports);
+            Some(bytes.saturating_sub(copied.get(&moving.to_tree).copied().unwrap_or(0)))
+        }));
+        let (needed, left) = (self.bytes_to_move(volume, device_reports), left.saturating_sub(arriving));
+        if needed <= left {
+            return Ok(());
+        }
+        let snapshots = if self.family_of(volume).len() > 1 { " with its snapshots" } else { "" };
+        let after = if arriving > 0 { " after the moves that are running" } else { "" };
+        Err(DoesNotFit(format!(
+            "volume {}: it needs {}{snapshots}, and pool {} has {} left{after}; add devices or free space there first",
+            volume.name,
+            format_size(needed),
+            pool.name,
+            format_size(left)
+        )))
+    }
+
+    /// Returns the volume and target pool of a volume move request, if it would start a new move.
+    fn new_move(&self, volume: &str, pool: &str) -> Option<(&Volume, &Pool)> {
+        let volume = self.volume_by_name(&self.resolve(EntityKind::Volume, volume))?;
+        if volume.frozen || volume.name.contains('@') || self.move_of(volume).is_some() {
+            return None;
+        }
+        let target = match pool {
+            "" => self
+                .pool(volume.pool)
+                .filter(|_| self.family_of(volume).len() < self.volumes_of_tree(volume.vtree).count()),
+            name => self.pool_by_name(&self.resolve(EntityKind::Pool, name)).filter(|pool| pool.id != volume.pool),
+        };
+        Some((volume, target?))
+    }
+
+    /// The devices that a drain or protected maintenance takes out of use. Those that are down are not among them:
+    /// their space is gone already.
+    fn evacuated(&self, sds: &str, device: DeviceId) -> impl Iterator<Item = &Device> {
+        let server = self.sds_by_name(&self.resolve(EntityKind::Sds, sds)).map(|sds| sds.id);
+        let device = Some(device).filter(|_| sds.is_empty());
+        self.all_devices()
+            .filter(move |row| (Some(row.sds) == server || Some(row.id) == device) && self.is_eligible_target(row))
+    }
+
+    /// Whether a device can be given replicas, now or after its maintenance.
+    fn is_eligible_target(&self, device: &Device) -> bool {
+        device.draining.is_none() && (device.alive || self.is_in_maintenance(device.sds))
+    }
+}

@@ -1,0 +1,45 @@
+//! Seeds for random tests: every failure names its seed, and `PFLEX_SEED` runs that one alone.
+
+use rand::SeedableRng as _;
+use rand_chacha::ChaCha8Rng;
+
+/// The seeds a test runs: `count` fresh ones, or the one in the environment.
+pub(crate) struct Seeds(Vec<u64>);
+
+impl Seeds {
+    pub(crate) fn new(count: u64) -> Self {
+        match pflex_proto::test_seed::seed_from_env() {
+            Some(seed) => Self(vec![seed]),
+            None => Self((0..count).map(|_| rand::random()).collect()),
+        }
+    }
+
+    /// Returns seeds for a test that also asserts that some event occurred in its runs. Half of them are fixed and must
+    /// satisfy that assertion alone, so that it cannot fail by chance.
+    pub(crate) fn half_fixed(count: u64) -> Self {
+        Self::new(count - count / 2).and(&Vec::from_iter(0..count / 2))
+    }
+
+    /// Adds seeds that once failed, unless `PFLEX_SEED` is set.
+    pub(crate) fn and(mut self, once_failed: &[u64]) -> Self {
+        if pflex_proto::test_seed::seed_from_env().is_none() {
+            self.0.extend_from_slice(once_failed);
+        }
+        self
+    }
+}
+
+impl Iterator for Seeds {
+    type Item = u64;
+
+    fn next(&mut self) -> Option<u64> {
+        let seed = self.0.pop()?;
+        // The harness shows this output only on failure; the last seed printed is the failing one.
+        println!("PFLEX_SEED={seed}");
+        Some(seed)
+    }
+}
+
+pub(crate) fn rng(seed: u64) -> ChaCha8Rng {
+    ChaCha8Rng::seed_from_u64(seed)
+}

@@ -1,0 +1,338 @@
+//! Polls the cluster, maintains alerts and metric samples, and publishes the latest view for the console's pages.
+//!
+//! One poll serves all users. It runs when the cluster map changes, and every two seconds because health can change
+//! without the map. The subscription to the cluster map only triggers polls and supplies data that only the map has;
+//! everything else works without it.
+
+use std::{sync::Arc, time::Duration};
+
+use pflex_common::{
+    map,
+    mdm::{MdmClient, MdmError},
+    net::TlsContext,
+    shutdown::Shutdown,
+    telemetry,
+};
+use pflex_proto::{
+    ids::ClusterId,
+    pb::{
+        AuditTokensRequest, ClusterStatusRequest, ComponentKind, cluster_client::ClusterClient,
+        tokens_client::TokensClient,
+    },
+};
+use tokio::{
+    sync::{mpsc, watch},
+    task::JoinSet,
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
+};
+
+use super::{
+    Caller, CertificateReader, ClusterPoll, DeviceUsage, IoTotals, device_usage::DeviceUsageReader, explain,
+    io_stats::IoReader, mdm_read,
+};
+use crate::{
+    alert::{Alert, AlertChange, AlertTracker, Finding, Rule, Severity, findings},
+    formatting,
+    metric_history::{Metric, TIERS},
+    store::Store,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Debounce delay: a burst of cluster map changes causes one poll.
+const DEBOUNCE: Duration = Duration::from_millis(300);
+/// Timeout of a whole cluster poll; a slower MDM leader is shown as unresponsive.
+const POLL_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// Deadline of each MDM call within a cluster poll.
+pub(crate) const POLL_CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the cluster may be unresponsive before an alert; a Raft election takes less.
+const ALERT_AFTER_MS: u64 = 10_000;
+const AUDIT_PERIOD: Duration = Duration::from_secs(600);
+/// The value of [`Metric::Health`] when no MDM leader answered.
+const HEALTH_UNRESPONSIVE: f64 = 3.0;
+/// Capacity of the alert notification queue. On overflow the newest alert changes are not sent; the console's pages
+/// still show them.
+pub(crate) const MAX_QUEUED_NOTIFICATIONS: usize = 1_024;
+
+/// The latest cluster state, statistics and alerts, from which the console renders its pages.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ClusterView {
+    /// The last successful poll; `None` before the first.
+    pub(crate) poll: Option<Arc<ClusterPoll>>,
+    pub(crate) polled_at_ms: u64,
+    /// Since when cluster polls have been failing, and why.
+    pub(crate) unresponsive: Option<(u64, String)>,
+    pub(crate) stats: ComponentStats,
+    pub(crate) alerts: Vec<Alert>,
+}
+
+impl ClusterView {
+    /// Returns how long the cluster has been unresponsive; `None` if it answers or an election could explain the gap.
+    pub(crate) fn unresponsive_ms(&self, now_ms: u64) -> Option<u64> {
+        let silent_ms = self.unresponsive.as_ref().map(|(since_ms, _)| now_ms.saturating_sub(*since_ms));
+        silent_ms.filter(|silent_ms| *silent_ms >= ALERT_AFTER_MS)
+    }
+}
+
+/// Statistics from servers and clients. Collected separately from the MDM poll, so that an unresponsive server or
+/// client does not delay health updates.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ComponentStats {
+    pub(crate) io: IoTotals,
+    pub(crate) device_usage: Arc<DeviceUsage>,
+}
+
+#[derive(Default)]
+struct StatsCollector {
+    clients: IoReader,
+    servers: DeviceUsageReader,
+}
+
+impl StatsCollector {
+    async fn read(&mut self, poll: &ClusterPoll, tls: &TlsContext) -> ComponentStats {
+        let (io, device_usage) =
+            tokio::join!(self.clients.read(&poll.clients, tls), self.servers.read(&poll.servers, tls));
+        ComponentStats { io, device_usage: Arc::new(device_usage) }
+    }
+}
+
+/// Handle to the cluster monitor. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Monitor {
+    view: watch::Sender<Arc<ClusterView>>,
+    tracker: Arc<tokio::sync::Mutex<AlertTracker>>,
+    store: Store,
+    notifications: mpsc::Sender<AlertChange>,
+}
+
+impl Monitor {
+    pub(crate) fn new(store: Store, tracker: AlertTracker, notifications: mpsc::Sender<AlertChange>) -> Self {
+        let view = ClusterView { alerts: tracker.open_alerts(), ..ClusterView::default() };
+        let tracker = Arc::new(tokio::sync::Mutex::new(tracker));
+        Self { view: watch::Sender::new(Arc::new(view)), tracker, store, notifications }
+    }
+
+    pub(crate) fn view(&self) -> Arc<ClusterView> {
+        self.view.borrow().clone()
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<ClusterView>> {
+        self.view.subscribe()
+    }
+
+    /// Acknowledges an alert. Returns `false` if it is not open.
+    pub(crate) async fn acknowledge(&self, id: u64, who: &str) -> bool {
+        let mut tracker = self.tracker.lock().await;
+        let change = tracker.acknowledge(id, who, formatting::now_ms());
+        let found = change.is_some();
+        self.record_changes(&tracker, change.into_iter().collect()).await;
+        found
+    }
+
+    /// Polls the cluster until `shutdown`.
+    pub(crate) async fn run(
+        self,
+        mdm: MdmClient,
+        caller: Caller,
+        mut certificates: CertificateReader,
+        shutdown: Shutdown,
+    ) {
+        let mut map = map::watch(mdm, ComponentKind::Mgmt, 0, shutdown.clone());
+        let mut ticks = interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let sample_period = Duration::from_secs(TIERS[0].span_s);
+        let (mut audited, mut sampled) = (None::<(Instant, u64)>, None::<Instant>);
+        let mut collector = Some(StatsCollector::default());
+        let mut stats_task: JoinSet<(StatsCollector, ComponentStats)> = JoinSet::new();
+        loop {
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                _ = ticks.tick() => {}
+                changed = map.changed(), if map.has_changed().is_ok() => if changed.is_ok() { sleep(DEBOUNCE).await },
+            }
+            let taken = timeout(POLL_TIMEOUT, ClusterPoll::fetch(&caller)).await;
+            let mut poll = match taken {
+                Ok(Ok(poll)) => poll,
+                Ok(Err(error)) => {
+                    self.handle_poll_failure(&caller, describe_poll_error(&error)).await;
+                    continue;
+                }
+                Err(_) => {
+                    self.handle_poll_failure(&caller, "polling the MDMs timed out".to_owned()).await;
+                    continue;
+                }
+            };
+            if let Some(map) = &*map.borrow_and_update() {
+                poll.count_single_replica_pgs(map);
+            }
+            if audited.is_none_or(|(at, _)| at.elapsed() >= AUDIT_PERIOD)
+                && let Ok(audit) = mdm_read!(caller, TokensClient.audit(AuditTokensRequest::default()))
+            {
+                audited = Some((Instant::now(), audit.broken_at));
+            }
+            poll.audit_broken_at = audited.map_or(0, |(_, broken_at)| broken_at);
+            poll.certificates = certificates.latest(&poll).await;
+            if let Ok(cluster) = ClusterId::from_slice(&poll.status.cluster_id) {
+                telemetry::set_attribute(telemetry::CLUSTER, cluster);
+            }
+            let mut measured = self.view().stats.clone();
+            if let Some(done) = stats_task.try_join_next() {
+                // If the statistics task failed, continue with a new collector.
+                let (idle, latest) = done.unwrap_or_default();
+                (collector, measured) = (Some(idle), latest);
+                self.sample(&poll, &measured.io).await;
+            }
+            let poll = Arc::new(poll);
+            if sampled.is_none_or(|at| at.elapsed() >= sample_period)
+                && let Some(mut collector) = collector.take()
+            {
+                sampled = Some(Instant::now());
+                let poll = Arc::clone(&poll);
+                let tls = caller.tls().clone();
+                stats_task.spawn(async move {
+                    let measured = collector.read(&poll, &tls).await;
+                    (collector, measured)
+                });
+            }
+            self.publish(poll, measured).await;
+        }
+    }
+
+    async fn publish(&self, poll: Arc<ClusterPoll>, stats: ComponentStats) {
+        let now_ms = formatting::now_ms();
+        let mut tracker = self.tracker.lock().await;
+        let mut found = findings(&poll, |rule, object| tracker.is_open(rule, object));
+        // Keep alerts for certificates not probed yet, or each console restart would resolve and raise them again.
+        let before = tracker.open_alerts().into_iter().map(|alert| alert.finding);
+        found.extend(
+            before.filter(|finding| finding.rule == Rule::Certificate && poll.certificates.is_unknown(&finding.object)),
+        );
+        let changes = tracker.apply_findings(found, now_ms);
+        self.view.send_modify(|view| {
+            let alerts = tracker.open_alerts();
+            *view = Arc::new(ClusterView { poll: Some(poll), polled_at_ms: now_ms, unresponsive: None, stats, alerts });
+        });
+        self.record_changes(&tracker, changes).await;
+    }
+
+    /// Handles a failed poll: reports the cluster as unresponsive, then shows stale status from any MDM that answers.
+    async fn handle_poll_failure(&self, caller: &Caller, why: String) {
+        let now_ms = formatting::now_ms();
+        let since_ms = self.view().unresponsive.as_ref().map_or(now_ms, |(since_ms, _)| *since_ms);
+        {
+            let mut tracker = self.tracker.lock().await;
+            let is_long = now_ms.saturating_sub(since_ms) >= ALERT_AFTER_MS;
+            let text = format!("{why}; no changes are possible, and the console may show outdated data");
+            let finding = Finding { rule: Rule::Silent, object: "cluster".into(), severity: Severity::Critical, text };
+            let change = if is_long { tracker.raise_or_update(finding, now_ms) } else { None };
+            self.update_view(|view| view.unresponsive = Some((since_ms, why)));
+            self.record_changes(&tracker, change.into_iter().collect()).await;
+        }
+        self.store_samples(vec![(Metric::Health, HEALTH_UNRESPONSIVE)]).await;
+        let request = ClusterStatusRequest { stale: true };
+        let stale_status =
+            caller.read_any(|connection| async move { ClusterClient::new(connection).status(request).await });
+        if let Ok(status) = stale_status.await {
+            self.update_view(|view| {
+                let before = view.poll.as_deref().cloned().unwrap_or_default();
+                view.poll = Some(Arc::new(ClusterPoll { status, ..before }));
+            });
+        }
+    }
+
+    fn update_view(&self, change: impl FnOnce(&mut ClusterView)) {
+        self.view.send_modify(|view| change(Arc::make_mut(view)));
+    }
+
+    /// Publishes alert changes, persists them and queues their notifications.
+    async fn record_changes(&self, tracker: &AlertTracker, changes: Vec<AlertChange>) {
+        if changes.is_empty() {
+            return;
+        }
+        self.update_view(|view| view.alerts = tracker.open_alerts());
+        let alerts = changes.iter().map(|change| change.alert().clone()).collect();
+        if let Err(error) = self.store.put_alerts(alerts).await {
+            tracing::error!("cannot store alerts: {error}: {:?}", std::error::Error::source(&error));
+        }
+        for change in changes {
+            if self.notifications.try_send(change).is_err() {
+                tracing::warn!("the notification queue is full; an alert was not sent and appears only in the console");
+            }
+        }
+    }
+
+    async fn sample(&self, poll: &ClusterPoll, io: &IoTotals) {
+        let health = match poll.health() {
+            "ok" => 0.0,
+            "degraded" => 1.0,
+            _ => 2.0,
+        };
+        let mut values = vec![
+            (Metric::ReadsPerSecond, io.reads_per_second),
+            (Metric::WritesPerSecond, io.writes_per_second),
+            (Metric::ReadBytesPerSecond, io.read_bytes_per_second),
+            (Metric::WrittenBytesPerSecond, io.written_bytes_per_second),
+            (Metric::CapacityBytes, poll.status.capacity_bytes as f64),
+            (Metric::UsedBytes, poll.status.used_bytes as f64),
+            (Metric::Health, health),
+        ];
+        values.extend(io.p50_us.map(|us| (Metric::LatencyP50, us as f64)));
+        values.extend(io.p99_us.map(|us| (Metric::LatencyP99, us as f64)));
+        self.store_samples(values).await;
+    }
+
+    async fn store_samples(&self, values: Vec<(Metric, f64)>) {
+        if let Err(error) = self.store.put_samples(formatting::now_ms() / 1_000, values).await {
+            tracing::error!("cannot store metric samples: {error}: {:?}", std::error::Error::source(&error));
+        }
+    }
+}
+
+/// Formats a cluster poll's error, without the "nothing was changed" that errors of mutating calls end with.
+fn describe_poll_error(error: &MdmError) -> String {
+    match error {
+        MdmError::NoLeader { .. } if error.certificate_problem().is_some() => error.to_string(),
+        MdmError::NoLeader { members, .. } => format!("no MDM leader is reachable among {members}"),
+        MdmError::Refused(_) | MdmError::Unknown { .. } => explain(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::certificate_expiry::ProbeResult;
+
+    #[tokio::test]
+    async fn a_certificate_alert_survives_a_restart_until_the_first_scan() {
+        let (rule, severity) = (Rule::Certificate, Severity::Warning);
+        let finding = Finding { rule, object: "sds s1".into(), severity, text: String::new() };
+        let alert = Alert { id: 1, finding, raised_at_ms: 1, acknowledged: None, resolved_at_ms: None };
+        let (notification_sender, mut notification_queue) = mpsc::channel(8);
+        let monitor = Monitor::new(Store::in_memory(), AlertTracker::new(vec![alert], 2), notification_sender);
+        let mut poll = ClusterPoll::default();
+        monitor.publish(Arc::new(poll.clone()), ComponentStats::default()).await;
+        poll.certificates.apply_scan(vec![("sds s1".to_owned(), ProbeResult::NoResponse)]);
+        monitor.publish(Arc::new(poll.clone()), ComponentStats::default()).await;
+        assert_eq!(monitor.view().alerts.len(), 1);
+        assert!(notification_queue.try_recv().is_err());
+        poll.certificates.apply_scan(vec![("sds s1".to_owned(), ProbeResult::NoTls)]);
+        monitor.publish(Arc::new(poll), ComponentStats::default()).await;
+        assert!(matches!(notification_queue.try_recv(), Ok(AlertChange::Resolved(_))));
+    }
+
+    #[tokio::test]
+    async fn unresponsive_periods_are_recorded_in_the_history() {
+        let store = Store::in_memory();
+        let monitor = Monitor::new(store.clone(), AlertTracker::new(Vec::new(), 1), mpsc::channel(8).0);
+        let unconnected_caller =
+            Caller::for_console(MdmClient::new("mgmt1".to_owned(), Vec::new(), &TlsContext::plaintext()));
+        monitor.handle_poll_failure(&unconnected_caller, "no MDM leader answers".to_owned()).await;
+        let points = store.points(TIERS[0], Metric::Health, 0).await.unwrap();
+        assert_eq!(points.iter().map(|point| point.peak).collect::<Vec<_>>(), [HEALTH_UNRESPONSIVE]);
+        let view = monitor.view();
+        assert!(
+            view.unresponsive.is_some() && view.unresponsive_ms(formatting::now_ms()).is_none(),
+            "it may be an election"
+        );
+        assert!(view.unresponsive_ms(formatting::now_ms() + ALERT_AFTER_MS).is_some());
+    }
+}

@@ -1,0 +1,59 @@
+//! Queries components' management ports concurrently. Unresponsive ports are skipped: cluster health does not depend on
+//! them.
+
+use std::{collections::HashMap, time::Duration};
+
+use futures::{StreamExt as _, stream};
+use pflex_common::net::{Endpoint, TlsContext};
+use pflex_proto::pb::Addresses;
+use tonic::{Response, Status, transport::Channel};
+
+const MAX_CONCURRENT_QUERIES: usize = 32;
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Cached connections to up to `MAX` management ports.
+#[derive(Debug, Default)]
+pub(super) struct ManagementPorts<const MAX: usize> {
+    channels: HashMap<String, Channel>,
+}
+
+/// The results of querying the management ports of all servers or all clients once.
+#[derive(Debug)]
+pub(super) struct QueryResults<T> {
+    /// Each reply with its component's name.
+    pub(super) replies: Vec<(String, T)>,
+    /// Number of components that did not answer in time.
+    pub(super) unanswered: usize,
+}
+
+impl<const MAX: usize> ManagementPorts<MAX> {
+    /// Sends `call` to the first `MAX` components of `components`.
+    pub(super) async fn query<T, F>(
+        &mut self,
+        components: impl Iterator<Item = (&str, &Addresses)>,
+        tls: &TlsContext,
+        call: impl Fn(Channel) -> F,
+    ) -> QueryResults<T>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let mut queries = Vec::new();
+        for (name, addresses) in components.take(MAX) {
+            let Ok(endpoint) = addresses.management.parse::<Endpoint>() else { continue };
+            let channel = self.channels.entry(addresses.management.clone()).or_insert_with(|| endpoint.channel(tls));
+            let (name, answer) = (name.to_owned(), call(channel.clone()));
+            queries.push(async move {
+                let answer = tokio::time::timeout(QUERY_TIMEOUT, answer).await;
+                Some((name, answer.ok()?.ok()?.into_inner()))
+            });
+        }
+        let query_count = queries.len();
+        // Clearing the cache drops the gRPC channels to components that moved or were removed; the others reconnect.
+        if self.channels.len() > MAX {
+            self.channels.clear();
+        }
+        let replies: Vec<_> =
+            stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES).filter_map(async |one| one).collect().await;
+        QueryResults { unanswered: query_count - replies.len(), replies }
+    }
+}

@@ -1,0 +1,180 @@
+//! The health report that this server sends to the MDM every 10 s, and the service on its management port.
+
+use std::{sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
+
+use pflex_common::{
+    display::format_duration,
+    host_info,
+    mdm::CallTimeouts,
+    monotonic_and_log_time::{MonotonicTime, wall_ms},
+    telemetry::{histogram::Snapshot, http_pages::Health},
+};
+use pflex_proto::pb::{
+    ComponentKind, DeviceStats, HealthReport, Latency, LatencyBucket, Metric, RefusedDevice, SdsStats, SdsStatsRequest,
+    liveness_client::LivenessClient, sds_management_server::SdsManagement,
+};
+use tonic::{Request, Response, Status};
+use tracing::debug;
+
+use super::Server;
+use crate::{io_authorization::MAX_TIMESTAMP_AGE, worker::DeviceHandle};
+
+/// Interval between health reports.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between samples of the IO counters.
+const RATES_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for sending one health report to the MDM.
+const REPORT_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
+
+/// Sends health reports until the task is aborted.
+pub(super) async fn report(server: Arc<Server>) {
+    loop {
+        let request = HealthReport {
+            kind: ComponentKind::Sds.into(),
+            id: server.id.0,
+            name: server.name.clone(),
+            process_id: server.process.as_bytes().to_vec(),
+            metrics: metrics(&server),
+            ..HealthReport::default()
+        };
+        let call = |connection| {
+            // Read the wall clock at the time of sending, because the call may first wait for an MDM leader.
+            let request = HealthReport { wall_ms: wall_ms(), ..request.clone() };
+            async move { LivenessClient::new(connection).report(request).await }
+        };
+        if let Err(error) = server.client.read(REPORT_TIMEOUT, call).await {
+            debug!(%error, "cannot send the health report to the MDM");
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Samples the devices' IO counters until the task is aborted.
+pub(super) async fn sample_rates(server: Arc<Server>) {
+    loop {
+        server.devices().iter().for_each(|device| device.counters.sample_rates());
+        tokio::time::sleep(RATES_INTERVAL).await;
+    }
+}
+
+fn metrics(server: &Server) -> Vec<Metric> {
+    let sum =
+        |of: fn(&DeviceStats) -> u64| server.devices().iter().map(stats).map(|stats| of(&stats)).sum::<u64>() as f64;
+    let metric = |name: &str, value| Metric { name: name.into(), value };
+    let own = vec![
+        metric("pflex.sds.devices.refused", server.refused().len() as f64),
+        metric("pflex.sds.capacity", sum(|stats| stats.capacity_bytes)),
+        metric("pflex.sds.used", sum(|stats| stats.used_bytes)),
+        metric("pflex.sds.reads", sum(|stats| stats.reads)),
+        metric("pflex.sds.read.bytes", sum(|stats| stats.read_bytes)),
+        metric("pflex.sds.writes", sum(|stats| stats.writes)),
+        metric("pflex.sds.written.bytes", sum(|stats| stats.written_bytes)),
+        metric("pflex.sds.tokens.refused", sum(|stats| stats.bad_tokens)),
+    ];
+    own.into_iter().chain(host_info::process_metrics()).collect()
+}
+
+fn stats(device: &DeviceHandle) -> DeviceStats {
+    let counters = &device.counters;
+    let failure = counters.failure_reason(MonotonicTime::now());
+    DeviceStats {
+        device_id: device.own.device.0,
+        incarnation: device.own.incarnation.0,
+        capacity_bytes: counters.capacity_bytes.load(Relaxed),
+        used_bytes: counters.used_bytes.load(Relaxed),
+        journal_bytes: counters.journal_bytes.load(Relaxed),
+        journal_used_bytes: counters.journal_used_bytes.load(Relaxed),
+        reads: counters.reads.load(Relaxed),
+        read_bytes: counters.read_bytes.load(Relaxed),
+        writes: counters.writes.load(Relaxed),
+        written_bytes: counters.written_bytes.load(Relaxed),
+        pgs_primary: counters.pgs_primary.load(Relaxed),
+        pgs_backup: counters.pgs_secondary.load(Relaxed),
+        pgs_joining: counters.pgs_joining.load(Relaxed),
+        failed: failure.is_some(),
+        repaired_blocks: counters.repaired_blocks.load(Relaxed),
+        unreadable_blocks: counters.unreadable_blocks.load(Relaxed),
+        why: failure.or_else(|| service_limitation(device)).unwrap_or_default(),
+        rates: Some(counters.current_rates()),
+        bad_tokens: counters.bad_tokens.load(Relaxed),
+        latencies: [
+            ("client.read", &counters.read_latency),
+            ("client.write", &counters.write_latency),
+            ("disk.read", &counters.meter.reads),
+            ("disk.write", &counters.meter.writes),
+            ("disk.journal", &counters.meter.durable_writes),
+            ("disk.sync", &counters.meter.syncs),
+        ]
+        .map(|(of, histogram)| latency(of, &histogram.snapshot()))
+        .into(),
+    }
+}
+
+fn latency(of: &str, taken: &Snapshot) -> Latency {
+    let bucket = |(max_us, count): &(u64, u64)| LatencyBucket { most_us: *max_us, count: *count };
+    Latency { of: of.into(), sum_us: taken.sum_us, buckets: taken.buckets.iter().map(bucket).collect() }
+}
+
+/// Returns why a device that has not failed cannot fully serve; `None` if nothing limits it.
+fn service_limitation(device: &DeviceHandle) -> Option<String> {
+    let counters = &device.counters;
+    if counters.confirmed().0 == 0 {
+        return Some("not serving IO: no cluster map received yet".to_owned());
+    }
+    if counters.filesystem_full.load(Relaxed) {
+        return Some("the underlying storage has no space left: writes to new chunks are refused".to_owned());
+    }
+    if counters.full.load(Relaxed) {
+        return Some("the device is full: writes to new chunks are refused".to_owned());
+    }
+    counters.warning()
+}
+
+/// Returns a warning if no MDM leader has been heard from recently. `age` is the time since the last contact.
+fn leader_contact_warning(age: Option<Duration>) -> Option<String> {
+    match age {
+        None => Some("no contact with an MDM leader since this server started, so all IO is refused".to_owned()),
+        Some(age) if age > MAX_TIMESTAMP_AGE => {
+            Some(format!("no contact with an MDM leader for {}, so new sessions are refused", format_duration(age)))
+        }
+        Some(_) => None,
+    }
+}
+
+/// Builds the answer to `GET /health`: whether an MDM leader is reachable and every configured device is in service.
+pub(super) fn check(server: &Server) -> Health {
+    let leader_warning = leader_contact_warning(server.log_time.age(MonotonicTime::now()));
+    let cluster = leader_warning.clone().unwrap_or_else(|| "in contact with an MDM leader".to_owned());
+    let refused = server.refused().into_iter().map(|device| format!("{}: {}", device.file.path.display(), device.why));
+    let devices = server.devices();
+    let failure = devices.iter().filter_map(|device| {
+        let why = device.counters.failure_reason(MonotonicTime::now())?;
+        Some(format!("device {}: {why}", device.own.device))
+    });
+    let problems = refused.chain(failure).collect::<Vec<_>>();
+    let summary = if problems.is_empty() { format!("{} in service", devices.len()) } else { problems.join("; ") };
+    Health::default().check("cluster", leader_warning.is_none(), cluster).check("devices", problems.is_empty(), summary)
+}
+
+/// The gRPC service of the management port.
+pub(super) struct ManagementService(pub(super) Arc<Server>);
+
+#[tonic::async_trait]
+impl SdsManagement for ManagementService {
+    async fn stats(&self, _: Request<SdsStatsRequest>) -> Result<Response<SdsStats>, Status> {
+        let uptime_ms = u64::try_from(self.0.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let now = MonotonicTime::now();
+        let leader_warning = leader_contact_warning(self.0.log_time.age(now));
+        let mut devices: Vec<_> = self.0.devices().iter().map(stats).collect();
+        for device in devices.iter_mut().filter(|device| device.why.is_empty()) {
+            device.why = leader_warning.clone().unwrap_or_default();
+        }
+        let log_time_ms = self.0.log_time.now_ms(now);
+        let row = |device: super::devices::RefusedDevice| RefusedDevice {
+            path: device.file.path.display().to_string(),
+            why: device.why,
+        };
+        let refused = self.0.refused().into_iter().map(row).collect();
+        Ok(Response::new(SdsStats { sds_id: self.0.id.0, devices, uptime_ms, log_time_ms, refused }))
+    }
+}

@@ -1,0 +1,460 @@
+//! A device on a file or a raw block device, optionally with its front part (superblock copy and journal) in a separate
+//! file.
+//!
+//! Why two files: on a file system, data writes allocate extents, and a durable journal write to the *same* inode then
+//! has to commit those allocations too. Measured on ext4 with concurrent 1 MiB writes: 8 KiB durable appends take 1,240
+//! us (median) with one file and 48 us with two. A raw block device has no such coupling and needs one path only.
+//!
+//! Durable writes use O_DIRECT and O_DSYNC where the file system supports them (50 us instead of 58 us for a buffered
+//! write and fdatasync, and no page cache used). Small data IO is buffered, so that recent data is served from memory;
+//! large IO mostly bypasses the cache (`direct_io`). Durable and buffered writes never touch the same bytes.
+
+use std::{
+    fs::{File, OpenOptions},
+    io::{self, IoSlice, IoSliceMut, Seek, SeekFrom, Write},
+    num::NonZeroU64,
+    os::fd::AsRawFd as _,
+    os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt},
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use bytes::{Bytes, BytesMut};
+use rustix::{
+    buffer::spare_capacity,
+    fs::{Advice, FallocateFlags, FlockOperation, fadvise, fallocate, flock},
+    io::{Errno, ReadWriteFlags, pread, preadv2, pwritev, retry_on_intr},
+};
+
+use super::{
+    AlignedBuffer, Completion, Device, DeviceError, DiskLayout, Done, Op, Outcome, detect_thin_provisioning,
+    direct_io::DirectIo,
+    raw_disk_claim::{ClaimedDisk, is_block_device},
+    thread_pool::{IoThreadPool, Job},
+    total_len,
+    uring::UringDevice,
+};
+
+/// Threads that read: enough to keep a solid-state disk's queue busy.
+const READ_THREADS: usize = 4;
+/// Threads that write data: large writes and the checkpoint. Both wait for the disk.
+const WRITE_THREADS: usize = 4;
+/// The size of each write that zero-fills the journal region.
+const FILL_BYTES: usize = 1 << 20;
+/// Maximum pieces in one vectored write; Linux allows 1,024.
+const MAX_PIECES: usize = 512;
+
+/// The paths and options of a file-backed device.
+#[derive(Clone, Debug)]
+pub struct FileConfig {
+    /// The file or block device.
+    pub path: PathBuf,
+    /// A separate file for the front of the address space (superblock copy, journal); `None` keeps it in `path`.
+    pub journal_path: Option<PathBuf>,
+    /// Allocate file system space on write instead of in advance.
+    pub sparse: bool,
+}
+
+impl FileConfig {
+    /// Returns the default layout: a regular file gets `PATH.journal` beside it; a raw block device holds everything.
+    pub fn default_layout(path: &Path) -> Self {
+        let mut journal = path.as_os_str().to_owned();
+        journal.push(".journal");
+        Self { path: path.to_owned(), journal_path: (!is_block_device(path)).then(|| journal.into()), sparse: false }
+    }
+}
+
+/// A device whose IO is done by thread pools on a file or raw block device.
+pub struct FileDevice {
+    files: Arc<Files>,
+    journal: IoThreadPool,
+    reads: IoThreadPool,
+    writes: IoThreadPool,
+    /// Syncs have their own thread, because one takes milliseconds and data writes continue meanwhile.
+    syncs: IoThreadPool,
+    /// The (offset, length) ranges to evict from the page cache after the next sync ([`Device::evict_after_sync`]): at
+    /// most one for each write since the last sync.
+    to_evict: Mutex<Vec<(u64, u64)>>,
+}
+
+impl FileDevice {
+    /// Creates the files and opens the device. The front part is written with zeros, so that no durable write ever
+    /// changes an extent; the rest is sparse unless `preallocate`. If creation fails, the new files are removed.
+    ///
+    /// # Errors
+    /// If a file already exists, or on an operating system error.
+    pub fn create(config: &FileConfig, front_bytes: u64, total_bytes: u64, preallocate: bool) -> io::Result<Self> {
+        let is_block = is_block_device(&config.path);
+        let mut created = Vec::new();
+        let result = create_files(config, is_block, front_bytes, total_bytes, preallocate, &mut created);
+        if result.is_err() {
+            created.iter().for_each(|path| drop(std::fs::remove_file(path)));
+        }
+        result?;
+        Self::open(config)
+    }
+
+    /// Opens and locks the device without changing its contents.
+    ///
+    /// # Errors
+    /// `WouldBlock` if another server has it open or a raw disk is otherwise in use; else the operating system's error.
+    pub fn open(config: &FileConfig) -> io::Result<Self> {
+        let files = Arc::new(Files::open(config)?);
+        let start = |name: &str, threads| {
+            let files = Arc::clone(&files);
+            IoThreadPool::start(name, threads, move |(op, done): Job| done(files.execute(op)))
+        };
+        Ok(Self {
+            journal: start("journal", 1)?,
+            reads: start("read", READ_THREADS)?,
+            writes: start("write", WRITE_THREADS)?,
+            syncs: start("sync", 1)?,
+            to_evict: Mutex::default(),
+            files,
+        })
+    }
+
+    /// Removes the regular files of a device that could not be formatted.
+    pub fn remove_files(&self, config: &FileConfig) {
+        let front = config.journal_path.iter();
+        let data = self.files.disk.is_none().then_some(&config.path);
+        front.chain(data).for_each(|path| drop(std::fs::remove_file(path)));
+    }
+
+    /// Returns whether durable writes bypass the page cache.
+    pub fn is_direct(&self) -> bool {
+        self.files.direct
+    }
+
+    /// Returns another descriptor of the data file, which does not hold the file's lock.
+    pub(super) fn data_file(&self) -> io::Result<File> {
+        self.files.data.try_clone()
+    }
+
+    /// Queues a sync. Evicts cached ranges after the completion, so that no acknowledgement waits for the eviction.
+    fn sync(&self, done: Completion) {
+        let unwanted = std::mem::take(&mut *self.to_evict.lock().unwrap_or_else(PoisonError::into_inner));
+        let files = Arc::clone(&self.files);
+        let done = move |outcome| {
+            done(outcome);
+            unwanted.into_iter().for_each(|(offset, length)| files.evict(offset, length));
+        };
+        self.syncs.push((Op::Sync, Box::new(done)));
+    }
+}
+
+impl Device for FileDevice {
+    fn capacity(&self) -> u64 {
+        self.files.capacity
+    }
+
+    fn data_file_offset(&self) -> Option<u64> {
+        self.files.front.as_ref().map(|_| self.files.front_bytes)
+    }
+
+    fn is_thin(&self) -> bool {
+        self.files.disk.is_none() && !self.files.sparse
+    }
+
+    fn disk_layout(&self) -> Option<DiskLayout> {
+        self.files.disk.as_ref().map(|disk| disk.layout)
+    }
+
+    fn submit(&self, op: Op, done: Completion) {
+        if let Err(error) = op.check(self.files.capacity) {
+            return done(Err(error));
+        }
+        let lane = match op {
+            Op::Read { .. } => &self.reads,
+            Op::Write { .. } | Op::WriteMany { .. } | Op::Allocate { .. } | Op::Discard { .. } => &self.writes,
+            Op::WriteDurable { .. } => &self.journal,
+            Op::Sync => return self.sync(done),
+        };
+        lane.push((op, done));
+    }
+
+    fn try_read(&self, offset: u64, buffer: &mut [u8]) -> bool {
+        let Ok((file, at)) = self.files.locate(offset, buffer.len() as u64) else { return false };
+        let length = buffer.len();
+        preadv2(file, &mut [IoSliceMut::new(buffer)], at, ReadWriteFlags::NOWAIT).is_ok_and(|read| read == length)
+    }
+
+    fn evict_after_sync(&self, offset: u64, length: u64) {
+        self.to_evict.lock().unwrap_or_else(PoisonError::into_inner).push((offset, length));
+    }
+
+    fn with_uring(self: Arc<Self>) -> io::Result<Arc<dyn Device>> {
+        Ok(Arc::new(UringDevice::start(self)?))
+    }
+}
+
+struct Files {
+    data: File,
+    /// The data file opened for direct IO, for large reads and writes.
+    uncached: DirectIo,
+    /// The front part of the device (superblock copy and journal), if it has a file of its own.
+    front: Option<File>,
+    /// `O_DSYNC` descriptor of the journal (front) file; `durable_data` is that of the data file.
+    durable_front: Option<File>,
+    durable_data: File,
+    front_bytes: u64,
+    capacity: u64,
+    direct: bool,
+    sparse: bool,
+    /// The exclusive claim on a raw disk; `None` for a regular file.
+    disk: Option<ClaimedDisk>,
+}
+
+impl Files {
+    fn open(config: &FileConfig) -> io::Result<Self> {
+        let mut data = OpenOptions::new().read(true).write(true).open(&config.path)?;
+        let (durable_data, data_direct) = open_durable(&config.path)?;
+        let is_block = data.metadata()?.file_type().is_block_device();
+        let disk = is_block.then(|| ClaimedDisk::claim(&config.path)).transpose()?;
+        if !is_block {
+            // Lock this descriptor, not `data`: an `io_uring` read keeps `data` open after a kill, which would lock out
+            // the next process.
+            lock(&durable_data)?;
+        }
+        if !is_block && let Err(error) = detect_thin_provisioning::unshare_blocks(&data) {
+            let path = config.path.display();
+            tracing::warn!(%path, %error, "cannot unshare reflinked blocks; overwrites may run out of space");
+        }
+        let data_bytes = data.seek(SeekFrom::End(0))?;
+        let (mut front, mut durable_front, mut front_bytes, mut direct) = (None, None, 0, data_direct);
+        if let Some(path) = &config.journal_path {
+            let mut file = OpenOptions::new().read(true).write(true).open(path)?;
+            lock(&file)?;
+            front_bytes = file.seek(SeekFrom::End(0))?;
+            let (durable, front_direct) = open_durable(path)?;
+            (front, durable_front, direct) = (Some(file), Some(durable), front_direct);
+        }
+        // A killed process may have left writes in the page cache or the disk's cache. Make them durable, because later
+        // changes may depend on what is read from here on.
+        data.sync_data()?;
+        front.as_ref().map_or(Ok(()), File::sync_data)?;
+        let capacity = front_bytes + data_bytes;
+        let sparse = config.sparse;
+        let uncached = DirectIo::open(&config.path)?;
+        Ok(Self { data, uncached, front, durable_front, durable_data, front_bytes, capacity, direct, sparse, disk })
+    }
+
+    /// Maps a device range to its file and file offset. The range must not straddle the two files.
+    fn locate(&self, offset: u64, length: u64) -> io::Result<(&File, u64)> {
+        match &self.front {
+            Some(front) if offset < self.front_bytes && offset + length <= self.front_bytes => Ok((front, offset)),
+            Some(_) if offset < self.front_bytes && length > 0 => {
+                Err(io::Error::other(format!("{length} bytes at offset {offset} straddle the end of the journal file")))
+            }
+            _ => Ok((&self.data, offset - self.front_bytes)),
+        }
+    }
+
+    fn execute(&self, op: Op) -> Outcome {
+        let (kind, (offset, length)) = (op.kind(), op.extent());
+        self.perform(op).map_err(|error| DeviceError::io(kind, offset, length, &error))
+    }
+
+    fn perform(&self, op: Op) -> io::Result<Done> {
+        match op {
+            Op::Read { offset, length } => return self.read(offset, length).map(Done::Read),
+            Op::Write { offset, data } => self.write(offset, &data)?,
+            Op::WriteMany { writes } => {
+                writes.iter().try_for_each(|(offset, data)| self.write(*offset, data))?;
+                // Linux reports a writeback error once per open file, so write back through another descriptor: the
+                // syncs of `data` must still see the error.
+                write_back(&self.durable_data)?;
+            }
+            Op::WriteDurable { offset, data } => self.write_durable(offset, &data)?,
+            Op::Sync => {
+                // Only the data file needs a sync; all writes to the journal (front) file are already durable.
+                self.data.sync_data()?;
+            }
+            Op::Allocate { offset, length } => {
+                let (file, at) = self.locate(offset, length)?;
+                match fallocate(file, FallocateFlags::KEEP_SIZE, at, length) {
+                    // Without `fallocate` support, lack of space shows only on write.
+                    Ok(()) | Err(Errno::OPNOTSUPP) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            Op::Discard { offset, length } => {
+                let (file, at) = self.locate(offset, length)?;
+                let discarded = match &self.disk {
+                    Some(disk) if offset >= self.front_bytes => disk.discard(at, length),
+                    _ => fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, length),
+                };
+                match discarded {
+                    // A discard is only a hint, so lack of support is not an error.
+                    Ok(()) | Err(Errno::OPNOTSUPP) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+        }
+        Ok(Done::Ok)
+    }
+
+    fn read(&self, offset: u64, length: usize) -> io::Result<BytesMut> {
+        let (file, at) = self.locate(offset, length as u64)?;
+        if offset >= self.front_bytes
+            && let Some(bytes) = self.uncached.try_read(at, length)?
+        {
+            return Ok(bytes);
+        }
+        read_cached(file, at, length)
+    }
+
+    fn write(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
+        let length = total_len(data);
+        let (file, at) = self.locate(offset, length)?;
+        if offset >= self.front_bytes && self.uncached.try_write(at, data)? {
+            return Ok(());
+        }
+        self.uncached.with_direct_writes_excluded(at, length, || write_pieces(file, at, data))
+    }
+
+    /// Drops a range from the page cache. Only clean pages go, so no later write is lost; a failure only wastes memory.
+    fn evict(&self, offset: u64, length: u64) {
+        if let Ok((file, at)) = self.locate(offset, length) {
+            let _ = fadvise(file, at, NonZeroU64::new(length), Advice::DontNeed);
+        }
+    }
+
+    fn write_durable(&self, offset: u64, data: &AlignedBuffer) -> io::Result<()> {
+        let in_front = offset < self.front_bytes;
+        let (_, at) = self.locate(offset, data.len() as u64)?;
+        let file = if in_front { self.durable_front.as_ref() } else { None }.unwrap_or(&self.durable_data);
+        file.write_all_at(data.as_slice(), at)
+    }
+}
+
+/// Reads into memory that is not cleared first: clearing takes nearly as long as the copy from the page cache.
+fn read_cached(file: &File, offset: u64, length: usize) -> io::Result<BytesMut> {
+    let mut buffer = Vec::with_capacity(length);
+    while buffer.len() < length {
+        let at = offset + buffer.len() as u64;
+        if retry_on_intr(|| pread(file, spare_capacity(&mut buffer), at))? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    buffer.truncate(length);
+    Ok(Bytes::from(buffer).into())
+}
+
+/// Writes the pieces with vectored IO, so that a run of blocks from many messages takes one system call.
+fn write_pieces(file: &File, mut offset: u64, pieces: &[Bytes]) -> io::Result<()> {
+    for group in pieces.chunks(MAX_PIECES) {
+        let slices: Vec<_> = group.iter().map(|piece| IoSlice::new(piece)).collect();
+        let mut written = pwritev(file, &slices, offset)?;
+        for piece in group {
+            let skip = written.min(piece.len());
+            // A short write: the rest goes piece by piece, which fails with the real error if there is one.
+            file.write_all_at(&piece[skip..], offset + skip as u64)?;
+            written -= skip;
+            offset += piece.len() as u64;
+        }
+    }
+    Ok(())
+}
+
+/// Sends the dirty pages of a file to the disk and waits for them, without flushing the disk's cache.
+#[expect(unsafe_code, reason = "rustix has no sync_file_range")]
+fn write_back(file: &File) -> io::Result<()> {
+    let flags = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // SAFETY: the call takes no pointer, and the descriptor is open while it is borrowed.
+    if unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } == 0 {
+        return Ok(());
+    }
+    let error = io::Error::last_os_error();
+    // Where a sandbox lacks or forbids `sync_file_range`, the next sync does all the writeback.
+    if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM)) { Ok(()) } else { Err(error) }
+}
+
+fn lock(file: &File) -> io::Result<()> {
+    flock(file, FlockOperation::NonBlockingLockExclusive).map_err(io::Error::from)
+}
+
+/// Opens a descriptor whose writes are durable on return. Also returns whether it uses direct IO.
+fn open_durable(path: &Path) -> io::Result<(File, bool)> {
+    let open = |flags| OpenOptions::new().write(true).custom_flags(flags).open(path);
+    // Use libc's flag, because `OFlags::DSYNC` of rustix 1.1 is really the slower O_SYNC.
+    match open(libc::O_DSYNC | libc::O_DIRECT) {
+        Ok(file) => Ok((file, true)),
+        Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => Ok((open(libc::O_DSYNC)?, false)),
+        Err(error) => Err(error),
+    }
+}
+
+fn create_files(
+    config: &FileConfig,
+    is_block: bool,
+    front_bytes: u64,
+    total_bytes: u64,
+    preallocate: bool,
+    created: &mut Vec<PathBuf>,
+) -> io::Result<()> {
+    let fresh = |path: &Path, created: &mut Vec<PathBuf>| {
+        let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)?;
+        created.push(path.to_owned());
+        lock(&file)?;
+        detect_thin_provisioning::set_nocow(&file);
+        io::Result::Ok(file)
+    };
+    let _claim = is_block.then(|| ClaimedDisk::claim(&config.path)).transpose()?;
+    let mut data = if is_block {
+        OpenOptions::new().read(true).write(true).open(&config.path)?
+    } else {
+        fresh(&config.path, created)?
+    };
+    let split = if config.journal_path.is_some() { front_bytes } else { 0 };
+    if !is_block {
+        data.set_len(total_bytes - split)?;
+        if preallocate {
+            fallocate(&data, FallocateFlags::empty(), 0, total_bytes - split)?;
+        }
+    }
+    match &config.journal_path {
+        Some(path) => {
+            let mut front = fresh(path, created)?;
+            zero_fill(&mut front, front_bytes)?;
+        }
+        None => {
+            data.seek(SeekFrom::Start(0))?;
+            zero_fill(&mut data, front_bytes)?;
+        }
+    }
+    data.sync_all()?;
+    // Sync the directories, so that the new file names are durable too.
+    for path in created.iter() {
+        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        File::open(parent)?.sync_all()?;
+    }
+    Ok(())
+}
+
+fn zero_fill(file: &mut File, bytes: u64) -> io::Result<()> {
+    let zeros = vec![0; FILL_BYTES];
+    let mut left = bytes;
+    while left > 0 {
+        let piece = left.min(FILL_BYTES as u64);
+        file.write_all(&zeros[..piece as usize])?;
+        left -= piece;
+    }
+    file.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// O_SYNC is O_DSYNC plus one bit, which would make each journal write wait for the inode's timestamps as well.
+    #[test]
+    fn a_durable_write_waits_for_its_data_only() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("device");
+        std::fs::write(&path, [0; 4096]).unwrap();
+        let (file, _) = open_durable(&path).unwrap();
+        let flags = rustix::fs::fcntl_getfl(&file).unwrap().bits().cast_signed();
+        assert_eq!(flags & libc::O_SYNC, libc::O_DSYNC);
+    }
+}

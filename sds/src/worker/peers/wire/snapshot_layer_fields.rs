@@ -1,0 +1,202 @@
+//! Wire encoding of the layer fields of replication messages, and of the layer trees that they refer to.
+//!
+//! A tree may be 100 KB, and a round compares thousands of chunk stacks by the same tree. So a tree is sent once per
+//! connection, and both ends cache the last one in each direction.
+
+use std::sync::Arc;
+
+use pflex_proto::{block_and_chunk_sizes::BLOCKS_PER_CHUNK, codec::CodecError, data::BLOCK_WORDS, tree::Tree};
+
+use super::{Decoder, Encoder, LAYERED};
+use crate::{
+    checksummed_payload::Payload,
+    replication::{BlockRun, Body, ChunkDelta, LayerBlock, LayerSums, LiveLayer, RunContent, Sums},
+};
+
+/// The first protocol version that supports layers.
+pub(in crate::worker) const LAYERS_SINCE: u16 = 4;
+
+/// Maximum number of layers compared per chunk stack. 1,024 volumes could have more, but the message would be too long
+/// anyway.
+const MAX_LAYERS: usize = 16 << 10;
+/// Maximum number of runs in a delta: 1 MiB of data, plus any runs of zeros and of absent blocks.
+const MAX_RUNS: usize = 64 << 10;
+
+const ZEROS: u8 = 0;
+const DATA: u8 = 1;
+const ABSENT: u8 = 2;
+
+/// The snapshot layer trees last sent and received on a connection, cached so that each is sent only once.
+#[derive(Debug, Default)]
+pub(in crate::worker) struct LastTrees {
+    sent: Option<Arc<Tree>>,
+    received: Option<Arc<Tree>>,
+}
+
+/// Returns `None` if the message involves no layer above 0, otherwise the tree that it refers to, if any.
+fn tree_of(body: &Body<Payload>) -> Option<Option<&Arc<Tree>>> {
+    let compared = match body {
+        Body::Write { write, .. } => return (write.layer.0 != 0 || write.reservation.is_some()).then_some(None),
+        Body::SumsRequest { tree, .. } | Body::Verify { tree, .. } => tree,
+        Body::Sums { sums, .. } => return tree_of_sums(sums).map(Some),
+        Body::Verified { verified, .. } => return tree_of_sums(&verified.sums).map(Some),
+        Body::Fix { delta, .. } | Body::SyncChunk { delta, .. } => &delta.tree,
+        Body::FetchBlocks { live_layer, .. } | Body::Blocks { live_layer, .. } => &live_layer.tree,
+        _ => return None,
+    };
+    compared.as_ref().map(Some)
+}
+
+const fn tree_of_sums(sums: &Sums) -> Option<&Arc<Tree>> {
+    match sums {
+        Sums::Plain(_) => None,
+        Sums::Layers(tree, _) => Some(tree),
+    }
+}
+
+/// Returns whether the message refers to snapshot layers, and so requires protocol version [`LAYERS_SINCE`].
+pub(in crate::worker) fn is_layered(body: &Body<Payload>) -> bool {
+    let is_reservation =
+        matches!(body, Body::ReserveBlocks { .. } | Body::BlocksReserved { .. } | Body::KeepBlocks { .. });
+    is_reservation || tree_of(body).is_some()
+}
+
+impl Encoder<'_> {
+    /// Writes the prefix of a layered message: `LAYERED`, then 0 for no tree, 1 followed by a tree, or 2 for the tree
+    /// last sent.
+    pub(super) fn begin_layers(&mut self, body: &Body<Payload>) {
+        let Some(tree) = tree_of(body) else { return };
+        self.layered = true;
+        self.put(&LAYERED);
+        match tree {
+            None => self.put(&0_u8),
+            Some(tree) if self.trees.sent.as_ref() == Some(tree) => self.put(&2_u8),
+            Some(tree) => {
+                self.trees.sent = Some(Arc::clone(tree));
+                self.put(&1_u8).put(&**tree)
+            }
+        };
+    }
+
+    pub(super) fn sums(&mut self, sums: &Sums) -> &mut Self {
+        match sums {
+            Sums::Plain(blocks) => self.put(blocks),
+            Sums::Layers(_, layers) => self.list(layers, |encoder, entry| {
+                encoder.put(&entry.layer);
+                entry.written.iter().chain(&entry.zeroed).for_each(|word| _ = encoder.put(word));
+                encoder.put(&entry.sums);
+            }),
+        }
+    }
+
+    pub(super) fn bad_blocks(&mut self, bad: &[LayerBlock]) -> &mut Self {
+        let layered = self.layered;
+        self.list(bad, |encoder, at| {
+            if layered {
+                encoder.put(&at.layer);
+            }
+            encoder.put(&at.block);
+        })
+    }
+
+    pub(super) fn live_layer(&mut self, entry: &LiveLayer) -> &mut Self {
+        if self.layered { self.put(&entry.layer) } else { self }
+    }
+
+    pub(super) fn delta(&mut self, delta: &ChunkDelta<Payload>) -> &mut Self {
+        self.put(&delta.version);
+        if !self.layered {
+            return self.list(&delta.runs, |encoder, run| {
+                encoder.put(&run.first_block).put(&run.blocks).data(run.content.data());
+            });
+        }
+        self.put(&delta.more);
+        self.list(&delta.runs, |encoder, run| {
+            encoder.put(&run.layer).put(&run.first_block).put(&run.blocks);
+            match &run.content {
+                RunContent::Zeros => _ = encoder.put(&ZEROS),
+                RunContent::Absent => _ = encoder.put(&ABSENT),
+                RunContent::Data(payload) => encoder.put(&DATA).payload(payload),
+            }
+        })
+    }
+}
+
+impl Decoder<'_> {
+    /// Reads the layer prefix, if there is one, and returns the message's tag.
+    pub(super) fn tag(&mut self) -> Result<u8, CodecError> {
+        let tag = self.get::<u8>()?;
+        if tag != LAYERED {
+            return Ok(tag);
+        }
+        self.layered = Some(match self.get::<u8>()? {
+            0 => None,
+            1 => {
+                self.trees.received = Some(Arc::new(self.get()?));
+                self.trees.received.clone()
+            }
+            2 if self.trees.received.is_some() => self.trees.received.clone(),
+            other => {
+                return Err(CodecError::BadTag {
+                    what: "snapshot layer tree of a replication message",
+                    value: other.into(),
+                });
+            }
+        });
+        self.get()
+    }
+
+    /// Returns the snapshot layer tree that came with the message being decoded.
+    pub(super) fn tree(&self) -> Option<Arc<Tree>> {
+        self.layered.clone().flatten()
+    }
+
+    pub(super) fn sums(&mut self) -> Result<Sums, CodecError> {
+        let Some(tree) = self.tree() else { return Ok(Sums::Plain(self.body.list(BLOCKS_PER_CHUNK as usize)?)) };
+        let layers = self.list(MAX_LAYERS, |decoder| {
+            let layer = decoder.get()?;
+            let (mut written, mut zeroed) = ([0; BLOCK_WORDS], [0; BLOCK_WORDS]);
+            for word in written.iter_mut().chain(&mut zeroed) {
+                *word = decoder.get()?;
+            }
+            Ok(LayerSums { layer, written, zeroed, sums: decoder.body.list(BLOCKS_PER_CHUNK as usize)? })
+        })?;
+        Ok(Sums::Layers(tree, layers))
+    }
+
+    pub(super) fn bad_blocks(&mut self) -> Result<Vec<LayerBlock>, CodecError> {
+        if self.tree().is_none() {
+            return self.list(BLOCKS_PER_CHUNK as usize, |decoder| Ok(LayerBlock::in_base_layer(decoder.get()?)));
+        }
+        self.list(MAX_RUNS, |decoder| Ok(LayerBlock { layer: decoder.get()?, block: decoder.get()? }))
+    }
+
+    pub(super) fn live_layer(&mut self) -> Result<LiveLayer, CodecError> {
+        let Some(tree) = self.tree() else { return Ok(LiveLayer::default()) };
+        Ok(LiveLayer { layer: self.get()?, tree: Some(tree) })
+    }
+
+    pub(super) fn delta(&mut self) -> Result<ChunkDelta<Payload>, CodecError> {
+        let (version, tree) = (self.get()?, self.tree());
+        if tree.is_none() {
+            let runs = self.list(BLOCKS_PER_CHUNK as usize, |decoder| {
+                let (first_block, blocks) = (decoder.get()?, decoder.get()?);
+                let content = decoder.data()?.map_or(RunContent::Zeros, RunContent::Data);
+                Ok(BlockRun { layer: Default::default(), first_block, blocks, content })
+            })?;
+            return Ok(ChunkDelta { version, tree, runs, more: false });
+        }
+        let more = self.get()?;
+        let runs = self.list(MAX_RUNS, |decoder| {
+            let (layer, first_block, blocks) = (decoder.get()?, decoder.get()?, decoder.get()?);
+            let content = match decoder.get::<u8>()? {
+                ZEROS => RunContent::Zeros,
+                ABSENT => RunContent::Absent,
+                DATA => RunContent::Data(decoder.piece()?),
+                other => return Err(CodecError::BadTag { what: "content of a block run", value: other.into() }),
+            };
+            Ok(BlockRun { layer, first_block, blocks, content })
+        })?;
+        Ok(ChunkDelta { version, tree, runs, more })
+    }
+}

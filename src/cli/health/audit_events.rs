@@ -1,0 +1,89 @@
+//! `pflex event`: the cluster's audit log. Each committed change is one event, with its time and author.
+
+use clap::{Subcommand, ValueEnum};
+use pflex_common::{input::Since, monotonic_and_log_time::wall_ms};
+use pflex_proto::pb::{Event, ListEventsRequest, insight_client::InsightClient};
+
+use crate::{
+    cli::{CommandEnv, Target, shared::watch_flags::ViewArgs},
+    error::Failure,
+    mdm_client::mdm_read,
+    output::{Document, Record, Value},
+    units::parse_since,
+};
+
+#[derive(clap::Args, Debug)]
+#[command(arg_required_else_help = true)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    pub(crate) target: Target,
+    #[command(subcommand)]
+    pub(crate) verb: Verb,
+}
+
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Severity {
+    /// All events.
+    Info,
+    /// Warnings, such as a server going down, and critical events.
+    Warning,
+    /// Only events that make data unavailable.
+    Critical,
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum Verb {
+    /// List the most recent events, oldest first.
+    #[command(after_help = "Example:\n  pflex event list --since 1h --severity warning")]
+    List {
+        /// Only events since this time: a duration like 10min or 1d12h, or a UTC date like 2026-03-01 or
+        /// 2026-03-01T14:30.
+        #[arg(long, value_parser = parse_since, value_name = "TIME")]
+        since: Option<Since>,
+        /// Only events of this object, like `sds sds1`.
+        #[arg(long, value_name = "OBJECT")]
+        object: Option<String>,
+        /// Minimum severity.
+        #[arg(long, value_enum, default_value_t = Severity::Info)]
+        severity: Severity,
+        /// Maximum number of events to list.
+        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=4096))]
+        limit: u32,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+}
+
+pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
+    let Verb::List { since, object, severity, limit, view } = verb;
+    view.show(env, async || {
+        let fresh = view.freshness();
+        let request = ListEventsRequest {
+            stale: fresh.is_stale(),
+            since_ms: since.map_or(0, |since| since.resolve(wall_ms())),
+            object: object.clone().unwrap_or_default(),
+            least_severity: severity.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default(),
+            limit,
+            ..ListEventsRequest::default()
+        };
+        let reply = mdm_read!(session, "list events", fresh, InsightClient.events(request))?;
+        if reply.more {
+            eprintln!("older events match too; --limit shows more of them");
+        }
+        Ok(Document::List("events", reply.events.iter().map(record).collect()))
+    })
+    .await
+}
+
+fn record(event: &Event) -> Record {
+    Record::new(event.revision)
+        .column("at", "AT", Value::Time(event.at_ms))
+        .column("severity", "SEVERITY", &event.severity)
+        .column("object", "OBJECT", &event.object)
+        .column("what", "WHAT", &event.what)
+        .wide("kind", "KIND", &event.kind)
+        .wide("who", "WHO", &event.who)
+        .wide("revision", "REVISION", event.revision)
+        .hidden("log_time_log_ms", event.log_time_ms)
+}

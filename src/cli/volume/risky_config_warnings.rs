@@ -1,0 +1,23 @@
+//! Warnings about risky but allowed configurations: an over-committed pool, and a volume with several writers.
+
+use pflex_common::display::safety_warnings;
+use pflex_proto::pb::{ListRequest, PoolRow, Volume, admin_client::AdminClient};
+
+use crate::mdm_client::{Freshness, Session, mdm_read};
+
+/// Prints a note if the volume's pool is over-committed. The volume already exists, so a failed lookup is ignored.
+pub(super) async fn warn_if_overcommitted(session: &Session, volume: &Volume) {
+    let request = ListRequest { stale: true, name: String::new() };
+    let Ok(reply) = mdm_read!(session, "list pools", Freshness::Stale, AdminClient.list_pools(request)) else { return };
+    let is_volume_pool = |row: &&PoolRow| row.pool.as_ref().is_some_and(|pool| pool.id == volume.pool_id);
+    if let Some(words) = reply.pools.iter().find(is_volume_pool).and_then(safety_warnings::overcommitted) {
+        eprintln!("note: {words}");
+    }
+}
+
+/// Warns if several clients can write to the volume.
+pub(super) fn warn_shared(volume: &Volume) {
+    if let Some(warning) = safety_warnings::several_writers(volume) {
+        eprintln!("warning: {warning}");
+    }
+}

@@ -1,0 +1,89 @@
+//! `pflex volume map --wait`: waits until the client serves the volume. The client learns of a mapping shortly after it
+//! is committed, so the client itself is probed: at its NBD port, or at its management port if NBD is loopback-only or
+//! the client is embedded in an application.
+
+use std::{
+    net::ToSocketAddrs as _,
+    time::{Duration, Instant},
+};
+
+use pflex_common::{net::Endpoint, volume_wrapping_keys::is_key_refusal};
+use pflex_proto::pb::{Addresses, Volume, admin_client::AdminClient};
+
+use crate::{
+    cli::{
+        shared::name_lookup::{expect_one, list_named},
+        transfer::nbd_client,
+    },
+    daemon_probe::{self, ProbeResult},
+    error::{Exit, Failure},
+    mdm_client::{Freshness, Session, mdm_read},
+    units::format_duration,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Timeout for one probe of the management port.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) async fn wait(session: &Session, what: &str, volume: &Volume, sdc: &str) -> Result<(), Failure> {
+    let deadline = Instant::now() + session.timeout();
+    loop {
+        let missing = match not_served_reason(session, what, volume, sdc).await? {
+            None => return Ok(()),
+            Some(missing) => missing,
+        };
+        if Instant::now() >= deadline {
+            let waited = format_duration(session.timeout());
+            return Err(Failure::new(
+                Exit::TimedOut,
+                format!("{what}: the volume is mapped, but after {waited} {missing}"),
+            )
+            .remedy("check that the client is running, or give a longer --timeout"));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Why the client does not serve the volume yet; `None` once it does. Looks up its address each time, because it may
+/// register meanwhile.
+async fn not_served_reason(
+    session: &Session,
+    what: &str,
+    volume: &Volume,
+    sdc: &str,
+) -> Result<Option<String>, Failure> {
+    let fresh = Freshness::Linearizable;
+    let row =
+        expect_one(mdm_read!(session, what, fresh, AdminClient.list_sdcs(list_named(fresh, sdc)))?.sdcs, "sdc", sdc)?;
+    let Addresses { nbd, management, .. } = row.sdc.and_then(|sdc| sdc.addresses).unwrap_or_default();
+    if nbd.is_empty() && management.is_empty() {
+        return Ok(Some(format!("{sdc} has not registered")));
+    }
+    // Fail at once if the client lacks the volume's encryption key, because waiting does not help.
+    let locked =
+        |why: &str| Failure::new(Exit::Conflict, format!("{what}: the volume is mapped, but {sdc} refuses it: {why}"));
+    // A remote client's loopback address would reach nothing on this host, or a different client.
+    let is_private = nbd.parse::<Endpoint>().is_ok_and(|nbd| nbd.is_local());
+    let is_only_way = |management: &Endpoint| nbd.is_empty() || (is_private && !management.is_local());
+    if let Some(endpoint) = management.parse::<Endpoint>().ok().filter(is_only_way) {
+        return Ok(match daemon_probe::client(endpoint, PROBE_TIMEOUT, session.tls()).await {
+            ProbeResult::Serving(stats) => match stats.volumes.iter().find(|served| served.volume_id == volume.id) {
+                Some(served) if served.key_error.is_empty() => None,
+                Some(served) => return Err(locked(&served.key_error)),
+                None => Some(format!("{sdc} does not serve the volume")),
+            },
+            ProbeResult::Refused | ProbeResult::Unresponsive | ProbeResult::Unreachable => {
+                Some(format!("{sdc} does not answer at {management}"))
+            }
+        });
+    }
+    let Some(address) = nbd.to_socket_addrs().ok().and_then(|mut all| all.next()) else {
+        return Ok(Some(format!("{sdc} cannot be reached at {nbd} from here")));
+    };
+    Ok(match nbd_client::refusal(address, &volume.name).await {
+        Ok(None) => None,
+        Ok(Some(why)) if is_key_refusal(&why) => return Err(locked(&why)),
+        Ok(Some(why)) => Some(format!("{sdc} does not serve the volume ({why})")),
+        Err(_) => Some(format!("{sdc} does not answer at {nbd}")),
+    })
+}

@@ -1,0 +1,97 @@
+//! Two clusters on one host: each has its own context, and commands go to the one started last unless another is
+//! selected.
+
+mod kit;
+
+use std::{
+    io::Write as _,
+    process::{Command, Stdio},
+};
+
+use kit::{Cluster, stderr};
+
+const SMALL: &str = "--mdm 1 --sds 1 --sdc 0";
+/// The second cluster's ports are a multiple of this above those of the first.
+const PORT_STRIDE: u16 = 40;
+
+/// A second cluster of the same user, in the default directory of `pflex up`.
+struct DefaultCluster<'a>(&'a Cluster);
+
+impl Drop for DefaultCluster<'_> {
+    fn drop(&mut self) {
+        self.0.run("down --wipe --yes --timeout 5s", &[]);
+    }
+}
+
+impl<'a> DefaultCluster<'a> {
+    fn start(other: &'a Cluster) -> Self {
+        for nth in 1..=10 {
+            let offset = other.at(0).port() + nth * PORT_STRIDE;
+            let output = other.run(&format!("up {SMALL} --device-size 1GiB --port-offset {offset}"), &[]);
+            if output.status.code() == Some(4) && stderr(&output).contains("taken") {
+                continue;
+            }
+            assert_eq!(output.status.code(), Some(0), "up: {}", stderr(&output));
+            assert!(stderr(&output).contains("the current context is now local (was /"), "{}", stderr(&output));
+            return Self(other);
+        }
+        panic!("no free ports");
+    }
+}
+
+#[test]
+fn each_cluster_of_a_host_has_its_context_and_only_up_changes_the_current_one() {
+    let other = Cluster::start_with(SMALL);
+    let path = other.dir().canonicalize().expect("the cluster's directory exists").display().to_string();
+    let volumes = |context: &str| other.expect(0, &format!("volume list -o name --context {context}"));
+    let create_volume = |name: &str| other.expect(0, &format!("volume create {name} --size 4MiB"));
+
+    // The only cluster on a host is also reachable as context `local`, the only name that older builds had.
+    create_volume("of-other");
+    assert_eq!((volumes(&path), volumes("local")), ("demo\nof-other\n".into(), "demo\nof-other\n".into()));
+
+    let first = DefaultCluster::start(&other);
+    create_volume("of-first");
+    assert_eq!((volumes(&path), volumes("local")), ("demo\nof-other\n".into(), "demo\nof-first\n".into()));
+
+    // The cluster is already running, so `up` only makes it the current context.
+    let output = other.run("up -o json --dir", &[&path]);
+    let row: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    assert_eq!(row["context"], path.as_str(), "{}", stderr(&output));
+    assert_eq!(other.expect(0, "volume list -o name"), "demo\nof-other\n");
+    assert_eq!(volumes("local"), "demo\nof-first\n");
+
+    // A stopped cluster stays the current context, so that commands meant for it never reach another cluster.
+    let output = other.run("down --dir", &[&path]);
+    assert!(stderr(&output).contains(&format!("restart it with `pflex up --dir {path}`")), "{}", stderr(&output));
+    let output = other.run("volume list --timeout 1s", &[]);
+    assert_eq!(output.status.code(), Some(6), "{}", stderr(&output));
+    assert!(stderr(&output).contains(&format!("current context is {path}; others for --context: local")));
+
+    // Wiping a cluster removes its context, and the error names the remaining one.
+    other.expect(0, &format!("down --wipe --yes --dir {path}"));
+    let output = other.run("volume list", &[]);
+    assert_eq!(output.status.code(), Some(2));
+    assert!(stderr(&output).contains("--context (one of local) or --mdm"), "{}", stderr(&output));
+    assert_eq!(volumes("local"), "demo\nof-first\n");
+    drop(first);
+}
+
+#[test]
+fn the_first_change_in_a_new_cluster_on_the_same_ports_works() {
+    let cluster = Cluster::start_with("--mdm 3 --sds 1 --sdc 0");
+    // These commands make the command line cache the cluster's id, its MDM addresses and a login.
+    cluster.expect(0, "status");
+    for words in ["user create alice --role admin", "login alice"] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
+        command.args(words.split(' ')).arg("--password-stdin").stdin(Stdio::piped()).stdout(Stdio::null());
+        let mut child = command.env_clear().env("HOME", cluster.dir().join("..")).spawn().expect("the binary runs");
+        writeln!(child.stdin.take().expect("stdin is piped"), "correct horse battery")
+            .expect("the command reads the password");
+        assert!(child.wait().expect("the command exits").success(), "{words}");
+    }
+    let (dir, offset) = (cluster.dir().display().to_string(), cluster.at(0).port());
+    cluster.expect(0, &format!("down --wipe --yes --dir {dir}"));
+    cluster.expect(0, &format!("up --no-mgmt {SMALL} --device-size 1GiB --port-offset {offset} --dir {dir}"));
+    cluster.expect(0, "pool create first --domain default");
+}
