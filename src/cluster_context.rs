@@ -127,7 +127,8 @@ pub(crate) fn parse_members(list: &str, source: &str) -> Result<Vec<Endpoint>, F
     match members {
         Ok(members) if !members.is_empty() => Ok(members),
         Ok(_) => {
-            Err(Failure::new(Exit::Usage, format!("{source} names no MDM")).remedy("write HOST:PORT,HOST:PORT,..."))
+            Err(Failure::new(Exit::Usage, format!("{source} names no MDM address"))
+                .remedy("write HOST:PORT,HOST:PORT,..."))
         }
         Err(error) => {
             Err(Failure::new(Exit::Usage, format!("{source}: {error}")).remedy("write HOST:PORT,HOST:PORT,..."))
@@ -256,7 +257,10 @@ impl ContextFile {
 
     fn members(&self, name: &str) -> Result<Vec<Endpoint>, Failure> {
         match self.mdm(name) {
-            Some([]) => Err(Failure::new(Exit::Usage, format!("context {name} names no MDM")).remedy(ADVICE)),
+            Some([]) => {
+                Err(Failure::new(Exit::Usage, format!("context {name} names no MDM address in the context file"))
+                    .remedy(ADVICE))
+            }
             Some(mdm) => Ok(mdm.to_vec()),
             None => {
                 Err(Failure::new(Exit::NotFound, format!("no context {name} in the context file"))

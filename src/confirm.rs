@@ -48,10 +48,15 @@ pub(crate) async fn dry_run<T>(
     change: impl AsyncFnOnce(&Session) -> Result<T, Failure>,
 ) -> Result<(), Failure> {
     // Find the MDM leader first: a follower of an older release would not redirect a dry run to it.
-    mdm_read!(session, "find the leader", Freshness::Linearizable, AdminClient.list_domains(ListRequest::default()))?;
+    mdm_read!(
+        session,
+        "find the MDM leader",
+        Freshness::Linearizable,
+        AdminClient.list_domains(ListRequest::default())
+    )?;
     match change(&session.dry_run()).await {
         Err(failure) if failure.is_unimplemented() => {
-            eprintln!("warning: not all checks were run: {failure}");
+            eprintln!("warning: not all checks were run in the dry run: {failure}");
             Ok(())
         }
         checked => checked.map(drop),
@@ -85,13 +90,16 @@ pub(crate) fn ask_yes_no(question: &str) -> Result<bool, Failure> {
     eprint!("{} [y/N] ", escape::lines(question));
     io::stderr().flush().map_err(|error| Failure::io("ask", error))?;
     let mut line = String::new();
-    io::stdin().lock().read_line(&mut line).map_err(|error| Failure::io("read the answer", error))?;
+    io::stdin()
+        .lock()
+        .read_line(&mut line)
+        .map_err(|error| Failure::io("read the answer to the confirmation prompt", error))?;
     Ok(matches!(line.trim(), "y" | "Y" | "yes"))
 }
 
 fn read_confirmation(name: &str, input: &mut impl BufRead) -> Result<bool, Failure> {
     let mut line = String::new();
-    input.read_line(&mut line).map_err(|error| Failure::io("read the answer", error))?;
+    input.read_line(&mut line).map_err(|error| Failure::io("read the answer to the confirmation prompt", error))?;
     if line.trim() == name {
         return Ok(true);
     }

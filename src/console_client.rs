@@ -107,7 +107,7 @@ fn failure(what: &str, error: CallError) -> Failure {
             Exit::Unreachable,
             Some("use an address that the certificate names, and give its CA by PFLEX_TLS or SSL_CERT_FILE"),
         ),
-        CallError::NotAConsole(_) => (Exit::Failed, Some("check the address")),
+        CallError::NotAConsole(_) => (Exit::Failed, Some("check the address of the console")),
     };
     let failure = Failure::new(exit, format!("{what}: {error}"));
     let failure = if let Some(remedy) = remedy { failure.remedy(remedy) } else { failure };

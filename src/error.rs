@@ -177,7 +177,10 @@ fn classify_reason(reason: Reason) -> (Exit, Option<&'static str>) {
                  a backup",
             ),
         ),
-        Reason::WrongCluster => (Exit::Conflict, Some("check --mdm, PFLEX_MDM and the current context")),
+        Reason::WrongCluster => (
+            Exit::Conflict,
+            Some("that MDM belongs to another cluster; check --mdm, PFLEX_MDM and the current context"),
+        ),
         Reason::Invalid => (Exit::Usage, None),
         Reason::NotAllowed | Reason::NotLoggedIn => (Exit::NotAllowed, None),
         Reason::DeadlinePassed => (Exit::TimedOut, Some("nothing was changed; give a longer --timeout")),

@@ -76,7 +76,7 @@ impl Lines {
         };
         while !line.ends_with(line_feed) && input.take(line_feed.len() as u64).read_to_end(&mut line)? > 0 {
             if line.len() > MAX_LINE_BYTES {
-                return Err(io::Error::other("the line is longer than 64 KiB"));
+                return Err(io::Error::other("the line is longer than 64 KiB, too long for a password"));
             }
         }
         Ok(line)

@@ -101,7 +101,7 @@ fn a_running_server_adds_a_device_and_refuses_a_bad_one() {
         std::fs::write(&bad, vec![7; 64 << 20]).expect("a file");
         add_device(&cluster, "sds1", &bad);
         let deadline = Instant::now() + TIMEOUT;
-        let said = format!("server sds1: {} is refused", bad.display());
+        let said = format!("server sds1: device {} is refused", bad.display());
         loop {
             let messages = stderr(&cluster.run("device stats --sds sds1", &[]));
             if messages.contains(&said) {

@@ -68,7 +68,8 @@ impl ConsoleClient {
     pub fn new(address: &str, cluster_ca: &[u8], timeout: Duration) -> Result<Self, CallError> {
         let url = http_client::parse_address(address).map_err(CallError::Address)?;
         if url.scheme_str() == Some("http") && !http_client::is_local(&url) {
-            let why = "is on another host, so http:// would send your token unencrypted; use https://";
+            let why =
+                "is on another host, so http:// would send your token (login or API key) unencrypted; use https://";
             return Err(CallError::Address(format!("the console at {address} {why}")));
         }
         let trusted = [http_client::parse_cas(cluster_ca), http_client::system_cas()].concat();

@@ -130,7 +130,7 @@ pub enum FrameError {
         found: [u8; 4],
     },
     /// The header or body fails its checksum.
-    #[error("{part} checksum is {found:08x}, computed {computed:08x}")]
+    #[error("corrupt data-plane frame: {part} checksum is {found:08x}, computed {computed:08x}")]
     BadChecksum {
         /// "header" or "body".
         part: &'static str,
@@ -146,7 +146,7 @@ pub enum FrameError {
         found: u8,
     },
     /// A kind or flag this side does not know.
-    #[error("unknown frame kind {kind} or flags {flags:#x}")]
+    #[error("unknown frame kind {kind} or flags {flags:#x} on a data-plane connection")]
     Unknown {
         /// The kind byte.
         kind: u8,
@@ -164,7 +164,7 @@ pub enum FrameError {
         limit: u32,
     },
     /// The body does not decode.
-    #[error("malformed {kind:?} body")]
+    #[error("malformed {kind:?} body in a data-plane frame")]
     BadBody {
         /// The frame's kind.
         kind: FrameKind,

@@ -47,10 +47,10 @@ impl PgConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum MalformedMessage {
     /// A sub-message is absent.
-    #[error("field `{0}` is missing")]
+    #[error("protobuf field `{0}` is missing")]
     Missing(&'static str),
     /// A uuid field that is not 16 bytes long.
-    #[error("field `{field}` is malformed")]
+    #[error("protobuf field `{field}` is malformed")]
     Uuid {
         /// Which field.
         field: &'static str,
@@ -59,7 +59,7 @@ pub enum MalformedMessage {
         source: BadUuid,
     },
     /// A field with an invalid value.
-    #[error("field `{field}` has the invalid value {value}")]
+    #[error("protobuf field `{field}` has the invalid value {value}")]
     Value {
         /// Which field.
         field: &'static str,

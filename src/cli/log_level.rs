@@ -108,7 +108,7 @@ async fn processes(session: &Session) -> Result<Vec<Process>, Failure> {
 
 /// Returns the log filter of a process, after changing it to `filter` if that is given.
 async fn request_filter(process: &Process, session: &Session, filter: Option<&str>) -> Result<String, Failure> {
-    let what = format!("query {}", process.name);
+    let what = format!("query the log level of {}", process.name);
     let request = ProcessLogFilterRequest {
         kind: process.kind.into(),
         name: process.name.clone(),
@@ -136,9 +136,14 @@ async fn request_filter_directly(
     session: &Session,
     filter: Option<&str>,
 ) -> Result<String, Failure> {
-    let what = format!("query {name}");
+    let what = format!("query the log level of {name}");
     let endpoint = address.parse::<Endpoint>();
-    let endpoint = endpoint.map_err(|_| Failure::new(Exit::Unreachable, format!("{what}: it has not registered")))?;
+    let endpoint = endpoint.map_err(|_| {
+        Failure::new(
+            Exit::Unreachable,
+            format!("{what}: it has not registered with the MDMs, so its address is unknown"),
+        )
+    })?;
     let mut client = ProcessClient::new(endpoint.channel(session.tls()));
     let request = LogFilterRequest { filter: filter.map(ToOwned::to_owned), requested_by: String::new() };
     match tokio::time::timeout(PROCESS_TIMEOUT, client.log_filter(session.trace().attach(request))).await {

@@ -193,8 +193,12 @@ impl Enrollment<'_> {
         table.insert("data_dir".into(), text(self.dir.display()));
         match self.part {
             ProcessRole::Mdm => {
-                let cluster = ClusterId::from_slice(&reply.cluster_id)
-                    .map_err(|error| Failure::new(Exit::Failed, format!("join: invalid cluster id: {error}")))?;
+                let cluster = ClusterId::from_slice(&reply.cluster_id).map_err(|error| {
+                    Failure::new(
+                        Exit::Failed,
+                        format!("join the cluster: the MDM replied with an invalid cluster id: {error}"),
+                    )
+                })?;
                 let id = i64::try_from(reply.id).unwrap_or(i64::MAX);
                 table.insert("cluster".into(), text(cluster));
                 table.insert("id".into(), Value::Integer(id));

@@ -36,6 +36,6 @@ async fn feed_watchdog() {
 
 fn send(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(false, &[state]) {
-        tracing::warn!(%error, "cannot notify the service manager");
+        tracing::warn!(%error, "cannot notify the service manager (systemd), which may restart this daemon");
     }
 }

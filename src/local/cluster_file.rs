@@ -154,7 +154,10 @@ impl ClusterFile {
         if format > FORMAT {
             return Err(Failure::new(
                 Exit::Conflict,
-                format!("{} has format {format}, this version reads up to {FORMAT}", path.display()),
+                format!(
+                    "{} has format {format}, this version reads up to {FORMAT}: a newer pflex wrote it",
+                    path.display()
+                ),
             )
             .remedy("use the pflex release that wrote it, or give another --dir"));
         }

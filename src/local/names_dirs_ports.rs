@@ -219,7 +219,7 @@ impl Layout {
 pub(super) fn check_counts(counts: Counts) -> Result<Counts, Failure> {
     let usage = |what: String, remedy: &str| Err(Failure::new(Exit::Usage, what).remedy(remedy));
     if ![1, 3, 5].contains(&counts.mdm) {
-        return usage(format!("--mdm {}: a quorum has 1, 3 or 5 members", counts.mdm), "give one of these");
+        return usage(format!("--mdm {}: a quorum has 1, 3 or 5 members (MDMs)", counts.mdm), "give one of these");
     }
     if counts.sds == 0 || counts.sds > MAX_SERVERS {
         return usage(format!("--sds {}: a local cluster has 1 to {MAX_SERVERS} servers", counts.sds), "give fewer");

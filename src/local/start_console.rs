@@ -67,7 +67,12 @@ async fn wait_until_serving(
 /// in.
 async fn with_login_code(address: String, session: &Session) -> String {
     let request = CreateLoginCodeRequest {};
-    match mdm_read!(session, "create a login code", Freshness::Linearizable, UsersClient.create_login_code(request)) {
+    match mdm_read!(
+        session,
+        "create a login code for the console",
+        Freshness::Linearizable,
+        UsersClient.create_login_code(request)
+    ) {
         Ok(reply) => format!("{address}login?code={}", reply.code),
         Err(_) => address,
     }

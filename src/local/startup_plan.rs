@@ -67,8 +67,11 @@ pub(super) fn plan(existing: Option<&ClusterFile>, flags: UpFlags) -> Result<Pla
         .remedy("give another size"));
     }
     if !(1..=MAX_DEVICES).contains(&plan.devices) {
-        return Err(Failure::new(Exit::Usage, format!("--devices {}: give 1 to {MAX_DEVICES}", plan.devices))
-            .remedy("give another number"));
+        return Err(Failure::new(
+            Exit::Usage,
+            format!("--devices {}: give 1 to {MAX_DEVICES} devices per server", plan.devices),
+        )
+        .remedy("give another number"));
     }
     names_dirs_ports::check_counts(plan.counts)?;
     Ok(plan)

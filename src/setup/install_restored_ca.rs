@@ -21,7 +21,7 @@ pub(super) fn install(file: &Path) -> Result<(), Failure> {
     } else {
         text_file_errors::read("certificate", file)?
     };
-    if !is_certificate(&ca_pem).map_err(|error| Failure::io("check the certificate", error))? {
+    if !is_certificate(&ca_pem).map_err(|error| Failure::io("check the CA certificate", error))? {
         return Err(Failure::new(
             Exit::Usage,
             format!("{} contains no certificate; nothing was changed", file.display()),

@@ -142,7 +142,11 @@ fn device_flag(path: PathBuf) -> Result<String, Failure> {
 fn set_up(role: Role, words: &[String], token: Option<&str>, options: &Options) -> Result<(), Failure> {
     let (account, config) = (Account::find()?, role.system_config());
     if config.exists() {
-        eprintln!("{} already exists and is left unchanged; the arguments are ignored", config.display());
+        eprintln!(
+            "{} already exists and is left unchanged; the arguments are ignored because this daemon is already \
+             configured",
+            config.display()
+        );
     } else {
         if !role.joined_config().exists() {
             enrol(role, &account, words, token)?;

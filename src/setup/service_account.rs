@@ -35,7 +35,7 @@ impl Account {
             String::from_utf8_lossy(&output.stdout).trim().parse().ok()
         };
         id("-u").zip(id("-g")).map(|(uid, gid)| Self { uid, gid }).ok_or_else(|| {
-            Failure::new(Exit::Conflict, format!("this host has no user {NAME}"))
+            Failure::new(Exit::Conflict, format!("this host has no user {NAME} to run the services as"))
                 .remedy("install the package, or run the daemon yourself with --join")
         })
     }

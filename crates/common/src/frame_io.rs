@@ -31,7 +31,7 @@ pub enum FramesError {
     #[error("bad frame")]
     Frame(#[from] FrameError),
     /// The peer closed the connection in the middle of a frame.
-    #[error("connection closed inside a frame")]
+    #[error("connection closed inside a frame (the message is incomplete)")]
     Truncated,
 }
 

@@ -213,17 +213,20 @@ impl Certificates {
                         Duration::ZERO
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "cannot reissue the expired or not yet valid certificate; retrying");
+                        tracing::warn!(
+                            %error,
+                            "cannot reissue the expired or not yet valid certificate of this process; retrying"
+                        );
                         if matches!(error, RenewError::Mdm(MdmError::Refused(_))) { RETRY } else { RETRY_REISSUE }
                     }
                 },
                 Duration::ZERO => match certificates.renew(&presenting_client).await {
                     Ok(()) => {
-                        tracing::info!("certificate renewed");
+                        tracing::info!("TLS certificate renewed");
                         MAX_CHECK_INTERVAL
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "certificate renewal failed; retrying");
+                        tracing::warn!(%error, "TLS certificate renewal failed; retrying");
                         RETRY
                     }
                 },

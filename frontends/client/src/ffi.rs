@@ -201,7 +201,7 @@ unsafe extern "C" fn pflex_submit(
 ) -> c_int {
     on_volume(volume, |volume| {
         check_flags(flags, SUBMIT_MORE)?;
-        let requests = match usize::try_from(count).map_err(|_| Error::invalid("count is negative"))? {
+        let requests = match usize::try_from(count).map_err(|_| Error::invalid("the request count is negative"))? {
             0 => &[],
             // SAFETY: not null, and `count` requests by the contract.
             count => unsafe { slice::from_raw_parts(required(requests, "requests")?.as_ptr(), count) },
@@ -231,7 +231,7 @@ unsafe extern "C" fn pflex_poll(
         let events = required(events, "events")?;
         if !(0..=max.min(MAX_DEPTH as c_int)).contains(&min) {
             return Err(Error::invalid(format!(
-                "min must be between 0 and max ({max}) and at most {MAX_DEPTH}, got {min}"
+                "cannot poll for events: min must be between 0 and max ({max}) and at most {MAX_DEPTH}, got {min}"
             )));
         }
         let completions = volume.poll(min as usize, max as usize, timeout(timeout_ms));
@@ -286,7 +286,7 @@ impl RawRequest {
                     ZeroOptions { durability, keep_provisioned: self.flags & NO_HOLE != 0, only_if_fast: false };
                 (Request::WriteZeroes(range, options), FUA | NO_HOLE)
             }
-            other => return Err(Error::invalid(format!("unknown operation {other}"))),
+            other => return Err(Error::invalid(format!("unknown operation {other} in an IO request"))),
         };
         check_flags(self.flags, allowed_flags).map(|()| request)
     }

@@ -145,7 +145,7 @@ impl<T> Queue<T> {
     fn admit(&self, data_bytes: u64) -> Result<(), Error> {
         let mut state = self.lock();
         if state.running + state.completed.len() >= MAX_DEPTH || state.data_bytes + data_bytes > MAX_BYTES {
-            return Err(Error::new(libc::EAGAIN, "the queue is full; poll for events first"));
+            return Err(Error::new(libc::EAGAIN, "the volume's request queue is full; poll for events first"));
         }
         state.running += 1;
         state.data_bytes += data_bytes;

@@ -35,12 +35,13 @@ fn run(args: &Args) -> anyhow::Result<()> {
         opened => drop(opened.with_context(|| format!("cannot open {CONTROL_DEVICE}, which needs root"))?),
     }
     // This process's allocations must never wait for writeback to its own device. Later threads inherit the flag.
-    rustix::process::configure_io_flusher_behavior(true).context("PR_SET_IO_FLUSHER needs CAP_SYS_RESOURCE")?;
+    rustix::process::configure_io_flusher_behavior(true)
+        .context("PR_SET_IO_FLUSHER needs CAP_SYS_RESOURCE; run pflex-ublk as root")?;
     // If `PFLEX_LOG` is set, the client library starts logging itself.
     let _telemetry = std::env::var_os("PFLEX_LOG").is_none().then(|| telemetry::start("pflex-sdc"));
     let client = Client::start(&args.config)?.wait(None)?;
     let volume = Arc::new(client.open(&args.volume)?);
-    let shutdown = volume.block_on(async { shutdown::on_signal() }).context("cannot catch signals")?;
+    let shutdown = volume.block_on(async { shutdown::on_signal() }).context("cannot install the signal handlers")?;
     pflex_ublk::device::run(Arc::clone(&volume), shutdown).context("cannot add the ublk device")?;
     volume.execute(Request::Flush).map(drop).context("the final flush of the volume failed")
 }

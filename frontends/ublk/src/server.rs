@@ -83,6 +83,6 @@ pub fn serve(queue: &mut impl KernelQueue, volume: &Volume<Pending>) -> io::Resu
 }
 
 fn logged_errno(error: pflex::Error) -> i32 {
-    tracing::warn!(%error, "request failed");
+    tracing::warn!(%error, "ublk IO request failed");
     error.errno()
 }

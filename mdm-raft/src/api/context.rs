@@ -268,8 +268,8 @@ impl Api {
             Some(_) | None if dry_run::is_active() => self.propose(None, body).await,
             Some(_) | None => Err(grpc_error_status::status(
                 Reason::Invalid,
-                "the request has no session; open one with Sessions.OpenClient and send its id and a sequence \
-                     number",
+                "the request has no session for deduplicating retries; open one with Sessions.OpenClient and \
+                     send its id and a sequence number",
             )),
         }
     }
@@ -350,8 +350,8 @@ impl Api {
             return Ok(());
         }
         let what = format!(
-            "this MDM predates a restore: it has cluster generation {ours} and the caller has seen {theirs}; \
-                 stop this MDM"
+            "this MDM predates a restore of the cluster's metadata: it has cluster generation {ours} and the \
+                 caller has seen {theirs}; stop this MDM"
         );
         Err(grpc_error_status::status(Reason::OlderGeneration, what))
     }

@@ -110,7 +110,10 @@ impl Service<http::Request<HttpBody>> for DryRuns {
 
     fn call(&mut self, mut request: http::Request<HttpBody>) -> Self::Future {
         let Some(real) = real_path(request.uri().path()) else {
-            return Box::pin(std::future::ready(Ok(Status::unimplemented("this method has no dry run").into_http())));
+            return Box::pin(std::future::ready(Ok(Status::unimplemented(
+                "this method has no dry run; nothing was changed",
+            )
+            .into_http())));
         };
         *request.uri_mut() = real;
         let mut routes = self.routes.clone();

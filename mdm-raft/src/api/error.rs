@@ -64,7 +64,10 @@ pub(super) fn too_many_reads() -> Status {
 
 /// Returns the error for a request that arrives before the cluster's first command.
 pub(super) fn not_bootstrapped() -> Status {
-    grpc_error_status::overloaded("the cluster is not bootstrapped yet", BOOTSTRAP_RETRY_MS)
+    grpc_error_status::overloaded(
+        "the cluster is not bootstrapped yet; start a majority of its MDMs and retry",
+        BOOTSTRAP_RETRY_MS,
+    )
 }
 
 /// A lookup by name that found nothing.

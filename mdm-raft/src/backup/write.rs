@@ -72,7 +72,8 @@ impl<W: Write> BackupWriter<W> {
     }
 
     fn write_block(&mut self, kind: u8, payload: &[u8]) -> io::Result<()> {
-        let length = u32::try_from(payload.len()).map_err(|_| io::Error::other("a row larger than 4 GiB"))?;
+        let length = u32::try_from(payload.len())
+            .map_err(|_| io::Error::other("cannot write the metadata backup: it has a row larger than 4 GiB"))?;
         let crc = checksum(self.block_number, kind, payload);
         self.block_number += 1;
         let block = [&length.to_le_bytes(), &[kind][..], payload, &crc.to_le_bytes()].concat();

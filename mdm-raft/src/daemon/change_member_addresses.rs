@@ -38,7 +38,7 @@ pub enum ReaddressError {
     #[error("this MDM's store lists no members: it has never been part of a running cluster")]
     NoMembers,
     /// The given id is not that of an MDM in the Raft membership.
-    #[error("MDM {id} is not a member; the members are {members}")]
+    #[error("MDM {id} is not a member of this cluster; the members are {members}")]
     NotAMember {
         /// The id that was given.
         id: MdmId,

@@ -85,16 +85,19 @@ pub enum ConfigError {
     #[error("`members` is empty; list the cluster's initial MDMs, or add a `join` section to join an existing cluster")]
     NoMembers,
     /// Both `members` and `join` are set.
-    #[error("`members` and `join` exclude each other; a node that is added later has only `join`")]
+    #[error(
+        "`members` and `join` exclude each other in an MDM's configuration; an MDM that is added later has only \
+         `join`"
+    )]
     MembersAndJoin,
     /// An MDM id in the configuration is 0 or duplicated.
-    #[error("member id {0} is 0 or listed twice; ids are unique and begin at 1")]
+    #[error("member id {0} is 0 or listed twice in `members`; MDM ids are unique and begin at 1")]
     BadId(MdmId),
     /// Two MDMs in the configuration have the same store uuid.
-    #[error("store {0} is listed twice; each member needs its own store uuid")]
+    #[error("store {0} is listed twice in `members`; each MDM needs its own store uuid")]
     SharedStore(StoreUuid),
     /// This MDM's id is not in `members`.
-    #[error("`members` has no entry for this member, id {0}")]
+    #[error("`members` has no entry for this MDM, id {0}; add one, or correct the id in its configuration")]
     NotAMember(MdmId),
 }
 

@@ -30,7 +30,7 @@ pub(super) async fn make_store(config: &MdmConfig, tls: &TlsContext) -> Result<(
     }
     let store = config.expected_store.unwrap_or_else(|| StoreUuid(Uuid::new_v4()));
     RaftGroup::create_store(&config.dir, StoreIdentity { cluster: config.cluster, node: config.id, store })?;
-    tracing::info!(mdm = %config.id, %store, "created an empty store; waiting to be added to the cluster");
+    tracing::info!(mdm = %config.id, %store, "created an empty store for this MDM; waiting to be added to the cluster");
     Ok(())
 }
 

@@ -54,7 +54,7 @@ pub enum RestoreError {
         source: StateError,
     },
     /// The empty state for a restore from the servers cannot be created.
-    #[error("cannot create an empty state: {0}")]
+    #[error("cannot restore the cluster: cannot create an empty state for the MDM: {0}")]
     Empty(#[source] StateError),
     /// The backup and the configuration belong to different clusters.
     #[error(

@@ -81,10 +81,10 @@ pub enum DaemonError {
     #[error("cannot bootstrap the cluster")]
     Bootstrap(#[from] MembershipError),
     /// The gRPC reflection descriptors do not parse, which is a bug.
-    #[error("cannot load the gRPC reflection descriptors")]
+    #[error("cannot start the MDM's API: cannot load the gRPC reflection descriptors")]
     Reflection(#[from] tonic_reflection::server::Error),
     /// The API port failed while it ran.
-    #[error("the API port failed")]
+    #[error("the MDM stops because its API port failed")]
     Serve(#[from] tonic::transport::Error),
 }
 

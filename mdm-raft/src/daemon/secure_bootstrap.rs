@@ -44,10 +44,10 @@ pub enum BootstrapError {
     #[error("cannot create the cluster CA")]
     Ca(#[from] rcgen::Error),
     /// The MDM did not become the leader.
-    #[error("the MDM was not elected leader of its new single-member cluster")]
+    #[error("cannot bootstrap the cluster: the MDM was not elected leader of its new single-member cluster")]
     NoLeader,
     /// The cluster's first Raft command was not applied.
-    #[error("cannot write the cluster's bootstrap command")]
+    #[error("cannot write the cluster's bootstrap command to the Raft log")]
     Propose(#[from] ProposeError),
     /// The cluster's first Raft command was refused.
     #[error("{0}")]

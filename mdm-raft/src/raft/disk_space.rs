@@ -118,7 +118,7 @@ impl DiskSpace {
         (self.level() == SpaceLevel::Full || !self.fits_snapshot()).then(|| {
             let needed = format_size(self.snapshot_bytes().max(2 * self.reserve_size()));
             let free = format_size(self.free_bytes);
-            format!("its file system has {free} free, and a snapshot needs {needed}; free some space there first")
+            format!("its file system has {free} free, and a Raft snapshot needs {needed}; free some space there first")
         })
     }
 
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(space(4_000, 300, 32).snapshot_refusal(), None);
         let released = space(4_000, 32, 0);
         assert!(released.fits_snapshot());
-        assert!(released.snapshot_refusal().unwrap().contains("32 MiB free, and a snapshot needs 64 MiB"));
+        assert!(released.snapshot_refusal().unwrap().contains("32 MiB free, and a Raft snapshot needs 64 MiB"));
         let large = DiskSpace { unflushed_bytes: 200 * MIB, ..space(4_000, 300, 32) };
         assert!(!large.fits_snapshot() && large.snapshot_refusal().is_some());
     }

@@ -31,7 +31,7 @@ pub enum RecordError {
     #[error("a stored Raft record has format version {0}, which is newer than this release supports")]
     Version(u8),
     /// The stored record's bytes changed since they were written.
-    #[error("checksum mismatch: stored {stored:08x}, computed {computed:08x}")]
+    #[error("checksum mismatch in a Raft record: stored {stored:08x}, computed {computed:08x}")]
     Checksum {
         /// The checksum in the record.
         stored: u32,
@@ -42,7 +42,7 @@ pub enum RecordError {
     #[error("a stored Raft record cannot be decoded as the expected type")]
     Protobuf(#[from] prost::DecodeError),
     /// The stored record's checksum matches, but a field is missing or invalid.
-    #[error("field {0} is missing or malformed")]
+    #[error("field {0} is missing or malformed in a Raft record")]
     Field(&'static str),
 }
 

@@ -24,7 +24,10 @@ pub struct LogClock {
 
 /// An SDS reported a log time that is implausibly far ahead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the reported log time {reported} is more than {} days ahead of this MDM's {ours}", MAX_OUTAGE.as_secs() / 86_400)]
+#[error(
+    "a server's cluster clock (log time) {reported} is more than {} days ahead of this MDM's {ours}",
+    MAX_OUTAGE.as_secs() / 86_400
+)]
 pub struct TooFarAhead {
     /// The reported log time.
     pub reported: LogTime,

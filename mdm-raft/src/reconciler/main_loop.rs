@@ -319,15 +319,20 @@ fn describe(body: &Body) -> String {
         Body::StartScrub(start) => format!("starting a scrub of pool {}", start.pool),
         Body::EndScrub(end) => format!("scrub {} of pool #{} finished", end.pass, end.pool_id),
         Body::EnterMaintenance(enter) => format!("server {} is ready for maintenance", enter.name),
-        Body::SignWithSecret(sign) => format!("signing IO tokens with secret generation {}", sign.key_id),
-        Body::DropSecret(drop) => format!("dropping generation {} of the IO token signing secret", drop.key_id),
+        Body::SignWithSecret(sign) => {
+            format!("now signing IO tokens with version {} of the signing secret", sign.key_id)
+        }
+        Body::DropSecret(drop) => format!("dropping old version {} of the IO token signing secret", drop.key_id),
         Body::JudgeDisk(judge) if judge.why.is_empty() => format!("device {} is no longer slow", judge.device_id),
         Body::JudgeDisk(judge) => format!("device {} is slow: {}", judge.device_id, judge.why),
         Body::JudgeClock(judge) => format!("recording clock skew changes of {} components", judge.verdicts.len()),
         Body::JudgeRoom(judge) => format!("recording capacity changes of {} pools", judge.pools.len()),
         Body::JudgeReach(judge) => format!("recording server reachability changes of {} clients", judge.clients.len()),
         Body::SetStatuses(set) => format!("recording status changes of {} components", set.entries.len()),
-        Body::BeginLeadership(_) => "recording a new leadership mark".to_owned(),
+        Body::BeginLeadership(_) => {
+            "recording this MDM's new leadership, so that MDM files rolled back to an older state can be detected"
+                .to_owned()
+        }
         _ => "reconciler command".to_owned(),
     }
 }

@@ -85,7 +85,10 @@ pub struct Applied {
 
 /// A row that could not be loaded; the store is damaged or newer than this binary.
 #[derive(Debug, thiserror::Error)]
-#[error("row {key:02x?} of table {table} cannot be loaded", table = table.name())]
+#[error(
+    "row {key:02x?} of table {table} cannot be loaded (the MDM metadata is damaged or from a newer release)",
+    table = table.name()
+)]
 pub struct LoadError {
     /// The row's table.
     pub table: Table,

@@ -296,7 +296,7 @@ fn check_rebuilds(poll: &ClusterPoll) -> impl Iterator<Item = Finding> {
 fn check_audit_log(poll: &ClusterPoll) -> Option<Finding> {
     (poll.audit_broken_at > 0).then(|| {
         let text = format!(
-            "the token audit log was altered: its hash chain breaks at record {}; see `pflex token audit`",
+            "the IO token audit log was altered: its hash chain breaks at record {}; see `pflex token audit`",
             poll.audit_broken_at
         );
         finding(Rule::Audit, "token audit", Severity::Critical, text)

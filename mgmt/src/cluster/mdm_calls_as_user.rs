@@ -93,7 +93,7 @@ impl Caller {
         F: Fn(Connection) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut last = Status::unavailable("no MDM is configured");
+        let mut last = Status::unavailable("no MDM is configured; set `mdm` in the console's configuration");
         for _ in 0..self.mdm.members().len() {
             let (endpoint, connection) = self.mdm.any_member();
             match tokio::time::timeout(MEMBER_TIMEOUT, call(connection)).await {

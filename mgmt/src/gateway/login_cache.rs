@@ -199,7 +199,7 @@ async fn caller(app: &App, session: &Session) -> std::result::Result<(Caller, Ow
 }
 
 fn session_ended() -> Error {
-    Error::unauthorized("the token is missing, invalid or expired; log in again")
+    Error::unauthorized("the login token is missing, invalid or expired; log in again")
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -103,7 +103,10 @@ impl PendingRevocation {
             match mdm_read!(console, PropertiesClient.await_revocation(request)) {
                 Ok(reply) if reply.waiting_for.is_empty() => return,
                 Ok(reply) => request.revision = reply.revision,
-                Err(error) => tracing::debug!("the revocation of a mapping is not confirmed yet: {error}"),
+                Err(error) => tracing::debug!(
+                    "the revocation of a mapping is not confirmed yet, so servers may still accept the client's \
+                     IO: {error}"
+                ),
             }
             sleep(RETRY_DELAY).await;
         }

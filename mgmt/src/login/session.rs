@@ -116,7 +116,10 @@ impl Session {
             Ok(who) if who.role() != self.role => return false,
             Err(error) if is_logged_out(&error) => return false,
             Ok(_) => {}
-            Err(error) => tracing::debug!("cannot confirm user {} with the cluster: {error}", self.user),
+            Err(error) => tracing::debug!(
+                "cannot confirm user {} with the cluster, so their console login stays valid for now: {error}",
+                self.user
+            ),
         }
         *last_checked = Some(Instant::now());
         true
@@ -182,5 +185,5 @@ pub(super) fn tokens(reply: &LoginReply, known: &str) -> Option<Tokens> {
 
 /// Returns the error for a login reply without a readable token, as another release may send.
 pub(super) fn missing_token_error() -> Status {
-    Status::internal("the cluster's login reply has no token that this console can read")
+    Status::internal("login failed: the cluster's login reply has no token that this console can read")
 }

@@ -63,7 +63,7 @@ pub(crate) enum LoginError {
     Busy,
     #[error("{0}")]
     Unreachable(String),
-    #[error("the console cannot store the session: {0}")]
+    #[error("the console cannot store the login session: {0}")]
     Store(#[from] StoreError),
 }
 
@@ -208,7 +208,10 @@ impl Sessions {
     /// Stores a session in the console's database. If that fails, the session still works until the console stops.
     pub(crate) async fn persist(&self, session: &Session) {
         if let Err(error) = self.store.put_session(session.row().await).await {
-            tracing::error!("cannot store a session: {error}: {:?}", std::error::Error::source(&error));
+            tracing::error!(
+                "cannot store a login session in the console's database: {error}: {:?}",
+                std::error::Error::source(&error)
+            );
         }
     }
 
@@ -223,14 +226,17 @@ impl Sessions {
             let caller = caller;
             let request = LogoutRequest { refresh_token: row.refresh_token, user: String::new() };
             if let Err(error) = mdm_read!(caller, UsersClient.logout(request)) {
-                tracing::debug!("logout at the cluster failed; the session will expire: {error}");
+                tracing::debug!("logout at the cluster failed; the login session will expire by itself: {error}");
             }
         });
     }
 
     async fn remove(&self, session: &Session) {
         if let Err(error) = self.store.delete_session(session.hash).await {
-            tracing::error!("cannot delete an ended session: {error}: {:?}", std::error::Error::source(&error));
+            tracing::error!(
+                "cannot delete an ended login session from the console's database: {error}: {:?}",
+                std::error::Error::source(&error)
+            );
         }
     }
 

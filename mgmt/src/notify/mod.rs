@@ -70,7 +70,7 @@ struct DeliveryError {
 /// Why a test notification failed.
 #[derive(PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum TestError {
-    #[error("no {0} is configured; configure one first")]
+    #[error("no {0} is configured; configure one first, then send the test alert")]
     NotSet(&'static str),
     #[error("{0}")]
     Failed(String),

@@ -52,7 +52,10 @@ pub(super) async fn post(
             let is_retryable = status.is_server_error() || matches!(status.as_u16(), 408 | 429);
             Err(DeliveryError { why: format!("the webhook answered with status {status}{what_to_do}"), is_retryable })
         }
-        Err(error) => Err(DeliveryError { why: format!("the webhook failed: {error}"), is_retryable: true }),
+        Err(error) => Err(DeliveryError {
+            why: format!("cannot send the alert: the webhook failed: {error}"),
+            is_retryable: true,
+        }),
     }
 }
 

@@ -138,7 +138,7 @@ impl Listener for Connections {
                     return (stream, browser);
                 }
                 // No delay is needed before accepting again: the listener itself pauses after an error.
-                Some(Err(error)) => tracing::debug!("cannot accept a connection: {error}"),
+                Some(Err(error)) => tracing::debug!("the console cannot accept a connection: {error}"),
                 None => std::future::pending().await,
             }
         }

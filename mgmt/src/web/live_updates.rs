@@ -29,7 +29,8 @@ pub(super) async fn stream_updates(State(app): State<Arc<App>>, viewer: Viewer) 
     // Release the lock on the user's access token: the stream outlives the token and would block its renewal.
     drop(viewer);
     let Ok(permit) = Arc::clone(&app.live_streams).try_acquire_owned() else {
-        return (StatusCode::SERVICE_UNAVAILABLE, "too many live-update streams are open").into_response();
+        return (StatusCode::SERVICE_UNAVAILABLE, "too many live-update streams are open; close some console tabs")
+            .into_response();
     };
     let views = app.monitor.subscribe();
     let until = tokio::time::Instant::now() + MAX_STREAM_LIFETIME;

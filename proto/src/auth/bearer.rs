@@ -33,7 +33,7 @@ pub struct Bearer {
 
 /// The error for text that is not a valid token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("not a valid pflex token: expected `{PREFIX}` followed by 80 hexadecimal digits")]
+#[error("not a valid pflex token for the management API: expected `{PREFIX}` followed by 80 hexadecimal digits")]
 pub struct ParseBearerError;
 
 impl Bearer {

@@ -92,7 +92,7 @@ pub enum LayerResolution {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TreeError {
     /// The given layer is retired or unknown in this snapshot tree.
-    #[error("layer {layer} is retired or unknown")]
+    #[error("layer {layer} is retired or unknown in the volume's snapshot tree")]
     NotLive {
         /// The retired or unknown layer.
         layer: LayerId,
@@ -108,7 +108,7 @@ pub enum TreeError {
     )]
     TooManyRecords,
     /// The layer numbers are exhausted.
-    #[error("the snapshot tree has run out of layer numbers")]
+    #[error("the snapshot tree has run out of layer numbers; copy the data to a new volume")]
     NumbersExhausted,
 }
 

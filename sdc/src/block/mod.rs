@@ -63,7 +63,7 @@ pub struct ZeroOptions {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IoError {
     /// The mapping or the export is read-only.
-    #[error("the export is read-only")]
+    #[error("the export is read-only (a volume mapped read-only, or a snapshot)")]
     ReadOnly,
     /// The cluster denies this client the operation.
     #[error("not allowed: {0}")]
@@ -151,7 +151,7 @@ pub trait BlockBackend: Send + Sync + 'static {
         _range: ByteRange,
         _max: usize,
     ) -> impl Future<Output = Result<Vec<Extent>, IoError>> + Send {
-        std::future::ready(Err(IoError::NotSupported("this export has no snapshots")))
+        std::future::ready(Err(IoError::NotSupported("this NBD export has no snapshots")))
     }
 }
 

@@ -227,7 +227,10 @@ async fn identify(
     if cache.is_some() {
         client.set_cluster(cluster);
         client.set_generation(state.generation());
-        warn!(%sdc, %cluster, boot, nbd = %addresses.nbd, "no MDM answers; starting from the cached map and tokens");
+        warn!(
+            %sdc, %cluster, boot, nbd = %addresses.nbd,
+            "no MDM answers; starting from the cached map and tokens (cluster map, IO tokens)"
+        );
     } else {
         info!(%sdc, %cluster, boot, nbd = %addresses.nbd, "SDC registered");
     }

@@ -200,7 +200,7 @@ impl Reregistration {
                 }
             }
             if self.resumed.swap(false, Ordering::Relaxed) {
-                info!(boot = self.state.boot(), "registered with the MDM after starting from the cache");
+                info!(boot = self.state.boot(), "registered with the MDM after starting from the offline-start cache");
             }
         }
     }
@@ -274,7 +274,7 @@ impl TokenSource for LeaderTokens {
         }
         let issued = reply.tokens.into_iter().map(|token| {
             let key = <[u8; KEY_SIZE]>::try_from(&token.token_key[..])
-                .context("the MDM sent a token key that is not 32 bytes long")?;
+                .context("the MDM sent an IO token key that is not 32 bytes long")?;
             Ok(VolumeToken { volume: VolumeId(token.volume_id), signed: token.token, key: TokenKey::from_bytes(key) })
         });
         let issued = issued.collect::<anyhow::Result<Vec<_>>>()?;

@@ -63,7 +63,7 @@ const MIN_PROGRESS: u64 = 1 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
     /// The socket failed.
-    #[error("the socket failed")]
+    #[error("the NBD socket failed")]
     Socket(#[from] io::Error),
     /// The TLS handshake failed: the client has no trusted certificate, or does not support TLS 1.3.
     #[error("TLS failed")]
@@ -119,7 +119,7 @@ where
     match (bounds.enforce(plain).await?, tls) {
         (Negotiated::Closed, _) => Ok(()),
         (Negotiated::Opened(export, agreed, _place), _) => {
-            debug!(export = export.info.name, mode = ?agreed.mode, "export opened");
+            debug!(export = export.info.name, mode = ?agreed.mode, "NBD export opened");
             Transmission::new(stream, input, export, agreed, resources).run(&shutdown).await
         }
         (Negotiated::StartTls(_), None) => unreachable!("STARTTLS is accepted only if TLS is configured"),
@@ -134,7 +134,7 @@ where
             let (Negotiated::Opened(export, agreed, _place), Some(stream)) = (negotiated, secured) else {
                 return Ok(());
             };
-            debug!(export = export.info.name, mode = ?agreed.mode, "export opened over TLS");
+            debug!(export = export.info.name, mode = ?agreed.mode, "NBD export opened over TLS");
             Transmission::new(stream, input, export, agreed, resources).run(&shutdown).await
         }
     }
@@ -485,9 +485,9 @@ where
             (Err(reason), _) => {
                 let code = ErrorCode::from(&reason);
                 if code == ErrorCode::Eshutdown || code == ErrorCode::Enotsup {
-                    debug!(export, %reason, "request refused");
+                    debug!(export, %reason, "NBD request refused");
                 } else {
-                    warn!(export, %reason, "request failed");
+                    warn!(export, %reason, "NBD request failed");
                 }
                 Err(Failure { code, why: reason.to_string().into() })
             }

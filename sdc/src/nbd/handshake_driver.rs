@@ -64,7 +64,7 @@ where
                 let outcome = outcome.and_then(|export| {
                     if request.enters_transmission() {
                         slot = admit();
-                        let reason = "the server has reached its connection limit".to_owned();
+                        let reason = "the NBD server has reached its connection limit".to_owned();
                         let full = OpenError::Refused { name: request.name.clone(), reason };
                         slot.as_ref().ok_or(full)?;
                     }

@@ -190,7 +190,7 @@ impl ErrorCode {
             Self::Enospc => "no space left, or a write beyond the end of the export",
             Self::Eoverflow => "the request exceeds the maximum payload size",
             Self::Enotsup => "fast zeroing is not possible",
-            Self::Eshutdown => "the export is no longer available",
+            Self::Eshutdown => "the NBD export is no longer available",
         }
     }
 }

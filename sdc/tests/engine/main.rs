@@ -138,7 +138,7 @@ async fn without_a_token_for_the_operation_nothing_is_sent_and_the_deadline_coun
     client.engine.volume(per_io, &client.keeper.auth(VOLUME));
     let started = Instant::now();
     let error = client.volume.write(ByteOffset(0), Bytes::from(vec![1; 4096]), Durability::Stable).await.unwrap_err();
-    assert!(error.to_string().contains("no token for the operation"), "{error}");
+    assert!(error.to_string().contains("no per-IO token for the operation"), "{error}");
     assert!(started.elapsed() >= timeouts.io_deadline);
     assert_eq!(client.volume.volume().writes_in_flight(), 0, "it was never sent, so nothing has to be fenced");
     client.volume.flush().await.expect("a flush needs no per-io token");

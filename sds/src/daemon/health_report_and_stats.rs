@@ -134,9 +134,10 @@ fn service_limitation(device: &DeviceHandle) -> Option<String> {
 fn leader_contact_warning(age: Option<Duration>) -> Option<String> {
     match age {
         None => Some("no contact with an MDM leader since this server started, so all IO is refused".to_owned()),
-        Some(age) if age > MAX_TIMESTAMP_AGE => {
-            Some(format!("no contact with an MDM leader for {}, so new sessions are refused", format_duration(age)))
-        }
+        Some(age) if age > MAX_TIMESTAMP_AGE => Some(format!(
+            "no contact with an MDM leader for {}, so new sessions are refused (clients cannot start IO here)",
+            format_duration(age)
+        )),
         Some(_) => None,
     }
 }

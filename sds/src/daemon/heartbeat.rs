@@ -102,7 +102,7 @@ async fn stream_with_retry(server: Arc<Server>) {
             Ok(()) => Status::unavailable("the MDM closed the heartbeat stream"),
             Err(error) => error,
         };
-        debug!(%endpoint, error = error.message(), "heartbeat stream ended");
+        debug!(%endpoint, error = error.message(), "heartbeat stream to the MDM ended");
         if grpc_error_status::reason(&error) == Some(Reason::StaleEpoch) && is_superseded(&server).await {
             server.takeover.declare(error.message().to_owned());
             return;
@@ -312,7 +312,7 @@ pub(super) async fn fetch_keys(server: &Arc<Server>) -> bool {
     let keys = match keys(server).await {
         Ok(reply) => reply.keys,
         Err(error) => {
-            warn!(%error, "cannot fetch the token verification keys from the MDM; retrying");
+            warn!(%error, "cannot fetch the IO token verification keys from the MDM; retrying");
             return false;
         }
     };

@@ -275,7 +275,12 @@ async fn hand_over_pgs(server: &Server) {
     };
     match tokio::time::timeout(HANDOVER_TIMEOUT, left).await {
         Ok(Ok(())) => info!(sds = %server.name, "handed the placement groups over to other servers"),
-        Ok(Err(error)) => info!(sds = %server.name, %error, "stopping without a handover: cannot notify the MDM"),
+        Ok(Err(error)) => {
+            info!(
+                sds = %server.name, %error,
+                "stopping without a handover of this server's primaries: cannot notify the MDM"
+            )
+        }
         Err(_elapsed) => info!(sds = %server.name, "stopping before the handover to other servers has finished"),
     }
 }

@@ -140,7 +140,7 @@ impl Registration<'_> {
         let mut rows: Vec<_> = open.iter().map(row).collect();
         let Registered { cluster, reply } = self.register(identity, Some(rows.clone())).await?;
         if reply.device_ids.len() != open.len() {
-            let why = format!("the MDM returned ids for {} of {} devices", reply.device_ids.len(), open.len());
+            let why = format!("the MDM returned device ids for {} of {} devices", reply.device_ids.len(), open.len());
             return Ok(Err(SdsError::Refused { name: self.config.name.clone(), why }));
         }
         let generation = ClusterGeneration(reply.cluster_generation);
@@ -165,7 +165,7 @@ impl Registration<'_> {
         let registered = self.register(identity, Some(all.clone())).await;
         let Registered { reply, .. } = registered.map_err(|error| self.to_sds_error(error))?;
         let Some(id) = reply.device_ids.last().copied().filter(|_| reply.device_ids.len() == all.len()) else {
-            let why = format!("the MDM returned ids for {} of {} devices", reply.device_ids.len(), all.len());
+            let why = format!("the MDM returned device ids for {} of {} devices", reply.device_ids.len(), all.len());
             return Err(SdsError::Refused { name: self.config.name.clone(), why });
         };
         *rows = all;

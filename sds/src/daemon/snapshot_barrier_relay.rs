@@ -49,7 +49,10 @@ async fn stream_with_retry(server: &Server, leader: Option<Connection>) {
     let Some(connection) = leader else { return std::future::pending().await };
     loop {
         let ended = run_stream(server, connection.clone()).await;
-        tracing::debug!(?ended, "the snapshot barrier stream ended");
+        tracing::debug!(
+            ?ended,
+            "the MDM's stream of snapshot barriers (write pauses for volume snapshots) ended; reconnecting"
+        );
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }

@@ -51,7 +51,7 @@ impl UsedTokens {
     pub(super) fn mark_used(&mut self, token: &Token, leader_time: Option<LeaderTime>) -> Result<(), AdmissionError> {
         self.prune(leader_time);
         if self.ids.contains(&token.id) {
-            let why = format!("token {} was already used", token.id);
+            let why = format!("per-IO token {} was already used", token.id);
             return Err(AdmissionError::bad_token(TokenFault::Replayed, RefusalCode::NotAllowed, why));
         }
         let own = self.by_sdc.get(&token.sdc).copied().unwrap_or(0);

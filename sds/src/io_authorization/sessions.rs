@@ -93,7 +93,7 @@ impl Sessions {
             io_token::verify(&request.token, &self.secrets).map_err(|error| verification_error(&error))?;
         let authorization = Authorization::new(token, self.cluster, sdc, process, request.volume, now)?;
         if request.generation.process != process {
-            let why = "the IO session's generation belongs to another client process";
+            let why = "cannot open the IO session: its generation number belongs to another client process";
             return Err(AdmissionError::bad_token(TokenFault::Foreign, RefusalCode::NotAuthentic, why));
         }
         if let Some(old) = request.renews {
@@ -108,7 +108,7 @@ impl Sessions {
             return Err((RefusalCode::Busy, "too many IO sessions on this connection".into()).into());
         }
         let retires = self.generations.open(sdc, request.volume, request.generation).map_err(|Superseded| {
-            (RefusalCode::StaleGeneration, "this client has opened a newer session for the volume".into())
+            (RefusalCode::StaleGeneration, "this client has opened a newer IO session for the volume".into())
         })?;
         if retires {
             self.open.retain(|_, session| (session.sdc, session.volume) != (sdc, request.volume));
@@ -146,7 +146,7 @@ impl Sessions {
         let no_session = || (RefusalCode::NoSession, format!("there is no IO session {}", io.session));
         let session = self.open.get_mut(&(connection, io.session)).ok_or_else(no_session)?;
         if !verify_mac(&session.key) {
-            let why = "the request's MAC does not match";
+            let why = "the IO request's MAC does not match its session key";
             return Err(AdmissionError::bad_token(TokenFault::Forged, RefusalCode::NotAuthentic, why));
         }
         if io.session_sequence <= session.last_sequence {

@@ -79,13 +79,13 @@ impl LeaderTime {
     pub(super) fn check_fresh(self, token: &Token) -> Result<(), (RefusalCode, String)> {
         if self.age > MAX_TIMESTAMP_AGE {
             let why = format!(
-                "no contact with an MDM leader for {}, so token revocations may be missed",
+                "no contact with an MDM leader for {}, so IO token revocations may be missed",
                 format_duration(self.age)
             );
             return Err((RefusalCode::NotReady, why));
         }
         if token.issued.0 > self.stamp.0.saturating_add(MAX_TOKEN_LEAD.as_millis() as u64) {
-            let why = format!("token {} is newer than this server's last contact with an MDM leader", token.id);
+            let why = format!("IO token {} is newer than this server's last contact with an MDM leader", token.id);
             return Err((RefusalCode::NotReady, why));
         }
         Ok(())

@@ -55,7 +55,7 @@ impl Authorization {
         now: AuthContext<'_>,
     ) -> Result<Self, AdmissionError> {
         if token.plan.is_some() {
-            let what = format!("token {}: a per-IO token cannot open a session", token.id);
+            let what = format!("token {}: a per-IO token cannot open an IO session", token.id);
             return Err(AdmissionError::bad_token(TokenFault::Foreign, RefusalCode::NotAllowed, what));
         }
         Self::validate(token, cluster, (sdc, process), volume, now)
@@ -75,7 +75,11 @@ impl Authorization {
         let owner = &session.token;
         let id = token.id;
         let no = |what: &str| {
-            Err(AdmissionError::bad_token(TokenFault::Foreign, RefusalCode::NotAllowed, format!("token {id}: {what}")))
+            Err(AdmissionError::bad_token(
+                TokenFault::Foreign,
+                RefusalCode::NotAllowed,
+                format!("IO token {id}: {what}"),
+            ))
         };
         let Some(plan) = token.plan else { return no("not a per-IO token") };
         if plan.device != own.device {
@@ -89,7 +93,7 @@ impl Authorization {
             // valid. Return a retryable error, so that the client keeps its session token, which is still good.
             return Err((
                 RefusalCode::NotReady,
-                format!("token {id} was issued for another incarnation of the device"),
+                format!("IO token {id} was issued for another incarnation of the device (it has restarted)"),
             )
                 .into());
         }
@@ -107,7 +111,7 @@ impl Authorization {
             Err(AdmissionError::bad_token(
                 TokenFault::Foreign,
                 RefusalCode::NotAllowed,
-                format!("token {}: {what}", token.id),
+                format!("IO token {}: {what}", token.id),
             ))
         };
         if token.cluster != cluster {
@@ -137,14 +141,14 @@ impl Authorization {
     pub(crate) fn check_valid<'a>(&self, now: AuthContext<'a>) -> Result<&'a VolumeInfo, AdmissionError> {
         let leader_time = now.leader_time.ok_or((
             RefusalCode::NotReady,
-            "cannot check token expiry: this server has not reached an MDM leader since it started".into(),
+            "cannot check IO token expiry: this server has not reached an MDM leader since it started".into(),
         ))?;
         let id = self.token.id;
         if leader_time.now() >= self.token.expires {
             return Err(AdmissionError::bad_token(
                 TokenFault::Expired,
                 RefusalCode::TokenExpired,
-                format!("token {id} expired"),
+                format!("IO token {id} expired"),
             ));
         }
         let Some(volume) = now.map.volumes.get(&self.token.volume) else {
@@ -160,13 +164,13 @@ impl Authorization {
             return Err(AdmissionError::bad_token(
                 TokenFault::Revoked,
                 RefusalCode::TokenExpired,
-                format!("token {id} was revoked"),
+                format!("IO token {id} was revoked"),
             ));
         }
         if volume.epoch < self.token.volume_epoch {
             return Err((
                 RefusalCode::NotReady,
-                "this server's cluster map does not have the volume's new epoch yet".into(),
+                "this server's cluster map does not have the volume's new epoch yet, which the IO token names".into(),
             )
                 .into());
         }
@@ -187,7 +191,7 @@ impl Authorization {
             return Err(AdmissionError::bad_token(TokenFault::Foreign, RefusalCode::NotAllowed, why));
         }
         if !self.matches_io(io, intent) {
-            let why = format!("token {} was issued for another operation", self.token.id);
+            let why = format!("IO token {} was issued for another operation", self.token.id);
             return Err(AdmissionError::bad_token(TokenFault::Foreign, RefusalCode::NotAllowed, why));
         }
         Ok(self.check_scope(volume, io, intent, now)?)
@@ -211,7 +215,10 @@ impl Authorization {
         now: AuthContext<'_>,
     ) -> Result<(), (RefusalCode, String)> {
         if intent == IoIntent::Write && self.token.rights != Rights::ReadWrite {
-            return Err((RefusalCode::NotAllowed, "the mapping is read-only".into()));
+            return Err((
+                RefusalCode::NotAllowed,
+                "the mapping is read-only, so this client cannot write to the volume".into(),
+            ));
         }
         // Revoking access raises the volume's epoch, and this token's epoch equals the one in the cluster map. So if
         // the token names a mapping or size that the map lacks, nothing was revoked: the map is out of date.
@@ -222,17 +229,20 @@ impl Authorization {
         }
         if intent == IoIntent::Flush {
             return if (io.offset, io.length) != (0, 0) {
-                Err((RefusalCode::BadRange, "a flush must not have a range".into()))
+                Err((RefusalCode::BadRange, "a flush request must not have a byte range".into()))
             } else if io.pg.pool != volume.pool && volume.layers.is_plain() {
                 // A volume with snapshot layers may have moved to another pool, and its client may still need to flush
                 // its writes in the old one (S14).
-                Err((RefusalCode::BadRequest, format!("placement group {} belongs to another pool", io.pg)))
+                Err((
+                    RefusalCode::BadRequest,
+                    format!("placement group {} belongs to another pool than the volume", io.pg),
+                ))
             } else {
                 Ok(())
             };
         }
         if self.token.mode == TokenMode::PerIo && self.token.plan.is_none() {
-            let what = "the volume is in per-io mode: each operation needs its own token";
+            let what = "the volume is in per-io mode: each operation needs its own IO token";
             return Err((RefusalCode::NoOperationToken, what.into()));
         }
         if !io.range_is_valid() {
@@ -254,17 +264,17 @@ impl Authorization {
             // The volume has grown since the IO token was issued; a newer token covers the range.
             return Err((
                 RefusalCode::TokenExpired,
-                format!("token {} does not cover bytes {from}..{to}", self.token.id),
+                format!("IO token {} does not cover bytes {from}..{to}", self.token.id),
             ));
         }
         if io.chunk.vtree != volume.vtree && !volume.layers.is_plain() {
             return Err((
                 RefusalCode::NotReady,
-                "the volume has moved; the client or this server has an outdated cluster map".into(),
+                "the volume has moved to another pool; the client or this server has an outdated cluster map".into(),
             ));
         }
         if io.chunk.vtree != volume.vtree || io.chunk.layer != volume.layer {
-            return Err((RefusalCode::BadRequest, "the chunk does not belong to this volume".into()));
+            return Err((RefusalCode::BadRequest, "the requested chunk does not belong to this volume".into()));
         }
         let here = now.map.pg_of(volume, io.chunk.index);
         if here != Some(io.pg) && may_map_to_pg(volume, io) {

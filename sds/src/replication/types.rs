@@ -317,7 +317,7 @@ pub enum PgRejection {
         epoch: Epoch,
     },
     /// The request's epoch differs from this replica's.
-    #[error("the placement group is in epoch {epoch}")]
+    #[error("the placement group is in epoch {epoch}, but the request names another")]
     WrongEpoch {
         /// This replica's epoch; lower than the request's if this replica is behind.
         epoch: Epoch,
@@ -353,7 +353,7 @@ pub enum PgRejection {
         device: DeviceId,
     },
     /// The operation id is below the client's low-water mark: the client promised never to send it again.
-    #[error("the write is a late duplicate: its operation id is below the client's low-water mark")]
+    #[error("the write is a late duplicate of one that the client has finished, so it is not executed")]
     OldOperation,
     /// This replica lost the primary role after ordering the write, which may yet commit or be rolled back. The client
     /// must resend it.

@@ -110,7 +110,7 @@ pub enum OpenError {
         reason: String,
     },
     /// A valid superblock copy was written for another offset, so it belongs to another device.
-    #[error("the superblock copy at offset {at} was written for offset {own}")]
+    #[error("the superblock copy at offset {at} was written for offset {own}, so it belongs to another device")]
     Misplaced {
         /// The device offset at which the superblock copy was found.
         at: u64,
@@ -226,7 +226,7 @@ pub enum ApplyError {
         chunk: ChunkId,
     },
     /// The placement group is being dropped.
-    #[error("placement group {pg} is being dropped")]
+    #[error("placement group {pg} is being dropped from this device")]
     Dropping {
         /// The placement group.
         pg: PgId,

@@ -110,7 +110,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 let reply = mdm_read!(session, "list refused IO tokens", fresh, RefusedTokensClient.list(request))?;
                 let (sdcs, sds) = (Names::sdcs(&session, fresh).await?, Names::sds(&session, fresh).await?);
                 let rows = reply.rows.iter().map(|row| refused_record(row, &sdcs, &sds, reply.log_time_ms));
-                Ok(Document::List("sources of refused tokens", rows.collect()))
+                Ok(Document::List("sources of refused IO tokens", rows.collect()))
             })
             .await
         }
@@ -128,7 +128,10 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 0 => Ok(()),
                 id => Err(Failure::new(
                     Exit::Failed,
-                    format!("the hash chain of the IO token audit records breaks at token {id}"),
+                    format!(
+                        "the hash chain of the IO token audit records breaks at token {id}: a record was altered \
+                         or is missing"
+                    ),
                 )),
             }
         }

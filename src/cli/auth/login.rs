@@ -78,7 +78,7 @@ pub(crate) async fn logout(args: LogoutArgs, env: &CommandEnv) -> Result<(), Fai
     // Delete the saved login even if the logout request failed.
     saved_logins::forget(&members)?;
     let ended = reply?.ended;
-    eprintln!("logged out{}", if ended > 1 { format!(" of {ended} sessions") } else { String::new() });
+    eprintln!("logged out{}", if ended > 1 { format!(" of {ended} login sessions") } else { String::new() });
     Ok(())
 }
 

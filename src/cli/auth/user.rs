@@ -133,7 +133,9 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Set { name, role, disabled } => {
             if role.is_none() && disabled.is_none() {
-                return Err(Failure::new(Exit::Usage, "nothing to change").remedy("give --role or --disabled"));
+                return Err(
+                    Failure::new(Exit::Usage, "nothing to change for this user").remedy("give --role or --disabled")
+                );
             }
             let role = role.map(|role| role.to_proto().into());
             let request = ChangeUserRequest { name: name.clone(), role, disabled, ..ChangeUserRequest::default() };
@@ -152,7 +154,8 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Delete { name, confirm: args } => {
             fetch_document(&session, fresh, &name).await?;
-            let (what, action) = (format!("delete user {name}"), format!("remove user {name}, with logins and keys"));
+            let (what, action) =
+                (format!("delete user {name}"), format!("remove user {name}, with logins and API keys"));
             let request = DeleteUserRequest { request: None, name: name.clone() };
             let delete = async |session: &Session| mdm_write!(session, &what, UsersClient.delete_user(request));
             if run_confirmed(&session, args, &action, &name, delete).await?.is_some() {

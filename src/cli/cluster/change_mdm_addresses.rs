@@ -49,7 +49,7 @@ pub(super) fn readdress(
             ReaddressError::NoMembers | ReaddressError::Store(StoreError::InUse { .. }) => Exit::Conflict,
             ReaddressError::Store(_) => Exit::Failed,
         };
-        Failure::new(exit, format!("change addresses in the store of {}: {error}", config.display())).cause(error)
+        Failure::new(exit, format!("change MDM addresses in the store of {}: {error}", config.display())).cause(error)
     })?;
     match (dry_run, members.iter().any(|member| member.before != member.after)) {
         (_, false) => eprintln!("all MDMs already have these addresses"),

@@ -34,7 +34,7 @@ pub(super) async fn secure(env: &CommandEnv, undo: bool, dry_run: bool) -> Resul
         if migration.is_half_done() {
             migration.roll_back(env, dry_run).await?;
         } else if migration.is_done() {
-            eprintln!("traffic between hosts still uses TLS");
+            eprintln!("traffic between hosts still uses TLS: --undo does not reverse a finished TLS migration");
         }
         return set_access(&session, undo, dry_run).await;
     }
@@ -69,7 +69,7 @@ async fn set_access(session: &Session, undo: bool, dry_run: bool) -> Result<(), 
     let request = SetAccessRequest { request: None, open: undo, dry_run };
     let reply = mdm_write!(session, what, UsersClient.set_access(request))?;
     for component in &reply.shut_out {
-        eprintln!("{component} would be locked out");
+        eprintln!("{component} would be locked out when the cluster requires authentication");
     }
     if dry_run {
         let request = SetAccessRequest { dry_run: false, ..request };

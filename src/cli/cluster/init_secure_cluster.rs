@@ -67,8 +67,12 @@ async fn begin(env: &CommandEnv, address: &str, dir: &Path, user: String, for_se
     let config = MdmConfig::try_from(file.clone()).map_err(|error| refuse(Exit::Usage, error.to_string()))?;
     let certificates = Certificates::in_data_dir(&dir);
     let key = PublicKey::from_bytes(certificates.load_or_create_key()?.public_key_raw());
-    let key =
-        key.ok_or_else(|| refuse(Exit::Conflict, "the existing private key has an unsupported type".to_owned()))?;
+    let key = key.ok_or_else(|| {
+        refuse(
+            Exit::Conflict,
+            "the existing private key has an unsupported type for this MDM's TLS certificate".to_owned(),
+        )
+    })?;
     let password = generate_password();
     let founding = InitialCredentials { user: user.clone(), password: password.clone(), key };
     let given = bootstrap_secured(&config, founding).await.map_err(|error| {

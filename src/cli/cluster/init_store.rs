@@ -19,7 +19,8 @@ use crate::{
 /// Creates the store of the MDM configured in `config`.
 pub(super) async fn init(env: &CommandEnv, config: &Path) -> Result<(), Failure> {
     let file = MdmFile::load(config)?;
-    let refuse = |why: String| Failure::new(Exit::Conflict, format!("create a store for {}: {why}", config.display()));
+    let refuse =
+        |why: String| Failure::new(Exit::Conflict, format!("create an MDM store for {}: {why}", config.display()));
     if file.file.join.is_some() {
         let why = "a joining MDM creates its store at its first start".to_owned();
         return Err(refuse(why).remedy("start it with `pflex mdm --config FILE`, then `pflex cluster add-node`"));
@@ -39,7 +40,7 @@ pub(super) async fn init(env: &CommandEnv, config: &Path) -> Result<(), Failure>
             DaemonError::Store(StoreError::Exists { .. }) => Exit::Conflict,
             _ => Exit::Failed,
         };
-        Failure::new(exit, format!("create a store for {}: {error}", config.display())).cause(error)
+        Failure::new(exit, format!("create an MDM store for {}: {error}", config.display())).cause(error)
     })?;
     eprintln!("next, once each MDM of the configuration has its store: pflex mdm --config {}", config.display());
     let written = file.file;

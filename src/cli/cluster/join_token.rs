@@ -156,7 +156,7 @@ async fn rows(session: &Session, fresh: Freshness) -> Result<Vec<JoinTokenRow>, 
 
 /// `pflex cluster certify`: issues certificates to an existing process by joining again under its name.
 pub(super) async fn certify(role: RoleArg, name: &str, dir: &Path, env: &CommandEnv) -> Result<(), Failure> {
-    let (session, what) = (env.session()?, format!("certify {name}"));
+    let (session, what) = (env.session()?, format!("issue TLS certificates to {name}"));
     let certificates = Certificates::at(dir.to_owned());
     let public_key = certificates.load_or_create_key()?.public_key_raw().to_vec();
     let (kind, name) = (role.kind().into(), name.to_owned());

@@ -321,7 +321,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let session = env.session()?;
             let reply = mdm_read!(
                 session.with_timeout(session.timeout().max(LONG_TIMEOUT)),
-                "take a Raft snapshot",
+                "take a Raft snapshot of the MDM's metadata",
                 Freshness::Linearizable,
                 ClusterClient.snapshot(SnapshotRequest {})
             )?;

@@ -193,8 +193,11 @@ pub(crate) async fn run(verb: Verb, console: Option<String>, env: &CommandEnv) -
             let given = url.unwrap_or_default();
             let url = text_file_errors::secret(&given)?;
             if url.is_empty() && !given.trim().is_empty() {
-                return Err(Failure::new(Exit::Usage, format!("set the webhook: `{given}` has no URL"))
-                    .remedy("to disable the webhook, use --off"));
+                return Err(Failure::new(
+                    Exit::Usage,
+                    format!("set the webhook: `{given}` has no URL to send alerts to"),
+                )
+                .remedy("to disable the webhook, use --off"));
             }
             let mut values = json!({"url": url});
             if let Some(format) = format {
@@ -204,7 +207,7 @@ pub(crate) async fn run(verb: Verb, console: Option<String>, env: &CommandEnv) -
             Ok(())
         }
         Verb::Email(mail) => {
-            let (what, mut values) = ("set e-mail", mail.to_json()?);
+            let (what, mut values) = ("set up e-mail for alerts", mail.to_json()?);
             let answer = match console.post(what, "alerts/email", &values).await {
                 // The console of release 0.3.0 has no default for `encryption`.
                 Err(failure) if failure.to_string().contains("`encryption` is missing") => {
@@ -241,7 +244,7 @@ async fn send_test_notifications(console: &Console) -> Result<(), Failure> {
     match failed {
         Some(failure) => Err(failure),
         None if was_sent => Ok(()),
-        None => Err(Failure::new(Exit::Conflict, "no notification channel is configured")
+        None => Err(Failure::new(Exit::Conflict, "no notification channel is configured for alerts")
             .remedy("configure one with `pflex alert webhook` or `pflex alert email`")),
     }
 }

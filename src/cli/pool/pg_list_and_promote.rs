@@ -172,7 +172,7 @@ async fn force_promote(
                 .remedy("run the command again to resume, or cancel with `pflex pg unfreeze`"));
         }
         if started.elapsed() < POLL_INTERVAL {
-            eprintln!("waiting {} for older IO tokens to expire", format_duration(left));
+            eprintln!("waiting {} for older IO tokens to expire before the replica is promoted", format_duration(left));
         }
         tokio::time::sleep(left.min(POLL_INTERVAL)).await;
     }

@@ -24,7 +24,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, wait: b
     let what = format!("scrub pool {name}");
     let request = StartScrubRequest { request: None, pool: name.to_owned() };
     match mdm_write!(session, &what, TopologyClient.start_scrub(request)) {
-        Err(refusal) if wait && refusal.exit() == Exit::Conflict => eprintln!("waiting: {refusal}"),
+        Err(refusal) if wait && refusal.exit() == Exit::Conflict => eprintln!("waiting to start the scrub: {refusal}"),
         started => {
             started?;
         }

@@ -240,8 +240,11 @@ async fn preview(
 ) -> Result<Option<SchedulePreview>, Failure> {
     match mdm_read!(session, what, FRESH, SnapshotsClient.preview_schedule(request.clone())) {
         Err(failure) if failure.is_unimplemented() => match request.calendar {
-            Some(_) => Err(Failure::new(Exit::Conflict, format!("cannot {what}: an MDM runs an older release"))
-                .remedy("upgrade all MDMs first")),
+            Some(_) => Err(Failure::new(
+                Exit::Conflict,
+                format!("cannot {what}: an MDM runs an older release, which ignores --at and --on"),
+            )
+            .remedy("upgrade all MDMs first")),
             None => Ok(None),
         },
         answer => answer.map(Some),

@@ -26,9 +26,11 @@ pub(super) struct Archive {
 impl Archive {
     pub(super) fn create(path: &Path) -> Result<Self, Failure> {
         if path.exists() {
-            return Err(
-                Failure::new(Exit::Conflict, format!("{} exists", path.display())).remedy("choose another file name")
-            );
+            return Err(Failure::new(
+                Exit::Conflict,
+                format!("{} exists; a support bundle never overwrites a file", path.display()),
+            )
+            .remedy("choose another file name"));
         }
         let file = NamedTempFile::new_in(path.parent().unwrap_or(path)).map_err(|error| write_failure(path, error))?;
         let tar = tar::Builder::new(GzEncoder::new(file, Compression::default()));

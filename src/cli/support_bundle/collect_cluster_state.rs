@@ -110,7 +110,8 @@ async fn run_subcommand(words: &str, fresh: Freshness, env: &CommandEnv) -> Part
 async fn fetch_component_page(component: &Component, path: &str, tls: &TlsContext) -> Part {
     let addresses = component.addresses.clone().unwrap_or_default();
     let address = if addresses.management.is_empty() { addresses.api } else { addresses.management };
-    let endpoint: Endpoint = address.parse().map_err(|_| "it has never registered")?;
+    let endpoint: Endpoint =
+        address.parse().map_err(|_| "it has never registered with the MDMs, so its address is unknown")?;
     match tokio::time::timeout(PAGE_TIMEOUT, fetch_page(&endpoint, &format!("/{path}"), tls)).await {
         Ok(answer) => answer.map(|(_, body)| body).map_err(|error| format!("{endpoint}: {error}")),
         Err(_) => Err(format!("{endpoint} did not answer")),
@@ -121,8 +122,12 @@ async fn fetch_console_data(session: Session, since: Duration, env: &CommandEnv)
     let console = Console::resolve(session, None, &env.target)?;
     let mut all = serde_json::json!({"alerts": console.get("list alerts", "alerts").await?});
     for series in CONSOLE_SERIES {
-        all[series] =
-            console.get("read samples", &format!("samples?metric={series}&range_s={}", since.as_secs())).await?;
+        all[series] = console
+            .get(
+                "read metric samples from the console",
+                &format!("samples?metric={series}&range_s={}", since.as_secs()),
+            )
+            .await?;
     }
     Ok(all.to_string().into())
 }

@@ -41,7 +41,7 @@ async fn server_records(row: &SdsRow, tls: &TlsContext) -> Vec<Record> {
         return Vec::new();
     };
     for device in &stats.refused {
-        eprintln!("{who}: {} is refused and left unchanged: {}", device.path, device.why);
+        eprintln!("{who}: device {} is refused and left unchanged: {}", device.path, device.why);
     }
     stats.devices.iter().map(|device| record(&sds.name, device)).collect()
 }

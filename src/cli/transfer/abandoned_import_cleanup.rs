@@ -61,7 +61,15 @@ pub(super) async fn discard(session: &Session, id: u64) -> Result<(), Failure> {
     let delete = async {
         let Some(volume) = find(session, id).await? else { return Ok(()) };
         let show = pb::ShowMoveRequest { volume: by_id(id) };
-        if mdm_read!(session, "show a volume move", FRESH, RelocationClient.show_move(show))?.moving.is_some() {
+        if mdm_read!(
+            session,
+            "check whether the import's temporary volume is being flattened",
+            FRESH,
+            RelocationClient.show_move(show)
+        )?
+        .moving
+        .is_some()
+        {
             let request = pb::CancelMoveRequest { request: None, volume: by_id(id) };
             mdm_write!(session, &format!("stop flattening {}", volume.name), RelocationClient.cancel_move(request))?;
         }
@@ -134,7 +142,12 @@ async fn idle_ms(session: &Session, volume: &Volume) -> Result<Option<u64>, Fail
 
 /// The volume as it is now; none if it was deleted.
 pub(super) async fn find(session: &Session, id: u64) -> Result<Option<Volume>, Failure> {
-    match mdm_read!(session, "find a volume", FRESH, AdminClient.list_volumes(list_named(FRESH, &by_id(id)))) {
+    match mdm_read!(
+        session,
+        "find the import's temporary volume",
+        FRESH,
+        AdminClient.list_volumes(list_named(FRESH, &by_id(id)))
+    ) {
         Err(failure) if failure.exit() == Exit::NotFound => Ok(None),
         reply => Ok(reply?.volumes.pop()),
     }

@@ -41,12 +41,15 @@ pub(in crate::cli) struct Args {
 pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Failure> {
     let to_stdout = args.file == Path::new("-");
     if to_stdout && io::stdout().is_terminal() {
-        return Err(
-            Failure::new(Exit::Usage, "refusing to write an export to a terminal").remedy("name a file, or use a pipe")
-        );
+        return Err(Failure::new(Exit::Usage, "refusing to write an export to a terminal: it is binary volume data")
+            .remedy("name a file, or use a pipe"));
     }
     if !to_stdout && args.file.exists() {
-        return Err(Failure::new(Exit::Conflict, format!("{} exists", args.file.display())).remedy("name a new file"));
+        return Err(Failure::new(
+            Exit::Conflict,
+            format!("{} exists; a volume export never overwrites a file", args.file.display()),
+        )
+        .remedy("name a new file"));
     }
     let snapshot = read_only_snapshot(session, &args.snapshot).await?;
     let base = match &args.since {
@@ -56,7 +59,10 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Fai
     let (size_bytes, encrypted) = (snapshot.size_bytes, !snapshot.wrapped_key.is_empty());
     let header = Header { snapshot: origin(&snapshot), since: base.as_ref().map(origin), size_bytes, encrypted };
     if encrypted {
-        eprintln!("warning: {} is encrypted, and its export is not", snapshot.name);
+        eprintln!(
+            "warning: {} is encrypted, and its export is not: the output holds the data in plain text",
+            snapshot.name
+        );
     }
     let client = Client::choose(session, args.client).await?;
     let export = async |disk: &mut Disk| match to_stdout {
@@ -95,7 +101,7 @@ async fn copy(
     header: &Header,
     output: &mut (dyn AsyncWrite + Unpin),
 ) -> Result<u64, Failure> {
-    let (unwritten, unread) = (|error| Failure::io("write the export", error), |error| client.failure(error));
+    let (unwritten, unread) = (|error| Failure::io("write the export stream", error), |error| client.failure(error));
     let output = BufWriter::with_capacity(2 * MAX_RECORD as usize, output);
     let mut writer = Writer::begin(output, header).await.map_err(unwritten)?;
     let (mut offset, mut bytes, mut progress) = (0, 0, Progress::new(disk.size));

@@ -134,11 +134,12 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let version = u32::from_le_bytes(reader.read_array().await?);
         if version != VERSION {
             return Err(io::Error::other(format!(
-                "the export has format {version}, and this build reads format {VERSION}"
+                "the export has format {version}, and this build reads format {VERSION}; import the file with \
+                     the release that wrote it"
             )));
         }
         let (HEADER, Record { data: Some(json), .. }) = reader.frame().await? else {
-            return Err(reader.damaged("the export's header is missing"));
+            return Err(reader.damaged("damaged export file: the export's header is missing"));
         };
         let header: Header = serde_json::from_slice(&json)?;
         reader.remaining = 0..header.size_bytes;
@@ -156,13 +157,13 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 Ok(Some(record))
             }
             END if record.data.as_deref() != Some(before.finish().as_ref()) => {
-                Err(self.damaged("the export's SHA-256 digest is wrong"))
+                Err(self.damaged("damaged export file: the export's SHA-256 digest is wrong"))
             }
             END if self.input.read(&mut [0]).await? != 0 => {
-                Err(self.damaged("there is data after the end of the export"))
+                Err(self.damaged("damaged export file: there is data after the end of the export"))
             }
             END => Ok(None),
-            _ => Err(self.damaged("a data range in the export is out of order or outside the volume")),
+            _ => Err(self.damaged("damaged export file: a data range is out of order or outside the volume")),
         }
     }
 
@@ -171,12 +172,12 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let (offset, length) =
             (u64::from_le_bytes(self.read_array().await?), u64::from_le_bytes(self.read_array().await?));
         if length > MAX_RECORD {
-            return Err(self.damaged("a frame of the export is too long"));
+            return Err(self.damaged("damaged export file: a frame is too long"));
         }
         let mut payload = vec![0; if kind == ZEROS { 0 } else { length as usize }];
         self.read_exact(&mut payload).await?;
         if self.read_array().await? != checksum(&frame_head(kind, offset, length), &payload) {
-            return Err(self.damaged("a checksum is wrong in the export"));
+            return Err(self.damaged("damaged export file: a checksum is wrong"));
         }
         Ok((kind, Record { offset, length, data: (kind != ZEROS).then_some(payload) }))
     }
@@ -189,7 +190,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     async fn read_exact(&mut self, bytes: &mut [u8]) -> io::Result<()> {
         match self.input.read_exact(bytes).await {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                return Err(self.damaged("the export is truncated"));
+                return Err(self.damaged("incomplete export file: the export is truncated"));
             }
             read => self.position += read? as u64,
         }

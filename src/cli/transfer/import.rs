@@ -99,7 +99,7 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume,
 
 /// Validates the new volume's name up front; the MDM would reject it only after all data was copied.
 fn parse_name(text: &str) -> Result<String, &'static str> {
-    is_legal_name(text).then(|| text.to_owned()).ok_or("a name has 1 to 63 letters, digits, `.`, `_` or `-`")
+    is_legal_name(text).then(|| text.to_owned()).ok_or("a volume name has 1 to 63 letters, digits, `.`, `_` or `-`")
 }
 
 /// Creates the temporary volume: empty, or a clone of the base snapshot for an incremental export.
@@ -112,7 +112,7 @@ async fn create(
     let (name, what) = (format!("{PREFIX}{:08x}", rand::random::<u32>()), "create the temporary volume for the import");
     if let Some(base) = &header.since {
         if pool.is_some() || key_file.is_some() {
-            return Err(Failure::new(Exit::Usage, "an incremental import uses the pool and key of its base")
+            return Err(Failure::new(Exit::Usage, "an incremental import uses the pool and key of its base snapshot")
                 .remedy("leave out --pool and --key-file"));
         }
         let source = by_id(find_base(session, base).await?.id);
@@ -143,7 +143,7 @@ async fn find_base(session: &Session, base: &Origin) -> Result<Volume, Failure> 
     candidates.max_by_key(|snapshot| !snapshot.name.starts_with(PREFIX)).ok_or_else(|| {
         Failure::new(
             Exit::Conflict,
-            format!("the export is incremental to {}, which this cluster does not have", base.name),
+            format!("the export is incremental to {}, which this cluster does not have as a snapshot", base.name),
         )
         .remedy("import that snapshot first, or name its export file before this one")
     })

@@ -35,8 +35,11 @@ async fn read_only_snapshot(session: &Session, name: &str) -> Result<Volume, Fai
     if snapshot.frozen {
         return Ok(snapshot);
     }
-    Err(Failure::new(Exit::Conflict, format!("snapshot {name} is writable"))
-        .remedy("take a snapshot of it and use that"))
+    Err(Failure::new(
+        Exit::Conflict,
+        format!("snapshot {name} is writable, so it could change while it is exported or compared"),
+    )
+    .remedy("take a snapshot of it and use that"))
 }
 
 /// Finds the snapshot to compare `newer` with. A name without `@` refers to a snapshot of the same volume.

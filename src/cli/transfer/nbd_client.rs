@@ -84,7 +84,10 @@ impl Disk {
         if disk.option(option::SET_META_CONTEXT, &query).await?.is_empty() {
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,
-                format!("the NBD server does not offer the metadata context {context}"),
+                format!(
+                    "the NBD server does not offer the metadata context {context}; that storage client may need an \
+                     upgrade"
+                ),
             ));
         }
         let go_request =

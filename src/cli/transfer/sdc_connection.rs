@@ -73,7 +73,7 @@ impl<'a> Client<'a> {
         let address = args.nbd.unwrap_or_else(|| sdc.addresses.clone().unwrap_or_default().nbd);
         let load = |dir: PathBuf| {
             connector(&dir)
-                .map_err(|why| Failure::new(Exit::Usage, format!("certificates in {}: {why}", dir.display())))
+                .map_err(|why| Failure::new(Exit::Usage, format!("TLS certificates in {}: {why}", dir.display())))
         };
         Ok(Self { session, sdc, address, tls: args.tls_certificates.map(load).transpose()? })
     }

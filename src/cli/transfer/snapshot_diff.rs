@@ -43,7 +43,11 @@ pub(in crate::cli) async fn run(args: Args, env: &CommandEnv, session: &Session)
     };
     env.print(&Document::List("differences", extents.iter().map(record).collect()))?;
     if from.size_bytes != to.size_bytes {
-        eprintln!("the size changed from {} to {}", format_size(from.size_bytes), format_size(to.size_bytes));
+        eprintln!(
+            "the size changed from {} to {} between the two snapshots",
+            format_size(from.size_bytes),
+            format_size(to.size_bytes)
+        );
     }
     Ok(())
 }

@@ -323,7 +323,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::AccessLimit { volume, limit } => map_and_access_limit::limit(env, &session, volume, limit).await,
         Verb::Limits { volume, sdc, iops, bandwidth } => {
-            let what = format!("limit volume {volume} at {sdc}");
+            let what = format!("set the IO limits of volume {volume} on client {sdc}");
             let request =
                 LimitMappingRequest { request: None, volume, sdc, iops_limit: iops, bandwidth_limit: bandwidth };
             let volume = mdm_write!(session, &what, AdminClient.limit_mapping(request))?;

@@ -105,7 +105,10 @@ pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Resu
     }
     let unknown: Vec<_> = after.iter().filter(|volume| keys.wrapping(volume) == Wrapping::Unknown).collect();
     if !unknown.is_empty() {
-        eprintln!("warning: none of the given keys opens {}; keep the key that does", summarize_names(&unknown));
+        eprintln!(
+            "warning: none of the given keys opens {}; keep the key that does, or the data cannot be decrypted",
+            summarize_names(&unknown)
+        );
     }
     if left.is_empty() {
         return Ok(());
@@ -114,8 +117,11 @@ pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Resu
         true => "a protected snapshot cannot be changed",
         false => "it was created or changed during the rotation",
     };
-    Err(Failure::new(Exit::Conflict, format!("the old key still wraps {}: {cause}", summarize_names(&left)))
-        .remedy("keep the old key, and run this command again once no snapshot is protected"))
+    Err(Failure::new(
+        Exit::Conflict,
+        format!("key rotation is incomplete: the old key still wraps {}: {cause}", summarize_names(&left)),
+    )
+    .remedy("keep the old key, and run this command again once no snapshot is protected"))
 }
 
 impl Keys<'_> {
@@ -169,7 +175,7 @@ async fn select(session: &Session, args: &Args, keys: &Keys<'_>) -> Result<Vec<V
 /// Fails if a client that has one of the volumes mapped has not reported the new key, and so would lose access.
 async fn check_clients(session: &Session, volumes: &[&Volume], new: &ClientKey) -> Result<(), Failure> {
     let mut lacking: BTreeSet<u32> = volumes.iter().flat_map(|it| &it.mappings).map(|it| it.sdc_id).collect();
-    let (what, started) = ("ask which keys the clients hold", Instant::now());
+    let (what, started) = ("ask which keys the clients hold for volume encryption", Instant::now());
     loop {
         let clients =
             mdm_read!(session, what, FRESH, VolumeKeysClient.list_client_keys(ListClientKeysRequest {}))?.clients;

@@ -57,7 +57,7 @@ async fn not_served_reason(
         expect_one(mdm_read!(session, what, fresh, AdminClient.list_sdcs(list_named(fresh, sdc)))?.sdcs, "sdc", sdc)?;
     let Addresses { nbd, management, .. } = row.sdc.and_then(|sdc| sdc.addresses).unwrap_or_default();
     if nbd.is_empty() && management.is_empty() {
-        return Ok(Some(format!("{sdc} has not registered")));
+        return Ok(Some(format!("{sdc} has not registered with the MDMs")));
     }
     // Fail at once if the client lacks the volume's encryption key, because waiting does not help.
     let locked =

@@ -41,13 +41,16 @@ enum StreamError {
     Ended,
     #[error("the MDM sent a malformed cluster map")]
     Malformed(#[from] MalformedMessage),
-    #[error("the MDM is behind: it has revision {theirs}, this process has {ours}")]
+    #[error("the MDM is behind: it has revision {theirs} of the cluster map, this process has {ours}")]
     Behind { theirs: Revision, ours: Revision },
-    #[error("map updates out of order: revision {theirs} after {ours}")]
+    #[error("cluster map updates out of order: revision {theirs} after {ours}")]
     OutOfOrder { theirs: Revision, ours: Revision },
     #[error("the MDM belongs to another cluster")]
     OtherCluster,
-    #[error("the MDM has cluster generation {theirs}, but this process has seen generation {ours}")]
+    #[error(
+        "the MDM has cluster generation {theirs}, but this process has seen generation {ours}; the MDM predates a \
+         restore from backup"
+    )]
     OlderGeneration { theirs: ClusterGeneration, ours: ClusterGeneration },
 }
 

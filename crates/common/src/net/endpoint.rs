@@ -179,7 +179,7 @@ impl Endpoint {
 /// be unreachable.
 async fn connect_any(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
     let (mut addresses, mut trying) = (addresses.fuse().peekable(), FuturesUnordered::new());
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address");
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address; check DNS");
     loop {
         if let Some(address) = addresses.next() {
             trying.push(TcpStream::connect(address));

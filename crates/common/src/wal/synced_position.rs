@@ -74,7 +74,9 @@ impl SyncMark {
 /// Returns the sequence number up to which the database was synced, or `None` if it has no sync mark file.
 pub(super) fn read(database: &Path) -> Result<Option<u64>, WalError> {
     let path = path_in(database);
-    let unknown = || WalError::damaged(database, format!("its sync mark file {NAME} is corrupt"));
+    let unknown = || {
+        WalError::damaged(database, format!("its sync mark file {NAME} is corrupt (it records the last synced write)"))
+    };
     match fs::read(&path) {
         Ok(bytes) => decode(&bytes).ok_or_else(unknown).map(Some),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

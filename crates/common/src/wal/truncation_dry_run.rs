@@ -50,7 +50,10 @@ impl Drop for TrialCopy {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
             // Not fatal: the next repair of the database removes the leftover copy.
-            tracing::warn!(path = %self.0.display(), "cannot remove the trial copy of a database: {error}");
+            tracing::warn!(
+                path = %self.0.display(),
+                "cannot remove the trial copy of a database, made to test a WAL repair: {error}"
+            );
         }
     }
 }

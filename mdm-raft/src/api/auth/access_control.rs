@@ -294,7 +294,10 @@ impl Api {
         let caller = Caller::current();
         match self.read_local(|state| state.session_user(id.client_id.into())) {
             Some(user) if user != caller.user() => {
-                let what = format!("session {} belongs to another user", id.client_id);
+                let what = format!(
+                    "client API session {} belongs to another user; open your own with Sessions.OpenClient",
+                    id.client_id
+                );
                 Err(self.audit_denial(&caller.name(String::new()), grpc_error_status::status(Reason::NotAllowed, what)))
             }
             Some(_) | None => Ok(()),
@@ -314,8 +317,10 @@ fn format_peer_address(peer: Option<&Peer>) -> String {
 
 pub(crate) const fn credential_error_text(rejection: BearerRejection) -> &'static str {
     match rejection {
-        BearerRejection::Unknown => "this token is unknown or was revoked; log in again",
-        BearerRejection::Expired => "this token has expired; log in again",
-        BearerRejection::Disabled => "the token's user is disabled",
+        BearerRejection::Unknown => "this token is unknown or was revoked; log in again, or use a valid API key",
+        BearerRejection::Expired => "this token has expired; log in again, or use a valid API key",
+        BearerRejection::Disabled => {
+            "the token's user is disabled; an admin must enable the user before their logins and API keys work again"
+        }
     }
 }

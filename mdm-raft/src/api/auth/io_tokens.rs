@@ -100,8 +100,10 @@ impl Tokens for Api {
                 })
             })
             .await?;
-        let what =
-            format!("server #{}: only its registered process may fetch token keys; register first", request.sds_id);
+        let what = format!(
+            "server #{}: only its registered process may fetch the IO token keys; register first",
+            request.sds_id
+        );
         let keys = keys.ok_or_else(|| grpc_error_status::status(Reason::NotAllowed, what))?;
         Ok(Response::new(KeysReply { keys }))
     }
@@ -160,7 +162,7 @@ impl Api {
         random.map_err(|_| {
             grpc_error_status::status(
                 Reason::Internal,
-                "cannot create a secret: the system random number generator failed",
+                "cannot create a secret for signing IO tokens: the system random number generator failed",
             )
         })?;
         let rotate = Body::RotateSecret(proto::RotateSecret { secret });

@@ -69,7 +69,7 @@ async fn run_blocking<T: Send + 'static>(task: impl FnOnce() -> T + Send + 'stat
 }
 
 fn hashing_failed() -> Status {
-    grpc_error_status::status(Reason::Internal, "the password cannot be hashed")
+    grpc_error_status::status(Reason::Internal, "internal error: the password cannot be hashed; try again")
 }
 
 #[cfg(test)]

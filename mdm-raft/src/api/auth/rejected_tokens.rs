@@ -48,7 +48,7 @@ fn to_log_form(source: &BadTokens) -> Result<proto::BadTokens, Status> {
             Err(_) => {
                 return Err(grpc_error_status::status(
                     Reason::Invalid,
-                    "the source of rejected tokens is not a valid IP address",
+                    "invalid report of rejected IO tokens: their source is not a valid IP address",
                 ));
             }
         },

@@ -123,7 +123,10 @@ impl Users for Api {
         } else if let CallerIdentity::Bearer(authenticated) = &caller.identity {
             proto::EndLogins { id: authenticated.credential.0, user_id: 0 }
         } else {
-            return Err(grpc_error_status::status(Reason::Invalid, "the request does not specify a login to end"));
+            return Err(grpc_error_status::status(
+                Reason::Invalid,
+                "cannot log out: the request does not specify a login to end",
+            ));
         };
         match self.propose(None, Body::EndLogins(end)).await? {
             (_, Answer::Done(done)) => {
@@ -305,15 +308,15 @@ impl Users for Api {
         if !dry_run {
             if let Some(first) = shut_out.first() {
                 let what = format!(
-                    "closing access would lock out {first} and {} more: processes on other hosts need \
-                         certificates; run `pflex cluster secure` first",
+                    "requiring authentication would lock out {first} and {} more: processes on other hosts \
+                         need certificates; run `pflex cluster secure` first",
                     shut_out.len() - 1
                 );
                 return Err(grpc_error_status::status(Reason::Precondition, what));
             }
             if !open && !is_cluster_process && !matches!(Caller::current().identity, CallerIdentity::Bearer(_)) {
-                let what = "closing access would lock out this caller; log in first, or run the command on an MDM's \
-                         host as the user who runs that MDM";
+                let what = "requiring authentication would lock out this caller; log in first, or run the command \
+                     on an MDM's host as the user who runs that MDM";
                 return Err(grpc_error_status::status(Reason::Precondition, what));
             }
             self.propose_once(request, Body::CloseAccess(proto::CloseAccess { open })).await?;

@@ -27,7 +27,11 @@ impl Discovery for Api {
         let request = request.into_inner();
         let ours = self.cluster();
         if !request.cluster_id.is_empty() && request.cluster_id != ours.as_bytes() {
-            let what = format!("{}: its store belongs to another cluster; this is cluster {ours}", request.name);
+            let what = format!(
+                "cannot register {}: its store belongs to another cluster; this is cluster {ours}; check its MDM \
+                 addresses",
+                request.name
+            );
             return Err(grpc_error_status::status(Reason::WrongCluster, what));
         }
         self.check_generation(request.cluster_generation)?;
@@ -195,7 +199,10 @@ impl Api {
             ComponentKind::Mdm | ComponentKind::Mgmt | ComponentKind::Unspecified => {
                 return Err(grpc_error_status::status(
                     Reason::Invalid,
-                    format!("{name}: only servers (SDS) and clients (SDC) can send an introduction"),
+                    format!(
+                        "{name}: only servers (SDS) and clients (SDC) can send an introduction (a request to be \
+                         added to the cluster)"
+                    ),
                 ));
             }
         };

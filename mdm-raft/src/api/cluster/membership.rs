@@ -83,7 +83,7 @@ impl Api {
         let group = self.group().status();
         if !group.members.contains_key(&id) {
             self.record_missed_removal(&group, id).await?;
-            return Ok(done_reply(&group, format!("MDM {id} is not a member")));
+            return Ok(done_reply(&group, format!("MDM {id} is not a member of this cluster")));
         }
         if !is_voter(&group, id) {
             dry_run::stop_if_dry_run()?;
@@ -118,9 +118,9 @@ impl Api {
     ) -> Result<ChangeMembersReply, Status> {
         let _guard = self.begin_change().await?;
         let old = MdmId(request.old);
-        let new = request
-            .new
-            .ok_or_else(|| grpc_error_status::status(Reason::Invalid, "the request does not specify the new MDM"))?;
+        let new = request.new.ok_or_else(|| {
+            grpc_error_status::status(Reason::Invalid, "the request does not specify the new MDM to add to the cluster")
+        })?;
         let id = new_id(new.id)?;
         if id == old {
             let what = format!("MDM {id} must be replaced under a new id; run `pflex cluster replace-node {old} NEW`");
@@ -167,7 +167,7 @@ impl Api {
         self.require_leader()?;
         let busy = || {
             grpc_error_status::overloaded(
-                "another membership change is in progress",
+                "another membership change is in progress; add or remove MDMs after it has finished",
                 cluster::status_and_admin_service::BUSY_RETRY_MS,
             )
         };
@@ -252,7 +252,10 @@ impl Api {
             )));
         }
         let store = StoreUuid::from_slice(&identity.store).map_err(|why| {
-            grpc_error_status::status(Reason::Internal, format!("MDM {id} sent an invalid store uuid: {why}"))
+            grpc_error_status::status(
+                Reason::Internal,
+                format!("cannot add MDM {id}: it sent an invalid store uuid: {why}"),
+            )
         })?;
         let advertised = identity.addresses.unwrap_or_default().raft;
         let raft_address = if request.raft_address.is_empty() { advertised } else { request.raft_address.clone() };

@@ -506,7 +506,7 @@ fn add_recovery_reasons(state: &State, answer: &mut ClusterStatus) {
     let has_backup = state.catalog_recovery().is_none_or(|recovery| !recovery.without_backup);
     let restored = if has_backup { "restored from a backup" } else { "rebuilt from its servers" };
     let why = if state.awaits_first_catalog() {
-        format!("{restored}; no server has sent its catalog yet, so start the servers")
+        format!("{restored}; no server has sent its catalog (its saved cluster map) yet, so start the servers")
     } else if awaited.is_empty() {
         format!("{restored}; all servers and devices have reported their state; {closed}")
     } else {
@@ -535,8 +535,8 @@ fn add_recovery_reasons(state: &State, answer: &mut ClusterStatus) {
     if !unknown.is_empty() {
         let listed = unknown.iter().take(MAX_LISTED).cloned().collect::<Vec<_>>().join(", ");
         let why = format!(
-            "{} placement groups on devices are not in the backup or any catalog so far: {listed}; their chunks \
-                 are kept",
+            "{} placement groups on devices are not in the backup or any catalog (a server's saved cluster \
+                 map) so far: {listed}; their chunks are kept",
             unknown.len()
         );
         answer.reasons.push(warning("cluster".to_owned(), why));

@@ -84,7 +84,7 @@ impl LivenessService for Api {
             }
         }
         let component = self.read_local(|state| reporter(state, &report)).ok_or_else(|| {
-            let what = format!("{} is not registered; register first", report.name);
+            let what = format!("health report rejected: {} is not registered; register first", report.name);
             grpc_error_status::status(Reason::NotFound, what)
         })?;
         // Reports from a replaced process must not make its successor look alive.
@@ -92,7 +92,10 @@ impl LivenessService for Api {
             grpc_error_status::status(Reason::Invalid, format!("{} sent an invalid process id: {why}", report.name))
         })?;
         if self.read_local(|state| state.process_of(component)).is_some_and(|registered| registered != process) {
-            let what = format!("{}: a newer process has registered under this name", report.name);
+            let what = format!(
+                "{}: a newer process has registered under this name, so this one's health report is rejected",
+                report.name
+            );
             return Err(grpc_error_status::status(Reason::StaleEpoch, what));
         }
         if report.follows_layers {
@@ -208,8 +211,11 @@ async fn serve_heartbeats(
             return Err(grpc_error_status::status(Reason::Precondition, what));
         }
         if !registered {
-            let what =
-                format!("server #{}: this process is not the most recently registered one; register first", parsed.sds);
+            let what = format!(
+                "server #{}: this process is not the most recently registered one, so its heartbeat is \
+                     rejected; register first",
+                parsed.sds
+            );
             return Err(grpc_error_status::status(Reason::StaleEpoch, what));
         }
         *sender_sds = Some(parsed.sds);

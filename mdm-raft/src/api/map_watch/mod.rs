@@ -46,8 +46,10 @@ impl Api {
         let (at, ()) = self.group().read_stale(|_| ());
         if from > at {
             // Refuse a watcher that is ahead of this MDM, so that its map never goes back to an older revision (S18).
-            let what =
-                format!("this MDM is behind: it is at revision {at} and the watcher has seen {from}; try another MDM");
+            let what = format!(
+                "this MDM is behind: its cluster map is at revision {at} and the watcher has seen {from}; try \
+                     another MDM"
+            );
             return Err(grpc_error_status::status(Reason::Behind, what));
         }
         if from != Revision(0) {
@@ -56,7 +58,7 @@ impl Api {
         }
         let Some(slot) = self.feed().reserve_watcher_slot() else {
             return Err(grpc_error_status::overloaded(
-                "this MDM has reached its limit of map watchers; try another MDM",
+                "this MDM has reached its limit of cluster map watchers; try another MDM",
                 RETRY_MS,
             ));
         };

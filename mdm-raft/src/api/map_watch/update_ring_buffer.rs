@@ -192,8 +192,10 @@ impl MapFeed {
         let ring = self.ring();
         ring.after(revision, max_bytes).ok_or_else(|| {
             let oldest = ring.complete_after;
-            let what =
-                format!("the map updates after revision {revision} are no longer available (the oldest is {oldest})");
+            let what = format!(
+                "the cluster map updates after revision {revision} are no longer available (the oldest is \
+                     {oldest})"
+            );
             grpc_error_status::compacted(format!("{what}; watch again from revision 0"), oldest)
         })
     }

@@ -91,7 +91,7 @@ impl Watcher {
                 () = shutdown.cancelled() => {
                     // Send the list of MDMs last, so that the client knows which MDMs remain.
                     drop(self.sender.queue.try_send(self.progress(&members.get_and_update())));
-                    let what = "this MDM is shutting down; resume the watch on another MDM";
+                    let what = "this MDM is shutting down; resume the watch of the cluster map on another MDM";
                     return Err(Some(Status::unavailable(what)));
                 }
             }
@@ -162,7 +162,7 @@ impl Watcher {
                 Ok(sent) => sent.map_err(|_| None),
                 Err(_) => {
                     let seconds = STALL_TIMEOUT.as_secs();
-                    let what = format!("map watch closed: nothing was read for {seconds} s; resume the watch");
+                    let what = format!("cluster map watch closed: nothing was read for {seconds} s; resume the watch");
                     Err(Some(grpc_error_status::overloaded(what, RETRY_MS)))
                 }
             },

@@ -57,7 +57,7 @@ impl Api {
         let (last_index, bytes) = self.group().snapshot_now().await.ok_or_else(|| {
             grpc_error_status::status(
                 Reason::UnknownOutcome,
-                "the Raft snapshot did not finish in time; it may still complete",
+                "the Raft snapshot did not finish in time; it may still complete, so check the MDM's log",
             )
         })?;
         Ok(SnapshotReply { last_index, bytes })

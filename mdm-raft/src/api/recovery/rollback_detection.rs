@@ -68,7 +68,8 @@ impl RollbackDetector {
             tracing::error!(
                 caller = who,
                 revision = %point.revision,
-                "this MDM's files are older than the cluster: a caller has seen a revision that they lack"
+                "this MDM's files are older than the cluster: a caller has seen a revision of the cluster map \
+                     that they lack; see `pflex cluster status`"
             );
         }
     }

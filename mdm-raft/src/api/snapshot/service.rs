@@ -177,7 +177,8 @@ impl Api {
             Some(Answer::Error(refusal)) => Err(error::from_rejection(&refusal)),
             Some(_) | None => Err(grpc_error_status::status(
                 Reason::OutcomeForgotten,
-                "the operation has finished, but its result is no longer stored",
+                "the operation has finished, but its result is no longer stored; list the volumes and \
+                     snapshots to see its effect",
             )),
         }
     }

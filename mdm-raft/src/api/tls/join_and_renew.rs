@@ -115,7 +115,7 @@ impl Joining for Api {
         let role = process_role(request.kind())
             .ok_or_else(|| invalid("the role of a joining process must be mdm, sds, sdc or mgmt"))?;
         let key = PublicKey::from_bytes(&request.public_key)
-            .ok_or_else(|| invalid("the public key is not a valid P-256 key"))?;
+            .ok_or_else(|| invalid("cannot join the cluster: the public key is not a valid P-256 key"))?;
         let secret: Bearer =
             request.token.parse().map_err(|error: bearer::ParseBearerError| refused(error.to_string()))?;
         let token = (JoinTokenId(secret.id()), TokenHash(secret.hash()));
@@ -196,7 +196,12 @@ impl Joining for Api {
                 self.audit_denial(&Caller::current().address, grpc_error_status::status(Reason::NotAllowed, what))
             );
         }
-        let invalid = || grpc_error_status::status(Reason::Invalid, "the public key is not a valid P-256 key");
+        let invalid = || {
+            grpc_error_status::status(
+                Reason::Invalid,
+                "cannot renew the certificate: the public key is not a valid P-256 key",
+            )
+        };
         let request = request.into_inner();
         let key = PublicKey::from_bytes(&request.public_key).ok_or_else(invalid)?;
         self.issue_certificates(&self.signer()?, &key, member, request.hosts, address).map(Response::new)
@@ -335,7 +340,7 @@ impl Api {
             CallerIdentity::Process { member, name, .. }
                 if member.id != id && !self.group().status().members.contains_key(&MdmId(member.id)) =>
             {
-                let what = format!("{name} is not a member of the cluster and may add only itself");
+                let what = format!("{name} is not a member of the cluster and may add only itself, not other MDMs");
                 Err(self.audit_denial(&caller.name(String::new()), grpc_error_status::status(Reason::NotAllowed, what)))
             }
             _ => Ok(()),
@@ -417,7 +422,8 @@ fn check_console_support(state: &State) -> Result<(), Status> {
 /// Explains why a removed component's certificate is refused, and the remedy.
 pub(crate) fn removed_message(member: &ProcessIdentity) -> String {
     format!(
-        "{} #{} was removed from the cluster; to bring it back, join with a token from `pflex cluster join-token create`",
+        "{} #{} was removed from the cluster; to bring it back, use a join token from `pflex cluster \
+             join-token create`",
         member.role, member.id
     )
 }

@@ -125,7 +125,12 @@ impl Api {
             // A certificate is issued only to a process without one, and therefore only while a TLS migration is
             // requested.
             Some(_) if is_open && own.is_none() && !request.public_key.is_empty() => {
-                let invalid = || grpc_error_status::status(Reason::Invalid, "the public key is not a valid P-256 key");
+                let invalid = || {
+                    grpc_error_status::status(
+                        Reason::Invalid,
+                        "cannot issue a certificate: the public key is not a valid P-256 key",
+                    )
+                };
                 let key = PublicKey::from_bytes(&request.public_key).ok_or_else(invalid)?;
                 Some(match process {
                     Process::Member(role, id) => {

@@ -37,7 +37,7 @@ impl Relocation for Api {
         request: Request<pb::CancelMoveRequest>,
     ) -> Result<Response<pb::CancelMoveReply>, Status> {
         let pb::CancelMoveRequest { request, volume } = request.into_inner();
-        let abandon = proto::AbandonMove { volume, to_tree_id: 0, why: "the move was cancelled".to_owned() };
+        let abandon = proto::AbandonMove { volume, to_tree_id: 0, why: "the volume move was cancelled".to_owned() };
         self.propose_once(request, Body::AbandonMove(abandon)).await?;
         Ok(Response::new(pb::CancelMoveReply {}))
     }

@@ -63,7 +63,7 @@ pub enum OpenError {
         source: io::Error,
     },
     /// The Raft settings contradict one another.
-    #[error("the Raft settings are inconsistent")]
+    #[error("cannot start the MDM: the Raft settings are inconsistent")]
     Config(#[from] openraft::ConfigError),
     /// The Raft runtime could not be created.
     #[error("cannot start the Raft threads")]

@@ -51,12 +51,12 @@ pub(super) async fn run(group: Weak<Inner>, raft: Raft<TypeConfig, StateStore>, 
             seen = abandoned_change(&group, seen, Instant::now());
             let Some((_, since)) = seen.filter(|(_, since)| since.elapsed() >= GRACE_PERIOD) else { continue };
             tracing::warn!(
-                "finishing a membership change that has been incomplete for at least {}",
+                "finishing an MDM membership change that has been incomplete for at least {}",
                 format_duration(since.elapsed())
             );
             match group.finish_joint_consensus().await {
-                Ok(()) => tracing::info!(voters = ?group.status().voters, "the membership change is finished"),
-                Err(error) => tracing::warn!("cannot finish the membership change: {error}"),
+                Ok(()) => tracing::info!(voters = ?group.status().voters, "the MDM membership change is finished"),
+                Err(error) => tracing::warn!("cannot finish the MDM membership change: {error}"),
             }
             seen = None;
         }

@@ -37,16 +37,16 @@ pub enum MembershipError {
         term: u64,
     },
     /// An earlier membership change, possibly of an earlier leader, is not committed yet; retry shortly.
-    #[error("an earlier membership change is not committed yet")]
+    #[error("an earlier MDM membership change is not committed yet; retry later")]
     Busy,
     /// The membership change is invalid, at least in the current state.
-    #[error("the membership was not changed: {reason}")]
+    #[error("the MDM membership was not changed: {reason}")]
     Refused {
         /// Why it was refused.
         reason: String,
     },
     /// The membership change may or may not have taken effect.
-    #[error("the membership change may or may not have taken effect: {reason}")]
+    #[error("the MDM membership change may or may not have taken effect: {reason}; check `pflex cluster status`")]
     Unknown {
         /// What happened.
         reason: String,

@@ -38,13 +38,17 @@ pub enum ProposeError {
     #[error("this MDM is overloaded (too many changes in flight); retry later")]
     Busy,
     /// Not appended: the command does not fit into a message between members.
-    #[error("the command of {} exceeds the {} limit", format_size(*bytes as u64), format_size(COMMAND_BYTES as u64))]
+    #[error(
+        "the command of {} exceeds the {} limit for a metadata change; split the request",
+        format_size(*bytes as u64),
+        format_size(COMMAND_BYTES as u64)
+    )]
     TooLarge {
         /// The command's encoded size.
         bytes: usize,
     },
     /// The command may be in the Raft log and may yet be applied: retry only with the same session and sequence number.
-    #[error("the outcome is unknown: {reason}")]
+    #[error("the outcome is unknown, so the metadata change may still take effect: {reason}")]
     Unknown {
         /// What happened.
         reason: String,

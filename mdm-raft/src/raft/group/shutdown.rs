@@ -53,7 +53,7 @@ impl Group {
             return;
         }
         let Some(successor) = self.successor() else { return };
-        tracing::info!(%successor, "transferring leadership before shutdown");
+        tracing::info!(%successor, "transferring leadership to another MDM before shutdown");
         if self.transfer_leader(successor).await.is_ok() {
             // Wait until the new leader is known here, so that clients can be redirected to it.
             let transferred = leader.wait_for(|view| !view.is_leader && view.leader.is_some());

@@ -194,7 +194,7 @@ impl Peer {
     }
 
     pub(super) fn partition_error() -> RPCError<TypeConfig> {
-        RPCError::Unreachable(Unreachable::from_string("this member is partitioned by fault injection"))
+        RPCError::Unreachable(Unreachable::from_string("this MDM is partitioned by fault injection (a test feature)"))
     }
 
     pub(super) fn timed_out(&self, action: RPCTypes, timeout: Duration) -> RPCError<TypeConfig> {

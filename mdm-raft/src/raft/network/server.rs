@@ -78,11 +78,11 @@ impl PeerValidator {
     /// Refuses a request whose sender or recipient is not the expected member and store (S18).
     fn check(&self, ends: Option<&pb::Ends>) -> Result<(), Status> {
         if self.fault_injector.is_partitioned() {
-            return Err(Status::unavailable("this member is partitioned by fault injection"));
+            return Err(Status::unavailable("this MDM is partitioned by fault injection (a test feature)"));
         }
         let refuse = |what: String| Err(Status::failed_precondition(what));
         let ends =
-            ends.ok_or_else(|| Status::invalid_argument("the request does not name its sender and recipient"))?;
+            ends.ok_or_else(|| Status::invalid_argument("the Raft request does not name its sender and recipient"))?;
         let mine = &self.identity;
         if let Some(caller) = self.caller.filter(|caller| caller.role != ProcessRole::Mdm || caller.id != ends.from) {
             return refuse(format!("the caller claims to be MDM {}, but its certificate is for {caller}", ends.from));
@@ -94,11 +94,12 @@ impl PeerValidator {
             ));
         }
         if ends.to != mine.node.get() {
-            return refuse(format!("this is MDM {}, not MDM {}", mine.node, ends.to));
+            return refuse(format!("this is MDM {}, not MDM {}; check the MDMs' Raft addresses", mine.node, ends.to));
         }
         if ends.to_store != mine.store.as_bytes() {
             return refuse(format!(
-                "MDM {} has store {}, which is not the store recorded in the membership",
+                "MDM {} has store {}, which is not the store recorded in the membership; if it lost its data \
+                     directory, use `pflex cluster replace-node`",
                 mine.node, mine.store
             ));
         }
@@ -106,7 +107,8 @@ impl PeerValidator {
         let membership = pick(&self.raft.metrics(), |seen| seen.membership_config.clone());
         match membership.get_node(&MdmId(ends.from)) {
             Some(node) if ends.from_store != node.store.as_bytes() => refuse(format!(
-                "MDM {} is a member with store {}, but the caller has a different store",
+                "MDM {} is a member with store {}, but the caller has a different store; if it lost its data \
+                     directory, use `pflex cluster replace-node`",
                 ends.from, node.store
             )),
             Some(_) | None => Ok(()),
@@ -424,7 +426,7 @@ fn vote(vote: Option<pb::VoteValue>) -> Result<Vote, Status> {
 }
 
 fn missing(what: &str) -> Status {
-    Status::invalid_argument(format!("the request has no {what}"))
+    Status::invalid_argument(format!("the Raft request has no {what}"))
 }
 
 async fn within<T, E: std::fmt::Display>(

@@ -138,7 +138,7 @@ impl StateStore {
         drop(clock);
 
         self.database.write(effects.rows, &self.position).inspect_err(|error| {
-            self.fatal.fail("cannot write the applied state", error);
+            self.fatal.fail("cannot write the applied state to the MDM's database", error);
         })?;
         effects.committed.into_iter().for_each(|committed| self.shared.publish(committed));
         if let Some(last) = &self.position.last_applied {

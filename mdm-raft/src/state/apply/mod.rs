@@ -79,12 +79,16 @@ impl State {
     pub fn apply(&mut self, revision: Revision, log_time: LogTime, command: &Command) -> Applied {
         assert!(
             command.version <= COMMAND_VERSION,
-            "log entry {revision} has command version {}, but this binary supports only {COMMAND_VERSION}; \
-                 upgrade this MDM",
+            "Raft log entry {revision} has command version {}, but this binary supports only \
+                 {COMMAND_VERSION}; upgrade this MDM",
             command.version
         );
         let position = self.position();
-        assert!(revision > position.revision, "log entry {revision} after {}", position.revision);
+        assert!(
+            revision > position.revision,
+            "Raft log entry {revision} is applied out of order, after {}",
+            position.revision
+        );
         let log_time = log_time.max(position.log_time);
         let recorded = if command.version > LAST_UNRECORDED_VERSION { command.version } else { 0 };
         let command_version_used = position.command_version_used.max(recorded);
@@ -96,7 +100,7 @@ impl State {
         self.update_derived_state(context);
         if cfg!(debug_assertions) {
             let held = self.check_step().and_then(|()| self.check());
-            assert!(held.is_ok(), "log entry {revision} broke an invariant: {held:?}");
+            assert!(held.is_ok(), "Raft log entry {revision} broke an invariant: {held:?}");
         }
         let events = self.map_changes().into_iter().map(|change| MapEvent { revision, change }).collect();
         let mut rows = Vec::new();
@@ -127,7 +131,10 @@ impl State {
                 answer
             }
             Err(refusal) => {
-                debug_assert!(!self.has_effects(), "a refused command had effects: {refusal:?}");
+                debug_assert!(
+                    !self.has_effects(),
+                    "internal error: a refused command changed the MDM state: {refusal:?}"
+                );
                 refusal.into_answer()
             }
         };

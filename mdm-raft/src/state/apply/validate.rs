@@ -94,7 +94,7 @@ pub(super) fn token_mode(raw: i32) -> Result<TokenMode, CommandRejection> {
     match proto::TokenMode::try_from(raw) {
         Ok(proto::TokenMode::Unspecified | proto::TokenMode::Lease) => Ok(TokenMode::Lease),
         Ok(proto::TokenMode::PerIo) => Ok(TokenMode::PerIo),
-        Err(_) => Err(invalid("volume", format!("unknown token mode {raw}"))),
+        Err(_) => Err(invalid("volume", format!("unknown IO token mode {raw}"))),
     }
 }
 

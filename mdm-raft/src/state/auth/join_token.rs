@@ -17,18 +17,18 @@ use crate::state::{
 pub enum JoinRejection {
     /// This MDM does not know the join token.
     #[error(
-        "the cluster does not know this token: it was deleted or expired long ago; create a new one with `pflex \
-         cluster join-token create`"
+        "the cluster does not know this join token: it was deleted or expired long ago; create a new one with \
+             `pflex cluster join-token create`"
     )]
     Unknown,
     /// Another process has used the join token.
-    #[error("this token was already used by {by}; each process needs its own")]
+    #[error("this join token was already used by {by}; each process needs its own")]
     Used {
         /// The component that used the join token.
         by: String,
     },
     /// The join token is for another component type.
-    #[error("this token is for an {wanted}, not for an {found}")]
+    #[error("this join token is for an {wanted}, not for an {found}")]
     WrongComponentType {
         /// The component type that the join token admits.
         wanted: ProcessRole,
@@ -36,7 +36,7 @@ pub enum JoinRejection {
         found: ProcessRole,
     },
     /// The join token has expired.
-    #[error("this token has expired; create a new one with `pflex cluster join-token create`")]
+    #[error("this token has expired; create a new join token with `pflex cluster join-token create`")]
     Expired,
 }
 

@@ -51,7 +51,7 @@ impl State {
         let sums = PoolTotals::compute(self);
         hold!(self.totals.missing == sums.missing, "the missing replica counts differ from the PGs");
         self.check_jobs()?;
-        hold!(self.totals == sums, "the bytes of pools differ from the tables");
+        hold!(self.totals == sums, "the cached byte totals of pools differ from the tables");
         Ok(())
     }
 
@@ -64,7 +64,11 @@ impl State {
             signing.is_some_and(|row| row.last_expiry.is_none()),
             "the signing generation of the IO token secret is missing or retired"
         );
-        hold!(self.secrets.len() <= 2, "{} generations of the secret are valid", self.secrets.len());
+        hold!(
+            self.secrets.len() <= 2,
+            "{} generations of the IO token secret are valid, which is too many",
+            self.secrets.len()
+        );
         for row in self.secrets.values() {
             let retiring = row.key < cluster.newest_key;
             hold!(
@@ -94,7 +98,10 @@ impl State {
         hold!(self.join_tokens.len() <= MAX_JOIN_TOKENS, "too many join tokens: {}", self.join_tokens.len());
         hold!(self.authorities.len() <= MAX_TRUSTED_CAS, "too many trusted CAs: {}", self.authorities.len());
         let newest = self.authorities.values().next_back().map(|authority| authority.generation);
-        hold!(self.authority_keys.keys().all(|key| Some(key) == newest), "a CA that does not sign has a key");
+        hold!(
+            self.authority_keys.keys().all(|key| Some(key) == newest),
+            "a CA that no longer signs still has its private key"
+        );
         Ok(())
     }
 
@@ -224,7 +231,7 @@ impl State {
             );
             hold!(
                 pg.is_activated() || pg.holders.len() > config.in_sync.len(),
-                "pg {id} awaits an unnecessary activation"
+                "pg {id} awaits an unnecessary activation of its epoch"
             );
             if pool.frozen.contains_key(&id.index) {
                 hold!(config.primary.is_none(), "pg {id} is frozen and has a primary");
@@ -251,7 +258,7 @@ impl State {
             hold!(
                 config.primary.is_none()
                     || !config.in_sync.iter().any(|member| pg.lost_unflushed.contains(&member.device)),
-                "pg {id} is served and waits for unflushed writes"
+                "pg {id} serves IO although it waits for a replica with unflushed writes"
             );
         }
         for (pool, count) in placed {
@@ -290,7 +297,7 @@ impl State {
         }
         hold!(
             self.is_recovering() || self.reported_trees.values().all(|known| self.is_dormant(known.tree.pool)),
-            "reported trees remain after the recovery has ended"
+            "volume trees reported by servers remain after the recovery has ended"
         );
         for device in self.devices.values().filter(|device| device.awaited) {
             hold!(!device.alive, "device {} is alive and has not reported since the restore", device.id);
@@ -367,11 +374,14 @@ impl State {
         let mut kept: BTreeMap<ClientId, (u32, u32)> = BTreeMap::new();
         for outcome in self.outcomes.values() {
             let Some(session) = self.sessions.get(outcome.client) else {
-                return Err(format!("an outcome is kept for client {}, who has no session", outcome.client));
+                return Err(format!(
+                    "a request result is kept for API client {}, which has no session",
+                    outcome.client
+                ));
             };
             hold!(
                 outcome.sequence >= session.low_water,
-                "session {} still stores outcomes that its client has acknowledged",
+                "API session {} still stores request results that its client has acknowledged",
                 session.client
             );
             let (sum, heaviest) = kept.entry(outcome.client).or_default();
@@ -382,12 +392,16 @@ impl State {
             let (sum, heaviest) = kept.get(&session.client).copied().unwrap_or_default();
             hold!(
                 session.stored_weight == sum,
-                "client {} counts {} outcomes of {sum}",
+                "API client {} counts {} stored request results, but has {sum}",
                 session.client,
                 session.stored_weight
             );
             // A session's newest stored outcome may take it over its limit, which is checked before a command runs.
-            hold!(sum - heaviest < MAX_OUTCOMES_PER_SESSION, "session {} has too many outcomes: {sum}", session.client);
+            hold!(
+                sum - heaviest < MAX_OUTCOMES_PER_SESSION,
+                "API session {} stores too many request results: {sum}",
+                session.client
+            );
         }
         Ok(())
     }
@@ -403,11 +417,14 @@ impl State {
         }
         // One extra row aggregates the senders of rejected IO tokens that did not fit.
         let sources = self.bad_tokens.len();
-        hold!(sources <= MAX_REJECTION_SOURCES + 1, "{sources} sources of refused tokens are kept");
+        hold!(
+            sources <= MAX_REJECTION_SOURCES + 1,
+            "{sources} sources of rejected IO tokens are kept, more than the limit"
+        );
         let unreported = self.bad_tokens.values().find(|row| row.reported_at.is_none());
         hold!(
             unreported.is_none(),
-            "the rejected tokens of {:?} were never reported",
+            "the rejected IO tokens of {:?} were never reported",
             unreported.map(|row| row.source)
         );
         Ok(())

@@ -28,7 +28,10 @@ impl State {
         }
         for volume in self.volumes.values().filter(|volume| !volume.frozen) {
             let (name, head) = (&volume.name, volume.head);
-            hold!(heads[&(volume.vtree, head)] == 1, "volume {name} writes layer {head}, which another volume uses");
+            hold!(
+                heads[&(volume.vtree, head)] == 1,
+                "volume {name} writes snapshot layer {head}, which another volume uses"
+            );
         }
         let most = snapshots.values().max().copied().unwrap_or_default();
         hold!(most <= MAX_SNAPSHOTS_PER_VOLUME, "a volume has {most} snapshots, more than the limit");
@@ -43,42 +46,46 @@ impl State {
         let Some(tree) = self.trees.get(volume.vtree) else {
             let plain =
                 head == volume.layer && !volume.frozen && volume.snapshot_of.is_none() && volume.barrier.is_none();
-            hold!(plain, "volume {name} has layers and no tree");
+            hold!(plain, "volume {name} has snapshot layers and no volume tree");
             return Ok(());
         };
-        hold!(tree.pool == volume.pool, "volume {name} is in another pool than its tree");
+        hold!(tree.pool == volume.pool, "volume {name} is in another pool than its volume tree");
         hold!(
             tree.layers.resolve(head) == LayerResolution::Live(head),
-            "volume {name} has layer {head}, which is not alive"
+            "volume {name} has snapshot layer {head}, which is not alive"
         );
         let seen = tree.layers.live.iter().any(|node| node.below == Some(head));
-        hold!(volume.frozen || !seen, "volume {name} writes layer {head}, which has child layers");
+        hold!(volume.frozen || !seen, "volume {name} writes snapshot layer {head}, which has child layers");
         Ok(())
     }
 
     fn check_tree(&self, tree: &VolumeTree) -> Result<(), String> {
         let id = tree.id;
-        tree.layers.check().map_err(|(what, layer)| format!("tree {id} is invalid: {what} of layer {layer}"))?;
+        tree.layers.check().map_err(|(what, layer)| format!("volume tree {id} is invalid: {what} of layer {layer}"))?;
         let volumes = self.volumes_of_tree(id).count();
-        hold!(volumes > 0, "tree {id} has no volume");
+        hold!(volumes > 0, "volume tree {id} has no volume");
         hold!(volumes <= MAX_TREE_VOLUMES, "volume tree {id} has {volumes} volumes, more than the limit");
-        hold!(self.without_unreferenced_layers(tree) == tree.layers, "tree {id} has unreferenced layers");
+        hold!(self.without_unreferenced_layers(tree) == tree.layers, "volume tree {id} has unreferenced layers");
         if let Some(moving) = &tree.moving {
             let is_here = |volume: &VolumeId| self.volumes.get(*volume).is_some_and(|volume| volume.vtree == id);
             let incarnations = |layer: &LayerId| tree.layers.resolve(*layer) == LayerResolution::Live(*layer);
-            hold!(moving.volumes.iter().all(is_here), "tree {id} moves a volume that it does not have");
+            hold!(moving.volumes.iter().all(is_here), "volume tree {id} moves a volume that it does not have");
             hold!(
                 moving.closed.union(&moving.copying).all(incarnations),
-                "tree {id} released a layer that is being copied"
+                "volume tree {id} released a layer that is being copied"
             );
-            hold!(self.pools.contains(moving.to_pool), "tree {id} moves volumes to a pool that is gone");
+            hold!(self.pools.contains(moving.to_pool), "volume tree {id} moves volumes to a pool that is gone");
         }
         let servers = self.devices.values().filter(|device| device.pool == Some(tree.pool)).map(|device| device.sds);
         let lacks_support = |registration: &Registration| registration.lacks_layer_support();
         let outdated = servers
             .filter_map(|sds| self.sds.get(sds))
             .find(|sds| sds.registration.as_ref().is_some_and(lacks_support));
-        hold!(outdated.is_none(), "sds {} would write over tree {id}", outdated.map_or("", |sds| sds.name.as_str()));
+        hold!(
+            outdated.is_none(),
+            "sds {} would write over volume tree {id}",
+            outdated.map_or("", |sds| sds.name.as_str())
+        );
         Ok(())
     }
 
@@ -94,12 +101,16 @@ impl State {
             hold!(id <= self.counters().barrier, "snapshot barrier {id} has an id that was never allocated");
             for one in &barrier.volumes {
                 let Some(volume) = self.volumes.get(one.volume).filter(|volume| volume.barrier == Some(id)) else {
-                    return Err(format!("volume {} is not marked as part of barrier {id}", one.volume));
+                    return Err(format!("volume {} is not marked as part of snapshot barrier {id}", one.volume));
                 };
                 let tree = self.trees.get(volume.vtree).map(|tree| &tree.layers);
                 let is_stacked = tree.and_then(|tree| tree.live.iter().find(|node| node.layer == volume.head));
                 let is_stacked = is_stacked.is_some_and(|node| node.below == Some(one.from));
-                hold!(is_stacked, "the head of volume {} is not on the layer that barrier {id} closes", volume.name);
+                hold!(
+                    is_stacked,
+                    "the head of volume {} is not on the layer that snapshot barrier {id} closes",
+                    volume.name
+                );
                 hold!(
                     one.name.is_empty() || names.insert(&one.name),
                     "two snapshot barriers create volume {}",
@@ -107,7 +118,7 @@ impl State {
                 );
                 hold!(
                     self.volume_by_name(&one.name).is_none(),
-                    "barrier {id} creates volume {}, which exists",
+                    "snapshot barrier {id} creates volume {}, which exists",
                     one.name
                 );
             }
@@ -116,7 +127,7 @@ impl State {
         let lost = self.volumes.values().find(lost);
         hold!(
             lost.is_none(),
-            "volume {} is in a barrier that has ended",
+            "volume {} is in a snapshot barrier that has ended",
             lost.map_or("", |volume| volume.name.as_str())
         );
         Ok(())
@@ -145,13 +156,13 @@ impl State {
                 self.config.changes().any(|(_, row, _)| matches!(row, Some(ConfigRow::Cluster(it)) if it.recovering));
             for layer in known.iter().filter(|layer| !is_replaced(layer)) {
                 let (was, is) = (before.resolve(*layer), now.layers.resolve(*layer));
-                hold!(is != LayerResolution::Newer, "tree {id} has forgotten layer {layer}");
+                hold!(is != LayerResolution::Newer, "volume tree {id} has forgotten layer {layer}");
                 // A volume tree that a server reports after the recovery may also bring back layers that were deleted
                 // in the meantime.
                 let is_late = is_reported && !was_recovering;
                 hold!(
                     was != LayerResolution::Unreferenced || is == was || is_late,
-                    "tree {id} revived the released layer {layer}"
+                    "volume tree {id} revived the released layer {layer}"
                 );
             }
             for volume in self.volumes_of_tree(id).filter(|_| !is_reported) {
@@ -164,14 +175,14 @@ impl State {
                 let (was, is) = (before.view(head), now.layers.view(volume.head));
                 let sees = |layer: &&LayerId| was.sees(**layer, ByteOffset(0)) != is.sees(**layer, ByteOffset(0));
                 let other = known.iter().find(sees);
-                hold!(other.is_none(), "volume {} changed its view of layer {other:?}", volume.name);
+                hold!(other.is_none(), "volume {} changed its view of snapshot layer {other:?}", volume.name);
             }
         }
         for (id, before, now) in self.volumes.changes() {
             let (Some(before), Some(now)) = (before, now) else { continue };
-            hold!(now.head >= before.head, "volume {id} went back to layer {}", now.head);
+            hold!(now.head >= before.head, "volume {id} went back to snapshot layer {}", now.head);
             let moved = now.frozen && (!before.frozen || now.head != before.head);
-            hold!(!moved, "snapshot {id} has changed");
+            hold!(!moved, "read-only snapshot {id} has changed");
         }
         self.check_attempts()
     }
@@ -197,13 +208,13 @@ impl State {
             let stays = before.zip(now).is_some_and(|(before, now)| primary_of(before) == primary_of(now));
             hold!(
                 stays || !self.has_running_barrier(id.pool),
-                "a barrier attempt continues although pg {id} changed its primary"
+                "a snapshot barrier attempt continues although pg {id} changed its primary"
             );
         }
         for (id, before, _) in self.barriers.changes().filter(|(.., now)| now.is_none()) {
             let void = before.and_then(|barrier| barrier.void.as_ref());
             let made = self.volumes.values().any(|volume| volume.created_by_barrier == Some(id));
-            hold!(void.is_none() || !made, "barrier {id} was void and created a volume");
+            hold!(void.is_none() || !made, "snapshot barrier {id} was void and created a volume");
         }
         Ok(())
     }

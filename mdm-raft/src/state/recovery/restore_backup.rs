@@ -39,13 +39,13 @@ pub enum RestoreError {
     #[error("{0}: {source}", source = .0.source)]
     Load(#[from] LoadError),
     /// The backup's state contradicts itself.
-    #[error("its contents are inconsistent: {0}")]
+    #[error("its contents are inconsistent, so it cannot be restored: {0}")]
     Inconsistent(String),
     /// The backup has no bootstrap record.
-    #[error("it is from a cluster that was never bootstrapped")]
+    #[error("it is from a cluster that was never bootstrapped, so there is nothing to restore")]
     NotBootstrapped,
     /// An id space is exhausted, which takes 255 restores.
-    #[error("an id space is exhausted")]
+    #[error("the cluster was restored too many times: each restore skips a range of object ids, and no range is left")]
     IdsExhausted,
 }
 
@@ -153,7 +153,10 @@ impl State {
             kind: "cluster.restore".to_owned(),
             object: "cluster".to_owned(),
             what: match without_backup {
-                true => "is being rebuilt from the catalogs of its servers, without a backup".to_owned(),
+                true => {
+                    "is being rebuilt from the catalogs of its servers (their saved cluster maps), without a backup"
+                        .to_owned()
+                }
                 false => format!("restored from a backup of revision {}", before.revision),
             },
             who: "cluster restore".to_owned(),

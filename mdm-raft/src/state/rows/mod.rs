@@ -64,7 +64,7 @@ pub enum RowError {
         found: Option<u8>,
     },
     /// The value is not a valid protobuf message of this table.
-    #[error("row does not decode")]
+    #[error("the stored row does not decode as protobuf")]
     Protobuf(#[from] prost::DecodeError),
     /// A field has an invalid value.
     #[error("field {field} has an invalid value: {value}")]

@@ -90,7 +90,7 @@ fn check_finds_bad_sources_of_refused_tokens() {
     let many = 0..=u32::try_from(MAX_REJECTION_SOURCES).unwrap() + 1;
     assert_detected(
         |s| many.for_each(|sdc| s.bad_tokens.put(row(sdc, Some(LogTime(1))))),
-        "sources of refused tokens are kept",
+        "sources of rejected IO tokens are kept",
     );
 }
 
@@ -106,7 +106,7 @@ fn check_finds_bad_pgs() {
     );
     assert_detected(
         |s| s.pgs.update(PG, |pg| pg.lost_unflushed = [pg.config.in_sync[0].device].into()),
-        "waits for unflushed writes",
+        "waits for a replica with unflushed writes",
     );
     assert_detected(|s| s.pgs.update(PG, |pg| pg.config.in_sync[0].incarnation.0 = 9), "never had");
     assert_detected(|s| s.pgs.update(PG, |pg| pg.config.in_sync.push(member(77, 1))), "not assigned a replica");
@@ -173,11 +173,14 @@ fn check_finds_bad_names_volumes_sessions_and_tokens() {
         "name",
     );
     assert_detected(|s| s.volumes.update(VolumeId(1), |v| v.size = ByteCount(1)), "bad size");
-    assert_detected(|s| s.totals.provisioned.clear(), "bytes of pools");
-    assert_detected(|s| s.totals.capacity.clear(), "bytes of pools");
+    assert_detected(|s| s.totals.provisioned.clear(), "byte totals of pools");
+    assert_detected(|s| s.totals.capacity.clear(), "byte totals of pools");
     assert_detected(|s| drop(s.volumes.remove(VolumeId(1))), "is mapped but does not exist");
     assert_detected(|s| drop(s.sdcs.remove(SdcId(1))), "has a mapping but does not exist");
-    assert_detected(|s| s.sessions.update(ClientId(1), |session| session.stored_weight = 7), "counts 7 outcomes");
+    assert_detected(
+        |s| s.sessions.update(ClientId(1), |session| session.stored_weight = 7),
+        "counts 7 stored request results",
+    );
     assert_detected(|s| drop(s.sessions.remove(ClientId(1))), "no session");
     assert_detected(|s| s.tokens.update(TokenId(1), |token| token.link = Link([1; 32])), "hash chain");
     assert_detected(|s| s.pools.update(POOL, |pool| pool.used = false), "is not marked as used");
@@ -249,8 +252,8 @@ fn check_finds_overwritten_snapshots_and_missing_trees() {
     );
     assert_detected(|s| s.volumes.update(V, |v| v.head = LayerId(77)), "is not alive");
     assert_detected(|s| s.volumes.update(V, |v| v.policy = Some(PolicyId(9))), "a deleted schedule");
-    assert_detected(|s| drop(s.trees.remove(VtreeId(1))), "has layers and no tree");
-    assert_detected(|s| s.trees.update(VtreeId(1), |tree| tree.pool = PoolId(7)), "another pool than its tree");
+    assert_detected(|s| drop(s.trees.remove(VtreeId(1))), "has snapshot layers and no volume tree");
+    assert_detected(|s| s.trees.update(VtreeId(1), |tree| tree.pool = PoolId(7)), "another pool than its volume tree");
     assert_detected(|s| s.trees.update(VtreeId(1), |tree| tree.layers.runs = 0), "is invalid");
     assert_detected(
         |s| {
@@ -262,7 +265,7 @@ fn check_finds_overwritten_snapshots_and_missing_trees() {
     assert_detected(|s| drop(s.volumes.remove(SNAPSHOT)), "unreferenced layers");
     assert_detected(
         |s| s.sds.update(SdsId(1), |sds| sds.registration.as_mut().unwrap().supports_layers = false),
-        "would write over tree",
+        "would write over volume tree",
     );
     assert_detected(|s| s.volumes.update(W, |w| w.barrier = None), "unreferenced layers");
     assert_detected(
@@ -270,21 +273,21 @@ fn check_finds_overwritten_snapshots_and_missing_trees() {
             s.volumes.update(W, |w| w.barrier = None);
             settled(s);
         },
-        "is not marked as part of barrier",
+        "is not marked as part of snapshot barrier",
     );
     assert_detected(
         |s| {
             s.barriers.remove(OPEN);
             settled(s);
         },
-        "in a barrier that has ended",
+        "in a snapshot barrier that has ended",
     );
     assert_detected(
         |s| {
             s.barriers.update(OPEN, |barrier| barrier.volumes[0].from = LayerId(1));
             settled(s);
         },
-        "is not on the layer that barrier",
+        "is not on the layer that snapshot barrier",
     );
     assert_detected(|s| s.barriers.update(OPEN, |barrier| barrier.volumes[0].name = "v".into()), "which exists");
 }
@@ -310,14 +313,14 @@ fn check_step_finds_invalid_barriers_and_lost_layers() {
     };
     type Plant<'a> = &'a dyn Fn(&mut State);
     let steps: [(Plant<'_>, &str); 7] = [
-        (&another_primary, "a barrier attempt continues although pg"),
+        (&another_primary, "a snapshot barrier attempt continues although pg"),
         (&made_of_nothing, "was void and created a volume"),
         (
             &|s| s.trees.update(TREE, |tree| tree.layers.live.retain(|node| node.layer != LayerId(0))),
             "has forgotten layer 0",
         ),
-        (&|s| s.trees.update(TREE, |tree| tree.layers.live[1].below = None), "changed its view of layer"),
-        (&|s| s.volumes.update(VolumeId(1), |v| v.head = LayerId(0)), "went back to layer 0"),
+        (&|s| s.trees.update(TREE, |tree| tree.layers.live[1].below = None), "changed its view of snapshot layer"),
+        (&|s| s.volumes.update(VolumeId(1), |v| v.head = LayerId(0)), "went back to snapshot layer 0"),
         (&|s| s.volumes.update(SNAPSHOT, |snapshot| snapshot.head = LayerId(1)), "has changed"),
         (&|s| s.volumes.update(VolumeId(1), |v| v.frozen = true), "has changed"),
     ];

@@ -134,7 +134,9 @@ pub(super) async fn perform(
             }
             match app.monitor.acknowledge(params.number("alert")?, &viewer.name).await {
                 true => Ok("The alert was acknowledged.".to_owned()),
-                false => Err(ActionError::InvalidValue("this alert is no longer open".to_owned())),
+                false => Err(ActionError::InvalidValue(
+                    "this alert is no longer open, so it needs no acknowledgement".to_owned(),
+                )),
             }
         }
         Verb::Notifications(verb) => {

@@ -63,17 +63,20 @@ pub(super) enum CacheError {
     Damaged { path: PathBuf, what: &'static str },
     #[error("{path} has format version {found}, but this release supports only {VERSION}")]
     Newer { path: PathBuf, found: u32 },
-    #[error("the cache was written before a reboot, or on another host")]
+    #[error("the offline-start cache was written before a reboot, or on another host")]
     OtherBoot,
     #[error("the cache was copied from another directory")]
     Copied,
     #[error("the offline-start cache belongs to another cluster, {0}")]
     OtherCluster(ClusterId),
-    #[error("the offline-start cache has cluster generation {theirs}, but this client has seen generation {ours}")]
+    #[error(
+        "the offline-start cache has cluster generation {theirs}, but this client has seen generation {ours} (a \
+         restore from backup changes it)"
+    )]
     OtherGeneration { theirs: ClusterGeneration, ours: ClusterGeneration },
-    #[error("the cached map and tokens were written by different processes")]
+    #[error("the cached cluster map and IO tokens were written by different processes")]
     MixedProcesses,
-    #[error("the cached tokens have expired: the newest was requested {} ago", format_duration(*.0))]
+    #[error("the cached IO tokens have expired: the newest was requested {} ago", format_duration(*.0))]
     Expired(Duration),
     #[error("the client has restarted too often without reaching an MDM")]
     BootNumbersExhausted,
@@ -166,8 +169,8 @@ impl OfflineCache {
             return Err(CacheError::Expired(youngest));
         }
         let damaged = |what| CacheError::Damaged { path: dir.join(MAP), what };
-        let map = pb::ClusterMap::decode(&map[..]).map_err(|_error| damaged("the map cannot be decoded"))?;
-        let map = ClusterMap::from_full(map).map_err(|_error| damaged("the map is invalid"))?;
+        let map = pb::ClusterMap::decode(&map[..]).map_err(|_error| damaged("the cluster map cannot be decoded"))?;
+        let map = ClusterMap::from_full(map).map_err(|_error| damaged("the cluster map is invalid"))?;
         let tokens = tokens.into_iter().filter(|token| age(token) < TOKEN_LIFETIME).collect();
         Ok(Self { owner, map, tokens })
     }

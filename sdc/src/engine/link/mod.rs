@@ -127,7 +127,7 @@ pub enum AttemptError {
     #[error("the client has no IO token for the volume")]
     NoToken,
     /// The volume needs an IO token for each operation, and none could be obtained.
-    #[error("no token for the operation: {0}")]
+    #[error("no per-IO token for the operation: {0}")]
     NoOperationToken(String),
     /// The device refused the request.
     #[error("refused: {}", .0.why)]

@@ -105,7 +105,9 @@ pub(in crate::engine) async fn probe(greeting: Greeting, timeouts: IoTimeouts, r
 
 async fn probe_with(padding: u32, timeout: Duration, greeting: Greeting, routes: &Routes) -> Result<(), String> {
     match tokio::time::timeout(timeout, connect(greeting, routes, padding)).await {
-        Err(_elapsed) if padding > 0 => Err("small packets pass and large ones are lost; check the MTU".to_owned()),
+        Err(_elapsed) if padding > 0 => {
+            Err("on the path to the server, small packets pass and large ones are lost; check the MTU".to_owned())
+        }
         Err(_elapsed) => Err(ConnectError::Timeout(timeout).to_string()),
         Ok(Err(error @ (ConnectError::Connect(_) | ConnectError::Socket(_)))) => Err(error.to_string()),
         Ok(Ok(_) | Err(_)) => Ok(()),
@@ -192,7 +194,7 @@ async fn park_while<T>(
                 for submission in std::mem::take(parked) {
                     if has_moved(&submission, greeting.device, routes) {
                         // Not `PrimaryMoved`: the request was never sent, so it cannot have executed.
-                        let why = "another device has become the primary".to_owned();
+                        let why = "another device has become the primary of the placement group".to_owned();
                         submission.complete(Err(AttemptError::Unreachable(why)));
                     } else {
                         parked.push_back(submission);

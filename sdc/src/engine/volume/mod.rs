@@ -377,7 +377,10 @@ impl Volume {
             warn!(volume = self.spec().name, chunk = %part.chunk, offset = part.offset, "a read failed its checksum");
             self.statistics.retries.fetch_add(1, Ordering::Relaxed);
             if Instant::now() > deadline {
-                return Err(IoError::Failed("reads keep failing their checksums".to_owned()));
+                return Err(IoError::Failed(
+                    "reads keep failing their checksums; check the network and memory of this client and the server"
+                        .to_owned(),
+                ));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

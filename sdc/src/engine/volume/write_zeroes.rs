@@ -100,7 +100,12 @@ impl ZeroChunks {
                     reply.iter().for_each(|nth| zeros.insert(ChunkIndex(from.0 + u64::from(nth))));
                 }
                 // Ignore a failed query: these chunks are zeroed by writes, which report any lasting error.
-                other => debug!(volume = %volume.id, ?other, "cannot query which chunks are already zeros"),
+                other => {
+                    debug!(
+                        volume = %volume.id, ?other,
+                        "cannot query which chunks are already zeros; writing zeros to all of them"
+                    )
+                }
             }
         }
         zeros

@@ -169,7 +169,10 @@ impl Volume {
         // clears them.
         let dirty_pg = lock(&self.unflushed.dirty).all();
         if session.is_cancelled() {
-            return Err(IoError::Failed("unflushed writes may have been lost; reconnect to the export".to_owned()));
+            return Err(IoError::Failed(
+                "unflushed writes may have been lost; reconnect to the export (NBD) and check its file system"
+                    .to_owned(),
+            ));
         }
         let unknown = lock(&self.unflushed.load_error).clone();
         if let Some(why) = unknown {
@@ -222,7 +225,10 @@ impl Volume {
     /// Handles a possible loss of acknowledged writes (S14): closes the export's connections and resets the dirty PGs.
     fn handle_lost_writes(&self, why: &str) {
         let session = lock(&self.unflushed.session).take();
-        error!(volume = self.spec().name, why, "unflushed writes may be lost; closing the export's connections");
+        error!(
+            volume = self.spec().name,
+            why, "unflushed writes may be lost; closing the export's connections so that NBD clients notice"
+        );
         if let Some(session) = session {
             session.cancel();
         }

@@ -176,7 +176,7 @@ impl Handshake {
             option::INFO | option::GO => match open_request(kind, data) {
                 Some(request) => Some(Event::Open(request)),
                 None => {
-                    refuse(output, kind, rep::ERR_INVALID, "malformed request for an export");
+                    refuse(output, kind, rep::ERR_INVALID, "malformed request for an NBD export");
                     None
                 }
             },
@@ -201,16 +201,16 @@ impl Handshake {
                 }
                 let request = meta_context::parse(kind, data);
                 if request.is_none() {
-                    refuse(output, kind, rep::ERR_INVALID, "malformed request for metadata contexts");
+                    refuse(output, kind, rep::ERR_INVALID, "malformed request for NBD metadata contexts");
                 }
                 request.map(Event::Meta)
             }
             option::LIST | option::STRUCTURED_REPLY | option::EXTENDED_HEADERS | option::STARTTLS => {
-                refuse(output, kind, rep::ERR_INVALID, "this option takes no data");
+                refuse(output, kind, rep::ERR_INVALID, "this NBD option takes no data");
                 None
             }
             unknown => {
-                refuse(output, unknown, rep::ERR_UNSUP, "unknown option");
+                refuse(output, unknown, rep::ERR_UNSUP, "unknown NBD option");
                 None
             }
         }
@@ -219,8 +219,15 @@ impl Handshake {
     /// Handles STARTTLS. Discards the options negotiated in plaintext, which an attacker may have injected.
     fn start_tls(&mut self, output: &mut BytesMut) -> Option<Event> {
         match self.tls {
-            Tls::Disabled => refuse(output, option::STARTTLS, rep::ERR_UNSUP, "TLS is not configured"),
-            Tls::Started => refuse(output, option::STARTTLS, rep::ERR_INVALID, "TLS is already active"),
+            Tls::Disabled => refuse(
+                output,
+                option::STARTTLS,
+                rep::ERR_UNSUP,
+                "TLS is not configured for NBD; set `nbd_tls` in the SDC's configuration",
+            ),
+            Tls::Started => {
+                refuse(output, option::STARTTLS, rep::ERR_INVALID, "TLS is already active on this NBD connection")
+            }
             Tls::Forced => {
                 reply(output, option::STARTTLS, rep::ACK, &[]);
                 (self.tls, self.mode, self.chosen) = (Tls::Started, Mode::Simple, None);
@@ -247,7 +254,7 @@ impl Handshake {
         }
         let (Some(option), Some(length)) = (peek_u32(input, 8), peek_u32(input, 12)) else { return Ok(None) };
         if length > MAXIMUM_OPTION_LENGTH {
-            refuse(output, option, rep::ERR_TOO_BIG, "the option is too long");
+            refuse(output, option, rep::ERR_TOO_BIG, "the NBD option is too long");
             if length > MAXIMUM_SKIPPED_OPTION || option == option::EXPORT_NAME {
                 return Err(Violation::OptionLength { option, length });
             }

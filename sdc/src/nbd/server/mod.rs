@@ -238,15 +238,15 @@ impl<E: Exports> NbdServer<E> {
         connections.spawn(
             async move {
                 match serving.await {
-                    Ok(()) => debug!("connection closed"),
-                    Err(ConnectionError::Socket(error)) => debug!(%error, "connection lost"),
+                    Ok(()) => debug!("NBD connection closed"),
+                    Err(ConnectionError::Socket(error)) => debug!(%error, "NBD connection lost"),
                     // Debug level: under a connection flood, one warning each would flood the log as well.
                     Err(error @ (ConnectionError::HandshakeTimeout(_) | ConnectionError::HandshakeEvicted)) => {
-                        debug!(%error, "connection closed");
+                        debug!(%error, "NBD connection closed");
                     }
-                    Err(ConnectionError::Tls(error)) => warn!(%error, "TLS failed; connection closed"),
+                    Err(ConnectionError::Tls(error)) => warn!(%error, "TLS failed; NBD connection closed"),
                     Err(error @ (ConnectionError::Protocol(_) | ConnectionError::TooSlow(_))) => {
-                        warn!(%error, "connection closed");
+                        warn!(%error, "NBD connection closed");
                     }
                 }
             }

@@ -215,7 +215,10 @@ impl HotAdd<'_> {
             let is_known = |known: &RefusedDevice| known.file.path == refused.file.path && known.why == refused.why;
             if !self.server.refused().iter().any(is_known) {
                 let path = refused.file.path.display();
-                error!(%path, why = refused.why, "device refused and left untouched; the others stay in service");
+                error!(
+                    %path, why = refused.why,
+                    "device refused and left untouched: this server cannot use it; the others stay in service"
+                );
             }
             self.server.inventory.refuse(refused);
         }

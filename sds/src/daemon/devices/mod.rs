@@ -161,7 +161,10 @@ pub(super) async fn open_all(config: &SdsConfig, context: &OpenContext) -> Resul
             (file, Err(error)) => {
                 let refused = RefusedDevice::new(file, &error);
                 let path = refused.file.path.display();
-                tracing::error!(%path, why = refused.why, "device refused and left untouched");
+                tracing::error!(
+                    %path, why = refused.why,
+                    "device refused and left untouched: this server cannot use it"
+                );
                 devices.refused.push(refused);
                 // Among the devices' errors, report a missing disk first: its exit status makes systemd restart the
                 // server.
@@ -226,7 +229,10 @@ pub(super) fn without_data_dir(
     });
     let refused: Vec<_> = refused.collect();
     for device in &refused {
-        tracing::error!(path = %device.file.path.display(), why = device.why, "device refused and left untouched");
+        tracing::error!(
+            path = %device.file.path.display(), why = device.why,
+            "device refused and left untouched: this server cannot use it"
+        );
     }
     Some((cluster, Devices { open: Vec::new(), refused, meta: None }))
 }

@@ -88,12 +88,15 @@ impl RefusedDeviceWatch {
                     polled.to_reinitialize.extend(device.incomplete);
                 }
                 Ok(reply) => {
-                    debug!(path = %device.file.path.display(), why = reply.why_not, "not reinitializing the device");
+                    debug!(
+                        path = %device.file.path.display(), why = reply.why_not,
+                        "not reinitializing the device whose files are missing or outdated: the MDM does not allow it"
+                    );
                     self.reported.insert(refusal);
                 }
                 // The MDM does not know the device, runs an older release, or is unreachable.
                 Err(error) => {
-                    debug!(%error, "cannot report a refused device to the MDM");
+                    debug!(%error, "cannot report a refused device (one that this server cannot use) to the MDM");
                     if error.reason().is_some() {
                         self.reported.insert(refusal);
                     }

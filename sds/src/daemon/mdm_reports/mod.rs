@@ -75,7 +75,7 @@ pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>
                 // loop.
                 Report::BadTokens(more) => {
                     if bad_tokens.try_send(more).is_err() {
-                        warn!("cannot report refused tokens to the MDM: the report queue is full");
+                        warn!("cannot report refused IO tokens to the MDM: the report queue is full");
                     }
                 }
             }
@@ -106,7 +106,7 @@ async fn ack(server: Arc<Server>, uses: Vec<TokenUse>) {
         if let Err(error) = server.client.write(ACK_TIMEOUT, call).await {
             // Drop the remaining batches of token usage, which would time out too. Later usage goes into the next
             // report.
-            return warn!(%error, "cannot report token usage to the MDM");
+            return warn!(%error, "cannot report IO token usage to the MDM");
         }
     }
 }
@@ -192,7 +192,10 @@ fn deliver_decision(server: &Server, device: DeviceId, proposal: &Proposal, resu
         }
         return;
     }
-    info!(pg = %proposal.pg, epoch = %proposal.expected_epoch, why = result.why, "the MDM refused a PG change");
+    info!(
+        pg = %proposal.pg, epoch = %proposal.expected_epoch, why = result.why,
+        "the MDM refused a PG configuration change that this server proposed"
+    );
     let epoch = result.current.as_ref().map(|current| current.epoch);
     if epoch != Some(proposal.expected_epoch.0) {
         return;

@@ -36,10 +36,10 @@ pub(crate) async fn run(server: Arc<Server>, mut queue: mpsc::Receiver<Vec<BadTo
         match report(&server, waiting.0.values().cloned().collect()).await {
             Ok(()) => waiting.0.clear(),
             Err(error) if queue.is_closed() => {
-                return warn!(%error, "cannot report refused tokens to the MDM; dropping the counts");
+                return warn!(%error, "cannot report refused IO tokens to the MDM; dropping the counts");
             }
             Err(error) => {
-                warn!(%error, "cannot report refused tokens to the MDM; retrying");
+                warn!(%error, "cannot report refused IO tokens to the MDM; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }

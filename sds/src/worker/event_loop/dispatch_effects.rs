@@ -97,7 +97,8 @@ impl Worker {
                 self.scrub.mark_unreadable(pg, chunk);
                 tracing::error!(
                     %pg, device = %self.env.own.device, %chunk, ?extent,
-                    "critical: data is unreadable here and on every other in-sync replica"
+                    "critical: data is unreadable here and on every other in-sync replica; restore it from a \
+                         backup"
                 );
                 self.env.counters.unreadable_blocks.fetch_add(1, Ordering::Relaxed);
             }

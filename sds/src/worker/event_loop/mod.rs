@@ -292,7 +292,7 @@ impl Worker {
                         tracing::debug!(
                             connection = id.0,
                             error = &error as &dyn std::error::Error,
-                            "connection ended"
+                            "data-plane connection ended"
                         );
                     }
                     match self.connections.close(id) {

@@ -145,7 +145,7 @@ impl ClientIo {
         let now = AuthContext { map: &cx.env.map, leader_time };
         let opened = self.sessions.open(id, (sdc, process), &request, &nonce, now).inspect_err(|refused| {
             let AdmissionError { code, why, .. } = refused;
-            tracing::debug!(%sdc, volume = %request.volume, ?code, why, "refused to open a client session");
+            tracing::debug!(%sdc, volume = %request.volume, ?code, why, "refused to open an IO session for a client");
             request_keys(cx.env, refused);
         })?;
         let reply =
@@ -348,7 +348,10 @@ fn check_comparable(env: &Env, heads: &HeadLayers, io: &IoHeader, since: VolumeI
     if fits(&env.map) == Some(false) || env.map.is_deleted(since) {
         return Err((
             RefusalCode::BadRequest,
-            format!("cannot list changed blocks: volume {since} is not a snapshot in the same tree"),
+            format!(
+                "cannot list changed blocks: volume {since} is not a snapshot in the same tree (of snapshots and \
+                 clones) as this volume"
+            ),
         )
             .into());
     }

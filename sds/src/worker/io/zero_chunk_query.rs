@@ -28,7 +28,11 @@ pub(crate) fn find_zeros(
 ) -> Result<ZerosReply, AdmissionError> {
     let last = chunks.checked_sub(1).and_then(|more| io.chunk.index.0.checked_add(more.into()));
     let Some(last) = last.filter(|_| chunks <= MAX_ZEROS_CHUNKS) else {
-        return Err((RefusalCode::BadRange, format!("invalid range: {chunks} chunks from {}", io.chunk)).into());
+        return Err((
+            RefusalCode::BadRange,
+            format!("invalid range in a query for zeroed chunks: {chunks} chunks from {}", io.chunk),
+        )
+            .into());
     };
     let now = env.auth_context();
     let volume = authorization.check_valid(now)?;

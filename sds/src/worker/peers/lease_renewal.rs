@@ -118,7 +118,7 @@ impl LeaseRenewal {
     ) -> Result<(), String> {
         let message = match frame.message::<wire::LeaseMessage>() {
             Ok(message) if frame.header.kind == FrameKind::Lease => message,
-            Ok(_) => return Err("unexpected frame on a lease link".to_owned()),
+            Ok(_) => return Err("unexpected frame on a read-lease connection between servers".to_owned()),
             Err(error) => return Err(error.to_string()),
         };
         let now = env.time();
@@ -139,7 +139,7 @@ impl LeaseRenewal {
                 pgs.leases_mut().on_grant(now, grant);
             }
             wire::LeaseMessage::Request(_) | wire::LeaseMessage::Grant(_) => {
-                return Err("lease message from the wrong sender".to_owned());
+                return Err("read-lease message from the wrong sender".to_owned());
             }
         }
         Ok(())

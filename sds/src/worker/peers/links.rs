@@ -318,7 +318,7 @@ impl Links {
     pub(crate) fn on_link(&mut self, cx: &mut LinkContext<'_>, link: LinkUp) {
         if let Err(why) = self.check_peer(cx.env, link.member) {
             // Dropping the link makes the dialer try again.
-            return tracing::debug!(peer = %link.member, why, "link to a peer rejected");
+            return tracing::debug!(peer = %link.member, why, "link to a peer server rejected");
         }
         let remote = match link.kind {
             LinkKind::Replication => RemoteEnd::Replication(link.member),
@@ -456,7 +456,7 @@ impl Links {
                     pgs,
                     id,
                     member,
-                    "message with a wrong sender or corrupt data",
+                    "replication message with a wrong sender or corrupt data",
                 );
             }
             Some(Err(error)) => return self.drop_peer(env, connections, pgs, id, member, &error.to_string()),
@@ -480,7 +480,7 @@ impl Links {
         member: Member,
         why: &str,
     ) {
-        tracing::warn!(peer = %member, why, "closing a link to a peer");
+        tracing::warn!(peer = %member, why, "closing a link to a peer server");
         self.close(env, connections, pgs, id);
     }
 

@@ -61,7 +61,10 @@ async fn receive(session: &Session, what: &str, fresh: Freshness, path: &Path) -
     loop {
         let part = tokio::time::timeout_at(deadline, parts.message()).await;
         let part = part.map_err(|_| {
-            Failure::new(Exit::TimedOut, format!("{what}: the MDM stopped sending before the backup was complete"))
+            Failure::new(
+                Exit::TimedOut,
+                format!("{what}: the MDM stopped sending before the backup was complete; run the command again"),
+            )
         })?;
         match part.map_err(|status| Failure::status(what, status))? {
             Some(part) => file.write_all(&part.data).map_err(|error| Failure::io(what, error))?,

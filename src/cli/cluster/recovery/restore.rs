@@ -100,7 +100,9 @@ async fn replace_certificates(file: &MdmFile, dir: &Path) -> Result<(), Failure>
     };
     let certificates = Certificates::at(dir.to_owned());
     let key = PublicKey::from_bytes(certificates.load_or_create_key()?.public_key_raw());
-    let key = key.ok_or_else(|| failed("the existing private key has an unsupported type".to_owned()))?;
+    let key = key.ok_or_else(|| {
+        failed("the existing private key has an unsupported type for this MDM's TLS certificate".to_owned())
+    })?;
     match daemon::recertify(&file.resolved, &key).await.map_err(|error| failed(error.to_string()).cause(error))? {
         None => eprintln!("put the certificate and key from your own CA into {}", dir.display()),
         Some(given) => {
@@ -118,7 +120,7 @@ async fn replace_certificates(file: &MdmFile, dir: &Path) -> Result<(), Failure>
 /// Lets placement groups serve IO again, abandoning the metadata and data held only by the servers in `without`.
 pub(crate) async fn end_recovery(env: &CommandEnv, without: Vec<String>, args: ConfirmArgs) -> Result<(), Failure> {
     let session = env.session()?;
-    let (what, names) = ("end the recovery", without.join(", "));
+    let (what, names) = ("end the recovery of the restored cluster", without.join(", "));
     let action = match without.as_slice() {
         [] => what.to_owned(),
         _ => format!("{what} and abandon the metadata and data held only by {names}"),

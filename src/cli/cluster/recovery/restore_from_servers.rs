@@ -54,7 +54,12 @@ impl FromServers {
         };
         let certificates = match (given, &file.tls) {
             (None, None) => None,
-            (Some(_), None) => return Err(usage_error("--ca was given, but the configuration has no TLS")),
+            (Some(_), None) => {
+                return Err(usage_error(
+                    "--ca was given, but the configuration has no TLS; leave out --ca, or enable TLS in the MDM's \
+                 configuration",
+                ));
+            }
             (Some(pem), Some(_)) => Some(pem),
             (None, Some(dir)) if dir.join(CA_CERTIFICATE).exists() => {
                 Some(read_certificates(&dir.join(CA_CERTIFICATE))?)

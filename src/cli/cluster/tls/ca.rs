@@ -67,7 +67,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             env.print(&Document::One(row))
         }
         Verb::Drop { generation, force, confirm: args } => {
-            let name = format!("authority {generation}");
+            let name = format!("certificate authority {generation}");
             let (what, action) = (format!("drop {name}"), format!("stop trusting {name}"));
             let request = DropAuthorityRequest { request: None, generation, force };
             let remove = async |session: &Session| mdm_write!(session, &what, JoiningClient.drop_authority(request));

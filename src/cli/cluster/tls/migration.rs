@@ -237,7 +237,8 @@ fn blocking_reason(row: &EncryptionRow, goal: EncryptionWish) -> Option<&'static
         return Some("no TLS mode reported; the process is down or runs an older release");
     }
     let end = if goal == EncryptionWish::Off { None } else { Some(TlsMode::Require) };
-    (row.configured && tls_mode(row) != end).then_some("`tls_mode` in its configuration fixes its TLS mode")
+    (row.configured && tls_mode(row) != end)
+        .then_some("`tls_mode` in its configuration fixes its TLS mode; remove that key and restart the process")
 }
 
 /// Describes which processes the TLS migration is waiting for.

@@ -128,7 +128,7 @@ async fn execute(api: &Api, body: Body) {
         None => propose(api, body.clone()).await,
     };
     let Some(refusal) = refusal else { return };
-    tracing::debug!(?body, %refusal, "a step of a snapshot barrier or volume move was rejected");
+    tracing::debug!(?body, %refusal, "a step of a volume snapshot or volume move was rejected");
     match body {
         Body::EndCut(proto::EndCut { cut_id, attempt }) | Body::RetryCut(proto::RetryCut { cut_id, attempt }) => {
             let (id, now) = (AttemptId { barrier: BarrierId(cut_id), attempt }, api.log_time());

@@ -73,7 +73,8 @@ impl CutsService for Api {
         let Some(Report::Hello(hello)) = reports.message().await?.and_then(|first| first.report) else {
             return Err(grpc_error_status::status(
                 Reason::Invalid,
-                "a server's snapshot barrier stream must begin with a hello message",
+                "protocol error: a server's snapshot barrier stream (write pauses for volume snapshots) must \
+                     begin with a hello message",
             ));
         };
         self.check_caller_identity(ProcessRole::Sds, hello.sds_id)?;

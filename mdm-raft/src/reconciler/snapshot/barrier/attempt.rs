@@ -192,7 +192,10 @@ impl BarrierAttempt {
             Step::Preparing => {
                 let (left, all) = (self.unprepared.len(), self.servers.len());
                 let first = self.unprepared.first().map(ToString::to_string).unwrap_or_default();
-                format!("{left} of {all} servers have not acknowledged the snapshot barrier, including server #{first}")
+                format!(
+                    "cannot pause writes: {left} of {all} servers have not acknowledged the snapshot barrier, \
+                     including server #{first}"
+                )
             }
             Step::Closing => format!("{} has not confirmed that writes are paused", first(&self.unanswered)),
             Step::Opening if !self.unanswered.is_empty() => {

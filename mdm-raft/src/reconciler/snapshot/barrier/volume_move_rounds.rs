@@ -54,8 +54,10 @@ impl MoveRounds {
                 reports.iter().filter(|it| (it.to_tree_id, it.round, it.pg_count) == (to_tree_id, round, pg_count));
             let done: BTreeSet<u32> = reports.clone().flat_map(|report| &report.done_pgs).copied().collect();
             let full = reports.clone().find(|report| report.no_space).map(|report| report.trouble.as_str());
-            let endless = (round > MAX_ROUNDS)
-                .then_some("the volume is written too fast: no copy round was short enough for the switchover");
+            let endless = (round > MAX_ROUNDS).then_some(
+                "the volume is written too fast: no copy round was short enough for the switchover; move it \
+                     when it is less busy",
+            );
             if let Some(why) = full.or(endless) {
                 commands.push(Body::AbandonMove(proto::AbandonMove {
                     to_tree_id,

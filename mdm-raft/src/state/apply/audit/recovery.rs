@@ -29,7 +29,9 @@ impl State {
             Some(split) => {
                 format!("device {} reported a change made after the backup: {split}", report.device_id)
             }
-            None => format!("device {} reported its state from before the restore", report.device_id),
+            None => {
+                format!("device {} reported its state from before the restore of the MDM metadata", report.device_id)
+            }
         };
         AuditEvent::new("cluster.report", object.clone(), what).by(object)
     }

@@ -72,8 +72,8 @@ impl State {
             0 => Ok(()),
             left => {
                 let what = format!(
-                    "the maximum of {MAX_TRUSTED_CAS} CAs are trusted, and processes may still depend on the \
-                         oldest; try again in {}",
+                    "cannot rotate the CA: the maximum of {MAX_TRUSTED_CAS} CAs are trusted, and processes may \
+                         still depend on the oldest; try again in {}",
                     format_ms(left.next_multiple_of(60_000))
                 );
                 Err(CommandRejection::new(ErrorCode::Precondition, "authority", what))
@@ -84,7 +84,7 @@ impl State {
     fn check_next_ca(&self, make: &proto::MakeAuthority) -> Result<(), CommandRejection> {
         let newest = self.authorities.values().next_back().map_or(0, |authority| authority.generation.0);
         if newest.checked_add(1) != Some(make.generation) {
-            let what = format!("another rotation ran at the same time: the signing CA is now number {newest}");
+            let what = format!("another CA rotation ran at the same time: the signing CA is now number {newest}");
             return Err(CommandRejection::new(ErrorCode::Stale, "authority", what));
         }
         if make.certificate.is_empty()
@@ -93,7 +93,7 @@ impl State {
         {
             return Err(validate::invalid(
                 "authority",
-                format!("the certificate and the key must each have 1 to {MAX_TEXT_BYTES} bytes"),
+                format!("the CA's certificate and key must each have 1 to {MAX_TEXT_BYTES} bytes"),
             ));
         }
         if make.between.len() > MAX_CROSS_SIGNED_BYTES {
@@ -116,7 +116,7 @@ impl State {
             return Err(CommandRejection::new(ErrorCode::NotFound, object, what));
         };
         if newest == generation {
-            let what = "it is the signing CA; run `pflex cluster authority rotate` first";
+            let what = "it is the signing CA, which must stay trusted; run `pflex cluster authority rotate` first";
             return Err(CommandRejection::new(ErrorCode::InUse, object, what));
         }
         let left = overlap_left_ms(since, context);
@@ -148,7 +148,7 @@ impl State {
             (_, "") => String::new(),
             (ProcessRole::Mdm, name) => {
                 self.mdm_named(name).ok_or_else(|| {
-                    let what = "no MDM has this name; for a new MDM, create the token without a name";
+                    let what = "no MDM has this name; for a new MDM, create the join token without a name";
                     CommandRejection::new(ErrorCode::NotFound, name, what)
                 })?;
                 name.to_owned()
@@ -222,7 +222,7 @@ impl State {
         let part = part("join", join.part())?;
         validate::text("join", "address", &join.from)?;
         if join.public_key.is_empty() || join.public_key.len() > MAX_TEXT_BYTES {
-            return Err(validate::invalid("join", "it has no public key"));
+            return Err(validate::invalid("join", "the joining process sent no public key"));
         }
         let joiner =
             JoinApplicant { token: (JoinTokenId(join.token), hash(&join.hash)?), part, public_key: &join.public_key };
@@ -250,7 +250,7 @@ impl State {
         let used = token.and_then(|token| Some((token.part, token.used.as_ref()?.id)));
         let who = used.and_then(|(part, id)| Some(format!("{part} {}", self.process_name(part, id)?)));
         let who = who.unwrap_or_else(|| "process".to_owned());
-        AuditEvent::new("component.join", who.clone(), format!("joined from {} with a token", join.from)).by(who)
+        AuditEvent::new("component.join", who.clone(), format!("joined from {} with a join token", join.from)).by(who)
     }
 
     /// Returns the id for a name such as `mdm1`, or `None` if that MDM is unknown or was removed.
@@ -262,7 +262,7 @@ impl State {
     /// Binds a new MDM's id to its data store, so that the id cannot vote again from an empty one (S18). The MDM
     /// becomes a Raft member once it runs.
     fn join_as_mdm(&mut self, join: &proto::Join) -> Result<u64, CommandRejection> {
-        let missing = || validate::invalid("join", "an MDM needs an id and a store");
+        let missing = || validate::invalid("join", "a joining MDM must send its MDM id and the UUID of its data store");
         let given = join.mdm.as_ref().filter(|mdm| mdm.id != 0).ok_or_else(missing)?;
         let store = StoreUuid::from_slice(&given.store).map_err(|_| missing())?;
         let mut stores = self.mdm_stores();
@@ -270,7 +270,7 @@ impl State {
             return Err(CommandRejection::new(
                 ErrorCode::Stale,
                 format!("mdm {}", given.id),
-                "another MDM has just taken this id",
+                "another joining MDM has just taken this id; try the join again",
             ));
         }
         if stores.len() > MAX_MDM_IDS {
@@ -298,7 +298,11 @@ impl State {
         };
         match answer {
             Ok(Answer::Created(created)) => Ok(created.id),
-            Ok(_) => Err(CommandRejection::new(ErrorCode::Invalid, "join", "nothing was created")),
+            Ok(_) => Err(CommandRejection::new(
+                ErrorCode::Invalid,
+                "join",
+                "no server or client was created for the joining process",
+            )),
             Err(refusal) if refusal.code == ErrorCode::AlreadyExists && !if_not_exists => {
                 let what = format!("{}; to replace that one, create the join token with `--name`", refusal.what);
                 Err(CommandRejection { what, ..refusal })

@@ -31,26 +31,30 @@ impl State {
         // Only the client's most recently registered process gets IO tokens, or two processes with one client id would
         // share their rights (S9).
         if sdc.registration.as_ref().map_or(self.catalog_recovery().is_some(), Registration::is_void) {
-            let what = "the cluster was restored from a backup; register again first";
+            let what =
+                "the cluster was restored from a backup, so the client gets no IO tokens until it registers again";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         if sdc.registration.as_ref().is_none_or(|registration| registration.process != process) {
-            let what = format!("process {process} is not the one that registered last; register first");
+            let what = format!(
+                "client process {process} is not the one that registered last, so it gets no IO tokens; register \
+                 first"
+            );
             return Err(CommandRejection::new(ErrorCode::Stale, object, what));
         }
         if !sdc.approved {
             return Err(CommandRejection::new(
                 ErrorCode::Precondition,
                 object,
-                "it is not approved; run `pflex sdc approve`",
+                "it is not approved, so it gets no IO tokens; run `pflex sdc approve`",
             ));
         }
         let requested = issue.volume_ids.len() + issue.plans.len();
         if requested > MAX_BATCH {
-            return Err(validate::limit(object, MAX_BATCH, "volumes and operations in one command"));
+            return Err(validate::limit(object, MAX_BATCH, "volumes and operations in one IO token request"));
         }
         if issue.plans.len() > MAX_PER_IO_TOKENS {
-            return Err(validate::limit(object, MAX_PER_IO_TOKENS, "operations in one command"));
+            return Err(validate::limit(object, MAX_PER_IO_TOKENS, "operations in one IO token request"));
         }
         let mut issued = proto::TokensIssued::default();
         for volume in &issue.volume_ids {
@@ -86,7 +90,7 @@ impl State {
             return Err(format!("placement group {pg} of its pool is frozen for a forced promotion"));
         }
         let mapping = self.mapping(id, sdc).ok_or("the volume is not mapped to this client")?;
-        let key = self.cluster().ok_or("the cluster has no secret yet")?.newest_key;
+        let key = self.cluster().ok_or("the cluster has no secret yet to sign IO tokens with")?.newest_key;
         let mut token = IoToken {
             id: self.counters().token.next(),
             key,
@@ -132,7 +136,7 @@ impl State {
             return Err(format!("bytes {from} to {to} are not within one chunk of the volume"));
         }
         if wanted.write && mapping.access != Access::ReadWrite {
-            return Err("the mapping is read-only".into());
+            return Err("the mapping is read-only, so the client cannot write to the volume".into());
         }
         let device = DeviceId(wanted.device_id);
         let device = self.devices.get(device).ok_or_else(|| format!("there is no device {device}"))?;
@@ -181,7 +185,7 @@ impl State {
             return Err(CommandRejection::new(ErrorCode::NotFound, object, "no server has this id"));
         }
         if ack.uses.len() > MAX_BATCH {
-            return Err(validate::limit(object, MAX_BATCH, "tokens in one ACK"));
+            return Err(validate::limit(object, MAX_BATCH, "IO tokens in one acknowledgment"));
         }
         for more in &ack.uses {
             self.tokens.update(TokenId(more.token_id), |token| {

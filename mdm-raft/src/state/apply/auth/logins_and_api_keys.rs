@@ -24,7 +24,11 @@ impl State {
             let code = CredentialId(open.code_id);
             let valid_code = self.credentials.get(code).filter(|code| code.kind == CredentialKind::Code);
             if valid_code.is_none_or(|code| code.user != user || code.is_expired(context.log_time)) {
-                return Err(CommandRejection::new(ErrorCode::NotFound, "code", "it has expired or was already used"));
+                return Err(CommandRejection::new(
+                    ErrorCode::NotFound,
+                    "code",
+                    "this one-time login code has expired or was already used",
+                ));
             }
             self.credentials.remove(code);
         }
@@ -46,7 +50,7 @@ impl State {
 
     pub(in crate::state::apply) fn open_login_event(&self, open: &proto::OpenLogin) -> AuditEvent {
         let who = self.user_label(open.user_id);
-        let how = if open.code_id == 0 { "with the password" } else { "with a code" };
+        let how = if open.code_id == 0 { "with the password" } else { "with a one-time login code" };
         AuditEvent::new("user.login", who.clone(), format!("logged in from {} {how}", open.from)).by(who)
     }
 
@@ -137,7 +141,7 @@ impl State {
     ) -> Result<CredentialId, CommandRejection> {
         let over = self.credentials.values().filter(|one| one.is_expired(context.log_time)).count();
         if self.credentials.len() - over >= MAX_CREDENTIALS {
-            return Err(validate::limit("login", MAX_CREDENTIALS, "logins and keys"));
+            return Err(validate::limit("login", MAX_CREDENTIALS, "logins and API keys"));
         }
         self.remove_credentials(|one| one.is_expired(context.log_time));
         let (id, created_at_ms) = (CredentialId(context.revision.get()), context.wall_time_ms);

@@ -31,7 +31,7 @@ impl State {
             return Err(CommandRejection::new(ErrorCode::NotFound, object, "no server has this id"));
         }
         if note.sources.len() > MAX_BATCH {
-            return Err(validate::limit(object, MAX_BATCH, "sources of refused tokens in one report"));
+            return Err(validate::limit(object, MAX_BATCH, "sources of rejected IO tokens in one report"));
         }
         let named = note.sources.iter().map(|more| Ok((source(&object, more)?, rejection_counts(more))));
         let named: Vec<(RejectionSource, RejectionCounts)> = named.collect::<Result<_, CommandRejection>>()?;
@@ -140,7 +140,11 @@ fn source(object: &str, more: &proto::BadTokens) -> Result<RejectionSource, Comm
             Ok(RejectionSource { sdc: SdcId(more.sdc_id), address })
         }
         Err(_) if more.address.is_empty() => Ok(RejectionSource::OTHERS),
-        Err(_) => Err(CommandRejection::new(ErrorCode::Invalid, object, "a source address must be 16 bytes long")),
+        Err(_) => Err(CommandRejection::new(
+            ErrorCode::Invalid,
+            object,
+            "the source address of a rejected IO token must be 16 bytes long",
+        )),
     }
 }
 

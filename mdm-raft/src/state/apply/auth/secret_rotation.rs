@@ -26,7 +26,7 @@ impl State {
         }
         if let Some((old, until)) = self.retiring_key() {
             let what = format!(
-                "tokens signed by generation {old} are valid for another {}",
+                "IO tokens signed by generation {old} are valid for another {}",
                 time_left(self.log_time(), until)
             );
             return Err(rotation_in_progress(what));
@@ -34,14 +34,22 @@ impl State {
         let secret = secret(&rotate.secret)?;
         let newest = self.secrets.values().next_back().map_or(0, |row| row.key.get());
         let key = newest.checked_add(1).map(KeyId);
-        let key = key.ok_or_else(|| CommandRejection::new(ErrorCode::Limit, "secret", "all key ids are used up"))?;
+        let key = key.ok_or_else(|| {
+            CommandRejection::new(
+                ErrorCode::Limit,
+                "secret",
+                "cannot rotate the IO token secret: all key ids are used up",
+            )
+        })?;
         self.secrets.put(SecretRow { key, secret, last_expiry: None });
         done(key.get())
     }
 
     pub(in crate::state::apply) fn rotate_secret_event(&self) -> AuditEvent {
         let key = self.next_key().unwrap_or_default();
-        let what = format!("generation {key} was created; it signs tokens once every active server has it");
+        let what = format!(
+            "generation {key} of the IO token secret was created; it signs IO tokens once every active server has it"
+        );
         AuditEvent::new("cluster.rotate-secret", "secret", what)
     }
 
@@ -67,7 +75,11 @@ impl State {
     }
 
     pub(in crate::state::apply) fn sign_with_secret_event(sign: &proto::SignWithSecret) -> AuditEvent {
-        AuditEvent::new("cluster.rotate-secret", "secret", format!("generation {} signs tokens", sign.key_id))
+        AuditEvent::new(
+            "cluster.rotate-secret",
+            "secret",
+            format!("generation {} of the IO token secret now signs new IO tokens", sign.key_id),
+        )
     }
 
     /// Drops a generation of the IO token secret once all tokens that it signed have expired in log time.
@@ -80,8 +92,10 @@ impl State {
                 done(key.get())
             }
             Some((old, until)) if old == key => {
-                let what =
-                    format!("tokens that it signed are valid for another {}", time_left(context.log_time, until));
+                let what = format!(
+                    "it cannot be dropped yet: IO tokens that it signed are valid for another {}",
+                    time_left(context.log_time, until)
+                );
                 Err(CommandRejection::new(ErrorCode::Precondition, object, what))
             }
             Some(_) | None => Err(CommandRejection::new(
@@ -93,16 +107,23 @@ impl State {
     }
 
     pub(in crate::state::apply) fn drop_secret_event(drop: &proto::DropSecret) -> AuditEvent {
-        let what = format!("generation {} was dropped; its last token has expired", drop.key_id);
+        let what = format!(
+            "generation {} of the IO token secret was dropped; the last IO token that it signed has expired",
+            drop.key_id
+        );
         AuditEvent::new("cluster.rotate-secret", "secret", what)
     }
 }
 
 pub(crate) fn secret(bytes: &[u8]) -> Result<Secret, CommandRejection> {
-    let secret = bytes.try_into().map_err(|_| validate::invalid("secret", "it must have 32 bytes"))?;
+    let secret = bytes.try_into().map_err(|_| validate::invalid("secret", "the IO token secret must have 32 bytes"))?;
     Ok(Secret(secret))
 }
 
 fn rotation_in_progress(what: String) -> CommandRejection {
-    CommandRejection::new(ErrorCode::Precondition, "secret", format!("a rotation is in progress: {what}"))
+    CommandRejection::new(
+        ErrorCode::Precondition,
+        "secret",
+        format!("a rotation of the IO token secret is in progress: {what}"),
+    )
 }

@@ -102,7 +102,10 @@ impl State {
         note: &proto::NoteRefusals,
     ) -> Effect {
         if note.callers.is_empty() || note.callers.len() > MAX_REFUSED_CALLERS {
-            let what = format!("a report must have 1 to {MAX_REFUSED_CALLERS} callers, got {}", note.callers.len());
+            let what = format!(
+                "a report of refused API requests must have 1 to {MAX_REFUSED_CALLERS} callers, got {}",
+                note.callers.len()
+            );
             return Err(validate::invalid("refusals", what));
         }
         let mut audit_events = Vec::new();

@@ -34,7 +34,7 @@ impl State {
             .map_err(|why| validate::invalid("cluster", format!("its id is not a UUID: {why}")))?;
         let secret = secret(&bootstrap.secret)?;
         if bootstrap.key_id == 0 {
-            return Err(validate::invalid("cluster", "the key id must not be 0"));
+            return Err(validate::invalid("cluster", "the key id of the IO token secret must not be 0"));
         }
         let key = KeyId(bootstrap.key_id);
         if let Some(founding) = &bootstrap.founding {
@@ -63,7 +63,10 @@ impl State {
         begin: &proto::BeginLeadership,
     ) -> Effect {
         if begin.mark == 0 {
-            return Err(validate::invalid("cluster", "the leadership mark must not be 0"));
+            return Err(validate::invalid(
+                "cluster",
+                "the leadership mark (the id of one MDM leader's term) must not be 0",
+            ));
         }
         // Commands without `since_last_command` keep their original meaning, because an MDM may replay them from the
         // Raft log.
@@ -81,8 +84,8 @@ impl State {
                 .map_err(|why| validate::invalid(object.clone(), format!("its store id is not a UUID: {why}")))?;
             match stores.insert(id, store) {
                 Some(before) if before != store => {
-                    let what = "this id belongs to another store; an MDM that lost its store must rejoin under a new \
-                         id: run `pflex cluster replace-node`";
+                    let what = "this MDM id belongs to another store; an MDM that lost its store must rejoin under a \
+                         new id: run `pflex cluster replace-node`";
                     return Err(CommandRejection::new(ErrorCode::AlreadyExists, object, what));
                 }
                 Some(_) | None => {}

@@ -30,8 +30,10 @@ impl State {
         }
         self.touch_session(context, client, ClientSequence(command.low_water).min(sequence));
         if self.sessions.get(client).is_some_and(|session| session.stored_weight >= MAX_OUTCOMES_PER_SESSION) {
-            let what =
-                format!("it has {MAX_OUTCOMES_PER_SESSION} unacknowledged results; acknowledge them with `low_water`");
+            let what = format!(
+                "this API session has {MAX_OUTCOMES_PER_SESSION} unacknowledged results; acknowledge them with \
+                     `low_water`"
+            );
             let refusal = CommandRejection::new(ErrorCode::Limit, format!("session {client}"), what);
             // This outcome is not stored: the command did not run, and a retry will run once the client has
             // acknowledged earlier outcomes.
@@ -62,24 +64,28 @@ impl State {
             Some(session) if !idle(session) => session.low_water,
             Some(_) | None => {
                 self.remove_session(client);
-                let what = "it has expired or is unknown, so the request may or may not have been executed; check the \
-                     result, then open a new session";
+                let what = "this API session has expired or is unknown, so the request may or may not have been \
+                     executed; check the result, then open a new session";
                 return Err(CommandRejection::new(ErrorCode::SessionExpired, object, what));
             }
         };
         if sequence.get() == 0 {
-            return Err(validate::invalid(object, "sequences begin at 1"));
+            return Err(validate::invalid(object, "request sequence numbers begin at 1"));
         }
         if let Some(kept) = self.outcomes.get((client, sequence)) {
             return if kept.fingerprint == fingerprint {
                 Ok(Some(kept.outcome.clone()))
             } else {
-                Err(validate::invalid(object, format!("sequence {sequence} was already used for another request")))
+                Err(validate::invalid(
+                    object,
+                    format!("request sequence {sequence} was already used for another request; use a new number"),
+                ))
             };
         }
         if sequence < low_water {
             let what = format!(
-                "sequence {sequence} is below the low-water mark {low_water}: its result was already acknowledged"
+                "request sequence {sequence} is below the low-water mark {low_water}: its result was already \
+                     acknowledged"
             );
             return Err(CommandRejection::new(ErrorCode::OutcomeForgotten, object, what));
         }

@@ -49,7 +49,7 @@ impl State {
     /// Applies all verdicts (server down, server back) from one failure detection scan.
     pub(in crate::state::apply) fn apply_sds_verdicts(&mut self, context: Context, batch: &proto::JudgeSds) -> Effect {
         if batch.verdicts.len() > MAX_VERDICTS {
-            return Err(validate::limit("cluster", MAX_VERDICTS, "verdicts in one command"));
+            return Err(validate::limit("cluster", MAX_VERDICTS, "failure detection verdicts in one command"));
         }
         let verdicts: Vec<Option<&Verdict>> = batch.verdicts.iter().map(|verdict| verdict.verdict.as_ref()).collect();
         let results = self.apply_verdicts(context, &verdicts).into_iter().map(|result| proto::VerdictResult {
@@ -171,7 +171,7 @@ impl State {
         let verdict = verdict.ok_or_else(|| validate::invalid("verdict", "it is empty"))?;
         let object = format!("sds {}", verdict.sds());
         if !named.insert(verdict.sds()) {
-            return Err(validate::invalid(object, "it has two verdicts in one command"));
+            return Err(validate::invalid(object, "it has two failure detection verdicts in one command"));
         }
         self.registered_process(verdict.sds(), verdict.process())?;
         if let Verdict::Lost(lost) = verdict {

@@ -54,7 +54,7 @@ impl State {
     /// Records all status transitions from one health scan.
     pub(super) fn set_statuses(&mut self, context: Context, command: &proto::SetStatuses) -> Effect {
         if command.entries.len() > MAX_BATCH {
-            return Err(validate::limit("components", MAX_BATCH, "transitions in one command"));
+            return Err(validate::limit("components", MAX_BATCH, "health transitions in one command"));
         }
         let entries = command.entries.iter().map(parse_status).collect::<Result<Vec<_>, _>>()?;
         for (component, status, why) in entries {
@@ -141,7 +141,7 @@ impl State {
     /// components that were removed in the meantime.
     pub(super) fn record_clock_skew(&mut self, context: Context, report: &proto::JudgeClock) -> Effect {
         if report.verdicts.len() > MAX_BATCH {
-            return Err(validate::limit("components", MAX_BATCH, "clocks in one command"));
+            return Err(validate::limit("components", MAX_BATCH, "clock skew reports in one command"));
         }
         let verdict = |v: &proto::ClockVerdict| Ok((Component { kind: validate::kind(v.kind)?, id: v.id }, v.ahead_ms));
         let verdicts = report.verdicts.iter().map(verdict).collect::<Result<Vec<_>, CommandRejection>>()?;
@@ -165,7 +165,7 @@ impl State {
             let object = self.component_label(component)?;
             let (what, severity) = match now {
                 Some(ahead) => (describe_clock_skew(ahead), Severity::Warning),
-                None => ("its clock agrees with the leader's again".to_owned(), Severity::Info),
+                None => ("its clock agrees with the MDM leader's again".to_owned(), Severity::Info),
             };
             (before != now).then(|| AuditEvent::new(CLOCK_KIND, object, what).with_severity(severity))
         };
@@ -268,7 +268,7 @@ fn parse_status(command: &proto::SetComponentStatus) -> Result<(Component, Statu
         Ok(proto::Status::Stale) => Status::Stale,
         Ok(proto::Status::Down) => Status::Down,
         Ok(proto::Status::Unspecified) | Err(_) => {
-            return Err(validate::invalid(object, format!("unknown status {}", command.status)));
+            return Err(validate::invalid(object, format!("unknown health status {}", command.status)));
         }
     };
     Ok((component, status, validate::text(&object, "reason", &command.why)?))

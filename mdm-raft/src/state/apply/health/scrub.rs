@@ -90,7 +90,8 @@ impl State {
             recorded_at: context.log_time,
         };
         let Some(device) = self.devices.get(id).filter(|device| device.incarnation == faults.incarnation) else {
-            let what = format!("incarnation {} is not the registered one", note.incarnation);
+            let what =
+                format!("its disk fault report is ignored: incarnation {} is not the registered one", note.incarnation);
             return Err(CommandRejection::new(ErrorCode::Precondition, format!("device {id}"), what));
         };
         if faults.since(device.faults.as_ref()).any() {

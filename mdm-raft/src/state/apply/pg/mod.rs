@@ -321,7 +321,7 @@ impl State {
         let sds = SdsId(command.sds_id);
         self.registered_process(sds, &command.process_id)?;
         if command.proposals.len() > MAX_BATCH {
-            return Err(validate::limit(format!("sds {sds}"), MAX_BATCH, "proposals in one command"));
+            return Err(validate::limit(format!("sds {sds}"), MAX_BATCH, "PG configuration proposals in one command"));
         }
         let mut primaries = None;
         let results = command
@@ -406,7 +406,7 @@ impl State {
         let pg = self.pgs.get(id).ok_or_else(|| "there is no such placement group".to_owned())?;
         let config = &pg.config;
         if config.epoch != Epoch(expected_epoch) {
-            return Err(format!("the epoch is {}, not {expected_epoch}", config.epoch));
+            return Err(format!("the PG has changed: the epoch is {}, not {expected_epoch}", config.epoch));
         }
         // Only the primary knows which writes a secondary or a resyncing replica has (S3).
         let proposer = config.primary.and_then(|device| config.member(device));
@@ -462,7 +462,7 @@ impl State {
             .collect();
         for (position, member) in in_sync.iter().enumerate() {
             if in_sync[..position].iter().any(|other| other.device == member.device) {
-                return Err(format!("device {} is named twice", member.device));
+                return Err(format!("device {} is named twice in the proposed in-sync set", member.device));
             }
             if config.in_sync.contains(member) {
                 continue;
@@ -473,7 +473,10 @@ impl State {
             // A primary serves nothing before its configuration is activated, so it cannot have resynced a replica
             // (S11).
             if !pg.is_activated() {
-                return Err(format!("epoch {} is not activated, so no replica can have joined", config.epoch));
+                return Err(format!(
+                    "PG epoch {} is not activated, so no replica can have joined the in-sync set",
+                    config.epoch
+                ));
             }
             // A joining replica is valid only in the incarnation that was resynced (S2).
             if self.current_member(member.device) != Some(*member) || !self.is_alive(member) {
@@ -487,7 +490,7 @@ impl State {
         match primary.and_then(|device| in_sync.iter().find(|member| member.device == device)) {
             Some(member) if self.is_alive(member) => Ok((in_sync.clone(), member.device)),
             Some(member) => Err(format!("the proposed primary, {member}, is down")),
-            None => Err("the proposed primary is not in the proposed set".to_owned()),
+            None => Err("the proposed primary is not in the proposed set of in-sync replicas".to_owned()),
         }
     }
 
@@ -507,7 +510,7 @@ impl State {
             Err(CommandRejection::new(
                 ErrorCode::Stale,
                 object,
-                format!("process {process} is not the one that registered last"),
+                format!("process {process} is not the one that registered last for this server"),
             ))
         }
     }

@@ -24,7 +24,7 @@ impl State {
             CommandRejection::new(ErrorCode::NotFound, format!("pool #{pool}"), "no pool has this id")
         })?;
         if command.moves.len() > MAX_MOVES {
-            return Err(validate::limit(object, MAX_MOVES, "moves in one command"));
+            return Err(validate::limit(object, MAX_MOVES, "primary moves in one command"));
         }
         let results = command.moves.iter().map(|step| {
             let id = PgId { pool, index: PgIndex(step.index) };
@@ -53,7 +53,7 @@ impl State {
         let pg = self.pgs.get(id).ok_or_else(|| "there is no such placement group".to_owned())?;
         let (config, to) = (&pg.config, DeviceId(step.to_device_id));
         if config.epoch != Epoch(step.expected_epoch) {
-            return Err(format!("the epoch is {}, not {}", config.epoch, step.expected_epoch));
+            return Err(format!("the PG has changed: the epoch is {}, not {}", config.epoch, step.expected_epoch));
         }
         match config.primary {
             // A PG also has no primary during the recovery after a restore (S19) and while a forced promotion is

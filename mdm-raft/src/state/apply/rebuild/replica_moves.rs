@@ -46,7 +46,7 @@ impl State {
             return Err(validate::invalid(object, "the kind of replica move is missing"));
         }
         if command.moves.len() > MAX_MOVES {
-            return Err(validate::limit(object, MAX_MOVES, "moves in one command"));
+            return Err(validate::limit(object, MAX_MOVES, "replica moves in one command"));
         }
         if self.is_recovering() {
             // After a restore from backup, replica locations are known only when the recovery ends (S19).
@@ -171,7 +171,7 @@ impl State {
         let pg = self.pgs.get(id).ok_or_else(|| "there is no such placement group".to_owned())?;
         let (from, to) = (DeviceId(step.from_device_id), DeviceId(step.to_device_id));
         if pg.config.epoch != Epoch(step.expected_epoch) {
-            return Err(format!("the epoch is {}, not {}", pg.config.epoch, step.expected_epoch));
+            return Err(format!("the PG has changed: the epoch is {}, not {}", pg.config.epoch, step.expected_epoch));
         }
         if pg.config.primary.is_none() {
             return Err("it has no primary to resync a new replica".to_owned());

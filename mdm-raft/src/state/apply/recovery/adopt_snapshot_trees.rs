@@ -39,9 +39,12 @@ impl State {
                 None => Ok(known),
             })
         });
-        let mut known: Vec<ReportedTree> = known
-            .collect::<Result<_, String>>()
-            .map_err(|why| validate::invalid(object, format!("it reported an invalid volume tree: {why}")))?;
+        let mut known: Vec<ReportedTree> = known.collect::<Result<_, String>>().map_err(|why| {
+            validate::invalid(
+                object,
+                format!("it reported an invalid volume tree (a volume with its snapshots and clones): {why}"),
+            )
+        })?;
         if !self.is_recovering() {
             let dormant = self.dormant_pools();
             known.retain(|known| dormant.contains(&known.tree.pool));
@@ -174,7 +177,7 @@ impl State {
 
 pub(crate) fn decode_reported_tree(bytes: &[u8]) -> Result<ReportedTree, String> {
     let message = pb::KnownTree::decode(bytes).map_err(|why| why.to_string())?;
-    let raw = message.tree.ok_or("the tree is missing")?;
+    let raw = message.tree.ok_or("the volume tree is missing from the record")?;
     let layers = Tree::try_from(&raw).map_err(|why| why.to_string())?;
     let tree = VolumeTree {
         id: VtreeId(raw.id),
@@ -185,7 +188,7 @@ pub(crate) fn decode_reported_tree(bytes: &[u8]) -> Result<ReportedTree, String>
     };
     // A deleted volume tree is reported without volumes and without layers.
     if (message.volumes.is_empty() && tree.layers != Tree::new()) || message.volumes.len() > MAX_TREE_VOLUMES {
-        return Err(format!("tree {} has {} volumes", tree.id, message.volumes.len()));
+        return Err(format!("volume tree {} has {} volumes", tree.id, message.volumes.len()));
     }
     let volumes =
         message.volumes.into_iter().map(|volume| decode_reported_volume(&tree, volume)).collect::<Result<_, _>>()?;
@@ -201,9 +204,9 @@ pub(crate) fn decode_reported_volume(tree: &VolumeTree, raw: pb::Volume) -> Resu
         raw.size_bytes > 0 && raw.size_bytes.is_multiple_of(pflex_proto::block_and_chunk_sizes::BLOCK_SIZE.into());
     let incarnations = tree.layers.resolve(head) == LayerResolution::Live(head);
     if !named || !size || !incarnations || raw.vtree_id != tree.id.get() || raw.pool_id != tree.pool.get() {
-        return Err(format!("volume {id} is invalid: {} bytes in layer {head}", raw.size_bytes));
+        return Err(format!("volume {id} is invalid: {} bytes in snapshot layer {head}", raw.size_bytes));
     }
-    let token_mode = validate::token_mode(raw.token_mode).map_err(|_| format!("volume {id} has no token mode"))?;
+    let token_mode = validate::token_mode(raw.token_mode).map_err(|_| format!("volume {id} has no IO token mode"))?;
     let protected = (raw.protected_until_ms != 0)
         .then_some(Protection { until: LogTime(raw.protected_until_log_ms), until_wall_ms: raw.protected_until_ms });
     let tick = Tick { policy: PolicyId(raw.policy_id), minute: Minute(raw.policy_minute) };

@@ -84,7 +84,11 @@ impl State {
     pub(in crate::state::apply) fn end_wait_for_servers(&mut self, without: &[String]) -> Effect {
         let waiting = self.waiting_pools();
         let Some(first) = waiting.first().copied() else {
-            return Err(CommandRejection::new(ErrorCode::Precondition, "cluster", "it is not in recovery"));
+            return Err(CommandRejection::new(
+                ErrorCode::Precondition,
+                "cluster",
+                "it is not in recovery from a backup, so there is no recovery to end",
+            ));
         };
         let without = without.iter().map(|name| Ok(self.named_sds(name)?.id));
         let without = without.collect::<Result<BTreeSet<SdsId>, CommandRejection>>()?;

@@ -51,7 +51,7 @@ impl State {
     /// whose reports would lack the layer.
     pub(in crate::state::apply) fn check_not_dormant(&self, pool: PoolId) -> Result<(), CommandRejection> {
         let Some(pool) = self.pools.get(pool).filter(|pool| self.is_dormant(pool.id)) else { return Ok(()) };
-        let what = "no server with its data has returned since the restore; start one first";
+        let what = "no server with its data has returned since the restore of the MDM metadata; start one first";
         Err(CommandRejection::new(ErrorCode::Precondition, format!("pool {}", pool.name), what))
     }
 

@@ -59,7 +59,8 @@ impl State {
         let generation = self.cluster().map(|cluster| cluster.generation).unwrap_or_default();
         if generation != ClusterGeneration(report.generation) {
             let what = format!(
-                "its report is for cluster generation {}, but the cluster is at generation {generation}",
+                "its report is for cluster generation {}, but the cluster is at generation {generation} (each \
+                     restore of the MDM metadata starts a new one)",
                 report.generation
             );
             return Err(CommandRejection::new(ErrorCode::ReportFirst, object, what));
@@ -329,8 +330,8 @@ impl State {
             return self.end_wait_for_servers(&end.without);
         };
         if self.awaits_first_catalog() {
-            let what = "no server has sent its catalog yet; start the servers (those of release 0.3.0 keep no catalog \
-                 and need a backup)";
+            let what = "cannot end the recovery: no server has sent its catalog (saved cluster map) yet; start the \
+                 servers (those of release 0.3.0 keep no catalog and need a backup)";
             return Err(CommandRejection::new(ErrorCode::Precondition, "cluster", what));
         }
         let mut awaited = self.awaited_sds();

@@ -447,8 +447,10 @@ impl State {
             return Err(CommandRejection::new(ErrorCode::Precondition, format!("volume {}", volume.name), what));
         }
         let Some(barrier) = volume.barrier else { return Ok(()) };
-        let what =
-            format!("a snapshot or clone of it is in progress (barrier {barrier}); try again when that has finished");
+        let what = format!(
+            "a snapshot or clone of it is in progress (snapshot barrier {barrier}); try again when that has \
+                 finished"
+        );
         Err(CommandRejection::new(ErrorCode::Precondition, format!("volume {}", volume.name), what))
     }
 

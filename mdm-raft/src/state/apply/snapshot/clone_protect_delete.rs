@@ -47,7 +47,8 @@ impl State {
         let snapshot = self.named_volume(&clone.snapshot)?.clone();
         let object = format!("volume {}", snapshot.name);
         if !snapshot.frozen {
-            let what = "it is writable, so cloning it needs a snapshot barrier";
+            let what = "it is writable, so cloning it needs a snapshot barrier (a consistent point in its writes); \
+                 clone a read-only snapshot of it instead";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         self.check_not_recovering(&object)?;

@@ -107,7 +107,7 @@ impl State {
         }
         if set.every_minutes == 0 || set.every_minutes > MAX_EVERY_MINUTES {
             let what = format!(
-                "the interval must be from 1 minute to {}, got {}",
+                "the snapshot interval must be from 1 minute to {}, got {}",
                 format_minutes(MAX_EVERY_MINUTES),
                 format_minutes(set.every_minutes)
             );
@@ -182,7 +182,7 @@ impl State {
 
     pub(in crate::state::apply) fn assign_policy_event(follow: &proto::FollowPolicy) -> AuditEvent {
         let what = match follow.policy.as_str() {
-            "" => "removed from its schedule".to_owned(),
+            "" => "removed from its snapshot schedule".to_owned(),
             policy => format!("added to schedule {policy}"),
         };
         AuditEvent::new("volume.schedule", format!("volume {}", follow.volume), what)
@@ -200,11 +200,11 @@ impl State {
             return Err(CommandRejection::new(
                 ErrorCode::Stale,
                 object,
-                format!("its run of minute {} has already happened", minute.0),
+                format!("its snapshot run of minute {} has already happened", minute.0),
             ));
         }
         if policy.due(Minute::containing(context.log_time)) != Some(minute) {
-            let what = format!("minute {} is not its latest due run", minute.0);
+            let what = format!("minute {} is not its latest due snapshot run", minute.0);
             return Err(validate::invalid(object, what));
         }
         self.check_barriers_allowed()?;

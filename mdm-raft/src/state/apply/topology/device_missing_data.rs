@@ -55,7 +55,11 @@ impl State {
             CommandRejection::new(ErrorCode::NotFound, &object, what)
         })?;
         if device.alive {
-            return Err(CommandRejection::new(ErrorCode::Precondition, object, "it is in service"));
+            return Err(CommandRejection::new(
+                ErrorCode::Precondition,
+                object,
+                "it is in service, so its server's report of missing data is rejected",
+            ));
         }
         let id = device.id;
         if refuse.closed {

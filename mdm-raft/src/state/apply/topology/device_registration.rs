@@ -397,8 +397,11 @@ fn check_known(
     // Each open of a device raises its incarnation (S2). So another process has opened the device since, or this
     // process did not raise the incarnation that it found.
     if incarnation < device.incarnation || (incarnation == device.incarnation && !same_process) {
-        let what =
-            format!("incarnation {incarnation} is not newer than the registered incarnation {}", device.incarnation);
+        let what = format!(
+            "incarnation {incarnation} is not newer than the registered incarnation {} (each open of the \
+                 device raises it)",
+            device.incarnation
+        );
         return Err(CommandRejection::new(ErrorCode::Stale, object, what));
     }
     Ok(())

@@ -231,10 +231,10 @@ impl State {
     fn delete_domain(&mut self, name: &str) -> Effect {
         let id = self.named_domain(name)?.id;
         if let Some(pool) = self.pools.values().find(|pool| pool.domain == id) {
-            return Err(in_use("domain", name, format!("it contains pool {}", pool.name)));
+            return Err(in_use("domain", name, format!("it contains pool {}; delete that first", pool.name)));
         }
         if let Some(sds) = self.sds.values().find(|sds| sds.domain == id) {
-            return Err(in_use("domain", name, format!("it contains server {}", sds.name)));
+            return Err(in_use("domain", name, format!("it contains server {}; remove that first", sds.name)));
         }
         if let Some(set) = self.fault_sets.values().find(|set| set.domain == id) {
             return Err(in_use("domain", name, format!("it contains fault set {}; delete that first", set.name)));
@@ -247,7 +247,7 @@ impl State {
     fn delete_pool(&mut self, name: &str) -> Effect {
         let id = self.named_pool(name)?.id;
         if let Some(volume) = self.volumes.values().find(|volume| volume.pool == id) {
-            return Err(in_use("pool", name, format!("it contains volume {}", volume.name)));
+            return Err(in_use("pool", name, format!("it contains volume {}; delete that first", volume.name)));
         }
         if let Some((_, moving)) = self.all_moves().find(|(_, moving)| moving.to_pool == id) {
             return Err(in_use("pool", name, format!("volume {} is being moved to it", self.name_of_move(moving))));

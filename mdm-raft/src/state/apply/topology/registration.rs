@@ -28,10 +28,14 @@ impl State {
         let name = validate::name(&kind.to_string(), &command.name)?;
         let object = format!("{kind} {name}");
         if kind != Kind::Sds && !command.devices.is_empty() {
-            return Err(validate::invalid(object, "only an SDS has devices"));
+            return Err(validate::invalid(object, "only a server (SDS) can register devices"));
         }
         if command.registrations_seen > MAX_REGISTRATIONS || (kind != Kind::Sdc && command.registrations_seen > 0) {
-            let what = format!("{} registrations seen; only an SDC counts them", command.registrations_seen);
+            let what = format!(
+                "its count of {} earlier registrations is invalid: it is too high, or the sender is not a client \
+                 (SDC)",
+                command.registrations_seen
+            );
             return Err(validate::invalid(object, what));
         }
         let host = command.host.clone().unwrap_or_default();

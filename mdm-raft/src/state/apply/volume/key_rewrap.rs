@@ -23,13 +23,16 @@ impl State {
     /// Replaces wrapped volume keys, and returns the number of volumes that changed.
     pub(in crate::state::apply) fn rewrap_keys(&mut self, context: Context, rewrap: &proto::RewrapKeys) -> Effect {
         if !(1..=MAX_REWRAPPED_KEYS).contains(&rewrap.keys.len()) {
-            return Err(validate::invalid("volume keys", format!("a request has 1 to {MAX_REWRAPPED_KEYS} keys")));
+            return Err(validate::invalid(
+                "volume keys",
+                format!("a rewrap request must have 1 to {MAX_REWRAPPED_KEYS} keys"),
+            ));
         }
         let is_valid = |wrapped: &[u8]| (1..=MAX_WRAPPED_KEY_BYTES).contains(&wrapped.len());
         if !rewrap.keys.iter().all(|key| is_valid(&key.old) && is_valid(&key.new)) {
             return Err(validate::invalid(
                 "volume keys",
-                format!("a wrapped key has 1 to {MAX_WRAPPED_KEY_BYTES} bytes"),
+                format!("a wrapped encryption key must have 1 to {MAX_WRAPPED_KEY_BYTES} bytes"),
             ));
         }
         // During the recovery from a backup, a cluster map that a server uploads later would bring the old keys back.
@@ -54,7 +57,11 @@ impl State {
 
     pub(in crate::state::apply) fn rewrap_keys_event(&self) -> AuditEvent {
         let event = |volume: &Volume| {
-            AuditEvent::new("volume.rotate-key", format!("volume {}", volume.name), "has a new wrapping key")
+            AuditEvent::new(
+                "volume.rotate-key",
+                format!("volume {}", volume.name),
+                "has a new wrapping key for its encryption key",
+            )
         };
         let changed = self.volumes.changes().filter_map(|(.., now)| now);
         merge_events("volume.rotate-key", changed.take(MAX_LISTED_VOLUMES).map(event).collect())

@@ -34,7 +34,7 @@ impl State {
         let token_mode = validate::token_mode(create.token_mode)?;
         if create.wrapped_key.len() > MAX_WRAPPED_KEY_BYTES {
             let what = format!(
-                "its wrapped key has {} bytes, and the maximum is {MAX_WRAPPED_KEY_BYTES}",
+                "its wrapped encryption key has {} bytes, and the maximum is {MAX_WRAPPED_KEY_BYTES}",
                 create.wrapped_key.len()
             );
             return Err(validate::invalid(object, what));
@@ -332,7 +332,7 @@ pub(super) fn volume_size(object: &str, bytes: u64) -> Result<ByteCount, Command
     if bytes > MAX_VOLUME_BYTES {
         return Err(validate::invalid(
             object,
-            format!("{} is over the limit of {}", format_size(bytes), format_size(MAX_VOLUME_BYTES)),
+            format!("a size of {} is over the limit of {}", format_size(bytes), format_size(MAX_VOLUME_BYTES)),
         ));
     }
     Ok(ByteCount(bytes))

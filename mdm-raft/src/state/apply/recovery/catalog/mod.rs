@@ -89,7 +89,10 @@ impl State {
         let process = validate::process(&object, &part.process_id)?;
         let is_for_this = |it: &&Cluster| it.catalogs.is_some() && it.generation == ClusterGeneration(part.generation);
         let Some(cluster) = self.cluster().filter(is_for_this) else {
-            let what = format!("the cluster does not accept catalogs for generation {}", part.generation);
+            let what = format!(
+                "the cluster does not accept catalogs (saved cluster maps) for restore generation {}",
+                part.generation
+            );
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         };
         let (revision, index) = (Revision(part.revision), part.index);
@@ -99,11 +102,11 @@ impl State {
         if revision >= context.revision {
             return Err(validate::invalid(
                 object,
-                format!("its catalog has revision {revision}, which is not before the restore"),
+                format!("its catalog (saved cluster map) has revision {revision}, which is not before the restore"),
             ));
         }
         if index as usize >= MAX_CATALOG_PARTS {
-            return Err(validate::limit(object, MAX_CATALOG_PARTS, "parts of a catalog"));
+            return Err(validate::limit(object, MAX_CATALOG_PARTS, "parts of a catalog (saved cluster map)"));
         }
         let newest = self.catalog_parts.values().next_back();
         let continues = newest.is_some_and(|it| it.process == process && it.revision == revision);
@@ -112,7 +115,7 @@ impl State {
         });
         let received = if continues { self.catalog_parts.len() } else { 0 };
         if is_taken || index as usize > received {
-            let what = "another server is uploading its catalog; try again later";
+            let what = "another server is uploading its catalog (saved cluster map); try again later";
             return Err(CommandRejection::new(ErrorCode::InUse, object, what));
         }
         if !continues {
@@ -128,7 +131,9 @@ impl State {
         if part.last {
             let bytes = self.take_catalog_parts();
             let (what, severity) = self.adopt_catalog(context, revision, &bytes).unwrap_or_else(|why| {
-                let what = format!("its catalog cannot be used: {why}; changes since the backup may be missing");
+                let what = format!(
+                    "its catalog (saved cluster map) cannot be used: {why}; changes since the backup may be missing"
+                );
                 (what, Severity::Critical)
             });
             self.put_event(
@@ -165,7 +170,9 @@ impl State {
         trial.check()?;
         let too_late = self.merge_catalog(context, &catalog)?;
         let (pools, volumes) = (counted(catalog.pools.len(), "pool"), counted(catalog.volumes.len(), "volume"));
-        let what = format!("its catalog of revision {revision} is the newest so far, with {pools} and {volumes}");
+        let what = format!(
+            "its catalog (saved cluster map) of revision {revision} is the newest so far, with {pools} and {volumes}"
+        );
         if too_late.is_empty() {
             return Ok((what, Severity::Info));
         }
@@ -232,7 +239,9 @@ fn restores_before(catalog: &pb::ClusterMap) -> Result<u32, String> {
     let restores = volumes.map(|id| id / State::RESTORE_SKIP);
     let restores = restores.chain(others.map(|id| (id / State::RESTORE_SKIP_SHORT).into())).max().unwrap_or(0);
     let fits = |restores: &u32| *restores < u32::MAX / State::RESTORE_SKIP_SHORT;
-    u32::try_from(restores).ok().filter(fits).ok_or_else(|| "its ids leave no range for another restore".to_owned())
+    u32::try_from(restores).ok().filter(fits).ok_or_else(|| {
+        "its object ids leave no range for another restore: the cluster was restored too many times".to_owned()
+    })
 }
 
 /// Reserves and returns `wanted` if that name is free, and otherwise a name derived from the id.
