@@ -1,9 +1,9 @@
 //! The `pflex` binary: the daemons, a whole cluster on one host, and the command line.
 //!
-//! Reading order: [`cli`] (the commands), [`global_options`] and [`mdm_and_context_flags`] (shared flags), [`cluster_context`] and
-//! [`mdm_client`] (choosing and calling a cluster), [`daemon_probe`] (calling a server or client directly),
-//! [`console_client`] (calling the console), [`output`] and [`error`] (results), [`local`] (`up` and `down`),
-//! [`daemon`] (`mdm`, `sds`, `sdc`, `mgmt`).
+//! Reading order: [`cli`] (the commands), [`global_options`] and [`mdm_and_context_flags`] (shared flags),
+//! [`cluster_context`] and [`mdm_client`] (choosing and calling a cluster), [`daemon_probe`] (calling a server or
+//! client directly), [`console_client`] (calling the console), [`output`] and [`error`] (results), [`local`] (`up` and
+//! `down`), [`daemon`] (`mdm`, `sds`, `sdc`, `mgmt`).
 
 // Declared first, because its `eprintln!` macro is visible only to the modules below.
 #[macro_use]

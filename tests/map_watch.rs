@@ -34,8 +34,8 @@ const RETRY_POLICY: CallTimeouts = CallTimeouts::within(Duration::from_secs(60))
 /// Timeout for an idle stream of cluster map updates. MDMs send a message every second.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Watches the cluster map until revision `goal`, resuming after each break, and records the updates. If `rotates_members`, each
-/// new stream uses the next MDM, as clients do.
+/// Watches the cluster map until revision `goal`, resuming after each break, and records the updates. If
+/// `rotates_members`, each new stream uses the next MDM, as clients do.
 async fn follow(
     members: Vec<Endpoint>,
     first: usize,

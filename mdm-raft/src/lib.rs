@@ -18,7 +18,7 @@ pub mod reconciler;
 pub mod state;
 #[cfg(test)]
 mod test_seeds;
-pub mod tokio_watch_helpers;
+pub mod watch_read_without_guard;
 
 /// The types `build.rs` generates from this crate's own `.proto` files.
 pub mod pb {

@@ -18,10 +18,10 @@ use crate::{
     alert::AlertTracker,
     cluster::{Caller, CertificateReader, MAX_QUEUED_NOTIFICATIONS, Monitor, POLL_CALL_TIMEOUT},
     config::MgmtConfig,
-    gateway::Gateway,
     https_certificate::{self, HttpsError},
     login::Sessions,
     notify::Notifier,
+    powerflex_api::Gateway,
     store::{Store, StoreError},
     web::{App, Connections, MAX_STREAMS, TcpPeer, health, router},
 };

@@ -30,7 +30,7 @@ pub(crate) fn agent(timeout: Duration, proxy: Option<Proxy>, trusted: &[CaCertif
 /// Returns the environment's HTTP proxy for `url`. Local addresses bypass it: the proxy would resolve them to its own
 /// host, and the request may carry a login token that must not leave this host.
 pub(crate) fn proxy_to(url: &Uri) -> Option<Proxy> {
-    if is_local(url) { None } else { crate::http_proxy::for_url(url, |name| std::env::var(name).ok()) }
+    if is_local(url) { None } else { crate::proxy_from_env::for_url(url, |name| std::env::var(name).ok()) }
 }
 
 /// Whether `url` points to this host.

@@ -6,7 +6,7 @@
 //!
 //! Reading order: [`config`], [`daemon`]; without I/O [`formatting`], [`metric_history`], [`alert`]; then [`store`],
 //! [`cluster`] (polling, and MDM calls on behalf of a user), [`http_client`], [`notify`], [`login`],
-//! [`https_certificate`], [`web`], [`gateway`]. [`api_client`] is the client of the console's HTTP API.
+//! [`https_certificate`], [`web`], [`powerflex_api`]. [`api_client`] is the client of the console's HTTP API.
 
 mod alert;
 mod api_client;
@@ -14,13 +14,13 @@ mod cluster;
 mod config;
 mod daemon;
 mod formatting;
-mod gateway;
 mod http_client;
-mod http_proxy;
 mod https_certificate;
 mod login;
 mod metric_history;
 mod notify;
+mod powerflex_api;
+mod proxy_from_env;
 mod store;
 pub(crate) mod web;
 

@@ -1,8 +1,8 @@
 //! The contract between all processes: ids, sizes, frames, tokens, protobuf types. Nothing here does I/O.
 //!
-//! Reading order: [`ids`], [`block_and_chunk_sizes`], [`mdm_history_position`], [`pg_config`], [`rebuild_policy`], [`codec`], [`frame`],
-//! [`data`], [`auth::io_token`], [`tree`], [`grpc_error_status`], [`dry_run_path_prefix`], [`auth::bearer`], [`auth::join_token`],
-//! [`id_in_place_of_name`], [`auth::roles`], [`pb`].
+//! Reading order: [`ids`], [`block_and_chunk_sizes`], [`mdm_history_position`], [`pg_config`], [`rebuild_policy`],
+//! [`codec`], [`frame`], [`data`], [`auth::io_token`], [`layer_tree`], [`grpc_error_status`], [`dry_run_path_prefix`],
+//! [`auth::bearer`], [`auth::join_token`], [`id_in_place_of_name`], [`auth::roles`], [`pb`].
 
 pub mod auth;
 pub mod block_and_chunk_sizes;
@@ -13,10 +13,10 @@ pub mod frame;
 pub mod grpc_error_status;
 pub mod id_in_place_of_name;
 pub mod ids;
+pub mod layer_tree;
 pub mod mdm_history_position;
 pub mod pb;
 pub mod pg_config;
 pub mod rebuild_policy;
 #[cfg(any(test, feature = "testing"))]
 pub mod test_seed;
-pub mod tree;

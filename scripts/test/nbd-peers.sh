@@ -6,4 +6,4 @@ set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 cd "$root"
 for peer in qemu-nbd nbdkit; do has "$peer" || die "$peer is missing: scripts/build/setup.sh all installs it"; done
-CI=1 cargo test --quiet --locked --package pflex-sdc --test nbd_peers -- --nocapture
+CI=1 cargo test --quiet --locked --package pflex-sdc --test nbd_vs_qemu_and_nbdkit -- --nocapture

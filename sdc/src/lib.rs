@@ -1,8 +1,8 @@
 //! The storage data client: exposes the cluster's volumes as NBD exports.
 //!
 //! Reading order: [`block`] (the interface between front end and engine), [`nbd`] (the front end: sockets and
-//! protocol), [`engine`] (splitting, routing, sessions, retries), `socket_buffers` (used by both), `cipher` (volume
-//! encryption), [`daemon`] (the process), [`metrics`].
+//! protocol), [`engine`] (splitting, routing, sessions, retries), `socket_read_and_writev` (used by both),
+//! `volume_encryption` (volume encryption), [`daemon`] (the process), [`metrics`].
 
 pub mod block;
 pub mod daemon;
@@ -12,4 +12,4 @@ pub mod nbd;
 mod testing;
 mod volume_encryption;
 
-mod socket_buffers;
+mod socket_read_and_writev;

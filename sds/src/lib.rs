@@ -1,8 +1,8 @@
 //! The storage data server (SDS): pools a host's disks and keeps their replicas consistent with those on other servers.
 //!
 //! Reading order, from the socket to the disk: [`daemon`] (the process), `worker` (a device's data thread, one event
-//! loop), `admission` (authorisation of IO), [`replication`] (the protocol between replicas, without I/O), [`store`]
-//! (journal, chunks, checksums), [`device`] (files and disks).
+//! loop), `io_authorization` (authorisation of IO), [`replication`] (the protocol between replicas, without I/O),
+//! [`store`] (journal, chunks, checksums), [`device`] (files and disks).
 
 mod checksummed_payload;
 pub mod daemon;

@@ -7,7 +7,7 @@ use pflex_proto::pb::{
     EntityKind, ListPropertiesRequest, PropertiesRow, SetLabelsRequest, properties_client::PropertiesClient,
 };
 
-use super::{CommandEnv, Target, shared::watch_flags::ViewArgs};
+use super::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs};
 use crate::{
     error::Failure,
     mdm_client::{Freshness, Session, mdm_read, mdm_write},

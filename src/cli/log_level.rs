@@ -12,7 +12,7 @@ use pflex_proto::pb::{
     log_filters_client::LogFiltersClient, process_client::ProcessClient,
 };
 
-use super::{CommandEnv, Target, shared::name_lookup::list_all};
+use super::{CommandEnv, Target, shared::id_to_name_lookup::list_all};
 use crate::{
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read},

@@ -110,7 +110,7 @@ enum Command {
     Label(label::Args),
     /// Inspect and audit IO tokens.
     #[command(after_help = "Example:\n  pflex token list")]
-    Token(auth::io_token::Args),
+    Token(auth::list_and_audit_io_tokens::Args),
     /// Show the health of each component.
     Health(health::component_status::Args),
     /// Show all objects of the cluster as a tree.
@@ -236,7 +236,9 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
             done(env(args.target).block_on(async |env| pool::rebuild_status_and_rate::run(args.verb, env).await))
         }
         Command::Label(args) => done(env(args.target).block_on(async |env| label::run(args.verb, env).await)),
-        Command::Token(args) => done(env(args.target).block_on(async |env| auth::io_token::run(args.verb, env).await)),
+        Command::Token(args) => {
+            done(env(args.target).block_on(async |env| auth::list_and_audit_io_tokens::run(args.verb, env).await))
+        }
         Command::Event(args) => {
             done(env(args.target).block_on(async |env| health::audit_events::run(args.verb, env).await))
         }

@@ -6,7 +6,7 @@ use pflex_proto::pb::{
     ChangeSettingsRequest, SettingChange, SettingRow, SettingsReply, SettingsRequest, insight_client::InsightClient,
 };
 
-use super::{CommandEnv, Target, shared::watch_flags::ViewArgs};
+use super::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs};
 use crate::{
     error::Failure,
     mdm_client::{mdm_read, mdm_write},

@@ -1,7 +1,8 @@
 //! `pflex up` and `pflex down`: a whole cluster on this host, each daemon a process of its own.
 //!
-//! Reading order: [`startup_plan`] (desired state), [`names_dirs_ports`] and [`cluster_file`] (paths, ports and persisted state), [`up`]
-//! with [`generate_configs`], [`child_processes`], [`create_initial_objects`] and [`context_names`], then [`down`].
+//! Reading order: [`startup_plan`] (desired state), [`names_dirs_ports`] and [`cluster_file`] (paths, ports and
+//! persisted state), [`up`] with [`generate_configs`], [`child_processes`], [`create_initial_objects`] and
+//! [`context_names`], then [`down`].
 //!
 //! A cluster lives in one directory. Nothing outside it is written but its context in the user's context file.
 

@@ -3,9 +3,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod clients_of_two_clusters;
 #[path = "../kit/mod.rs"]
 mod kit;
-mod several_clients;
 mod ublk;
 
 use std::{

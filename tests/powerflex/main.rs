@@ -2,10 +2,10 @@
 //! the real clients, whose scripts are in this directory.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod cli_console_api_parity;
 mod client;
 #[path = "../kit/mod.rs"]
 mod kit;
-mod safety_warnings;
 mod schedules;
 
 use std::thread;

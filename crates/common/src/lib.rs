@@ -1,11 +1,13 @@
 //! Infrastructure shared by all processes, so that components behave alike without depending on each other.
 //!
 //! Reading order:
-//! - Process: [`monotonic_and_log_time`], [`readiness_signal`], [`shutdown`], [`host_info`], [`busy_poll`], [`telemetry`].
-//! - Disk: [`durable_file`], [`wal`] (RocksDB recovery after a power loss).
+//! - Process: [`monotonic_and_log_time`], [`readiness_signal`], [`shutdown`], [`host_info`], [`busy_poll`],
+//!   [`telemetry`].
+//! - Disk: [`durable_file`], [`rocksdb_wal_checks`] (RocksDB recovery after a power loss).
 //! - Network: [`net`] (all sockets), [`frame_io`] (data-plane framing).
 //! - Cluster: [`mdm`] (the leader-following client), [`registration`], [`map`] (the cluster map and its watch).
-//! - Keys: [`tls_pem_files`] (certificate files), [`certificate`] (identities in certificates), [`volume_wrapping_keys`].
+//! - Keys: [`tls_pem_files`] (certificate files), [`certificate`] (identities in certificates),
+//!   [`volume_wrapping_keys`].
 //! - Users: [`input`] parses what they type, and [`display`] formats what they read.
 
 pub mod busy_poll;
@@ -21,9 +23,9 @@ pub mod monotonic_and_log_time;
 pub mod net;
 pub mod readiness_signal;
 pub mod registration;
+pub mod rocksdb_wal_checks;
 pub mod shutdown;
 pub mod telemetry;
 pub mod testing;
 pub mod tls_pem_files;
 pub mod volume_wrapping_keys;
-pub mod wal;

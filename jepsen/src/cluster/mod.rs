@@ -1,14 +1,14 @@
 //! A cluster of real processes in one directory, driven by `pflex` commands, with faults injected by signals.
 //!
 //! By default `pflex up` creates and restarts the cluster, and single processes are started the way `up` would start
-//! them. Alternatively each process runs in its own network namespace ([`multi_host_setup`]), and the cluster is set up with an
-//! operator's commands. Signals are sent through a pidfd that was verified against the pid file and the command line
-//! ([`process_signals`]), so no other process is ever hit. Dropping a [`Cluster`] kills all its processes and removes its
-//! directory, unless the logs are to be kept.
+//! them. Alternatively each process runs in its own network namespace ([`multi_host_setup`]), and the cluster is set up
+//! with an operator's commands. Signals are sent through a pidfd that was verified against the pid file and the command
+//! line ([`process_signals`]), so no other process is ever hit. Dropping a [`Cluster`] kills all its processes and
+//! removes its directory, unless the logs are to be kept.
 
 mod admin_cli_runner;
+pub mod default_ports;
 mod multi_host_setup;
-pub mod port;
 mod port_offset;
 pub mod process_signals;
 

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Cluster, ClusterError, Process, Role, failed, port};
+use super::{Cluster, ClusterError, Process, Role, default_ports, failed};
 use crate::{
     nemesis::Link,
     network::{Host, Network, Rule},
@@ -119,7 +119,7 @@ fn host(process: Process, all: &[Process]) -> Host {
 
 fn members(all: &[Process]) -> Vec<String> {
     let mdms = all.iter().filter(|process| process.role == Role::Mdm);
-    mdms.map(|mdm| format!("{}:{}", host(*mdm, all).address(), port::API)).collect()
+    mdms.map(|mdm| format!("{}:{}", host(*mdm, all).address(), default_ports::API)).collect()
 }
 
 /// Returns the configuration file of one process. Relative paths resolve against the process's directory.
@@ -144,19 +144,27 @@ fn config(process: Process, all: &[Process], cluster: &str, dir: &Path) -> Strin
                     text,
                     "[[members]]\nid = {id}\napi = \"{address}:{}\"\nraft = \"{address}:{}\"\n\
                      store = \"00000000-0000-4000-8000-{id:012}\"\n",
-                    port::API,
-                    port::RAFT
+                    default_ports::API,
+                    default_ports::RAFT
                 )
                 .expect("writing to a string does not fail");
             }
             text
         }
         Role::Sds => {
-            let ports = [("data", port::DATA), ("control", port::SDS_CONTROL), ("management", port::SDS_MANAGEMENT)];
+            let ports = [
+                ("data", default_ports::DATA),
+                ("control", default_ports::SDS_CONTROL),
+                ("management", default_ports::SDS_MANAGEMENT),
+            ];
             format!("{}[[device]]\npath = {:?}\nsize_bytes = {DEVICE_BYTES}\n", common(&ports), path("device"))
         }
         Role::Sdc => {
-            let ports = [("control", port::SDC_CONTROL), ("management", port::SDC_MANAGEMENT), ("nbd", port::NBD)];
+            let ports = [
+                ("control", default_ports::SDC_CONTROL),
+                ("management", default_ports::SDC_MANAGEMENT),
+                ("nbd", default_ports::NBD),
+            ];
             // Relative to the working directory, because the length of a unix socket path is limited.
             format!("{}nbd_socket = {SOCKET:?}\n", common(&ports))
         }

@@ -4,7 +4,7 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
 use super::{
-    port,
+    default_ports,
     process_signals::{Process, Role},
 };
 
@@ -27,7 +27,7 @@ pub(super) fn offset(seed: u64, attempt: u16) -> u16 {
 
 /// Returns the NBD address of the SDC with this index.
 pub(super) fn nbd(offset: u16, index: u32) -> SocketAddr {
-    (Ipv4Addr::LOCALHOST, port::NBD + 10 * index as u16 + offset).into()
+    (Ipv4Addr::LOCALHOST, default_ports::NBD + 10 * index as u16 + offset).into()
 }
 
 /// Whether all ports of these processes are free.
@@ -38,9 +38,9 @@ pub(super) fn are_free(processes: &[Process], offset: u16) -> bool {
 
 fn ports_of(process: Process) -> Vec<u16> {
     let (bases, step): (&[u16], u16) = match process.role {
-        Role::Mdm => (&[port::API, port::RAFT], 10),
-        Role::Sds => (&[port::DATA, port::SDS_CONTROL, port::SDS_MANAGEMENT], 1),
-        Role::Sdc => (&[port::SDC_CONTROL, port::SDC_MANAGEMENT, port::NBD], 10),
+        Role::Mdm => (&[default_ports::API, default_ports::RAFT], 10),
+        Role::Sds => (&[default_ports::DATA, default_ports::SDS_CONTROL, default_ports::SDS_MANAGEMENT], 1),
+        Role::Sdc => (&[default_ports::SDC_CONTROL, default_ports::SDC_MANAGEMENT, default_ports::NBD], 10),
     };
     bases.iter().map(|base| base + step * process.index as u16).collect()
 }

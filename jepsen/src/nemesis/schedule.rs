@@ -7,7 +7,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::network_fault::{Direction, NetworkFault, Peers, Side};
 use crate::{
-    cluster::{Process, Role, port},
+    cluster::{Process, Role, default_ports},
     network::PacketAction,
 };
 
@@ -157,10 +157,10 @@ impl Schedule {
         let sdc = Target::Sdc(self.random.random_range(0..self.sdcs));
         let direction = *[Direction::Both, Direction::Out, Direction::In].choose(&mut self.random).expect("not empty");
         let (target, peers, port, direction) = match self.random.random_range(0..12) {
-            0 | 1 => (Target::Leader, Peers::Every(Role::Mdm), Some(port::RAFT), direction),
+            0 | 1 => (Target::Leader, Peers::Every(Role::Mdm), Some(default_ports::RAFT), direction),
             2 => (Target::Leader, Peers::All, None, direction),
             3 => (Target::Sds(sds), Peers::One(other), None, direction),
-            4 => (Target::Sds(sds), Peers::Every(Role::Sds), Some(port::DATA), direction),
+            4 => (Target::Sds(sds), Peers::Every(Role::Sds), Some(default_ports::DATA), direction),
             5 => (Target::Sds(sds), Peers::Every(Role::Mdm), None, direction),
             6 => (Target::Sds(sds), Peers::All, None, direction),
             7 => (sdc, Peers::One(server(sds)), None, direction),

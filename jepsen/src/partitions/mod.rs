@@ -9,7 +9,7 @@ mod scenario_steps;
 use std::time::Duration;
 
 use crate::{
-    cluster::{ClusterError, Process, Role, port},
+    cluster::{ClusterError, Process, Role, default_ports},
     nemesis::{Direction, NetworkFault, Peers, Side},
     network::PacketAction,
 };
@@ -89,7 +89,7 @@ fn raft_links(context: &mut ScenarioContext<'_, '_>, action: PacketAction) -> Re
     let old = context.leader()?;
     context.partition(
         &[old],
-        &NetworkFault { port: Some(port::RAFT), action, ..NetworkFault::from(Peers::Every(Role::Mdm)) },
+        &NetworkFault { port: Some(default_ports::RAFT), action, ..NetworkFault::from(Peers::Every(Role::Mdm)) },
     )?;
     context
         .expect_eventually("another MDM is the leader", |cluster| cluster.leader().is_ok_and(|leader| leader != old));
@@ -126,7 +126,7 @@ fn data_rejected(context: &mut ScenarioContext<'_, '_>) -> Result<(), ClusterErr
     context.partition(
         &[one],
         &NetworkFault {
-            port: Some(port::DATA),
+            port: Some(default_ports::DATA),
             action: PacketAction::Refused,
             ..NetworkFault::from(Peers::One(other))
         },

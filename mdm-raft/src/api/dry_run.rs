@@ -1,12 +1,12 @@
-//! Dry runs (`pflex_proto::dry_run_path_prefix`): a request takes its real path, with the caller's real role, up to its first
-//! change.
+//! Dry runs (`pflex_proto::dry_run_path_prefix`): a request takes its real path, with the caller's real role, up to its
+//! first change.
 //!
 //! There [`Api::propose`] applies the command to a scratch copy of the state instead of appending it to the log. The
 //! handler then gets an error in either case, the real refusal or [`passed`], so nothing that would follow the change
 //! runs.
 //!
-//! **Invariant:** a method in [`METHODS`] changes things only through `Api::propose` or after [`stop_if_dry_run`], and in the task
-//! of its request, because the mark of a dry run is local to that task.
+//! **Invariant:** a method in [`METHODS`] changes things only through `Api::propose` or after [`stop_if_dry_run`], and
+//! in the task of its request, because the mark of a dry run is local to that task.
 
 use std::{
     convert::Infallible,

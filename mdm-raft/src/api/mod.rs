@@ -1,7 +1,7 @@
 //! The client API: gRPC services that validate a request, propose a command through Raft, and return its result.
 //!
-//! Reading order: `context` (shared helpers to propose, read and refuse), `error` (error conversion), `convert` (state
-//! to messages), then the services of `proto/pflex/mdm.proto`, grouped by feature.
+//! Reading order: `context` (shared helpers to propose, read and refuse), `error` (error conversion),
+//! `state_to_protobuf` (state to messages), then the services of `proto/pflex/mdm.proto`, grouped by feature.
 //!
 //! Invariants: a service does not duplicate decisions of `state::apply`; this MDM proposes a mutating call at most once
 //! per request id; an outcome that it could not learn is reported as unknown.

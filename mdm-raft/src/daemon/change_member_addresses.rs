@@ -1,5 +1,5 @@
-//! `pflex cluster readdress`: rewrites member addresses in the store of a stopped MDM (`raft::offline_store`). Also
-//! checks at startup that an MDM's configured address matches the one in the Raft membership.
+//! `pflex cluster readdress`: rewrites member addresses in the store of a stopped MDM (`raft::offline_address_change`).
+//! Also checks at startup that an MDM's configured address matches the one in the Raft membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -15,8 +15,8 @@ use crate::{
     raft::{GroupConfig, RaftGroup},
 };
 
-/// Creates a new CA in a store just made by [`super::restore_from_backup`], and returns the MDM's certificates. Returns `None` if
-/// the cluster never had its own CA.
+/// Creates a new CA in a store just made by [`super::restore_from_backup`], and returns the MDM's certificates. Returns
+/// `None` if the cluster never had its own CA.
 ///
 /// # Errors
 /// See [`BootstrapError`].

@@ -18,8 +18,8 @@ use pflex_proto::pb::ComponentKind;
 
 use super::{
     MdmConfig, change_member_addresses, init_joining_store,
-    registration::{Announcement, announce},
-    renew_own_certificate, request_raft_membership,
+    register_and_report_health::{Announcement, announce},
+    reissue_own_expired_certificate, request_raft_membership,
 };
 use crate::{
     api::{self, Api, MapFeed},
@@ -166,7 +166,7 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
         serving.clone(),
     );
     let routes = api::routes(&api).await?;
-    tokio::spawn(renew_own_certificate::run(config.clone(), api.clone(), serving.clone()));
+    tokio::spawn(reissue_own_expired_certificate::run(config.clone(), api.clone(), serving.clone()));
     let reconciling = reconciler::run(config.cluster, group.clone(), liveness, api.reports().clone(), serving.clone());
     tokio::spawn(reconciling);
     tokio::spawn(announce(announcement(config), group.clone(), serving.clone()));

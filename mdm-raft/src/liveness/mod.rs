@@ -1,9 +1,9 @@
 //! Failure detection on the leader, based on heartbeats (S23). This is soft state: a new leader starts from scratch.
 //!
-//! Reading order: `tracker` (pure: heartbeats and verdicts per SDS), `device_state` (the same per device),
+//! Reading order: `tracker` (pure: heartbeats and verdicts per SDS), `device_io_progress` (the same per device),
 //! `mass_failure_guard` (S23), `shared_tracker` (the tracker behind its lock), `slow_disks` (slow disk detection),
-//! `health_reports` (the separate 10 s health reports), `clock_skew` (wall clock skew), `progress_timers` and `stall`
-//! (stall detection).
+//! `health_reports` (the separate 10 s health reports), `clock_skew` (wall clock skew), `progress_timers` and
+//! `progress_and_stall_types` (stall detection).
 //!
 //! This module takes no action: `reconciler` turns its findings into commands.
 
@@ -11,10 +11,10 @@ mod clock_skew;
 mod device_io_progress;
 pub(crate) mod health_reports;
 pub(crate) mod mass_failure_guard;
+mod progress_and_stall_types;
 pub(crate) mod progress_timers;
 mod shared_tracker;
 pub(crate) mod slow_disks;
-mod stall_conditions;
 pub(crate) mod tracker;
 
 pub use health_reports::Reports;
@@ -22,6 +22,6 @@ pub use shared_tracker::Liveness;
 
 pub(crate) use device_io_progress::{DeviceHeartbeat, NoSpaceReplicas, ReportedScrub, Resync};
 pub(crate) use health_reports::MAX_METRICS;
+pub(crate) use progress_and_stall_types::{ProgressReport, Stall};
 pub(crate) use shared_tracker::StreamId;
-pub(crate) use stall_conditions::{ProgressReport, Stall};
 pub(crate) use tracker::{ParsedHeartbeat, ProcessStatus};

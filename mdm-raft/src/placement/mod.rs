@@ -5,10 +5,10 @@
 //! are proportional to capacity, to within one; primaries are spread evenly; adding or removing devices moves little
 //! more than the minimum; the same input gives the same output.
 //!
-//! Reading order: `place` (initial placement), `quota` (each device's share), `rebalance` (moves from an existing
-//! placement), `rebalance_plan` (those moves with statistics), `rebuild_targets` (targets for lost replicas only),
-//! `primary_balance` (choice of primaries), `primary_reachability` (moving primaries off devices that clients cannot
-//! reach).
+//! Reading order: `place` (initial placement), `device_replica_quota` (each device's share), `rebalance` (moves from an
+//! existing placement), `rebalance_plan` (those moves with statistics), `rebuild_targets` (targets for lost replicas
+//! only), `primary_balance` (choice of primaries), `primary_reachability` (moving primaries off devices that clients
+//! cannot reach).
 
 mod device_replica_quota;
 mod primary_balance;

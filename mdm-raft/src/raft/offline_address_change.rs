@@ -14,10 +14,10 @@ use pflex_proto::ids::{ClusterId, MdmId};
 
 use super::{
     abort_on_store_failure::FatalHook,
-    error::StoreError,
     log_store::LogStore,
     openraft_types::{MdmNode, Membership},
     state_store::StateStore,
+    store_error::StoreError,
     store_identity,
 };
 

@@ -11,11 +11,11 @@ use pflex_proto::ids::{LogTime, Revision};
 
 use super::{
     durable_fs,
-    error::StoreError,
     log_store::LogStore,
     openraft_types::{LeaderId, LogId, MdmNode, StoredMembership, Vote},
     snapshot::{self, SnapshotStore},
     state_store::{AppliedPosition, StateStore},
+    store_error::StoreError,
     store_identity::{self, Phase, StoreIdentity},
 };
 use crate::state::State;

@@ -20,7 +20,7 @@ use std::{fmt::Write as _, fs, io, path::Path, str::FromStr};
 use pflex_proto::ids::{ClusterId, MdmId, StoreUuid};
 use uuid::Uuid;
 
-use super::{durable_fs, error::StoreError};
+use super::{durable_fs, store_error::StoreError};
 
 const FILE: &str = "STORE";
 const MAGIC: &str = "pflex-mdm-store";

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{DeviceId, Epoch, LogTime, PgIndex, PoolId, Revision};
 
-use super::{primary_balance::BalancerState, rebuild};
+use super::{plan_rebuild_targets, primary_balance::BalancerState};
 use crate::{
     command::{Body, proto},
     placement::{self, Candidate, DisplacedReplica, FaultDomain, ReplicaSet},
@@ -179,7 +179,13 @@ impl MoveInputs {
         let is_finished = is_balanced && self.planned.is_some_and(|planned| planned > 0);
         let body = self.message(proto::MoveKind::Balance, &moves, left);
         let closing = || {
-            rebuild::move_command(self.pool, proto::MoveKind::Balance, &[], |at| (self.pgs[at].0, self.pgs[at].1), 0)
+            plan_rebuild_targets::move_command(
+                self.pool,
+                proto::MoveKind::Balance,
+                &[],
+                |at| (self.pgs[at].0, self.pgs[at].1),
+                0,
+            )
         };
         (body.or_else(|| is_finished.then(closing)), is_balanced)
     }
@@ -208,7 +214,7 @@ impl MoveInputs {
 
     fn message(&self, kind: proto::MoveKind, moves: &[placement::Move], left: u32) -> Option<Body> {
         let of = |pg_index: usize| (self.pgs[pg_index].0, self.pgs[pg_index].1);
-        (!moves.is_empty()).then(|| rebuild::move_command(self.pool, kind, moves, of, left))
+        (!moves.is_empty()).then(|| plan_rebuild_targets::move_command(self.pool, kind, moves, of, left))
     }
 }
 

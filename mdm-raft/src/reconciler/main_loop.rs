@@ -19,9 +19,9 @@ use tokio::time::MissedTickBehavior;
 use super::{
     drain_and_rebalance,
     failure_detection::{describe_verdicts, log_results, verdict_commands},
-    finish_maintenance_entry, health_transitions, pool_fullness, primary_balance, rebuild,
+    finish_maintenance_entry, plan_rebuild_targets, pool_fullness, primary_balance, record_health_reports,
     renew_history_marker::MarkRenewal,
-    scrub, unreachable_servers,
+    scrub_and_disk_faults, unreachable_servers,
 };
 use crate::{
     command::{Body, Command, proto},
@@ -113,16 +113,16 @@ impl Reconciler {
             }
             if tick % REPORT_TICKS == 0 {
                 let health = [
-                    health_transitions::transitions(&self.group, &self.reports),
-                    health_transitions::clock_skew_command(&self.group, &self.reports),
+                    record_health_reports::transitions(&self.group, &self.reports),
+                    record_health_reports::clock_skew_command(&self.group, &self.reports),
                     unreachable_servers::transitions(&self.group, &self.reports),
                     pool_fullness::transitions(&self.group, &self.liveness.device_reports()),
-                    health_transitions::sample(&self.group, &self.reports, &self.liveness),
+                    record_health_reports::sample(&self.group, &self.reports, &self.liveness),
                 ];
                 self.propose_all(health.into_iter().flatten().collect()).await;
                 self.propose_all(self.next_rotation_step().into_iter().collect()).await;
                 let disks = self.liveness.faults();
-                let scrubs = self.group.read_stale(|state| scrub::commands(state, now, &disks)).1;
+                let scrubs = self.group.read_stale(|state| scrub_and_disk_faults::commands(state, now, &disks)).1;
                 self.propose_all(scrubs).await;
             }
             if tick % DISK_TICKS == 0 {
@@ -139,7 +139,7 @@ impl Reconciler {
     /// Plans rebuilds, primary balancing, drains, rebalances and maintenance. Runs concurrently with `run_as_leader`,
     /// so that planning never delays failure detection.
     async fn plan_placement(&self) {
-        let mut polls = tokio::time::interval(rebuild::POLL_INTERVAL);
+        let mut polls = tokio::time::interval(plan_rebuild_targets::POLL_INTERVAL);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut balancer = primary_balance::BalancerState::default();
         loop {
@@ -147,8 +147,11 @@ impl Reconciler {
             // Plan nothing while the mass-failure guard holds: silent servers may be down, or this leader may be
             // partitioned.
             if !self.is_guard_holding.load(Ordering::Relaxed) {
-                self.propose_all(rebuild::commands(&self.group).await).await;
-                self.propose_all(rebuild::out_of_space_commands(&self.group, self.liveness.no_space()).await).await;
+                self.propose_all(plan_rebuild_targets::commands(&self.group).await).await;
+                self.propose_all(
+                    plan_rebuild_targets::out_of_space_commands(&self.group, self.liveness.no_space()).await,
+                )
+                .await;
                 self.propose_all(primary_balance::commands(&self.group, &mut balancer)).await;
                 self.propose_all(drain_and_rebalance::commands(&self.group, &mut balancer).await).await;
                 self.propose_all(self.group.read_stale(finish_maintenance_entry::commands).1).await;

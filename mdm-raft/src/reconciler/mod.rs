@@ -4,15 +4,15 @@
 //! Reading order:
 //!
 //! - `main_loop`: the loop that polls, probes and proposes
-//! - `leadership_mark`: hourly renewal of the leadership mark
+//! - `renew_history_marker`: hourly renewal of the leadership mark
 //! - `failure_detection`: the failure detector's verdicts as commands
-//! - `rebuild`: rebuild targets for lost replicas
+//! - `plan_rebuild_targets`: rebuild targets for lost replicas
 //! - `primary_balance`: balancing of primaries
 //! - `drain_and_rebalance`: drains and rebalances
-//! - `maintenance`: entry into protected maintenance
-//! - `scrub`: scrub scheduling and disk faults
-//! - `health`: status transitions and samples
-//! - `client_reachability`: servers that clients cannot reach
+//! - `finish_maintenance_entry`: entry into protected maintenance
+//! - `scrub_and_disk_faults`: scrub scheduling and disk faults
+//! - `record_health_reports`: status transitions and samples
+//! - `unreachable_servers`: servers that clients cannot reach
 //! - `pool_fullness`: changes of a pool's fullness level
 //! - `snapshot::barrier`: snapshot barriers, driven by `api::snapshot::barrier`
 //! - `snapshot::schedules`: scheduled snapshots and their retention
@@ -23,13 +23,13 @@
 pub(crate) mod drain_and_rebalance;
 mod failure_detection;
 pub(crate) mod finish_maintenance_entry;
-mod health_transitions;
 mod main_loop;
+pub(crate) mod plan_rebuild_targets;
 pub(crate) mod pool_fullness;
 pub(crate) mod primary_balance;
-pub(crate) mod rebuild;
+mod record_health_reports;
 mod renew_history_marker;
-pub(crate) mod scrub;
+pub(crate) mod scrub_and_disk_faults;
 pub mod snapshot;
 mod unreachable_servers;
 

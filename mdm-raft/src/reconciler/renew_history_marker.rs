@@ -2,7 +2,7 @@
 //!
 //! Each leadership starts with a new mark (`raft::group::propose`), and this module renews it hourly. That covers a VM
 //! that is resumed from a memory snapshot and continues as the same leader, and lets members upgraded in the meantime
-//! start recording the lineage (`state::recovery::log_lineage`).
+//! start recording the lineage (`state::recovery::leadership_history`).
 
 use std::time::{Duration, Instant};
 

@@ -23,7 +23,8 @@ macro_rules! tables {
 }
 
 tables! {
-    /// Cluster identity, id counters, Raft log position and IO token hash chain; also labels (`rows::properties`).
+    /// Cluster identity, id counters, Raft log position and IO token hash chain; also labels
+    /// (`rows::labels_and_read_only_limit`).
     Config = "config",
     /// Generations of the cluster secret that signs IO tokens.
     Secrets = "secrets",

@@ -1,9 +1,9 @@
 //! The replicated state and what commands do to it: pure, no clock, no randomness, no I/O.
 //!
 //! Reading order: `model` (domain types), `table` and `rows` (storage format), `tracked_table` (a table that records
-//! its changes), `apply` (commands), `check` (invariants), `query`, `why` and `map_events` (read access), `limits`, and
-//! `recovery` (restoring from a backup, and the leadership history). `auth`, `capacity`, `rebuild` and `snapshot` have
-//! the queries and derived state of their features.
+//! its changes), `apply` (commands), `check` (invariants), `query`, `why` and `map_events` (read access),
+//! `object_limits`, and `recovery` (restoring from a backup, and the leadership history). `auth`, `capacity`, `rebuild`
+//! and `snapshot` have the queries and derived state of their features.
 //!
 //! Invariants:
 //!
@@ -15,7 +15,6 @@ mod apply;
 mod auth;
 mod capacity;
 mod check;
-mod client_reachability;
 pub mod db_tables;
 mod map_events;
 pub mod model;
@@ -32,6 +31,7 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 mod tracked_table;
+mod unreachable_server_queries;
 mod why;
 
 use pflex_proto::ids::{LogTime, Revision};
@@ -39,7 +39,7 @@ use pflex_proto::ids::{LogTime, Revision};
 pub use apply::SnapshotObstacle;
 pub use auth::{
     bearer_token::{AuthenticatedCaller, BearerRejection},
-    join_token::{JoinApplicant, JoinRejection},
+    join_token_and_ca_queries::{JoinApplicant, JoinRejection},
 };
 pub use capacity::{
     Allocation, DeviceReports, DeviceSpace, DoesNotFit, Operation, PoolHeadroom, PoolSpace, VolumeUsage,
@@ -48,7 +48,7 @@ pub use db_tables::{RowChange, Table};
 pub use map_events::{MapChange, MapEvent, ObjectRef};
 pub use query::{PgState, PoolUsage};
 pub use rebuild::{
-    replica_moves::DrainBlocker,
+    moves_in_progress::DrainBlocker,
     replica_targets::{MoveSuspension, RebuildOutlook, ReplicaTargets},
 };
 pub use recovery::restore_backup::{RestoreError, RestoredState};
@@ -177,7 +177,7 @@ impl State {
 
     fn load_row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), RowError> {
         match table {
-            Table::Config if rows::labels_and_access_limits::is_key(key) => self.properties.load(key, value),
+            Table::Config if rows::labels_and_read_only_limit::is_key(key) => self.properties.load(key, value),
             Table::Config => self.config.load(key, value),
             Table::Secrets => self.secrets.load(key, value),
             Table::Sessions => self.sessions.load(key, value),

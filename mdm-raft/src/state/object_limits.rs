@@ -98,7 +98,7 @@ pub const SESSION_IDLE_MS: u64 = 3_600_000;
 /// The lifetime of an IO token (S21).
 pub const TOKEN_LIFETIME_MS: u64 = 60_000;
 /// The time after a revocation by which no earlier IO token is valid anywhere (S20). On an SDS without contact to an
-/// MDM the bound is 68.5 s of real time, as proven in the SDS's `token_freshness` module; the rest covers clock
+/// MDM the bound is 68.5 s of real time, as proven in the SDS's `revocation_delay_bound` module; the rest covers clock
 /// drift (34 ms at 500 ppm).
 pub const REVOKED_WITHIN_MS: u64 = 68_500 + 1_500;
 /// How long an expired IO token stays in `io_tokens` for the audit.

@@ -31,8 +31,8 @@ pub enum PgState {
 /// A pool's provisioning totals and PG counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PoolUsage {
-    /// Bytes of its devices divided by its copies. Only the over-commit limit uses this, and every release must compute that
-    /// alike. CAPACITY is in [`State::pool_space`].
+    /// Bytes of its devices divided by its copies. Only the over-commit limit uses this, and every release must compute
+    /// that alike. CAPACITY is in [`State::pool_space`].
     capacity: ByteCount,
     /// Sum of its volumes' sizes.
     pub provisioned: ByteCount,

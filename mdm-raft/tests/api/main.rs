@@ -5,6 +5,7 @@
 
 mod auth;
 mod health;
+mod layer_support_upgrade_gate;
 mod maintenance;
 mod map_watch;
 mod membership;
@@ -13,6 +14,5 @@ mod rebuild;
 mod recovery;
 mod registration;
 mod requests;
-mod snapshot_capability_flag;
 mod testing;
 mod topology;

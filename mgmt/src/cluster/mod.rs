@@ -1,5 +1,5 @@
-//! The console's gRPC access to the cluster: a shared [`ClusterPoll`] every few seconds ([`polling_loop`]), and calls on
-//! behalf of one user ([`mdm_calls_as_user`]).
+//! The console's gRPC access to the cluster: a shared [`ClusterPoll`] every few seconds ([`polling_loop`]), and calls
+//! on behalf of one user ([`mdm_calls_as_user`]).
 
 mod certificate_expiry;
 mod device_usage;

@@ -13,7 +13,7 @@ use tokio::sync::OwnedRwLockReadGuard;
 use super::session::{Session, Tokens};
 use crate::{
     cluster::{Caller, explain, is_logged_out},
-    web::{App, TcpPeer, json_csv_api::error_response},
+    web::{App, TcpPeer, rest_api_handlers::error_response},
 };
 
 /// HTTP header that marks a page's automatic refresh, which does not reset the session's idle timeout.

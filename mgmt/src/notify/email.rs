@@ -19,7 +19,7 @@ use lettre::{
 use pflex_common::net::Endpoint;
 use serde::{Deserialize, Serialize};
 
-use super::{DELIVERY_TIMEOUT, DeliveryError, Notification, smtp_ehlo};
+use super::{DELIVERY_TIMEOUT, DeliveryError, Notification, smtp_ehlo_hostname};
 use crate::{formatting, http_client::CaCertificate};
 
 /// Maximum recipients, each of which gets its own message; use a mailing list for more.
@@ -49,7 +49,7 @@ pub(crate) struct Mail {
     to: Vec<Address>,
     /// SMTP credentials, if the server requires them.
     login: Option<Login>,
-    /// The host name sent in the SMTP EHLO command; overrides [`smtp_ehlo::default_name`].
+    /// The host name sent in the SMTP EHLO command; overrides [`smtp_ehlo_hostname::default_name`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     ehlo_name: Option<String>,
 }
@@ -108,7 +108,7 @@ impl Mail {
 
     /// Sets the host name sent in EHLO; empty for the default.
     pub(crate) fn with_ehlo_name(self, name: &str) -> Result<Self, String> {
-        if !name.is_empty() && !smtp_ehlo::is_qualified(name) {
+        if !name.is_empty() && !smtp_ehlo_hostname::is_qualified(name) {
             return Err(format!("the EHLO name “{name}” is not fully qualified; write it like node1.example.org"));
         }
         Ok(Self { ehlo_name: (!name.is_empty()).then(|| name.to_owned()), ..self })
@@ -165,7 +165,7 @@ impl Mail {
         };
         let ehlo_name = match &self.ehlo_name {
             Some(name) => ClientId::Domain(name.clone()),
-            None => smtp_ehlo::default_name(&host, self.server.port()).await,
+            None => smtp_ehlo_hostname::default_name(&host, self.server.port()).await,
         };
         let transport = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(host).port(self.server.port()).tls(tls);
         let transport = transport.hello_name(ehlo_name).timeout(Some(DELIVERY_TIMEOUT));

@@ -3,7 +3,7 @@
 
 mod chat_formats;
 mod email;
-mod smtp_ehlo;
+mod smtp_ehlo_hostname;
 mod webhook;
 
 use std::{sync::Arc, time::Duration};

@@ -13,7 +13,7 @@ use maud::{Markup, html};
 use pflex_proto::pb::{BackupRequest, cluster_client::ClusterClient};
 use tonic::Status;
 
-use super::{App, json_csv_api::error_response, page::lists_and_forms::mdm_error_status};
+use super::{App, page::lists_and_forms::mdm_error_status, rest_api_handlers::error_response};
 use crate::{
     cluster::{explain, mdm_read},
     formatting,

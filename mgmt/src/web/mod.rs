@@ -6,13 +6,13 @@ mod assets;
 mod backup_download;
 mod headers_and_conn_limits;
 mod health_and_metrics;
-pub(crate) mod json_csv_api;
 mod lists;
 mod live_updates;
 mod login;
 mod openapi;
 pub(crate) mod page;
-pub(crate) mod unknown_fields;
+pub(crate) mod rest_api_handlers;
+pub(crate) mod unknown_field_warnings;
 
 use std::{fmt::Write as _, net::IpAddr, sync::Arc};
 
@@ -29,9 +29,9 @@ use tokio::sync::Semaphore;
 
 use crate::{
     cluster::Monitor,
-    gateway::{self, Gateway},
     login::Sessions,
     notify::Notifier,
+    powerflex_api::{self, Gateway},
     store::Store,
 };
 pub(crate) use headers_and_conn_limits::{Connections, RemoteClient, TcpPeer};
@@ -66,7 +66,7 @@ pub(crate) fn router(app: Arc<App>) -> Router {
     routes()
         .router
         .fallback(fallback)
-        .layer(middleware::from_fn(unknown_fields::warn_of_unknown_parameters))
+        .layer(middleware::from_fn(unknown_field_warnings::warn_of_unknown_parameters))
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(middleware::map_response(headers_and_conn_limits::harden))
         .with_state(app)
@@ -75,10 +75,10 @@ pub(crate) fn router(app: Arc<App>) -> Router {
 /// Handles unmatched paths: the PowerFlex gateway, or 404.
 async fn fallback(State(app): State<Arc<App>>, client: RemoteClient, request: Request) -> Response {
     let path = request.uri().path();
-    if gateway::is_gateway_path(path) {
-        gateway::serve(app, client, request).await
+    if powerflex_api::is_gateway_path(path) {
+        powerflex_api::serve(app, client, request).await
     } else if path.starts_with("/api/") {
-        json_csv_api::error_response(StatusCode::NOT_FOUND, "no such API path; see /api/v1/openapi.json")
+        rest_api_handlers::error_response(StatusCode::NOT_FOUND, "no such API path; see /api/v1/openapi.json")
     } else {
         page::layout::error_page(StatusCode::NOT_FOUND, "Page not found", "The console has no page at this address.")
     }
@@ -110,20 +110,20 @@ fn routes() -> Routes {
         .route("/assets/{name}", get(assets::asset))
         .route("/health", get(health_and_metrics::serve_health))
         .route("/metrics", get(health_and_metrics::metrics))
-        .route("/api/v1/status", get(json_csv_api::status))
-        .route("/api/v1/samples", get(json_csv_api::samples))
-        .route("/api/v1/why", get(json_csv_api::why))
-        .route("/api/v1/volumes/busiest", get(json_csv_api::busiest))
-        .route("/api/v1/tokens/audit", get(json_csv_api::audit))
+        .route("/api/v1/status", get(rest_api_handlers::status))
+        .route("/api/v1/samples", get(rest_api_handlers::samples))
+        .route("/api/v1/why", get(rest_api_handlers::why))
+        .route("/api/v1/volumes/busiest", get(rest_api_handlers::busiest))
+        .route("/api/v1/tokens/audit", get(rest_api_handlers::audit))
         .route(backup_download::PATH, get(backup_download::download))
         .route("/api/v1/openapi.json", get(async || axum::Json(openapi::document())))
-        .route(ACTION, post(json_csv_api::perform));
+        .route(ACTION, post(rest_api_handlers::perform));
     for list in List::ALL {
         routes = routes
             .route(list.path(), get(move |app, viewer, query| page::lists_and_forms::list(list, app, viewer, query)))
             .route(
                 &format!("/api/v1{}", list.path()),
-                get(move |app, viewer, query| json_csv_api::list(list, app, viewer, query)),
+                get(move |app, viewer, query| rest_api_handlers::list(list, app, viewer, query)),
             );
         if let Some(noun) = list.noun() {
             let page = move |app, viewer, name| page::object_detail::object(list, noun, app, viewer, name);

@@ -4,7 +4,7 @@
 //! need not be block-aligned: the primary merges partial blocks (S15).
 
 mod extents;
-mod payload;
+mod sparse_read_result;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 #[cfg(any(test, feature = "testing"))]
 pub use super::testing::memory_backend::{MemoryBackend, MemoryExports};
 pub use extents::{Extent, ExtentState, Extents};
-pub use payload::{Payload, Piece};
+pub use sparse_read_result::{Payload, Piece};
 
 /// Consecutive bytes of a device. Never reaches past 2^64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

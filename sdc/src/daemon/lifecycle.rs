@@ -24,9 +24,8 @@ use tracing::{info, warn};
 use super::{
     Embedding, MappedVolumes, NbdTls, SdcConfig, SdcError,
     cluster_id_and_boot_count::State,
-    detect_unreachable_sds, exports, io_rates,
+    detect_unreachable_sds, exports, health_and_stats_services, io_rates,
     io_runtime_and_ports::DataPlane,
-    management_api,
     mdm_requests::{self, Addresses},
     offline_cache,
     wrapping_key_reload::WrappingKeys,
@@ -80,9 +79,9 @@ pub(super) async fn serve(
     // Persist the MDM members: the configured ones may all have been replaced by the next start.
     let members_file = config.data_dir.join("mdms");
     let client = MdmClient::with_members_file(format!("sdc {}", config.name), config.mdm.clone(), members_file, &tls);
-    let (health, health_service) = management_api::health().await;
+    let (health, health_service) = health_and_stats_services::health().await;
     let reporter = telemetry::logs::Reporter::new(ComponentKind::Sdc, config.name.clone(), config.mdm.clone(), &tls);
-    let management_task = tokio::spawn(management_api::serve_health(
+    let management_task = tokio::spawn(health_and_stats_services::serve_health(
         net::incoming(control, &tls),
         reporter,
         health_service.clone(),
@@ -130,7 +129,7 @@ pub(super) async fn serve(
     let server = nbd_server(&config, &tls, certificates, Arc::clone(&volumes));
     let rates = io_rates::Rates::default();
     others.push(tokio::spawn(rates.clone().sample_periodically(Arc::clone(&volumes), shutdown.clone())));
-    let management_service = management_api::Management {
+    let management_service = health_and_stats_services::Management {
         volumes: Arc::clone(&volumes),
         nbd: server.clone(),
         sdc: identity.sdc,
@@ -140,7 +139,7 @@ pub(super) async fn serve(
         unreachable,
     };
     let _published = management_service.publish();
-    others.push(tokio::spawn(management_api::serve(
+    others.push(tokio::spawn(health_and_stats_services::serve(
         net::incoming(management, &tls),
         health_service,
         management_service,
@@ -152,7 +151,7 @@ pub(super) async fn serve(
     if let Some(unix) = unix {
         serving.push(data.runtime().spawn(server.serve_unix(unix, shutdown.clone())));
     }
-    management_api::set_serving(&health).await;
+    health_and_stats_services::set_serving(&health).await;
     if let Some(embedding) = embedding
         && embedding.ready.send(Arc::clone(&volumes)).is_ok()
     {

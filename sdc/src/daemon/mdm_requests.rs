@@ -38,7 +38,7 @@ use crate::engine::{
     Engine, Identity,
     tokens::{
         TokenSource, VolumeToken,
-        single_use_tokens::{Plan, TokenResult},
+        per_io_token_fetcher::{Plan, TokenResult},
     },
 };
 

@@ -1,15 +1,17 @@
 //! The IO engine: exposes the cluster's volumes as [block devices](crate::block::BlockBackend).
 //!
 //! A request is split by chunk ([`split_into_chunks`]). Overlapping writes are serialised and given operation ids
-//! ([`overlapping_write_order`]). Each part is sent to the primary of its placement group ([`pg_routing_table`]) over the single connection
-//! to that device ([`link`]), in a session opened with a token ([`tokens`]). Failed attempts are retried until the IO
-//! deadline ([`retry_policy`], [`volume`]). Devices that stall IO are tracked for reporting ([`stalled_devices`]). A
-//! mapping's IOPS and bandwidth limits are applied before anything is sent ([`qos_and_stats_backend`], [`throttle`]).
+//! ([`overlapping_write_order`]). Each part is sent to the primary of its placement group ([`pg_routing_table`]) over
+//! the single connection to that device ([`link`]), in a session opened with a token ([`tokens`]). Failed attempts are
+//! retried until the IO deadline ([`retry_policy`], [`volume`]). Devices that stall IO are tracked for reporting
+//! ([`stalled_devices`]). A mapping's IOPS and bandwidth limits are applied before anything is sent
+//! ([`qos_and_stats_backend`], [`throttle`]).
 //!
 //! Safety properties, and where they are enforced:
-//! - No write executes twice: each part keeps its operation id across retries (S7, `write_tracker`).
+//! - No write executes twice: each part keeps its operation id across retries (S7, `overlapping_write_order`).
 //! - No old write lands after a newer one was acknowledged: overlapping writes of this process are serialised, and an
-//!   abandoned write keeps its range locked until a newer session or epoch has fenced it (S9, `volume::write`).
+//!   abandoned write keeps its range locked until a newer session or epoch has fenced it (S9,
+//!   `volume::write_lifecycle_and_fencing`).
 //! - No corrupt data is returned: every read is verified against the checksums that the client computed at write time
 //!   (`volume`).
 

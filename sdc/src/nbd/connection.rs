@@ -40,7 +40,7 @@ use super::{
 };
 use crate::{
     block::{BlockBackend, ByteRange, Export, Exports, Extent, ExtentState, IoError, Payload},
-    socket_buffers::{Output, poll_fill},
+    socket_read_and_writev::{Output, poll_fill},
 };
 
 /// Maximum concurrent requests per connection. Clients keep at most 64 to 128 in flight.

@@ -2,7 +2,7 @@
 //!
 //! Follows the NBD specification (the NBD project's doc/proto.md of 2026-05, and its extension-ext-header branch for
 //! extended headers), and uses its names. The protocol code does no I/O: [`handshake`], [`request`] and `reply` parse
-//! and encode messages. `negotiation` and `connection` do the socket I/O, `memory_budget` bounds their memory,
+//! and encode messages. `handshake_driver` and `connection` do the socket I/O, `memory_budget` bounds their memory,
 //! [`pflex_common::busy_poll`] saves wake-ups, and [`server`] accepts connections. Client input is never trusted: a
 //! protocol violation closes only that connection.
 //!

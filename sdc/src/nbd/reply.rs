@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     block::{Extent, ExtentState, Payload, Piece},
-    socket_buffers::Output,
+    socket_read_and_writev::Output,
 };
 
 /// Boundaries between data and hole chunks are aligned to this, as the specification requires.

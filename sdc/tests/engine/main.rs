@@ -7,8 +7,8 @@
 mod fake_sds;
 mod flush;
 mod random_faults;
+mod skip_already_zero_chunks;
 mod write_fencing;
-mod write_zeroes;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -22,7 +22,7 @@ use pflex_sdc::block::{BlockBackend, ByteRange, Durability, Extent, ExtentState,
 use pflex_sdc::engine::qos_and_stats_backend::{MeteredBackend, Usage};
 use pflex_sdc::engine::split_into_chunks::Layout;
 use pflex_sdc::engine::tokens::VolumeToken;
-use pflex_sdc::engine::tokens::single_use_tokens::{Plan, TokenResult};
+use pflex_sdc::engine::tokens::per_io_token_fetcher::{Plan, TokenResult};
 use pflex_sdc::engine::volume::{AdmitAll, VolumeBackend};
 use pflex_sdc::engine::{Engine, Identity, IoTimeouts, TokenKeeper, TokenSource, UnflushedMarks, VolumeSpec};
 use rand::{RngExt, SeedableRng};

@@ -440,7 +440,7 @@ mod tests {
             id: pflex_proto::ids::SdsId(1),
             process: Default::default(),
             client: MdmClient::new("test", vec![endpoint], &net::TlsContext::plaintext()),
-            inventory: crate::daemon::devices::inventory::DeviceInventory::new(Vec::new(), Vec::new()),
+            inventory: crate::daemon::devices::serving_and_refused_list::DeviceInventory::new(Vec::new(), Vec::new()),
             started: std::time::Instant::now(),
             takeover: Takeover::default(),
             log_time: SharedLogTime::default(),

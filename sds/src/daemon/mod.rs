@@ -129,7 +129,7 @@ pub(crate) struct Server {
     pub(crate) id: SdsId,
     pub(crate) process: ProcessId,
     pub(crate) client: MdmClient,
-    pub(crate) inventory: devices::inventory::DeviceInventory,
+    pub(crate) inventory: devices::serving_and_refused_list::DeviceInventory,
     pub(crate) started: Instant,
     /// Whether a newer process of this SDS has registered.
     pub(crate) takeover: Takeover,

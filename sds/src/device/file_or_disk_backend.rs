@@ -32,7 +32,7 @@ use super::{
     raw_disk_claim::{ClaimedDisk, is_block_device},
     thread_pool::{IoThreadPool, Job},
     total_len,
-    uring::UringDevice,
+    uring_reads::UringDevice,
 };
 
 /// Threads that read: enough to keep a solid-state disk's queue busy.

@@ -19,7 +19,7 @@ pub mod raw_disk_claim;
 #[cfg(test)]
 pub mod testing;
 mod thread_pool;
-mod uring;
+mod uring_reads;
 
 use std::{
     io,

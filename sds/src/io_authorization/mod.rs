@@ -1,10 +1,11 @@
-//! IO admission: sessions, tokens and generations. Pure: time, map and secrets are arguments.
+//! IO authorization: sessions, tokens and generations. Pure: time, map and secrets are arguments.
 //!
 //! A request is admitted if its MAC verifies under its session's key, its sequence number is higher than the session's
 //! last, its session has the newest generation of that SDC and volume (S9), and its token still allows it
 //! ([`Authorization::check_io`], checked again after a read's data is fetched, S20). A session opens only if the token
 //! is consistent with a recent MDM timestamp, which bounds the delay of a revocation that this server misses
-//! ([`token_age_limit`]). In per-io mode, each request carries its own single-use token ([`replay_protection`], S21).
+//! ([`revocation_delay_bound`]). In per-io mode, each request carries its own single-use token ([`replay_protection`],
+//! S21).
 //!
 //! Requests rejected for a bad token are counted per sender ([`rejection_counters`]).
 //!
@@ -12,14 +13,14 @@
 
 mod rejection_counters;
 mod replay_protection;
+mod revocation_delay_bound;
 mod sessions;
 mod stale_session_fencing;
-mod token_age_limit;
 mod token_permissions;
 
 pub(crate) use rejection_counters::{AdmissionError, BadTokens, Source, TokenFault, to_proto};
+pub(crate) use revocation_delay_bound::{LeaderTime, MAX_STAMP_DELAY, MAX_TIMESTAMP_AGE};
 pub(crate) use sessions::{ConnectionId, Sessions};
-pub(crate) use token_age_limit::{LeaderTime, MAX_STAMP_DELAY, MAX_TIMESTAMP_AGE};
 pub(crate) use token_permissions::{AuthContext, Authorization, IoIntent};
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use pflex_proto::{
 
 use super::{
     rejection_counters::{AdmissionError, TokenFault},
-    token_age_limit::LeaderTime,
+    revocation_delay_bound::LeaderTime,
 };
 
 /// Maximum number of used per-IO tokens remembered to detect replays: 16,000 operations a second for a minute, about 50

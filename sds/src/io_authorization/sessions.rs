@@ -128,9 +128,9 @@ impl Sessions {
         Ok(OpenedSession { session, supersedes: retires.then_some((sdc, request.volume)) })
     }
 
-    /// Admits a request that is authentic, in sequence, of the newest generation, and allowed by its token. `verify_mac`
-    /// verifies the request's MAC under the given key. `attached_token` is the per-IO token and operation id, if any (S21).
-    /// Returns the SDC and the authorisation used.
+    /// Admits a request that is authentic, in sequence, of the newest generation, and allowed by its token.
+    /// `verify_mac` verifies the request's MAC under the given key. `attached_token` is the per-IO token and operation
+    /// id, if any (S21). Returns the SDC and the authorisation used.
     ///
     /// # Errors
     /// The reason for the rejection.
@@ -211,7 +211,7 @@ mod tests {
 
     use super::*;
     use crate::io_authorization::{
-        token_age_limit::LeaderTime,
+        revocation_delay_bound::LeaderTime,
         token_permissions::tests::{map, token},
     };
 

@@ -10,7 +10,7 @@ use pflex_proto::{
 
 use super::{
     rejection_counters::{AdmissionError, TokenFault},
-    token_age_limit::LeaderTime,
+    revocation_delay_bound::LeaderTime,
 };
 
 /// The inputs for authorising an IO request, other than its IO token.
@@ -45,7 +45,7 @@ impl Authorization {
     ///
     /// # Errors
     /// If the token is for another client, volume or cluster, is expired or revoked, is too far ahead of this server's
-    /// last MDM timestamp (see `token_freshness`), or is a per-IO token.
+    /// last MDM timestamp (see `revocation_delay_bound`), or is a per-IO token.
     pub(crate) fn new(
         token: Token,
         cluster: ClusterId,

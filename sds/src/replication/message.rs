@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use pflex_proto::ids::{ChunkId, Epoch, Member, PgId, Sequence, Version};
-use pflex_proto::tree::Tree;
+use pflex_proto::layer_tree::Tree;
 
 use super::types::{
     ChunkDelta, ChunkEntry, Extent, LiveLayer, OperationEntry, OperationSnapshot, OrderedWrite, ReservationId, Round,

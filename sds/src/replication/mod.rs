@@ -5,7 +5,8 @@
 //! comments cite each rule at its code. [`Pg::handle`] takes the time and one [`Event`] and appends [`Effect`]s. The
 //! caller, called the driver, owns sockets, timers and the store. `testing::sim` runs whole clusters from a seed.
 //!
-//! Reading order: [`types`], [`input_events`], [`output_effects`], [`message`], then [`pg_replica`] and the roles it dispatches to.
+//! Reading order: [`types`], [`input_events`], [`output_effects`], [`message`], then [`pg_replica`] and the roles it
+//! dispatches to.
 //!
 //! **Invariant:** this module uses no socket, file, clock or randomness.
 //!
@@ -26,7 +27,7 @@ mod rebuild;
 mod scrub;
 mod secondary;
 mod shared_role_state;
-pub mod snapshot_layers;
+pub mod snapshot_layer_types;
 mod testing;
 pub mod types;
 mod write_deduplication;

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use pflex_proto::ids::{ChunkId, Epoch, PgId, Sequence, Version};
-use pflex_proto::tree::{Tree, View};
+use pflex_proto::layer_tree::{Tree, View};
 
 use super::message::Message;
 use super::types::{

@@ -20,7 +20,7 @@ use super::{
     },
     secondary::Secondary,
     shared_role_state::{Cx, ReplicaState},
-    snapshot_layers::MAX_DIVERGENCE,
+    snapshot_layer_types::MAX_DIVERGENCE,
     testing::injected_bugs::{Bug, InjectedBug},
     types::{
         ChunkEntry, ClientKey, CoreConfig, EffectTicket, OperationSnapshot, PgRejection, Recovered, RequestId,

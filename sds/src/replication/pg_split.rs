@@ -36,8 +36,8 @@ impl<D: Clone> Pg<D> {
         self.base.clear_gates();
     }
 
-    /// Returns the state machine of PG `into`, which takes the chunks for which `is_moved` is true. All of this PG's store
-    /// effects must be durable.
+    /// Returns the state machine of PG `into`, which takes the chunks for which `is_moved` is true. All of this PG's
+    /// store effects must be durable.
     pub fn split_off(&mut self, into: PgId, is_moved: impl Fn(ChunkId) -> bool) -> Self {
         let base = &mut self.base;
         let injected = |bug| base.injected.is(bug);

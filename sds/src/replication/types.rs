@@ -7,11 +7,11 @@ use pflex_proto::frame::TraceBytes;
 use pflex_proto::ids::{
     ChunkId, DeviceId, Epoch, LayerId, Member, OperationId, PgId, SdcId, Sequence, Version, VolatilityId, VolumeId,
 };
-use pflex_proto::tree::Tree;
+use pflex_proto::layer_tree::Tree;
 
 pub use super::{
     capacity::block_reservations::ReservationId,
-    snapshot_layers::{Head, LayerBlock, LayerSums, LiveLayer, RunContent, Sums, Trees},
+    snapshot_layer_types::{Head, LayerBlock, LayerSums, LiveLayer, RunContent, Sums, Trees},
 };
 
 /// Nanoseconds of this device's CLOCK_BOOTTIME. Never compared with another machine's.

@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf, sync::Arc};
 
-use pflex_common::{display::size::format_size, wal::WalError};
+use pflex_common::{display::size::format_size, rocksdb_wal_checks::WalError};
 use pflex_proto::{
     codec::CodecError,
     ids::{ChunkId, ClusterId, DeviceId, DeviceUuid, PgId, SdsId, Version},

@@ -18,8 +18,9 @@
 //! A *unit* is a 1 MiB extent of the data area. A *chunk stack* is all layers of one MiB of a volume tree.
 //! PG stands for placement group.
 //!
-//! Reading order: `types`, `error`, `superblock`, `journal`, `chunk_state`, `pg_state`, `space_allocator`, `meta`,
-//! `format_and_open`, `mutations`, `write_pipeline`, `read`, `pg_split`; then `layers` for snapshots.
+//! Reading order: `types`, `error`, `superblock`, `journal`, `in_memory_chunk`, `pg_op_ids_and_versions`,
+//! `space_allocator`, `meta`, `format_and_open`, `mutations`, `write_pipeline`, `read`, `pg_split`; then `layers` for
+//! snapshots.
 
 mod block_bitmap;
 mod error;
@@ -29,8 +30,8 @@ mod journal;
 mod layers;
 mod meta;
 mod mutations;
+mod pg_op_ids_and_versions;
 mod pg_split;
-mod pg_write_tracking;
 mod read;
 mod space_allocator;
 mod superblock;
@@ -71,8 +72,8 @@ use self::{
     in_memory_chunk::Chunk,
     journal::ring_buffer::{Position, Ring},
     meta::Table as MetaTable,
+    pg_op_ids_and_versions::Pg,
     pg_split::PoolSplits,
-    pg_write_tracking::Pg,
     space_allocator::UnitAllocator,
     write_pipeline::{Event, Pipeline},
 };

@@ -26,7 +26,7 @@ use super::{
     error::Poison,
     journal::checkpoint::device_row,
     meta::{Batch, Table, pg_configs::PersistedConfig},
-    pg_write_tracking,
+    pg_op_ids_and_versions,
     types::{ChunkState, Durable},
 };
 
@@ -207,7 +207,7 @@ impl Store {
         let mut rows = Vec::with_capacity(tables.len() + configs.len() + 1);
         for (id, table) in &tables {
             let record = self.pgs.get(id).or_else(|| self.pgs.get(&parent_pg(*id, from))).map_or(0, |pg| pg.record);
-            rows.push((Table::Pgs, pg_write_tracking::row_key(*id), Some(table.encode_row(record))));
+            rows.push((Table::Pgs, pg_op_ids_and_versions::row_key(*id), Some(table.encode_row(record))));
         }
         #[cfg(test)]
         if super::tests::is_injected(super::tests::Bug::SplitCountAlone) {
@@ -216,7 +216,7 @@ impl Store {
         rows.extend(
             configs
                 .iter()
-                .map(|(id, known)| (Table::Configs, pg_write_tracking::row_key(*id), Some(known.encode_row()))),
+                .map(|(id, known)| (Table::Configs, pg_op_ids_and_versions::row_key(*id), Some(known.encode_row()))),
         );
         let row = device_row(self.superblock.generation, self.ring.tail, &split);
         rows.push((Table::Devices, Vec::new(), Some(row)));
@@ -258,7 +258,7 @@ impl Store {
 
     /// Builds the operation table of each PG after the split. Nothing is pending, so the visible and durable tables are
     /// equal. A child PG that already exists keeps its own table and only gains the chunks.
-    fn split_tables(&self, into: PoolPgCount, from: u32) -> BTreeMap<PgId, pg_write_tracking::Operations> {
+    fn split_tables(&self, into: PoolPgCount, from: u32) -> BTreeMap<PgId, pg_op_ids_and_versions::Operations> {
         let mut tables = BTreeMap::new();
         for (id, entry) in self.pgs.iter().filter(|(id, _)| id.pool == into.pool) {
             let children = into.children(*id, from).filter(|child| !self.pgs.contains_key(child));
@@ -271,14 +271,19 @@ impl Store {
         tables
     }
 
-    fn reassign_chunks(&mut self, into: PoolPgCount, from: u32, tables: BTreeMap<PgId, pg_write_tracking::Operations>) {
+    fn reassign_chunks(
+        &mut self,
+        into: PoolPgCount,
+        from: u32,
+        tables: BTreeMap<PgId, pg_op_ids_and_versions::Operations>,
+    ) {
         for (id, table) in tables {
             self.space.release(id);
             match self.pgs.get_mut(&id) {
                 Some(entry) => (entry.visible, entry.durable) = (table.clone(), table),
                 None => {
                     let record = self.pgs.get(&parent_pg(id, from)).map_or(0, |whole| whole.record);
-                    self.pgs.insert(id, pg_write_tracking::Pg::new(record, table));
+                    self.pgs.insert(id, pg_op_ids_and_versions::Pg::new(record, table));
                 }
             }
         }

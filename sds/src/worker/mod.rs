@@ -22,18 +22,18 @@
 //! itself awaits the disk only to split PGs and to stop.
 
 mod commands_and_reports;
+mod data_thread_context;
 mod device_handle;
 mod event_loop;
 mod gc;
 mod io;
+mod mdm_recovery_records;
 mod network;
 mod peers;
 mod pg;
 mod pg_split;
-mod recovery;
 mod resync_throttle;
 mod scrub_scheduler;
-mod shared_env;
 mod snapshot;
 mod spawn_thread;
 mod stats;

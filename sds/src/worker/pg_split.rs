@@ -13,8 +13,8 @@ use pflex_common::map::PoolInfo;
 use pflex_proto::ids::PgId;
 
 use super::{
-    pg::apply_configs::ConfigStager, recovery::persist_pg_configs::PersistedConfigs, scrub_scheduler::ScrubScheduler,
-    shared_env::Env,
+    data_thread_context::Env, mdm_recovery_records::persist_pg_configs::PersistedConfigs,
+    pg::configs_from_cluster_map::ConfigStager, scrub_scheduler::ScrubScheduler,
 };
 use crate::store::{self, PersistedConfig, PoolPgCount, Store};
 

@@ -69,8 +69,8 @@ impl ResyncThrottle {
         }
     }
 
-    /// Returns how many of the device's `total_units` units are withheld from clients, so that replicas lost elsewhere can be
-    /// rebuilt here.
+    /// Returns how many of the device's `total_units` units are withheld from clients, so that replicas lost elsewhere
+    /// can be rebuilt here.
     pub(super) fn spare_units(&self, total_units: u32) -> usize {
         (u64::from(total_units) * u64::from(self.policy.spare_percent) / 100) as usize
     }

@@ -16,7 +16,7 @@ use pflex_proto::{
     ids::{ChunkId, PgId},
 };
 
-use super::{pg::table::PgTable, pg_split::PgSplit, shared_env::Env};
+use super::{data_thread_context::Env, pg::table::PgTable, pg_split::PgSplit};
 use crate::{
     replication::{Event, ScrubOutcome, Time},
     store::{PoolPgCount, Store, parent_pg},

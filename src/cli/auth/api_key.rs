@@ -9,7 +9,7 @@ use super::user::{RoleArg, role_name};
 use crate::{
     cli::{
         CommandEnv, Target,
-        shared::{name_lookup::expect_one, watch_flags::ViewArgs},
+        shared::{id_to_name_lookup::expect_one, watch_and_stale_flags::ViewArgs},
     },
     confirm::{ConfirmArgs, run_confirmed},
     error::Failure,

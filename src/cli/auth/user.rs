@@ -12,7 +12,7 @@ use pflex_proto::{
 use crate::{
     cli::{
         CommandEnv, Target,
-        shared::{name_lookup::expect_one, watch_flags::ViewArgs},
+        shared::{id_to_name_lookup::expect_one, watch_and_stale_flags::ViewArgs},
     },
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},

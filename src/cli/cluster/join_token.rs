@@ -13,7 +13,7 @@ use pflex_proto::{
 
 use super::CommandEnv;
 use crate::{
-    cli::{help::name_completion::NameKind, shared::watch_flags::ViewArgs},
+    cli::{help::name_completion::NameKind, shared::watch_and_stale_flags::ViewArgs},
     confirm::{ConfirmArgs, run_confirmed},
     daemon::Certificates,
     error::{Exit, Failure},

@@ -13,7 +13,7 @@ mod upgrade_check;
 
 use std::{path::PathBuf, time::Duration};
 
-use super::{CommandEnv, Target, help::name_completion::NameKind, shared::watch_flags::ViewArgs};
+use super::{CommandEnv, Target, help::name_completion::NameKind, shared::watch_and_stale_flags::ViewArgs};
 use crate::{
     confirm::ConfirmArgs,
     error::Failure,

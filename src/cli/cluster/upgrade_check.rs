@@ -12,7 +12,7 @@ use pflex_proto::pb::{ClusterStatus, ComponentKind, Pool, admin_client::AdminCli
 
 use super::{CommandEnv, LONG_TIMEOUT, fetch_status};
 use crate::{
-    cli::shared::name_lookup::list_all,
+    cli::shared::id_to_name_lookup::list_all,
     error::{Exit, Failure},
     mdm_client::{Freshness, mdm_read},
     output::{Document, Record},

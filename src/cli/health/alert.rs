@@ -5,7 +5,7 @@ use clap::{Subcommand, ValueEnum};
 use serde_json::{Value as Json, json};
 
 use crate::{
-    cli::{CommandEnv, Target, shared::watch_flags::ViewArgs},
+    cli::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs},
     console_client::Console,
     error::{Exit, Failure},
     output::{Document, Record},

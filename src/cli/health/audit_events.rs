@@ -5,7 +5,7 @@ use pflex_common::{input::Since, monotonic_and_log_time::wall_ms};
 use pflex_proto::pb::{Event, ListEventsRequest, insight_client::InsightClient};
 
 use crate::{
-    cli::{CommandEnv, Target, shared::watch_flags::ViewArgs},
+    cli::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs},
     error::Failure,
     mdm_client::mdm_read,
     output::{Document, Record, Value},

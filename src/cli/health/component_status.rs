@@ -8,7 +8,7 @@ use pflex_proto::pb::{
 
 use super::component_columns;
 use crate::{
-    cli::{CommandEnv, Target, shared::watch_flags::ViewArgs},
+    cli::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs},
     error::{Exit, Failure},
     mdm_client::mdm_read,
     output::{Document, Record, Value},

@@ -3,7 +3,7 @@
 use pflex_proto::pb::{Limit, LimitsRequest, insight_client::InsightClient};
 
 use crate::{
-    cli::{CommandEnv, Target, shared::watch_flags::ViewArgs},
+    cli::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs},
     error::Failure,
     mdm_client::mdm_read,
     output::{Document, Record, Value},

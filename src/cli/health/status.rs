@@ -18,7 +18,7 @@ use super::component_columns;
 use crate::{
     cli::{
         CommandEnv, Target, cluster,
-        shared::{name_lookup, watch_flags::ViewArgs},
+        shared::{id_to_name_lookup, watch_and_stale_flags::ViewArgs},
     },
     daemon_probe::{self, ProbeResult},
     error::{Exit, Failure},
@@ -85,7 +85,7 @@ pub(crate) fn is_healthy(status: &ClusterStatus) -> bool {
 
 /// Lists the storage servers. Their `alive` flag shows a failure within 3 s; their health status takes 10 s or more.
 async fn servers(session: &Session, fresh: Freshness) -> Result<Vec<Sds>, Failure> {
-    let reply = mdm_read!(session, "list servers", fresh, AdminClient.list_sds(name_lookup::list_all(fresh)))?;
+    let reply = mdm_read!(session, "list servers", fresh, AdminClient.list_sds(id_to_name_lookup::list_all(fresh)))?;
     Ok(reply.sds.into_iter().filter_map(|row| row.sds).collect())
 }
 

@@ -4,7 +4,7 @@ use pflex_common::display::{escape, state_label};
 use pflex_proto::pb::{Cause, Explanation, WhyRequest, insight_client::InsightClient};
 
 use crate::{
-    cli::{CommandEnv, Target, shared::watch_flags::ViewArgs},
+    cli::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs},
     error::Failure,
     mdm_client::mdm_read,
     output::{self, Document, Format, Record, Value},

@@ -8,7 +8,7 @@ use pflex_common::net::TlsContext;
 use pflex_proto::pb::{admin_client::AdminClient, snapshots_client::SnapshotsClient, topology_client::TopologyClient};
 
 use crate::{
-    cli::{Target, shared::name_lookup::list_all},
+    cli::{Target, shared::id_to_name_lookup::list_all},
     error::Failure,
     mdm_client::{Freshness, Session, mdm_read},
     trace_context::Trace,

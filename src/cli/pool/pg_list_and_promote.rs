@@ -14,8 +14,8 @@ use crate::{
         CommandEnv, Target,
         help::name_completion::NameKind,
         shared::{
-            name_lookup::{Names, list_all},
-            watch_flags::ViewArgs,
+            id_to_name_lookup::{Names, list_all},
+            watch_and_stale_flags::ViewArgs,
         },
     },
     confirm::{ConfirmArgs, run_confirmed},

@@ -7,7 +7,7 @@ use pflex_proto::pb::{PoolRow, SetPgCountRequest, admin_client::AdminClient};
 use crate::{
     cli::{
         CommandEnv,
-        shared::name_lookup::{expect_one, list_named},
+        shared::id_to_name_lookup::{expect_one, list_named},
     },
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read, mdm_write},

@@ -8,7 +8,7 @@ use pflex_proto::pb::{
 };
 
 use crate::{
-    cli::{CommandEnv, shared::name_lookup::Names},
+    cli::{CommandEnv, shared::id_to_name_lookup::Names},
     confirm,
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read, mdm_write},

@@ -15,7 +15,7 @@ use crate::{
         CommandEnv, Target,
         health::component_columns::age,
         help::name_completion::NameKind,
-        shared::{name_lookup::list_named, watch_flags::ViewArgs},
+        shared::{id_to_name_lookup::list_named, watch_and_stale_flags::ViewArgs},
     },
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read, mdm_write},

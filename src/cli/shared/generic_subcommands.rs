@@ -4,8 +4,8 @@
 use pflex_proto::pb::{DeleteRequest, ListRequest, RenameKind, RenameObjectRequest, topology_client::TopologyClient};
 
 use super::{
-    name_lookup::{expect_one, list_all, list_named},
-    watch_flags::ViewArgs,
+    id_to_name_lookup::{expect_one, list_all, list_named},
+    watch_and_stale_flags::ViewArgs,
 };
 use crate::{
     cli::CommandEnv,

@@ -3,8 +3,8 @@
 //! A snapshot is a volume named `VOLUME@NAME`, so `pflex volume` maps, renames and clones it.
 
 mod create;
+mod restore_deleted_volume;
 pub(super) mod schedule;
-mod undelete;
 
 use std::time::Duration;
 
@@ -18,11 +18,11 @@ use super::{
     CommandEnv, Target,
     help::name_completion::NameKind,
     shared::{
-        name_lookup::{Names, expect_one, list_named},
-        watch_flags::ViewArgs,
+        id_to_name_lookup::{Names, expect_one, list_named},
+        watch_and_stale_flags::ViewArgs,
     },
     transfer::snapshot_diff,
-    volume::space_usage,
+    volume::space_usage_columns,
 };
 use crate::{
     confirm::{ConfirmArgs, run_confirmed},
@@ -136,7 +136,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 let SnapshotsReply { snapshots, levels, .. } =
                     fetch_all_pages(&session, fresh, volume.as_deref().unwrap_or_default(), group).await?;
                 let with_details = |(record, snapshot): (Record, &Volume)| {
-                    space_usage::with_allocation(record, snapshot).wide(
+                    space_usage_columns::with_allocation(record, snapshot).wide(
                         "level",
                         "LEVEL",
                         levels.get(&snapshot.id).map(|level| level + 1),
@@ -151,7 +151,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             view.show(env, async || {
                 let snapshot = find(&session, view.freshness(), &snapshot).await?;
                 let record = record(&snapshot, &Names::sdcs(&session, view.freshness()).await?);
-                Ok(Document::One(space_usage::with_usage(record, &session, view.freshness(), &snapshot).await?))
+                Ok(Document::One(space_usage_columns::with_usage(record, &session, view.freshness(), &snapshot).await?))
             })
             .await
         }
@@ -255,8 +255,8 @@ async fn delete(
 async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Result<(), Failure> {
     let RestoreArgs { snapshot, to, safety_name, while_mapped, confirm } = args;
     let found = find(session, FRESH, &snapshot).await?;
-    if to.is_none() && undelete::is_volume_deleted(session, &found).await? {
-        return undelete::run(env, session, found, confirm).await;
+    if to.is_none() && restore_deleted_volume::is_volume_deleted(session, &found).await? {
+        return restore_deleted_volume::run(env, session, found, confirm).await;
     }
     let target = to.clone().unwrap_or_else(|| volume_of(&found));
     let action = format!("replace the content of volume {target} with that of {snapshot}");

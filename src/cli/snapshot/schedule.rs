@@ -16,8 +16,8 @@ use crate::{
         help::name_completion::NameKind,
         shared::{
             generic_subcommands::{self, ObjectKind},
-            name_lookup::{expect_one, freshness, list_named},
-            watch_flags::ViewArgs,
+            id_to_name_lookup::{expect_one, freshness, list_named},
+            watch_and_stale_flags::ViewArgs,
         },
     },
     confirm::{ConfirmArgs, run_confirmed},

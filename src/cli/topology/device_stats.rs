@@ -7,8 +7,8 @@ use crate::{
     cli::{
         CommandEnv,
         shared::{
-            name_lookup::{list_all, list_named},
-            watch_flags::ViewArgs,
+            id_to_name_lookup::{list_all, list_named},
+            watch_and_stale_flags::ViewArgs,
         },
     },
     daemon_probe,

@@ -9,8 +9,8 @@ use crate::{
         help::name_completion::NameKind,
         shared::{
             generic_subcommands::{self, ObjectKind},
-            name_lookup::freshness,
-            watch_flags::ViewArgs,
+            id_to_name_lookup::freshness,
+            watch_and_stale_flags::ViewArgs,
         },
     },
     confirm::ConfirmArgs,

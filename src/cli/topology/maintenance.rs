@@ -14,7 +14,7 @@ use crate::{
     cli::{
         CommandEnv,
         help::name_completion::NameKind,
-        shared::name_lookup::{expect_one, list_named},
+        shared::id_to_name_lookup::{expect_one, list_named},
     },
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read, mdm_write},

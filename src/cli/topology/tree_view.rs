@@ -12,7 +12,7 @@ use crate::{
     cli::{
         CommandEnv, Target,
         health::component_columns,
-        shared::{name_lookup::list_all, watch_flags::ViewArgs},
+        shared::{id_to_name_lookup::list_all, watch_and_stale_flags::ViewArgs},
     },
     error::Failure,
     mdm_client::{Freshness, Session, mdm_read},

@@ -17,7 +17,7 @@ use pflex_proto::{
 use super::{FRESH, import::volumes_with_label, temporary_mapping::unmap};
 use crate::{
     cli::{
-        shared::name_lookup::{list_all, list_named},
+        shared::id_to_name_lookup::{list_all, list_named},
         snapshot,
         topology::sdc_stats::connections,
     },

@@ -12,11 +12,11 @@ use std::{
 use pflex_common::registration::is_legal_name;
 use pflex_proto::{
     id_in_place_of_name::by_id,
+    layer_tree::TreeError,
     pb::{
         self, Access, EntityKind, Volume, admin_client::AdminClient, properties_client::PropertiesClient,
         relocation_client::RelocationClient, snapshots_client::SnapshotsClient,
     },
-    tree::TreeError,
 };
 
 use super::{
@@ -24,7 +24,7 @@ use super::{
     abandoned_import_cleanup::{self, PREFIX, TARGET_LABEL},
     export::origin,
     export_format::{Header, Origin},
-    incremental_import_chain::{self, ExportFile},
+    import_input_files::{self, ExportFile},
     nbd_client::{BATCH, Disk},
     sdc_connection::{Client, ClientArgs},
 };
@@ -59,7 +59,7 @@ pub(in crate::cli) struct Args {
 
 pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume, Failure> {
     let Args { name, files, pool, key_file, client } = args;
-    let chain = incremental_import_chain::read(files, &name).await?;
+    let chain = import_input_files::read(files, &name).await?;
     let client = Client::choose(session, client).await?;
     abandoned_import_cleanup::remove_abandoned(session, &name).await?;
     let volume = create(session, &chain[0].header, pool, key_file.as_deref()).await?;

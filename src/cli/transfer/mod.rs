@@ -8,7 +8,7 @@ mod cleanup_on_signal;
 pub(super) mod export;
 mod export_format;
 pub(super) mod import;
-mod incremental_import_chain;
+mod import_input_files;
 pub(crate) mod nbd_client;
 mod sdc_connection;
 pub(super) mod snapshot_diff;

@@ -20,7 +20,7 @@ use tokio_rustls::{
 
 use super::{FRESH, nbd_client::Disk, temporary_mapping};
 use crate::{
-    cli::{help::name_completion::NameKind, shared::name_lookup::list_named},
+    cli::{help::name_completion::NameKind, shared::id_to_name_lookup::list_named},
     error::{Exit, Failure},
     mdm_client::{Session, mdm_read},
 };

@@ -8,7 +8,7 @@ use pflex_proto::pb::{
 
 use super::{CommandEnv, Rights, find};
 use crate::{
-    cli::shared::name_lookup::{expect_one, list_named},
+    cli::shared::id_to_name_lookup::{expect_one, list_named},
     error::Failure,
     mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Document, Record},

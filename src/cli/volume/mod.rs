@@ -2,12 +2,12 @@
 
 mod chunk_placement;
 mod map_and_access_limit;
+mod move_and_flatten;
 mod output_record;
 mod risky_config_warnings;
 mod rotate_key;
-pub(super) mod space_usage;
+pub(super) mod space_usage_columns;
 mod unmap;
-mod volume_move;
 mod wait_until_mapped;
 
 use std::{
@@ -30,8 +30,8 @@ use super::{
     CommandEnv, Target,
     help::name_completion::NameKind,
     shared::{
-        name_lookup::{expect_one, list_all, list_named},
-        watch_flags::ViewArgs,
+        id_to_name_lookup::{expect_one, list_all, list_named},
+        watch_and_stale_flags::ViewArgs,
     },
     snapshot,
     transfer::{export, import},
@@ -143,10 +143,10 @@ pub(super) enum Verb {
     },
     /// Move a volume and its snapshots to another pool, online.
     #[command(after_help = "Example:\n  pflex volume move db --pool fast --wait")]
-    Move(volume_move::MoveArgs),
+    Move(move_and_flatten::MoveArgs),
     /// Give a clone its own copy of the data that it shares with other volumes, online.
     #[command(after_help = "Example:\n  pflex volume flatten db-test --wait")]
-    Flatten(volume_move::FlattenArgs),
+    Flatten(move_and_flatten::FlattenArgs),
     /// Map a volume to a client, which serves it as an NBD export of the same name. Mapping it again changes only the
     /// given options.
     #[command(after_help = "Example:\n  pflex volume map db sdc1 --access ro")]
@@ -267,8 +267,8 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             risky_config_warnings::warn_if_overcommitted(&session, &volume).await;
             print(env, &session, &volume).await
         }
-        Verb::Move(args) => volume_move::move_volume(env, &session, args).await,
-        Verb::Flatten(args) => volume_move::flatten(env, &session, args).await,
+        Verb::Move(args) => move_and_flatten::move_volume(env, &session, args).await,
+        Verb::Flatten(args) => move_and_flatten::flatten(env, &session, args).await,
         Verb::List { view } => {
             view.show(env, async || {
                 let fresh = view.freshness();
@@ -277,8 +277,10 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 reply.volumes.retain(|volume| volume.snapshot_of == 0);
                 let without_data = reply.volumes.iter().filter(|volume| volume.without_data);
                 warn_without_data(without_data.map(|volume| volume.name.as_str()));
-                let records =
-                    reply.volumes.iter().map(|volume| space_usage::with_allocation(names.record(volume), volume));
+                let records = reply
+                    .volumes
+                    .iter()
+                    .map(|volume| space_usage_columns::with_allocation(names.record(volume), volume));
                 Ok(Document::List("volumes", records.collect()))
             })
             .await
@@ -288,7 +290,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 let fresh = view.freshness();
                 let volume = find(&session, fresh, "show", &name).await?;
                 let record = Lookup::load(&session, fresh).await?.record(&volume);
-                Ok(Document::One(space_usage::with_usage(record, &session, fresh, &volume).await?))
+                Ok(Document::One(space_usage_columns::with_usage(record, &session, fresh, &volume).await?))
             })
             .await
         }

@@ -4,7 +4,7 @@ use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{Access, Mapping, TokenMode, Volume};
 
 use crate::{
-    cli::shared::name_lookup::Names,
+    cli::shared::id_to_name_lookup::Names,
     error::Failure,
     mdm_client::{Freshness, Session},
     output::{Record, Value},

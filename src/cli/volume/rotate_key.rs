@@ -19,7 +19,7 @@ use pflex_proto::pb::{
 
 use super::{CommandEnv, NameKind, find, key_failure};
 use crate::{
-    cli::shared::name_lookup::list_all,
+    cli::shared::id_to_name_lookup::list_all,
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Document, Record},

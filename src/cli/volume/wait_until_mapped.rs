@@ -12,7 +12,7 @@ use pflex_proto::pb::{Addresses, Volume, admin_client::AdminClient};
 
 use crate::{
     cli::{
-        shared::name_lookup::{expect_one, list_named},
+        shared::id_to_name_lookup::{expect_one, list_named},
         transfer::nbd_client,
     },
     daemon_probe::{self, ProbeResult},

@@ -1,7 +1,7 @@
 //! Checks a daemon's configuration without starting it.
 //!
-//! The check uses the daemon's own parser, so the two cannot disagree. [`key_line_numbers`] finds line numbers, [`problem_messages`]
-//! formats errors, and [`warnings`] reports valid settings that look wrong on this host.
+//! The check uses the daemon's own parser, so the two cannot disagree. [`key_line_numbers`] finds line numbers,
+//! [`problem_messages`] formats errors, and [`warnings`] reports valid settings that look wrong on this host.
 
 mod key_line_numbers;
 mod problem_messages;

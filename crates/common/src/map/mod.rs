@@ -1,6 +1,6 @@
 //! The cluster map as SDSs, SDCs and tools know it: validated types, whole updates, and the task that keeps it fresh.
 
-mod client_subset;
+mod client_cached_subset;
 mod cluster_map;
 mod cow_table;
 pub mod id_ranges;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use pflex_proto::{
     ids::{LayerId, PoolId, Revision, VolumeId, VtreeId},
+    layer_tree::{Move, Tree},
     pb,
     pg_config::MalformedMessage,
-    tree::{Move, Tree},
 };
 
 use super::ClusterMap;

@@ -29,7 +29,7 @@ use tonic::{codegen::tokio_stream, transport::server::Connected};
 
 use super::{
     connection_slots::{ConnectionSlot, ConnectionSlots},
-    peer_identity::Peer,
+    peer_address_and_uid::Peer,
     plaintext_shutoff::{Registration, Traffic},
     tls_context::TlsContext,
 };

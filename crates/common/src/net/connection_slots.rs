@@ -106,7 +106,7 @@ impl ConnectionSlots {
 
 impl fmt::Debug for ConnectionSlots {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Slots").finish_non_exhaustive()
+        f.debug_struct("ConnectionSlots").finish_non_exhaustive()
     }
 }
 

@@ -16,7 +16,7 @@ mod fetch_health_or_metrics;
 mod grpc_channel;
 mod integrity_cipher_suite;
 mod listen;
-mod peer_identity;
+mod peer_address_and_uid;
 mod plaintext_shutoff;
 #[cfg(test)]
 mod tests;
@@ -31,6 +31,6 @@ pub use endpoint::{ConnectError, Endpoint, ParseEndpointError, connect_data, ser
 pub use fetch_health_or_metrics::fetch_page;
 pub use grpc_channel::connect_lazy;
 pub use listen::{ListenError, incoming, incoming_with_limits, listen};
-pub use peer_identity::Peer;
+pub use peer_address_and_uid::Peer;
 pub use plaintext_shutoff::PlaintextStream;
 pub use tls_context::TlsContext;

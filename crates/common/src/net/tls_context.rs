@@ -27,7 +27,7 @@ use super::{
     certificate_problem::{CertificateProblem, ProblemLog},
     certificate_verifier::{ExpectedPeer, TrustStore},
     endpoint::Endpoint,
-    peer_identity::Peer,
+    peer_address_and_uid::Peer,
     plaintext_shutoff::{PlaintextStream, Registration, Registry, Traffic},
 };
 use crate::{
@@ -197,8 +197,8 @@ impl TlsContext {
         Self { client_auth: ClientAuth::Never, ..self.clone() }
     }
 
-    /// Installs the certificate, key and CAs in `dir` (file names as in [`crate::tls_pem_files`]). The certificate serves as both
-    /// client and server certificate. Call again to change the TLS mode at run time.
+    /// Installs the certificate, key and CAs in `dir` (file names as in [`crate::tls_pem_files`]). The certificate
+    /// serves as both client and server certificate. Call again to change the TLS mode at run time.
     ///
     /// # Errors
     /// When a file is missing or invalid.

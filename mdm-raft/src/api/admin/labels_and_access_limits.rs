@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 use crate::{
     api::{Api, error},
     command::{Body, proto},
-    reconciler::snapshot::schedules::run_history::is_reserved,
+    reconciler::snapshot::schedules::persisted_run_state::is_reserved,
     state::{State, model::Properties},
 };
 

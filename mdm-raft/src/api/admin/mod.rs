@@ -4,7 +4,7 @@
 mod labels_and_access_limits;
 mod list_objects;
 mod pool_replica_count;
-mod token_revocation;
+mod token_revocation_wait;
 mod usage_and_fit_check;
 mod volumes;
 

@@ -6,7 +6,7 @@ pub(super) mod end_expired_streams;
 pub(super) mod io_tokens;
 pub(super) mod login_throttle;
 pub(super) mod password_hashing;
-pub(super) mod rejected_tokens;
+pub(super) mod rejected_io_token_counts;
 #[cfg(test)]
 pub(super) mod tests;
 pub(super) mod users;

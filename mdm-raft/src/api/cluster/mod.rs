@@ -1,7 +1,7 @@
 //! The cluster as a whole: status, MDM membership, component registration and log filters.
 
-pub(super) mod advertised_address;
-pub(super) mod discovery;
+pub(super) mod component_registry;
 pub(super) mod log_filter;
 pub(super) mod membership;
+pub(super) mod sds_address_check;
 pub(super) mod status_and_admin_service;

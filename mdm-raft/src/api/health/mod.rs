@@ -2,5 +2,5 @@
 
 pub(super) mod events_why_settings;
 pub(super) mod heartbeats;
-pub(super) mod metric_samples;
+pub(super) mod metric_history_service;
 pub(super) mod stalls;

@@ -1,10 +1,10 @@
 //! Watching the cluster map: a full map, or the updates since a revision, and then every update in order.
 //!
 //! `feed` encodes committed changes once for all watchers and keeps the latest in a ring; `watcher` sends them to one
-//! client; `grpc_service` writes the pre-encoded bytes. A change costs one copy of its bytes per watcher, and a watcher
-//! that stops reading holds only its few queued replies.
+//! client; `pre_encoded_grpc_service` writes the pre-encoded bytes. A change costs one copy of its bytes per watcher,
+//! and a watcher that stops reading holds only its few queued replies.
 
-mod grpc_service;
+mod pre_encoded_grpc_service;
 mod update_ring_buffer;
 mod watcher;
 
@@ -18,8 +18,8 @@ use tonic::{Request, Response, Status};
 
 use super::{Api, error};
 use crate::raft::MemberStatus;
-pub(super) use grpc_service::MapService;
-use grpc_service::Replies;
+pub(super) use pre_encoded_grpc_service::MapService;
+use pre_encoded_grpc_service::Replies;
 pub use update_ring_buffer::MapFeed;
 use watcher::Watcher;
 
@@ -62,7 +62,7 @@ impl Api {
                 RETRY_MS,
             ));
         };
-        let (sender, replies) = grpc_service::channel();
+        let (sender, replies) = pre_encoded_grpc_service::channel();
         tokio::spawn(Watcher::new(sender, self.clone(), from, is_server, slot).run());
         Ok(Response::new(replies))
     }

@@ -26,7 +26,7 @@ use crate::{
     api::state_to_protobuf,
     raft::{RaftGroup, group::Committed},
     state::{MapChange, MapEvent},
-    tokio_watch_helpers::Watched,
+    watch_read_without_guard::Watched,
 };
 
 /// How many cluster map updates are kept for watchers that reconnect. A reconnect takes seconds, in which a busy

@@ -12,10 +12,10 @@ use tonic::Status;
 
 use super::{
     RETRY_MS,
-    grpc_service::{MAX_QUEUED_REPLIES, Reply, Sender},
+    pre_encoded_grpc_service::{MAX_QUEUED_REPLIES, Reply, Sender},
     update_ring_buffer::encode,
 };
-use crate::{api::Api, raft::group::Members, state::State, tokio_watch_helpers::Watched};
+use crate::{api::Api, raft::group::Members, state::State, watch_read_without_guard::Watched};
 
 /// The interval of progress messages, by which a client detects a dead connection and knows that an unchanged map is
 /// current.

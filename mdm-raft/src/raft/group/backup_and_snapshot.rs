@@ -5,7 +5,7 @@ use std::{io, time::Duration};
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 use super::Group;
-use crate::raft::error::StoreError;
+use crate::raft::store_error::StoreError;
 
 /// Timeout for building a Raft snapshot. The largest cluster takes seconds, but the disk may be busy.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,7 +10,7 @@ use pflex_common::monotonic_and_log_time::MAX_QUORUM_ACK_AGE;
 use super::Group;
 use crate::{
     raft::{openraft_types::TypeConfig, state_store::StateStore},
-    tokio_watch_helpers::pick,
+    watch_read_without_guard::pick,
 };
 
 /// This MDM's leadership state, taking quorum acknowledgements into account.

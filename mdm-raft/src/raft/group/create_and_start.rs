@@ -17,18 +17,18 @@ use tokio::{net::TcpListener, runtime::Runtime, sync::Semaphore, task::JoinHandl
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Group, GroupConfig, Inner, batcher::Batcher, disk_reserve, election_eligibility::Elections, finish_joint_consensus,
-    leader, shutdown,
+    Group, GroupConfig, Inner, batcher::Batcher, disk_reserve_task, election_eligibility::Elections,
+    finish_joint_consensus, leader_and_members_watch, shutdown,
 };
 use crate::raft::{
     DiskSpace, SpaceLevel, durable_fs,
-    error::StoreError,
     log_store::LogStore,
     network::{
         PeerFactory, PeerService, quorum_contact::QuorumContact, removal_notice::RemovalNotice,
         stale_disk_vote_guard::RollbackCheck,
     },
     state_store::StateStore,
+    store_error::StoreError,
     store_identity::{self, Phase, StoreIdentity},
 };
 
@@ -173,7 +173,8 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
             tracing::error!("the Raft port failed: {error}");
         }
     });
-    let (leader, members) = leader::watch(&raft, runtime.handle(), stop.clone(), config.fatal.clone());
+    let (leader, members) =
+        leader_and_members_watch::watch(&raft, runtime.handle(), stop.clone(), config.fatal.clone());
     // These probes omit this MDM's last log id, so a peer that has not applied this MDM's addition may report it as
     // removed. A separate `RemovalNotice` discards such reports.
     let peers = PeerFactory::new(identity, config.fault_injector.clone(), RemovalNotice::default(), &config.tls);
@@ -207,7 +208,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         stop: stop.clone(),
         runtime: Mutex::new(runtime.into_runtime()),
     });
-    tasks.spawn(disk_reserve::maintain_reserve(dir.to_path_buf(), stop.clone()));
+    tasks.spawn(disk_reserve_task::maintain_reserve(dir.to_path_buf(), stop.clone()));
     tasks.spawn(finish_joint_consensus::run(Arc::downgrade(&group), group.raft.clone(), stop));
     Ok(Group(group))
 }

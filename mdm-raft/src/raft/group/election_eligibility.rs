@@ -1,5 +1,5 @@
 //! Decides when this member may start elections: not after its removal from the Raft group, and not during the rollback
-//! check after startup, while it may lack entries that it acknowledged (`network::rollback_check`).
+//! check after startup, while it may lack entries that it acknowledged (`network::stale_disk_vote_guard`).
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ use crate::{
         openraft_types::TypeConfig,
         state_store::{SharedState, StateStore},
     },
-    tokio_watch_helpers::pick,
+    watch_read_without_guard::pick,
 };
 
 /// Poll interval while a restarted MDM checks whether its Raft log was rolled back.

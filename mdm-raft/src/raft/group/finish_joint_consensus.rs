@@ -21,7 +21,7 @@ use crate::{
         openraft_types::{LogId, TypeConfig},
         state_store::StateStore,
     },
-    tokio_watch_helpers::pick,
+    watch_read_without_guard::pick,
 };
 
 /// How often the leader checks for a membership change that was abandoned in joint consensus.

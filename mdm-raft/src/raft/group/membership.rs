@@ -18,7 +18,7 @@ use pflex_proto::ids::MdmId;
 use super::{Group, LeaderInfo};
 use crate::{
     raft::openraft_types::{LogId, MdmNode, TypeConfig},
-    tokio_watch_helpers::pick,
+    watch_read_without_guard::pick,
 };
 
 /// Timeout of a Raft membership change, which commits two entries. Without a quorum the caller should get an error
@@ -182,8 +182,8 @@ impl Group {
         }
     }
 
-    /// Waits up to `max_wait` until member `id` is within `lag` entries of the Raft log's current end, and returns how many
-    /// it still lacks. Later entries do not count, because under load every MDM is a batch or two behind.
+    /// Waits up to `max_wait` until member `id` is within `lag` entries of the Raft log's current end, and returns how
+    /// many it still lacks. Later entries do not count, because under load every MDM is a batch or two behind.
     pub async fn wait_for_log(&self, id: MdmId, lag: u64, max_wait: Duration) -> u64 {
         let mut metrics = self.0.raft.metrics();
         let target = self.status().last_log.unwrap_or(0);

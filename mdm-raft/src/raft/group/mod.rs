@@ -8,13 +8,13 @@ mod batcher;
 mod check_quorum;
 mod config;
 mod create_and_start;
-mod disk_reserve;
+mod disk_reserve_task;
 mod election_eligibility;
 mod finish_joint_consensus;
-mod leader;
+mod leader_and_members_watch;
 mod linearizable_read;
-mod member_status;
 mod membership;
+mod own_membership_status;
 mod propose;
 mod shutdown;
 
@@ -38,27 +38,27 @@ use tokio_util::sync::CancellationToken;
 pub use super::{replicated_clock::TooFarAhead, state_store::Committed};
 pub use config::GroupConfig;
 pub use create_and_start::OpenError;
-pub use leader::{LeaderInfo, LeaderView, Members};
+pub use leader_and_members_watch::{LeaderInfo, LeaderView, Members};
 pub use linearizable_read::ReadError;
-pub use member_status::MemberStatus;
 pub use membership::{GroupStatus, MembershipError, Role};
+pub use own_membership_status::MemberStatus;
 use pflex_proto::ids::{ClusterGeneration, LogTime, Revision};
 pub use propose::{MAX_PROPOSALS, ProposeError};
 
 use super::{
-    error::StoreError,
     log_store::{SyncCount, SyncCounter},
     network::{quorum_contact::QuorumContact, removal_notice::RemovalNotice, stale_disk_vote_guard::RollbackCheck},
     openraft_types::{MdmNode, TypeConfig, log_id},
+    proposal_trace_timings::{StageLatencies, StageTimings},
     snapshot::SnapshotStore,
-    stage_timings::{StageLatencies, StageTimings},
     state_store::{SharedState, StateStore},
+    store_error::StoreError,
     store_from_backup::{self, InitialPosition},
     store_identity::StoreIdentity,
 };
 use crate::{
     state::{RestoredState, State},
-    tokio_watch_helpers::Watched,
+    watch_read_without_guard::Watched,
 };
 
 /// The local member of the Raft group. Clones share it.
@@ -203,7 +203,7 @@ impl Group {
         self.0.shared.generation()
     }
 
-    /// Whether the rollback check after startup is still running (`network::rollback_check`). While it is, pass
+    /// Whether the rollback check after startup is still running (`network::stale_disk_vote_guard`). While it is, pass
     /// callers' revisions to [`record_seen_revision`](Self::record_seen_revision), which reveals whether this member's
     /// files are stale.
     pub fn is_checking_rollback(&self) -> bool {

@@ -19,7 +19,8 @@ use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 
 use crate::raft::{
-    abort_on_store_failure::FatalHook, error::StoreError, openraft_types::TypeConfig, stage_timings::StageTimings,
+    abort_on_store_failure::FatalHook, openraft_types::TypeConfig, proposal_trace_timings::StageTimings,
+    store_error::StoreError,
 };
 
 /// Makes everything written to the write-ahead log so far durable.

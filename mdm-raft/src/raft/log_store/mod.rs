@@ -5,7 +5,7 @@
 //! is the batching window; there is no timer.
 //!
 //! Column family `log`: index as u64 big-endian -> `Entry`. Column family `meta`: `header`, `vote`, `committed`,
-//! `purged`. All values are checksummed records (`codec::seal`).
+//! `purged`. All values are checksummed records (`record_codec::seal`).
 //!
 //! Invariants:
 //! - what is on disk is a prefix of what was written: votes, entries, truncations share one write-ahead log;
@@ -27,14 +27,14 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use pflex_common::wal::SyncMark;
+use pflex_common::rocksdb_wal_checks::SyncMark;
 use rocksdb::{BoundColumnFamily, DBWithThreadMode, MultiThreaded};
 
 use super::{
     abort_on_store_failure::FatalHook,
-    error::StoreError,
     openraft_types::{LogId, Vote},
-    stage_timings::StageTimings,
+    proposal_trace_timings::StageTimings,
+    store_error::StoreError,
     store_identity::StoreIdentity,
 };
 use group_commit::Flusher;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use pflex_common::wal::{self, SyncMark};
+use pflex_common::rocksdb_wal_checks::{self, SyncMark};
 use pflex_proto::ids::{ClusterId, MdmId, StoreUuid};
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBRecoveryMode, IteratorMode, Options, WriteBatch, WriteOptions,
@@ -13,9 +13,9 @@ use crate::{
     pb::pflex::mdm::raft::v1 as pb,
     raft::{
         durable_fs,
-        error::StoreError,
         openraft_types::{LogId, Vote},
         record_codec::{self, RecordError},
+        store_error::StoreError,
         store_identity::{FORMAT, StoreIdentity},
     },
 };
@@ -73,7 +73,7 @@ pub(super) fn database(path: &Path, create: bool) -> Result<Database, StoreError
         return Err(StoreError::Damaged { path: path.into(), what: "the database is missing".into() });
     }
     if !create {
-        wal::repair(path, |copy| {
+        rocksdb_wal_checks::repair(path, |copy| {
             let copy = Database::open_cf_descriptors_read_only(&options(false), copy, columns(), false);
             copy.map(|copy| copy.latest_sequence_number()).map_err(StoreError::database("open", path))
         })?;

@@ -15,9 +15,9 @@ use super::{
     open::{COMMITTED, PURGED, VOTE},
 };
 use crate::raft::{
-    error::StoreError,
     openraft_types::{Entry, LogId, TypeConfig, Vote},
     record_codec,
+    store_error::StoreError,
 };
 
 impl RaftLogStorage<TypeConfig> for LogStore {

@@ -13,10 +13,10 @@ use super::{Inner, LOG, LogStore};
 use crate::{
     pb::pflex::mdm::raft::v1 as pb,
     raft::{
-        error::StoreError,
         network::APPEND_PAYLOAD_BYTES,
         openraft_types::{Entry, TypeConfig, Vote},
         record_codec,
+        store_error::StoreError,
     },
 };
 

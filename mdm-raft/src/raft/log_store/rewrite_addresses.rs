@@ -1,13 +1,13 @@
-//! Rewrites member addresses in the log of a stopped member (`raft::offline_store`).
+//! Rewrites member addresses in the log of a stopped member (`raft::offline_address_change`).
 
 use openraft::EntryPayload;
 use rocksdb::WriteBatch;
 
 use super::{LOG, LogStore};
 use crate::raft::{
-    error::StoreError,
     openraft_types::{Entry, Membership},
     record_codec,
+    store_error::StoreError,
 };
 
 impl LogStore {

@@ -3,7 +3,7 @@
 
 use std::{io, sync::Arc};
 
-use pflex_common::wal::SyncMark;
+use pflex_common::rocksdb_wal_checks::SyncMark;
 
 use super::{Database, WalSync};
 

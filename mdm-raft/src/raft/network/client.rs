@@ -30,9 +30,9 @@ use crate::{
     pb::pflex::mdm::raft::v1::{self as pb, raft_peer_client::RaftPeerClient},
     raft::{
         openraft_types::{MdmNode, TypeConfig, Vote},
+        proposal_trace_timings::StageTimings,
         record_codec,
         snapshot::SnapshotHandle,
-        stage_timings::StageTimings,
         store_identity::StoreIdentity,
     },
 };

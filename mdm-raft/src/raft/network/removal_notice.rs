@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::{raft::openraft_types::LogId, tokio_watch_helpers::Watched};
+use crate::{raft::openraft_types::LogId, watch_read_without_guard::Watched};
 
 /// The log id of the membership that removed this MDM, as reported by a peer. Clones share it.
 #[derive(Clone, Debug)]

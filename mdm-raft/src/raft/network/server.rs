@@ -37,7 +37,7 @@ use crate::{
         state_store::{SharedState, StateStore},
         store_identity::StoreIdentity,
     },
-    tokio_watch_helpers::pick,
+    watch_read_without_guard::pick,
 };
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotHandle>;

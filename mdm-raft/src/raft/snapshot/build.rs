@@ -9,8 +9,8 @@ use super::{FORMAT, INCOMING_PREFIX, SnapshotHandle, SnapshotStore, size_and_che
 use crate::{
     pb::pflex::mdm::raft::v1 as pb,
     raft::{
-        abort_on_store_failure::FatalHook, durable_fs, error::StoreError, openraft_types::TypeConfig, record_codec,
-        state_store,
+        abort_on_store_failure::FatalHook, durable_fs, openraft_types::TypeConfig, record_codec, state_store,
+        store_error::StoreError,
     },
 };
 

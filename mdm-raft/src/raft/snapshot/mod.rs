@@ -30,9 +30,9 @@ pub(super) use receive::Incoming;
 
 use super::{
     durable_fs,
-    error::StoreError,
     openraft_types::{LogId, SnapshotMeta},
     record_codec,
+    store_error::StoreError,
 };
 use crate::pb::pflex::mdm::raft::v1 as pb;
 

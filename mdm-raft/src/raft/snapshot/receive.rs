@@ -10,7 +10,7 @@ use std::{
 use super::{INCOMING_PREFIX, SnapshotHandle, SnapshotStore, check_manifest};
 use crate::{
     pb::pflex::mdm::raft::v1 as pb,
-    raft::{durable_fs, error::StoreError},
+    raft::{durable_fs, store_error::StoreError},
 };
 
 /// Why a received Raft snapshot was rejected.

@@ -11,7 +11,7 @@ use std::{
     },
 };
 
-use pflex_common::wal;
+use pflex_common::rocksdb_wal_checks;
 use pflex_proto::ids::{ClusterGeneration, ClusterId, LogTime, Revision};
 use rocksdb::{
     ColumnFamilyDescriptor, DB, DBRecoveryMode, DEFAULT_COLUMN_FAMILY_NAME, IteratorMode, Options, WriteBatch,
@@ -24,9 +24,9 @@ use crate::{
     pb::pflex::mdm::raft::v1 as pb,
     raft::{
         durable_fs,
-        error::StoreError,
         openraft_types::{LogId, StoredMembership, log_id},
         record_codec::{self, RecordError},
+        store_error::StoreError,
     },
     state::{RowChange, State, Table},
 };
@@ -77,7 +77,7 @@ impl StateDatabase {
     pub(super) fn open(path: &Path, cluster: ClusterId) -> Result<(Self, AppliedPosition, State), StoreError> {
         // Truncating a torn WAL is safe: any prefix of the batches is a valid state. The caller holds the lock of
         // `raft.db`, so no other process has this database open.
-        wal::truncate_torn(path)?;
+        rocksdb_wal_checks::truncate_torn(path)?;
         check_tables(path)?;
         let db =
             DB::open_cf_descriptors(&options(false), path, columns()).map_err(StoreError::database("open", path))?;
@@ -269,7 +269,7 @@ fn check_tables(path: &Path) -> Result<(), StoreError> {
     if !path.join("CURRENT").exists() {
         return Err(StoreError::Damaged { path: path.into(), what: "the database is missing".into() });
     }
-    wal::check(path)?;
+    rocksdb_wal_checks::check(path)?;
     let known: HashSet<&str> =
         Table::ALL.iter().map(|table| table.name()).chain([DEFAULT_COLUMN_FAMILY_NAME]).collect();
     let found = DB::list_cf(&options(false), path).map_err(StoreError::database("open", path))?;

@@ -3,7 +3,7 @@
 
 use std::{fs, path::Path};
 
-use crate::raft::{durable_fs, error::StoreError};
+use crate::raft::{durable_fs, store_error::StoreError};
 
 const POINTER: &str = "CURRENT_STATE";
 const PREFIX: &str = "state-";

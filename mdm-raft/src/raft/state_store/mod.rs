@@ -26,8 +26,8 @@ pub(super) use database::{AppliedPosition, StateDatabase, read_checkpoint};
 pub use shared_read_access::{Committed, SharedState};
 
 use super::{
-    abort_on_store_failure::FatalHook, error::StoreError, network::fault_injection::FaultInjector,
-    snapshot::SnapshotStore, stage_timings::StageTimings, store_identity::StoreIdentity,
+    abort_on_store_failure::FatalHook, network::fault_injection::FaultInjector, proposal_trace_timings::StageTimings,
+    snapshot::SnapshotStore, store_error::StoreError, store_identity::StoreIdentity,
 };
 use crate::state::State;
 

@@ -1,12 +1,12 @@
-//! Rewrites member addresses in the applied state of a stopped member (`raft::offline_store`).
+//! Rewrites member addresses in the applied state of a stopped member (`raft::offline_address_change`).
 
 use std::path::Path;
 
 use super::StateStore;
 use crate::raft::{
-    error::StoreError,
     openraft_types::{Membership, StoredMembership},
     snapshot,
+    store_error::StoreError,
 };
 
 impl StateStore {

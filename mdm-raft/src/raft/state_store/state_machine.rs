@@ -20,9 +20,9 @@ use super::{AppliedPosition, Committed, StateDatabase, StateStore, directory};
 use crate::{
     raft::{
         DiskSpace, durable_fs,
-        error::StoreError,
         openraft_types::{Entry, LogId, Reply, SnapshotMeta, StoredMembership, TypeConfig},
         snapshot::{self, SnapshotBuilder, SnapshotHandle},
+        store_error::StoreError,
     },
     state::{RowChange, State},
 };

@@ -1,7 +1,8 @@
 //! Whether the data still fits after an operation that copies it or takes space away.
 //!
-//! The leader checks this before it proposes the command. Whatever else is wrong with a request passes here and is refused when
-//! the command is applied. A request that repeats one in progress passes too, so a retry gets the first answer.
+//! The leader checks this before it proposes the command. Whatever else is wrong with a request passes here and is
+//! refused when the command is applied. A request that repeats one in progress passes too, so a retry gets the first
+//! answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,8 @@ pub enum Operation<'a> {
     SetSpare { pool: &'a str, percent: u32 },
     /// Empties a server, or a device if the name is empty: a drain or a protected maintenance.
     Evacuate { sds: &'a str, device: DeviceId },
-    /// Moves a volume, or flattens it if the pool's name is empty. `copied` has the bytes that running moves have copied.
+    /// Moves a volume, or flattens it if the pool's name is empty. `copied` has the bytes that running moves have
+    /// copied.
     Move { volume: &'a str, pool: &'a str, copied: &'a BTreeMap<VtreeId, u64> },
 }
 

@@ -4,7 +4,8 @@
 //! leader has those, so applying a command never uses this module. All figures are bytes of one copy.
 //!
 //! Reading order: `pool` (CAPACITY, USED, LEFT), `writable_estimate` (when the first device fills up), `fullness`
-//! (warning levels), `volumes` (who takes the space), `admission` (whether the data still fits after an operation).
+//! (warning levels), `volumes` (who takes the space), `data_fit_check` (whether the data still fits after an
+//! operation).
 
 mod data_fit_check;
 pub(super) mod fullness;

@@ -1,6 +1,7 @@
 //! CAPACITY, USED and LEFT of a pool.
 //!
-//! - CAPACITY is what the pool holds once it is balanced, with each copy in another fault domain and without the spare space.
+//! - CAPACITY is what the pool holds once it is balanced, with each copy in another fault domain and without the spare
+//!   space.
 //! - USED is what one copy of its data allocates. Missing, partial and stale replicas do not change it.
 //! - LEFT is what can be written, with the replicas where they are now, before the first device is full.
 

@@ -1,7 +1,7 @@
 //! The space that volumes and snapshots take, as the sum of what the primaries of their pool have counted.
 //!
-//! A server counts each allocated block for one volume, the oldest that sees it. Here a volume also gets the blocks of its
-//! snapshots. So a clone has what it wrote itself, and the volumes of a pool add up to its USED.
+//! A server counts each allocated block for one volume, the oldest that sees it. Here a volume also gets the blocks of
+//! its snapshots. So a clone has what it wrote itself, and the volumes of a pool add up to its USED.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -54,8 +54,8 @@ impl State {
         }
     }
 
-    /// The allocations of these volumes and of the others in their trees. A pool is left out while some of its placement
-    /// groups are not counted, or are counted by a server of release 0.3.0: its figures would be wrong.
+    /// The allocations of these volumes and of the others in their trees. A pool is left out while some of its
+    /// placement groups are not counted, or are counted by a server of release 0.3.0: its figures would be wrong.
     pub fn allocations<'a>(
         &self,
         volumes: impl Iterator<Item = &'a Volume>,

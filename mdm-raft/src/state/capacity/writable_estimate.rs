@@ -1,8 +1,9 @@
 //! How much can be written before the first device of a pool is full.
 //!
-//! A hash spreads new chunks over the placement groups, so the number that reaches a device is binomially distributed. Of several
-//! devices that are about equally full, one fills up earlier than their average says: by 4 % with devices of 200 MiB, by 0.1 %
-//! with 200 GiB. The estimate is the amount at which the probabilities of being full add up to one half.
+//! A hash spreads new chunks over the placement groups, so the number that reaches a device is binomially distributed.
+//! Of several devices that are about equally full, one fills up earlier than their average says: by 4 % with devices of
+//! 200 MiB, by 0.1 % with 200 GiB. The estimate is the amount at which the probabilities of being full add up to one
+//! half.
 
 use pflex_proto::block_and_chunk_sizes::CHUNK_SIZE;
 

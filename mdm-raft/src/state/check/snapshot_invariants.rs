@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::{
     ids::{ByteOffset, LayerId, VolumeId, VtreeId},
-    tree::{LayerResolution, RUN_LENGTH, Tree},
+    layer_tree::{LayerResolution, RUN_LENGTH, Tree},
 };
 
 use crate::state::{

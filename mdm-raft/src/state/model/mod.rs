@@ -13,21 +13,21 @@ mod volume;
 
 pub use audit_event::{Event, EventPart, ObjectEvent, Severity};
 pub use auth::{
-    ca::{CaGeneration, CaKey, JoinToken, JoinTokenId, JoinUse, TrustedCa},
-    io_token::{IoToken, Link, TokenChain, TokenUse},
-    rejected_tokens::{RejectedTokens, RejectionCounts, RejectionSource},
+    ca_and_join_tokens::{CaGeneration, CaKey, JoinToken, JoinTokenId, JoinUse, TrustedCa},
+    issued_io_tokens::{IoToken, Link, TokenChain, TokenUse},
+    token_rejection_counts::{RejectedTokens, RejectionCounts, RejectionSource},
     user::{Credential, CredentialId, CredentialKind, Password, TokenHash, User, UserId},
 };
 pub use cluster::{
     Cluster, Component, Counters, EvictionHold, Kind, MdmStores, Node, NodeMetadata, Position, Secret, SecretRow,
     exactly_once::{Session, StoredOutcome},
-    labels_and_access_limits::{Entity, Properties},
+    labels_and_read_only_limit::{Entity, Properties},
     settings::{Setting, Settings},
 };
 pub use health::{
     FAILURE_WINDOWS_MS, FailureHistory, Health, MAX_FAILURES_KEPT, Status, UnreachableServer, describe_clock_skew,
     metric_history::{ClusterMetrics, HeartbeatLog, Heartbeats},
-    scrub::{DeviceFaults, PoolScrub, ScrubFindings},
+    scrub_and_disk_faults::{DeviceFaults, PoolScrub, ScrubFindings},
 };
 pub use pg::{Pg, ServingSet};
 pub use rebuild_job::{Job, JobId, JobKind, JobState, Moment};

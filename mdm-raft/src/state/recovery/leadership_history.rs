@@ -1,4 +1,4 @@
-//! Maintains and queries the Raft log's leadership history, or lineage (`model::recovery::log_lineage`).
+//! Maintains and queries the Raft log's leadership history, or lineage (`model::recovery::leadership_history`).
 //!
 //! An MDM of an older build applies the same commands without maintaining the lineage, and writes its position without
 //! `keeps_lineage`. After an upgrade, or after installing such an MDM's snapshot, an MDM reports no lineage until the

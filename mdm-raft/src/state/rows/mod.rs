@@ -4,18 +4,18 @@
 //! A row that fails to decode aborts the load, because an incomplete state would give wrong answers (I8).
 
 mod audit_event;
-mod ca;
+mod ca_and_join_tokens;
 pub mod cluster;
 mod exactly_once;
 mod health;
-mod io_token;
+mod issued_io_tokens;
 mod key_encoding;
-pub mod labels_and_access_limits;
+pub mod labels_and_read_only_limit;
 mod pg;
 mod pg_reports;
 mod rebuild_job;
-mod rejected_tokens;
 pub mod snapshot;
+mod token_rejection_counts;
 mod topology;
 mod user;
 mod volume;

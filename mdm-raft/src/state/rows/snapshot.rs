@@ -4,8 +4,8 @@
 
 use pflex_proto::{
     ids::{ByteCount, ClientId, ClientSequence, LayerId, LogTime, PoolId, ProcessId, Revision, VolumeId, VtreeId},
+    layer_tree::Tree,
     pb,
-    tree::Tree,
 };
 use prost::Message as _;
 

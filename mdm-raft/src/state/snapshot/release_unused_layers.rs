@@ -1,13 +1,13 @@
 //! Volume trees: their volumes, and the release of unreferenced layers.
 //!
-//! No command releases layers itself. `release_unreferenced_layers` does so at the end of each apply, based on the changed volumes and
-//! snapshot barriers, so that no deletion path can miss it.
+//! No command releases layers itself. `release_unreferenced_layers` does so at the end of each apply, based on the
+//! changed volumes and snapshot barriers, so that no deletion path can miss it.
 
 use std::collections::BTreeSet;
 
 use pflex_proto::{
     ids::{LayerId, PoolId, Revision, VolumeId, VtreeId},
-    tree::{Node, RUN_LENGTH, Tree},
+    layer_tree::{Node, RUN_LENGTH, Tree},
 };
 
 use crate::state::{

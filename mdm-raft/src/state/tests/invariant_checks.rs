@@ -6,7 +6,7 @@ use pflex_proto::ids::{
 };
 
 use super::{
-    auth::secret_rotation::{rotate, sign},
+    auth::io_token_secret_rotation::{rotate, sign},
     rebuild::jobs::{complete_all_resyncs, complete_resync, resyncable},
     testing::state_machine_fixture::{
         GIB, POOL, World, create_sdc, create_volume, lost, map, member, register_sdc, returned,

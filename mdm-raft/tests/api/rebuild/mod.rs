@@ -1,4 +1,4 @@
 //! Rebuilds after a server failure.
 
+pub(super) mod automatic_re_replication;
 pub(super) mod progress;
-pub(super) mod replica_targets;

@@ -3,6 +3,6 @@
 pub(super) mod bad_input;
 pub(super) mod dry_run;
 pub(super) mod exactly_once;
-pub(super) mod metadata_commands;
+pub(super) mod leader_change_and_errors;
 pub(super) mod overload;
 pub(super) mod pagination;

@@ -2,10 +2,10 @@
 
 pub(crate) mod layout;
 pub(super) mod lists_and_forms;
-pub(super) mod mappings;
+pub(super) mod mappings_section;
 pub(super) mod object_detail;
 pub(super) mod overview;
-pub(super) mod snapshots;
+pub(super) mod snapshots_section;
 pub(super) mod svg_chart;
 pub(super) mod topology_diagram;
 pub(super) mod trend_charts;

@@ -14,9 +14,9 @@ use pflex_proto::pb::{ListEventsRequest, insight_client::InsightClient};
 use super::{
     layout::{self, Page},
     lists_and_forms::mdm_error_page,
-    mappings,
+    mappings_section,
     overview::event_list,
-    snapshots,
+    snapshots_section,
     why::render_explanation,
 };
 use crate::{
@@ -49,8 +49,8 @@ pub(crate) async fn object(
     let events = ListEventsRequest { object: object.clone(), limit: MAX_EVENTS, ..Default::default() };
     let events = mdm_read!(viewer.caller, InsightClient.events(events)).map(|reply| event_list(&reply.events));
     let known = app.monitor.view().poll.clone().unwrap_or_default();
-    let mappings = mappings::section(list, &name, &viewer, &known).await;
-    let snapshots = if list == List::Volumes { Some(snapshots::fetch(&name, &viewer).await) } else { None };
+    let mappings = mappings_section::section(list, &name, &viewer, &known).await;
+    let snapshots = if list == List::Volumes { Some(snapshots_section::fetch(&name, &viewer).await) } else { None };
     let choices: Vec<&str> = snapshots.iter().flatten().flatten().map(|snapshot| snapshot.name.as_str()).collect();
     let body = html! {
         p.crumbs { a href=(list.path()) { (list.title()) } }
@@ -62,7 +62,7 @@ pub(crate) async fn object(
         }
         (forms(FormLocation::Object(list), &name, &viewer, &known, &FormValues::new(), &choices))
         @if let Some(mappings) = mappings { section #mappings data-live { (or_error(mappings)) } }
-        @if let Some(found) = snapshots { section #snapshots data-live { (or_error(found.map(snapshots::table))) } }
+        @if let Some(found) = snapshots { section #snapshots data-live { (or_error(found.map(snapshots_section::table))) } }
         h2 { "Health details" }
         section #why data-live { (or_error(render_explanation(&viewer, &object).await)) }
         h2 { "Recent events" }

@@ -9,7 +9,7 @@
 //! - A token may still be valid: it was requested less than its lifetime ago by CLOCK_BOOTTIME. The servers check
 //!   expiry by log time.
 //! - The boot number is in the range of the registration that the files name, even after failed starts that never read
-//!   them (see `state_file`).
+//!   them (see `cluster_id_and_boot_count`).
 //!
 //! The process registers as soon as an MDM answers. Either it gets a higher boot number, or another process has
 //! registered meanwhile; only one of them gets tokens, and the other exits. Files removed by hand and put back within a
@@ -201,7 +201,7 @@ pub(super) struct CacheWriter {
 
 impl std::fmt::Debug for CacheWriter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Keeping").field("dir", &self.dir).field("owner", &self.owner).finish_non_exhaustive()
+        f.debug_struct("CacheWriter").field("dir", &self.dir).field("owner", &self.owner).finish_non_exhaustive()
     }
 }
 

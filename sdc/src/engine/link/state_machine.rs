@@ -30,7 +30,7 @@ use tracing::debug;
 use super::{AttemptError, DeviceReply, Operation, Submission};
 use crate::{
     engine::{Generations, pg_routing_table::Routes},
-    socket_buffers::Output,
+    socket_read_and_writev::Output,
 };
 
 /// Delay before offering a device a renewed IO token again after a temporary refusal. Devices reach a new MDM leader

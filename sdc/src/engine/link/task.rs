@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     engine::{pg_routing_table::Routes, stalled_devices::IoStalls},
-    socket_buffers::poll_fill,
+    socket_read_and_writev::poll_fill,
 };
 
 /// Interval between checks for request timeouts.

@@ -1,8 +1,9 @@
 //! Throttles the requests of a mapping to its IOPS and bandwidth limits.
 //!
-//! Scheduling decisions are in [`token_bucket_queue`], which reads no clock; this module adds the lock, the timer and the waiting.
-//! Without limits a request costs one atomic read. Volumes share no state here, so one never delays another; the
-//! connections of a volume get equal shares of its limits. The queue is bounded by each connection's in-flight limit.
+//! Scheduling decisions are in [`token_bucket_queue`], which reads no clock; this module adds the lock, the timer and
+//! the waiting. Without limits a request costs one atomic read. Volumes share no state here, so one never delays
+//! another; the connections of a volume get equal shares of its limits. The queue is bounded by each connection's
+//! in-flight limit.
 
 pub mod token_bucket_queue;
 

@@ -3,10 +3,10 @@
 //! In lease mode a token covers any IO until it expires, so authorisation is off the IO path: IO never waits as long as
 //! the MDM answers once in 45 s (S21). The client does not track expiry: the SDS decides, and its refusal triggers a
 //! renewal. Renewal times are decided in [`renewal_schedule`]. In per-io mode the volume's token only opens sessions,
-//! and each operation requests its own token ([`single_use_tokens`]).
+//! and each operation requests its own token ([`per_io_token_fetcher`]).
 
+pub mod per_io_token_fetcher;
 mod renewal_schedule;
-pub mod single_use_tokens;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use self::renewal_schedule::Schedule;
-use single_use_tokens::{PerIoTokenQueue, Plan, TokenResult};
+use per_io_token_fetcher::{PerIoTokenQueue, Plan, TokenResult};
 
 /// Minimum interval between IO token requests to the MDM, whatever triggers them.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
@@ -69,8 +69,8 @@ impl RenewalRequests {
 }
 
 impl VolumeAuth {
-    /// Creates the holder without an IO token. A missing or refused token is reported to `renewal_requests`; single-operation
-    /// tokens come from `per_io_queue`.
+    /// Creates the holder without an IO token. A missing or refused token is reported to `renewal_requests`;
+    /// single-operation tokens come from `per_io_queue`.
     pub fn new(
         volume: VolumeId,
         renewal_requests: Arc<RenewalRequests>,

@@ -1,8 +1,8 @@
 //! A volume of the cluster as a block device.
 //!
 //! Each part of a read or write goes through the same retry loop ([`Volume::attempt`]): find the primary, send,
-//! classify the error, back off, retry. A write also locks its range in the write tracker; see [`write`]. Block status
-//! is queried chunk by chunk; see [`block_status`].
+//! classify the error, back off, retry. A write also locks its range in the write tracker; see
+//! [`write_lifecycle_and_fencing`]. Block status is queried chunk by chunk; see [`block_status`].
 //!
 //! The unit of atomicity is a 4 KiB block: the primary updates a block atomically, as seen by all clients. A write that
 //! spans blocks or chunks is not atomic. Overlapping writes of this process are serialised as a whole, but another
@@ -11,8 +11,8 @@
 mod backoff;
 mod block_status;
 mod changed_blocks;
-mod write;
-mod write_zeroes;
+mod skip_already_zero_chunks;
+mod write_lifecycle_and_fencing;
 mod writeback_flush;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -37,7 +37,7 @@ use super::{
     persisted_unflushed_pgs::VolatilityIds,
     retry_policy::{RetryDecision, classify},
     split_into_chunks::{Layout, Part, split_at_block_boundaries, whole_blocks},
-    tokens::{VolumeAuth, single_use_tokens::Plan},
+    tokens::{VolumeAuth, per_io_token_fetcher::Plan},
 };
 use crate::block::{BlockBackend, ByteRange, Durability, Extent, IoError, Payload, Piece, ZeroOptions};
 
@@ -465,14 +465,15 @@ impl<G: AdmissionControl> VolumeBackend<G> {
     ) -> Result<(), IoError> {
         let volume = &self.volume;
         let outcome = async {
-            let (range_lock, allowed) = write::RangeLock::enter(Arc::clone(volume), range, count).await?;
+            let (range_lock, allowed) =
+                write_lifecycle_and_fencing::RangeLock::enter(Arc::clone(volume), range, count).await?;
             self.admission.admit(data.len() as u64).await?;
             let mut taken = 0;
             let mut writes = parts.enumerate().map(|(nth, part)| {
                 let data = if data.is_empty() { Bytes::new() } else { data.slice(taken..taken + part.length as usize) };
                 taken += part.length as usize;
                 let fua = durability == Durability::Stable;
-                write::WritePart::new(&range_lock, nth, part, kind, fua, data)
+                write_lifecycle_and_fencing::WritePart::new(&range_lock, nth, part, kind, fua, data)
             });
             if count == 1 {
                 return writes.next().expect("the request has exactly one part").run(allowed).await;

@@ -1,8 +1,8 @@
 //! Adds devices while the server runs. The configuration is reread, and each entry that is not yet in service is
 //! opened, registered and served, as at startup. A refused device is reported, and the others keep serving.
 //!
-//! Incomplete devices are added the same way once they are complete again or may be reinitialised (`missing_data`). So
-//! is a disk that was missing or busy, once it is available.
+//! Incomplete devices are added the same way once they are complete again or may be reinitialised
+//! (`missing_data_wait_or_reset`). So is a disk that was missing or busy, once it is available.
 //!
 //! A device that was removed from the cluster is closed, because the MDM would refuse to register any other device
 //! alongside it.
@@ -25,7 +25,7 @@ use tracing::{error, info, warn};
 
 use super::{
     OpenContext, OpenDevice, RefusedDevice,
-    refuse_on_missing_data::{self, RefusedDeviceWatch},
+    missing_data_wait_or_reset::{self, RefusedDeviceWatch},
     start_data_thread::{DataThreadSettings, feed_maps, track_map_revision},
 };
 use crate::{
@@ -99,7 +99,7 @@ impl HotAdd<'_> {
                     }
                     None => may_be_asked = false,
                 },
-                () = tokio::time::sleep(refuse_on_missing_data::POLL_INTERVAL) => {
+                () = tokio::time::sleep(missing_data_wait_or_reset::POLL_INTERVAL) => {
                     if let Some(why) = self.poll_refused(&mut incomplete, &mut feeds).await {
                         return why;
                     }

@@ -1,10 +1,10 @@
 //! Opens the configured devices, formatting new ones. A refused device is reported and left untouched while the others
-//! serve. Devices that have lost acknowledged data are handled in `missing_data`.
+//! serve. Devices that have lost acknowledged data are handled in `missing_data_wait_or_reset`.
 
 pub(super) mod hot_add;
-pub(super) mod inventory;
-pub(super) mod refuse_on_missing_data;
+pub(super) mod missing_data_wait_or_reset;
 pub(super) mod reopen_after_write_error;
+pub(super) mod serving_and_refused_list;
 pub(super) mod start_data_thread;
 pub(super) mod watchdog;
 

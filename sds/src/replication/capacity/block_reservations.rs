@@ -19,7 +19,7 @@ use crate::replication::{
     output_effects::Effect,
     primary::Primary,
     shared_role_state::{Cx, ReplicaState},
-    snapshot_layers::blocks,
+    snapshot_layer_types::blocks,
     testing::injected_bugs::Bug,
     types::{PgRejection, RequestId},
 };

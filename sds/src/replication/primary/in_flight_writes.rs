@@ -9,7 +9,7 @@ use pflex_proto::ids::{ChunkId, LayerId, Sequence};
 
 use crate::replication::{
     limits::MAX_IN_FLIGHT,
-    snapshot_layers::StackWrites,
+    snapshot_layer_types::StackWrites,
     types::{EffectTicket, Extent, OrderedWrite, RequestId},
 };
 

@@ -1,7 +1,7 @@
 //! The primary role: orders, replicates, commits and acknowledges writes, and serves reads.
 //!
 //! This file has the epoch's lifecycle and handles the other replicas' messages. `write_path` and `read_path` serve
-//! clients, `reconcile_replicas` opens the epoch, `chunk_locks` makes writes wait, `membership_changes` proposes
+//! clients, `reconcile_replicas` opens the epoch, `chunk_locks` makes writes wait, `pg_config_proposals` proposes
 //! configurations, and `rebuild::resync_source` resyncs a joiner.
 
 pub(super) mod chunk_locks;

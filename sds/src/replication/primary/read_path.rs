@@ -7,7 +7,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use pflex_proto::ids::{ChunkId, Sequence};
-use pflex_proto::tree::View;
+use pflex_proto::layer_tree::View;
 
 use super::Primary;
 use crate::replication::{

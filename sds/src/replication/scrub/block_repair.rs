@@ -13,7 +13,7 @@ use std::{
 };
 
 use pflex_proto::ids::{ChunkId, LayerId, Member, Version};
-use pflex_proto::tree::Tree;
+use pflex_proto::layer_tree::Tree;
 
 use crate::replication::{
     input_events::ClientWrite,
@@ -127,7 +127,8 @@ impl Repairs {
         }
     }
 
-    /// Returns the chunks whose unanswered block request matches `is_match`, which gets the secondary and the request time.
+    /// Returns the chunks whose unanswered block request matches `is_match`, which gets the secondary and the request
+    /// time.
     fn pending_fetches(&self, is_match: impl Fn(Member, Time) -> bool) -> Vec<ChunkId> {
         let pending = |repair: &Repair| match &repair.stage {
             RepairStage::Fetching(fetch) => fetch.pending.is_some_and(|(member, since)| is_match(member, since)),

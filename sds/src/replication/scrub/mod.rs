@@ -13,12 +13,12 @@
 //! before the other.
 
 pub(super) mod block_repair;
-pub(super) mod compare_replicas;
+pub(super) mod checksum_equivalence;
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use pflex_proto::ids::{ChunkId, Member, Version};
-use pflex_proto::tree::Tree;
+use pflex_proto::layer_tree::Tree;
 
 use super::{
     limits::{SCRUB_TIMEOUT, SECONDARY_TIMEOUT},

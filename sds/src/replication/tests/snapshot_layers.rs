@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use pflex_proto::ids::{LayerId, VtreeId};
-use pflex_proto::tree::Tree;
+use pflex_proto::layer_tree::Tree;
 
 use super::*;
 

@@ -33,8 +33,8 @@ use crate::{
         in_memory_chunk::{self, Stable},
         layers::{BlockMapping, BlockSlot, Layer},
         meta::Batch,
+        pg_op_ids_and_versions,
         pg_split::PoolSplits,
-        pg_write_tracking,
         write_pipeline::Event,
     },
 };
@@ -256,7 +256,7 @@ impl Store {
             match self.dirty.pop_oldest() {
                 Some(DirtyKey::Pg(id)) => {
                     let row = self.pgs.get(&id).map(|pg| persisted(pg).encode_row(pg.record));
-                    active.rows.rows.push((MetaTable::Pgs, pg_write_tracking::row_key(id), row));
+                    active.rows.rows.push((MetaTable::Pgs, pg_op_ids_and_versions::row_key(id), row));
                 }
                 Some(DirtyKey::Chunk(id)) => {
                     let chunk = self.chunks.get(&id).filter(|chunk| chunk.stable.exists);
@@ -392,13 +392,13 @@ pub(crate) fn device_row(generation: u64, tail: Position, splits: &PoolSplits) -
 }
 
 #[cfg(not(test))]
-pub(crate) const fn persisted(pg: &pg_write_tracking::Pg) -> &pg_write_tracking::Operations {
+pub(crate) const fn persisted(pg: &pg_op_ids_and_versions::Pg) -> &pg_op_ids_and_versions::Operations {
     &pg.durable
 }
 
 /// Test variant, with an injected bug that the crash test must detect.
 #[cfg(test)]
-pub(crate) fn persisted(pg: &pg_write_tracking::Pg) -> &pg_write_tracking::Operations {
+pub(crate) fn persisted(pg: &pg_op_ids_and_versions::Pg) -> &pg_op_ids_and_versions::Operations {
     if crate::store::tests::is_injected(crate::store::tests::Bug::PersistVisibleOperations) {
         &pg.visible
     } else {

@@ -15,7 +15,7 @@ use pflex_proto::{
     block_and_chunk_sizes::BLOCKS_PER_CHUNK,
     codec::{CodecError, Reader, Wire},
     ids::{ChunkId, LayerId, PgId, Sequence, Version, VolatilityId},
-    tree::Merge,
+    layer_tree::Merge,
 };
 
 use crate::store::{

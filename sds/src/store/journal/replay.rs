@@ -19,8 +19,8 @@ use crate::{
         error::OpenError,
         in_memory_chunk::{self, Stable},
         meta::MetaStore,
+        pg_op_ids_and_versions::{self, Operations},
         pg_split::PoolSplits,
-        pg_write_tracking::{self, Operations},
     },
 };
 
@@ -166,7 +166,7 @@ pub(crate) fn pg_of_key(key: &[u8]) -> Option<PgId> {
     let (pool, rest) = key.split_first_chunk()?;
     let index = rest.try_into().ok()?;
     let pg = PgId { pool: PoolId(u32::from_be_bytes(*pool)), index: PgIndex(u32::from_be_bytes(index)) };
-    debug_assert_eq!(pg_write_tracking::row_key(pg), key);
+    debug_assert_eq!(pg_op_ids_and_versions::row_key(pg), key);
     Some(pg)
 }
 

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use pflex_proto::{
     codec::{CodecError, Reader, Wire},
     ids::LayerId,
-    tree::Merge,
+    layer_tree::Merge,
 };
 
 use super::{

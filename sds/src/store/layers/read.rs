@@ -11,7 +11,7 @@ use pflex_proto::{
     block_and_chunk_sizes::BLOCK_SIZE,
     data::BLOCK_WORDS,
     ids::{ChunkId, LayerId, Version},
-    tree::View,
+    layer_tree::View,
 };
 use tokio::sync::oneshot;
 

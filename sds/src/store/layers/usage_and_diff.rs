@@ -9,8 +9,8 @@ use pflex_proto::{
     block_and_chunk_sizes::BLOCKS_PER_CHUNK,
     data::BLOCK_WORDS,
     ids::{ChunkId, LayerId, PgId, VtreeId},
+    layer_tree::{LayerResolution, Tree, View},
     pb::VolumeCensus,
-    tree::{LayerResolution, Tree, View},
 };
 
 use crate::store::{Store, block_bitmap::BlockSet, in_memory_chunk::Stable, types::BlockRange};

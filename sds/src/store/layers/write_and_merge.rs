@@ -9,7 +9,7 @@ use std::ops::Bound;
 use pflex_proto::{
     data::BLOCK_WORDS,
     ids::{ChunkId, ChunkIndex, LayerId, PgId, VtreeId},
-    tree::{LayerResolution, Merge, Tree, View},
+    layer_tree::{LayerResolution, Merge, Tree, View},
 };
 
 use super::{BlockMapping, BlockSlot};

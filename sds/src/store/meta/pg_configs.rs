@@ -14,7 +14,7 @@ use pflex_proto::{
 };
 
 use super::{Batch, Committed, Table};
-use crate::store::{Store, error::MetaError, pg_write_tracking::row_key};
+use crate::store::{Store, error::MetaError, pg_op_ids_and_versions::row_key};
 
 const ROW_FORMAT: u8 = 1;
 

@@ -11,7 +11,7 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-use pflex_common::wal::{self, SyncMark};
+use pflex_common::rocksdb_wal_checks::{self, SyncMark};
 use pflex_proto::ids::DeviceUuid;
 use rocksdb::{DB, DBRecoveryMode, IteratorMode, Options, WriteBatch, WriteOptions};
 
@@ -54,7 +54,7 @@ impl LocalDb {
         options.set_recycle_log_file_num(0);
         let names = Table::ALL.map(Table::name).into_iter().chain(extra.iter().copied());
         let names: Vec<_> = names.collect();
-        wal::repair(path, |copy| {
+        rocksdb_wal_checks::repair(path, |copy| {
             let copy = DB::open_cf_for_read_only(&options, copy, &names, false).map_err(to_meta_error)?;
             Ok::<_, MetaError>(copy.latest_sequence_number())
         })?;

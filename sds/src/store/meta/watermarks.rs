@@ -9,7 +9,7 @@ use pflex_proto::ids::{PgId, Sequence, VolatilityId};
 
 use super::Batch;
 use crate::store::{
-    DirtyKey, MetaTable, Store, journal::checkpoint::persisted, pg_write_tracking, write_pipeline::Event,
+    DirtyKey, MetaTable, Store, journal::checkpoint::persisted, pg_op_ids_and_versions, write_pipeline::Event,
 };
 
 /// Maximum PG rows in one commit of watermarks to the metadata database; the same as for a checkpoint round.
@@ -41,7 +41,7 @@ impl Store {
             if let Some(pg) = self.pgs.get(&id).filter(|pg| !pg.dropping) {
                 batch.rows.push((
                     MetaTable::Pgs,
-                    pg_write_tracking::row_key(id),
+                    pg_op_ids_and_versions::row_key(id),
                     Some(persisted(pg).encode_row(pg.record)),
                 ));
             }

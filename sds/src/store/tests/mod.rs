@@ -10,8 +10,8 @@ mod pg_split;
 mod power_loss_at_every_io;
 mod rocksdb_power_loss;
 mod rollback_detection;
+mod snapshot_crash_simulation;
 mod snapshot_free_space;
-mod snapshot_layers;
 
 use std::{
     cell::Cell,

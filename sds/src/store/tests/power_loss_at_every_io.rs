@@ -1,5 +1,5 @@
 //! Simulates a power loss at every IO boundary (submission, execution, completion), with several outcomes for unsynced
-//! data. Each resulting image is opened and compared with the model of `crash_recovery` or `snapshot_layers`.
+//! data. Each resulting image is opened and compared with the model of `crash_recovery` or `snapshot_crash_simulation`.
 //!
 //! `crash_recovery` picks one image and continues from it; this test checks all of them.
 
@@ -11,7 +11,7 @@ use rand_chacha::ChaCha8Rng;
 use super::{
     Bug, MemoryDevice, MemoryMeta,
     crash_recovery::{World, assert_all_detected, seeds},
-    snapshot_layers,
+    snapshot_crash_simulation,
 };
 use crate::device::{SECTORS, UnsyncedPage};
 
@@ -111,7 +111,7 @@ fn crash_everywhere(seed: u64, mut world: impl CrashModel, actions: usize) -> u6
 fn power_cut_at_every_boundary_loses_nothing_that_was_reported_durable() {
     for seed in seeds(2) {
         let opened = std::panic::catch_unwind(|| {
-            let mut layered = snapshot_layers::World::new(seed, None);
+            let mut layered = snapshot_crash_simulation::World::new(seed, None);
             // Warm up until snapshots and clones exist.
             (0..300).for_each(|_| CrashModel::act(&mut layered));
             [crash_everywhere(seed, World::new(seed, None), ACTIONS), crash_everywhere(seed, layered, LAYERED_ACTIONS)]

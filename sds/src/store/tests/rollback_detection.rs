@@ -1,5 +1,5 @@
 //! If a device is older than its `sds_local.db`, or the reverse, the device is refused and both are left untouched.
-//! `crash_recovery` and `power_cut` show that a crash never triggers this check.
+//! `crash_recovery` and `power_loss_at_every_io` show that a crash never triggers this check.
 
 use super::*;
 use crate::device::{self, AlignedBuffer, Op, SECTORS};
@@ -17,7 +17,8 @@ fn refusal(device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> String {
     error
 }
 
-/// Returns a device's state before and after its last writes. With `checkpointed`, the later state is fully checkpointed.
+/// Returns a device's state before and after its last writes. With `checkpointed`, the later state is fully
+/// checkpointed.
 fn earlier_and_now(checkpointed: bool) -> [Disk; 2] {
     let disk = formatted(4);
     let (mut store, _) = Store::open(disk.0.clone(), disk.1.clone(), CONFIG).unwrap();

@@ -1,7 +1,7 @@
 //! Reported free space is accurate with snapshots: holes in packed units count, and only a lack of space refuses a
 //! write.
 
-use pflex_proto::tree::Tree;
+use pflex_proto::layer_tree::Tree;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

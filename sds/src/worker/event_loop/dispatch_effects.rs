@@ -16,7 +16,7 @@ use crate::{
             store_reads::{DiskReader, RangeRead},
             store_writes::StoreWriter,
         },
-        snapshot::compare_layers::checksums,
+        snapshot::replica_diff_and_deltas::checksums,
     },
 };
 

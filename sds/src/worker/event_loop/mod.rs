@@ -4,7 +4,7 @@
 pub(super) mod busy_poll;
 pub(super) mod dispatch_effects;
 pub(super) mod group_commit;
-pub(super) mod multi_step_operations;
+pub(super) mod map_barrier_split_steps;
 
 use std::{
     future::poll_fn,
@@ -24,6 +24,7 @@ use tokio::{
 
 use super::{
     commands_and_reports::Command,
+    data_thread_context::Env,
     device_handle::DeviceCounters,
     gc::{
         select_deleted_volumes::{DeletedVolumeGc, GC_SCAN_INTERVAL},
@@ -34,6 +35,7 @@ use super::{
         store_reads::{ReadCompletion, ReadCompletions},
         submit_and_reply::{RequestContext, Requests},
     },
+    mdm_recovery_records::{persist_pg_configs::PersistedConfigs, persist_snapshot_trees::PersistedTrees},
     network::{
         connection_table::{Connections, Inboxes, RemoteEnd},
         connection_tasks::Incoming,
@@ -46,10 +48,8 @@ use super::{
     },
     pg::table::PgTable,
     pg_split::PgSplit,
-    recovery::{persist_pg_configs::PersistedConfigs, persist_snapshot_trees::PersistedTrees},
     resync_throttle::ResyncThrottle,
     scrub_scheduler::ScrubScheduler,
-    shared_env::Env,
     snapshot::{
         barrier::{Barriers, answer_data_query},
         merge_layers::LayerMerger,
@@ -76,7 +76,7 @@ const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
 const TOKEN_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The event loop of one device's data thread. It owns the components and lends each what it needs. The fields are
-/// visible to `dispatch_effects`, `multi_step_operations` and tests; no component refers to this type.
+/// visible to `dispatch_effects`, `map_barrier_split_steps` and tests; no component refers to this type.
 pub(super) struct Worker {
     pub(super) env: Env,
     pub(super) store: Store,

@@ -31,8 +31,8 @@ use crate::{
     replication::{Event, RoleName},
     store::{DropProgress, MetaError, Store},
     worker::{
-        pg::table::PgTable, recovery::persist_pg_configs::PersistedConfigs, resync_throttle::ResyncThrottle,
-        shared_env::Env,
+        data_thread_context::Env, mdm_recovery_records::persist_pg_configs::PersistedConfigs, pg::table::PgTable,
+        resync_throttle::ResyncThrottle,
     },
 };
 

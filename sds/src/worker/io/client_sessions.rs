@@ -32,8 +32,8 @@ use crate::{
     store,
     worker::{
         commands_and_reports::Report,
+        data_thread_context::Env,
         network::{connection_table::Connections, connection_tasks::copied_if_small},
-        shared_env::Env,
         snapshot::{barrier_io_queue::AdmittedRequest, writable_layer_choice::HeadLayers},
     },
 };

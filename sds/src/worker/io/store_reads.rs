@@ -9,7 +9,7 @@ use pflex_proto::{
     codec::Wire as _,
     data::AllocationReply,
     ids::{ChunkId, PgId, Version},
-    tree::View,
+    layer_tree::View,
 };
 use tokio::sync::mpsc;
 
@@ -22,10 +22,10 @@ use crate::{
     replication::{ChunkDelta, Event, Extent, LayerBlock, LiveLayer, RequestId, Round, Sums, VerifiedChunk},
     store::{self, BlockRange, ReadData, ReadError, Store},
     worker::{
+        data_thread_context::Env,
         pg::table::PgTable,
-        shared_env::Env,
         snapshot::{
-            compare_layers::{BadBlockSearch, can_supply, changed_blocks, read_layer},
+            replica_diff_and_deltas::{BadBlockSearch, can_supply, changed_blocks, read_layer},
             writable_layer_choice::HeadLayers,
         },
     },

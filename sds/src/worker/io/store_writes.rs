@@ -5,7 +5,7 @@ use std::sync::{Arc, atomic::Ordering};
 use pflex_proto::{
     block_and_chunk_sizes::BLOCK_SIZE,
     ids::{ChunkId, LayerId, PgId, Sequence, Version},
-    tree::View,
+    layer_tree::View,
 };
 
 use super::{
@@ -17,13 +17,13 @@ use crate::{
     replication::{self, ChunkDelta, EffectTicket, Event, Extent, LiveLayer, WriteKind},
     store::{self, Lane, Store},
     worker::{
+        data_thread_context::Env,
         gc::stale_replicas::StaleReplicaGc,
         pg::table::PgTable,
         scrub_scheduler::ScrubScheduler,
-        shared_env::Env,
         snapshot::{
-            compare_layers::{delta_to_changes, find_stored_block},
             merge_layers::LayerMerger,
+            replica_diff_and_deltas::{delta_to_changes, find_stored_block},
         },
     },
 };

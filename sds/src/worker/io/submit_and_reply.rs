@@ -26,10 +26,10 @@ use crate::{
     replication::{self, ClientRead, ClientWrite, Event, Extent, Outcome, RequestId, WriteKind},
     store::{self, BlockRange, Store},
     worker::{
+        data_thread_context::Env,
         network::connection_table::Connections,
         pg::table::PgTable,
         resync_throttle::ResyncThrottle,
-        shared_env::Env,
         snapshot::{
             barrier_io_queue::{AdmittedRequest, BarrierGate},
             writable_layer_choice::HeadLayers,

@@ -13,7 +13,7 @@ use crate::{
     io_authorization::{AdmissionError, Authorization, IoIntent},
     replication::ChunkEntry,
     store::Store,
-    worker::{pg::table::PgTable, shared_env::Env, snapshot::writable_layer_choice::HeadLayers},
+    worker::{data_thread_context::Env, pg::table::PgTable, snapshot::writable_layer_choice::HeadLayers},
 };
 
 /// Returns which of the `chunks` chunks starting at `io.chunk` have their primary here and are zeros.

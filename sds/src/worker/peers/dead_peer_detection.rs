@@ -21,9 +21,9 @@ use crate::{
     io_authorization::ConnectionId,
     replication::{Event, limits::LEASE_GRANTED},
     worker::{
+        data_thread_context::Env,
         network::connection_table::{Connections, RemoteEnd},
         pg::table::PgTable,
-        shared_env::Env,
     },
 };
 

@@ -10,7 +10,7 @@ use super::{links::Links, wire};
 use crate::{
     io_authorization::ConnectionId,
     replication::limits,
-    worker::{network::connection_table::Connections, pg::table::PgTable, shared_env::Env},
+    worker::{data_thread_context::Env, network::connection_table::Connections, pg::table::PgTable},
 };
 
 /// Minimum interval between two rounds of lease requests.

@@ -29,13 +29,13 @@ use crate::{
     replication::{Body, Event, Message},
     worker::{
         commands_and_reports::Report,
+        data_thread_context::Env,
         network::{
             connection_table::{Connections, RemoteEnd},
             connection_tasks::{MAX_UNSENT_BYTES, copied_if_small},
         },
         pg::{local_replica::LocalReplica, table::PgTable},
         resync_throttle::ResyncThrottle,
-        shared_env::Env,
     },
 };
 

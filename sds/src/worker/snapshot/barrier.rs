@@ -10,15 +10,15 @@ use pflex_common::map::VolumeInfo;
 use pflex_proto::{
     block_and_chunk_sizes::{BLOCK_SIZE, CHUNK_SIZE, locate},
     ids::{ByteOffset, ChunkId, LayerId, PgId, Sequence, VolumeId},
+    layer_tree::Tree,
     pb::{CutAnswer, CutOrder, CutStep, DataAnswer, DataQuery, LayersReport, layers_report::Report},
-    tree::Tree,
 };
 use tokio::sync::mpsc;
 
 use super::writable_layer_choice::{BarrierAttempt, HeadLayers};
 use crate::{
     store::Store,
-    worker::{pg::table::PgTable, shared_env::Env},
+    worker::{data_thread_context::Env, pg::table::PgTable},
 };
 
 /// The snapshot attempts for which this device has paused IO, and that the cluster map shows as still running.

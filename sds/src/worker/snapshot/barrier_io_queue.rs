@@ -1,4 +1,5 @@
-//! The snapshot gate: queues the admitted reads and writes that must wait according to [`super::writable_layer_choice`].
+//! The snapshot gate: queues the admitted reads and writes that must wait according to
+//! [`super::writable_layer_choice`].
 //!
 //! A request is queued after admission, because a session's sequence numbers must increase, and before its layer and
 //! space reservation are decided. A queued request is pending like any other, so a newer session or a revocation
@@ -76,8 +77,8 @@ mod tests {
     use pflex_common::{map::ClusterMap, monotonic_and_log_time::MonotonicTime};
     use pflex_proto::{
         ids::{LayerId, PoolId, Revision, SdcId, VtreeId},
+        layer_tree::Tree,
         pb,
-        tree::Tree,
     };
 
     use crate::{

@@ -19,8 +19,8 @@ use crate::{
     replication::RequestId,
     store::Store,
     worker::{
-        io::submit_and_reply::Requests, pg::table::PgTable, pg_split::PgSplit, resync_throttle::ResyncThrottle,
-        shared_env::Env,
+        data_thread_context::Env, io::submit_and_reply::Requests, pg::table::PgTable, pg_split::PgSplit,
+        resync_throttle::ResyncThrottle,
     },
 };
 

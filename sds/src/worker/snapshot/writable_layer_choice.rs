@@ -19,8 +19,8 @@ use pflex_proto::{
     block_and_chunk_sizes::CHUNK_SIZE,
     data::IoHeader,
     ids::{DeviceId, LayerId, PgId, VolumeId},
+    layer_tree::View,
     pb,
-    tree::View,
 };
 
 use crate::replication::{Head, Time};
@@ -203,7 +203,7 @@ const fn attempt_of(barrier: &pb::OpenCut) -> BarrierAttempt {
 pub(crate) mod tests {
     use pflex_proto::{
         ids::{ChunkId, ChunkIndex, Epoch, PgId, PoolId, Revision, SessionId, VtreeId},
-        tree::Tree,
+        layer_tree::Tree,
     };
 
     use super::*;

@@ -9,8 +9,8 @@ use crate::{
     replication::ResyncStall,
     store::Store,
     worker::{
-        gc::select_deleted_volumes::DeletedVolumeGc, io::submit_and_reply::Requests, pg::table::PgTable,
-        resync_throttle::ResyncThrottle, shared_env::Env,
+        data_thread_context::Env, gc::select_deleted_volumes::DeletedVolumeGc, io::submit_and_reply::Requests,
+        pg::table::PgTable, resync_throttle::ResyncThrottle,
     },
 };
 

@@ -19,7 +19,7 @@ use pflex_proto::{
 use crate::{
     store::{ChunkStack, Store, VolumeAccumulator},
     worker::{
-        shared_env::Env,
+        data_thread_context::Env,
         snapshot::{merge_layers::LayerMerger, writable_layer_choice::HeadLayers},
     },
 };

@@ -14,8 +14,8 @@ use pflex_proto::{
     block_and_chunk_sizes::BLOCK_SIZE,
     data::{ExecutedWrite, IoHeader},
     ids::{ChunkId, LayerId, PgId},
+    layer_tree::{Move, Tree},
     pb::MoveProgress,
-    tree::{Move, Tree},
 };
 
 use crate::replication::{RequestId, Time};

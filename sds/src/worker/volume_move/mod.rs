@@ -1,8 +1,8 @@
 //! This device's part in volume moves, which copy volumes into a new layer tree.
 //!
-//! As a primary in the source tree, the device scans the chunk stacks of its PGs once per round ([`copy_round_progress`]) and sends
-//! the round's layers to the primaries of the target tree ([`source`]). As a primary in the target tree, it orders the
-//! blocks like any write ([`target`]).
+//! As a primary in the source tree, the device scans the chunk stacks of its PGs once per round
+//! ([`copy_round_progress`]) and sends the round's layers to the primaries of the target tree ([`source`]). As a
+//! primary in the target tree, it orders the blocks like any write ([`target`]).
 //!
 //! No progress is persisted. Closed layers never change (L16), so a PG's next primary simply copies them again.
 
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use pflex_proto::{
     data::IoHeader,
     ids::{PgId, VolumeId, VtreeId},
-    tree::Move,
+    layer_tree::Move,
 };
 
 use self::{copy_round_progress::MoveRound, source::Piece};
@@ -23,8 +23,8 @@ use crate::{
     replication::RequestId,
     store::Store,
     worker::{
-        io::submit_and_reply::Requests, network::connection_table::Connections, peers::links::Links,
-        pg::table::PgTable, pg_split::PgSplit, shared_env::Env, snapshot::writable_layer_choice::HeadLayers,
+        data_thread_context::Env, io::submit_and_reply::Requests, network::connection_table::Connections,
+        peers::links::Links, pg::table::PgTable, pg_split::PgSplit, snapshot::writable_layer_choice::HeadLayers,
     },
 };
 

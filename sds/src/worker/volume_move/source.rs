@@ -17,7 +17,7 @@ use pflex_proto::{
     data::{BLOCK_WORDS, CopyRequest, ExecutedWrite, Refusal, RefusalCode},
     frame::FrameKind,
     ids::{ChunkId, LayerId, OperationId, PgId, VtreeId},
-    tree::{LayerResolution, Tree, View},
+    layer_tree::{LayerResolution, Tree, View},
 };
 
 use super::copy_round_progress::{CopyStep, MoveRound, NO_SPACE};
@@ -26,11 +26,11 @@ use crate::{
     replication::{ClientKey, ClientRead, Event, Extent, Head, Outcome, RequestId, Time},
     store::Store,
     worker::{
+        data_thread_context::Env,
         io::submit_and_reply::is_zeros,
         network::{connection_table::Connections, connection_tasks::MAX_UNSENT_BYTES},
         peers::links::Links,
         pg::table::PgTable,
-        shared_env::Env,
         snapshot::writable_layer_choice::HeadLayers,
         volume_move::{MoveContext, VolumeMoves},
     },

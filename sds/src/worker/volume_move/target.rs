@@ -20,6 +20,7 @@ use crate::{
     replication::{ClientKey, ClientWrite, Extent, Head, WriteKind},
     store::BlockRange,
     worker::{
+        data_thread_context::Env,
         io::{
             pending_requests::{PendingRequest, RequestKind},
             submit_and_reply::{RequestContext, Requests},
@@ -27,7 +28,6 @@ use crate::{
         },
         network::connection_tasks::copied_if_small,
         pg::table::PgTable,
-        shared_env::Env,
         volume_move::VolumeMoves,
     },
 };

@@ -8,7 +8,7 @@ use pflex_proto::pb::{
 };
 
 use crate::{
-    cli::{cluster::CommandEnv, shared::watch_flags::ViewArgs},
+    cli::{cluster::CommandEnv, shared::watch_and_stale_flags::ViewArgs},
     confirm::{ConfirmArgs, run_confirmed},
     error::Failure,
     mdm_client::{Session, mdm_read, mdm_write},

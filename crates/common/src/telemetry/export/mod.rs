@@ -5,7 +5,7 @@
 //! are logged. At process exit the exporter gets a short time to flush.
 
 mod collector_connection;
-mod delivery;
+mod delivery_counters;
 mod partial_success;
 mod queue;
 #[cfg(test)]
@@ -33,7 +33,7 @@ use tonic::{codec::CompressionEncoding, metadata::KeyAndValueRef};
 pub(super) use self::queue::Queue;
 use self::{
     collector_connection::headers,
-    delivery::Delivery,
+    delivery_counters::Delivery,
     partial_success::{Listener, Rejected},
 };
 use super::{
@@ -46,7 +46,7 @@ use super::{
 pub(super) type Record = (SdkLogRecord, InstrumentationScope);
 
 /// The exporter's own metrics.
-pub(super) static TABLE: Table = delivery::TABLE;
+pub(super) static TABLE: Table = delivery_counters::TABLE;
 
 /// The telemetry signals (traces, metrics, logs) to export, each with its OTLP collector.
 pub(super) struct Exports {
@@ -59,7 +59,7 @@ impl Exports {
     /// Creates a queue for each of traces and logs that has a collector.
     pub(super) fn new(settings: &Settings) -> Self {
         let Settings { traces, metrics, logs, spans, records, metrics_interval, .. } = settings;
-        let dropped = |signal: Signal| delivery::LOST.series([&signal.name(), &"queue is full"]);
+        let dropped = |signal: Signal| delivery_counters::LOST.series([&signal.name(), &"queue is full"]);
         Self {
             spans: traces.clone().map(|to| (to, Arc::new(Queue::new(*spans, dropped(Signal::Traces))))),
             records: logs.clone().map(|to| (to, Arc::new(Queue::new(*records, dropped(Signal::Logs))))),

@@ -3,11 +3,11 @@
 //! A line that belongs to a request carries its trace id. A call site that floods the log is rate-limited, and the
 //! suppressed lines are counted ([`rate_limit`]).
 
-mod filter_audit;
 mod filter_service;
 mod format;
 pub(super) mod otlp_bridge;
 mod rate_limit;
+mod report_filter_change;
 
 use std::{io, sync::Arc, sync::OnceLock};
 
@@ -20,10 +20,10 @@ use super::{
     export::{Queue, Record},
     metrics::Table,
 };
-pub use filter_audit::Reporter;
 pub use filter_service::{ThisProcess, answer, service};
 use format::WithTrace;
 use rate_limit::RateLimit;
+pub use report_filter_change::Reporter;
 
 /// The default log filter.
 const DEFAULT: &str = "info,openraft=warn";

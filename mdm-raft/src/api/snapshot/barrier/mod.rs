@@ -6,7 +6,7 @@
 //! **Lock order:** the replicated state first, then the lock of [`ServerStreams`].
 
 mod driver;
-mod shrink_check;
+mod shrink_dry_run_query;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -26,7 +26,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 pub(in crate::api) use self::driver::run;
-use self::shrink_check::{DataQueries, data_beyond_message};
+use self::shrink_dry_run_query::{DataQueries, data_beyond_message};
 use crate::{
     api::Api,
     command::{Body, proto},

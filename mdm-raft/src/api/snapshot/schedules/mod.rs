@@ -24,7 +24,8 @@ use crate::{
     command::{Body, proto},
     liveness::Stall,
     reconciler::snapshot::schedules::{
-        Clocks, FAILURE_PREFIX, Failure, RunHistory, next_in_ms, prepare_change, retention, run_history, time_zone,
+        Clocks, FAILURE_PREFIX, Failure, RunHistory, next_in_ms, persisted_run_state, prepare_change, retention,
+        time_zone,
     },
     state::{
         State,
@@ -175,8 +176,8 @@ pub(crate) fn decode_event(event: pb::Event) -> pb::Event {
         event.what.strip_prefix("labels changed: ").into_iter().flat_map(|it| it.split(", ")).collect();
     let (kind, what) = match event.what.strip_prefix("was refused: ") {
         Some(why) if why.starts_with(FAILURE_PREFIX) => ("schedule.fail", why),
-        _ if keys.contains(&run_history::DUE) => ("schedule.tick", "its snapshots are due"),
-        _ if keys.iter().any(|key| run_history::is_reserved(EntityKind::Schedule, key)) => {
+        _ if keys.contains(&persisted_run_state::DUE) => ("schedule.tick", "its snapshots are due"),
+        _ if keys.iter().any(|key| persisted_run_state::is_reserved(EntityKind::Schedule, key)) => {
             ("schedule.progress", "its progress was recorded")
         }
         _ => return event,

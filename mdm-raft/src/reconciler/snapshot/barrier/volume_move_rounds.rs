@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::{
     ids::{LogTime, VtreeId},
+    layer_tree::Move,
     pb::MoveProgress,
-    tree::Move,
 };
 
 use crate::{

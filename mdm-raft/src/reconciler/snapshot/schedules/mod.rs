@@ -1,16 +1,16 @@
 //! The leader's decisions about snapshot schedules. The state and two clocks come in, and commands go out, which
 //! `api::snapshot::schedules` proposes. Nothing else is read but the time zone database.
 //!
-//! Reading order: `timetable` (when ticks are), `run_history` (what is remembered), `retention` (what stays),
+//! Reading order: `timetable` (when ticks are), `persisted_run_state` (what is remembered), `retention` (what stays),
 //! `scheduler` (what to do next).
 //!
 //! **Invariant:** every command is one that release 0.3.0 applies, so running a schedule never prevents a downgrade.
 
+pub mod persisted_run_state;
 pub mod retention;
-pub mod run_history;
 mod scheduler;
 mod timetable;
 
-pub use run_history::RunHistory;
+pub use persisted_run_state::RunHistory;
 pub use scheduler::{FAILURE_PREFIX, Failure, Scheduler, next_in_ms, prepare_change};
 pub use timetable::{Clocks, time_zone};

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pflex_proto::ids::{PoolId, VolumeId};
 
 use super::{
-    Clocks, RunHistory, retention, run_history,
+    Clocks, RunHistory, persisted_run_state, retention,
     timetable::{self, MINUTE_MS, Slot, Timetable},
 };
 use crate::{
@@ -95,7 +95,7 @@ impl Scheduler {
         let history = RunHistory::load(state, policy);
         // The run history is stored in the schedule's labels. If users have taken them all, the schedule still runs,
         // with plain `RunTick` commands timed by the Raft log's clock.
-        if history.origin_ms.is_none() && run_history::has_free_label(state, policy) {
+        if history.origin_ms.is_none() && persisted_run_state::has_free_label(state, policy) {
             let since_ms = if policy.calendar.is_some() { clocks.log.get() } else { 0 };
             return RunHistory { origin_ms: Some(origin_now(clocks)), since_ms, ..history }.save(state, policy);
         }

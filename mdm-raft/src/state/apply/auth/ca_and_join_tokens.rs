@@ -9,7 +9,7 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, validate},
-        auth::join_token::JoinApplicant,
+        auth::join_token_and_ca_queries::JoinApplicant,
         model::{CaGeneration, CaKey, JoinToken, JoinTokenId, JoinUse, TokenHash, TrustedCa},
         object_limits::{
             CA_OVERLAP_MS, MAX_CROSS_SIGNED_BYTES, MAX_JOIN_TOKEN_MS, MAX_JOIN_TOKENS, MAX_MDM_IDS, MAX_TEXT_BYTES,

@@ -1,7 +1,7 @@
 //! Cluster-wide commands: bootstrap, sessions, settings, and the names and labels of objects.
 
-pub(super) mod bootstrap;
+pub(super) mod bootstrap_and_mdm_members;
 pub(super) mod exactly_once;
-pub(super) mod labels_and_access_limits;
+pub(super) mod labels_and_read_only_limit;
 pub(super) mod rename;
 pub(super) mod settings;

@@ -1,4 +1,5 @@
-//! Records which servers clients report as unreachable. No decision is made here; see `state::client_reachability`.
+//! Records which servers clients report as unreachable. No decision is made here; see
+//! `state::unreachable_server_queries`.
 
 use pflex_common::display::format_ms;
 use pflex_proto::ids::{LogTime, SdsId, VolumeId};

@@ -7,7 +7,7 @@
 pub(super) mod client_reachability;
 pub(super) mod failure_detection;
 pub(super) mod pool_fullness;
-pub(super) mod scrub;
+pub(super) mod scrub_and_disk_faults;
 
 use std::collections::BTreeMap;
 

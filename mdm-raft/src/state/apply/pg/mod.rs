@@ -24,7 +24,7 @@ use crate::{
         State,
         model::{Pg, Registration, ServingSet, Severity, WritePolicy},
         object_limits::MAX_BATCH,
-        rebuild::replica_moves::ReplicaAssignment,
+        rebuild::moves_in_progress::ReplicaAssignment,
     },
 };
 
@@ -58,7 +58,8 @@ impl State {
     /// - if no in-sync replica is alive but a holder of all acknowledged writes is, the live holders become the in-sync
     ///   set (S11);
     /// - a live primary stays; otherwise the live in-sync replica with the fewest primary roles takes over;
-    /// - a replica move is cancelled if its target is lost or the PG has no primary (`state::rebuild::replica_moves`);
+    /// - a replica move is cancelled if its target is lost or the PG has no primary
+    ///   (`state::rebuild::moves_in_progress`);
     /// - after a restore (S19) no replica leaves and no PG is served until the operator ends the recovery.
     pub(super) fn reconfigure_for_liveness(&mut self, touched: &BTreeSet<DeviceId>, restarted: &Restarts) {
         let hit: Vec<PgId> = self

@@ -8,7 +8,7 @@
 //! serves. The others then leave the in-sync set and may be replaced.
 //!
 //! **Drain** and **balance**: moves a replica off a live device. The source stays in sync until the target is
-//! (`state::rebuild::replica_moves`). Only fully redundant PGs move this way: missing replicas are rebuilt first.
+//! (`state::rebuild::moves_in_progress`). Only fully redundant PGs move this way: missing replicas are rebuilt first.
 //!
 //! **No room**: the primary reports that a live target device has no space for the resync. A move to that device is
 //! cancelled. A missing replica gets another target if one exists, and otherwise stays assigned and incomplete. The
@@ -29,7 +29,7 @@ use crate::{
         },
         model::{Device, JobKind, Moment, OutOfSpaceBackoff, Pg},
         object_limits::MAX_MOVES,
-        rebuild::replica_moves::ReplicaAssignment,
+        rebuild::moves_in_progress::ReplicaAssignment,
     },
 };
 

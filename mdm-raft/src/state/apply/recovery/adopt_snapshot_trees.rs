@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::{
     ids::{ByteCount, LayerId, LogTime, PoolId, Revision, VolumeEpoch, VolumeId, VtreeId},
+    layer_tree::{LayerResolution, Tree},
     pb,
-    tree::{LayerResolution, Tree},
 };
 use prost::Message as _;
 

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use pflex_proto::{
     ids::{Member, PoolId},
-    tree::LayerResolution,
+    layer_tree::LayerResolution,
 };
 
 use super::adopt_snapshot_trees::decode_reported_tree;

@@ -1,8 +1,8 @@
 //! Recovery after a restore from backup (S19): collects the placement group (PG) configurations that SDSs knew, and
 //! adopts them when the recovery ends.
 //!
-//! Until then no PG is served or placed. `state::recovery::replica_choice` explains which configuration is chosen and
-//! why that is safe.
+//! Until then no PG is served or placed. `state::recovery::choose_in_sync_replicas` explains which configuration is
+//! chosen and why that is safe.
 
 pub(super) mod adopt_snapshot_trees;
 pub(super) mod catalog;

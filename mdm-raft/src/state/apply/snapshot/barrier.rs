@@ -1,5 +1,5 @@
-//! Snapshot barriers (`Barrier`): volumes switch to new layers. Their previous content becomes snapshots or clones once the
-//! leader confirms that all servers switched at a single point in time (L3). Otherwise nothing is created.
+//! Snapshot barriers (`Barrier`): volumes switch to new layers. Their previous content becomes snapshots or clones once
+//! the leader confirms that all servers switched at a single point in time (L3). Otherwise nothing is created.
 //!
 //! The command that begins an attempt gives each volume its new head layer. Servers start writing that layer when the
 //! leader instructs them, and at the latest when the attempt ends. Only the content of a layer closed by a failed
@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pflex_common::display::size::format_size;
 use pflex_proto::{
     ids::{ByteCount, ByteOffset, ClientId, ClientSequence, LayerId, PoolId, VolumeId, VtreeId},
-    tree::{MAX_CHAIN_LENGTH, TreeError},
+    layer_tree::{MAX_CHAIN_LENGTH, TreeError},
 };
 
 use super::clone_protect_delete::protection;

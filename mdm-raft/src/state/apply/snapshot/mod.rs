@@ -4,4 +4,4 @@ pub(super) mod barrier;
 pub(super) mod clone_protect_delete;
 pub(super) mod restore_and_shrink;
 pub(super) mod schedule;
-pub(super) mod undelete;
+pub(super) mod undelete_from_snapshot;

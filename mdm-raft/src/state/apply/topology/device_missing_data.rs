@@ -3,9 +3,9 @@
 //!
 //! Such a device may hold the last replica of a placement group (PG), which its SDS cannot know. So the SDS asks the
 //! MDM for permission to reinitialise it. Permission is granted once every PG on the device is served by another
-//! replica and no longer needs this one ([`State::pgs_depending_on`]). The check runs within one command. If two servers lose
-//! the same data at once, at most one gets permission, because a PG with both replicas out of service has no primary.
-//! An operator can override the check.
+//! replica and no longer needs this one ([`State::pgs_depending_on`]). The check runs within one command. If two
+//! servers lose the same data at once, at most one gets permission, because a PG with both replicas out of service has
+//! no primary. An operator can override the check.
 
 use pflex_proto::ids::{DeviceId, DeviceUuid, PgId, SdsId};
 

@@ -8,8 +8,8 @@
 //!
 //! Protected maintenance keeps full redundancy. The devices are first drained temporarily (`drain_is_temporary`), so
 //! all replicas move elsewhere (`reconciler::drain_and_rebalance`). The SDS enters maintenance when it is empty, which
-//! the leader detects (`reconciler::maintenance`) and apply checks again. On exit the drain ends, and a rebalance
-//! refills the devices once they are in service (`State::update_jobs`).
+//! the leader detects (`reconciler::finish_maintenance_entry`) and apply checks again. On exit the drain ends, and a
+//! rebalance refills the devices once they are in service (`State::update_jobs`).
 
 use std::collections::BTreeSet;
 

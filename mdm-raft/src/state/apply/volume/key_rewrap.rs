@@ -1,8 +1,8 @@
 //! Rotation of wrapping keys: a wrapped volume key is replaced by the same key under another wrapping key.
 //!
-//! Snapshots and clones carry the bytes of their origin, so matching by the old bytes changes them all in one step, including one
-//! that was taken after the caller looked. The MDM cannot check the new bytes, and wrong ones make the data unreadable. That is
-//! why a protected snapshot, which nobody may destroy, keeps its key.
+//! Snapshots and clones carry the bytes of their origin, so matching by the old bytes changes them all in one step,
+//! including one that was taken after the caller looked. The MDM cannot check the new bytes, and wrong ones make the
+//! data unreadable. That is why a protected snapshot, which nobody may destroy, keeps its key.
 
 use std::collections::{BTreeMap, BTreeSet};
 

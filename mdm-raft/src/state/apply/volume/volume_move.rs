@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use pflex_proto::{
     ids::{ByteCount, PoolId, VolumeId, VtreeId},
-    tree::Move,
+    layer_tree::Move,
 };
 
 use crate::{

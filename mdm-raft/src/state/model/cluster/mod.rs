@@ -1,7 +1,7 @@
 //! The cluster's identity, id counters, secrets and registered components.
 
 pub(super) mod exactly_once;
-pub(super) mod labels_and_access_limits;
+pub(super) mod labels_and_read_only_limit;
 pub(super) mod settings;
 
 use std::{collections::BTreeMap, fmt};

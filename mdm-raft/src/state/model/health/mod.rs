@@ -1,7 +1,7 @@
 //! Component health and recent failure counts.
 
 pub(super) mod metric_history;
-pub(super) mod scrub;
+pub(super) mod scrub_and_disk_faults;
 
 use std::fmt;
 

@@ -1,13 +1,13 @@
 //! Volume trees with more than one layer, and snapshot barriers (`Barrier`), at which volumes switch to a new layer.
 //!
-//! Snapshots and clones are volumes (`Volume`). `pflex_proto::tree` defines the layers of a tree.
+//! Snapshots and clones are volumes (`Volume`). `pflex_proto::layer_tree` defines the layers of a tree.
 
 use std::fmt;
 
 use pflex_proto::{
     ids::{ByteCount, ClientId, ClientSequence, LayerId, LogTime, PoolId, Revision, VolumeId, VtreeId},
+    layer_tree::{Move, Tree},
     pb,
-    tree::{Move, Tree},
 };
 
 use crate::state::model::Tick;

@@ -15,7 +15,7 @@ use super::{
         clone_protect_delete::{clone, delete_volume, volume},
     },
     testing::{leader_actions::settle, state_machine_fixture::lost},
-    volume::volume_move::begin_move,
+    volume::move_and_flatten::begin_move,
 };
 use crate::{
     command::{Body, proto},

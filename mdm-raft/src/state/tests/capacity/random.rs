@@ -115,7 +115,8 @@ fn check_left(cluster: &mut Cluster, pool: &str, tree: VtreeId) -> Result<(), St
     if stored.abs_diff(left) > left / 20 {
         return Err(format!("LEFT of pool {pool} is {left}, and it stored {stored}"));
     }
-    // A lost device does not limit writes. Otherwise only the uneven sizes of placement groups let the sum exceed CAPACITY.
+    // A lost device does not limit writes. Otherwise only the uneven sizes of placement groups let the sum exceed
+    // CAPACITY.
     let (is_whole, capacity) = (cluster.world.state.all_devices().all(|device| device.alive), space.capacity.get());
     if is_whole && left + space.used.get() > capacity + capacity / 100 {
         return Err(format!("CAPACITY of pool {pool} is less than USED and LEFT: {space:?}"));

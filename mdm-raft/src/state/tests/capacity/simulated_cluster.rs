@@ -53,8 +53,8 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Servers `s1`.., each with a fault set (or none) and the MiB of its devices in the pools `p` and `q`. Each pool has two
-    /// copies and a volume of its own name.
+    /// Servers `s1`.., each with a fault set (or none) and the MiB of its devices in the pools `p` and `q`. Each pool
+    /// has two copies and a volume of its own name.
     pub(super) fn new(pg_count: u32, servers: &[(&str, [u64; 2])]) -> Self {
         let mut world = World::new();
         world.ok(Body::CreateDomain(proto::CreateDomain { name: "d".into(), if_not_exists: false }));

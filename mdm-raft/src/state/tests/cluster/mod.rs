@@ -2,4 +2,4 @@
 
 pub(super) mod events_and_settings;
 pub(super) mod exactly_once;
-pub(super) mod labels_and_access_limits;
+pub(super) mod labels_and_read_only_limit;

@@ -3,7 +3,7 @@
 pub(super) mod client_reachability;
 pub(super) mod clock_skew;
 pub(super) mod failure_detection;
-pub(super) mod scrub;
+pub(super) mod scrub_and_disk_faults;
 
 use pflex_proto::ids::{LogTime, Revision, SdsId};
 

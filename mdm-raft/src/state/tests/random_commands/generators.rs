@@ -253,9 +253,9 @@ fn random_snapshot_command(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let (barrier, attempt, void) = open.choose(rng).copied().unwrap_or((rng.random_range(1..9), 1, false));
     let attempt = attempt + u32::from(rng.random_bool(0.1));
     match rng.random_range(0..34_u32) {
-        29 => crate::state::tests::volume::volume_move::begin_move(&one(rng, &free), ""),
-        30 => crate::state::tests::volume::volume_move::cancel(&one(rng, &volumes)),
-        31..=33 => crate::state::tests::volume::volume_move::advance(
+        29 => crate::state::tests::volume::move_and_flatten::begin_move(&one(rng, &free), ""),
+        30 => crate::state::tests::volume::move_and_flatten::cancel(&one(rng, &volumes)),
+        31..=33 => crate::state::tests::volume::move_and_flatten::advance(
             world,
             proto::MoveStep::try_from(rng.random_range(1..=4)).unwrap(),
         ),
@@ -391,7 +391,7 @@ pub(super) fn next(rng: &mut ChaCha8Rng, world: &World, generator: &mut Generato
                 ahead_ms: rng.random_range(-1..=1) * 9_000,
             }],
         }),
-        26 => Body::NoteBadTokens(crate::state::tests::auth::rejected_tokens::rejection_report(
+        26 => Body::NoteBadTokens(crate::state::tests::auth::token_rejection_counts::rejection_report(
             1,
             rng.random_range(0..3),
             rng.random_range(1..=3),

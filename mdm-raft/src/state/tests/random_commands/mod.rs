@@ -15,7 +15,7 @@ use self::generators::next;
 use super::{
     auth::{
         ca_and_join_tokens::{create_ca, create_join_token, join},
-        secret_rotation::{drop_old, rotate, sign},
+        io_token_secret_rotation::{drop_old, rotate, sign},
         users::{change_user, create_key, create_user, delete_user, open_login},
     },
     pg::primary_transfer::transfer_primaries,
@@ -42,7 +42,9 @@ use super::{
 };
 use crate::{
     command::{Answer, Body, Request, proto},
-    reconciler::{drain_and_rebalance::MoveInputs, primary_balance::BalancerState, rebuild::RebuildInputs},
+    reconciler::{
+        drain_and_rebalance::MoveInputs, plan_rebuild_targets::RebuildInputs, primary_balance::BalancerState,
+    },
     test_seeds::{Seeds, rng},
 };
 

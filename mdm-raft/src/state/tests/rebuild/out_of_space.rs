@@ -14,7 +14,9 @@ use super::{
 use crate::{
     command::{Body, proto},
     liveness::NoSpaceReplicas,
-    reconciler::{pool_fullness::placement_changes, primary_balance::BalancerState, rebuild::RebuildInputs},
+    reconciler::{
+        plan_rebuild_targets::RebuildInputs, pool_fullness::placement_changes, primary_balance::BalancerState,
+    },
     state::{
         model::{OutOfSpaceBackoff, Pg, PlacementProblem, Setting},
         tests::testing::{

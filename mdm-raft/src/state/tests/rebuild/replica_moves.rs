@@ -9,7 +9,7 @@ use rand::{RngExt as _, seq::IndexedRandom as _};
 use super::jobs::{complete_resync, resyncable};
 use crate::{
     command::{Body, ErrorCode, proto},
-    reconciler::{primary_balance::BalancerState, rebuild::RebuildInputs},
+    reconciler::{plan_rebuild_targets::RebuildInputs, primary_balance::BalancerState},
     state::{
         PgState,
         model::{JobKind, JobState, Pg, Setting},

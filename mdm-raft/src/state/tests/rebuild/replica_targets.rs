@@ -9,7 +9,7 @@ use super::jobs::{complete_all_resyncs, complete_resync};
 use crate::{
     command::{Body, ErrorCode, proto},
     placement::FaultDomain,
-    reconciler::{pool_fullness::placement_changes, rebuild::RebuildInputs},
+    reconciler::{plan_rebuild_targets::RebuildInputs, pool_fullness::placement_changes},
     state::{
         RebuildOutlook,
         model::{JobState, Pg, Setting, Severity},

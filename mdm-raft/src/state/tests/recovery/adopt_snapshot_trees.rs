@@ -22,7 +22,7 @@ use crate::{
                 GIB, World, create_pool, create_sdc, create_sds, create_volume, delete, lost, map, register_sds,
             },
             topology::rename,
-            volume::volume_move::{begin_move, finish},
+            volume::move_and_flatten::{begin_move, finish},
         },
     },
 };
@@ -106,7 +106,10 @@ fn snapshots_newer_than_the_backup_return_and_deleted_ones_do_not() {
     assert_eq!(world.state.mappings_of(1.into()).count(), 1, "mappings are the backup's");
     let epoch = world.state.volume_by_name("copy").unwrap().epoch;
     assert!(epoch.get() > State::RESTORE_SKIP, "earlier IO tokens are revoked");
-    assert!(head(&world, "v").get() >= 1_000 * pflex_proto::tree::RUN_LENGTH, "above all that a lost server may write");
+    assert!(
+        head(&world, "v").get() >= 1_000 * pflex_proto::layer_tree::RUN_LENGTH,
+        "above all that a lost server may write"
+    );
     take_snapshots(&mut world, &[("v", "c")]);
     assert!((0..=head(&before, "v").get()).all(|layer| shows(&world, "v", LayerId(layer))));
     assert!(world.reloaded() == world.state);
@@ -173,7 +176,7 @@ fn a_server_that_missed_a_deletion_does_not_bring_the_tree_back() {
     for name in ["copy", "v@b"] {
         before.ok(delete(proto::Object::Volume, name));
     }
-    let tree = pflex_proto::tree::Tree::new().to_message(1.into(), 1.into(), before.state.revision());
+    let tree = pflex_proto::layer_tree::Tree::new().to_message(1.into(), 1.into(), before.state.revision());
     let deleted = pb::KnownTree { tree: Some(tree), volumes: Vec::new() };
     let mut world = restored(&backup);
     returned(&mut world, &before, [vec![deleted.encode_to_vec()], missed]);
@@ -265,8 +268,8 @@ fn a_report_never_replaces_a_tree_that_is_in_use_and_says_what_is_missing() {
     }
 }
 
-/// After [`backup_then_changes`], migrates `v` to a pool `q` on the new servers 3 and 4. The second backup has that pool without
-/// devices.
+/// After [`backup_then_changes`], migrates `v` to a pool `q` on the new servers 3 and 4. The second backup has that
+/// pool without devices.
 fn moved_to_a_new_pool(copies: u32) -> (World, [Vec<StoredRow>; 2]) {
     let (mut world, without_pool) = backup_then_changes();
     world.ok(create_pool("q", copies, 8));

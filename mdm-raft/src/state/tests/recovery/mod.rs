@@ -1,7 +1,7 @@
 //! Tests of recovery from a backup (S19): the configurations that devices report override the backup.
 
 pub(super) mod adopt_snapshot_trees;
-pub(super) mod choose_in_sync_replicas;
+pub(super) mod in_sync_choice_simulation;
 pub(super) mod leadership_history;
 pub(super) mod server_map_catalogs;
 

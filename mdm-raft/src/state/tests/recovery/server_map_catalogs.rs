@@ -24,7 +24,7 @@ use crate::{
                 returned, split_pgs, unmap,
             },
             topology::rename,
-            volume::volume_move::{begin_move, finish},
+            volume::move_and_flatten::{begin_move, finish},
         },
     },
 };

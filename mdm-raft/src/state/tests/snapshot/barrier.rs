@@ -267,7 +267,7 @@ fn a_restore_drops_open_barriers_and_reuses_no_layer_number() {
     let again = started(&mut restored, &[("v", "b"), ("plain", "b")]);
     assert!(again > open + State::RESTORE_SKIP / 2);
     for name in ["v", "plain"] {
-        let run = head(&restored, name).get() / pflex_proto::tree::RUN_LENGTH;
+        let run = head(&restored, name).get() / pflex_proto::layer_tree::RUN_LENGTH;
         assert!(run >= 1_000, "{name} writes a layer of run {run}");
     }
     restored.ok(end(again, 1));

@@ -7,4 +7,4 @@ pub(super) mod clone_protect_delete;
 pub(super) mod restore_and_shrink;
 pub(super) mod schedule_commands;
 pub(super) mod scheduler;
-pub(super) mod undelete;
+pub(super) mod undelete_from_snapshot;

@@ -6,8 +6,8 @@ use super::state_machine_fixture::{GIB, World, create_sds, create_volume, regist
 use crate::{
     command::{Answer, Body, proto},
     reconciler::{
-        drain_and_rebalance::MoveInputs, finish_maintenance_entry, primary_balance::BalancerState,
-        rebuild::RebuildInputs,
+        drain_and_rebalance::MoveInputs, finish_maintenance_entry, plan_rebuild_targets::RebuildInputs,
+        primary_balance::BalancerState,
     },
     state::{
         model::{Pg, Setting},

@@ -6,7 +6,7 @@ use pflex_proto::ids::{DeviceId, LogTime, SdsId};
 
 use crate::{
     command::{Body, ErrorCode, proto},
-    reconciler::rebuild::RebuildInputs,
+    reconciler::plan_rebuild_targets::RebuildInputs,
     state::{
         RebuildOutlook,
         model::{Component, JobState, Kind, Severity},

@@ -1,6 +1,6 @@
 //! Tests of volumes and mappings.
 
-pub(super) mod volume_move;
+pub(super) mod move_and_flatten;
 
 use super::{
     snapshot::{

@@ -1,6 +1,6 @@
 use pflex_proto::{
     ids::{PoolId, VtreeId},
-    tree::Tree,
+    layer_tree::Tree,
 };
 
 use super::*;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use pflex_proto::ids::{ChunkId, DeviceId, OperationId, PgId, Sequence, Version};
-use pflex_proto::tree::Tree;
+use pflex_proto::layer_tree::Tree;
 
 use super::{
     client::{Action, Pending},

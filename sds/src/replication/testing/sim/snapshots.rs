@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use pflex_proto::ids::{DeviceId, Epoch, LayerId, PgId, VtreeId};
-use pflex_proto::tree::Tree;
+use pflex_proto::layer_tree::Tree;
 
 use super::{
     client::{Action, Pending},

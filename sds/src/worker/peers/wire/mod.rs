@@ -14,7 +14,7 @@ use pflex_proto::{
     block_and_chunk_sizes::BLOCKS_PER_CHUNK,
     codec::{CodecError, Reader, Wire},
     ids::{Epoch, LayerId, Member, OperationId, PgId},
-    tree::Tree,
+    layer_tree::Tree,
 };
 
 pub(in crate::worker) use self::snapshot_layer_fields::{LAYERS_SINCE, LastTrees, is_layered};

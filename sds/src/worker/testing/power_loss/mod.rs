@@ -4,8 +4,8 @@
 //! (I2), and the replicas are equal, operation ids included (I4). In a writeback pool acknowledged writes may be lost,
 //! unless a FLUSH or FUA covered them (S14).
 //!
-//! In a third scenario the volume has snapshots and clones ([`snapshots`]), and each replica merges layers at random
-//! times.
+//! In a third scenario the volume has snapshots and clones ([`snapshot_reference_model`]), and each replica merges
+//! layers at random times.
 //!
 //! Only sockets, the event loop and time are missing; `replication::testing::sim` covers those, with a model of the
 //! store. `PFLEX_SEED` runs one seed. The checks are shown to fail on lying disks and on a write that is altered in
@@ -40,12 +40,12 @@ use pflex_proto::{
 };
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use replica::TestReplica;
-use snapshots::{Layers, Volumes};
+use replica_fixture::TestReplica;
+use snapshot_reference_model::{Layers, Volumes};
 use tokio::sync::mpsc;
 
-mod replica;
-mod snapshots;
+mod replica_fixture;
+mod snapshot_reference_model;
 
 const CHUNKS: u64 = 6;
 const CLIENT: ClientKey = ClientKey { sdc: SdcId(3), volume: VolumeId(4) };

@@ -14,7 +14,7 @@ use pflex_proto::{
     data::IoHeader,
     frame::FrameKind,
     ids::{ByteOffset, ChunkId, LayerId, LogTime, OperationId, SdcId, SessionId, VolumeId},
-    tree::View,
+    layer_tree::View,
 };
 use rand::{RngExt, seq::IteratorRandom};
 

@@ -8,8 +8,8 @@ use std::{
 use pflex_common::map::ClusterMap;
 use pflex_proto::{
     ids::{ByteOffset, LayerId, PoolId, Revision, VolumeId, VtreeId},
+    layer_tree::{Move, Tree},
     pb::{self, CutOrder, CutStep, LayersReport, layers_report::Report},
-    tree::{Move, Tree},
 };
 use rand::{RngExt, seq::IteratorRandom};
 use tokio::sync::mpsc;

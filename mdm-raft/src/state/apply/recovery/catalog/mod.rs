@@ -1,8 +1,8 @@
-//! Adopts the catalog of a server after a restore (S19). A catalog is the cluster map that the server stored last; one that is
-//! newer than the backup replaces the backup's topology, volumes and mappings.
+//! Adopts the catalog of a server after a restore (S19). A catalog is the cluster map that the server stored last; one
+//! that is newer than the backup replaces the backup's topology, volumes and mappings.
 //!
-//! During the recovery a catalog replaces everything. Afterwards it replaces only the pools that have not served IO since the
-//! restore.
+//! During the recovery a catalog replaces everything. Afterwards it replaces only the pools that have not served IO
+//! since the restore.
 //!
 //! **Invariant:** a catalog is adopted whole or not at all, and only if the result passes [`State::check`].
 

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use pflex_common::map::id_ranges::{contains, subtract};
 use pflex_proto::{
     ids::{LogTime, PoolId, Revision, SdcId, VolumeEpoch, VolumeId, VtreeId},
+    layer_tree::Tree,
     pb,
-    tree::Tree,
 };
 
 use super::{Adoption, claim_name};

@@ -2,7 +2,7 @@
 //! until it is rewritten.
 
 use pflex_proto::ids::{ChunkId, DeviceId, PgId};
-use pflex_proto::tree::Tree;
+use pflex_proto::layer_tree::Tree;
 
 use crate::replication::{
     Body, Event, LayerBlock, ScrubOutcome,

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use pflex_proto::ids::{ChunkId, ChunkIndex, LayerId};
-use pflex_proto::tree::{LayerResolution, Merge, Tree, View};
+use pflex_proto::layer_tree::{LayerResolution, Merge, Tree, View};
 
 use super::{BLOCK, BLOCKS, Chunk, Data, Image, PgStore};
 use crate::replication::{BlockRun, ChunkDelta, Extent, LayerBlock, LayerSums, LiveLayer, RunContent, Sums};

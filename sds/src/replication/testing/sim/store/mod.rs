@@ -6,7 +6,7 @@ pub(super) mod reads;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use pflex_proto::ids::{ChunkId, LayerId, Sequence, Version, VolatilityId};
-use pflex_proto::tree::{Tree, View};
+use pflex_proto::layer_tree::{Tree, View};
 
 use super::rng::Rng;
 use crate::replication::{

@@ -1,0 +1,124 @@
+//! Watchable views of the leader and the membership. They are copied out of openraft's metrics, because borrowing those
+//! blocks its core task.
+
+use openraft::{Raft, async_runtime::watch::WatchReceiver as _, vote::RaftLeaderId as _};
+use pflex_proto::ids::MdmId;
+use tokio::{runtime::Handle, sync::watch};
+use tokio_util::sync::CancellationToken;
+
+use super::check_quorum::QuorumState;
+use crate::{
+    raft::{abort_on_store_failure::FatalHook, openraft_types::TypeConfig, state_store::StateStore},
+    watch_read_without_guard::{Watched, pick},
+};
+
+type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
+
+/// A leader's id and client address.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LeaderInfo {
+    /// The leader's MDM id.
+    pub id: MdmId,
+    /// The address of the leader's client API, `host:port`.
+    pub api_address: String,
+}
+
+/// The current leader, as one member knows it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct LeaderView {
+    /// The highest term seen.
+    pub term: u64,
+    /// That term's leader, once known. This MDM is named only while a quorum acknowledges it.
+    pub leader: Option<LeaderInfo>,
+    /// Whether this MDM is the leader and a quorum acknowledges it.
+    pub is_leader: bool,
+    /// Number of terms in which this process has seen a leader.
+    pub leaderships: u64,
+}
+
+/// The voters' client addresses, as one member knows them.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Members {
+    /// Index of the membership's log entry. A later membership has a higher index.
+    pub as_of: u64,
+    /// The client API address of every voter; of both voter sets during joint consensus.
+    pub apis: Vec<String>,
+}
+
+/// Spawns a task that updates both views until Raft ends, and calls `fatal` if that end was not requested. openraft
+/// stops its core task on any storage error, and the process would otherwise only appear to be alive.
+pub(super) fn watch(
+    raft: &Raft<TypeConfig, StateStore>,
+    runtime: &Handle,
+    stop: CancellationToken,
+    fatal: FatalHook,
+) -> (Watched<LeaderView>, Watched<Members>) {
+    let mut metrics = raft.server_metrics();
+    let (mut acks, all) = (raft.data_metrics(), raft.metrics());
+    let raft = raft.clone();
+    let (sender, receiver) = watch::channel(LeaderView::default());
+    let (members, members_receiver) = watch::channel(pick(&metrics, |seen| members_of(&seen.membership_config)));
+    runtime.spawn(async move {
+        let (mut last_led_term, mut leaderships) = (None, 0);
+        loop {
+            let seen = pick(&metrics, Clone::clone);
+            let known = members_of(&seen.membership_config);
+            members.send_if_modified(|current| {
+                let changed = *current != known;
+                *current = known;
+                changed
+            });
+            let quorum = QuorumState::from_raft(&raft);
+            let is_leader = matches!(quorum, QuorumState::Acknowledged { .. });
+            let leader = seen.current_leader.filter(|id| *id != seen.id || is_leader).and_then(|id| {
+                let node = seen.membership_config.get_node(&id)?;
+                Some(LeaderInfo { id, api_address: node.api_address.clone() })
+            });
+            let term = seen.vote.leader_id().term();
+            if leader.is_some() && last_led_term.replace(term) != Some(term) {
+                leaderships += 1;
+            }
+            let view = LeaderView { term, is_leader, leader, leaderships };
+            sender.send_if_modified(|current| {
+                let changed = *current != view;
+                *current = view;
+                changed
+            });
+            let quorum_changed = async {
+                match quorum {
+                    QuorumState::NotLeader => std::future::pending().await,
+                    QuorumState::Acknowledged { left, .. } => tokio::time::sleep(left).await,
+                    // If this channel closes, so does `metrics`, which is handled below.
+                    QuorumState::Elected { .. } | QuorumState::QuorumLost { .. } => drop(acks.changed().await),
+                }
+            };
+            let changed = tokio::select! {
+                changed = metrics.changed() => changed,
+                () = quorum_changed => Ok(()),
+            };
+            if changed.is_err() {
+                // Raft has ended: publish that no leader is known.
+                sender.send_modify(|current| *current = LeaderView { leader: None, is_leader: false, ..*current });
+                let end = pick(&all, |seen| seen.running_state.clone());
+                if !stop.is_cancelled() {
+                    fatal.call(&format!(
+                        "Raft stopped unexpectedly: {}",
+                        end.err().map_or("cause unknown".into(), |end| end.to_string())
+                    ));
+                }
+                return;
+            }
+        }
+    });
+    (receiver.into(), members_receiver.into())
+}
+
+fn members_of(stored: &StoredMembership) -> Members {
+    let membership = stored.membership();
+    let votes = |id: &MdmId| membership.get_joint_config().iter().any(|voters| voters.contains(id));
+    let voters = membership.nodes().filter(|(id, _)| votes(id));
+    Members {
+        as_of: stored.log_id().as_ref().map_or(0, |log_id| log_id.index),
+        apis: voters.map(|(_, node)| node.api_address.clone()).collect(),
+    }
+}

@@ -1,0 +1,134 @@
+//! Cluster bootstrap, leadership records and MDM membership.
+
+use std::collections::BTreeSet;
+
+use pflex_proto::{
+    ids::{ClusterId, KeyId, MdmId, StoreUuid},
+    mdm_history_position::LeadershipMark,
+};
+
+use crate::{
+    command::{ErrorCode, proto},
+    state::{
+        State,
+        apply::{
+            CommandRejection, Context, Effect, audit::AuditEvent, auth::io_token_secret_rotation::secret, done,
+            validate,
+        },
+        model::{Cluster, Kind, Position, SecretRow},
+        object_limits::MAX_MDM_IDS,
+        rows::cluster::{ConfigKey, ConfigRow},
+    },
+};
+
+impl State {
+    /// Sets the cluster's identity and first IO token secret. A second bootstrap is rejected, so several MDMs may
+    /// safely try.
+    pub(in crate::state::apply) fn bootstrap(
+        &mut self,
+        context: Context,
+        bootstrap: &proto::BootstrapCluster,
+    ) -> Effect {
+        if let Some(cluster) = self.cluster() {
+            let what = "it is already bootstrapped, and its identity cannot change";
+            return Err(CommandRejection::new(ErrorCode::AlreadyExists, format!("cluster {}", cluster.id), what));
+        }
+        let id = ClusterId::from_slice(&bootstrap.cluster_id)
+            .map_err(|why| validate::invalid("cluster", format!("its id is not a UUID: {why}")))?;
+        let secret = secret(&bootstrap.secret)?;
+        if bootstrap.key_id == 0 {
+            return Err(validate::invalid("cluster", "the key id of the IO token secret must not be 0"));
+        }
+        let key = KeyId(bootstrap.key_id);
+        if let Some(founding) = &bootstrap.founding {
+            self.bootstrap_secured(context, founding)?;
+        }
+        self.config.put(ConfigRow::Cluster(Cluster::new(id, key, bootstrap.founding.is_some())));
+        self.config.put(ConfigRow::Position(Position { keeps_lineage: true, ..self.position() }));
+        self.secrets.put(SecretRow { key, secret, last_expiry: None });
+        done(0_u64)
+    }
+
+    pub(in crate::state::apply) fn bootstrap_event(bootstrap: &proto::BootstrapCluster) -> AuditEvent {
+        let what = match &bootstrap.founding {
+            Some(founding) => {
+                format!("bootstrapped with a certificate authority and the administrator {}", founding.user)
+            }
+            None => "bootstrapped".to_owned(),
+        };
+        AuditEvent::new("cluster.bootstrap", "cluster", what)
+    }
+
+    /// Records the start of a new Raft leadership, to which all following revisions belong.
+    pub(in crate::state::apply) fn begin_leadership(
+        &mut self,
+        context: Context,
+        begin: &proto::BeginLeadership,
+    ) -> Effect {
+        if begin.mark == 0 {
+            return Err(validate::invalid(
+                "cluster",
+                "the leadership mark (the id of one MDM leader's term) must not be 0",
+            ));
+        }
+        // Commands without `since_last_command` keep their original meaning, because an MDM may replay them from the
+        // Raft log.
+        let from = if begin.since_last_command { context.previous.next() } else { context.revision };
+        self.record_leadership(from, LeadershipMark(begin.mark));
+        done(0_u64)
+    }
+
+    /// Records the store UUID of each MDM. Rejects an MDM id that belongs to another store.
+    pub(in crate::state::apply) fn record_mdms(&mut self, record: &proto::RecordMdms) -> Effect {
+        let mut stores = self.mdm_stores();
+        for entry in &record.stores {
+            let (id, object) = (MdmId(entry.id), format!("mdm {}", entry.id));
+            let store = StoreUuid::from_slice(&entry.store)
+                .map_err(|why| validate::invalid(object.clone(), format!("its store id is not a UUID: {why}")))?;
+            match stores.insert(id, store) {
+                Some(before) if before != store => {
+                    let what = "this MDM id belongs to another store; an MDM that lost its store must rejoin under a \
+                         new id: run `pflex cluster replace-node`";
+                    return Err(CommandRejection::new(ErrorCode::AlreadyExists, object, what));
+                }
+                Some(_) | None => {}
+            }
+        }
+        if stores.len() > MAX_MDM_IDS {
+            return Err(validate::limit("mdm", MAX_MDM_IDS, "ids"));
+        }
+        validate::text("mdm", "reason", &record.what)?;
+        self.config.put(ConfigRow::MdmStores(stores));
+        // Without a CA, MDMs have no certificates to reject. Skipping this also keeps the state identical on MDMs of an
+        // older build, which has no CA support.
+        if !self.authorities.is_empty() {
+            self.update_removed_mdms(record);
+        }
+        for id in &record.removed {
+            let name = format!("mdm{id}");
+            let registered = self.nodes.values().find(|node| node.component.kind == Kind::Mdm && node.name == name);
+            if let Some(component) = registered.map(|node| node.component) {
+                self.nodes.remove(component);
+                self.remove_component_rows(component);
+            }
+        }
+        done(0_u64)
+    }
+
+    /// Updates the set of removed MDMs, which are rejected until they are added again.
+    fn update_removed_mdms(&mut self, record: &proto::RecordMdms) {
+        let mut removed = match self.config.get(ConfigKey::RemovedMdms) {
+            Some(ConfigRow::RemovedMdms(removed)) => removed.clone(),
+            _ => BTreeSet::new(),
+        };
+        for member in &record.stores {
+            removed.remove(&MdmId(member.id));
+        }
+        removed.extend(record.removed.iter().copied().map(MdmId));
+        self.config.put(ConfigRow::RemovedMdms(removed));
+    }
+
+    pub(in crate::state::apply) fn record_mdms_event(record: &proto::RecordMdms) -> AuditEvent {
+        AuditEvent::new("cluster.members", "cluster", record.what.clone())
+    }
+}

@@ -1,0 +1,134 @@
+//! Maps and unmaps volumes. The MDM checks preconditions atomically with the change, so two requests cannot both get an
+//! exclusive mapping.
+
+use pflex_common::mdm::MdmError;
+use pflex_proto::{
+    grpc_error_status::Reason,
+    pb::{self, Access, admin_client::AdminClient, properties_client::PropertiesClient},
+};
+use serde_json::Value;
+
+use crate::{
+    cluster::{Caller, mdm_write},
+    powerflex_api::{
+        Error, Result,
+        error::Code,
+        object_id::{Id, Kind},
+        params::{Params, missing},
+        request_context::RequestContext,
+    },
+};
+
+impl RequestContext {
+    pub(super) async fn map(&self, id: Id, volume: &Value, params: &Params) -> Result<()> {
+        let exclusive = !params.get("allowMultipleMappings")?.unwrap_or(false);
+        let read_only = params.read_only("accessMode")?.unwrap_or(volume["accessModeLimit"] == "ReadOnly");
+        let sdc = self.requested_sdc(params).await?;
+        let request = self.prepare_mapping(id, volume, sdc, read_only).await?;
+        let request = pb::MapVolumeIfRequest { exclusive, exists: Some(false), ..request };
+        mdm_write!(self.caller, PropertiesClient.map_volume_if(request))
+            .map(drop)
+            .map_err(|error| self.with_mapping_code(error))
+    }
+
+    pub(super) async fn set_access_mode(&self, id: Id, volume: &Value, params: &Params) -> Result<()> {
+        let read_only = params.read_only("accessMode")?.ok_or_else(|| missing("accessMode"))?;
+        let sdc = self.requested_sdc(params).await?;
+        let request = self.prepare_mapping(id, volume, sdc, read_only).await?;
+        let old = self.volume(id).await?.mappings.into_iter().find(|mapping| sdc.has_number(mapping.sdc_id));
+        let old = old.ok_or_else(|| self.not_mapped())?;
+        if old.access == request.access {
+            return Ok(());
+        }
+        let pending = self.app.gateway.revocations.begin(id, old)?;
+        let request = pb::MapVolumeIfRequest { exists: Some(true), ..request };
+        let outcome = mdm_write!(self.caller, PropertiesClient.map_volume_if(request));
+        pending.track(Caller::for_console(self.app.mdm.clone()), outcome.as_ref());
+        outcome.map_err(|error| self.with_mapping_code(error))?;
+        self.app.gateway.revocations.wait(id).await
+    }
+
+    pub(super) async fn set_limits(&self, id: Id, params: &Params) -> Result<()> {
+        let request = pb::LimitMappingRequest {
+            request: None,
+            volume: id.reference(),
+            sdc: self.requested_sdc(params).await?.reference(),
+            iops_limit: params.get::<u32>("iopsLimit")?.map(u64::from),
+            bandwidth_limit: params.get::<u32>("bandwidthLimitInKbps")?.map(|kib| u64::from(kib) * 1_024),
+        };
+        mdm_write!(self.caller, AdminClient.limit_mapping(request))
+            .map(drop)
+            .map_err(|error| self.with_mapping_code(error))
+    }
+
+    /// Unmaps a volume from one or all clients. Succeeds only once no storage server accepts IO for the removed
+    /// mappings.
+    pub(super) async fn unmap(&self, id: Id, params: &Params) -> Result<()> {
+        // A client named in the request takes precedence over `allSdcs`, whose empty value would mean all clients.
+        let is_named = params.get::<String>("sdcId")?.or(params.get("guid")?).is_some();
+        let only = if params.is_set("allSdcs") && !is_named { None } else { Some(self.requested_sdc(params).await?) };
+        let is_meant = |mapping: &pb::Mapping| only.is_none_or(|sdc| sdc.has_number(mapping.sdc_id));
+        let revocations = &self.app.gateway.revocations;
+        let is_repeated = revocations.pending_mappings(id).iter().any(is_meant);
+        if is_repeated {
+            revocations.wait(id).await?;
+        }
+        let mut mappings = self.volume(id).await?.mappings;
+        mappings.retain(is_meant);
+        if mappings.is_empty() && only.is_some() && !is_repeated {
+            revocations.wait(id).await?;
+            return Err(self.not_mapped());
+        }
+        for mapping in mappings {
+            let pending = revocations.begin(id, mapping)?;
+            let sdc = Kind::Sdc.id(mapping.sdc_id).reference();
+            let request = pb::UnmapVolumeRequest { request: None, volume: id.reference(), sdc };
+            let outcome = mdm_write!(self.caller, AdminClient.unmap_volume(request));
+            pending.track(Caller::for_console(self.app.mdm.clone()), outcome.as_ref());
+            outcome.map_err(|error| self.with_mapping_code(error))?;
+        }
+        revocations.wait(id).await
+    }
+
+    /// Builds the MDM request that maps a volume. First waits until its old mappings are revoked, and makes a snapshot
+    /// policy's snapshot writable if requested and allowed.
+    async fn prepare_mapping(
+        &self,
+        id: Id,
+        volume: &Value,
+        sdc: Id,
+        read_only: bool,
+    ) -> Result<pb::MapVolumeIfRequest> {
+        self.app.gateway.revocations.wait(id).await?;
+        if !read_only && volume["accessModeLimit"] == "ReadWrite" && !volume["snplIdOfAutoSnapshot"].is_null() {
+            self.make_writable(id).await?;
+        }
+        let access = if read_only { Access::ReadOnly } else { Access::ReadWrite }.into();
+        Ok(pb::MapVolumeIfRequest { volume: id.reference(), sdc: sdc.reference(), access, ..Default::default() })
+    }
+
+    async fn requested_sdc(&self, params: &Params) -> Result<Id> {
+        match (params.optional_id("sdcId", Kind::Sdc)?, params.get::<String>("guid")?) {
+            (Some(id), _) => self.object(id).await.map(|_| id),
+            (None, Some(guid)) => self.sdc_by("sdcGuid", &guid).await,
+            (None, None) => Err(missing("sdcId or guid")),
+        }
+    }
+
+    fn with_mapping_code(&self, error: MdmError) -> Error {
+        let (already_mapped, not_mapped) = self.mapping_error_codes();
+        Error::from(error).code_for(Reason::AlreadyExists, already_mapped).code_for(Reason::NotFound, not_mapped)
+    }
+
+    fn not_mapped(&self) -> Error {
+        Error::refused("The volume is not mapped to this SDC").with_code(self.mapping_error_codes().1)
+    }
+
+    fn mapping_error_codes(&self) -> (Code, Code) {
+        if self.app.gateway.version.starts_with('3') {
+            (Code::AlreadyMapped, Code::NotMapped)
+        } else {
+            (Code::AlreadyMappedV4, Code::NotMappedV4)
+        }
+    }
+}

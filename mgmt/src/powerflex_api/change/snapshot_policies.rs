@@ -1,0 +1,101 @@
+//! PowerFlex snapshot policies, implemented as pflex snapshot schedules: both keep a number of snapshots on each
+//! retention level.
+
+use pflex_proto::pb::{self, snapshots_client::SnapshotsClient};
+use serde_json::json;
+
+use crate::{
+    cluster::{mdm_read, mdm_write},
+    powerflex_api::{
+        Error, Result,
+        object_id::{Id, Kind},
+        params::Params,
+        request_context::{RequestContext, label},
+    },
+};
+
+impl RequestContext {
+    pub(super) async fn create_policy(&self, name: String, params: &Params) -> Result<Id> {
+        let writable = params.read_only("snapshotAccessMode")? == Some(false);
+        let id = self.set_schedule(name, true, params).await?;
+        let labelled = self.set_labels(id, &[(label::WRITABLE_LABEL, writable.then_some("true"))]).await;
+        self.roll_back_on_error(id, labelled).await
+    }
+
+    pub(super) async fn modify_policy(&self, id: Id, params: &Params) -> Result<()> {
+        self.set_schedule(id.reference(), false, params).await.map(drop)
+    }
+
+    pub(super) async fn add_source(&self, policy: Id, params: &Params) -> Result<()> {
+        let volume = params.id("sourceVolumeId", Kind::Volume)?;
+        let current = self.object(volume).await?["snplIdOfSourceVolume"].take();
+        if !current.is_null() && current != json!(policy) {
+            return Err(Error::refused(format!("The volume is a source of the snapshot policy {current} already")));
+        }
+        self.assign(volume, Some(policy)).await
+    }
+
+    pub(super) async fn remove_source(&self, policy: Id, params: &Params) -> Result<()> {
+        let volume = params.id("sourceVolumeId", Kind::Volume)?;
+        let action = params.one_of("autoSnapshotRemovalAction", &["Remove", "Detach"])?;
+        if self.object(volume).await?["snplIdOfSourceVolume"] != json!(policy) {
+            return Err(Error::refused("The volume is not a source of this snapshot policy"));
+        }
+        // Delete the snapshots before detaching the volume from the policy: if one is mapped, the call changes nothing
+        // and can be repeated.
+        if action == Some("Remove") {
+            let mut taken = self.volumes().await?;
+            taken.retain(|snapshot| volume.has_number(snapshot.snapshot_of) && policy.has_number(snapshot.policy_id));
+            let snapshots: Vec<String> =
+                taken.iter().map(|snapshot| Kind::Volume.id(snapshot.id).reference()).collect();
+            if !snapshots.is_empty() {
+                let request = pb::DeleteSnapshotsRequest { snapshots, ..Default::default() };
+                mdm_write!(self.caller, SnapshotsClient.delete(request))?;
+            }
+        }
+        self.assign(volume, None).await
+    }
+
+    async fn set_schedule(&self, schedule: String, must_be_new: bool, params: &Params) -> Result<Id> {
+        let every_minutes = params.require("autoSnapshotCreationCadenceInMin")?;
+        let keep = params.require("numOfRetainedSnapshotsPerLevel")?;
+        let request = pb::SetScheduleRequest { schedule, every_minutes, keep, must_be_new, ..Default::default() };
+        match mdm_read!(self.caller, SnapshotsClient.preview_schedule(request.clone())) {
+            // An MDM of release 0.3.0 cannot preview which snapshots the change deletes; continue without a warning.
+            Err(error) if error.code() == Some(tonic::Code::Unimplemented) => {}
+            preview => drop(self.warning.set(deletion_warning(&preview?))),
+        }
+        Ok(Kind::SnapshotPolicy.id(mdm_write!(self.caller, SnapshotsClient.set_schedule(request))?.id))
+    }
+
+    async fn assign(&self, volume: Id, policy: Option<Id>) -> Result<()> {
+        let schedule = policy.map(Id::reference).unwrap_or_default();
+        let request = pb::AssignScheduleRequest { request: None, volume: volume.reference(), schedule };
+        mdm_write!(self.caller, SnapshotsClient.assign_schedule(request))?;
+        Ok(())
+    }
+}
+
+/// Builds the warning for a snapshot policy change that deletes snapshots; the PowerFlex API has no confirmation step.
+fn deletion_warning(preview: &pb::SchedulePreview) -> Option<String> {
+    /// Maximum snapshot names in the `Warning` header, because HTTP clients limit the size of headers.
+    const MAX_NAMES: usize = 10;
+    let names = &preview.deleted_snapshots[..preview.deleted_snapshots.len().min(MAX_NAMES)];
+    let (count, more) =
+        (preview.deleted_count, if preview.deleted_count > names.len() as u64 { " and more" } else { "" });
+    (count > 0)
+        .then(|| format!("{count} snapshots will be deleted after the policy's next run: {}{more}", names.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deleted_snapshots_are_counted_and_the_first_are_named() {
+        let deleted_snapshots = (0..12).map(|n| format!("db@s.{n}")).collect();
+        let warning = deletion_warning(&pb::SchedulePreview { deleted_snapshots, deleted_count: 12 }).unwrap();
+        assert!(warning.starts_with("12 snapshots") && warning.ends_with("db@s.8, db@s.9 and more"), "{warning}");
+        assert_eq!(deletion_warning(&pb::SchedulePreview::default()), None);
+    }
+}

@@ -1,0 +1,133 @@
+//! Takes and restores snapshots for the PowerFlex API, in which any volume or snapshot can be the source of either
+//! operation. pflex snapshots only writable volumes and restores only from read-only snapshots. So a snapshot of a
+//! read-only snapshot is made as a clone, and a restore from a writable volume uses a temporary snapshot.
+
+use pflex_common::mdm::MdmError;
+use pflex_proto::{
+    grpc_error_status::Reason,
+    pb::{self, snapshots_client::SnapshotsClient},
+};
+use serde_json::{Value, json};
+
+use crate::{
+    cluster::mdm_write,
+    formatting,
+    powerflex_api::{
+        Error, Result, base64_names,
+        error::Code,
+        object_id::{Id, Kind},
+        params::Params,
+        request_context::{RequestContext, label},
+    },
+};
+
+const MINUTE_MS: u64 = 60_000;
+
+impl RequestContext {
+    pub(super) async fn snapshot_volumes(&self, params: &Params) -> Result<Value> {
+        let protect_for_ms = u64::from(params.get::<u32>("retentionPeriodInMin")?.unwrap_or(0)) * MINUTE_MS;
+        let read_only = params.read_only("accessModeLimit")?.unwrap_or(protect_for_ms != 0);
+        let (mut targets, mut unnamed) = (Vec::new(), Vec::new());
+        for definition in params.require::<Vec<Params>>("snapshotDefs")? {
+            let (volume, name) = (definition.id("volumeId", Kind::Volume)?, definition.name("snapshotName")?);
+            unnamed.push(name.is_none());
+            targets.push((volume, name.unwrap_or_else(base64_names::provisional)));
+        }
+        let (ids, group) = match targets.as_slice() {
+            [(source, name)] if protect_for_ms == 0 && self.volume(*source).await?.frozen => {
+                (vec![self.clone_as_snapshot(*source, name.clone(), read_only).await?], None)
+            }
+            _ => {
+                self.take_snapshots(targets, read_only, protect_for_ms).await.map(|(ids, group)| (ids, Some(group)))?
+            }
+        };
+        for (id, is_unnamed) in ids.iter().zip(unnamed) {
+            if is_unnamed {
+                self.name_after_id(*id).await?;
+            }
+        }
+        Ok(json!({ "volumeIdList": ids, "snapshotGroupId": group }))
+    }
+
+    pub(super) async fn remove_snapshot_group(&self, params: &Params) -> Result<Value> {
+        let group_id = params.id("snapGroupId", Kind::SnapshotGroup)?.number;
+        let request = pb::DeleteSnapshotsRequest { group_id, ..Default::default() };
+        Ok(json!({ "numberOfVolumes": mdm_write!(self.caller, SnapshotsClient.delete(request))?.deleted }))
+    }
+
+    pub(super) async fn overwrite(&self, id: Id, params: &Params) -> Result<()> {
+        let source = params.id("srcVolumeId", Kind::Volume)?;
+        if self.volume(source).await?.frozen {
+            return self.restore(id, source).await;
+        }
+        let (taken, _) = self.take_snapshots(vec![(source, base64_names::provisional())], true, 0).await?;
+        let temporary = *taken.first().ok_or_else(|| Error::refused("The MDM returned no snapshot"))?;
+        let restored = self.restore(id, temporary).await;
+        restored.and(self.remove(temporary).await)
+    }
+
+    pub(super) async fn protect(&self, id: Id, params: &Params) -> Result<()> {
+        let for_ms = u64::from(params.require::<u32>("retentionPeriodInMin")?) * MINUTE_MS;
+        if self.volume(id).await?.protected_until_ms > formatting::now_ms() + for_ms + MINUTE_MS {
+            return Err(Error::refused("The retention period of a secure snapshot cannot be shortened"));
+        }
+        if for_ms != 0 {
+            let request = pb::ProtectSnapshotRequest { request: None, snapshot: id.reference(), for_ms };
+            mdm_write!(self.caller, SnapshotsClient.protect(request))?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn make_writable(&self, id: Id) -> Result<()> {
+        let request = pb::MakeWritableRequest { request: None, snapshot: id.reference() };
+        mdm_write!(self.caller, SnapshotsClient.make_writable(request))?;
+        Ok(())
+    }
+
+    /// Takes mutually consistent snapshots. Returns their ids in target order, and the snapshot group's id.
+    async fn take_snapshots(
+        &self,
+        targets: Vec<(Id, String)>,
+        read_only: bool,
+        protect_for_ms: u64,
+    ) -> Result<(Vec<Id>, Id)> {
+        let request = pb::CreateSnapshotsRequest {
+            request: None,
+            targets: targets
+                .into_iter()
+                .map(|(id, name)| pb::SnapshotTarget { volume: id.reference(), name })
+                .collect(),
+            writable: !read_only,
+            protect_for_ms,
+            plain_names: true,
+        };
+        let reply = mdm_write!(self.caller, SnapshotsClient.create(request)).map_err(with_snapshot_code)?;
+        Ok((reply.snapshots.iter().map(|it| Kind::Volume.id(it.id)).collect(), Kind::SnapshotGroup.id(reply.group_id)))
+    }
+
+    async fn clone_as_snapshot(&self, source: Id, name: String, read_only: bool) -> Result<Id> {
+        let request = pb::CloneVolumeRequest { request: None, source: source.reference(), name };
+        let id = Kind::Volume
+            .id(mdm_write!(self.caller, SnapshotsClient.clone_volume(request)).map_err(with_snapshot_code)?.id);
+        let rest = async {
+            self.set_labels(id, &[(label::ANCESTOR_LABEL, Some(&source.number.to_string()))]).await?;
+            if read_only { self.limit_access(id, true).await } else { Ok(()) }
+        };
+        self.roll_back_on_error(id, rest.await).await
+    }
+
+    /// Restores a volume from a snapshot. Then removes the safety snapshot that pflex takes of the old content, because
+    /// a PowerFlex client does not know of it and would never delete it.
+    async fn restore(&self, id: Id, snapshot: Id) -> Result<()> {
+        let (volume, snapshot) = (id.reference(), snapshot.reference());
+        let request = pb::RestoreVolumeRequest { snapshot, volume, while_mapped: true, ..Default::default() };
+        match mdm_write!(self.caller, SnapshotsClient.restore(request))?.safety_snapshot {
+            Some(safety) => self.remove(Kind::Volume.id(safety.id)).await.or_else(Error::ignore_missing_volume),
+            None => Ok(()),
+        }
+    }
+}
+
+fn with_snapshot_code(error: MdmError) -> Error {
+    Error::from(error).map_name_conflict(Kind::Volume).code_for(Reason::LimitReached, Code::TooManySnapshots)
+}

@@ -1,0 +1,181 @@
+//! Checks around every action: unknown fields, and the warnings that the command line gives for the same change
+//! (`pflex_common::display::safety_warnings`). A browser user must confirm a risky change; for compatibility, an API
+//! client only gets a warning.
+
+use std::time::Duration;
+
+use pflex_common::{display::safety_warnings, net::Endpoint};
+use pflex_proto::pb::{
+    Access, ListRequest, SdcStatsRequest, SnapshotsRequest, admin_client::AdminClient,
+    sdc_management_client::SdcManagementClient, snapshots_client::SnapshotsClient,
+};
+use serde_json::Value;
+
+use super::{
+    ActionError, ActionParams,
+    definitions::{Action, SnapshotVerb, Verb},
+    execute::perform,
+    mappings::{self, find_client, find_volume},
+};
+use crate::{
+    cluster::mdm_read,
+    login::{Notice, Viewer},
+    web::{App, unknown_field_warnings},
+};
+
+/// Timeout for a client to report its connections. An unresponsive client has none that could fail.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Names of safety options that the command line offers as flags. A console action refuses an unknown field that begins
+/// with one, because ignoring it would silently drop the protection.
+const PROTECTIONS: [&str; 8] =
+    ["access", "bandwidth", "exclusive", "iops", "protect", "read_only", "retention", "token_mode"];
+
+/// Performs a console action with its safety checks. `query` has the URL's query parameters; no action takes any, so
+/// they count as unknown fields.
+pub(crate) async fn run(
+    action: &Action,
+    app: &App,
+    viewer: &Viewer,
+    params: &ActionParams,
+    query: &ActionParams,
+) -> Result<Notice, ActionError> {
+    if !viewer.has_role(action.role) {
+        return Err(ActionError::InsufficientRole);
+    }
+    let unknown = unknown_fields(action, params, query)?;
+    let before = if action.verb == Verb::UnmapVolume { open_connections_warning(viewer, params).await } else { None };
+    let text = perform(action, app, viewer, params).await.map_err(|refusal| match refusal {
+        // A missing field is often a misspelled one, so the error also names the unknown fields.
+        ActionError::InvalidValue(why) if !unknown.is_empty() => ActionError::InvalidValue(format!(
+            "{why}; unknown fields: {}",
+            unknown_field_warnings::format_names(unknown.iter().copied())
+        )),
+        other => other,
+    })?;
+    let warnings =
+        [before, warning_after(action.verb, viewer, params).await, unknown_field_warnings::ignored_warning(&unknown)];
+    Ok(Notice { text, warnings: warnings.into_iter().flatten().collect() })
+}
+
+/// Returns the risk that a browser user must confirm before the action is performed, if any.
+pub(crate) async fn risk(action: &Action, viewer: &Viewer, params: &ActionParams) -> Option<String> {
+    match action.verb {
+        _ if !viewer.has_role(action.role) => None,
+        Verb::MapVolume => extra_writer_warning(viewer, params).await,
+        Verb::UnmapVolume => open_connections_warning(viewer, params).await,
+        _ => None,
+    }
+}
+
+/// Returns the names of the request's unknown fields, which will be ignored. Fails if ignoring one is unsafe.
+fn unknown_fields<'a>(
+    action: &Action,
+    params: &'a ActionParams,
+    query: &'a ActionParams,
+) -> Result<Vec<&'a str>, ActionError> {
+    let is_known = |name: &str| action.fields.iter().any(|field| field.name == name);
+    let fields: Vec<_> = params.pairs().filter(|(name, _)| !is_known(name)).chain(query.pairs()).collect();
+    let names: Vec<_> = fields.iter().map(|(name, _)| *name).collect();
+    let refuse = |names: &[&str]| {
+        let known = unknown_field_warnings::format_names(action.fields.iter().map(|field| field.name));
+        let names = unknown_field_warnings::format_names(names.iter().copied());
+        ActionError::InvalidValue(format!(
+            "unknown field {names}; nothing was changed; the body of {} takes {known}",
+            action.path
+        ))
+    };
+    for (name, value) in fields {
+        let value = Value::from(value);
+        if let Some(why) = unknown_field_warnings::refusal(name, &value) {
+            return Err(ActionError::InvalidValue(why));
+        }
+        let is_protection = PROTECTIONS.iter().any(|it| name.starts_with(it)) && !name.starts_with("protection_domain");
+        if is_protection && unknown_field_warnings::is_set(&value) {
+            return Err(refuse(&[name]));
+        }
+    }
+    // Refuse a request with only unknown fields: if its one field is misspelled, the action would see an empty value
+    // and clear the setting.
+    if !names.is_empty() && !action.fields.is_empty() && !params.pairs().any(|(name, _)| is_known(name)) {
+        return Err(refuse(&names));
+    }
+    Ok(names)
+}
+
+async fn extra_writer_warning(viewer: &Viewer, params: &ActionParams) -> Option<String> {
+    let (request, mut volume, sdc_id) = mappings::request(viewer, params).await.ok()?;
+    if request.exclusive
+        || request.access() != Access::ReadWrite
+        || safety_warnings::writers(&volume).any(|id| id == sdc_id)
+    {
+        return None;
+    }
+    volume.mappings.push(pflex_proto::pb::Mapping { sdc_id, access: request.access, ..Default::default() });
+    safety_warnings::several_writers(&volume).map(|warning| format!("after this, {warning}"))
+}
+
+async fn open_connections_warning(viewer: &Viewer, params: &ActionParams) -> Option<String> {
+    let volume = find_volume(viewer, &params.text("volume").ok()?).await.ok()?;
+    let sdc = find_client(viewer, &params.text("client").ok()?).await.ok()?;
+    let endpoint: Endpoint = sdc.addresses?.management.parse().ok()?;
+    let mut client = SdcManagementClient::new(endpoint.channel(viewer.caller.tls()));
+    let stats = tokio::time::timeout(PROBE_TIMEOUT, client.stats(SdcStatsRequest {})).await.ok()?.ok()?.into_inner();
+    let served = stats.volumes.iter().find(|served| served.volume_id == volume.id)?;
+    safety_warnings::open_connections(&volume.name, &sdc.name, served.connections)
+}
+
+/// Returns a warning about the state after an action, such as an overcommitted pool. The action has succeeded, so a
+/// failed lookup only omits the warning.
+async fn warning_after(verb: Verb, viewer: &Viewer, params: &ActionParams) -> Option<String> {
+    let name = |field| params.raw(field).trim();
+    match verb {
+        Verb::MapVolume => safety_warnings::several_writers(&find_volume(viewer, name("volume")).await.ok()?),
+        Verb::CreateVolume | Verb::Snapshots(SnapshotVerb::Clone) => overcommit_warning(viewer, name("name")).await,
+        Verb::ResizeVolume => overcommit_warning(viewer, name("volume")).await,
+        Verb::DeleteVolume => {
+            let request = SnapshotsRequest { volume: name("volume").to_owned(), limit: 1, ..Default::default() };
+            let left = mdm_read!(viewer.caller, SnapshotsClient.list(request)).ok()?.snapshots;
+            (!left.is_empty()).then(|| format!("the snapshots of volume {} stay and keep their space", name("volume")))
+        }
+        _ => None,
+    }
+}
+
+async fn overcommit_warning(viewer: &Viewer, volume: &str) -> Option<String> {
+    let pool_id = find_volume(viewer, volume).await.ok()?.pool_id;
+    let pools = mdm_read!(viewer.caller, AdminClient.list_pools(ListRequest::default())).ok()?.pools;
+    safety_warnings::overcommitted(pools.iter().find(|row| row.pool.as_ref().is_some_and(|pool| pool.id == pool_id))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::web::action::ACTIONS;
+
+    fn ignored(path: &str, body: Value) -> Result<String, String> {
+        let action = ACTIONS.iter().find(|action| action.path == path).unwrap();
+        let (params, query) = (ActionParams::from_json(body).unwrap(), ActionParams::default());
+        unknown_fields(action, &params, &query).map(|names| names.join(" ")).map_err(|refusal| refusal.to_string())
+    }
+
+    #[test]
+    fn an_unknown_field_is_ignored_only_if_that_is_harmless() {
+        assert_eq!(
+            ignored("volumes/create", json!({"name": "a", "note": "x", "encrypted": false})).unwrap(),
+            "encrypted note"
+        );
+        assert_eq!(ignored("volumes/limit", json!({"volume": "a", "iops": 5})).unwrap(), "");
+        for (path, body, named) in [
+            ("volumes/create", json!({"name": "a", "encrypted": true}), "`encrypted`"),
+            ("volumes/delete", json!({"volume": "a", "dry_run": true}), "`dry_run`"),
+            ("volumes/snapshot", json!({"volume": "a", "protect": "30d"}), "`protect`"),
+            ("volumes/snapshot", json!({"volume": "a", "protected_until": "1h"}), "`protected_until`"),
+            ("alerts/webhook", json!({"ulr": "https://example.org"}), "`ulr`"),
+        ] {
+            assert!(ignored(path, body).unwrap_err().contains(named), "{path}");
+        }
+    }
+}

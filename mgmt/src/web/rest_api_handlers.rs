@@ -1,0 +1,193 @@
+//! The HTTP API: the pages' lists as JSON or CSV, and their actions. API clients authenticate with a cluster token,
+//! pages with the session cookie.
+
+use std::sync::Arc;
+
+use axum::{
+    Json,
+    extract::{
+        Path, Query, State,
+        rejection::{JsonRejection, QueryRejection},
+    },
+    http::{HeaderMap, StatusCode, header},
+    response::{IntoResponse as _, Response},
+};
+use pflex_proto::pb::{AuditTokensRequest, WhyRequest, insight_client::InsightClient, tokens_client::TokensClient};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{
+    App,
+    action::{ACTIONS, ActionError, ActionParams},
+    lists::{List, table},
+    page::{
+        lists_and_forms::{action_error_status, mdm_error_status},
+        why::Object,
+    },
+    unknown_field_warnings,
+};
+use crate::{
+    cluster::{VolumeIo, explain, mdm_read},
+    formatting,
+    login::Viewer,
+    metric_history::{Metric, tier_for},
+};
+
+/// The header that carries the CSRF token.
+const CSRF_HEADER: &str = "x-csrf-token";
+
+/// Builds a JSON error response.
+pub(crate) fn error_response(status: StatusCode, why: &str) -> Response {
+    (status, Json(json!({"error": why}))).into_response()
+}
+
+/// Serves a list of objects as JSON or CSV, filtered and sorted like its console page.
+pub(super) async fn list(
+    list: List,
+    State(app): State<Arc<App>>,
+    viewer: Viewer,
+    Query(query): Query<table::Query>,
+) -> Response {
+    let table = match list.table(&app, &viewer, "").await {
+        Ok(table) => table.filter_and_sort(&query),
+        Err(error) => return error_response(mdm_error_status(&error), &explain(&error)),
+    };
+    let mut response = match query.format.as_str() {
+        "" | "json" => Json(table.json()).into_response(),
+        "csv" => {
+            let name = format!("attachment; filename=\"pflex-{}.csv\"", list.path().trim_start_matches('/'));
+            let kind = "text/csv; charset=utf-8".to_owned();
+            ([(header::CONTENT_TYPE, kind), (header::CONTENT_DISPOSITION, name)], table.csv()).into_response()
+        }
+        _ => error_response(StatusCode::BAD_REQUEST, "`format` must be `json` or `csv`"),
+    };
+    if let Some(warning) = &table.warning {
+        unknown_field_warnings::warn(&mut response, warning);
+    }
+    response
+}
+
+/// Returns the cluster's health as JSON, as shown on the overview page.
+pub(super) async fn status(State(app): State<Arc<App>>, _: Viewer) -> Response {
+    let view = app.monitor.view();
+    let Some(poll) = &view.poll else {
+        return error_response(StatusCode::SERVICE_UNAVAILABLE, "the cluster has not answered yet");
+    };
+    let status = &poll.status;
+    let reasons = status.reasons.iter();
+    let reasons: Vec<_> = reasons
+        .map(|reason| json!({"object": reason.object, "severity": reason.severity, "why": reason.why}))
+        .collect();
+    Json(json!({
+        "health": poll.health(),
+        "reasons": reasons,
+        "leader": status.leader,
+        "term": status.term,
+        "revision": status.revision,
+        "capacity_bytes": status.capacity_bytes,
+        "used_bytes": status.used_bytes,
+        "writable_bytes": status.writable_bytes,
+        "provisioned_bytes": status.provisioned_bytes,
+        "open_alerts": view.alerts.len(),
+        "read_at": formatting::time(view.polled_at_ms),
+        "silent_since": view.unresponsive.as_ref().map(|(since_ms, _)| formatting::time(*since_ms)),
+    }))
+    .into_response()
+}
+
+/// Returns the busiest volumes as JSON, as shown on the overview page.
+pub(super) async fn busiest(State(app): State<Arc<App>>, _: Viewer) -> Response {
+    let one = |io: &VolumeIo| {
+        json!({
+            "volume": io.volume,
+            "client": io.sdc,
+            "reads_per_second": io.reads_per_second,
+            "writes_per_second": io.writes_per_second,
+            "bytes_per_second": io.bytes_per_second,
+        })
+    };
+    Json(app.monitor.view().stats.io.busiest.iter().map(one).collect::<Vec<_>>()).into_response()
+}
+
+/// Verifies the hash chain of the whole IO token audit log and returns the result.
+pub(super) async fn audit(_: State<Arc<App>>, viewer: Viewer) -> Response {
+    match mdm_read!(viewer.caller, TokensClient.audit(AuditTokensRequest::default())) {
+        Ok(audit) => {
+            Json(json!({"records": audit.records, "broken_at": audit.broken_at, "head": audit.head})).into_response()
+        }
+        Err(error) => error_response(mdm_error_status(&error), &explain(&error)),
+    }
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+pub(super) struct Samples {
+    metric: String,
+    range_s: Option<u64>,
+}
+
+pub(super) async fn samples(
+    State(app): State<Arc<App>>,
+    _: Viewer,
+    params: Result<Query<Samples>, QueryRejection>,
+) -> Response {
+    let params = match params {
+        Ok(Query(params)) => params,
+        Err(error) => return error_response(error.status(), &error.body_text()),
+    };
+    let Some(metric) = Metric::ALL.into_iter().find(|metric| metric.name() == params.metric) else {
+        let names = Metric::ALL.map(Metric::name).join(", ");
+        return error_response(StatusCode::BAD_REQUEST, &format!("`metric` must be one of {names}"));
+    };
+    let range_s = params.range_s.unwrap_or(3_600);
+    let (tier, now_s) = (tier_for(range_s), formatting::now_ms() / 1_000);
+    match app.store.points(tier, metric, now_s.saturating_sub(range_s)).await {
+        Ok(points) => {
+            let point = |point: &crate::metric_history::Point| json!({"at": formatting::time(point.at_s * 1_000), "mean": point.mean, "most": point.peak});
+            Json(json!({"span_s": tier.span_s, "points": points.iter().map(point).collect::<Vec<_>>()})).into_response()
+        }
+        Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+    }
+}
+
+pub(super) async fn why(_: State<Arc<App>>, viewer: Viewer, Query(params): Query<Object>) -> Response {
+    let request = WhyRequest { stale: false, object: params.object };
+    match mdm_read!(viewer.caller, InsightClient.why(request)) {
+        Ok(reply) => {
+            let cause = |cause: &pflex_proto::pb::Cause| json!({"what": cause.what, "who": cause.who, "revision": cause.revision});
+            let one = |why: &pflex_proto::pb::Explanation| json!({"object": why.object, "state": why.state, "causes": why.causes.iter().map(cause).collect::<Vec<_>>()});
+            Json(reply.explanations.iter().map(one).collect::<Vec<_>>()).into_response()
+        }
+        Err(error) => error_response(mdm_error_status(&error), &explain(&error)),
+    }
+}
+
+/// Performs a console action for an API request whose JSON body has the parameters.
+pub(super) async fn perform(
+    State(app): State<Arc<App>>,
+    viewer: Viewer,
+    headers: HeaderMap,
+    Path((list, verb)): Path<(String, String)>,
+    Query(query): Query<Vec<(String, String)>>,
+    body: Result<Json<Value>, JsonRejection>,
+) -> Response {
+    let body = match body {
+        Ok(Json(body)) => body,
+        Err(error) => return error_response(error.status(), &error.body_text()),
+    };
+    let path = format!("{list}/{verb}");
+    let Some(action) = ACTIONS.iter().find(|action| action.path == path) else {
+        return error_response(StatusCode::NOT_FOUND, &format!("there is no action `{path}`"));
+    };
+    let proof = headers.get(CSRF_HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let outcome = match (viewer.is_csrf_valid(proof), ActionParams::from_json(body)) {
+        (false, _) => Err(ActionError::Csrf),
+        (true, Err(refusal)) => Err(refusal),
+        (true, Ok(params)) => super::action::run(action, &app, &viewer, &params, &query.into()).await,
+    };
+    match outcome {
+        Ok(done) if done.warnings.is_empty() => Json(json!({"done": done.text})).into_response(),
+        Ok(done) => Json(json!({"done": done.text, "warnings": done.warnings})).into_response(),
+        Err(refusal) => error_response(action_error_status(&refusal), &refusal.to_string()),
+    }
+}

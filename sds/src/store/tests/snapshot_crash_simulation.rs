@@ -1,0 +1,591 @@
+//! Simulates chunk stacks with layers: random creation and deletion of snapshots and clones, concurrent merges, and
+//! power loss at any point. The model never merges: a volume's content follows from the tree and the writes to each
+//! layer.
+//!
+//! `PFLEX_SEED` runs one seed; `STORE_SEEDS` sets the number of seeds.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    panic,
+};
+
+use pflex_proto::layer_tree::{Tree, View};
+use rand::{RngExt, SeedableRng, seq::IndexedRandom};
+use rand_chacha::ChaCha8Rng;
+
+use super::{
+    crash_recovery::{assert_all_detected, seeds},
+    power_loss_at_every_io::CrashModel,
+    *,
+};
+use crate::device::{DurabilityBug, OpKind};
+
+const UNITS: u32 = 10;
+const STACKS: u64 = 4;
+const TREE: VtreeId = VtreeId(9);
+
+fn of_layer(chunk: ChunkId, layer: LayerId) -> ChunkId {
+    ChunkId { layer, ..chunk }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+struct Volume {
+    head: LayerId,
+    frozen: bool,
+}
+
+/// Model of a chunk stack: its state and what was written to each layer.
+#[derive(Clone)]
+struct Image {
+    state: ChunkState,
+    layers: BTreeMap<LayerId, BTreeMap<u16, u32>>,
+    /// The chunk has only had resync writes, which keep every zero marker, even where no lower snapshot layer has data.
+    is_new: bool,
+}
+
+impl Image {
+    fn put(&mut self, layer: LayerId, run: &Run, tag: u32) {
+        let layer = self.layers.entry(layer).or_default();
+        layer.extend(run.blocks.blocks().map(|block| (block, tag)));
+    }
+
+    fn seen(&self, view: &View, index: ChunkIndex) -> Vec<u32> {
+        let mut tags = vec![0; usize::from(WHOLE)];
+        for (layer, blocks) in &self.layers {
+            let end = view.blocks(*layer, index);
+            blocks.range(..end).for_each(|(block, tag)| tags[usize::from(*block)] = *tag);
+        }
+        tags
+    }
+}
+
+pub(super) struct World {
+    random: ChaCha8Rng,
+    device: Arc<MemoryDevice>,
+    meta: Arc<MemoryMeta>,
+    store: Store,
+    tree: Tree,
+    volumes: Vec<Volume>,
+    stacks: BTreeMap<ChunkId, Vec<(Ticket, Image)>>,
+    durable: Ticket,
+    sequence: u64,
+    tag: u32,
+    reads: Vec<(Read, Vec<u32>)>,
+    durability_bug: Option<DurabilityBug>,
+    refused: u64,
+    merged: u64,
+    /// Cursor of the compaction sweep.
+    compacted: Option<ChunkId>,
+}
+
+fn read_through(store: &mut Store, view: &View, stack: ChunkId) -> Vec<u32> {
+    let mut read = store.read_through(view, stack, BlockRange::WHOLE);
+    match std::pin::Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(result) => tags(&result.unwrap_or_else(|error| panic!("{error}")).data),
+        Poll::Pending => panic!("the device completes at once"),
+    }
+}
+
+/// Asserts that every block of the data area is accounted for exactly once, as used or free.
+fn assert_no_leak(store: &Store) {
+    let stats = store.stats();
+    let base_units = store.chunks.values().filter(|chunk| chunk.stable.unit.is_some()).count();
+    let layers = store.chunks.values().filter_map(|chunk| chunk.stable.layers.as_ref()).flat_map(|layers| &layers.all);
+    let held: usize = layers.map(|layer| layer.mappings().len()).sum();
+    let units = base_units + stats.units_available as usize + stats.units_reserved as usize;
+    let blocks = units * usize::from(WHOLE) + held + stats.blocks_packed as usize;
+    assert_eq!(
+        blocks,
+        stats.units_total as usize * usize::from(WHOLE),
+        "{stats:?}, {base_units} base units, {held} blocks"
+    );
+}
+
+impl World {
+    pub(super) fn new(seed: u64, durability_bug: Option<DurabilityBug>) -> Self {
+        let (device, meta) = formatted(UNITS);
+        let (store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
+        let image = Image { state: ChunkState::Absent, layers: BTreeMap::new(), is_new: true };
+        let mut world = Self {
+            random: ChaCha8Rng::seed_from_u64(seed),
+            device,
+            meta,
+            store,
+            tree: Tree::new(),
+            volumes: vec![Volume { head: LayerId(0), frozen: false }],
+            stacks: (0..STACKS).map(|index| (chunk(index), vec![(Ticket(0), image.clone())])).collect(),
+            durable: Ticket(0),
+            sequence: 0,
+            tag: 0,
+            reads: Vec::new(),
+            durability_bug,
+            refused: 0,
+            merged: 0,
+            compacted: None,
+        };
+        world.set_manual();
+        world
+    }
+
+    fn set_manual(&mut self) {
+        // Upgrade the superblock now: the first write to a snapshot layer would do it, and would block on a device
+        // whose IO the test steps manually.
+        self.store.allow_layers().unwrap();
+        self.device.set_manual(true);
+        self.meta.set_manual(true);
+        if let Some(disk_bug) = self.durability_bug {
+            self.device.set_durability_bug(disk_bug);
+        }
+    }
+
+    fn act(&mut self) {
+        match self.random.random_range(0..100) {
+            0..32 if self.store.stats().pending_changes < 30 => self.write(),
+            32..42 => self.read(),
+            42..80 => drop(self.device.step(&mut self.random)),
+            80..85 => drop(self.meta.step()),
+            85..87 => self.store.checkpoint.request(),
+            87..90 => self.change_tree(),
+            90..93 => self.merge(2),
+            93 => self.compacted = self.store.compact_some(self.compacted, 2),
+            _ => self.poll(),
+        }
+    }
+
+    fn merge(&mut self, limit: usize) {
+        let before = self.store.stats().pending_changes;
+        let after = self.random.random_bool(0.5).then(|| chunk(self.random.random_range(0..STACKS)));
+        self.store.merge_some(|tree| (tree == TREE).then_some(&self.tree), |_, _| false, after, limit).unwrap();
+        self.merged += self.store.stats().pending_changes - before;
+    }
+
+    fn change_tree(&mut self) {
+        let which = self.random.random_range(0..self.volumes.len());
+        let Volume { head, frozen } = self.volumes[which];
+        match self.random.random_range(0..8) {
+            0..3 if !frozen && self.volumes.len() < 6 => {
+                self.volumes[which].head = self.tree.add_layer(head).unwrap();
+                self.volumes.push(Volume { head, frozen: true });
+            }
+            3..5 if frozen && self.volumes.len() < 6 => {
+                self.volumes.push(Volume { head: self.tree.add_layer(head).unwrap(), frozen: false });
+            }
+            5 if !frozen => {
+                let blocks = u64::from(WHOLE) * self.random.random_range(0..STACKS) + self.random.random_range(0..300);
+                let head = self.tree.add_layer(head).unwrap();
+                self.tree.shrink(head, ByteOffset(blocks * u64::from(BLOCK_SIZE))).unwrap();
+                self.volumes[which].head = head;
+            }
+            // Always keep one writable volume.
+            _ if self.volumes.iter().any(|other| !other.frozen && other.head != head) => {
+                self.volumes.swap_remove(which);
+            }
+            _ => {}
+        }
+        self.settle_tree();
+    }
+
+    fn settle_tree(&mut self) {
+        self.tree.retire_unused(&self.volumes.iter().map(|volume| volume.head).collect::<BTreeSet<_>>());
+    }
+
+    fn any_run(&mut self) -> (Run, u32) {
+        let count = *[1, 1, 1, 2, 5, 16, 40, 256].choose(&mut self.random).unwrap();
+        let first = (self.random.random_range(0..=(256 - count) / 8) * 8).min(256 - count);
+        self.tag += 1;
+        let tag = if self.random.random_ratio(1, 5) { 0 } else { self.tag };
+        (run(first, count, tag), tag)
+    }
+
+    fn write(&mut self) {
+        let stack = chunk(self.random.random_range(0..STACKS));
+        let writable: Vec<_> = self.volumes.iter().filter(|volume| !volume.frozen).copied().collect();
+        let mut layer = writable.choose(&mut self.random).unwrap().head;
+        let mut image = self.stacks[&stack].last().unwrap().1.clone();
+        if image.state == ChunkState::Unsynced && image.is_new {
+            // A resync also writes the read-only layers of snapshots, in any order.
+            layer = self.volumes.choose(&mut self.random).unwrap().head;
+        }
+        let (run, tag) = self.any_run();
+        self.sequence += 1;
+        let version = version(self.sequence);
+        let change = LayerRun { layer, run: run.clone(), is_zero_marker: true };
+        let fixed = Fix { pg: pg(0), chunk: stack, version: Some(version), runs: vec![], operations: vec![] };
+        let result = match (image.state, self.random.random_range(0..20)) {
+            (ChunkState::Unsynced, 0..12) => self.store.write_layers(pg(0), stack, vec![change]),
+            (ChunkState::Unsynced, _) => {
+                image.state = ChunkState::At(version);
+                let result = self.store.set_version(pg(0), stack, Some(version));
+                return self.note(stack, image, result);
+            }
+            (_, 0) => {
+                image.state = ChunkState::Unsynced;
+                let result = self.store.mark_unsynced(pg(0), stack);
+                return self.note(stack, image, result);
+            }
+            (_, 1) => {
+                image.state = ChunkState::At(version);
+                self.store.fix_stack(fixed, vec![change])
+            }
+            (ChunkState::At(_), 2) if self.random.random_ratio(1, 4) => {
+                image = Image { state: ChunkState::Absent, layers: BTreeMap::new(), is_new: true };
+                let result = self.store.fix_chunk(Fix { version: None, ..fixed });
+                return self.note(stack, image, result);
+            }
+            _ => {
+                image.state = ChunkState::At(version);
+                let chunk = of_layer(stack, layer);
+                let blocks = usize::from(run.blocks.count());
+                let needs_slots = layer != LayerId(0) && tag != 0 && self.random.random_ratio(1, 4);
+                let has_space = needs_slots && (self.store.is_allocated(chunk, run.blocks) || self.reserve(blocks));
+                let view = self.tree.view(layer);
+                let write = write(pg(0), chunk, self.sequence, run.clone());
+                let result =
+                    if self.random.random() { self.store.apply(write) } else { self.store.apply_through(write, &view) };
+                assert!(!has_space || result.is_ok(), "reserved space is available");
+                result
+            }
+        };
+        image.put(layer, &run, tag);
+        self.note(stack, image, result);
+    }
+
+    /// Reserves slots while another PG competes for space, which must not take the reserved slots.
+    fn reserve(&mut self, blocks: usize) -> bool {
+        let granted = self.store.reserve_blocks(pg(0), blocks, 0);
+        let others = self.store.reserve_blocks(pg(1), 300, 0);
+        if granted {
+            self.store.release_blocks(pg(0), Some(blocks));
+        }
+        if others && self.random.random() {
+            self.store.release_blocks(pg(1), None);
+        }
+        granted
+    }
+
+    fn note(&mut self, stack: ChunkId, mut image: Image, result: Result<Ticket, ApplyError>) {
+        image.is_new &= !matches!(image.state, ChunkState::At(_));
+        match result {
+            Ok(ticket) => self.stacks.get_mut(&stack).unwrap().push((ticket, image)),
+            Err(ApplyError::NoSpace { .. }) => {
+                self.refused += 1;
+                self.store.release_reservations(pg(1));
+            }
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    fn read(&mut self) {
+        let stack = chunk(self.random.random_range(0..STACKS));
+        let view = self.tree.view(self.volumes.choose(&mut self.random).unwrap().head);
+        let (run, _) = self.any_run();
+        let seen = self.stacks[&stack].last().unwrap().1.seen(&view, stack.index);
+        let expected: Vec<_> = run.blocks.blocks().map(|block| seen[usize::from(block)]).collect();
+        let written = self.store.written_through(&view, stack, run.blocks);
+        for (block, tag) in run.blocks.blocks().zip(&expected) {
+            assert_eq!(written[usize::from(block) / 64] >> (block % 64) & 1 == 1, *tag != 0, "block {block}");
+        }
+        self.reads.push((self.store.read_through(&view, stack, run.blocks), expected));
+    }
+
+    fn poll(&mut self) {
+        for durable in poll_durable(&mut self.store).unwrap() {
+            self.durable = durable.through;
+        }
+        let context = &mut Context::from_waker(Waker::noop());
+        self.reads.retain_mut(|(read, expected)| match std::pin::Pin::new(read).poll(context) {
+            Poll::Pending => true,
+            Poll::Ready(result) => {
+                assert_eq!(&tags(&result.expect("no read fails here").data), expected);
+                false
+            }
+        });
+    }
+
+    fn drain(&mut self) {
+        for _ in 0..20_000 {
+            let (stepped, committed) = (self.device.step(&mut self.random), self.meta.step());
+            self.poll();
+            if !stepped && !committed && self.device.queued() == 0 && self.store.stats().pending_changes == 0 {
+                return;
+            }
+        }
+        panic!("the store hangs: {:?}", self.store.stats());
+    }
+
+    /// Opens the store after a power loss. Each chunk stack must match one prefix of its changes in all volumes;
+    /// returns the index of each prefix.
+    fn recover(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (Store, Vec<usize>) {
+        let (mut store, _) = Store::open(device.clone(), meta.clone(), CONFIG).expect("the store opens");
+        assert_no_leak(&store);
+        let views: Vec<_> = self.volumes.iter().map(|volume| self.tree.view(volume.head)).collect();
+        let mut kept = Vec::new();
+        for (stack, images) in &self.stacks {
+            let found: Vec<_> = views.iter().map(|view| read_through(&mut store, view, *stack)).collect();
+            let state = state_of(&store, *stack);
+            let least = images.iter().rposition(|(ticket, _)| *ticket <= self.durable).unwrap();
+            let is_found = |image: &Image| {
+                image.state == state
+                    && views.iter().zip(&found).all(|(view, found)| image.seen(view, stack.index) == *found)
+            };
+            let at = images[least..].iter().rposition(|(_, image)| is_found(image));
+            kept.push(least + at.unwrap_or_else(|| panic!("chunk stack {stack}: no prefix of its changes matches")));
+        }
+        (store, kept)
+    }
+
+    fn crash(&mut self) {
+        self.reads.clear();
+        let survive = self.random.random_range(0..=self.meta.queued());
+        let (device, meta) = (self.device.crash(&mut self.random), self.meta.crash(survive));
+        let (store, kept) = self.recover(&device, &meta);
+        (self.device, self.meta, self.store) = (device, meta, store);
+        for (images, at) in self.stacks.values_mut().zip(kept) {
+            *images = vec![(Ticket(0), images[at].1.clone())];
+        }
+        (self.durable, self.compacted) = (Ticket(0), None);
+        self.set_manual();
+    }
+
+    /// Deletes all snapshots and clones, then the last volume, and checks that all space is free again.
+    fn end(mut self) -> [u64; 2] {
+        self.store.release_blocks(pg(1), None);
+        let kept = *self.volumes.iter().find(|volume| !volume.frozen).unwrap();
+        for left in [vec![kept], vec![]] {
+            self.volumes = left;
+            self.settle_tree();
+            self.drain();
+            for stack in self.stacks.keys() {
+                // The snapshot layers of unsynced chunks are not merged, so finish their resync.
+                if state_of(&self.store, *stack) == ChunkState::Unsynced {
+                    self.store.set_version(pg(0), *stack, Some(version(self.sequence + 1))).unwrap();
+                }
+            }
+            self.drain();
+            let sums = |world: &Self| -> Vec<_> {
+                world.stacks.keys().map(|stack| world.store.sums(*stack, &world.tree)).collect()
+            };
+            let before = sums(&self);
+            self.store.merge_some(|_| Some(&self.tree), |_, _| false, None, 100).unwrap();
+            assert_eq!(sums(&self), before, "merging does not change the checksums");
+            self.drain();
+            assert_eq!(sums(&self), before);
+            self.store.checkpoint.request();
+            self.store.advance();
+            self.drain();
+            assert_no_leak(&self.store);
+            let layers = self.store.stats().layers;
+            assert!(layers <= STACKS * self.volumes.len() as u64, "at most one layer per chunk stack: {layers}");
+            for volume in &self.volumes {
+                let view = self.tree.view(volume.head);
+                self.device.set_manual(false);
+                for (stack, images) in &self.stacks {
+                    let expected = images.last().unwrap().1.seen(&view, stack.index);
+                    assert_eq!(read_through(&mut self.store, &view, *stack), expected);
+                }
+                self.device.set_manual(true);
+            }
+        }
+        assert_eq!(self.store.stats().units_available, UNITS, "deleting frees space on a full device");
+        [self.refused, self.merged]
+    }
+}
+
+impl CrashModel for World {
+    fn act(&mut self) {
+        Self::act(self);
+    }
+
+    fn disks(&self) -> (&Arc<MemoryDevice>, &Arc<MemoryMeta>) {
+        (&self.device, &self.meta)
+    }
+
+    fn open(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) {
+        drop(self.recover(device, meta));
+    }
+}
+
+fn state_of(store: &Store, stack: ChunkId) -> ChunkState {
+    store.chunk(stack).map_or(ChunkState::Absent, |entry| entry.version.map_or(ChunkState::Unsynced, ChunkState::At))
+}
+
+fn simulate(seed: u64, disk_bug: Option<DurabilityBug>) -> [u64; 2] {
+    let mut world = World::new(seed, disk_bug);
+    for _ in 0..4 {
+        let kinds = [None, Some(OpKind::WriteDurable), Some(OpKind::Write), Some(OpKind::Sync), Some(OpKind::Read)];
+        world.device.set_slow(*kinds.choose(&mut world.random).unwrap());
+        for step in 0..500 {
+            // Crash while a checkpoint's commit is in flight, if one occurs late enough.
+            if step > 300 && world.store.checkpoint.is_committing() {
+                break;
+            }
+            world.act();
+        }
+        world.crash();
+    }
+    world.end()
+}
+
+#[test]
+fn volumes_snapshots_and_clones_keep_their_content_through_merges_and_crashes() {
+    let mut counts = [0; 2];
+    for seed in seeds(6) {
+        let result = panic::catch_unwind(|| simulate(seed, None));
+        let Ok(more) = result else { panic!("PFLEX_SEED={seed} fails") };
+        counts = std::array::from_fn(|which| counts[which] + more[which]);
+    }
+    println!("{} refused for space, {} merges", counts[0], counts[1]);
+    assert!(pflex_proto::test_seed::seed_from_env().is_some() || counts.iter().all(|count| *count > 0));
+}
+
+#[test]
+fn the_layer_checker_detects_lying_disks_and_injected_bugs() {
+    assert_all_detected(60, &[Bug::SkipSlots, Bug::MergeOverNewer], simulate);
+}
+
+#[test]
+fn deleting_a_snapshot_makes_room_for_new_chunks() {
+    const FULL: u64 = 40;
+    let (device, meta) = formatted(64);
+    let (mut store, _) = Store::open(device, meta, CONFIG).unwrap();
+    let mut tree = Tree::new();
+    let mut sequence = 0;
+    let mut put = |store: &mut Store, chunk: ChunkId, first: u16, count: u16| {
+        sequence += 1;
+        let result = store.apply(write(pg(0), chunk, sequence, run(first, count, sequence as u32)));
+        settle(store);
+        result
+    };
+    (0..FULL).for_each(|index| _ = put(&mut store, chunk(index), 0, 256).unwrap());
+    let head = tree.add_layer(LayerId(0)).unwrap();
+    // Write every other block, so that each MiB is half overwritten.
+    for (index, block) in (0..FULL).flat_map(|index| (0..128).map(move |block| (index, 2 * block))) {
+        put(&mut store, of_layer(chunk(index), head), block, 1).unwrap();
+    }
+    let taken = store.stats().units_available;
+    assert_eq!(taken, 64 - 40 - 20, "4 KiB for each changed block");
+    let before: Vec<_> = (0..FULL).map(|index| read_through(&mut store, &tree.view(head), chunk(index))).collect();
+
+    tree.retire_unused(&[head].into());
+    assert_eq!(store.merge_some(|_| Some(&tree), |_, _| false, None, 1000).unwrap(), None);
+    settle(&mut store);
+    poll_durable(&mut store).unwrap();
+    assert_eq!(store.stats().blocks_packed, FULL * 128, "hidden blocks are free for other layers at once");
+    for _sweep in 0..20 {
+        let mut after = None;
+        loop {
+            after = store.compact_some(after, 7);
+            settle(&mut store);
+            store.checkpoint.request();
+            store.advance();
+            poll_durable(&mut store).unwrap();
+            if after.is_none() {
+                break;
+            }
+        }
+    }
+    assert_no_leak(&store);
+    let now = store.stats().units_available;
+    assert!(now >= 64 / 8, "{now} units are free for new chunks, {taken} were before");
+    for (index, before) in (0..).zip(before) {
+        assert_eq!(read_through(&mut store, &tree.view(head), chunk(index)), before);
+    }
+}
+
+#[test]
+fn a_chunk_that_is_trimmed_and_written_again_at_once_loses_no_unit() {
+    let (device, meta) = formatted(4);
+    let (mut store, _) = Store::open(device, meta, CONFIG).unwrap();
+    store.apply(write(pg(0), chunk(0), 1, run(0, 256, 1))).unwrap();
+    settle(&mut store);
+    store.apply(write(pg(0), chunk(0), 2, run(0, 256, 0))).unwrap();
+    store.apply(write(pg(0), chunk(0), 3, run(0, 256, 3))).unwrap();
+    settle(&mut store);
+    poll_durable(&mut store).unwrap();
+    assert_no_leak(&store);
+    assert_eq!(store.stats().units_available, 3);
+}
+
+#[test]
+fn repeated_trims_leave_no_zero_markers_over_holes() {
+    let (device, meta) = formatted(4);
+    let (mut store, _) = Store::open(device, meta, CONFIG).unwrap();
+    let mut tree = Tree::new();
+    store.apply(write(pg(0), chunk(0), 1, run(0, 9, 1))).unwrap();
+    let mut head = LayerId(0);
+    for sequence in 2..50 {
+        head = tree.add_layer(head).unwrap();
+        let write = write(pg(0), of_layer(chunk(0), head), sequence, run(0, 200, 0));
+        store.apply_through(write, &tree.view(head)).unwrap();
+        settle(&mut store);
+    }
+    assert_eq!(store.stats().layers, 1, "only the first trim hid something");
+    assert_eq!(read_through(&mut store, &tree.view(head), chunk(0)), [0; 256]);
+    assert_eq!(read_through(&mut store, &tree.view(LayerId(0)), chunk(0))[..10], [1, 1, 1, 1, 1, 1, 1, 1, 1, 0]);
+}
+
+/// Returns whether the slot of a trimmed block is freed while a read of it is in flight.
+fn is_free_under_a_reader() -> bool {
+    let (device, meta) = formatted(4);
+    let (mut store, _) = Store::open(device.clone(), meta, CONFIG).unwrap();
+    let mut tree = Tree::new();
+    let head = of_layer(chunk(0), tree.add_layer(LayerId(0)).unwrap());
+    store.apply(write(pg(0), head, 1, run(0, 20, 1))).unwrap();
+    settle(&mut store);
+    store.checkpoint.request();
+    store.advance();
+    poll_durable(&mut store).unwrap();
+    let free = store.stats().blocks_packed;
+    device.set_manual(true);
+    let mut read = store.read_through(&tree.view(head.layer), chunk(0), range(3, 1));
+    device.set_manual(false);
+    store.apply(write(pg(0), head, 2, run(3, 1, 0))).unwrap();
+    settle(&mut store);
+    let is_free = store.stats().blocks_packed > free;
+    device.set_manual(true);
+    while device.step(&mut ChaCha8Rng::seed_from_u64(1)) {}
+    let Poll::Ready(data) = std::pin::Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())) else {
+        panic!("the read did not succeed");
+    };
+    assert_eq!(tags(&data.unwrap().data), [1]);
+    poll_durable(&mut store).unwrap();
+    assert_eq!(store.stats().blocks_packed, free + 1, "the read has finished");
+    is_free
+}
+
+#[test]
+fn a_slot_is_not_reused_while_it_is_being_read() {
+    assert!(!is_free_under_a_reader());
+    INJECTED_BUG.set(Some(Bug::SkipQuarantine));
+    let noticed = is_free_under_a_reader();
+    INJECTED_BUG.set(None);
+    assert!(noticed);
+}
+
+/// Returns what a volume reads from a block that it trimmed, on a replica that was resynced top layer first.
+fn read_after_top_down_resync() -> u32 {
+    let (device, meta) = formatted(4);
+    let (mut store, _) = Store::open(device, meta, CONFIG).unwrap();
+    let mut tree = Tree::new();
+    let lower = tree.add_layer(LayerId(0)).unwrap();
+    let head = tree.add_layer(lower).unwrap();
+    store.mark_unsynced(pg(0), chunk(0)).unwrap();
+    for (layer, tag) in [(head, 0), (lower, 7)] {
+        store
+            .write_layers(pg(0), chunk(0), vec![LayerRun { layer, run: run(3, 1, tag), is_zero_marker: true }])
+            .unwrap();
+        settle(&mut store);
+    }
+    store.set_version(pg(0), chunk(0), Some(version(1))).unwrap();
+    assert_eq!(read_through(&mut store, &tree.view(lower), chunk(0))[3], 7);
+    read_through(&mut store, &tree.view(head), chunk(0))[3]
+}
+
+#[test]
+fn zeros_that_arrive_before_what_they_hide_still_hide_it() {
+    assert_eq!(read_after_top_down_resync(), 0);
+    INJECTED_BUG.set(Some(Bug::PruneUnsynced));
+    let seen = read_after_top_down_resync();
+    INJECTED_BUG.set(None);
+    assert_eq!(seen, 7, "the injected bug exposes old data");
+}

@@ -1,0 +1,159 @@
+//! Decides which layer tree records must be persisted before a map is put in force (L13). Pure.
+//!
+//! A record holds one tree of this device's pool with all its volumes, as of a map revision. A deleted tree keeps a
+//! tombstone: a record without volumes. Otherwise a server that missed the deletion would resurrect the tree when the
+//! MDMs are restored.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use pflex_common::map::ClusterMap;
+use pflex_proto::{
+    ids::{DeviceId, PoolId, Revision, VtreeId},
+    layer_tree::Tree,
+    pb::KnownTree,
+};
+
+/// Maximum number of tombstones of deleted volume trees, about 30 bytes each. The oldest are dropped first.
+const MAX_TOMBSTONES: usize = 1024;
+
+/// The snapshot layer trees, with their volumes, that this device keeps on disk so that lost MDMs can be rebuilt.
+#[derive(Debug)]
+pub(crate) struct PersistedTrees {
+    /// The snapshot layer tree records that are on disk or being written.
+    records: BTreeMap<VtreeId, KnownTree>,
+    /// The cluster map that the persisted layer trees were last compared with.
+    map: Arc<ClusterMap>,
+}
+
+impl PersistedTrees {
+    pub(crate) fn new(records: Vec<KnownTree>) -> Self {
+        let by_id = records.into_iter().filter_map(|record| Some((VtreeId(record.tree.as_ref()?.id), record)));
+        Self { records: by_id.collect(), map: Arc::default() }
+    }
+
+    /// Returns the layer tree records that `map` changes. `None` means that the tree's record is to be deleted.
+    pub(crate) fn apply_map(&mut self, map: &Arc<ClusterMap>, own: DeviceId) -> Vec<(VtreeId, Option<KnownTree>)> {
+        let before = std::mem::replace(&mut self.map, Arc::clone(map));
+        if map.trees.is_empty() && self.records.is_empty() {
+            return Vec::new();
+        }
+        let pool = |map: &ClusterMap| map.devices.get(&own).and_then(|device| device.pool);
+        let changed: BTreeSet<VtreeId> = if pool(map) == pool(&before) {
+            let volumes = map.volumes.changed_since(&before.volumes);
+            let volumes = volumes.iter().flat_map(|id| [before.volumes.get(id), map.volumes.get(id)]).flatten();
+            volumes.map(|volume| volume.vtree).chain(map.trees.changed_since(&before.trees)).collect()
+        } else {
+            map.trees.keys().chain(self.records.keys()).copied().collect()
+        };
+        let mut rows = Vec::new();
+        for (id, record) in self.records_of(changed, pool(map)) {
+            if self.records.get(&id).is_none_or(|kept| supersedes(&record, kept)) {
+                self.records.insert(id, record.clone());
+                rows.push((id, Some(record)));
+            }
+        }
+        if !rows.is_empty() {
+            rows.extend(self.drop_oldest_tombstones().into_iter().map(|id| (id, None)));
+        }
+        rows
+    }
+
+    /// Builds the records to persist, from the cluster map, for those of the layer `trees` that concern this device.
+    fn records_of(&self, trees: BTreeSet<VtreeId>, pool: Option<PoolId>) -> BTreeMap<VtreeId, KnownTree> {
+        let map = &self.map;
+        let record = |id| {
+            let tree = match map.trees.get(&id) {
+                Some(tree) => (Some(tree.pool) == pool).then(|| tree.layers.to_message(id, tree.pool, map.revision)),
+                None => {
+                    let pool = PoolId(self.records.get(&id)?.tree.as_ref()?.pool_id);
+                    map.is_tree_deleted(id).then(|| Tree::new().to_message(id, pool, map.revision))
+                }
+            };
+            Some((id, KnownTree { tree: Some(tree?), volumes: Vec::new() }))
+        };
+        let mut records: BTreeMap<_, _> = trees.into_iter().filter_map(record).collect();
+        if records.is_empty() {
+            return records;
+        }
+        for volume in map.volumes.values() {
+            if let Some(record) = records.get_mut(&volume.vtree) {
+                record.volumes.extend(volume.layers.record.as_deref().cloned());
+            }
+        }
+        records
+    }
+
+    fn drop_oldest_tombstones(&mut self) -> Vec<VtreeId> {
+        let deleted = self.records.iter().filter(|(_, record)| record.volumes.is_empty());
+        let mut deleted: Vec<_> = deleted.map(|(id, record)| (revision(record), *id)).collect();
+        deleted.sort_unstable();
+        deleted.truncate(deleted.len().saturating_sub(MAX_TOMBSTONES));
+        deleted.into_iter().filter_map(|(_, id)| self.records.remove(&id).map(|_| id)).collect()
+    }
+}
+
+/// Returns whether `record` is newer than `kept` and differs in content.
+fn supersedes(record: &KnownTree, kept: &KnownTree) -> bool {
+    let layers = |record: &KnownTree| record.tree.as_ref().and_then(|tree| Tree::try_from(tree).ok());
+    revision(record) > revision(kept) && (record.volumes != kept.volumes || layers(record) != layers(kept))
+}
+
+fn revision(record: &KnownTree) -> Revision {
+    Revision(record.tree.as_ref().map_or(0, |tree| tree.changed))
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::pb;
+
+    use super::*;
+
+    const OWN: DeviceId = DeviceId(1);
+
+    /// Returns a map in which tree 1 of the pool has these snapshots, or is deleted if there are none.
+    fn map(revision: u64, pool_id: u32, snapshots: &[u64]) -> Arc<ClusterMap> {
+        let snapshot = |id: &u64| pb::Volume { id: *id, vtree_id: 1, pool_id, frozen: true, ..Default::default() };
+        let tree = Tree::new().to_message(VtreeId(1), PoolId(pool_id), Revision(2));
+        let full = pb::ClusterMap {
+            cluster_id: vec![1; 16],
+            revision,
+            devices: vec![pb::Device { id: 1, uuid: vec![1; 16], pool_id: 1, ..Default::default() }],
+            volumes: snapshots.iter().map(snapshot).collect(),
+            trees: snapshots.first().map(|_| tree).into_iter().collect(),
+            last_volume_id: Some(9),
+            ..Default::default()
+        };
+        Arc::new(ClusterMap::from_full(full).unwrap())
+    }
+
+    /// Returns the revision and the volume count of each record that `map` causes to be written.
+    fn written(known: &mut PersistedTrees, map: &Arc<ClusterMap>) -> Vec<(u64, usize)> {
+        let records = known.apply_map(map, OWN).into_iter().filter_map(|(_, record)| record);
+        records.map(|record| (revision(&record).0, record.volumes.len())).collect()
+    }
+
+    #[test]
+    fn a_new_volume_makes_a_newer_record_though_the_layers_stay() {
+        let mut known = PersistedTrees::new(Vec::new());
+        assert_eq!(written(&mut known, &map(3, 1, &[2])), [(3, 1)]);
+        assert_eq!(written(&mut known, &map(4, 1, &[2])), []);
+        assert_eq!(written(&mut known, &map(5, 1, &[2, 3])), [(5, 2)]);
+    }
+
+    #[test]
+    fn a_tree_that_was_deleted_during_a_restart_is_recorded_as_deleted_but_not_by_an_older_map() {
+        let mut known = PersistedTrees::new(Vec::new());
+        known.apply_map(&map(5, 1, &[2]), OWN);
+        let restarted = || PersistedTrees::new(known.records.values().cloned().collect());
+        assert_eq!(written(&mut restarted(), &map(4, 1, &[])), []);
+        assert_eq!(written(&mut restarted(), &map(6, 1, &[])), [(6, 0)]);
+    }
+
+    #[test]
+    fn trees_of_other_pools_are_not_kept() {
+        assert_eq!(written(&mut PersistedTrees::new(Vec::new()), &map(3, 2, &[2])), []);
+    }
+}
