@@ -16,7 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .into_iter()
         .filter(|path| path.extension().is_some_and(|extension| extension == "proto"))
         .collect();
-    // A stable order keeps the generated code, and so the build cache, stable.
+    // Sort the `.proto` files, so that the generated code, and with it the build cache, stays stable.
     files.sort();
 
     let descriptors = protox::compile(&files, ["proto"])?;
@@ -26,9 +26,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         // Ordered maps, so that the same membership always encodes to the same bytes.
         .btree_map(".")
-        // Shared by the log, the peers it is sent to, and the message it came in.
+        // A Raft command's buffer is shared, not copied, by the incoming message, the Raft log and replication.
         .bytes(".pflex.mdm.raft.v1.Proposal.command")
-        // Secrets never reach a log (I7); `command` prints these by hand.
+        // These messages hold secrets, which must not be logged; the `command` module implements their `Debug`.
         .skip_debug([
             "pflex.mdm.log.v1.BootstrapCluster",
             "pflex.mdm.log.v1.RotateSecret",

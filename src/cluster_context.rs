@@ -26,12 +26,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Exit, Failure};
 
-/// The context of the cluster in the default directory of `pflex up`.
+/// The name of the CLI context (saved cluster connection) for the default directory of `pflex up`.
 pub(crate) const LOCAL: &str = "local";
 
 const ADVICE: &str = "give --mdm HOST:PORT,..., set PFLEX_MDM, or start a local cluster with `pflex up`";
 
-/// The context file's on-disk format.
+/// The file in which the command line saves its contexts: named clusters and their MDM addresses.
 #[derive(Serialize, Deserialize, Clone, Default, Debug, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ContextFile {
@@ -53,7 +53,7 @@ struct Context {
     console: Option<String>,
 }
 
-/// The values of `--mdm` and `--context`.
+/// The values of `--mdm` and `--context`, which select the cluster that a command contacts.
 #[derive(Default, Debug)]
 pub(crate) struct ClusterFlags {
     pub(crate) mdm: Option<String>,
@@ -120,7 +120,7 @@ pub(crate) fn current_context_hint(
         .then(|| format!("the current context is {current}; others for --context: {}", others.join(", ")))
 }
 
-/// Parses `HOST:PORT,HOST:PORT,...`; `source` names its origin in errors.
+/// Parses MDM addresses, `HOST:PORT,HOST:PORT,...`; `source` says in errors where the list came from.
 pub(crate) fn parse_members(list: &str, source: &str) -> Result<Vec<Endpoint>, Failure> {
     let parts = list.split(',').map(str::trim).filter(|part| !part.is_empty());
     let members: Result<Vec<Endpoint>, _> = parts.map(str::parse).collect();
@@ -136,7 +136,7 @@ pub(crate) fn parse_members(list: &str, source: &str) -> Result<Vec<Endpoint>, F
     }
 }
 
-/// Returns the path of the context file.
+/// Returns the path of the user's file of contexts (named clusters and their MDM addresses).
 pub(crate) fn path() -> Result<PathBuf, Failure> {
     xdg_dir("XDG_CONFIG_HOME", ".config").map(|dir| dir.join("pflex/config.toml"))
 }
@@ -153,7 +153,7 @@ pub(crate) fn xdg_dir(variable: &str, below_home: &str) -> Result<PathBuf, Failu
 }
 
 impl ContextFile {
-    /// Reads the context file; an absent one counts as empty.
+    /// Reads the user's file of contexts (named clusters); an absent file counts as empty.
     pub(crate) fn load(path: &Path) -> Result<Self, Failure> {
         let bytes = durable_file::read_if_exists(path)
             .map_err(|error| Failure::new(Exit::Failed, format!("{error}: {}", error.io())).cause(error))?
@@ -170,7 +170,7 @@ impl ContextFile {
     pub(crate) fn update<T>(path: &Path, edit: impl FnOnce(&mut Self) -> T) -> Result<T, Failure> {
         let parent = path.parent().unwrap_or(Path::new("."));
         durable_file::create_dir(parent).map_err(|error| Failure::io(&error, error.io().kind().into()).cause(error))?;
-        // Edit the context file without a lock if the file system has no locks.
+        // If the file system has no locks, edit the user's file of contexts (named clusters) without one.
         let lock = File::open(parent).and_then(|dir| dir.lock().map(|()| dir));
         let mut file = Self::load(path)?;
         let before = file.clone();
@@ -182,14 +182,14 @@ impl ContextFile {
         Ok(result)
     }
 
-    /// Replaces the context file atomically.
+    /// Atomically replaces the user's file of contexts (named clusters).
     fn save(&self, path: &Path) -> Result<(), Failure> {
         let text = toml::to_string(self).expect("the context file serializes to TOML");
         durable_file::replace(path, text.as_bytes())
             .map_err(|error| Failure::io(&error, error.io().kind().into()).cause(error))
     }
 
-    /// Adds a context, or replaces its MDMs.
+    /// Saves a cluster's MDM addresses as the context `name`, replacing the addresses that it had.
     pub(crate) fn insert(&mut self, name: &str, mdm: Vec<Endpoint>) {
         let (tls, console) = self.contexts.remove(name).map_or((None, None), |context| (context.tls, context.console));
         self.contexts.insert(name.to_owned(), Context { mdm, tls, console });
@@ -226,7 +226,7 @@ impl ContextFile {
         known.find_map(|context| context.tls.clone())
     }
 
-    /// Returns the console address that a context sets for the cluster with these MDMs.
+    /// Returns the web console address saved in the context file for the cluster with these MDMs.
     pub(crate) fn console_of(&self, mdm: &[Endpoint]) -> Option<&str> {
         let mut contexts = self.contexts.values().filter(|context| context.mdm.iter().any(|one| mdm.contains(one)));
         contexts.find_map(|context| context.console.as_deref())
@@ -245,7 +245,7 @@ impl ContextFile {
         self.current = self.current.take().filter(|name| self.contexts.contains_key(name));
     }
 
-    /// Returns the names of the contexts that match `wanted`.
+    /// Returns the names of the contexts (saved clusters) whose name and MDM addresses match `wanted`.
     pub(crate) fn names(&self, wanted: impl Fn(&str, &[Endpoint]) -> bool) -> Vec<&str> {
         let wanted = self.contexts.iter().filter(|(name, context)| wanted(name, &context.mdm));
         wanted.map(|(name, _)| name.as_str()).collect()
@@ -364,7 +364,7 @@ mod tests {
         assert_eq!(hint(file(), &[]).unwrap(), "the current context is local; others for --context: prod");
         assert_eq!(hint(file(), &[("PFLEX_MDM", "e:1")]), None);
         let mut alone = file();
-        // An alias of the same cluster does not count as another cluster.
+        // A second context with the same MDM addresses does not count as another cluster.
         alone.insert("prod", members("l:1,l:2"));
         assert_eq!(hint(alone, &[]), None);
     }
@@ -381,7 +381,7 @@ mod tests {
         assert_eq!((tls(&file, "a:1").as_deref(), tls(&file, "c:1")), (Some(dir), None));
         file.set_ca_dir(&members("b:1"), None);
         assert_eq!(tls(&file, "a:1"), None);
-        // A cluster without a context gets a new one, under a name that is not in use.
+        // A cluster that is not in the context file yet gets a new context, under a name that is not in use.
         file.insert("c", members("c:9"));
         file.set_ca_dir(&members("c:1,d:1"), Some(dir));
         assert_eq!((tls(&file, "d:1").as_deref(), tls(&file, "c:9")), (Some(dir), None));

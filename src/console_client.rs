@@ -22,7 +22,7 @@ use crate::{
 
 const CONSOLE_VARIABLE: &str = "PFLEX_CONSOLE";
 
-/// A client for the console of a session's cluster.
+/// The command line's HTTP client for the web console of the selected cluster.
 pub(crate) struct Console {
     client: ConsoleClient,
     session: Session,
@@ -41,12 +41,11 @@ impl Console {
         Ok(Self { client, session })
     }
 
-    /// Sends a GET request. `what` names it in an error: "list alerts".
+    /// Sends a GET request to the web console's API. `what` names it in an error: "list alerts".
     pub(crate) async fn get(&self, what: &str, path: &str) -> Result<Value, Failure> {
         self.call(what, async |token| self.client.get(token, path).await).await
     }
 
-    /// Sends a POST request.
     pub(crate) async fn post(&self, what: &str, path: &str, values: &Value) -> Result<Value, Failure> {
         self.call(what, async |token| self.client.post(token, path, values).await).await
     }
@@ -86,7 +85,7 @@ fn discover_address(mdm: &[Endpoint]) -> Result<String, Failure> {
     })
 }
 
-/// Maps a console error to the same exit statuses as MDM errors.
+/// Maps an error from the web console's API to the same exit statuses as MDM errors.
 fn failure(what: &str, error: CallError) -> Failure {
     let (exit, remedy) = match &error {
         CallError::Address(_) => (Exit::Usage, None),

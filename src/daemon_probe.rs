@@ -17,9 +17,9 @@ use tonic::{Response, Status};
 /// The outcome of contacting a server or client directly at its management port.
 #[derive(Debug)]
 pub(crate) enum ProbeResult<T> {
-    /// The process is serving, and returned these statistics.
+    /// The probed server or client is serving, and returned these statistics.
     Serving(T),
-    /// The connection was refused: the process is dead.
+    /// The probed server or client refused the connection, so its process is not running.
     Refused,
     /// The port is open but gave no timely result: the process is starting, stopping, frozen or overloaded.
     Unresponsive,
@@ -27,14 +27,14 @@ pub(crate) enum ProbeResult<T> {
     Unreachable,
 }
 
-/// Probes a storage server.
+/// Asks a storage server for its statistics directly, to see whether it is serving.
 pub(crate) async fn server(endpoint: Endpoint, limit: Duration, tls: &TlsContext) -> ProbeResult<SdsStats> {
     let channel = endpoint.channel(tls);
     let call = async move { SdsManagementClient::new(channel).stats(SdsStatsRequest {}).await };
     probe_endpoint(&endpoint, limit, call).await
 }
 
-/// Probes a storage client.
+/// Asks a storage client for its statistics directly, to see whether it is serving.
 pub(crate) async fn client(endpoint: Endpoint, limit: Duration, tls: &TlsContext) -> ProbeResult<SdcStats> {
     let channel = endpoint.channel(tls);
     let call = async move { SdcManagementClient::new(channel).stats(SdcStatsRequest {}).await };

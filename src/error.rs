@@ -9,31 +9,30 @@ use pflex_credentials::CertificateError;
 use pflex_proto::grpc_error_status::{self, Reason};
 use tonic::{Code, Status};
 
-/// The documented exit statuses. Clap's own usage errors are `Usage` too.
+/// The documented exit statuses of `pflex`. Clap's own usage errors are `Usage` too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub(crate) enum Exit {
-    /// Success.
     Done = 0,
-    /// A failure with no more specific status.
+    /// The exit status of a failed command when no more specific one applies.
     Failed = 1,
-    /// Invalid command line or value; nothing was attempted.
+    /// The exit status for an invalid command line or value; nothing was attempted.
     Usage = 2,
-    /// An object that was named does not exist.
+    /// The exit status when an object named on the command line does not exist.
     NotFound = 3,
     /// The current state forbids the operation: a name is taken, an object is in use, a disk is full.
     Conflict = 4,
-    /// Not authenticated, or not allowed.
+    /// The exit status when the caller is not authenticated, or not allowed to run the command.
     NotAllowed = 5,
-    /// No MDM answered, or there is no leader.
+    /// The exit status when no MDM answered, or the MDMs have no leader.
     Unreachable = 6,
-    /// `--timeout` expired; a requested change may have been applied.
+    /// The exit status when `--timeout` expired; a requested change may have been applied.
     TimedOut = 7,
-    /// `status --check` found the cluster degraded.
+    /// The exit status when `pflex status --check` finds the cluster degraded.
     Degraded = 8,
 }
 
-/// A command's failure.
+/// The error with which a `pflex` command ends: its message, advice and exit status.
 #[derive(Debug)]
 pub(crate) struct Failure {
     exit: Exit,
@@ -47,14 +46,14 @@ impl Failure {
         Self { exit, what: what.into(), remedy: None, cause: None }
     }
 
-    /// Sets the advice shown to the user.
+    /// Sets the advice that is printed with the command's error message.
     #[must_use]
     pub(crate) fn remedy(mut self, remedy: impl Into<String>) -> Self {
         self.remedy = Some(remedy.into());
         self
     }
 
-    /// Appends further advice.
+    /// Appends to the advice that is printed with the command's error message.
     #[must_use]
     pub(crate) fn add_remedy(mut self, remedy: Option<String>) -> Self {
         self.remedy = match (self.remedy, remedy) {
@@ -64,7 +63,7 @@ impl Failure {
         self
     }
 
-    /// Sets the underlying error, which only `-v` prints.
+    /// Sets the underlying error of a failed command, which only `-v` prints.
     #[must_use]
     pub(crate) fn cause(mut self, cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         self.cause = Some(cause.into());

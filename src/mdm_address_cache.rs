@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster_context;
 
-/// Maximum cached clusters; the least recently updated is dropped.
+/// The command line caches the MDM addresses of at most this many clusters; the least recently updated is dropped.
 const MAX_CLUSTERS: usize = 64;
 
 #[derive(Serialize, Deserialize, Default, PartialEq, Eq, Clone, Debug)]
@@ -28,16 +28,16 @@ struct Cluster {
     mdm: Vec<Endpoint>,
 }
 
-/// The MDMs that a command contacts.
+/// The addresses of the MDMs that a `pflex` command contacts.
 #[derive(PartialEq, Eq, Clone, Debug)]
 pub(crate) struct Members {
     pub(crate) mdm: Vec<Endpoint>,
-    /// The expected cluster id, set if some addresses come from the cache.
+    /// The cluster id that the contacted MDMs must have; set if some of their addresses come from the cache.
     pub(crate) cluster: Option<ClusterId>,
 }
 
 impl MdmCache {
-    /// Returns `named`, followed by the other cached MDMs of the same cluster.
+    /// Returns the MDM addresses in `named`, followed by the other cached ones of the same cluster.
     fn complete(&self, named: Vec<Endpoint>) -> Members {
         let known = self.clusters.iter().find(|cluster| cluster.mdm.iter().any(|member| named.contains(member)));
         let others = known.into_iter().flat_map(|cluster| &cluster.mdm).filter(|member| !named.contains(member));

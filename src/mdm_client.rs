@@ -41,7 +41,7 @@ pub(crate) const MAX_RESPONSE_BYTES: usize = u32::MAX as usize;
 /// Maximum characters in a caller's `user@host` name.
 const MAX_CALLER_CHARS: usize = 128;
 
-/// The consistency level of a read.
+/// The consistency level of a command's read from the MDMs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Freshness {
     /// The MDM leader answers, with the latest committed state.
@@ -75,7 +75,7 @@ pub(crate) struct Session {
     is_dry_run: bool,
 }
 
-/// The result of the last lookup of the user's login.
+/// The cached result of looking up the user's saved login, which authenticates MDM calls.
 #[derive(Debug, Default)]
 struct Login {
     token: Option<Bearer>,
@@ -145,12 +145,12 @@ impl Session {
         Ok(())
     }
 
-    /// Returns the underlying client, for logging in and out.
+    /// Returns the underlying MDM client, for logging in and out.
     pub(crate) const fn mdm(&self) -> &MdmClient {
         &self.mdm
     }
 
-    /// Sends a read-only call. `what` names it in an error: "list volumes".
+    /// Sends a read-only call to the MDMs. `what` names it in an error: "list volumes".
     pub(crate) async fn read<T, F, Fut>(&self, what: &str, freshness: Freshness, call: F) -> Result<T, Failure>
     where
         T: Send,

@@ -25,7 +25,7 @@ pub(crate) struct PasswordArgs {
 }
 
 impl PasswordArgs {
-    /// Reads the password of `account`.
+    /// Reads the password of the user `account` from the terminal or from stdin.
     pub(crate) fn read(self, account: &str) -> Result<String, Failure> {
         if self.password_stdin { line() } else { read_hidden(&format!("Password of {account}: ")) }
     }

@@ -36,22 +36,22 @@ const TOKEN_VARIABLE: &str = "PFLEX_TOKEN";
 struct LoginsFile {
     #[serde(default)]
     logins: Vec<Login>,
-    /// Logins used only for calls to the console.
+    /// The saved logins that the command line uses only for calls to the web console.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     console: Vec<Login>,
 }
 
-/// The outcome of renewing a login.
+/// The outcome of renewing the access token of a login that the command line has saved.
 enum RenewOutcome {
     /// The login's access token needs no renewal yet.
     StillValid,
     Renewed(Login),
     Expired,
-    /// Renewal failed without showing whether the login is still valid.
+    /// Renewing the access token failed without showing whether the saved login is still valid.
     Unknown,
 }
 
-/// A stored login.
+/// A user's login to one cluster, saved on disk for later `pflex` commands.
 #[derive(Serialize, Deserialize, Clone)]
 pub(crate) struct Login {
     pub(crate) user: String,
@@ -175,7 +175,7 @@ pub(crate) fn find(mdm: &[Endpoint]) -> Result<Option<Login>, Failure> {
     Ok(load()?.logins.into_iter().find(|login| login.matches_cluster(mdm)))
 }
 
-/// Stores a login, replacing the previous one for its cluster.
+/// Saves a login on disk for later commands, replacing the previous one for its cluster.
 pub(crate) fn store(login: Login) -> Result<(), Failure> {
     let mut file = load()?;
     file.logins.retain(|other| !other.matches_cluster(&login.mdm));
@@ -183,7 +183,7 @@ pub(crate) fn store(login: Login) -> Result<(), Failure> {
     save(&file)
 }
 
-/// Forgets the login for these MDMs.
+/// Deletes the saved login for the cluster with these MDMs.
 pub(crate) fn forget(mdm: &[Endpoint]) -> Result<(), Failure> {
     let mut file = load()?;
     file.logins.retain(|login| !login.matches_cluster(mdm));

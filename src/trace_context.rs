@@ -12,7 +12,7 @@ use tonic::{Request, metadata::MetadataValue};
 
 use crate::error::Failure;
 
-/// One command's trace. All its calls are children of one span: the command.
+/// The OpenTelemetry trace of one `pflex` command. All its calls are children of one span: the command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Trace(Context);
 
@@ -22,7 +22,7 @@ impl Trace {
         Self(Context::from_ids(trace, span).with_sampling())
     }
 
-    /// Wraps a message in a request that carries the trace context.
+    /// Wraps a message in a gRPC request that carries the command's OpenTelemetry trace context.
     pub(crate) fn attach<T>(self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let value = MetadataValue::try_from(self.0.to_string()).expect("hexadecimal digits and dashes are ASCII");

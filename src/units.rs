@@ -18,12 +18,12 @@ pub(crate) fn parse_volume_size(text: &str) -> Result<u64, String> {
     Ok(size.bytes)
 }
 
-/// Like [`parse_volume_size`], or an increase such as `+5G`.
+/// Parses the target of a volume resize: a size, rounded up to whole blocks, or an increase such as `+5G`.
 pub(crate) fn parse_new_size(text: &str) -> Result<NewSize, String> {
     text.parse().inspect(|size: &NewSize| print_note(size.note()))
 }
 
-/// Reports that a value was rounded.
+/// Tells the user that a value on the command line, such as a volume size, was rounded.
 pub(crate) fn print_note(note: Option<String>) {
     if let Some(note) = note {
         eprintln!("note: {note}");
@@ -46,7 +46,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
 
 /// Parses a timeout above zero. There is no ambiguity warning, because seconds and minutes are the expected units.
 pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
-    // Reject less than 1 ms: requests carry milliseconds, and 0 often means "forever" there.
+    // Reject a timeout below 1 ms: requests carry milliseconds, and 0 often means "forever" there.
     Some(input::parse_duration(text)?)
         .filter(|duration| duration.as_millis() > 0)
         .ok_or_else(|| "the duration must be at least 1ms".to_owned())

@@ -1,4 +1,4 @@
-//! Operator actions and garbage on the ports while real processes serve IO.
+//! Tests operator actions, and garbage sent to the daemons' ports, while real processes serve IO.
 
 mod kit;
 
@@ -71,7 +71,7 @@ fn the_secret_is_rotated_under_io_and_no_operation_fails() {
         println!("signing after {} ms", began.elapsed().as_millis());
         wait(&[(2, "signing")]);
         println!("the old secret was dropped after {} ms", began.elapsed().as_millis());
-        // IO now uses tokens signed with the new secret.
+        // After the rotation, IO must continue with IO tokens that are signed with the new secret.
         let before = done.load(Ordering::Relaxed);
         let tokens = cluster.json("token list -o json");
         assert_eq!(tokens[0]["key_id"].as_u64(), Some(2), "{tokens}");
@@ -145,7 +145,7 @@ fn garbage_on_every_port_does_not_disturb_io() {
                 let Ok(mut connection) = TcpStream::connect(cluster.at(port)) else {
                     panic!("port {port} refuses connections")
                 };
-                // The server may close the connection before everything is sent.
+                // The daemon may close the connection before all the garbage is sent, so ignore write errors.
                 drop(connection.write_all(&garbage));
                 held.push(connection);
             }
@@ -277,7 +277,7 @@ fn a_flood_of_the_management_port_disturbs_neither_the_control_port_nor_io() {
             "{rows}"
         );
     });
-    // The management port recovers after the flood.
+    // The daemon's management port must answer again once the flood of connections has ended.
     let deadline = Instant::now() + kit::io::TIMEOUT;
     while !speaks_http2(management).unwrap_or(false) {
         assert!(Instant::now() < deadline, "the management port never came back");

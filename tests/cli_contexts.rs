@@ -54,7 +54,7 @@ fn each_cluster_of_a_host_has_its_context_and_only_up_changes_the_current_one() 
     create_volume("of-first");
     assert_eq!((volumes(&path), volumes("local")), ("demo\nof-other\n".into(), "demo\nof-first\n".into()));
 
-    // The cluster is already running, so `up` only makes it the current context.
+    // The cluster is already running, so `pflex up` only makes it the default target of commands.
     let output = other.run("up -o json --dir", &[&path]);
     let row: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!(row["context"], path.as_str(), "{}", stderr(&output));
@@ -68,7 +68,7 @@ fn each_cluster_of_a_host_has_its_context_and_only_up_changes_the_current_one() 
     assert_eq!(output.status.code(), Some(6), "{}", stderr(&output));
     assert!(stderr(&output).contains(&format!("current context is {path}; others for --context: local")));
 
-    // Wiping a cluster removes its context, and the error names the remaining one.
+    // Wiping a cluster removes it from the context file, and the next command's error names the remaining cluster.
     other.expect(0, &format!("down --wipe --yes --dir {path}"));
     let output = other.run("volume list", &[]);
     assert_eq!(output.status.code(), Some(2));

@@ -26,7 +26,7 @@ fn write_all(disk: &mut NbdClient, stamp: u64) {
     }
 }
 
-/// Stops both writers on drop: one by its flag, the other by healing the network.
+/// Stops the test's two writer threads on drop: one by its flag, the other by healing the network partition.
 struct StopWriters<'a>(&'a AtomicBool, [&'a Relay; 2]);
 
 impl Drop for StopWriters<'_> {
@@ -73,7 +73,7 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
 
     let stop = AtomicBool::new(false);
     let longest = thread::scope(|scope| {
-        // The other client reaches all servers, and must not stall.
+        // The storage client outside the network partition reaches all servers, so its IO must not stall.
         let near = scope.spawn(|| {
             let (mut disk, mut longest) = (open(&cluster, 8_015, "near"), Duration::ZERO);
             for stamp in 1.. {
@@ -92,7 +92,7 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
             write_all(&mut disk, 200);
             disk
         });
-        // Stop both writers even if an assertion fails.
+        // Stop both writer threads even if an assertion fails.
         let _end = StopWriters(&stop, [&second, &third]);
         // Some PGs have both replicas on unreachable servers. Their IO stalls, and the cluster must report it.
         let waits = |why: &Value| {

@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 /// Maximum delay until the page shows a fault, on top of the cluster's own failure detection.
 const MAX_DISPLAY_DELAY: Duration = Duration::from_secs(3);
 
-/// Reads axe-core from where scripts/build/setup.sh installs it.
+/// Reads the accessibility checker axe-core from where scripts/build/setup.sh installs it.
 fn axe_core() -> Option<String> {
     let cache = std::env::var("XDG_CACHE_HOME").or_else(|_| std::env::var("HOME").map(|home| home + "/.cache"));
     let path = format!("{}/pflex/axe-core/node_modules/axe-core/axe.min.js", cache.ok()?);
@@ -105,14 +105,14 @@ fn api(browser: &Browser, path: &str) -> Value {
     browser.script("return fetch(arguments[0]).then(answer => answer.json())", &[path])
 }
 
-/// Starts the console of a cluster, and returns its one-time login link.
+/// Starts the web console of a test cluster, and returns its one-time login link.
 fn start_console(cluster: &Cluster) -> String {
     let output = cluster.run("up -o json --dir", &[&cluster.dir().display().to_string()]);
     let up: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     up["console"].as_str().expect("`up` started a console").to_owned()
 }
 
-/// Saves screenshots if `PFLEX_PICTURES` is set.
+/// Saves screenshots of the web console's current page if `PFLEX_PICTURES` is set.
 fn save_screenshots(browser: &Browser, name: &str) {
     let Ok(dir) = std::env::var("PFLEX_PICTURES") else { return };
     for theme in ["light", "dark"] {
@@ -196,7 +196,7 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     check_accessibility(&browser, &url, &PAGES[3..]);
     check_phone_layout(&browser, &url);
 
-    // An unresponsive cluster must not be shown as healthy.
+    // The web console must not show an unresponsive cluster as healthy.
     browser.open(&url);
     let mdms = ["mdm1", "mdm2", "mdm3"];
     mdms.iter().for_each(|mdm| cluster.signal(mdm, Signal::STOP));
@@ -224,7 +224,7 @@ fn a_restarted_console_keeps_its_sessions_alerts_and_samples() {
     let (sampled, alerts) = (samples()[0]["at"].clone(), acknowledged(&cluster));
     assert!(!alerts.is_empty());
 
-    // Pause the MDM, so that the new console has nothing to show at first.
+    // Pause the MDM, so that the restarted web console has nothing to show at first.
     cluster.signal("mdm1", Signal::STOP);
     cluster.kill("mgmt1");
     let _console = cluster.start_daemon("mgmt1");
@@ -234,7 +234,7 @@ fn a_restarted_console_keeps_its_sessions_alerts_and_samples() {
     browser.open(&url);
     browser.wait_for("The cluster has not answered yet.");
     cluster.signal("mdm1", Signal::CONT);
-    // The page updates without a reload or another login.
+    // The open page of the restarted web console must update without a reload or another login.
     browser.wait_for("Topology");
     browser.wait_for("; acknowledged by");
     assert_eq!(acknowledged(&cluster), alerts);
@@ -248,7 +248,7 @@ fn acknowledged(cluster: &Cluster) -> Vec<u64> {
     alerts.map(|alert| alert["id"].as_u64().expect("a number")).collect()
 }
 
-/// Checks what the HTTP API returns for the new volume.
+/// Checks what the web console's HTTP API returns for the volume that the test created in the browser.
 fn check_http_api(browser: &Browser) {
     let mapping = json!({
         "volume": "db", "client": "sdc1", "access": "read-write", "iops_limit": 0, "bandwidth_limit": 0,
@@ -263,7 +263,7 @@ fn check_http_api(browser: &Browser) {
     assert_eq!((&process["service.name"], &process["service.instance.id"]), (&"pflex-mgmt".into(), &"mgmt1".into()));
 }
 
-/// Only administrators can download a backup, and it is complete.
+/// Checks that only administrators can download a metadata backup from the web console, and that it is complete.
 fn check_backup_download(cluster: &Cluster, url: &str) {
     let get = |role: &str| {
         let key = cluster.expect(0, &format!("key create of-{role} --role {role} -o name"));

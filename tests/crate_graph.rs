@@ -25,7 +25,7 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("pflex-client", &["pflex-proto", "pflex-common", "pflex-credentials", "pflex-sdc"]),
     ("pflex-ublk", &["pflex-common", "pflex-sdc", "pflex-client"]),
     ("pflex-bench", &["pflex-proto", "pflex-common"]),
-    // A black-box checker: sharing code with the product would share its bugs too.
+    // The linearizability checker may use no product crate: sharing code would share its bugs too.
     ("pflex-jepsen", &[]),
 ];
 
@@ -44,7 +44,7 @@ fn violations(graph: &Graph) -> Vec<String> {
             found.push(format!("{krate} is not listed in MAY_DEPEND_ON"));
             continue;
         };
-        // Only workspace crates are checked.
+        // The layering rules apply only to dependencies on other workspace crates.
         for dependency in dependencies.iter().filter(|name| graph.contains_key(*name)) {
             if !may.contains(&dependency.as_str()) {
                 found.push(format!("{krate} must not depend on {dependency}"));
@@ -86,7 +86,7 @@ fn dependencies_go_one_way() {
     assert_eq!(violations(&graph), Vec::<String>::new());
 }
 
-/// Returns the allowed graph with one extra dependency.
+/// Returns the allowed graph of crate dependencies, plus one from `krate` on `dependency`.
 fn graph_with_dependency(krate: &str, dependency: &str) -> Graph {
     let mut graph: Graph = MAY_DEPEND_ON
         .iter()

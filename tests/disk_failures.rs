@@ -61,7 +61,7 @@ fn failed_disks_and_servers_are_rebuilt_on_the_remaining_ones() {
         wait_for_json(&cluster, "device list --sds sds1", one_serves);
         gone.extend(devices(&cluster, "sds1", false));
         wait_for_json(&cluster, "pg list", |rows| is_redundant_without(rows, &gone));
-        // A server fails, and another one after the rebuild has finished.
+        // Server sds2 fails permanently, and then sds3 once the first rebuild has finished.
         for name in ["sds2", "sds3"] {
             gone.extend(devices(&cluster, name, true));
             cluster.kill(name);
@@ -131,7 +131,7 @@ fn a_running_server_adds_a_device_and_refuses_a_bad_one() {
         "the server did not restart"
     );
     expect_static_data(&mut reader, STATIC_CHUNKS);
-    // After a restart the new device is still in service, and the bad one is still refused.
+    // After the server restarts, the device added at run time is still in service, and the bad one still refused.
     cluster.kill("sds1");
     let _again = cluster.start_daemon("sds1");
     // Wait until the restarted server has registered: until then the MDM may not know that the old process died.
@@ -205,7 +205,7 @@ fn a_scrub_finds_and_repairs_a_corrupt_block_on_one_replica() {
         // Write whole chunks, which bypass the journal and go straight to the device's data area.
         writer.write(n * MIB, &block(1_000 + n).repeat((MIB / BLOCK) as usize), false).expect("the write succeeds");
     }
-    // Corrupt one replica of each of two blocks.
+    // Corrupt one replica of each of two blocks on disk, for the scrub to find.
     let deadline = Instant::now() + TIMEOUT;
     let mut corrupted: Vec<(std::path::PathBuf, u64)> = Vec::new();
     while corrupted.len() < 2 {
@@ -258,7 +258,7 @@ fn last_offset(path: &std::path::Path, wanted: &[u8]) -> Option<u64> {
     let file = std::fs::File::open(path).ok()?;
     let length = file.metadata().ok()?.len();
     let mut piece = vec![0; MIB as usize];
-    // Read 1 MiB at a time, because the sparse file is large.
+    // Search the device file 1 MiB at a time, because it is a large sparse file.
     (0..length / MIB).rev().find_map(|n| {
         std::os::unix::fs::FileExt::read_exact_at(&file, &mut piece, n * MIB).ok()?;
         block_index(&piece, wanted).map(|block| n * MIB + block as u64 * BLOCK)

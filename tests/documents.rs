@@ -10,12 +10,12 @@ use std::{
 };
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
-/// The directories that a source path in a page may be relative to.
+/// The directories that a source path in a documentation page may be relative to.
 const PATH_ROOTS: &[&str] = &["", "mdm-raft/src", "sds/src", "sdc/src"];
-/// Each check must find at least this many links, paths or commands.
+/// Each documentation check must find at least this many links, paths or commands, so that it cannot pass vacuously.
 const MIN_CHECKED: usize = 51;
 
-/// Returns the path and text of every page.
+/// Returns the path and text of every Markdown page of the documentation.
 fn pages() -> Vec<(PathBuf, String)> {
     let mut paths: Vec<_> =
         ["README.md", "CONTRIBUTING.md", "deploy/README.md"].map(|name| Path::new(ROOT).join(name)).into();
@@ -31,17 +31,17 @@ fn between<'a>(text: &'a str, open: &str, close: &str) -> Vec<&'a str> {
     text.split(open).skip(1).filter_map(|rest| rest.split_once(close)).map(|(inside, _)| inside).collect()
 }
 
-/// Returns the inline code spans of a text without code blocks.
+/// Returns the inline code spans of Markdown text that has no code blocks.
 fn code_spans(prose: &str) -> impl Iterator<Item = &str> {
     prose.split('`').skip(1).step_by(2)
 }
 
-/// Returns the text without its fenced code blocks.
+/// Returns Markdown text without its fenced code blocks.
 fn prose(text: &str) -> String {
     text.split("```").step_by(2).collect()
 }
 
-/// Returns the link anchor of each heading.
+/// Returns the link anchor of each heading in a Markdown page.
 fn anchors(text: &str) -> Vec<String> {
     let headings = text.lines().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches('#').trim());
     headings
@@ -169,7 +169,7 @@ fn settings_page() -> String {
 
 fn check_settings(source: &str, page: &str) {
     let (mut errors, mut found) = (Vec::new(), 0);
-    // RebuildDelay = "rebuild.delay_ms", 600_000, 0..=604_800_000,
+    // A setting's definition looks like this: `RebuildDelay = "rebuild.delay_ms", 600_000, 0..=604_800_000,`
     for line in source.lines().filter(|line| line.starts_with("    ") && line.contains("..=") && line.contains(" = \""))
     {
         let (key, numbers) = line.split_once('"').unwrap().1.split_once("\", ").unwrap();

@@ -43,7 +43,7 @@ fn data_of_an_encrypted_volume_is_on_no_disk_and_only_clients_with_the_key_read_
     assert_eq!(cluster.json("volume show payroll -o json")["encrypted"], true);
     cluster.expect(0, "volume map payroll sdc1");
 
-    // Without the key the client refuses this volume, and still serves the others.
+    // Without the key, the storage client refuses the encrypted volume but still serves the others.
     let is_refused = || matches!(NbdClient::open(cluster.at(8005), "payroll", TIMEOUT), Err(NbdError::Refused { .. }));
     assert!(is_refused(), "the volume is refused without its key");
     drop(disk_of(&cluster, "demo"));
@@ -98,7 +98,7 @@ fn key_file(cluster: &Cluster, name: &str, digits: &str) -> String {
     path.display().to_string()
 }
 
-/// A cluster whose client has key `a` in the file `client.key`.
+/// Starts a test cluster whose storage client has the volume encryption key `a` in the file `client.key`.
 fn with_client_key() -> Cluster {
     let cluster = Cluster::start();
     let (key, config) = (key_file(&cluster, "client.key", "a"), cluster.dir().join("sdc1/config.toml"));

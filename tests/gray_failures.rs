@@ -91,7 +91,7 @@ fn a_request_that_still_waits_is_the_longest_stall_and_is_named() {
     wait_for_json(&cluster, "status", |status| status["health"] == "ok");
 }
 
-/// The start of each test script. `$1` is the pflex binary, `$2` an empty directory.
+/// The start of each fault test's shell script. `$1` is the pflex binary, `$2` an empty directory.
 const PROLOGUE: &str = r#"
 set -euo pipefail
 pflex=$1

@@ -29,7 +29,7 @@ fn expect_stamp(disk: &mut NbdClient, stamp: u64) {
     assert!(read == stamp.to_le_bytes().repeat(BLOCK / 8), "block {stamp} is not as it was written");
 }
 
-/// A client process started from a given configuration, and killed on drop.
+/// A storage client daemon that the test started from a given configuration; killed on drop.
 struct ClientProcess(Child);
 
 impl Drop for ClientProcess {
@@ -83,7 +83,7 @@ fn a_client_serves_and_restarts_without_mdms_but_a_copy_of_it_does_not() {
 
     drop(mdms);
     std::thread::scope(|scope| {
-        // Copy the running client's directory, and give the copy its own ports.
+        // Clone the running storage client: copy its directory, and give the copy its own ports.
         let copy = cluster.dir().join("copy");
         let copied = Command::new("cp").arg("-a").arg(cluster.dir().join("sdc1")).arg(&copy).status();
         assert!(copied.expect("cp runs").success());
@@ -98,7 +98,7 @@ fn a_client_serves_and_restarts_without_mdms_but_a_copy_of_it_does_not() {
         config.remove("nbd_socket");
         let data = copy.join("data").display().to_string();
         config.insert("data_dir".into(), data.into());
-        // Each process needs its own pid file.
+        // The copy of the storage client needs its own pid file, because the original holds the other.
         config.insert("pid_file".into(), copy.join("pid").display().to_string().into());
         for (port, value) in [("nbd", 8305), ("control", 8303), ("management", 8304)] {
             config.insert(port.into(), cluster.at(value).to_string().into());

@@ -22,7 +22,7 @@ use pflex_proto::{
 };
 use serde_json::Value;
 
-/// An id that no client has registered.
+/// The client id in this test's IO tokens; no real storage client has registered it.
 const SDC: SdcId = SdcId(77);
 const VOLUME: VolumeId = VolumeId(1);
 

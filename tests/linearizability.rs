@@ -19,10 +19,10 @@ use pflex_jepsen::{
 };
 use tempfile::TempDir;
 
-/// The number of servers that `pflex_jepsen` starts.
+/// The number of storage servers in the cluster that the Jepsen-style test harness starts.
 const SERVERS: u64 = 3;
 
-/// The partition scenarios that are short enough for every test run.
+/// The network partition scenarios that are short enough for every run of the test suite.
 const QUICK_SCENARIOS: [&str; 4] = ["raft-links", "one-way", "data-rejected", "server-without-mdms"];
 
 fn seed() -> u64 {

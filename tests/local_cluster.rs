@@ -95,7 +95,7 @@ fn a_cluster_is_created_used_crashed_restarted_and_wiped() {
     assert!(cluster.registrations("sdc1") > registrations, "`up` ended before the client was back");
     cluster.expect(0, "status --check");
 
-    // A longer outage creates a rebuild automatically, which waits for the server to return.
+    // A longer server outage creates a rebuild automatically, which waits for the server to return.
     assert_eq!(cluster.json("rebuild list --unfinished -o json").as_array().map(Vec::len), Some(0));
     cluster.kill("sds1");
     let waits = cluster.wait_for_json("rebuild list --unfinished", |rows| rows[0]["state"] == "waiting");
@@ -112,7 +112,7 @@ fn a_cluster_is_created_used_crashed_restarted_and_wiped() {
     cluster.expect(3, "rebuild list --pool nowhere");
     cluster.expect(0, "status --check");
 
-    // A manual start races with `up`: the first process wins, and `up` accepts either.
+    // Starting a killed server by hand races with `pflex up`: the first process wins, and `up` accepts either.
     cluster.kill("sds1");
     let by_hand = cluster.start_daemon("sds1");
     cluster.up(0);
@@ -133,13 +133,12 @@ fn a_cluster_is_created_used_crashed_restarted_and_wiped() {
     assert!(!data.exists(), "a lost store is not recreated");
     std::fs::rename(&aside, &data).expect("the directory is as before");
 
-    // Restart the whole cluster.
     cluster.expect(0, &format!("down --dir {}", cluster.dir().display()));
     assert_eq!(cluster.pid("sds1"), None, "a clean exit empties the pid file");
     cluster.up(0);
     assert_eq!(cluster.expect(0, "volume list -o name"), "demo\n");
 
-    // Wiping needs confirmation, and removes the context too.
+    // `pflex down --wipe` needs confirmation, and also removes the cluster from the context file.
     cluster.expect(2, &format!("down --wipe --dir {}", cluster.dir().display()));
     cluster.expect(0, "status --check");
     cluster.expect(0, &format!("down --wipe --yes --dir {}", cluster.dir().display()));
@@ -192,7 +191,7 @@ impl Cluster {
         }
     }
 
-    /// Polls a command until it succeeds.
+    /// Repeats a `pflex` command on the test cluster until it succeeds.
     fn wait_for_success(&self, words: &str) {
         let deadline = Instant::now() + TIMEOUT;
         while self.run(words, &[]).status.code() != Some(0) {
@@ -272,7 +271,7 @@ fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
     let pg = chunk[0]["pg"].as_str().expect("a chunk belongs to a PG").to_owned();
     std::fs::remove_dir_all(cluster.dir().join("sds2/data/sds_local.db")).expect("the server's files are not in use");
     let _emptied = cluster.start_daemon("sds2");
-    // The device may hold the last replica of a PG, so only an operator can reset it.
+    // The device that lost its data may hold the last replica of a PG, so only an operator can reset it.
     let devices = cluster.wait_for_json("device list --sds sds2", |rows| rows[0]["refused"].is_string());
     let id = devices[0]["id"].as_u64().expect("a number");
     cluster.expect(0, &format!("device reset {id} --dry-run"));

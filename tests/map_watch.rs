@@ -28,7 +28,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use told::{History, assert_mutations_are_detected, can_be_mutated, check};
 
 const KILLS: usize = 4;
-/// Just below the cluster's limit of 1,024 domains.
+/// How many protection domains the test may create: just below the cluster's limit of 1,024.
 const MAX_DOMAINS: usize = 1_000;
 const RETRY_POLICY: CallTimeouts = CallTimeouts::within(Duration::from_secs(60));
 /// Timeout for an idle stream of cluster map updates. MDMs send a message every second.
@@ -81,7 +81,7 @@ async fn create_domain(client: &MdmClient, name: &str) {
     created.await.expect("a write waits until there is a leader");
 }
 
-/// Creates domains one after the other, and returns their names.
+/// Creates protection domains one after the other, to change the cluster map, and returns their names.
 async fn write(n: usize, members: Vec<Endpoint>, stop: Arc<AtomicBool>) -> Vec<String> {
     let client = MdmClient::new(format!("writer {n}"), members, &TlsContext::plaintext());
     let mut created = Vec::new();
@@ -89,7 +89,7 @@ async fn write(n: usize, members: Vec<Endpoint>, stop: Arc<AtomicBool>) -> Vec<S
         let name = format!("w{n}-{}", created.len());
         create_domain(&client, &name).await;
         created.push(name);
-        // Pace the writers to stay below the limit on domains.
+        // Pace the tasks that create protection domains, to stay below the cluster's limit on domains.
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     created

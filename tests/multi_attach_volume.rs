@@ -97,7 +97,7 @@ fn concurrent_sector_writes_are_all_kept_and_a_read_only_mapping_cannot_write() 
             }
         };
         let writers: Vec<_> = (0..WRITERS).map(|writer| scope.spawn(write(writer))).collect();
-        // Pause each server, and so the primary too, for longer than a failover takes.
+        // Pause each process in turn, and so also the PG's primary, for longer than a failover takes.
         for process in ["sds1", "sds2", "sds3", "sdc2"] {
             std::thread::sleep(Duration::from_millis(500));
             signal(process, Signal::STOP);

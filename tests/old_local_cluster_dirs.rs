@@ -7,7 +7,7 @@ use std::path::Path;
 
 use kit::{Cluster, stderr};
 
-/// Writes `cluster.toml` as that build left it before creating any process.
+/// Writes `cluster.toml` as an older build's `pflex up` left it before creating any daemon.
 fn prepare(dir: &Path, port_offset: u16) {
     std::fs::create_dir_all(dir).expect("a directory");
     let text = format!(
@@ -53,7 +53,7 @@ fn a_cluster_with_directories_numbered_from_zero_still_works() {
     let output = cluster.up(0);
     assert!(stderr(&output).contains("starting mdm1 (in mdm0/)\n"), "{}", stderr(&output));
 
-    // The directories of added servers continue the old numbering from 0.
+    // Servers added to an older build's local cluster get directories that continue its numbering from 0.
     let grown = cluster.run("up --sds 3 --dir", &[&dir.display().to_string()]);
     assert_eq!(grown.status.code(), Some(0), "{}", stderr(&grown));
     assert!(stderr(&grown).contains("starting sds3 (in sds2/)\n"), "{}", stderr(&grown));

@@ -23,7 +23,7 @@ use pflex_proto::{
 
 const VOLUME: &str = "single";
 
-/// Writes each block and reads it back until `stop` is set.
+/// Writes blocks to the test volume and reads each one back, until `stop` is set.
 fn io_until(stop: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
     let mut disk = disk_of(cluster, VOLUME);
     for n in 0_u64.. {
@@ -160,7 +160,7 @@ impl Client {
     }
 }
 
-/// Returns the epoch of each PG.
+/// Returns each placement group's epoch, the version of its replica configuration.
 fn epochs(cluster: &Cluster) -> Vec<u64> {
     let pg_epochs = cluster.json("pg list -o json");
     pg_epochs.as_array().expect("a list").iter().map(|group| number(group, "epoch")).collect()

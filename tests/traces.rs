@@ -27,7 +27,7 @@ use tonic::{Request, Response, Status};
 /// Enough writes that some are traced at the sampling rate of 1 %.
 const WRITES: u64 = 2_000;
 
-/// The received spans, each with the process that sent it.
+/// A mock OpenTelemetry collector: the spans that it received, each with the process that sent it.
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Vec<(String, Span)>>>);
 

@@ -145,7 +145,7 @@ fn back_up(cluster: &Cluster) -> String {
     backup
 }
 
-/// Removes the only MDM's store, and restores it from a backup.
+/// Removes the only MDM's Raft store, and restores it from a metadata backup.
 fn restore(cluster: &Cluster, backup: &str) -> Daemon {
     cluster.kill("mdm1");
     std::fs::rename(cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/lost")).expect("the store is not in use");

@@ -23,7 +23,7 @@ const MIB: u64 = 1 << 20;
 /// Enough chunks to cover all PGs of the pool.
 const CHUNKS: u64 = 64;
 
-/// Returns a new connection once the client exports the volume.
+/// Returns a new NBD connection to the test volume once the storage client exports it.
 fn disk(cluster: &Cluster) -> NbdClient {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -35,7 +35,7 @@ fn disk(cluster: &Cluster) -> NbdClient {
     }
 }
 
-/// One block in each chunk.
+/// Writes one block in each chunk of the test volume; `stamp` determines the content.
 fn write(disk: &mut NbdClient, stamp: u8, fua: bool) {
     for chunk in 0..CHUNKS {
         disk.write(chunk * MIB, &[stamp; BLOCK], fua).unwrap_or_else(|error| panic!("write of {stamp}: {error}"));
@@ -90,7 +90,7 @@ fn start() -> Cluster {
 struct Restarted(BTreeMap<&'static str, Daemon>);
 
 impl Restarted {
-    /// Kills all these processes, and then starts them again.
+    /// Kills all these daemons of the test cluster, and then starts them again.
     fn restart(&mut self, cluster: &Cluster, processes: &[&'static str]) {
         for process in processes {
             let pid = cluster.pid(process).expect("the process has a pid");
@@ -107,7 +107,7 @@ impl Restarted {
     }
 }
 
-/// A zombie counts as dead.
+/// Whether the process is running; a zombie counts as dead.
 fn is_alive(pid: i32) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z"))
 }

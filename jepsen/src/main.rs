@@ -74,7 +74,6 @@ fn check_names() -> Vec<&'static str> {
     SCENARIOS.iter().map(|check| check.name).chain(["all"]).collect()
 }
 
-/// Returns the faults that the command line selects.
 fn faults(args: &Args) -> Faults {
     let time = Duration::from_secs(args.seconds);
     let named = |name: &String| Scenario::named(name).map_or(SCENARIOS.to_vec(), |check| vec![check]);

@@ -18,7 +18,7 @@ use crate::{
     workload::{Load, Workload, read_all},
 };
 
-/// The file name of the history in the run's directory.
+/// The name of the file in a Jepsen test run's directory that records its reads, writes and faults.
 pub const HISTORY: &str = "history.jsonl";
 pub(crate) const VOLUME: &str = "jepsen";
 const SDS: u32 = 3;
@@ -26,89 +26,89 @@ const SDS: u32 = 3;
 const IO_TIMEOUT: Duration = Duration::from_secs(150);
 /// The client id under which the final verification reads are recorded; no workload client uses it.
 const LAST_READER: ProcessId = ProcessId(u32::MAX);
-/// Timeout for opening the export, which may appear shortly after the cluster is healthy.
+/// Timeout for opening the test volume's NBD export, which may appear shortly after the cluster is healthy.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the cluster to detect a killed server; far longer than detection should take.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Why a run could not be carried out.
+/// Why a Jepsen test run could not be carried out.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The cluster did not start or recover, or an operation on it failed.
+    /// The test cluster did not start or recover, or an operation on it failed.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-    /// The history is malformed, which is a bug in the harness.
+    /// The recorded history of reads and writes is malformed, which is a bug in the Jepsen harness.
     #[error("the history is malformed: {0}")]
     History(#[from] HistoryError),
-    /// The history file or its directory cannot be accessed.
+    /// The Jepsen test run's history file or its directory cannot be accessed.
     #[error("history: {0}")]
     File(#[from] io::Error),
 }
 
-/// The faults to inject.
+/// How a Jepsen test run chooses the faults to inject: at random, from a fixed list or by scenario.
 #[derive(Clone, Debug)]
 pub enum Faults {
-    /// Random faults from the seed, for this long.
+    /// Inject random faults, derived from the test run's seed, for this long.
     For(Duration),
     /// Like `For`, but server faults overlap and the cluster is not left to recover between rounds.
     RoughFor(Duration),
-    /// Exactly these rounds of faults.
+    /// Inject exactly these rounds of faults instead of random ones.
     These(Vec<Round>),
     /// Named network partition scenarios, one after the other. Requires separate hosts.
     Checks {
-        /// The scenarios to run.
+        /// The network partition scenarios that the test runs, in order.
         checks: Vec<Scenario>,
-        /// The maximum IO latency in scenarios that expect IO to continue.
+        /// The maximum IO latency allowed in network partition scenarios that expect IO to continue.
         stall_limit: Duration,
     },
 }
 
-/// The configuration of a run.
+/// The configuration of a Jepsen test run: its cluster, workload and faults.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The `pflex` binary.
+    /// The `pflex` binary that the Jepsen run tests.
     pub pflex: PathBuf,
-    /// The run's directory, for the history and the cluster's subdirectory.
+    /// The Jepsen test run's directory, for its recorded history and the test cluster's subdirectory.
     pub dir: PathBuf,
-    /// Determines all random choices, but not timing.
+    /// Determines all random choices of the Jepsen test run, but not its timing.
     pub seed: u64,
     /// Whether each process gets its own network namespace, which adds network faults. Requires root.
     pub hosts: bool,
     /// The number of SDCs to which the volume is mapped read-write; clients are assigned round-robin.
     pub sdcs: u32,
-    /// The number of concurrent clients.
+    /// The number of concurrent clients that read and write during the Jepsen test run.
     pub clients: u32,
-    /// The number of blocks that the clients contend for.
+    /// The number of volume blocks that the Jepsen test's clients contend for.
     pub blocks: u64,
-    /// A client's maximum think time between two operations.
+    /// The longest pause of a Jepsen test client between two of its reads or writes.
     pub max_think_time: Duration,
-    /// The faults to inject.
+    /// The faults to inject into the cluster during the Jepsen test run.
     pub faults: Faults,
     /// At the end, read all blocks with each server down in turn, which verifies both replicas of every block.
     pub verify_each_replica: bool,
-    /// If set, also run the snapshot workload with this method.
+    /// If set, the Jepsen test also takes snapshots under load, with this method, and checks their consistency.
     pub snapshots: Option<Method>,
 }
 
-/// The result of a run.
+/// The result of a Jepsen test run.
 #[derive(Debug)]
 pub struct RunReport {
-    /// The report of the consistency checkers.
+    /// What the consistency checkers found in the test run's history of reads and writes.
     pub report: Report,
     /// Product failures that the recorded reads and writes do not show, such as crashes or a cluster that does not
     /// recover.
     pub failures: Vec<String>,
-    /// The number of fault rounds and scenarios that ran.
+    /// The number of rounds of injected faults, and of partition scenarios, in the Jepsen test run.
     pub rounds: usize,
-    /// The results of the partition scenarios that ran.
+    /// The results of the network partition scenarios in the Jepsen test run.
     pub checks: Vec<Outcome>,
-    /// The results of the snapshot workload, if it ran.
+    /// The results of the Jepsen test's snapshot consistency workload, if it ran.
     pub snapshots: SnapshotReport,
 }
 
 impl RunReport {
-    /// Whether the run passed.
+    /// Whether the Jepsen test run passed all its checks.
     pub fn passed(&self) -> bool {
         let checks = self.checks.iter().all(|outcome| outcome.failures.is_empty());
         self.report.findings.is_empty() && self.failures.is_empty() && self.snapshots.violations.is_empty() && checks
@@ -171,7 +171,7 @@ pub fn run(config: &Config, stop: &dyn Fn() -> bool) -> Result<RunReport, RunErr
     if !outcome.as_ref().is_ok_and(RunReport::passed) {
         cluster.keep();
     }
-    // Flush the history to disk, whatever the outcome.
+    // Flush the recorded history to disk, whether or not the test run succeeded.
     drop(recorder.events()?);
     outcome
 }
@@ -226,7 +226,7 @@ fn inject_and_check(
         }
         Ok(())
     });
-    // Continue after a failure too: the history up to that point is still worth checking.
+    // Continue even if fault injection failed: the history up to that point is still worth checking.
     let healed = injected.and_then(|()| nemesis.heal());
     let mut failures = nemesis.into_failures();
     let snapshots = snapshots.map(SnapshotWorkload::stop).unwrap_or_default();

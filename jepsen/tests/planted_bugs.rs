@@ -17,33 +17,33 @@ use pflex_jepsen::{
 
 /// The number of the write or read at which the bug triggers: late enough that all blocks have been written.
 const BUG_AT: u64 = 300;
-/// The workload runs until this many writes have been served.
+/// The workload runs until the deliberately buggy NBD server has served this many writes.
 const WRITES: u64 = 600;
 const BLOCKS: u64 = 4;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Bug {
     None,
-    /// Acknowledges a write and drops it.
+    /// Planted bug: the mock server acknowledges a write and drops it.
     Lost,
-    /// Answers a read with what the block held before its last write.
+    /// Planted bug: the mock server answers a read with what the block held before its last write.
     Stale,
-    /// Executes the first half of a write only.
+    /// Planted bug: the mock server executes only the first half of a write.
     Torn,
-    /// Executes a write at the neighbouring block.
+    /// Planted bug: the mock server executes a write at the neighbouring block.
     Misplaced,
-    /// Replays a write later, over whatever the block holds by then.
+    /// Planted bug: the mock server replays a write later, over whatever the block holds by then.
     Twice,
 }
 
 struct Disk {
     bug: Bug,
     data: Vec<u8>,
-    /// Each block's content before its last write.
+    /// Each block's content before its last write, from which the buggy mock server serves stale reads.
     before: Vec<u8>,
     reads: u64,
     writes: u64,
-    /// A write to be executed again.
+    /// The offset and data of a write that the buggy mock server will replay later.
     again: Option<(usize, Vec<u8>)>,
 }
 
@@ -92,7 +92,7 @@ fn serve(disk: Arc<Mutex<Disk>>) -> SocketAddr {
     address
 }
 
-/// Fixed newstyle with any export name, then simple replies (NBD protocol document).
+/// Serves one NBD connection: the fixed newstyle handshake with any export name, then simple replies.
 fn serve_one(mut stream: TcpStream, disk: &Mutex<Disk>) -> Result<()> {
     stream.set_nodelay(true)?;
     stream.write_all(b"NBDMAGICIHAVEOPT\x00\x03")?;

@@ -30,12 +30,12 @@ const MAX_HOSTS: usize = 16;
 /// The length of an uncompressed P-256 point: the byte `4`, then both coordinates.
 const POINT_BYTES: usize = 65;
 
-/// A process's P-256 public key.
+/// The P-256 public key of a process, for which the cluster's CA issues a certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PublicKey([u8; POINT_BYTES]);
 
 impl PublicKey {
-    /// Parses an uncompressed point. Returns `None` if the length or the prefix is wrong.
+    /// Parses a P-256 public key from an uncompressed point. `None` if the length or the prefix is wrong.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let point: [u8; POINT_BYTES] = bytes.try_into().ok()?;
         (point[0] == 4).then_some(Self(point))

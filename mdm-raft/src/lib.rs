@@ -25,6 +25,6 @@ pub mod pb {
     #![allow(missing_docs, unreachable_pub, clippy::all, clippy::unwrap_used)]
     include!(concat!(env!("OUT_DIR"), "/mdm_proto.rs"));
 
-    /// The descriptor set of these types, for the reflection service.
+    /// The protobuf descriptor set of the MDM's own `.proto` files, for the gRPC reflection service.
     pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/mdm_descriptors.bin"));
 }

@@ -3,7 +3,7 @@
 use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
 
-/// The seeds a test runs: `count` fresh ones, or the one in the environment.
+/// The random seeds that a test runs with: fresh ones, or the one in `PFLEX_SEED`.
 pub(crate) struct Seeds(Vec<u64>);
 
 impl Seeds {
@@ -20,7 +20,7 @@ impl Seeds {
         Self::new(count - count / 2).and(&Vec::from_iter(0..count / 2))
     }
 
-    /// Adds seeds that once failed, unless `PFLEX_SEED` is set.
+    /// Adds random seeds with which the test once failed, unless `PFLEX_SEED` is set.
     pub(crate) fn and(mut self, once_failed: &[u64]) -> Self {
         if pflex_proto::test_seed::seed_from_env().is_none() {
             self.0.extend_from_slice(once_failed);

@@ -11,7 +11,7 @@ use tokio::sync::watch::{Receiver, error::RecvError};
 
 use crate::raft::openraft_types::TypeConfig;
 
-/// The receiving end of a watch channel.
+/// The receiving end of a watch channel that returns copies, so that no caller holds the channel's lock.
 #[derive(Clone, Debug)]
 pub struct Watched<T>(Receiver<T>);
 
@@ -23,12 +23,12 @@ impl<T> From<Receiver<T>> for Watched<T> {
 
 #[expect(clippy::disallowed_methods, reason = "the lock is held only for a copy")]
 impl<T: Clone> Watched<T> {
-    /// The current value.
+    /// Returns a copy of the watch channel's current value.
     pub fn get(&self) -> T {
         self.0.borrow().clone()
     }
 
-    /// The current value, which [`changed`](Self::changed) will not report again.
+    /// Returns the watch channel's current value, which [`changed`](Self::changed) will not report again.
     pub fn get_and_update(&mut self) -> T {
         self.0.borrow_and_update().clone()
     }

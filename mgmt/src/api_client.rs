@@ -12,38 +12,38 @@ use crate::http_client;
 /// Maximum response size; enough for the whole alert history.
 const MAX_RESPONSE_BYTES: u64 = 64 << 20;
 
-/// Why a call to the console failed.
+/// Why a call from the command line to the web console's HTTP API failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The console's address is invalid or insecure.
+    /// The web console's address given to the command line is invalid or insecure.
     #[error("{0}")]
     Address(String),
-    /// The console returned an error.
+    /// The web console answered the API call with an error.
     #[error("{why}")]
     Refused {
-        /// The HTTP status.
+        /// The HTTP status of the web console's error response.
         status: u16,
-        /// The error message.
+        /// The message in the web console's error response.
         why: String,
     },
-    /// The request timed out; it may have been executed.
+    /// The call to the web console's API timed out; it may have been executed.
     #[error("the request to the console at {0} timed out")]
     TimedOut(String),
-    /// The connection failed.
+    /// The connection to the web console failed.
     #[error("cannot connect to the console at {at}")]
     Unreachable {
-        /// The console's address.
+        /// The address of the web console that could not be reached.
         at: String,
-        /// The transport error.
+        /// The transport error from the failed connection to the web console.
         #[source]
         source: Box<ureq::Error>,
     },
     /// The console's certificate failed verification, so nothing was sent.
     #[error("the certificate of the console at {at} is not trusted: {why}")]
     Certificate {
-        /// The console's address.
+        /// The address of the web console whose TLS certificate failed verification.
         at: String,
-        /// Why the certificate was rejected.
+        /// Why the web console's TLS certificate was rejected.
         why: rustls::CertificateError,
     },
     /// The server at this address is not a pflex console.
@@ -128,7 +128,6 @@ fn certificate_error(error: &ureq::Error) -> Option<rustls::CertificateError> {
     if let rustls::Error::InvalidCertificate(why) = tls { Some(why.clone()) } else { None }
 }
 
-/// An HTTP response's status code and body.
 type RawResponse = Result<(u16, String), ureq::Error>;
 
 fn read_response(mut response: Response<ureq::Body>) -> RawResponse {

@@ -1,4 +1,4 @@
-//! The console's configuration, raw and validated.
+//! The web console's configuration, both as read from its file and validated.
 
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
@@ -15,7 +15,7 @@ pub struct ConfigFile {
     /// The console's name in cluster events.
     #[serde(default = "default_name")]
     pub name: String,
-    /// Seed MDMs, as host:port; the others are discovered.
+    /// The MDMs that the web console contacts first, as host:port; it discovers the others.
     pub mdm: Vec<Endpoint>,
     /// The directory of the console's database, `mgmt.db`.
     pub data_dir: PathBuf,
@@ -31,7 +31,7 @@ pub struct ConfigFile {
     /// A file with an API key for the console's own polling. Not needed if the cluster requires no authentication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_file: Option<PathBuf>,
-    /// The version that the PowerFlex API reports; 3.6 if not set.
+    /// The version that the console's PowerFlex-compatible REST API reports; 3.6 if not set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub powerflex_version: Option<String>,
 }
@@ -64,19 +64,19 @@ pub struct MgmtConfig {
     pub(crate) powerflex_version: String,
 }
 
-/// An invalid setting; the message names it and the fix.
+/// An invalid setting in the web console's configuration file; the message names it and the fix.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// No MDM is listed.
+    /// The web console's configuration file lists no MDM to connect to.
     #[error("`mdm` is empty; give at least one HOST:PORT")]
     NoMdm,
-    /// The console's name is invalid.
+    /// The name in the web console's configuration file is invalid.
     #[error("`name` is {}; use 1 to 63 letters, digits, `-`, `_` or `.`, the first a letter or digit", quoted(.0))]
     Name(String),
-    /// The session idle timeout is out of range.
+    /// The session idle timeout in the web console's configuration file is out of range.
     #[error("`idle_timeout_s` is {0}; give {least} to {most} seconds", least = IDLE_TIMEOUT_RANGE_S.start(), most = IDLE_TIMEOUT_RANGE_S.end())]
     IdleTimeout(u64),
-    /// `tls_proxy` is not a specific IP address.
+    /// `tls_proxy` in the web console's configuration file is not a specific IP address.
     #[error("`tls_proxy` is {}; give the IP address from which the proxy connects, like 127.0.0.1", quoted(.0))]
     TlsProxy(String),
     /// `powerflex_version` is one with which PowerFlex clients would refuse to work, or would use another API.

@@ -35,28 +35,28 @@ pub enum MgmtError {
     /// The console's HTTP port cannot be bound.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// The HTTPS certificate is unusable.
+    /// The web console's HTTPS certificate is unusable.
     #[error(transparent)]
     Https(#[from] HttpsError),
-    /// The API key file cannot be read.
+    /// The file with the web console's API key for the cluster cannot be read.
     #[error("cannot read the API key file {path}")]
     Key {
-        /// The key file.
+        /// The web console's API key file, which cannot be read.
         path: PathBuf,
-        /// The I/O error.
+        /// The I/O error from reading the web console's API key file.
         #[source]
         source: io::Error,
     },
-    /// The key file does not contain an API key.
+    /// The web console's key file does not contain an API key.
     #[error("{path} does not contain an API key; create one with `pflex key create`")]
     NoKey {
-        /// The key file.
+        /// The web console's key file, which holds no valid API key.
         path: PathBuf,
-        /// The parse error.
+        /// Why the content of the web console's key file is not an API key.
         #[source]
         source: ParseBearerError,
     },
-    /// The HTTP server failed.
+    /// The web console's HTTP server failed.
     #[error("the console's HTTP server failed")]
     Serve(#[from] io::Error),
 }

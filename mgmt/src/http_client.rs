@@ -33,7 +33,7 @@ pub(crate) fn proxy_to(url: &Uri) -> Option<Proxy> {
     if is_local(url) { None } else { crate::proxy_from_env::for_url(url, |name| std::env::var(name).ok()) }
 }
 
-/// Whether `url` points to this host.
+/// Whether `url` points to the local machine.
 pub(crate) fn is_local(url: &Uri) -> bool {
     url.host().is_some_and(|host| Endpoint::new(host, 0).is_local())
 }
@@ -47,7 +47,6 @@ pub(crate) fn parse_address(url: &str) -> Result<Uri, String> {
     Ok(uri)
 }
 
-/// A trusted CA certificate.
 pub(crate) type CaCertificate = Certificate<'static>;
 
 /// Loads this host's trusted CAs, including private ones. Without a CA bundle the list is empty and only plain HTTP

@@ -15,19 +15,19 @@ use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
 /// The first subject alternative names of every self-signed certificate that the console generates.
 const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
-/// The subject and issuer of every generated certificate: rcgen's default.
+/// The subject and issuer of every self-signed HTTPS certificate that the console generates: rcgen's default.
 const GENERATED_SUBJECT: &str = "CN=rcgen self signed cert";
 
 /// Why the console has no HTTPS certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpsError {
-    /// Generating the self-signed certificate failed.
+    /// Generating the web console's self-signed HTTPS certificate failed.
     #[error("cannot generate a certificate for HTTPS")]
     Generate(#[from] rcgen::Error),
-    /// Storing the generated certificate or key failed.
+    /// Storing the web console's generated HTTPS certificate or key failed.
     #[error(transparent)]
     Store(#[from] DurableError),
-    /// The certificate or key file cannot be used.
+    /// The web console's HTTPS certificate or key file cannot be used.
     #[error(transparent)]
     Read(#[from] TlsError),
 }

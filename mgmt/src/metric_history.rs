@@ -2,13 +2,13 @@
 //!
 //! A coarse point stores the mean and the maximum of its fine points, so that a peak outlives its samples.
 
-/// A metric whose history is kept.
+/// A cluster metric whose history the web console stores for its charts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Metric {
-    /// Application requests per second.
+    /// Application read (and, below, write) requests per second, over the whole cluster.
     ReadsPerSecond,
     WritesPerSecond,
-    /// Application throughput, in bytes per second.
+    /// Application read (and, below, write) throughput over the whole cluster, in bytes per second.
     ReadBytesPerSecond,
     WrittenBytesPerSecond,
     /// Median (and, below, 99th percentile) request latency, in microseconds.
@@ -68,7 +68,7 @@ impl Metric {
 /// A retention tier of the metric history: samples of one resolution.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Tier {
-    /// Interval between samples.
+    /// Interval between metric samples in this retention tier.
     pub(crate) span_s: u64,
     /// How long this tier's metric samples are kept.
     pub(crate) retention_s: u64,
@@ -82,7 +82,7 @@ pub(crate) const TIERS: [Tier; 3] = [
     Tier { span_s: 3_600, retention_s: 400 * 86_400 },
 ];
 
-/// Returns the finest tier whose retention covers `range_s`.
+/// Returns the finest-grained tier of the metric history whose retention covers `range_s`.
 pub(crate) fn tier_for(range_s: u64) -> Tier {
     TIERS.into_iter().find(|tier| tier.retention_s >= range_s).unwrap_or(TIERS[TIERS.len() - 1])
 }

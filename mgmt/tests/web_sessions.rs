@@ -201,7 +201,7 @@ async fn behind_a_tls_proxy_cookies_are_secure_and_each_browser_has_its_own_addr
     assert!(answer.header("set-cookie").ends_with("; Secure"), "{}", answer.header("set-cookie"));
     assert_eq!(behind.users.last_login_from(), "192.0.2.7");
 
-    // `X-Forwarded-For` from any other address is ignored.
+    // The console ignores `X-Forwarded-For` from any address but that of its configured TLS proxy.
     let elsewhere = console_behind(Some("127.0.0.9"), Some(users())).await;
     let answer = elsewhere.request("POST", "/login", &from, login).await;
     assert!(answer.status == 303 && !answer.header("set-cookie").contains("Secure"), "{}", answer.header("set-cookie"));

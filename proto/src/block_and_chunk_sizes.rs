@@ -6,7 +6,7 @@ use crate::ids::{ByteOffset, ChunkIndex, PgIndex, VtreeId};
 pub const BLOCK_SIZE: u32 = 4096;
 /// Bytes of a chunk: the unit of placement, versions and space.
 pub const CHUNK_SIZE: u32 = 1 << 20;
-/// Blocks of a chunk.
+/// The number of 4 KiB blocks in a 1 MiB chunk.
 pub const BLOCKS_PER_CHUNK: u32 = CHUNK_SIZE / BLOCK_SIZE;
 
 /// The placement group of a chunk: `mix(vtree, chunk) & (count - 1)`.
@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn placement_is_part_of_the_format() {
-        // These values are on disks: a change here is a change of format.
+        // Stored data depends on this mapping of chunks to PGs: changing it changes the on-disk format.
         let pinned = [(1, 0, 816_766_696), (1, 1, 646_035_198), (7, 1 << 30, 1_989_525_087), (1 << 40, 5, 370_644_132)];
         for (tree, chunk, hash) in pinned {
             assert_eq!(pg_of(VtreeId(tree), ChunkIndex(chunk), 1 << 31), PgIndex(hash));

@@ -9,40 +9,40 @@ use crate::ids::{
     TokenId, Version, VolatilityId, VolumeEpoch, VolumeId, VtreeId,
 };
 
-/// The most elements any encoded list may claim; callers bound theirs further.
+/// The most elements that a list in the binary encoding may claim; callers set tighter limits.
 pub const MAX_LIST: usize = 1 << 20;
 
-/// Why bytes cannot be decoded.
+/// Why bytes in the binary encoding of frames and journals cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// Fewer bytes than the type needs.
+    /// The input ends before the value being decoded is complete.
     #[error("the encoded data is truncated: {missing} bytes missing at offset {at}")]
     Truncated {
-        /// Where reading stopped.
+        /// The offset in the truncated input at which decoding stopped.
         at: usize,
         /// How many more bytes the decoder needed.
         missing: usize,
     },
-    /// Bytes left over after the last field.
+    /// The input has bytes left over after the last decoded field.
     #[error("the encoded data has {extra} unexpected trailing bytes")]
     TrailingBytes {
-        /// The number of leftover bytes.
+        /// The number of input bytes left over after decoding.
         extra: usize,
     },
-    /// A list or string longer than allowed.
+    /// The input encodes a list or string that is longer than allowed.
     #[error("a list has {count} elements, the limit is {limit}")]
     TooLong {
-        /// The length that the input claims.
+        /// The length that the input claims for the overlong list or string.
         count: usize,
-        /// The maximum length.
+        /// The maximum length that the decoder accepts for the list or string.
         limit: usize,
     },
     /// An enum tag or other value that is invalid for its type.
     #[error("invalid {what}: {value}")]
     BadTag {
-        /// The name of the type.
+        /// The name of the type for which an invalid tag or value was decoded.
         what: &'static str,
-        /// The invalid value.
+        /// The decoded tag or value that is invalid for its type.
         value: u64,
     },
 }
@@ -99,7 +99,7 @@ impl<'a> Reader<'a> {
         Ok(items)
     }
 
-    /// Bytes not read yet.
+    /// Returns the number of input bytes that are not decoded yet.
     pub const fn remaining(&self) -> usize {
         self.bytes.len() - self.at
     }
@@ -116,9 +116,9 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// A value with a fixed binary form.
+/// A value with a fixed little-endian encoding, for network frames and journals.
 pub trait Wire: Sized {
-    /// Appends the encoding to `out`.
+    /// Appends the value's binary encoding to `out`.
     fn encode(&self, out: &mut Vec<u8>);
 
     /// Reads one value.
@@ -127,7 +127,7 @@ pub trait Wire: Sized {
     /// When the bytes are not such a value.
     fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError>;
 
-    /// Returns the encoding in a new vector.
+    /// Returns the value's binary encoding in a new vector.
     fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(64);
         self.encode(&mut out);

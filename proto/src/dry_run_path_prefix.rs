@@ -6,5 +6,5 @@
 //! The marker is in the path because an older MDM would ignore a field or metadata and execute the request, whereas it
 //! answers an unknown path with UNIMPLEMENTED.
 
-/// The prefix of the method's path in a dry run.
+/// The prefix of a gRPC method's path that asks the MDM to validate the request without applying it.
 pub const PREFIX: &str = "/dry-run";

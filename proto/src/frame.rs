@@ -22,9 +22,9 @@ use crate::codec::{CodecError, Wire};
 
 /// Bytes of a data-plane frame's header.
 pub const HEADER_SIZE: usize = 32;
-/// Maximum body size: enough for the chunk version list of a full placement group.
+/// Maximum body size of a data-plane frame: enough for the chunk version list of a full placement group.
 pub const MAX_BODY: u32 = 4 << 20;
-/// Payload limit: one chunk.
+/// Maximum payload size of a data-plane frame: one 1 MiB chunk.
 pub const MAX_PAYLOAD: u32 = 1 << 20;
 /// The frame format version. No other version exists, and none is accepted.
 pub const FRAME_VERSION: u8 = 1;
@@ -34,7 +34,7 @@ const MAGIC: [u8; 4] = *b"PFX1";
 pub type TraceBytes = [u8; 25];
 /// The first data protocol version (`data::PROTOCOL_VERSION`) that supports trace contexts.
 pub const TRACES_SINCE: u16 = 2;
-/// Header flag: the body begins with [`TraceBytes`].
+/// Frame header flag: the body begins with a distributed tracing context ([`TraceBytes`]).
 const HAS_TRACE: u16 = 1;
 
 /// The message type of a frame's body.
@@ -43,49 +43,49 @@ const HAS_TRACE: u16 = 1;
 pub enum FrameKind {
     /// `data::Hello`, the first frame of every connection.
     Hello = 1,
-    /// `data::HelloReply`.
+    /// The frame carries a `data::HelloReply`: the server accepts the connection.
     HelloReply = 2,
-    /// `data::OpenSession`.
+    /// The frame carries a `data::OpenSession`: a client opens an IO session for a volume.
     OpenSession = 3,
-    /// `data::SessionOpened`.
+    /// The frame carries a `data::SessionOpened`: the server accepts a client's IO session.
     SessionOpened = 4,
-    /// `data::ReadRequest`.
+    /// The frame carries a client's `data::ReadRequest`.
     Read = 5,
-    /// `data::ReadReply`, with the data as payload.
+    /// The frame carries a `data::ReadReply`, with the data as payload.
     ReadReply = 6,
-    /// `data::WriteRequest`, with the data as payload.
+    /// The frame carries a client's `data::WriteRequest`, with the data as payload.
     Write = 7,
-    /// `data::WriteReply`.
+    /// The frame carries a `data::WriteReply`, which acknowledges a write.
     WriteReply = 8,
-    /// `data::FlushRequest`.
+    /// The frame carries a `data::FlushRequest`: make a PG's acknowledged writes durable.
     Flush = 9,
-    /// `data::FlushReply`.
+    /// The frame carries a `data::FlushReply`: a PG's acknowledged writes are durable.
     FlushReply = 10,
     /// `data::Refusal`, the error reply to any request.
     Refusal = 11,
-    /// `data::AllocationRequest`.
+    /// The frame carries a `data::AllocationRequest`, which asks which blocks hold data.
     Allocation = 12,
-    /// `data::AllocationReply`.
+    /// The frame carries a `data::AllocationReply`, a bitmap of the blocks that hold data.
     AllocationReply = 13,
-    /// `data::WithToken` of a `ReadRequest`.
+    /// The frame carries a `ReadRequest` with a single-use IO token (`data::WithToken`).
     ReadWithToken = 14,
-    /// `data::WithToken` of a `WriteRequest`, with the data as payload.
+    /// The frame carries a `WriteRequest` with a single-use IO token (`data::WithToken`), and the data.
     WriteWithToken = 15,
-    /// `data::WithToken` of an `AllocationRequest`.
+    /// The frame carries an `AllocationRequest` with a single-use IO token (`data::WithToken`).
     AllocationWithToken = 16,
-    /// `data::ZerosRequest`, only to devices that speak `data::ZEROS_SINCE`.
+    /// The frame carries a query for all-zero chunks (`data::ZerosRequest`); needs `data::ZEROS_SINCE`.
     Zeros = 17,
-    /// `data::ZerosReply`.
+    /// The frame carries a `data::ZerosReply`, a bitmap of the all-zero chunks.
     ZerosReply = 18,
     /// `data::ChangesRequest`, only to devices that speak `data::CHANGES_SINCE`; answered by an `AllocationReply`.
     Changes = 19,
-    /// `data::WithToken` of a `ChangesRequest`.
+    /// The frame carries a changed-block query (`ChangesRequest`) with a single-use IO token.
     ChangesWithToken = 20,
     /// A message between two replicas of a placement group; the SDS defines its format.
     Replication = 32,
     /// A lease request or grant between two SDSs; the SDS defines it.
     Lease = 33,
-    /// `data::CopyRequest`, with the data as payload; answered by a `WriteReply`.
+    /// The frame carries a volume move's blocks (`data::CopyRequest`); answered by a `WriteReply`.
     Copy = 34,
 }
 
@@ -123,67 +123,67 @@ impl FrameKind {
 /// Why a frame cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The magic is wrong: the peer speaks another protocol.
+    /// The frame's magic number is wrong: the peer speaks another protocol.
     #[error("not a pflex data-plane frame (magic {found:02x?})")]
     BadMagic {
-        /// The first four bytes.
+        /// The first four bytes of the received frame, where the magic number should be.
         found: [u8; 4],
     },
-    /// The header or body fails its checksum.
+    /// The received frame's header or body fails its checksum.
     #[error("corrupt data-plane frame: {part} checksum is {found:08x}, computed {computed:08x}")]
     BadChecksum {
-        /// "header" or "body".
+        /// The part of the frame that fails its checksum: "header" or "body".
         part: &'static str,
-        /// The checksum in the frame.
+        /// The checksum that the corrupt frame carries.
         found: u32,
-        /// The checksum computed from the received bytes.
+        /// The checksum computed from the corrupt frame's bytes.
         computed: u32,
     },
     /// The frame format version is not supported.
     #[error("unsupported frame version {found}; this release supports {FRAME_VERSION}")]
     BadVersion {
-        /// The version in the frame.
+        /// The unsupported format version in the received frame's header.
         found: u8,
     },
-    /// A kind or flag this side does not know.
+    /// The frame's header has a message kind or a flag that the receiver does not know.
     #[error("unknown frame kind {kind} or flags {flags:#x} on a data-plane connection")]
     Unknown {
-        /// The kind byte.
+        /// The message kind in the header of the unrecognized frame.
         kind: u8,
-        /// The flags.
+        /// The flags in the header of the unrecognized frame.
         flags: u16,
     },
-    /// The body or payload exceeds its size limit.
+    /// The frame's body or payload exceeds its size limit.
     #[error("frame {part} has {length} bytes, the limit is {limit}")]
     TooLarge {
-        /// "body" or "payload".
+        /// The part of the frame that exceeds its size limit: "body" or "payload".
         part: &'static str,
-        /// What the header claims.
+        /// The length that the frame's header claims for the oversized body or payload.
         length: u32,
-        /// The maximum length.
+        /// The size limit that the frame's body or payload exceeds.
         limit: u32,
     },
-    /// The body does not decode.
+    /// The frame's body does not decode as the message type that its header names.
     #[error("malformed {kind:?} body in a data-plane frame")]
     BadBody {
-        /// The frame's kind.
+        /// The message type of the frame whose body does not decode.
         kind: FrameKind,
-        /// The decoding error.
+        /// Why the frame's body does not decode.
         #[source]
         source: CodecError,
     },
 }
 
-/// A validated header.
+/// The validated header of a data-plane frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FrameHeader {
     /// The message type of the frame's body.
     pub kind: FrameKind,
-    /// Bytes of the body.
+    /// Size in bytes of the frame's body, the encoded message.
     pub body_len: u32,
-    /// Bytes of the payload.
+    /// Size in bytes of the raw data that follows the frame's body.
     pub payload_len: u32,
-    /// Pairs replies with requests.
+    /// Pairs a reply frame with its request on a data-plane connection.
     pub request_id: u64,
     has_trace: bool,
     body_crc: u32,
@@ -229,7 +229,7 @@ impl FrameHeader {
         })
     }
 
-    /// Bytes that follow the header.
+    /// Returns the number of bytes that follow the frame's header: body plus payload.
     pub const fn rest_len(&self) -> usize {
         self.body_len as usize + self.payload_len as usize
     }
@@ -325,7 +325,7 @@ pub fn encode_traced_frame(
     out[start..body].copy_from_slice(&header);
 }
 
-/// The number of leading header bytes that a request's MAC covers.
+/// The number of leading frame header bytes that an IO request's MAC covers.
 pub const MAC_HEADER_SIZE: usize = 24;
 
 /// Returns the header bytes that a received request's MAC covers. The body length is zeroed, because the sender

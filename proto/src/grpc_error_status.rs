@@ -116,15 +116,15 @@ reasons! {
 /// Where the leader is, as far as an MDM knows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LeaderHint {
-    /// The leader's id.
+    /// The id of the MDM believed to be the leader, for redirecting a caller.
     pub id: Option<MdmId>,
-    /// The leader's client API address, as host:port.
+    /// The client API address of the MDM believed to be the leader, as host:port.
     pub address: Option<String>,
-    /// The Raft term.
+    /// The Raft term known to the MDM that redirects a caller to the leader.
     pub term: u64,
 }
 
-/// A status with its reason attached.
+/// Builds an MDM's gRPC error status, with the machine-readable reason in its metadata.
 pub fn status(reason: Reason, message: impl Into<String>) -> Status {
     let mut status = Status::new(reason.code(), message);
     status.metadata_mut().insert(REASON, MetadataValue::from_static(reason.as_str()));
@@ -188,7 +188,7 @@ pub fn retry_after_ms(status: &Status) -> Option<u64> {
     status.metadata().get(RETRY_AFTER_MS)?.to_str().ok()?.parse().ok()
 }
 
-/// Returns the oldest revision from which a watch can resume, from a compacted status.
+/// Returns the oldest revision from which a watch can resume, from the error that history was compacted.
 pub fn oldest_revision(status: &Status) -> Option<Revision> {
     status.metadata().get(OLDEST_REVISION)?.to_str().ok()?.parse().ok().map(Revision)
 }

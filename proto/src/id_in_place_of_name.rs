@@ -5,18 +5,18 @@
 
 const PREFIX: &str = "id:";
 
-/// Returns the reference to the object with this id.
+/// Returns `id:N`, which a request uses in place of an object's name.
 pub fn by_id(id: impl Into<u64>) -> String {
     format!("{PREFIX}{}", id.into())
 }
 
-/// The id in a reference; none if the text is a name.
+/// Parses an object reference of the form `id:N`; `None` if the text is a name.
 pub fn id_of(reference: &str) -> Option<u64> {
     reference.strip_prefix(PREFIX)?.parse().ok()
 }
 
 impl crate::pb::EntityKind {
-    /// Returns the kind's name in messages and on the command line.
+    /// Returns the name of this kind of cluster object, for messages and the command line.
     pub const fn label(self) -> &'static str {
         match self {
             Self::Unspecified => "object",

@@ -154,7 +154,7 @@ macro_rules! uuid_id {
 #[derive(Debug, thiserror::Error)]
 #[error("a uuid has 16 bytes, this field has {length}")]
 pub struct BadUuid {
-    /// The actual length of the field.
+    /// The actual length of a uuid field that should have 16 bytes.
     pub length: usize,
 }
 
@@ -172,7 +172,7 @@ uuid_id!(/// One run of a process; distinguishes a restarted or cloned process f
 pub struct PgId {
     /// The pool that the placement group belongs to.
     pub pool: PoolId,
-    /// The index within the pool, below the pool's PG count.
+    /// The placement group's index within its pool, below the pool's PG count.
     pub index: PgIndex,
 }
 
@@ -202,7 +202,7 @@ impl fmt::Display for ChunkId {
 /// The (epoch, sequence) of a write; a chunk's version is that of its last write. Ordered by epoch, then sequence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Version {
-    /// The epoch the write was ordered in.
+    /// The PG configuration epoch in which the primary ordered the write.
     pub epoch: Epoch,
     /// The write's sequence number in its placement group.
     pub sequence: Sequence,
@@ -222,9 +222,9 @@ impl fmt::Display for Version {
 /// One incarnation of a replica: an element of a PG's in-sync set (S2).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Member {
-    /// The device that holds the replica.
+    /// The device that holds this replica of a placement group.
     pub device: DeviceId,
-    /// The server of that device.
+    /// The server whose device holds this replica of a placement group.
     pub sds: SdsId,
     /// The incarnation of the device for which the replica is in sync. It increases each time that the device is
     /// opened.
@@ -245,7 +245,7 @@ pub struct Generation {
     pub boot: u64,
     /// Counts the IO sessions opened by the client process.
     pub counter: u64,
-    /// Random id of the process.
+    /// Random id of the client process that opened the IO session.
     pub process: ProcessId,
 }
 

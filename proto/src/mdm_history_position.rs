@@ -28,12 +28,12 @@ pub struct HistoryPosition {
     pub generation: ClusterGeneration,
     /// The newest metadata revision that the component has seen.
     pub revision: Revision,
-    /// The random mark of the MDM leader that committed the revision.
+    /// The random id of the MDM leadership that committed the revision; reveals a diverged history.
     pub leadership: LeadershipMark,
 }
 
 impl HistoryPosition {
-    /// Converts the position that an MDM of this generation reported.
+    /// Converts the metadata history position that an MDM of this cluster generation reported.
     pub const fn from_message(generation: ClusterGeneration, point: &pb::HistoryPoint) -> Self {
         Self { generation, revision: Revision(point.revision), leadership: LeadershipMark(point.leadership) }
     }
@@ -44,7 +44,7 @@ impl HistoryPosition {
     }
 }
 
-/// The form used in call metadata: `GENERATION.REVISION.MARK`.
+/// Formats a metadata history position for gRPC call metadata: `GENERATION.REVISION.MARK`.
 impl fmt::Display for HistoryPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.{:x}", self.generation, self.revision, self.leadership.0)

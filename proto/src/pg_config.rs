@@ -9,7 +9,7 @@ use crate::{
 /// The configuration of a placement group in one epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PgConfig {
-    /// The placement group.
+    /// The placement group that this configuration describes.
     pub pg: PgId,
     /// The version of the PG's configuration; grows by one with every change.
     pub epoch: Epoch,
@@ -46,24 +46,24 @@ impl PgConfig {
 /// A protobuf message with a missing or invalid field.
 #[derive(Debug, thiserror::Error)]
 pub enum MalformedMessage {
-    /// A sub-message is absent.
+    /// A required sub-message of the protobuf message is absent.
     #[error("protobuf field `{0}` is missing")]
     Missing(&'static str),
     /// A uuid field that is not 16 bytes long.
     #[error("protobuf field `{field}` is malformed")]
     Uuid {
-        /// Which field.
+        /// The name of the protobuf field that holds the invalid uuid.
         field: &'static str,
-        /// The length error.
+        /// The error with the actual length of the protobuf message's invalid uuid.
         #[source]
         source: BadUuid,
     },
-    /// A field with an invalid value.
+    /// A field of the protobuf message has an invalid value.
     #[error("protobuf field `{field}` has the invalid value {value}")]
     Value {
-        /// Which field.
+        /// The name of the protobuf field that has the invalid value.
         field: &'static str,
-        /// The invalid value.
+        /// The invalid value found in the protobuf field.
         value: u64,
     },
 }

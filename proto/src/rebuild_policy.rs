@@ -18,7 +18,7 @@ pub enum RebuildMode {
 }
 
 impl RebuildMode {
-    /// Returns the mode's name on the command line.
+    /// Returns the rebuild throttling mode's name on the command line.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Unlimited => "unlimited",
@@ -29,7 +29,7 @@ impl RebuildMode {
 }
 
 impl RebuildMode {
-    /// Returns the mode's number in stored formats and in protobuf.
+    /// Returns the rebuild throttling mode's number in stored formats and in protobuf.
     pub const fn number(self) -> u32 {
         match self {
             Self::Unlimited => 1,
@@ -38,7 +38,7 @@ impl RebuildMode {
         }
     }
 
-    /// The inverse of [`Self::number`].
+    /// Returns the rebuild throttling mode with this stored number; the inverse of [`Self::number`].
     pub const fn from_number(number: u32) -> Option<Self> {
         match number {
             1 => Some(Self::Unlimited),
@@ -65,16 +65,16 @@ pub struct RebuildPolicy {
     pub bytes_per_second: u64,
     /// Maximum chunks that a device resyncs concurrently, across all its PGs.
     pub concurrency: u32,
-    /// Whether resync is paused.
+    /// Whether the operator has paused replica resync in the pool.
     pub paused: bool,
     /// The percentage of each device that is reserved for rebuilding replicas; client writes cannot use it.
     pub spare_percent: u32,
 }
 
 impl RebuildPolicy {
-    /// Upper limit of `concurrency`.
+    /// Upper limit of `concurrency`, the number of chunks that a device resyncs at once.
     pub const MAX_CONCURRENCY: u32 = 64;
-    /// Upper limit of `spare_percent`.
+    /// Upper limit of `spare_percent`, the share of capacity reserved for rebuilds.
     pub const MAX_SPARE_PERCENT: u32 = 50;
     /// The lowest rate limit: at less, copying one chunk could exceed the timeouts that wait for it.
     pub const MIN_BYTES_PER_SECOND: u64 = 1 << 20;

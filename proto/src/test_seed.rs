@@ -2,7 +2,7 @@
 
 use proptest::test_runner::{Config, RngSeed};
 
-/// `PFLEX_SEED`, then the older names that still work.
+/// The environment variables that seed random tests: `PFLEX_SEED`, then older names that still work.
 const SEED_VARIABLES: [&str; 7] =
     ["PFLEX_SEED", "PFLEX_TEST_SEED", "PFLEX_SIM_SEED", "STORE_SEED", "LAYERS_SEED", "PAIR_SEED", "TREE_SEED"];
 

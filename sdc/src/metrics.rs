@@ -58,7 +58,7 @@ pub(crate) fn publish_volume(
     readings.put(&WRITES_ACTIVE, [id], to_i64(writes_in_flight));
 }
 
-/// Publishes a mapping's latency and throttling metrics.
+/// Publishes a mapped volume's latency and QoS throttling metrics.
 pub(crate) fn publish_mapping(readings: &mut Readings<'_>, volume: VolumeId, usage: &Arc<Usage>) {
     let id: &dyn fmt::Display = &volume;
     readings.put(&IO_DURATION, [id, &"read"], usage.reads.snapshot());
@@ -69,7 +69,7 @@ pub(crate) fn publish_mapping(readings: &mut Readings<'_>, volume: VolumeId, usa
     readings.put(&THROTTLED_WAITING, [id], to_i64(usage.throttle.waiting()));
 }
 
-/// Publishes the process-wide metrics.
+/// Publishes the SDC's metrics that belong to no single volume.
 pub(crate) fn publish_process(readings: &mut Readings<'_>, connections: usize, unreachable: usize) {
     readings.put(&CONNECTIONS, [], to_i64(connections));
     readings.put(&SERVERS_UNREACHED, [], to_i64(unreachable));

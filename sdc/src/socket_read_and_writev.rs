@@ -15,7 +15,7 @@ use tokio_util::io::poll_read_buf;
 
 /// Buffers up to this size are copied together before sending; larger ones are sent by reference.
 const COPY_LIMIT: usize = 16 << 10;
-/// Entries of one I/O vector; more than a few dozen gain nothing.
+/// Maximum buffers in one vectored socket write; more than a few dozen gain nothing.
 const MAX_SLICES: usize = 32;
 
 /// Buffer space per socket read: more than 32 writes of 4 KiB.
@@ -38,29 +38,28 @@ pub(crate) fn poll_fill<R: AsyncRead>(
     poll_read_buf(io, context, input)
 }
 
-/// Bytes to be sent, in order.
+/// The bytes queued for sending on a socket, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
-    /// Buffers that are sent before `tail`, in order.
+    /// Buffers that are written to the socket before `tail`, in order.
     pieces: VecDeque<Bytes>,
-    /// The buffer that small pieces are copied into; sent last.
+    /// The buffer that small outgoing pieces are copied into; written to the socket last.
     tail: BytesMut,
     queued: usize,
 }
 
 impl Output {
-    /// Returns the number of queued bytes.
     pub(crate) const fn len(&self) -> usize {
         self.queued
     }
 
-    /// Adds a copy of `bytes`.
+    /// Queues a copy of `bytes` for sending on the socket.
     pub(crate) fn put(&mut self, bytes: &[u8]) {
         self.tail.extend_from_slice(bytes);
         self.queued += bytes.len();
     }
 
-    /// Adds `bytes` without a copy, unless they are few.
+    /// Queues `bytes` for sending on the socket, without a copy unless they are few.
     pub(crate) fn put_bytes(&mut self, bytes: Bytes) {
         if bytes.len() <= COPY_LIMIT {
             return self.put(&bytes);

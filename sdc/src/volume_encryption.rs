@@ -65,7 +65,7 @@ impl VolumeCipher {
         Ok(ciphertext.freeze())
     }
 
-    /// Decrypts data read from `offset`.
+    /// Decrypts the data read from `offset` of an encrypted volume.
     pub fn decrypt(&self, offset: ByteOffset, stored: Payload) -> Payload {
         let mut at = offset.0;
         let pieces: Vec<Piece> = stored

@@ -49,7 +49,6 @@ impl RunningSdc {
         Self { mdm, dir, registered, shutdown, running }
     }
 
-    /// Returns the SDC's NBD address.
     fn nbd(&self) -> String {
         self.registered.addresses.clone().unwrap().nbd
     }
@@ -85,7 +84,7 @@ async fn from_registration_to_bytes_over_nbd_and_a_clean_end() {
     let management: Endpoint = addresses.management.parse().unwrap();
     let mut stats = pb::sdc_management_client::SdcManagementClient::new(management.channel(&TlsContext::plaintext()));
     let mut held = tokio::net::TcpStream::connect(&addresses.nbd).await.unwrap();
-    // Reading the greeting ensures that the server has accepted the connection.
+    // Reading the NBD greeting ensures that the SDC has accepted the connection.
     tokio::io::AsyncReadExt::read_exact(&mut held, &mut [0; 8]).await.unwrap();
     let stats = stats.stats(pb::SdcStatsRequest {}).await.unwrap().into_inner();
     drop(held);

@@ -29,7 +29,6 @@ fn has_registered(request: &Option<RegisterRequest>) -> bool {
     request.as_ref().is_some_and(|request| !request.introduce)
 }
 
-/// A running SDC.
 struct Running {
     shutdown: CancellationToken,
     task: JoinHandle<Result<(), SdcError>>,
@@ -76,7 +75,7 @@ async fn write_through_restarts(restarts: u64, with_tls: bool) {
     );
     let writes = (restarts + 1) * WRITES_BETWEEN;
     let mut client = if with_tls {
-        // `qemu-img bench` takes no credentials.
+        // `qemu-img bench` takes no TLS credentials.
         let script = dir.path().join("script");
         let lines: String =
             (0..writes).map(|nth| format!("write -P {} {}k 4k\n", nth % 255 + 1, nth % 8000 * 4)).collect();

@@ -29,7 +29,7 @@ async fn start() -> (String, DropGuard) {
     (uri, shutdown.drop_guard())
 }
 
-/// Runs a client and returns what it printed.
+/// Runs a real NBD client program and returns what it printed.
 async fn run(program: &str, arguments: &[&str]) -> Result<String, String> {
     let started = Command::new(program).args(arguments).stdin(Stdio::null()).kill_on_drop(true).output().await;
     let output =
@@ -92,7 +92,7 @@ async fn qemu_img_converts_and_compares_over_a_unix_socket() {
     assert!(compared.contains("identical"), "{compared}");
     let frozen = format!("nbd+unix:///frozen?socket={}", socket.display());
     assert!(run("qemu-io", &["-f", "raw", "-c", "write 0 4k", &frozen]).await.is_err(), "read-only");
-    // Sub-block, FUA, zeroes with and without unmapping, discard.
+    // The `qemu-io` commands cover sub-block IO, FUA, zeroes with and without unmapping, and discard.
     let commands = [
         "write -P 7 4001 777",
         "write -f -P 8 8192 4k",

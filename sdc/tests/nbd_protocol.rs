@@ -57,7 +57,7 @@ fn request(kind: u16, cookie: u64, offset: u64, length: u64) -> [u8; 28] {
     encode_header(kind, 0, Cookie(cookie), ByteOffset(offset), ByteCount(length))
 }
 
-/// Reads a simple reply's header: (error, cookie).
+/// Reads the header of a simple NBD reply: (error, cookie).
 async fn simple(stream: &mut TcpStream) -> (u32, u64) {
     assert_eq!(stream.read_u32().await.unwrap(), SIMPLE_REPLY_MAGIC);
     (stream.read_u32().await.unwrap(), stream.read_u64().await.unwrap())
@@ -190,7 +190,7 @@ async fn connections_above_the_limit_are_closed_at_once_and_a_free_slot_is_reuse
     assert!(is_closed(&mut second).await);
     first.write_all(&request(command::DISC, 1, 0, 0)).await.unwrap();
     assert!(is_closed(&mut first).await);
-    // The server frees the slot shortly after the first client sees its connection close.
+    // The NBD server frees a slot of its connection limit shortly after the first client sees its connection close.
     loop {
         let mut third = TcpStream::connect(server.address).await.unwrap();
         if third.read_exact(&mut [0; 18]).await.is_ok() {

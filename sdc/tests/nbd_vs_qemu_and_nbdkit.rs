@@ -29,9 +29,9 @@ const SIZE: u64 = 64 << 20;
 const DIFFERENCES: &[(&str, &str, &str, &str)] = &include!("nbd/differences.in");
 
 type Steps = BTreeMap<String, String>;
-/// Step name, preceding options, the option under test and its data.
+/// An NBD handshake test case: step name, preceding options, the option under test and its data.
 type OptionCase<'a> = (&'a str, Vec<(u32, Vec<u8>)>, u32, Vec<u8>);
-/// Step name, command, flags, offset, length, payload.
+/// An NBD request test case: step name, command, flags, offset, length, payload.
 type RequestCase<'a> = (&'a str, u16, u16, u64, u64, &'a [u8]);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -128,7 +128,7 @@ async fn option(socket: &Path, before: &[(u32, Vec<u8>)], kind: u32, data: &[u8]
     }
 }
 
-/// Summarises a reply to an option.
+/// Summarises a reply to an NBD handshake option, for comparison between servers.
 fn describe_option_reply((kind, data): &(u32, Vec<u8>)) -> String {
     let error = |kind: u32| match kind & 0xffff {
         1 => "UNSUP",
@@ -197,7 +197,7 @@ async fn options(socket: &Path, steps: &mut Steps) {
     }
 }
 
-/// Summarises a reply to a request.
+/// Summarises a reply to an NBD request, for comparison between servers.
 fn describe_reply(answer: Option<(u64, Answer)>) -> String {
     let Some((_, answer)) = answer else { return "closed".to_owned() };
     let error = match answer.error {

@@ -8,7 +8,7 @@ use pflex_proto::block_and_chunk_sizes::BLOCK_SIZE;
 /// Data of a chunk and, if it is whole blocks, the CRC32C of each 4 KiB block.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Payload {
-    /// The bytes.
+    /// The chunk data that the block checksums cover.
     pub data: Bytes,
     /// One checksum per block; empty if the data is not block-aligned.
     pub checksums: Arc<[u32]>,
@@ -20,7 +20,7 @@ impl Payload {
         Self { data, checksums: checksums.into() }
     }
 
-    /// Computes the checksums, if the bytes are whole blocks.
+    /// Creates a payload from chunk data, and computes its checksums if the data is whole blocks.
     pub fn computed(data: Bytes) -> Self {
         let whole = data.len().is_multiple_of(BLOCK_SIZE as usize);
         let blocks =

@@ -295,13 +295,13 @@ impl CommandEnv {
         })
     }
 
-    /// Creates a client for the target cluster's MDMs.
+    /// Creates a client for the MDMs of the cluster that the flags, environment or current context select.
     fn session(&self) -> Result<Session, Failure> {
         let members = self.target.members(&self.tls)?;
         Ok(Session::for_members(members, self.options.timeout.unwrap_or(DEFAULT_TIMEOUT), self.trace, &self.tls))
     }
 
-    /// The format given with `-o`, otherwise `default`.
+    /// The output format given with `-o`, otherwise `default`.
     fn format(&self, default: Format) -> Format {
         self.options.output.unwrap_or(default)
     }

@@ -30,22 +30,22 @@ use crate::{
     text_file_errors,
 };
 
-/// The key that names the pid file.
+/// The configuration key that holds the path of a daemon's pid file.
 pub(crate) const PID_FILE: &str = "pid_file";
 
-/// Keys common to all daemons, which are handled here and not by the components.
+/// Configuration keys common to all daemons, which the launcher handles instead of each daemon's own crate.
 pub(super) const COMMON_KEYS: [&str; 5] = [PID_FILE, TLS_CERTIFICATES, TLS_MODE, DATA_PLANE, TRUST_LOOPBACK];
 
-/// A daemon's configuration with all overrides applied.
+/// A daemon's configuration file with the overrides from flags and environment variables applied.
 pub(crate) struct Settings {
     pub(super) kind: &'static str,
     pub(super) pid_file: Option<PathBuf>,
-    /// The TLS settings; `None` means plain text.
+    /// The daemon's TLS settings; `None` means that it uses plain text.
     pub(super) tls: Option<TlsSettings>,
     pub(super) data_plane: DataPlaneMode,
     /// Environment variables with this daemon's prefix that match no setting.
     pub(super) ignored: Vec<String>,
-    /// Exit after reading the configuration (`--no-start`).
+    /// The daemon exits after reading its configuration instead of running (`--no-start`).
     pub(super) no_start: bool,
     pub(super) table: Table,
     pub(super) source: KeyLines,
@@ -66,7 +66,7 @@ impl Settings {
         };
         let mut settings = Self::read_text(kind, path)?;
         settings.no_start = args.no_start;
-        // Variables that are not UTF-8 cannot be pflex settings.
+        // Environment variables that are not UTF-8 cannot be pflex settings, so skip them.
         let variables =
             env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         settings.apply_overrides(variables, list_config_keys::field_names::<T>(), &args.set)?;
@@ -110,12 +110,12 @@ impl Settings {
         Ok(Self { source, ..settings })
     }
 
-    /// Deserialises the settings as the component's configuration type.
+    /// Deserializes the daemon's settings into its own configuration type.
     pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         deserialize_table(&self.table, &self.source).map_err(|problems| failure(self.kind, &self.path, &problems[0]))
     }
 
-    /// Builds the failure for an invalid setting, with its line if known.
+    /// Builds the error for an invalid daemon setting, with its line in the configuration file if known.
     pub(super) fn invalid(&self, why: impl fmt::Display) -> Failure {
         failure(self.kind, &self.path, &self.problem(why))
     }
@@ -134,17 +134,15 @@ impl Settings {
         Ok(self)
     }
 
-    /// Returns the daemon's data directory.
     pub(crate) fn data_dir(&self) -> Option<PathBuf> {
         self.table.get("data_dir").and_then(Value::as_str).map(PathBuf::from)
     }
 
-    /// Returns the daemon's certificate directory.
     pub(crate) fn tls_dir(&self) -> Option<&Path> {
         self.tls.as_ref().map(|tls| tls.dir.as_path())
     }
 
-    /// The paths of a server's devices.
+    /// The device paths listed in a storage server's configuration.
     pub(crate) fn devices(&self) -> Vec<PathBuf> {
         let devices = self.table.get("device").and_then(Value::as_array).into_iter().flatten();
         devices.map_while(|device| device.get("path")?.as_str().map(PathBuf::from)).collect()
@@ -242,7 +240,7 @@ impl Settings {
     }
 }
 
-/// Points a configuration at this certificate directory.
+/// Sets the TLS certificate directory in a daemon's TOML configuration.
 pub(crate) fn set_certificate_dir(configuration: &mut Table, certificates: &Certificates) {
     configuration.insert(TLS_CERTIFICATES.to_owned(), Value::String(certificates.dir().display().to_string()));
 }

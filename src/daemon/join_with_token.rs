@@ -34,14 +34,14 @@ use crate::{
     units::parse_size,
 };
 
-/// Timeout of the join request; covers a Raft election and a slow link.
+/// Timeout of a new daemon's request to join the cluster; covers a Raft election and a slow link.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The default MDM ports.
 pub(crate) const MDM_API_PORT: u16 = 8_001;
 pub(crate) const MDM_RAFT_PORT: u16 = 8_002;
 
-/// A join token and the MDMs to present it to.
+/// The single-use token with which a new daemon joins a cluster, and the MDMs to present it to.
 #[derive(Clone, Debug)]
 pub(crate) struct JoinTarget {
     token: JoinToken,
@@ -220,7 +220,7 @@ impl Enrollment<'_> {
                 }
                 table.insert("device".into(), Value::Array(devices.to_config()?));
             }
-            // The console listens on loopback until configured otherwise.
+            // A web console that has just joined listens on loopback until configured otherwise.
             ProcessRole::Mgmt => {
                 table.insert("name".into(), text(&reply.name));
                 table.insert("mdm".into(), mdm);

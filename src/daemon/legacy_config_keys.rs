@@ -1,10 +1,10 @@
 //! Legacy spellings of MDM configuration keys. They stay supported, because deployed files use them. Pure.
 
-/// Pairs of legacy and current key names.
+/// The renamed keys of the daemons' configuration files, as pairs of legacy and current name.
 const LEGACY_KEYS: [(&str, &str); 4] =
     [("dir", "data_dir"), ("listen-api", "listen_api"), ("listen-raft", "listen_raft"), ("pid-file", "pid_file")];
 
-/// Returns the current name of a configuration key.
+/// Returns the current name of a configuration key that may be spelled as in an older release.
 pub(super) fn canonical_key<'a>(kind: &str, key: &'a str) -> &'a str {
     let older = LEGACY_KEYS.iter().find(|(older, _)| kind == "mdm" && *older == key);
     older.map_or(key, |(_, present)| present)

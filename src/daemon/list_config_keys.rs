@@ -9,12 +9,12 @@ use serde::{
 /// Returns the configuration keys of `T`; empty if it is not a struct.
 pub(super) fn field_names<T: DeserializeOwned>() -> &'static [&'static str] {
     let mut keys: &'static [&'static str] = &[];
-    // Deserialisation always fails, after recording the field names.
+    // `FieldRecorder` always fails, but only after it has recorded the struct's field names.
     drop(T::deserialize(FieldRecorder(&mut keys)));
     keys
 }
 
-/// A deserializer that only records the requested field names.
+/// A fake serde deserializer that records a configuration struct's field names, to list its keys.
 struct FieldRecorder<'a>(&'a mut &'static [&'static str]);
 
 impl<'de> Deserializer<'de> for FieldRecorder<'_> {

@@ -193,7 +193,7 @@ fn start(args: &DaemonArgs, settings: &Settings) -> Result<(TlsContext, (Telemet
 /// 1,024 exists for programs that use `select`.
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
-    // If this fails, connections beyond the soft limit are refused, which the listeners log.
+    // If raising the open-file limit fails, connections beyond the soft limit are refused, which the listeners log.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 

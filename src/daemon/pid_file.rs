@@ -29,7 +29,7 @@ pub(crate) struct PidFile {
 }
 
 impl PidFile {
-    /// Locks the file and writes this process's pid into it.
+    /// Locks a daemon's pid file and writes this process's pid into it.
     pub(crate) fn acquire(path: &Path) -> Result<Self, Failure> {
         let failed = |error| Failure::io(format!("pid file {}", path.display()), error);
         let mut file =
@@ -103,7 +103,7 @@ impl RunningDaemon {
         self.pid
     }
 
-    /// Sends a signal. A process that has already exited is not an error.
+    /// Sends a signal to the daemon. A daemon that has already exited is not an error.
     pub(crate) fn signal(&self, signal: Signal) -> Result<(), Failure> {
         match pidfd_send_signal(&self.process, signal) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
@@ -111,7 +111,7 @@ impl RunningDaemon {
         }
     }
 
-    /// Waits for the process to exit; returns `false` on timeout.
+    /// Waits for the daemon to exit; returns `false` on timeout.
     pub(crate) fn wait(&self, limit: Duration) -> Result<bool, Failure> {
         let started = Instant::now();
         loop {
@@ -142,7 +142,7 @@ fn is_pflex(pid: i32) -> bool {
     is_pflex_command(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default()))
 }
 
-/// A renamed binary is recognised by its daemon arguments.
+/// Whether a process's command line is that of pflex; a renamed binary is recognized by its daemon arguments.
 fn is_pflex_command(command: &str) -> bool {
     let mut words = command.split('\0');
     let name = Path::new(words.next().unwrap_or_default()).file_name().unwrap_or_default();
@@ -179,7 +179,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pid");
         assert!(RunningDaemon::find(&path).unwrap().is_none(), "no file");
-        // This process is alive but does not hold the lock, so the pid in the file is stale.
+        // The test process is running but does not hold the pid file's lock, so its pid in the file is stale.
         std::fs::write(&path, std::process::id().to_string()).unwrap();
         assert!(RunningDaemon::find(&path).unwrap().is_none(), "an unlocked file");
     }

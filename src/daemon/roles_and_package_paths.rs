@@ -31,7 +31,7 @@ impl Role {
         format!("pflex-{self}.service")
     }
 
-    /// Returns the path of the configuration that the systemd unit reads.
+    /// Returns the path of the configuration file that this daemon's systemd unit reads.
     pub(crate) fn system_config(self) -> PathBuf {
         format!("/etc/pflex/{self}.toml").into()
     }
@@ -40,7 +40,7 @@ impl Role {
         format!("/var/lib/pflex/{self}").into()
     }
 
-    /// Returns the path of the configuration that `--join` writes.
+    /// Returns the path of the configuration file that this daemon writes when it joins a cluster with `--join`.
     pub(crate) fn joined_config(self) -> PathBuf {
         self.system_data_dir().join(format!("{self}.toml"))
     }

@@ -16,7 +16,7 @@ use crate::{
 
 /// A daemon's log file larger than this is rotated at its next start; one old file is kept.
 const LOG_LIMIT_BYTES: u64 = 64 << 20;
-/// Time for a killed process to exit, unless it is stuck in disk IO.
+/// How long a just-killed daemon of a local cluster gets to exit before it counts as still running.
 const EXIT_WAIT: Duration = Duration::from_millis(150);
 /// How much of a log's tail is searched for the daemon's last error.
 const LOG_TAIL_BYTES: u64 = 16 << 10;
@@ -25,19 +25,19 @@ const LOG_TAIL_BYTES: u64 = 16 << 10;
 const INHERITED_VARIABLES: [&str; 4] =
     ["PFLEX_LOG", "PFLEX_LOG_FORMAT", "PFLEX_METRICS_EVERY_VOLUME", "PFLEX_TRACE_SLOW_MS"];
 
-/// A daemon that this `up` started.
+/// A daemon that this run of `pflex up` started.
 struct ChildProcess {
     process: Process,
     child: Child,
-    /// The offset in the daemon's log file at which this run's output begins.
+    /// The offset in the daemon's log file at which its output since this `pflex up` begins.
     log_start: u64,
 }
 
-/// The state of a started process.
+/// Whether a daemon that `pflex up` started is still running, or how it ended.
 #[derive(PartialEq, Eq, Debug)]
 enum ChildState {
     Running,
-    /// The child exited because the process `pid` already held its pid file.
+    /// The daemon that `pflex up` started exited because another instance, `pid`, already held its pid file.
     Replaced {
         pid: i32,
     },
@@ -61,12 +61,12 @@ impl ChildProcess {
     }
 }
 
-/// All daemons that this `up` started.
+/// All daemons that this run of `pflex up` started.
 #[derive(Default)]
 pub(super) struct Children(Vec<ChildProcess>);
 
 impl Children {
-    /// Starts a process with its configuration file.
+    /// Starts one daemon of a local cluster with its configuration file.
     pub(super) fn start(&mut self, layout: &Layout, process: Process, otlp: Option<&str>) -> Result<(), Failure> {
         let failed = |error| Failure::io(format!("start {process}"), error);
         let log = open_log(layout.log_file(process)).map_err(failed)?;
@@ -121,7 +121,7 @@ impl Children {
         ended
     }
 
-    /// Kills and stops tracking a child that is being stopped on purpose.
+    /// Kills and stops tracking a daemon that `pflex up` is stopping on purpose.
     pub(super) fn forget(&mut self, process: Process) {
         self.0.retain_mut(|started| {
             if started.process == process {
@@ -143,7 +143,7 @@ impl Children {
     }
 }
 
-/// Finds a running daemon of the cluster, even if this `up` did not start it.
+/// Finds a running daemon of the local cluster, even if this run of `pflex up` did not start it.
 pub(super) fn find(layout: &Layout, process: Process) -> Result<Option<RunningDaemon>, Failure> {
     RunningDaemon::find(&layout.pid_file(process))
 }
@@ -187,7 +187,7 @@ fn last_error_line(path: &PathBuf, start: u64) -> Option<String> {
     error.or_else(|| lines().next()).map(ToOwned::to_owned)
 }
 
-/// Passes a daemon's exit status on as that of `up`; death by signal is `Failed`.
+/// Passes a daemon's exit status on as that of `pflex up`; death by signal is `Failed`.
 fn exit_of(code: Option<i32>) -> Exit {
     match code {
         Some(2) => Exit::Usage,
@@ -216,7 +216,7 @@ mod tests {
         assert_eq!(last_error_line(&dir.path().join("none"), 0), None);
     }
 
-    /// Returns a child that has exited with `status`.
+    /// Returns a stand-in for a daemon of `pflex up` that has exited with `status`.
     fn ended(process: Process, status: &str) -> ChildProcess {
         let mut child = Command::new("sh").args(["-c", &format!("exit {status}")]).spawn().unwrap();
         child.wait().unwrap();

@@ -46,7 +46,7 @@ const FORMAT: u32 = 2;
 /// The last format of `cluster.toml` in which the daemons' directories are numbered from 0.
 const FORMAT_FROM_ZERO: u32 = 1;
 
-/// The contents of `cluster.toml`.
+/// The contents of `cluster.toml`, in which `pflex up` describes the local cluster that it created.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub(super) struct ClusterFile {
     format: u32,
@@ -58,7 +58,7 @@ pub(super) struct ClusterFile {
     sdc: u32,
     pub(super) port_offset: u16,
     pub(super) device_size_bytes: u64,
-    /// Devices per SDS.
+    /// The number of devices of each storage server in the local cluster.
     #[serde(default = "one")]
     pub(super) devices: u32,
     /// The UUID of each MDM's store, in order, by which a replaced store is detected (S18). Recorded before any store
@@ -68,12 +68,12 @@ pub(super) struct ClusterFile {
     /// The directories of servers and clients that were removed from the cluster; `pflex up` no longer starts them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     removed: BTreeSet<String>,
-    /// The OTLP endpoint last given with `--otlp`.
+    /// The OpenTelemetry collector endpoint last given with `pflex up --otlp`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) otlp: Option<String>,
 }
 
-/// The device count of clusters that predate `--devices`.
+/// The devices per server of local clusters that were created before `pflex up --devices` existed.
 const fn one() -> u32 {
     1
 }
@@ -85,7 +85,7 @@ struct FormatOnly {
 }
 
 impl ClusterFile {
-    /// Describes a new cluster; `new_uuid` generates its cluster and store ids.
+    /// Builds the `cluster.toml` of a new local cluster; `new_uuid` generates its cluster and store ids.
     pub(super) fn new(plan: &Plan, new_uuid: impl Fn() -> Uuid) -> Self {
         let Plan { counts: Counts { mdm, sds, sdc }, port_offset, device_size_bytes, devices } = *plan;
         Self {
@@ -113,7 +113,7 @@ impl ClusterFile {
         (self.mdm, self.sds, self.sdc) = (counts.mdm, counts.sds, counts.sdc);
     }
 
-    /// Returns the layout of this cluster in `dir`.
+    /// Returns the file paths and ports of this local cluster, whose directory is `dir`.
     pub(super) fn layout(&self, dir: PathBuf) -> Layout {
         let directories =
             if self.format > FORMAT_FROM_ZERO { DirectoryNumbering::FromOne } else { DirectoryNumbering::FromZero };
@@ -137,7 +137,7 @@ impl ClusterFile {
         self.removed.insert(process.directory());
     }
 
-    /// Loads `cluster.toml` from `dir`; `None` if there is none.
+    /// Loads a local cluster's description, `cluster.toml`, from `dir`; `None` if there is none.
     pub(super) fn load(dir: &Path) -> Result<Option<Self>, Failure> {
         let path = dir.join(FILE);
         let read = durable_file::read_if_exists(&path);

@@ -20,7 +20,7 @@ use crate::{
     error::Failure,
 };
 
-/// The new current context, and the previous one if it differs.
+/// The context (named cluster) that `pflex up` made the default for commands, and the previous one if it differs.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct ContextSwitch {
     pub(super) name: String,
@@ -48,7 +48,7 @@ pub(super) fn make_current(
     ContextSwitch { name, previous }
 }
 
-/// Removes the contexts of the wiped cluster in `dir`.
+/// Removes the context file's entries for the local cluster in `dir`, which has been wiped.
 pub(super) fn remove_contexts(file: &mut ContextFile, default: Option<&Path>, dir: &Path, mdm: &[Endpoint]) {
     let name = name_of(default, dir);
     let is_free = matches!(default_dir_mdms(default), Ok(None));
@@ -69,7 +69,7 @@ pub(crate) fn console_of(mdm: &[Endpoint]) -> Option<Endpoint> {
     Some(layout.port(layout.console(), "console"))
 }
 
-/// Returns the directory of the cluster with these MDMs, if `up` created it on this host.
+/// Returns the directory of the cluster with these MDMs, if `pflex up` created it on this host.
 pub(crate) fn directory_of(mdm: &[Endpoint]) -> Option<PathBuf> {
     local_clusters().find_map(|(dir, cluster_file)| {
         let members = cluster_file.layout(dir.clone()).mdm_members(cluster_file.counts().mdm);
@@ -77,7 +77,7 @@ pub(crate) fn directory_of(mdm: &[Endpoint]) -> Option<PathBuf> {
     })
 }
 
-/// Lists the local clusters found through contexts or in the default directory.
+/// Lists the clusters that `pflex up` created, found through the context file or in its default directory.
 fn local_clusters() -> impl Iterator<Item = (PathBuf, ClusterFile)> {
     let file = cluster_context::path().and_then(|path| ContextFile::load(&path)).unwrap_or_default();
     let named = file.names(|name, _| Path::new(name).is_absolute());
@@ -95,7 +95,7 @@ fn canonical_path(dir: &Path) -> PathBuf {
     fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned())
 }
 
-/// The MDMs of the cluster in the default directory, if there is one.
+/// The MDM addresses of the cluster in the default directory of `pflex up`, if there is one.
 fn default_dir_mdms(default: Option<&Path>) -> Result<Option<Vec<Endpoint>>, Failure> {
     let Some(dir) = default else { return Ok(None) };
     let cluster_file = ClusterFile::load(dir)?;

@@ -30,20 +30,20 @@ pub(super) const DOMAIN: &str = "default";
 pub(super) const POOL: &str = "default";
 pub(super) const VOLUME: &str = "demo";
 pub(super) const VOLUME_BYTES: u64 = 1 << 30;
-/// The pool's replica count, unless there is only one server.
+/// The replica count of the pool that `pflex up` creates, unless there is only one server.
 const COPIES: u32 = 2;
 /// How often `pflex up` checks whether the cluster is ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Timeout of one readiness check.
+/// Timeout of one check by `pflex up` of whether the cluster is ready.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Creates the protection domain.
+/// Creates the protection domain of a new local cluster.
 pub(super) async fn create_domain(session: &Session) -> Result<(), Failure> {
     let request = CreateDomainRequest { request: None, name: DOMAIN.to_owned(), if_not_exists: true };
     mdm_write!(session, "create domain default", AdminClient.create_domain(request)).map(drop)
 }
 
-/// Adds a server to the domain.
+/// Adds a storage server to the local cluster's protection domain.
 pub(super) async fn create_sds(session: &Session, name: String) -> Result<(), Failure> {
     let what = format!("add server {name}");
     let request = CreateSdsRequest {
@@ -56,7 +56,6 @@ pub(super) async fn create_sds(session: &Session, name: String) -> Result<(), Fa
     mdm_write!(session, &what, AdminClient.create_sds(request)).map(drop)
 }
 
-/// Adds a client.
 pub(super) async fn create_sdc(session: &Session, name: String) -> Result<(), Failure> {
     let what = format!("add client {name}");
     let request = CreateSdcRequest { request: None, name, if_not_exists: true };
@@ -77,7 +76,7 @@ pub(super) async fn create_pool(session: &Session, servers: u32) -> Result<(), F
     mdm_write!(session, "create pool default", AdminClient.create_pool(request)).map(drop)
 }
 
-/// Creates the demo volume and maps it to `client`, if given.
+/// Creates the demo volume of `pflex up` and maps it to `client`, if given.
 pub(super) async fn create_volume(session: &Session, client: Option<String>) -> Result<(), Failure> {
     let request = CreateVolumeRequest {
         request: None,
@@ -240,7 +239,7 @@ impl StartupWaiter<'_> {
     }
 }
 
-/// Checks that there is a leader and every MDM is up.
+/// Startup check of `pflex up`: the MDMs have a leader and all of them are up.
 pub(super) fn check_quorum(status: &ClusterStatus) -> Result<(), String> {
     match status.members.iter().find(|member| member.state != "up") {
         _ if status.leader == 0 => Err("there is no MDM leader".to_owned()),
@@ -249,7 +248,7 @@ pub(super) fn check_quorum(status: &ClusterStatus) -> Result<(), String> {
     }
 }
 
-/// Checks that each named component is registered and active.
+/// Startup check of `pflex up`: each named server or client is registered and active.
 pub(super) fn check_all_active(status: &ClusterStatus, names: &[String]) -> Result<(), String> {
     for name in names {
         match status.components.iter().find(|component| component.name == *name) {
@@ -261,7 +260,7 @@ pub(super) fn check_all_active(status: &ClusterStatus, names: &[String]) -> Resu
     Ok(())
 }
 
-/// Checks that each server is active and has a device.
+/// Startup check of `pflex up`: each storage server is active and has a device.
 fn check_all_serving(rows: &[SdsRow], servers: &[String]) -> Result<(), String> {
     for name in servers {
         match rows.iter().find(|row| row.sds.as_ref().is_some_and(|sds| sds.name == *name)) {
@@ -299,7 +298,7 @@ fn check_incarnations(rows: &[SdsRow], opened: &[OpenedDevice]) -> Result<(), St
     Ok(())
 }
 
-/// Checks that the cluster's health is "ok".
+/// Startup check of `pflex up`: the cluster's health is "ok".
 pub(super) fn check_healthy(status: &ClusterStatus) -> Result<(), String> {
     if status.health == "ok" {
         return Ok(());

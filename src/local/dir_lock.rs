@@ -18,7 +18,7 @@ pub(super) struct DirLock {
 }
 
 impl DirLock {
-    /// Creates the directory if needed, and locks it.
+    /// Creates a local cluster's directory if needed, and locks it against concurrent `pflex up` and `down`.
     pub(super) fn acquire(dir: &Path) -> Result<Self, Failure> {
         let created = !dir.exists();
         fs::create_dir_all(dir).map_err(|error| Failure::io(format!("create {}", dir.display()), error))?;
@@ -44,7 +44,7 @@ impl DirLock {
         }
     }
 
-    /// Removes the lock file, and the directory if this lock created it and it is empty.
+    /// Removes the lock file, and the local cluster's directory if this lock created it and it is empty.
     pub(super) fn undo(self) {
         drop(fs::remove_file(self.dir.join(FILE)));
         if self.created {
@@ -52,7 +52,7 @@ impl DirLock {
         }
     }
 
-    /// Removes the lock file, and the directory if it is empty.
+    /// Removes the lock file of a wiped local cluster, and its directory if that is empty.
     pub(super) fn wipe(mut self) {
         self.created = true;
         self.undo();

@@ -77,7 +77,7 @@ pub(crate) fn down(args: DownArgs, options: &Options) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Stops the running daemons, one kind (client, server, MDM) at a time.
+/// Stops the running daemons of a local cluster, one kind (client, server, MDM) at a time.
 pub(super) fn stop(layout: &Layout, processes: &[Process], timeout: Duration) -> Result<(), Failure> {
     for kind in [Kind::Mgmt, Kind::Sdc, Kind::Sds, Kind::Mdm] {
         let mut running = Vec::new();
@@ -125,7 +125,7 @@ fn wipe(layout: &Layout, cluster_file: &ClusterFile, processes: &[Process]) -> R
     Ok(())
 }
 
-/// The command that starts the cluster in `dir`.
+/// The `pflex up` command line that restarts the local cluster in `dir`.
 fn restart_command(dir: &Path) -> String {
     match cluster_dir(None) {
         Ok(default) if default == dir => "`pflex up`".to_owned(),

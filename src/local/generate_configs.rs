@@ -16,7 +16,7 @@ const HEADER: &str = "# Generated once by `pflex up`; your edits are kept.\n";
 /// Linux's limit on the length of a unix socket path.
 const MAX_SOCKET_PATH_BYTES: usize = 107;
 
-/// Writes the configuration file of a new daemon.
+/// Writes the configuration file of a daemon that `pflex up` adds to a local cluster.
 pub(super) fn write(layout: &Layout, cluster_file: &ClusterFile, process: Process) -> Result<(), Failure> {
     let path = layout.config_file(process);
     let mut table = match process.kind {

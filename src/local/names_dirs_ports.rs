@@ -21,10 +21,9 @@ pub(super) const MAX_SERVERS: u32 = 100;
 pub(super) const MAX_CLIENTS: u32 = 100;
 /// The highest port that a local cluster uses; `--port-offset` must leave room for it.
 const HIGHEST_PORT: u16 = 9_799;
-/// The largest `--port-offset` that keeps all ports valid.
+/// The largest `pflex up --port-offset` that keeps all ports of a local cluster valid.
 pub(super) const MAX_OFFSET: u16 = u16::MAX - HIGHEST_PORT;
 
-/// The kind of daemon.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Kind {
     Mdm,
@@ -47,28 +46,28 @@ impl fmt::Display for Kind {
 /// Whether the daemons' directories of a local cluster are numbered from 1 or, by older builds, from 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum DirectoryNumbering {
-    /// Directory `sds1/` holds server `sds1`.
+    /// A local cluster numbers its daemons' directories from 1: `sds1/` holds server `sds1`.
     FromOne,
-    /// Directory `sds0/` holds server `sds1`.
+    /// A local cluster from an older build numbers its daemons' directories from 0: `sds0/` holds server `sds1`.
     FromZero,
 }
 
-/// One daemon of a local cluster.
+/// One daemon of the single-host cluster that `pflex up` runs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Process {
     pub(super) kind: Kind,
-    /// The daemon's number among those of its kind, counted from 1.
+    /// The daemon's number among the local cluster's daemons of its kind, counted from 1.
     pub(super) number: u32,
     directories: DirectoryNumbering,
 }
 
 impl Process {
-    /// Returns the process's name in the cluster.
+    /// Returns the name under which the cluster knows this daemon, like `sds1`.
     pub(super) fn name(self) -> String {
         format!("{}{}", self.kind, self.number)
     }
 
-    /// Returns the name of the daemon's directory.
+    /// Returns the name of the daemon's subdirectory in the local cluster's directory.
     pub(super) fn directory(self) -> String {
         match self.directories {
             DirectoryNumbering::FromOne => self.name(),
@@ -77,7 +76,7 @@ impl Process {
     }
 }
 
-/// Shows the process's name, and its directory if that is named differently.
+/// Shows a local daemon's name, and its directory if that is named differently.
 impl fmt::Display for Process {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name())?;
@@ -88,7 +87,7 @@ impl fmt::Display for Process {
     }
 }
 
-/// The number of daemons of each kind.
+/// How many MDMs, servers and clients a local cluster has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Counts {
     pub(super) mdm: u32,
@@ -105,33 +104,32 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// The caller must have checked `port_offset` against [`MAX_OFFSET`].
+    /// Describes a local cluster in `dir`. The caller must have checked `port_offset` against [`MAX_OFFSET`].
     pub(super) fn new(dir: PathBuf, port_offset: u16, directories: DirectoryNumbering) -> Self {
         Self { dir, port_offset, directories }
     }
 
-    /// Returns the daemon of this kind and number, counted from 1.
+    /// Returns the local cluster's daemon of this kind and number, counted from 1.
     pub(super) fn process(&self, kind: Kind, number: u32) -> Process {
         Process { kind, number, directories: self.directories }
     }
 
-    /// All processes of a kind.
     pub(super) fn of_kind(&self, kind: Kind, count: u32) -> impl Iterator<Item = Process> {
         (1..=count).map(move |number| self.process(kind, number))
     }
 
-    /// All processes, in the order they are started.
+    /// The local cluster's MDMs, servers and clients, in the order in which they are started.
     pub(super) fn processes(&self, counts: Counts) -> Vec<Process> {
         let mdms = self.of_kind(Kind::Mdm, counts.mdm);
         mdms.chain(self.of_kind(Kind::Sds, counts.sds)).chain(self.of_kind(Kind::Sdc, counts.sdc)).collect()
     }
 
-    /// Returns the console process, which the health checks of `up` do not include.
+    /// Returns the local cluster's web console, which the health checks of `pflex up` do not include.
     pub(super) fn console(&self) -> Process {
         self.process(Kind::Mgmt, 1)
     }
 
-    /// All processes and the console.
+    /// The local cluster's MDMs, servers and clients, and also its web console.
     pub(super) fn with_console(&self, counts: Counts) -> Vec<Process> {
         let mut processes = self.processes(counts);
         processes.push(self.console());
@@ -175,7 +173,7 @@ impl Layout {
         self.process_dir(process).join("data")
     }
 
-    /// A device of an SDS: a sparse file.
+    /// The path of the sparse file that serves as a device of a local cluster's storage server.
     pub(super) fn device_file(&self, process: Process, number: u32) -> PathBuf {
         self.process_dir(process).join(format!("device{number}"))
     }
@@ -185,7 +183,7 @@ impl Layout {
         self.process_dir(process).join("nbd.sock")
     }
 
-    /// The ports of a process, with what each is for.
+    /// The ports on which a local cluster's daemon listens, with what each is for.
     pub(super) fn ports(&self, process: Process) -> Vec<(&'static str, Endpoint)> {
         let spread: &[(&'static str, u16, u16)] = match process.kind {
             Kind::Mdm => &[("client API", 8001, 10), ("Raft", 8002, 10)],
@@ -197,19 +195,19 @@ impl Layout {
         spread.iter().map(|(plane, base, step)| (*plane, Endpoint::new(HOST, port(*base, *step)))).collect()
     }
 
-    /// Returns one port of a process. Panics if this kind of daemon has no such port.
+    /// Returns the named port of a local cluster's daemon. Panics if this kind of daemon has no such port.
     pub(super) fn port(&self, process: Process, plane: &str) -> Endpoint {
         let ports = self.ports(process);
         let found = ports.into_iter().find(|(name, _)| *name == plane);
         found.map(|(_, endpoint)| endpoint).expect("callers only request ports that this kind of daemon has")
     }
 
-    /// The client API of each MDM.
+    /// The client API address of each MDM of the local cluster.
     pub(super) fn mdm_members(&self, count: u32) -> Vec<Endpoint> {
         self.of_kind(Kind::Mdm, count).map(|process| self.port(process, "client API")).collect()
     }
 
-    /// The NBD URI of a volume at the first client.
+    /// The NBD URI at which the local cluster's first storage client exports a volume.
     pub(super) fn nbd_uri(&self, volume: &str) -> String {
         format!("nbd://{}/{volume}", self.port(self.process(Kind::Sdc, 1), "NBD"))
     }

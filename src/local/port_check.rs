@@ -17,10 +17,10 @@ use crate::error::{Exit, Failure};
 /// How long the kernel may take to release the ports of a killed process.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// `LISTEN` in `/proc/net/tcp`.
+/// The code of the TCP state `LISTEN` in `/proc/net/tcp`.
 const LISTEN_STATE: &str = "0A";
 
-/// Fails if the port is in use, naming the process that holds it if known.
+/// Fails if a port that a local cluster's daemon needs is in use, naming the process that holds it if known.
 pub(super) fn check_free(process: Process, plane: &str, endpoint: &Endpoint) -> Result<(), Failure> {
     let what = || format!("{process}: {plane} port {endpoint}");
     let address: SocketAddr = endpoint

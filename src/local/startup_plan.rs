@@ -1,4 +1,4 @@
-//! Computes what `up` starts, from its flags and the directory's existing cluster. Pure.
+//! Computes what `pflex up` starts, from its flags and the directory's existing cluster. Does no IO.
 
 use super::{
     cluster_file::ClusterFile,
@@ -11,9 +11,9 @@ use crate::{
 
 const DEFAULT_COUNTS: Counts = Counts { mdm: 3, sds: 3, sdc: 1 };
 const DEFAULT_DEVICE_SIZE_BYTES: u64 = 16 << 30;
-/// Smallest device that holds its journal and a useful volume.
+/// The smallest device size that `pflex up` accepts: room for the journal and a useful volume.
 const MIN_DEVICE_SIZE_BYTES: u64 = 1 << 30;
-/// Maximum devices per server; more serve no purpose on one machine.
+/// Maximum devices per server of a local cluster; more serve no purpose on one machine.
 const MAX_DEVICES: u32 = 16;
 
 /// The value of `--device-size`, rounded up to whole MiB. A size that is too small is left for [`plan`] to refuse.
@@ -41,7 +41,7 @@ pub(super) struct Plan {
     pub(super) counts: Counts,
     pub(super) port_offset: u16,
     pub(super) device_size_bytes: u64,
-    /// Devices per SDS.
+    /// The number of devices that each storage server has after this `pflex up`.
     pub(super) devices: u32,
 }
 

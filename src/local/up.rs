@@ -45,7 +45,7 @@ use crate::{
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Free space required for logs and metadata; device files are sparse and grow as they are written.
 const MIN_FREE_BYTES: u64 = 1 << 30;
-/// How often `--foreground` checks its processes.
+/// How often `pflex up --foreground` checks whether its daemons are still running.
 const FOREGROUND_PERIOD: Duration = Duration::from_secs(1);
 
 #[derive(clap::Args, Debug)]
@@ -147,11 +147,11 @@ struct Up {
     layout: Layout,
     plan: Plan,
     cluster_file: ClusterFile,
-    /// The directory had no cluster when this run began.
+    /// The directory had no cluster when this run of `pflex up` began.
     is_new: bool,
     /// The MDMs have formed a quorum, so the cluster's directory is kept even if a later step fails.
     has_quorum: bool,
-    /// Stopped processes that can be started.
+    /// The local cluster's stopped daemons that this `pflex up` can start.
     to_start: Vec<Process>,
     /// MDMs whose store was lost. They are not started, because with an empty store they could vote twice (S18).
     mdms_without_store: Vec<Process>,
@@ -245,7 +245,7 @@ impl Up {
         let known = |cluster_file: &ClusterFile, process: Process| complete && cluster_file.is_created(process);
         self.launch(Kind::Sds, known)?;
         self.launch(Kind::Sdc, known)?;
-        // An MDM whose store is lost is not started, so a majority must then suffice.
+        // `pflex up` does not start an MDM that lost its Raft store, so a majority of MDMs must then suffice.
         let whole = self.mdms_without_store.is_empty();
         let session = self.session.clone();
         let counts = self.plan.counts;
@@ -293,7 +293,7 @@ impl Up {
             match (whole, complete) {
                 (false, _) => Ok(()),
                 (true, false) => create_initial_objects::check_healthy(status),
-                // An existing cluster may have faults that `up` cannot fix.
+                // An existing cluster may have faults that `pflex up` cannot fix, so it need not be fully healthy.
                 (true, true) => create_initial_objects::check_own_health(status, &own, &undersized_pools),
             }
         };
@@ -335,7 +335,7 @@ impl Up {
         self.cluster_file.save(self.layout.dir())
     }
 
-    /// Creates the files of new daemons and the stores of new MDMs.
+    /// Creates the files of the daemons that `pflex up` adds, and the Raft stores of new MDMs.
     fn create_files(&mut self) -> Result<(), Failure> {
         self.cluster_file.save(self.layout.dir())?;
         for process in self.to_start.clone() {
@@ -358,7 +358,7 @@ impl Up {
         self.cluster_file.save(self.layout.dir())
     }
 
-    /// Starts those processes of a kind that are `wanted`.
+    /// Starts those of the local cluster's daemons of one kind that are `wanted`.
     fn launch(&mut self, kind: Kind, wanted: impl Fn(&ClusterFile, Process) -> bool) -> Result<(), Failure> {
         let of_kind = self.to_start.iter().filter(|process| process.kind == kind);
         for process in of_kind.filter(|process| wanted(&self.cluster_file, **process)) {
@@ -428,7 +428,7 @@ impl Up {
         if let Some(previous) = previous {
             eprintln!("the current context is now {name} (was {previous})");
         }
-        // Environment variables override the context and may point to another cluster.
+        // Environment variables override the current context, so later commands may contact another cluster.
         match Target::default().members(self.session.tls()) {
             Ok(chosen) if chosen.mdm.iter().any(|mdm| members.contains(mdm)) => {}
             Ok(_) | Err(_) => {
@@ -476,7 +476,7 @@ impl Up {
         output::print(&Document::One(record), format)
     }
 
-    /// Reports exiting daemons until a signal arrives, then stops the rest in order.
+    /// `pflex up --foreground`: reports exiting daemons until a signal arrives, then stops the rest in order.
     async fn run_foreground(&mut self, interrupted: &pflex_common::shutdown::Shutdown) -> Result<(), Failure> {
         let mut period = tokio::time::interval(FOREGROUND_PERIOD);
         loop {
@@ -538,7 +538,7 @@ fn lost_stores(layout: &Layout, lost: &[Process]) -> Failure {
     .remedy("put the store back, or replace the MDM with `pflex cluster replace-node`")
 }
 
-/// Fails if the file system is nearly full, before anything is written.
+/// Fails if the file system of a local cluster's directory is nearly full, before `pflex up` writes anything.
 fn check_space(layout: &Layout) -> Result<(), Failure> {
     let failed = |error: rustix::io::Errno| {
         Failure::io(format!("check the free space of {}", layout.dir().display()), error.into())

@@ -34,16 +34,15 @@ pub(crate) enum Format {
     Name,
 }
 
-/// A command's output.
+/// What a command prints, one object or a list, before it is rendered as a table, JSON or another format.
 #[derive(Debug)]
 pub(crate) enum Document {
-    /// Objects of one kind; the plural noun is used to report an empty list.
+    /// Command output that lists objects of one kind; the plural noun is used to report an empty list.
     List(&'static str, Vec<Record>),
-    /// One object.
     One(Record),
 }
 
-/// Prints to stdout. A closed pipe (`| head`) is not an error.
+/// Prints a command's output to stdout. A closed pipe (`| head`) is not an error.
 pub(crate) fn print(document: &Document, format: Format) -> Result<(), Failure> {
     if let (Document::List(noun, records), Format::Table | Format::Wide) = (document, format)
         && records.is_empty()

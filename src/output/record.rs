@@ -111,7 +111,7 @@ impl<T: Into<Value>> From<Option<T>> for Value {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Visibility {
     Always,
-    /// Shown for a single object and with `-o wide`, but not in a normal list.
+    /// An output field shown for a single object and with `-o wide`, but not in a normal list.
     Detail,
     Wide,
     Never,
@@ -168,7 +168,7 @@ impl Record {
         self
     }
 
-    /// Returns the fields shown as columns when several objects are listed.
+    /// Returns the fields of an output record that are table columns when a command lists several objects.
     pub(super) fn shown(&self, wide: bool) -> impl Iterator<Item = &Field> {
         self.fields.iter().filter(move |field| match field.show {
             Visibility::Always => true,
@@ -177,7 +177,7 @@ impl Record {
         })
     }
 
-    /// Returns the fields shown in the single-object view.
+    /// Returns the fields of an output record that are printed when a command shows a single object.
     pub(super) fn page(&self, wide: bool) -> impl Iterator<Item = &Field> {
         self.fields.iter().filter(move |field| match field.show {
             Visibility::Always | Visibility::Detail => true,

@@ -31,7 +31,7 @@ pub(super) fn install(file: &Path) -> Result<(), Failure> {
     for role in [Role::Sds, Role::Sdc, Role::Mgmt].into_iter().filter(|role| role.system_config().exists()) {
         let (settings, unit) = (Settings::read(role.as_str(), &role.system_config())?, role.unit());
         let Some(dir) = settings.tls_dir() else { continue };
-        // Mark renewal as due, so that the daemon gets a certificate from the new CA at once.
+        // Mark certificate renewal as due, so that the daemon gets a certificate from the restored MDM's CA at once.
         for (name, text) in [(RENEWAL_DUE, "0"), (CA_CERTIFICATE, &ca_pem)] {
             let path = dir.join(name);
             account.replace(&path, text).map_err(|error| Failure::io(format!("write {}", path.display()), error))?;

@@ -111,7 +111,7 @@ pub(crate) fn run(verb: Verb, options: &Options) -> Result<(), Failure> {
     set_up(role, &words, Some(&text_file_errors::secret(&join.join)?), options)
 }
 
-/// Validates the address before the join token is used up, and returns its flag.
+/// Validates the host address before the single-use join token is spent, and returns it as a daemon flag.
 fn address_flag(host: &str) -> Result<String, Failure> {
     let endpoint = Endpoint::new(host, 0);
     let foreign = || {
@@ -125,7 +125,7 @@ fn address_flag(host: &str) -> Result<String, Failure> {
     }
 }
 
-/// Validates a device path before the join token is used up, and returns its flag.
+/// Validates a device path before the single-use join token is spent, and returns it as a daemon flag.
 fn device_flag(path: PathBuf) -> Result<String, Failure> {
     let failed = |error| Failure::io(format!("--device {}", path.display()), error);
     let absolute = std::path::absolute(&path).map_err(failed)?;
@@ -173,7 +173,7 @@ fn enrol(role: Role, account: &Account, words: &[String], token: Option<&str>) -
     let output = account.run_as(&mut command).output().map_err(failed)?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     if output.status.success() {
-        // Omit the configuration's path from the child's output: the file is about to move.
+        // Omit the configuration file's path from the joining daemon's output: `pflex setup` is about to move the file.
         stderr.lines().for_each(|line| eprintln!("{}", line.split("; its configuration").next().unwrap_or(line)));
         return Ok(());
     }

@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout of one health probe: a daemon that waits for the cluster accepts the connection and does not answer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Enables and starts the unit, and waits until the daemon reports healthy.
+/// Enables and starts a daemon's systemd unit, and waits until the daemon reports healthy.
 pub(super) fn start(role: Role, settings: &Settings, timeout: Duration) -> Result<(), Failure> {
     let (unit, started) = (role.unit(), Instant::now());
     let failed = |exit, why: &str| {

@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-/// Timeout for a page to show something.
+/// How long a browser test waits for a web console page to show the expected content.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -28,14 +28,14 @@ impl Drop for Browser {
 }
 
 impl Browser {
-    /// Requires Debian's `chromium` and `chromium-driver`.
+    /// Starts a headless browser for a test. Requires Debian's `chromium` and `chromium-driver`.
     pub(crate) fn start() -> Self {
         let port = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port();
         let mut command = Command::new("chromedriver");
         command.arg(format!("--port={port}")).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let profile = tempfile::tempdir().expect("a temporary directory");
         let directory = format!("--user-data-dir={}", profile.path().display());
-        // Build `Self` right away, so that a later panic drops it and kills the driver.
+        // Build the `Browser` right after spawning chromedriver, so that a later panic drops it and kills the driver.
         let driver = command.spawn().expect("chromedriver runs; scripts/build/setup.sh installs it");
         let mut browser = Self { driver, session: String::new(), _profile: profile };
         // Chromium's sandbox does not work as root, which tests in containers run as. Only our own pages are loaded.
@@ -68,12 +68,12 @@ impl Browser {
         self.send_command("url", &json!({"url": url}));
     }
 
-    /// Runs a script in the page and returns what it returns.
+    /// Runs JavaScript in the test browser's current page and returns its result.
     pub(crate) fn script(&self, script: &str, arguments: &[&str]) -> Value {
         self.send_command("execute/sync", &json!({"script": script, "args": arguments}))
     }
 
-    /// Waits until the page shows this text, and returns how long that took.
+    /// Waits until the test browser's page shows this text, and returns how long that took.
     pub(crate) fn wait_for(&self, text: &str) -> Duration {
         self.wait(&format!("“{text}”"), "return document.body.innerText.includes(arguments[0])", text)
     }
@@ -82,7 +82,7 @@ impl Browser {
         self.wait(&format!("the end of “{text}”"), "return !document.body.innerText.includes(arguments[0])", text)
     }
 
-    /// Waits until an element matches this selector.
+    /// Waits until an element of the test browser's page matches this CSS selector.
     pub(crate) fn wait_for_element(&self, selector: &str) {
         self.wait(selector, "return document.querySelector(arguments[0]) !== null", selector);
     }
@@ -109,7 +109,7 @@ impl Browser {
         self.send_command(&format!("element/{element}/click"), &json!({}));
     }
 
-    /// Sets the viewport width in pixels. `None` restores the initial width.
+    /// Sets the test browser's viewport width in pixels. `None` restores the initial width.
     pub(crate) fn resize(&self, width: Option<u32>) {
         let (command, size) = match width {
             Some(width) => {
@@ -121,7 +121,7 @@ impl Browser {
         self.send_command("goog/cdp/execute", &json!({"cmd": command, "params": size}));
     }
 
-    /// Sets the preferred colour scheme, `light` or `dark`.
+    /// Sets the test browser's preferred color scheme, `light` or `dark`.
     pub(crate) fn set_theme(&self, theme: &str) {
         let features = json!({"features": [{"name": "prefers-color-scheme", "value": theme}]});
         self.send_command("goog/cdp/execute", &json!({"cmd": "Emulation.setEmulatedMedia", "params": features}));

@@ -10,16 +10,16 @@ use std::{
     path::Path,
 };
 
-/// How many bytes of memory or of a file are read at a time.
+/// How many bytes are read at a time when a test searches process memory or a file for a secret.
 const READ_SIZE: usize = 1 << 20;
 
-/// Returns the encodings of `bytes` to search for.
+/// Returns the forms, raw and hexadecimal, in which a test searches memory or files for `bytes`.
 pub(crate) fn encodings(bytes: &[u8]) -> Vec<Vec<u8>> {
     let lower: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     vec![bytes.to_vec(), lower.to_uppercase().into_bytes(), lower.into_bytes()]
 }
 
-/// Whether one of `forms` is in the process's memory.
+/// Whether one of the byte strings in `forms`, such as the encodings of a key, is in the process's memory.
 pub(crate) fn in_memory(pid: u32, forms: &[Vec<u8>]) -> bool {
     let memory = File::open(format!("/proc/{pid}/mem")).expect("permission to read a child's memory");
     let maps = fs::read_to_string(format!("/proc/{pid}/maps")).expect("the process is running");
@@ -57,7 +57,7 @@ fn scan_dir(dir: &Path, forms: &[Vec<u8>]) -> io::Result<bool> {
                 let mut read = |at, buffer: &mut [u8]| file.read_at(buffer, at).expect("the file is readable");
                 scan_range(0, length, forms, &mut read).1
             }
-            // Sockets and symlinks have no content.
+            // Sockets and symlinks have no content to search.
             _ => false,
         };
     }

@@ -1,4 +1,4 @@
-//! A data protocol client that sends arbitrary requests, one at a time.
+//! A test client for the servers' data protocol that sends arbitrary requests, one at a time.
 
 use std::{
     io::{Read as _, Write as _},
@@ -24,7 +24,7 @@ pub(crate) struct Forger {
 }
 
 impl Forger {
-    /// Connects to a device and performs the handshake as this client.
+    /// Connects to a storage server's device and performs the data protocol handshake under the given client id.
     pub(crate) fn connect(
         at: SocketAddr,
         cluster: ClusterId,

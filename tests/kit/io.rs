@@ -1,4 +1,4 @@
-//! Helpers that write to the volume that `up` creates, verify reads, and poll commands.
+//! Test helpers that write to the volume that `pflex up` creates, verify reads, and poll commands.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
@@ -35,7 +35,7 @@ pub(crate) fn expect_block(disk: &mut NbdClient, offset: u64, stamp: u64) {
     assert!(read == block(stamp), "the block at {offset} is not as it was written");
 }
 
-/// Writes one block in each of `chunks` chunks beyond the background writer's range.
+/// Writes data to verify later: one block in each of `chunks` chunks that the background writer never touches.
 pub(crate) fn write_static_data(disk: &mut NbdClient, chunks: u64) {
     for n in 0..chunks {
         disk.write(WRITER_RANGE + n * MIB, &block(n + 1), false).expect("the write succeeds");
@@ -64,7 +64,7 @@ fn write_until(stop: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
     }
 }
 
-/// Runs `what` with a background writer, which is stopped even if `what` panics.
+/// Runs `what` while a thread writes to the test volume; the thread is stopped even if `what` panics.
 pub(crate) fn under_io<T: Send>(cluster: &Cluster, what: impl FnOnce() -> T + Send) -> T {
     let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
     let result = std::thread::scope(|scope| {

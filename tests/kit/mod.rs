@@ -14,7 +14,7 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-/// Maximum attempts to find free ports.
+/// Maximum attempts to find a free port range for a test cluster.
 const MAX_PORT_ATTEMPTS: u16 = 50;
 
 pub(crate) struct Cluster {
@@ -22,7 +22,7 @@ pub(crate) struct Cluster {
     port_offset: u16,
 }
 
-/// A daemon started without `up`, and killed on drop.
+/// A daemon that a test started directly instead of through `pflex up`; killed on drop.
 pub(crate) struct Daemon(Child);
 
 impl Drop for Daemon {
@@ -38,7 +38,7 @@ impl Daemon {
     }
 }
 
-/// Ensures that no process outlives the test.
+/// Ensures that no daemon of the test cluster outlives the test.
 impl Drop for Cluster {
     fn drop(&mut self) {
         self.run("down --wipe --yes --timeout 5s --dir", &[&self.dir().display().to_string()]);
@@ -46,12 +46,12 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    /// Starts one MDM, two servers and one client, without a console.
+    /// Starts a test cluster of one MDM, two servers and one client, without a web console.
     pub(crate) fn start() -> Self {
         Self::start_with("--mdm 1 --sds 2 --sdc 1")
     }
 
-    /// Starts a cluster with these flags of `up`.
+    /// Starts a test cluster with these flags of `pflex up`.
     pub(crate) fn start_with(counts: &str) -> Self {
         Self::start_prepared(counts, |_, _| {})
     }
@@ -93,7 +93,7 @@ impl Cluster {
         command.stdin(Stdio::null()).output().expect("the binary runs")
     }
 
-    /// Runs a command that must exit with `status`, and returns its stdout.
+    /// Runs a `pflex` command on the test cluster, asserts that it exits with `status`, and returns its stdout.
     pub(crate) fn expect(&self, status: i32, words: &str) -> String {
         let output = self.run(words, &[]);
         let printed = String::from_utf8_lossy(&output.stdout);
@@ -123,12 +123,12 @@ impl Cluster {
         std::fs::read_to_string(self.dir().join(process).join("pid")).ok()?.trim().parse().ok()
     }
 
-    /// Returns the address of a default port, shifted by this cluster's offset.
+    /// Returns the address of a default port, shifted by this test cluster's port offset.
     pub(crate) fn at(&self, port: u16) -> std::net::SocketAddr {
         ([127, 0, 0, 1], port + self.port_offset).into()
     }
 
-    /// The output of a command that must succeed, as JSON.
+    /// Runs a `pflex` command that must succeed on the test cluster, and parses its output as JSON.
     pub(crate) fn json(&self, words: &str) -> serde_json::Value {
         serde_json::from_str(&self.expect(0, words)).expect("JSON")
     }
@@ -152,7 +152,7 @@ impl Cluster {
         row["registrations"].as_u64().expect("a number")
     }
 
-    /// Starts a daemon without `up`, as an operator would.
+    /// Starts one daemon of the test cluster directly, as an operator would, instead of through `pflex up`.
     pub(crate) fn start_daemon(&self, process: &str) -> Daemon {
         let config = self.dir().join(process).join("config.toml");
         let kind = process.trim_end_matches(|c: char| c.is_ascii_digit());

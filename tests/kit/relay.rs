@@ -22,7 +22,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// The largest write that the relay forwards while it simulates the loss of large packets.
 const SMALL_PACKET: usize = 1_400;
 
-/// The faults currently injected into the link.
+/// The network faults that a test's TCP relay currently injects.
 #[derive(Default)]
 struct Faults {
     drops_all: AtomicBool,
@@ -38,12 +38,12 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    /// Relays from a free port to `target`.
+    /// Starts a fault-injecting TCP relay from a free port to `target`.
     pub(crate) fn to(target: SocketAddr, rewrites: Vec<(SocketAddr, SocketAddr)>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let relay =
             Self { address: listener.local_addr().expect("the listener has an address"), faults: Arc::default() };
-        // In replies, the target's own address is replaced with the relay's, too.
+        // In replies, also replace the target's own address with the relay's, so that callers keep using the relay.
         let rewrites = rewrites.into_iter().chain([(target, relay.address)]);
         let rewrites: AddressRewrites =
             Arc::new(rewrites.map(|(from, to)| (from.to_string(), to.to_string())).collect());
@@ -70,7 +70,7 @@ impl Relay {
         self.address
     }
 
-    /// Stops forwarding, or resumes it with the data that was held back.
+    /// Makes the relay stop forwarding, as in a network partition, or resume with the data that it held back.
     pub(crate) fn drop_all_packets(&self, drops: bool) {
         self.faults.drops_all.store(drops, Ordering::Relaxed);
     }
@@ -81,7 +81,7 @@ impl Relay {
     }
 }
 
-/// Forwards bytes in one direction until either side closes.
+/// Forwards one direction of a relayed TCP connection until either side closes.
 fn pump(mut from: TcpStream, mut to: TcpStream, faults: &Faults, rewrites: &AddressRewrites) {
     drop(from.set_read_timeout(Some(PAUSE)));
     drop(to.set_nodelay(true));
@@ -115,7 +115,7 @@ fn pump(mut from: TcpStream, mut to: TcpStream, faults: &Faults, rewrites: &Addr
     drop(from.shutdown(std::net::Shutdown::Both));
 }
 
-/// Returns the length of the suffix of `bytes` that could be the start of an address.
+/// Returns the length of the suffix of `bytes` that could be the start of an address that the relay rewrites.
 fn partial_address_len(bytes: &[u8], rewrites: &AddressRewrites) -> usize {
     let longest = |(from, _): &(String, String)| {
         (1..from.len().min(bytes.len() + 1)).rev().find(|length| bytes.ends_with(&from.as_bytes()[..*length]))

@@ -50,7 +50,7 @@ fn two_clients_in_one_process_use_their_own_cluster_and_certificate() {
     let ports = clusters.each_ref().map(management_port);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     for (own, (_, dir)) in clients.iter().enumerate() {
-        // Without loopback trust, local connections use TLS too.
+        // This TLS context does not exempt loopback, so local connections use TLS too.
         let tls = TlsContext::new(DataPlaneMode::Auto, false);
         tls.trust_ca(dir).unwrap();
         runtime.block_on(fetch_page(&ports[own], "/health", &tls)).unwrap();

@@ -46,7 +46,7 @@ impl Console {
         answer.unwrap().body_mut().read_to_string().unwrap()
     }
 
-    /// Submits a form, and returns the page that follows.
+    /// Submits a form of the web console, and returns the page that follows.
     fn submit(&self, action: &str, fields: &str) -> String {
         let page = self.page();
         let csrf = page.split("name=\"csrf\" value=\"").nth(1).unwrap().split('"').next().unwrap();
@@ -56,7 +56,7 @@ impl Console {
         if answer.status() == 303 { self.page() } else { answer.body_mut().read_to_string().unwrap() }
     }
 
-    /// Access, IOPS limit and bandwidth limit of the first mapping of `demo`.
+    /// The access mode, IOPS limit and bandwidth limit of volume `demo`'s first mapping, per the PowerFlex REST API.
     fn mapping(gateway: &Gateway) -> Value {
         let volume = gateway.object("Volume", &gateway.ids("Volume")[0]);
         let mapping = &volume["mappedSdcInfo"][0];

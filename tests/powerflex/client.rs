@@ -70,7 +70,7 @@ impl Gateway {
         (status, value)
     }
 
-    /// Calls the console's own API, and returns the body whatever the status.
+    /// Calls the web console's own API, not the PowerFlex one, and returns the body whatever the status.
     pub(crate) fn send_to_console(&self, key: &str, path: &str, body: Option<&Value>) -> Value {
         let (url, bearer) = (format!("https://{}/api/v1/{path}", self.cluster.at(5000)), format!("Bearer {key}"));
         let answer = match body {

@@ -26,7 +26,7 @@ fn run(script: &str) {
     assert!(output.status.success() && stdout.ends_with("passed\n"), "{stdout}{stderr}");
 }
 
-/// `make setup` unpacks nginx into the cache.
+/// Returns `PATH` extended with the cache directory into which `make setup` unpacks nginx.
 fn path_with_nginx() -> String {
     let cache = var("XDG_CACHE_HOME").unwrap_or_else(|_| var("HOME").unwrap_or_default() + "/.cache");
     format!("{}:/usr/sbin:{cache}/pflex/nginx/usr/sbin", var("PATH").unwrap())

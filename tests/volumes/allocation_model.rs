@@ -9,7 +9,7 @@ use crate::kit::io::{BLOCK, MIB};
 
 pub(crate) const BLOCKS_PER_CHUNK: u64 = MIB / BLOCK;
 
-/// The blocks that one snapshot, or the live volume, stores for one chunk.
+/// In the test's space model, the blocks that one snapshot, or the live volume, stores for one chunk.
 #[derive(Clone, Debug, Default)]
 struct Part {
     data: BTreeSet<u64>,
@@ -84,7 +84,7 @@ impl Chain {
         self.snapshots.remove(snapshot)
     }
 
-    /// Drops trim markers that hide no older data, and chunks without blocks.
+    /// Drops from the space model the trim markers that hide no older data, and chunks without blocks.
     fn prune(&mut self) {
         let mut below: BTreeSet<u64> = BTreeSet::new();
         for layer in &mut self.layers {

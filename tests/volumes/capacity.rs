@@ -50,7 +50,7 @@ fn capacity_figures_agree_with_the_model() {
     });
     figures_agree(&cluster, &chains, true);
 
-    // The third replica stays on the devices for a minute, but does not count as used.
+    // After a pool goes from three copies to two, the third stays on disk for a minute but does not count as used.
     cluster.expect(0, "pool set-copies a 3 --wait --timeout 2m");
     cluster.expect(0, "pool set-copies a 2 --yes");
     figures_agree(&cluster, &chains, true);

@@ -10,7 +10,7 @@ use rand::{RngExt as _, rngs::StdRng, seq::IteratorRandom as _};
 
 use crate::kit::io::BLOCK;
 
-/// The maximum size of a volume: three chunks.
+/// The maximum size of a volume in the randomized tests: three chunks.
 pub(crate) const MAX_BLOCKS: u64 = 768;
 /// The model creates no more snapshots or clones once it has this many volumes and snapshots.
 const MAX_VOLUMES: usize = 9;
@@ -41,7 +41,7 @@ pub(crate) fn blocks_held(volumes: &[&Volume]) -> u64 {
 
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
-    /// Writes blocks filled with the pattern for `stamp`; stamp 0 trims them instead.
+    /// A test step that writes blocks with a pattern derived from the number `stamp`; 0 trims them instead.
     Write {
         volume: String,
         first: u64,

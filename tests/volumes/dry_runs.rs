@@ -75,12 +75,12 @@ fn a_dry_run_ends_as_the_real_command_does() {
         run_dry_then_real(&cluster, status, words, "--yes");
     }
     run_dry_then_real(&cluster, 4, "cluster end-recovery", "");
-    // This address belongs to the only MDM, which is not MDM 2.
+    // Adding MDM 2 must be refused: this address belongs to the existing MDM, which has another id.
     run_dry_then_real(&cluster, 4, &format!("cluster add-node 2 {}", cluster.at(8001)), "");
     run_dry_then_real(&cluster, 3, &format!("cluster replace-node 7 2 {}", cluster.at(8001)), "");
     run_dry_then_real(&cluster, 0, "pool rebalance default", "");
 
-    // Even without a leader, an existing store blocks a restore.
+    // Even without a leader, an MDM's existing Raft store blocks a restore from a metadata backup.
     let backup = cluster.dir().join("backup").display().to_string();
     cluster.expect(0, &format!("cluster backup {backup}"));
     cluster.kill("mdm1");

@@ -1,4 +1,4 @@
-//! Exports and imports that are long, run concurrently, or are killed.
+//! Tests of volume exports and imports that are long, run concurrently, or are killed.
 
 use std::{
     fs,
@@ -55,7 +55,7 @@ impl Running {
         kill_process(Pid::from_child(&self.0), signal).unwrap();
     }
 
-    /// Lets the command run to its end, and returns whether it succeeded.
+    /// Lets the background `pflex` export or import run to its end, and returns whether it succeeded.
     fn finish(mut self) -> bool {
         drop(self.0.stdin.take());
         std::io::copy(self.0.stdout.as_mut().unwrap(), &mut std::io::sink()).unwrap();

@@ -20,7 +20,7 @@ mod size_and_time_input;
 use kit::{Cluster, io::disk_of, stderr};
 use pflex_jepsen::nbd::NbdClient;
 
-/// Maps a volume or snapshot, and opens it.
+/// Maps a volume or snapshot to the test cluster's client, and opens it over NBD.
 fn attach(cluster: &Cluster, name: &str) -> NbdClient {
     cluster.expect(0, &format!("volume map {name} sdc1 --wait --timeout 2m"));
     disk_of(cluster, name)

@@ -139,7 +139,7 @@ fn write(cluster: &Cluster, model: &Model, step: &Step) {
     }
 }
 
-/// Describes the first block of each volume that differs from the model.
+/// Compares each volume with the test's model of its content, and describes the first block that differs.
 pub(crate) fn differences(cluster: &Cluster, model: &Model) -> Vec<String> {
     let names = cluster.expect(0, "volume list -o name") + &cluster.expect(0, "snapshot list -o name");
     assert_eq!(names.lines().collect::<BTreeSet<_>>(), model.0.keys().map(String::as_str).chain(["demo"]).collect());

@@ -21,7 +21,7 @@ use crate::{
 
 const SMALL: &str = "--mdm 1 --sds 1 --sdc 1";
 
-/// An MDM whose wall clock is ahead.
+/// An MDM process whose wall clock is set ahead, so that scheduled snapshots become due.
 struct LateMdm(Child);
 
 impl LateMdm {

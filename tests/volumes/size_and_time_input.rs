@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::kit::{Cluster, io::eventually, stderr};
 
-/// The JSON output and the messages of a command that must succeed.
+/// Runs a `pflex` command that must succeed, and returns its JSON output and its messages on stderr.
 #[track_caller]
 fn run(cluster: &Cluster, words: &str) -> (Value, String) {
     let output = cluster.run(words, &["-o", "json"]);
@@ -49,7 +49,7 @@ fn the_console_reads_the_same_units_and_its_key_as_an_editor_saved_it() {
     let cluster = Cluster::start();
     let key = cluster.expect(0, "key create automation --role admin -o name");
     let (config, key_file) = (cluster.dir().join("mgmt1/config.toml"), cluster.dir().join("key"));
-    // UTF-16 with a byte-order mark and CRLF, as PowerShell's `>` writes it.
+    // Save the key file as UTF-16 with a byte-order mark and CRLF, as PowerShell's `>` writes it.
     std::fs::write(&key_file, &encodings(&key)[3]).unwrap();
     std::fs::set_permissions(&key_file, std::fs::Permissions::from_mode(0o600)).unwrap();
     let (mdm, listen, dir) = (cluster.at(8001), cluster.at(5000), cluster.dir().join("mgmt1"));

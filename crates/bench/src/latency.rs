@@ -33,7 +33,7 @@ impl Latencies {
         })
     }
 
-    /// Returns a percentile. The samples must be sorted.
+    /// Returns a percentile of the latency samples, which must already be sorted.
     fn percentile(&self, percent: usize) -> Option<u32> {
         self.0.get((self.0.len() * percent / 100).min(self.0.len().saturating_sub(1))).copied()
     }

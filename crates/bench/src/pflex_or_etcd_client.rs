@@ -58,7 +58,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Performs one write, retrying until it is acknowledged.
+    /// Performs one benchmark write on the MDM or etcd, retrying until it is acknowledged.
     pub(crate) async fn write(&mut self) -> anyhow::Result<()> {
         match self {
             Self::Pflex { client, names, turn } => {
@@ -101,7 +101,7 @@ impl Client {
         }
     }
 
-    /// Performs one linearizable read, retrying until it is answered.
+    /// Performs one linearizable benchmark read on the MDM or etcd, retrying until it is answered.
     pub(crate) async fn read(&mut self) -> anyhow::Result<()> {
         match self {
             Self::Pflex { client, names, turn } => {

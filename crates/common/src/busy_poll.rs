@@ -29,7 +29,7 @@ const MAX_MISSES: u8 = 3;
 /// The busy-polling state of one NBD connection or one thread that calls the library.
 #[derive(Clone, Copy, Debug)]
 pub struct BusyPoll {
-    /// Maximum polling time per wait; zero disables polling.
+    /// Maximum time to busy-poll for IO before sleeping; zero disables busy polling.
     max: Duration,
     waiting_since: Option<MonotonicTime>,
     misses: u8,
@@ -42,7 +42,7 @@ impl BusyPoll {
         Self { max, waiting_since: None, misses: 0, yields: Yields::default() }
     }
 
-    /// Returns whether polling is enabled.
+    /// Returns whether the thread busy-polls for IO before it sleeps.
     pub fn is_enabled(&self) -> bool {
         !self.max.is_zero()
     }
@@ -54,14 +54,14 @@ impl BusyPoll {
         self.misses < MAX_MISSES && now.since(since) < self.max && self.yields.may_yield(now)
     }
 
-    /// Records that work arrived, ending the current wait.
+    /// Records that IO work arrived, which ends the current busy-polling or sleeping wait.
     pub fn record_work(&mut self, now: MonotonicTime) {
         if let Some(since) = self.waiting_since.take() {
             self.misses = if now.since(since) <= self.max { 0 } else { MAX_MISSES.min(self.misses + 1) };
         }
     }
 
-    /// Yields the CPU between two polls.
+    /// Yields the CPU to other threads between two rounds of busy polling.
     pub fn yield_cpu(&mut self) {
         self.yields.yield_cpu();
     }
@@ -81,12 +81,12 @@ pub struct Yields {
 }
 
 impl Yields {
-    /// Returns whether `YIELD_PAUSE` has passed since the last long yield.
+    /// Returns whether a busy-polling thread may yield the CPU again: `YIELD_PAUSE` after its last slow yield.
     pub fn may_yield(&self, now: MonotonicTime) -> bool {
         self.last_long.is_none_or(|at| now.since(at) >= YIELD_PAUSE)
     }
 
-    /// Yields the CPU if [`Self::may_yield`].
+    /// Yields the busy-polling thread's CPU, unless a recent yield took long ([`Self::may_yield`]).
     pub fn yield_cpu(&mut self) {
         let before = MonotonicTime::now();
         if self.may_yield(before) {

@@ -16,18 +16,18 @@ const SCHEME: &str = "pflex://";
 /// The role of a process in its cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum ProcessRole {
-    /// Metadata manager.
+    /// The certificate role of a metadata manager.
     Mdm,
-    /// Storage data server.
+    /// The certificate role of a storage server.
     Sds,
-    /// Storage data client.
+    /// The certificate role of a storage client.
     Sdc,
     /// Management console. Its process id is the id of the join token that it joined with.
     Mgmt,
 }
 
 impl ProcessRole {
-    /// Returns the number under which this role is stored; these values must never change.
+    /// Returns the number under which this process role is stored; these values must never change.
     pub const fn code(self) -> u32 {
         match self {
             Self::Mdm => 1,
@@ -37,7 +37,7 @@ impl ProcessRole {
         }
     }
 
-    /// Returns the role for a persisted code, or `None` if the code is unknown.
+    /// Returns the process role for a persisted code, or `None` if the code is unknown.
     pub const fn from_code(code: u32) -> Option<Self> {
         match code {
             1 => Some(Self::Mdm),
@@ -48,7 +48,7 @@ impl ProcessRole {
         }
     }
 
-    /// Returns the role's spelling in commands and certificates.
+    /// Returns the process role's spelling in commands and certificates.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Mdm => "mdm",
@@ -65,7 +65,7 @@ impl fmt::Display for ProcessRole {
     }
 }
 
-/// An unknown role name.
+/// The error for text that names no process role (MDM, SDS, SDC or console).
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("unknown role `{0}`; expected one of mdm, sds, sdc, mgmt")]
 pub struct ParseRoleError(String);
@@ -82,11 +82,11 @@ impl FromStr for ProcessRole {
 /// A process of a cluster, as its certificate names it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct ProcessIdentity {
-    /// The cluster that the process belongs to.
+    /// The cluster that the certificate's holder belongs to.
     pub cluster: ClusterId,
-    /// The process's role.
+    /// The role of the certificate's holder: MDM, SDS, SDC or console.
     pub role: ProcessRole,
-    /// The process's id within its role; unlike a name, it never changes.
+    /// The id of the certificate's holder within its role; unlike a name, it never changes.
     pub id: u64,
 }
 
@@ -138,11 +138,11 @@ pub(crate) fn has_unknown_identity(certificate: &CertificateDer<'_>) -> bool {
 pub struct LeafCertificate {
     /// The process that the certificate names; `None` for a certificate from the operator's own CA.
     pub identity: Option<ProcessIdentity>,
-    /// Start of the validity period, in milliseconds since 1970.
+    /// Start of the certificate's validity period, in milliseconds since 1970.
     pub not_before_ms: u64,
-    /// End of the validity period, in milliseconds since 1970.
+    /// End of the certificate's validity period, in milliseconds since 1970.
     pub not_after_ms: u64,
-    /// The raw public key.
+    /// The raw public key in the certificate.
     pub public_key: Vec<u8>,
     /// The DNS names and IP addresses in the certificate.
     pub hosts: Vec<String>,
@@ -164,7 +164,7 @@ impl LeafCertificate {
         })
     }
 
-    /// Whether this wall-clock time is within the validity period.
+    /// Whether this wall-clock time is within the certificate's validity period.
     pub const fn is_valid_at(&self, now_ms: u64) -> bool {
         self.not_before_ms <= now_ms && now_ms <= self.not_after_ms
     }

@@ -22,7 +22,7 @@ impl DurableError {
         move |source| Self { what, path: path.to_owned(), source }
     }
 
-    /// The system's error.
+    /// The operating system's error that kept the file from being made durable.
     pub const fn io(&self) -> &io::Error {
         &self.source
     }
@@ -31,7 +31,7 @@ impl DurableError {
 /// The size of a file system, and how much of it any user may still write.
 #[derive(Clone, Copy, Debug)]
 pub struct FileSystemSpace {
-    /// Free space, without the blocks that are reserved for root.
+    /// The file system's free space, without the blocks that are reserved for root.
     pub free_bytes: u64,
     /// The size of the file system; 0 if it reports none.
     pub total_bytes: u64,

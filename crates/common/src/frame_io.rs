@@ -21,10 +21,10 @@ const MIN_READ_SIZE: usize = 16 << 10;
 /// A payload that spans several reads is aligned to this, so that it can be written to disk without a copy.
 const PAGE_SIZE: usize = 4096;
 
-/// Why reading a frame failed.
+/// Why reading a data-protocol frame from a connection failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FramesError {
-    /// The socket failed.
+    /// The socket failed while a frame was being read.
     #[error("connection lost")]
     Io(#[from] io::Error),
     /// The stream violates the framing protocol.
@@ -35,16 +35,16 @@ pub enum FramesError {
     Truncated,
 }
 
-/// One received frame. Body and payload share the reader's buffer.
+/// One received frame of the data protocol. Body and payload share the reader's buffer.
 #[derive(Clone, Debug)]
 pub struct Frame {
     /// The frame's header, validated.
     pub header: FrameHeader,
     /// The header bytes as received, which the frame's MAC covers.
     raw_header: [u8; HEADER_SIZE],
-    /// The sender's trace context, if any.
+    /// The distributed-tracing context that the frame's sender attached, if any.
     pub trace: Option<Context>,
-    /// The encoded message, checksum verified.
+    /// The frame's encoded message, with its checksum verified.
     pub body: Bytes,
     /// The raw bytes after the frame's body, such as block data.
     pub payload: Bytes,
@@ -73,22 +73,22 @@ pub struct FrameReader<R> {
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
-    /// Creates a reader; `stream` must be at a frame boundary.
+    /// Creates a frame reader; `stream` must be at a frame boundary.
     pub fn new(stream: R) -> Self {
         Self { stream, buffer: BytesMut::with_capacity(READ_SIZE) }
     }
 
-    /// Creates a reader that starts with the already read bytes in `buffered`.
+    /// Creates a frame reader that starts with the already read bytes in `buffered`.
     pub const fn with_buffered(stream: R, buffered: BytesMut) -> Self {
         Self { stream, buffer: buffered }
     }
 
-    /// Returns the underlying stream, for writing to it.
+    /// Returns the stream that frames are read from, for writing to it.
     pub const fn stream_mut(&mut self) -> &mut R {
         &mut self.stream
     }
 
-    /// Returns the stream and any buffered, unconsumed bytes.
+    /// Dissolves the frame reader into its stream and any buffered, unconsumed bytes.
     pub fn into_parts(self) -> (R, BytesMut) {
         (self.stream, self.buffer)
     }
@@ -176,7 +176,7 @@ const MAX_SLICES: usize = 64;
 const COPY_LIMIT: usize = 512;
 
 impl FrameQueue {
-    /// Queues a frame without a MAC.
+    /// Queues a frame for sending, without a message authentication code (MAC).
     pub fn push(&mut self, kind: FrameKind, request_id: u64, message: &impl Wire, payload: Bytes) {
         self.push_traced(kind, request_id, None, message, payload);
     }
@@ -214,12 +214,12 @@ impl FrameQueue {
         }
     }
 
-    /// Returns the number of unsent bytes, which the caller must bound.
+    /// Returns the bytes of queued frames that are not yet sent, which the caller must bound.
     pub const fn waiting_bytes(&self) -> usize {
         self.waiting_bytes
     }
 
-    /// Whether there is nothing to send.
+    /// Whether no frames are waiting to be sent.
     pub const fn is_empty(&self) -> bool {
         self.waiting_bytes == 0
     }

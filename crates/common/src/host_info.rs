@@ -9,7 +9,7 @@ use pflex_proto::pb::{HostInfo, Metric};
 /// Strings that describe the host are truncated to this many bytes.
 const MAX_BYTES: usize = 128;
 
-/// The machine, as Linux describes it.
+/// Returns a description of the host that this process runs on, read from Linux.
 pub fn info() -> HostInfo {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     HostInfo {
@@ -31,9 +31,9 @@ pub fn name() -> String {
 /// The resource usage of this process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Usage {
-    /// Memory in use; 0 if that cannot be read.
+    /// The memory that this process uses; 0 if that cannot be read.
     pub memory_bytes: u64,
-    /// The number of threads; 0 if that cannot be read.
+    /// The number of this process's threads; 0 if that cannot be read.
     pub threads: u64,
 }
 
@@ -43,7 +43,7 @@ pub fn usage() -> Usage {
     Usage { memory_bytes: kilobytes(&status, "VmRSS:"), threads: number(&status, "Threads:") }
 }
 
-/// What a process reports of itself with every heartbeat.
+/// Returns the resource usage metrics that a process sends to the MDM with every heartbeat.
 pub fn process_metrics() -> Vec<Metric> {
     let Usage { memory_bytes, .. } = usage();
     if memory_bytes == 0 {

@@ -11,7 +11,7 @@ use time::OffsetDateTime;
 pub struct MonotonicTime(Duration);
 
 impl MonotonicTime {
-    /// Returns the current time.
+    /// Returns the current time of the monotonic clock.
     pub fn now() -> Self {
         let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
         let seconds = u64::try_from(time.tv_sec).expect("time since boot is not negative");
@@ -19,7 +19,7 @@ impl MonotonicTime {
         Self(Duration::new(seconds, nanoseconds))
     }
 
-    /// Creates an arbitrary time, for tests and simulation.
+    /// Creates an arbitrary monotonic time, for tests and simulation.
     pub const fn from_start(since: Duration) -> Self {
         Self(since)
     }
@@ -29,7 +29,7 @@ impl MonotonicTime {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// Returns the time since boot.
+    /// Returns this monotonic time as a duration since the host booted.
     pub const fn since_boot(self) -> Duration {
         self.0
     }

@@ -9,12 +9,12 @@ use tokio_util::sync::CancellationToken;
 
 static LISTENING: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
 
-/// Called by a daemon once it holds its ports. Further calls change nothing.
+/// Signals that this daemon has bound its ports. Further calls change nothing.
 pub fn announce_listening() {
     LISTENING.cancel();
 }
 
-/// Waits for [`announce_listening`]. Cancel-safe.
+/// Waits until this daemon has bound its ports ([`announce_listening`]). Cancel-safe.
 pub async fn listening() {
     LISTENING.cancelled().await;
 }

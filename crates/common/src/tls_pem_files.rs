@@ -18,44 +18,44 @@ use rustls::{
 
 use crate::input::text_file;
 
-/// The CA certificate file.
+/// The name of the CA certificate's file in a TLS certificate directory.
 pub const CA_CERTIFICATE: &str = "ca-cert.pem";
-/// The file of the server's certificate.
+/// The name of the server certificate's file in a TLS certificate directory.
 pub const SERVER_CERTIFICATE: &str = "server-cert.pem";
-/// The file of the server's private key.
+/// The name of the server's private key file in a TLS certificate directory.
 pub const SERVER_KEY: &str = "server-key.pem";
 
 /// Failure to load a TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A PEM file is missing or malformed.
+    /// A TLS certificate or key file is missing or is not valid PEM.
     #[error("cannot read {path}: {source}")]
     File {
-        /// The path of the PEM file.
+        /// The TLS certificate or key file that is missing or malformed.
         path: PathBuf,
-        /// The underlying error.
+        /// The PEM parser's error for the TLS certificate or key file.
         source: pem::Error,
     },
-    /// A file that cannot be read.
+    /// A TLS certificate or key file cannot be read.
     #[error("cannot read {path}: {source}")]
     Read {
-        /// The path of the PEM file.
+        /// The TLS certificate or key file that cannot be read.
         path: PathBuf,
-        /// The underlying error.
+        /// The operating system's error from reading the TLS certificate or key file.
         source: std::io::Error,
     },
-    /// A file contains no certificate.
+    /// A PEM file of the TLS configuration contains no certificate.
     #[error("{path} contains no certificate")]
     Empty {
-        /// The path of the PEM file.
+        /// The PEM file that contains no certificate.
         path: PathBuf,
     },
     /// A certificate is not usable as a CA.
     #[error("{path} is not a valid CA certificate: {source}")]
     InvalidCa {
-        /// The path of the CA file.
+        /// The file with the certificate that is not usable as a CA.
         path: PathBuf,
-        /// The underlying error.
+        /// Why rustls rejected the CA certificate.
         source: rustls::Error,
     },
     /// The client certificate verifier cannot be built.
@@ -64,19 +64,19 @@ pub enum TlsError {
     /// The certificate and key do not match, or use an unsupported algorithm.
     #[error("the certificate and key in {dir} cannot be used: {source}")]
     KeyPair {
-        /// The certificate directory.
+        /// The directory with the unusable TLS certificate and key.
         dir: PathBuf,
-        /// The underlying error.
+        /// Why rustls rejected the certificate and key.
         source: rustls::Error,
     },
 }
 
-/// The client certificate policy.
+/// Whether a TLS server requires, accepts or does not request client certificates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClientCertificates {
-    /// A certificate signed by the CA is required.
+    /// TLS clients must present a certificate signed by the CA.
     Required,
-    /// A certificate is optional, but one from another CA is rejected.
+    /// TLS clients need not present a certificate, but one from another CA is rejected.
     Optional,
     /// No certificate is requested: traffic is encrypted, but clients are not authenticated.
     NotRequested,

@@ -31,46 +31,46 @@ const CLIENT_KEY_BYTES: usize = 32;
 /// Associated data for domain separation: nothing else sealed with this key can pass as a volume key.
 const PURPOSE: &[u8] = b"pflex volume key 1";
 
-/// A volume's data key, zeroed on drop.
+/// The key that encrypts a volume's data, zeroed on drop.
 pub type VolumeKey = Zeroizing<[u8; VOLUME_KEY_BYTES]>;
 
-/// Failure to load, generate or unwrap a key.
+/// Failure to load, generate or unwrap a key for volume encryption.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    /// The file cannot be read.
+    /// The client's file of volume encryption wrapping keys cannot be read.
     #[error("cannot read the volume key file {path}: {source}")]
     File {
-        /// The key file.
+        /// The file of volume encryption wrapping keys that cannot be read.
         path: PathBuf,
-        /// The underlying error.
+        /// The operating system's error from reading the file of volume encryption wrapping keys.
         source: io::Error,
     },
-    /// The file is accessible to users other than its owner.
+    /// The file of volume encryption wrapping keys is accessible to users other than its owner.
     #[error("{path} has mode {mode:o}, so others can read it; run `chmod 600 {path}`")]
     Mode {
-        /// The key file.
+        /// The file of volume encryption wrapping keys whose permissions are too open.
         path: PathBuf,
-        /// The key file's permissions.
+        /// The overly open permission bits of the file of volume encryption wrapping keys.
         mode: u32,
     },
-    /// A line is not a valid key, or the file has no key.
+    /// The file of volume encryption wrapping keys has an invalid line, or no key at all.
     #[error("{path}, line {line}: invalid key; a key has 64 hexadecimal digits, as from `openssl rand -hex 32`")]
     Malformed {
-        /// The key file.
+        /// The malformed file of volume encryption wrapping keys.
         path: PathBuf,
-        /// The number of the first invalid line, from 1.
+        /// The number, from 1, of the first invalid line in the file of volume encryption wrapping keys.
         line: usize,
     },
-    /// The key file has more than [`MAX_KEYS`] keys.
+    /// The file of volume encryption wrapping keys has more than [`MAX_KEYS`] keys.
     #[error("{path} has more than {MAX_KEYS} keys; remove those that no volume uses")]
     TooMany {
-        /// The key file.
+        /// The file of volume encryption wrapping keys that has too many keys.
         path: PathBuf,
     },
-    /// The volume key was wrapped with a different client key.
+    /// The volume's encryption key cannot be unwrapped, because it was wrapped with a different client key.
     #[error("the volume's {WRONG_KEY}")]
     WrongKey,
-    /// The system's random number generator failed.
+    /// The system's random number generator failed during key generation or wrapping.
     #[error("the system's random number generator failed")]
     Random,
 }
@@ -80,7 +80,7 @@ pub fn is_key_refusal(text: &str) -> bool {
     text.contains(NO_KEY) || text.contains(WRONG_KEY)
 }
 
-/// The wrapping keys of a key file, in file order.
+/// The keys with which a client wraps volume encryption keys, in the order of its key file.
 #[derive(Debug, Default)]
 pub struct KeyRing(Vec<ClientKey>);
 
@@ -112,7 +112,7 @@ impl KeyRing {
         }
     }
 
-    /// Appends the keys of another key file.
+    /// Appends the wrapping keys of another key file to this key ring.
     pub fn append(&mut self, other: Self) {
         self.0.extend(other.0);
     }
@@ -130,7 +130,7 @@ impl KeyRing {
         self.0.iter().find_map(|key| key.unwrap(wrapped).ok()).ok_or(KeyError::WrongKey)
     }
 
-    /// The [`ClientKey::fingerprint`] of each key.
+    /// The [`ClientKey::fingerprint`] of each wrapping key in this key ring.
     pub fn fingerprints(&self) -> Vec<u64> {
         self.0.iter().map(ClientKey::fingerprint).collect()
     }
@@ -170,7 +170,7 @@ impl ClientKey {
         Some(Self { key: LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &*key).ok()?), fingerprint })
     }
 
-    /// Returns a hash that tells keys apart without revealing them.
+    /// Returns a hash that tells a client's wrapping keys apart without revealing them.
     pub const fn fingerprint(&self) -> u64 {
         self.fingerprint
     }

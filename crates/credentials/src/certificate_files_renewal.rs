@@ -42,7 +42,7 @@ const TICK: Duration = Duration::from_secs(5);
 const RETRY_REISSUE: Duration = Duration::from_secs(5);
 /// Maximum sleep between renewal checks, since the wall clock may be changed.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(600);
-/// Retry interval after a failed renewal; a third of the certificate's lifetime remains.
+/// Retry interval after a failed certificate renewal; a third of the certificate's lifetime remains.
 const RETRY: Duration = Duration::from_secs(60);
 /// Time after a CA rotation by which all running processes trust the new CA.
 const CA_PROPAGATION_TIME: Duration = Duration::from_secs(3_600);
@@ -51,18 +51,18 @@ const MDM_TIMEOUT: Duration = Duration::from_secs(30);
 /// Why a key or a certificate cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    /// The attempted operation and its IO error.
+    /// An operation on the process's certificate or key files failed: what was attempted, and the IO error.
     #[error("{0}: {1}")]
     Io(String, io::Error),
-    /// The file holds no key.
+    /// The process's private key file holds no valid TLS key.
     #[error("invalid private key {0}: {1}")]
     Key(PathBuf, rcgen::Error),
-    /// A file could not be replaced.
+    /// A file in the process's certificate directory could not be replaced durably.
     #[error("{0}: {reason}", reason = .0.io())]
     Write(#[from] DurableError),
 }
 
-/// Why a renewal failed.
+/// Why the renewal of this process's TLS certificate failed.
 #[derive(Debug, thiserror::Error)]
 enum RenewError {
     #[error("cannot load the private key: {0}")]
@@ -88,7 +88,7 @@ enum RenewError {
 pub struct Certificates(PathBuf);
 
 impl Certificates {
-    /// Uses the `tls` subdirectory of a data directory.
+    /// Uses the `tls` subdirectory of a data directory as the process's certificate directory.
     pub fn in_data_dir(dir: &Path) -> Self {
         Self(dir.join(DIR))
     }
@@ -98,7 +98,7 @@ impl Certificates {
         Self(dir)
     }
 
-    /// Returns the certificate directory.
+    /// Returns the directory with this process's TLS certificate, key and CAs.
     pub fn dir(&self) -> &Path {
         &self.0
     }
@@ -330,7 +330,7 @@ impl Certificates {
     }
 }
 
-/// Returns the renewal time: two thirds into the validity period.
+/// Returns when to renew a certificate: two thirds into its validity period.
 const fn renewal_time(now_ms: u64, valid_ms: u64) -> u64 {
     now_ms.saturating_add(valid_ms / 3 * 2)
 }
@@ -415,7 +415,7 @@ mod tests {
         let month = 30 * 86_400_000;
         certificates.write(&pb::Certificates { chain: "c".into(), authorities: "a".into(), valid_ms: month }).unwrap();
         std::fs::remove_file(certificates.dir().join(CA_CERTIFICATE)).unwrap();
-        // A directory blocks the write, simulating a crash at that point.
+        // A directory in place of the CA file blocks its write, simulating a crash at that point.
         std::fs::create_dir(certificates.dir().join(CA_CERTIFICATE)).unwrap();
         let now = wall_ms();
         certificates.save_cas("b", now).unwrap_err();

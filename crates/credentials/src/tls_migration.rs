@@ -43,7 +43,7 @@ pub fn maintain(
     }
 }
 
-/// Why a migration step failed.
+/// Why a step of this process's migration from plaintext to TLS failed.
 #[derive(Debug, thiserror::Error)]
 enum MigrationError {
     #[error(transparent)]
@@ -63,7 +63,7 @@ impl MigrationError {
     }
 }
 
-/// The TLS migration task of one process.
+/// The task that takes this process through the cluster's migration from plaintext to TLS.
 #[derive(Debug)]
 struct TlsMigration {
     kind: ComponentKind,
@@ -76,7 +76,7 @@ struct TlsMigration {
 }
 
 impl TlsMigration {
-    /// Returns `None` without an MDM address or a data directory.
+    /// Creates the process's TLS migration task; returns `None` without an MDM address or a data directory.
     fn new(
         kind: &str,
         name: String,
@@ -103,7 +103,7 @@ impl TlsMigration {
         loop {
             let wait = match self.step(&client).await {
                 Ok(wait) => wait,
-                // The console has no credentials for this call, and each refusal logs an event, so stop.
+                // The console has no credentials to ask for the TLS mode, and each refusal logs an event, so stop.
                 Err(error) if error.is_unauthorized() && self.kind == ComponentKind::Mgmt => return,
                 Err(error) => {
                     tracing::debug!(%error, "cannot fetch or apply the cluster's TLS mode; retrying");
@@ -144,7 +144,7 @@ impl TlsMigration {
             return Err(error.into());
         }
         tracing::info!("{}", describe_mode(to));
-        // Report the new mode at once: the migration waits for every process.
+        // Report the new TLS mode to the MDM at once: the TLS migration waits for every process.
         Ok(Duration::ZERO)
     }
 

@@ -21,10 +21,10 @@ pub const DATA_PLANE: &str = "data_plane";
 /// The configuration key that says whether root and the process's own user need no credentials on loopback connections.
 pub const TRUST_LOOPBACK: &str = "trust_loopback";
 
-/// The TLS keys of a configuration file, before validation.
+/// The TLS-related entries of a configuration file, before validation.
 #[derive(Debug)]
 pub struct TlsKeys {
-    /// The certificate directory ([`TLS_CERTIFICATES`]).
+    /// The configured directory of this process's TLS certificates ([`TLS_CERTIFICATES`]).
     pub certificates: Option<String>,
     /// The TLS mode: `accept`, `use` or `require` ([`TLS_MODE`]).
     pub mode: Option<String>,
@@ -70,9 +70,9 @@ impl TlsKeys {
 /// The resolved TLS settings of a process.
 #[derive(Debug)]
 pub struct TlsSettings {
-    /// The certificate directory.
+    /// The directory with this process's TLS certificate, key and CAs.
     pub dir: PathBuf,
-    /// The TLS mode.
+    /// Whether this process merely accepts TLS, also uses it, or requires it.
     pub mode: TlsMode,
     /// Whether the configuration names the certificates; otherwise they came from a TLS migration.
     pub configured: bool,

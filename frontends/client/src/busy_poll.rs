@@ -15,7 +15,7 @@ thread_local! {
     static HISTORY: RefCell<Option<(Duration, BusyPoll)>> = const { RefCell::new(None) };
 }
 
-/// Marks this thread as waiting in a call.
+/// Marks this application thread as waiting in a client library call, for busy polling.
 pub(crate) fn wait(caller: &Waker) {
     CALLER.set(Some(caller.clone()));
 }
@@ -31,7 +31,7 @@ pub(crate) fn before_sleep(limit: Duration) {
     }
 }
 
-/// Marks the end of this thread's wait.
+/// Marks the end of this application thread's wait in a client library call, for busy polling.
 pub(crate) fn end(limit: Duration) {
     CALLER.set(None);
     with_history(limit, BusyPoll::record_work);

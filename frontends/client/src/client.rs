@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 
 use crate::{Error, Volume, config::Config, io_driver::Driver};
 
-/// How long a pending name lookup or file write may delay shutdown.
+/// How long a pending DNS lookup or file write may delay the shutdown of the embedded SDC.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A registered SDC. Dropping it ends the SDC; requests on its volumes then fail.
@@ -74,13 +74,13 @@ impl Client {
         Ok(Volume::new(shared.driver.block_on(self.volumes.open(name))?, shared.clone()))
     }
 
-    /// How many volume handles are open.
+    /// Returns how many volume handles the application has open on this client.
     pub fn open_volumes(&self) -> usize {
         Arc::strong_count(&self.control.shared.driver) - 1
     }
 }
 
-/// A client that has not registered yet.
+/// An SDC embedded in an application that has started but has not registered with the MDM yet.
 #[derive(Debug)]
 pub struct Connecting {
     volumes: oneshot::Receiver<Arc<MappedVolumes>>,
@@ -103,7 +103,7 @@ impl Connecting {
                 Err(control.shared.exit_reason.get().cloned().unwrap_or_else(Error::panicked))
             }
             Err(_elapsed) => {
-                // A data directory that is in use is reported however short the timeout is.
+                // Stop the SDC first, so that a data directory in use is reported as EBUSY rather than as a timeout.
                 control.stop();
                 if let Some(busy) = control.shared.exit_reason.get().filter(|why| why.errno() == libc::EBUSY) {
                     return Err(busy.clone());
@@ -121,11 +121,10 @@ impl Connecting {
     }
 }
 
-/// What a client and its volumes share.
 #[derive(Clone, Debug)]
 pub(crate) struct Shared {
     pub(crate) driver: Arc<Driver>,
-    /// Why the control thread has ended.
+    /// Why the thread that runs the embedded SDC has ended; unset while it runs.
     exit_reason: Arc<OnceLock<Error>>,
 }
 
@@ -135,7 +134,6 @@ impl Shared {
     }
 }
 
-/// Owns the control thread.
 #[derive(Debug)]
 struct ControlThread {
     shared: Shared,

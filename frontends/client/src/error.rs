@@ -8,7 +8,7 @@ use pflex_sdc::{
     daemon::{SdcError, StateError},
 };
 
-/// Why a call or a request failed.
+/// Why a client library call or an IO request failed: an errno and a message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct Error {
@@ -17,7 +17,7 @@ pub struct Error {
 }
 
 impl Error {
-    /// The error number, positive.
+    /// Returns the positive errno of the failed client library call.
     pub const fn errno(&self) -> i32 {
         self.errno
     }

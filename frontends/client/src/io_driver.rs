@@ -74,7 +74,7 @@ impl Driver {
         self.shared.runtime.handle().clone()
     }
 
-    /// Runs the engine on this thread until `future` is done.
+    /// Runs the IO engine on the calling application thread until `future` is done.
     pub(crate) fn block_on<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
         // In an `atexit` handler or a static destructor, this thread no longer has the thread-locals that a runtime
         // needs.
@@ -111,7 +111,7 @@ impl Driver {
         self.block_on(async { drop(tokio::spawn(async {}).await) });
     }
 
-    /// Like `run_queued`, but also handles ready sockets, without sleeping.
+    /// Runs the IO engine's queued tasks and handles its ready sockets, without sleeping.
     pub(crate) fn run_ready(&self) {
         self.block_on(async { drop(tokio::spawn(tokio::task::yield_now()).await) });
     }

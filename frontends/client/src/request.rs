@@ -12,20 +12,19 @@ pub const MAX_LENGTH: u64 = 32 << 20;
 /// An IO request on a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Read a range.
+    /// Read a byte range of the volume.
     Read(ByteRange),
-    /// Write bytes at an offset.
+    /// Write bytes at an offset of the volume.
     Write(ByteOffset, Bytes, Durability),
-    /// Make completed changes durable.
+    /// Make the volume's completed writes durable.
     Flush,
-    /// Free the whole blocks of a range.
+    /// Free the whole blocks within a byte range of the volume.
     Trim(ByteRange, Durability),
-    /// Make a range read as zeros.
+    /// Make a byte range of the volume read as zeros.
     WriteZeroes(ByteRange, ZeroOptions),
 }
 
 impl Request {
-    /// Returns the size of the request's data buffer.
     pub(crate) const fn data_bytes(&self) -> u64 {
         match self {
             Self::Read(range) => range.length.0,

@@ -22,20 +22,20 @@ use crate::{Error, Request, client::Shared};
 
 /// Maximum outstanding requests of one volume handle: `PFLEX_MAX_DEPTH`.
 pub const MAX_DEPTH: usize = 1024;
-/// Maximum data bytes outstanding on one handle: eight of the largest requests.
+/// Maximum data bytes outstanding on one volume handle: eight of the largest IO requests.
 const MAX_BYTES: u64 = 8 * crate::MAX_LENGTH;
 
-/// The result of a submitted request.
+/// The result of an IO request that an application submitted asynchronously to a volume.
 #[derive(Debug)]
 pub struct Completion<T> {
-    /// The tag that the request was submitted with.
+    /// The application's tag, given when the completed IO request was submitted.
     pub tag: T,
-    /// The data of a read; empty for other requests.
+    /// The IO request's result: the data of a read, an empty payload for other requests, or an error.
     pub outcome: Result<Payload, Error>,
     data_bytes: u64,
 }
 
-/// A handle on a volume. Dropping it waits for its requests.
+/// An application's handle on an open volume. Dropping it waits for its outstanding IO requests.
 #[derive(Debug)]
 pub struct Volume<T: Send> {
     export: Export<MeteredBackend>,
@@ -82,12 +82,12 @@ impl<T: Send> Volume<T> {
         Ok(())
     }
 
-    /// Sends the queued requests, as far as that is possible without sleeping.
+    /// Sends the submitted IO requests to the servers, as far as that is possible without sleeping.
     pub fn send(&self) {
         self.client.driver.run_queued();
     }
 
-    /// Waits for `min` completions or the timeout, and takes up to `max`.
+    /// Waits until `min` submitted IO requests have completed or the timeout passes, and returns up to `max`.
     pub fn poll(&self, min: usize, max: usize, timeout: Option<Duration>) -> Vec<Completion<T>> {
         if let Some(at_hand) = self.queue.lock().take(min.max(1), max) {
             return at_hand;
@@ -104,7 +104,7 @@ impl<T: Send> Volume<T> {
         taken.or_else(|| self.queue.lock().take(0, max)).unwrap_or_default()
     }
 
-    /// Waits for `min` completions and takes up to `max`. Cancel-safe.
+    /// Waits until `min` submitted IO requests have completed, and returns up to `max`. Cancel-safe.
     pub async fn completions(&self, min: usize, max: usize) -> Vec<Completion<T>> {
         self.queue.wait_for(|state| state.take(min, max)).await
     }
@@ -178,7 +178,7 @@ impl<T> Queue<T> {
 #[derive(Debug)]
 struct QueueState<T> {
     running: usize,
-    /// Data bytes of running and completed requests.
+    /// Data bytes of the volume handle's IO requests that are running, or completed but not yet polled.
     data_bytes: u64,
     completed: VecDeque<Completion<T>>,
 }

@@ -43,7 +43,7 @@ const _: () = {
 /// # Errors
 /// When the driver refuses the device.
 pub fn run(volume: Arc<Volume<Pending>>, shutdown: Shutdown) -> io::Result<()> {
-    // One queue, because the engine runs on one thread at a time.
+    // The ublk device gets one queue, because the client's IO engine runs on one thread at a time.
     let builder = UblkCtrlBuilder::default().name("pflex").nr_queues(1).depth(DEPTH).io_buf_bytes(BUFFER_BYTES);
     let control = builder.dev_flags(UblkFlags::UBLK_DEV_F_ADD_DEV).build().map_err(io_error)?;
     let (info, stopped) = (volume.info().clone(), shutdown.clone());
@@ -73,7 +73,7 @@ fn give_up(error: &io::Error) -> ! {
 }
 
 fn set_parameters(device: &mut UblkDev, info: &ExportInfo) {
-    // Logical blocks of 512 bytes, physical ones of 4 KiB.
+    // The ublk device has logical blocks of 512 bytes and physical blocks of 4 KiB.
     device.set_default_params(info.size.0);
     let parameters = &mut device.tgt.params;
     if info.read_only {

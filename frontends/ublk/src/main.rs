@@ -27,7 +27,7 @@ fn main() -> ExitCode {
 }
 
 fn run(args: &Args) -> anyhow::Result<()> {
-    // Check this before registering, which would fence any other process of this client.
+    // Check access to the ublk driver before registering with the MDM, which fences any other process of this client.
     match File::options().read(true).write(true).open(CONTROL_DEVICE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => anyhow::bail!(
             "{CONTROL_DEVICE} is missing; run `modprobe ublk_drv` (Linux 6.0 or newer with CONFIG_BLK_DEV_UBLK), or use NBD"

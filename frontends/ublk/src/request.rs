@@ -5,32 +5,32 @@ use bytes::Bytes;
 use pflex::Request;
 use pflex_sdc::block::{ByteRange, Durability, ZeroOptions};
 
-/// `UBLK_IO_OP_READ`.
+/// The ublk driver's operation code for a read: `UBLK_IO_OP_READ`.
 pub const READ: u32 = 0;
-/// `UBLK_IO_OP_WRITE`.
+/// The ublk driver's operation code for a write: `UBLK_IO_OP_WRITE`.
 pub const WRITE: u32 = 1;
-/// `UBLK_IO_OP_FLUSH`.
+/// The ublk driver's operation code for a flush: `UBLK_IO_OP_FLUSH`.
 pub const FLUSH: u32 = 2;
-/// `UBLK_IO_OP_DISCARD`.
+/// The ublk driver's operation code for a discard: `UBLK_IO_OP_DISCARD`.
 pub const DISCARD: u32 = 3;
-/// `UBLK_IO_OP_WRITE_ZEROES`.
+/// The ublk driver's operation code for writing zeros: `UBLK_IO_OP_WRITE_ZEROES`.
 pub const WRITE_ZEROES: u32 = 5;
-/// `UBLK_IO_F_FUA`.
+/// The ublk request flag for forced unit access: `UBLK_IO_F_FUA`.
 pub const FUA: u32 = 1 << 13;
-/// `UBLK_IO_F_NOUNMAP`.
+/// The ublk request flag that keeps a zeroed range allocated: `UBLK_IO_F_NOUNMAP`.
 pub const NO_UNMAP: u32 = 1 << 15;
 
-/// The driver's sector size, whatever the device's block size.
+/// The ublk driver's sector size, whatever the device's block size.
 const SECTOR_BYTES: u64 = 512;
 
-/// The fields of a `ublksrv_io_desc`.
+/// An IO request as the kernel's ublk driver describes it: the fields of a `ublksrv_io_desc`.
 #[derive(Clone, Copy, Debug)]
 pub struct Descriptor {
-    /// The operation in the low byte, and flags.
+    /// The ublk request's operation code in the low byte, and its flags above.
     pub op_flags: u32,
-    /// The length in sectors.
+    /// The ublk request's length in 512-byte sectors.
     pub sectors: u32,
-    /// The offset in sectors. It has no meaning in a flush.
+    /// The ublk request's offset in 512-byte sectors. It has no meaning in a flush.
     pub start_sector: u64,
 }
 

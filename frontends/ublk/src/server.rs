@@ -31,10 +31,10 @@ pub trait KernelQueue: AsRawFd {
     /// the device has stopped.
     fn exchange(&mut self) -> io::Result<Option<Vec<(Tag, Descriptor)>>>;
 
-    /// Returns a tag's data buffer, which userspace owns from the request until its commit.
+    /// Returns the data buffer of a ublk request slot, which userspace owns until it commits the request's result.
     fn buffer(&mut self, tag: Tag) -> &mut [u8];
 
-    /// Queues the result of a request: a length or a negative errno.
+    /// Queues the result of a ublk request for the kernel: a length or a negative errno.
     fn commit(&mut self, tag: Tag, result: i32) -> io::Result<()>;
 }
 

@@ -21,7 +21,7 @@ const MAX_CONFIGURATIONS: usize = 500_000;
 /// this.
 const MAX_IN_FLIGHT: usize = 64;
 
-/// The operations in flight. Each occupies a slot from its invocation to its completion.
+/// The reads and writes in flight during the linearizability search; each occupies a slot until it completes.
 struct InFlight<'a> {
     slots: [Option<&'a Entry>; MAX_IN_FLIGHT],
 }
@@ -100,7 +100,7 @@ pub(super) fn check(register: &Register) -> Result<(), Finding> {
     Ok(())
 }
 
-/// The invocation or completion of the operation with this index.
+/// The invocation or completion of the read or write with this index, as a step of the linearizability search.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Edge {
     Begin(usize),

@@ -20,22 +20,22 @@ pub use violations::Finding;
 
 use crate::history::{Action, Event};
 
-/// The findings and statistics of a checked history.
+/// The violations and statistics from checking a Jepsen test's history of reads and writes.
 #[derive(Debug, Default)]
 pub struct Report {
     /// The violations found; empty if the history is linearizable.
     pub findings: Vec<Finding>,
-    /// Operations invoked.
+    /// The number of reads and writes invoked in the checked Jepsen history.
     pub operations: usize,
-    /// Successful reads.
+    /// The number of successful reads in the checked Jepsen history.
     pub reads: usize,
-    /// Writes that were acknowledged.
+    /// The number of acknowledged writes in the checked Jepsen history.
     pub writes: usize,
-    /// Writes whose outcome is unknown.
+    /// The number of writes in the checked Jepsen history that may or may not have taken effect.
     pub unknown: usize,
-    /// Operations that certainly had no effect.
+    /// The number of reads and writes in the checked Jepsen history that failed and certainly had no effect.
     pub failed: usize,
-    /// The highest latency of a successful operation.
+    /// The highest latency of a successful read or write in the checked Jepsen history.
     pub longest_us: u64,
 }
 

@@ -11,38 +11,38 @@ pub(super) type Position = usize;
 /// Why a recorded history of operations is malformed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum HistoryError {
-    /// A completion without an invocation.
+    /// The Jepsen history records the completion of an operation that was never invoked.
     #[error("operation {} ends at event {at} without having begun", .op.0)]
     NeverBegun {
-        /// The operation that completed without an invocation.
+        /// The read or write whose completion is in the Jepsen history without its invocation.
         op: OperationId,
-        /// The index of the completion event.
+        /// The index in the Jepsen history of the completion event that has no invocation.
         at: usize,
     },
-    /// An operation is invoked or completed twice.
+    /// The Jepsen history records the invocation or completion of one operation twice.
     #[error("operation {} begins or ends a second time at event {at}", .op.0)]
     Twice {
-        /// The operation that was recorded twice.
+        /// The read or write that the Jepsen history records twice.
         op: OperationId,
-        /// The index of the duplicate event.
+        /// The index of the duplicate event in the malformed Jepsen history.
         at: usize,
     },
-    /// Two writes of the same value: a read could not tell them apart.
+    /// The Jepsen history has two writes of the same value, which a read could not tell apart.
     #[error("operation {} writes value {value} a second time", .op.0)]
     SameValue {
-        /// The second write of the same value.
+        /// The second of two writes in the Jepsen history that wrote the same value.
         op: OperationId,
-        /// The duplicate value.
+        /// The value that two writes in the Jepsen history share, although each must be unique.
         value: Value,
     },
 }
 
-/// How an operation ended.
+/// How a read or write in the Jepsen history ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// The operation succeeded; for a read, with the content that it returned.
+    /// The recorded read or write succeeded; a read carries the content that it returned.
     Ok(Option<Content>),
-    /// The operation certainly had no effect.
+    /// The recorded read or write failed and certainly had no effect.
     Fail,
     /// The operation may have taken effect, or may do so later. Includes operations without a completion.
     Unknown,
@@ -51,23 +51,23 @@ pub enum Outcome {
 /// One read or write in the recorded history.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operation {
-    /// The operation's id.
+    /// The id of this read or write in the Jepsen history.
     pub op: OperationId,
-    /// The block accessed.
+    /// The test workload's block that this operation read or wrote.
     pub block: Block,
-    /// Whether it is a read or a write, and the value written.
+    /// Whether the recorded operation is a read or a write, and the value written.
     pub action: Action,
-    /// The index of the invocation event.
+    /// The index in the Jepsen history of this operation's invocation event.
     pub start: usize,
-    /// The index of the completion event; `usize::MAX` if the outcome is unknown.
+    /// The index in the Jepsen history of this operation's completion; `usize::MAX` if the outcome is unknown.
     pub end: usize,
-    /// How the operation ended.
+    /// Whether the recorded read or write succeeded, failed or has an unknown outcome.
     pub outcome: Outcome,
-    /// The latency from invocation to completion.
+    /// The latency of the recorded read or write, from invocation to completion.
     pub took_us: u64,
 }
 
-/// Pairs invocations with completions. Returns the operations in invocation order.
+/// Pairs the Jepsen history's invocations with their completions. Returns the operations in invocation order.
 pub(super) fn pair(events: &[Event]) -> Result<Vec<Operation>, HistoryError> {
     let mut all: Vec<Operation> = Vec::new();
     let mut index: HashMap<OperationId, usize> = HashMap::new();
@@ -117,7 +117,6 @@ pub(super) fn pair(events: &[Event]) -> Result<Vec<Operation>, HistoryError> {
     Ok(all)
 }
 
-/// Groups the operations by block.
 pub(super) fn by_block(all: Vec<Operation>) -> Vec<Vec<Operation>> {
     let mut blocks: BTreeMap<Block, Vec<Operation>> = BTreeMap::new();
     for operation in all {
@@ -126,14 +125,14 @@ pub(super) fn by_block(all: Vec<Operation>) -> Vec<Vec<Operation>> {
     blocks.into_values().collect()
 }
 
-/// A register operation, with the value read or written.
+/// A read or write of one block, modelled as a register for the linearizability check, with its value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Step {
     Read(Value),
     Write(Value),
 }
 
-/// An operation on one register that must be linearised.
+/// A read or write of one block that the linearizability check must place in order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Entry {
     pub(super) op: OperationId,

@@ -34,7 +34,7 @@ pub(super) fn check(register: &Register) -> Vec<Finding> {
     let witness = |read: &Entry| {
         let ended = writes.partition_point(|write| write.end < read.start);
         let write = *latest[..ended].last()?;
-        // The initial value has no write, and precedes all writes.
+        // A block's initial value (zeros) has no write in the history, and precedes all writes.
         let overwritten = end_of.get(&value(read)).is_none_or(|end| *end < write.start);
         (overwritten && value(write) != value(read)).then_some(write)
     };

@@ -1,4 +1,4 @@
-//! Tests the checkers on hand-written histories, and against a brute-force search.
+//! Tests the consistency checkers on hand-written histories, and against a brute-force search.
 
 use proptest::{
     prelude::*,

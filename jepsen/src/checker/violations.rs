@@ -1,4 +1,4 @@
-//! The violations that the checkers report, each with the operations that prove it.
+//! The consistency violations that the Jepsen checkers report, each with the operations that prove it.
 
 use std::fmt;
 
@@ -9,56 +9,56 @@ use crate::history::{Block, OperationId, Value};
 pub enum Finding {
     /// A read returned data that matches no single write: torn, from another block, or garbage.
     Broken {
-        /// The affected block.
+        /// The block from which a read returned torn, misplaced or garbage data.
         block: Block,
         /// The read that returned the corrupt data.
         read: OperationId,
-        /// A description of the data read.
+        /// A description of the torn, misplaced or garbage data that the read returned.
         what: String,
     },
     /// A read returned a value that no write to this block could have stored before the read completed.
     NeverWritten {
-        /// The affected block.
+        /// The block from which a read returned a value that had not been written to it.
         block: Block,
-        /// The read that returned the value.
+        /// The read that returned a value that had not been written to its block.
         read: OperationId,
-        /// The value read.
+        /// The value that the read returned although no write could have stored it by then.
         value: Value,
     },
     /// A read of a value that had been overwritten before the read began.
     Stale {
-        /// The affected block.
+        /// The block from which a read returned a value that had already been overwritten.
         block: Block,
         /// The read that returned the stale value.
         read: OperationId,
-        /// The value read.
+        /// The already overwritten value that the stale read returned.
         value: Value,
         /// The acknowledged write that began after `value` took effect and completed before the read began.
         overwritten_by: OperationId,
     },
     /// The last read of the block is stale, so an acknowledged write is lost as far as the history shows.
     Lost {
-        /// The affected block.
+        /// The block that lost an acknowledged write.
         block: Block,
-        /// The last read of the block.
+        /// The block's last read in the history, which shows that an acknowledged write was lost.
         read: OperationId,
-        /// The value read.
+        /// The older value that the block's last read returned instead of the lost write's.
         value: Value,
-        /// The acknowledged write that is missing.
+        /// The acknowledged write that was lost: the block's last read returned an older value.
         write: OperationId,
     },
-    /// No order of the operations explains all results.
+    /// No sequential order of a block's reads and writes explains all their results.
     NotLinearizable {
-        /// The affected block.
+        /// The block whose history of reads and writes is not linearizable.
         block: Block,
-        /// The first operation whose result cannot be explained.
+        /// The first read or write whose result no linearization of the block's history explains.
         stuck: OperationId,
         /// A description of the block's possible values and the operations in flight at that point.
         state: String,
     },
     /// The linearizability search exceeded its limits. This is no evidence against the product; use fewer clients.
     Undecided {
-        /// The affected block.
+        /// The block for which the linearizability search exceeded its limits and gave up.
         block: Block,
         /// The operation at which the linearizability search gave up.
         at: OperationId,

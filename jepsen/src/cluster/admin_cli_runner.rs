@@ -2,7 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-/// A template for `pflex` commands, with the admin host and environment.
+/// A template for running `pflex` admin commands against the test cluster, with their host and environment.
 #[derive(Debug)]
 pub struct Admin(pub(super) Command);
 

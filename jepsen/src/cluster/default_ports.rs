@@ -1,6 +1,6 @@
 //! The daemons' default ports. With separate hosts they are used as they are; on a single host `up` adds an offset.
 
-/// The MDM's client API.
+/// The default port of the metadata manager's (MDM's) client API.
 pub const API: u16 = 8001;
 /// The MDM's Raft port, for the other MDMs.
 pub const RAFT: u16 = 8002;

@@ -41,43 +41,43 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The number of log lines quoted for a process that exited unexpectedly.
+/// The number of log lines quoted in the report of a test cluster's daemon that exited unexpectedly.
 const LAST_LINES: usize = 4;
 
 /// Why an operation on the test cluster failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// A file or process operation of the harness failed.
+    /// A file or process operation of the Jepsen test harness failed.
     #[error("{what}: {source}")]
     Io {
-        /// The operation that failed.
+        /// The file or process operation that the Jepsen test harness could not perform.
         what: String,
-        /// Why it failed.
+        /// The OS error from the test harness's failed file or process operation.
         source: io::Error,
     },
-    /// A `pflex` command failed.
+    /// A `pflex` command that the harness ran against the test cluster failed.
     #[error("pflex {command}: exit status {status:?}: {stderr}")]
     Command {
-        /// The command's arguments.
+        /// The arguments of the `pflex` command that failed on the test cluster.
         command: String,
-        /// The command's exit status.
+        /// The exit status of the `pflex` command that failed on the test cluster.
         status: Option<i32>,
-        /// The command's stderr and stdout.
+        /// The stderr and stdout of the `pflex` command that failed on the test cluster.
         stderr: String,
     },
-    /// A process that should be running is not.
+    /// A daemon of the test cluster that should be running is not.
     #[error("{0} is not running")]
     NotRunning(Process),
-    /// A killed process did not exit in time.
+    /// A daemon of the test cluster did not exit in time after the harness killed it.
     #[error("{0} was killed but has not exited")]
     DidNotExit(Process),
-    /// No MDM leader is known.
+    /// The test cluster's metadata managers (MDMs) have no known leader.
     #[error("there is no MDM leader")]
     NoLeader,
     /// No range of free ports was found for the test cluster.
     #[error("no free ports in {MAX_PORT_ATTEMPTS} tries")]
     NoPorts,
-    /// A network fault was requested, but all processes share one host.
+    /// A network fault was requested, but the test cluster's processes all share one host.
     #[error("all processes are on one host, so there is no network to break")]
     NoHosts,
     /// Setting up or changing the test network failed.
@@ -90,20 +90,20 @@ fn failed(what: impl Into<String>) -> impl FnOnce(io::Error) -> ClusterError {
     move |source| ClusterError::Io { what, source }
 }
 
-/// The size and location of the cluster to start.
+/// The size and location of the test cluster that the Jepsen harness starts.
 #[derive(Clone, Debug)]
 pub struct ClusterSpec {
-    /// The `pflex` binary.
+    /// The `pflex` binary that the test cluster runs.
     pub pflex: PathBuf,
-    /// The cluster's directory; it must be absent or empty.
+    /// The directory for the test cluster's data and logs; it must be absent or empty.
     pub dir: PathBuf,
-    /// How many metadata managers.
+    /// The number of metadata managers in the test cluster.
     pub mdm: u32,
-    /// How many storage servers.
+    /// The number of storage servers in the test cluster.
     pub sds: u32,
-    /// How many clients with an NBD server.
+    /// The number of storage clients in the test cluster, each with an NBD server.
     pub sdc: u32,
-    /// Seeds the search for free ports.
+    /// Seeds the random search for free ports for the test cluster.
     pub seed: u64,
     /// Whether each process gets its own network namespace, so that links between them can be broken.
     pub hosts: bool,
@@ -114,7 +114,7 @@ pub struct ClusterSpec {
 pub struct Cluster {
     spec: ClusterSpec,
     port_offset: u16,
-    /// The processes that were started individually, which the harness must reap.
+    /// The test cluster's daemons that the harness started individually, and so must reap.
     children: Vec<(Process, Child)>,
     /// The processes not killed since their last start. If one of them is missing, it exited unexpectedly.
     expected: BTreeSet<Process>,
@@ -134,7 +134,7 @@ impl Cluster {
             Self { spec, port_offset: 0, children: Vec::new(), expected: BTreeSet::new(), keep: false, network: None };
         if cluster.spec.hosts {
             let bootstrapped = cluster.bootstrap_on_hosts().and_then(|()| cluster.cap_readmission_backoff());
-            // If the network was never created, there are no logs worth keeping.
+            // If the test network was never created, the failed cluster has no logs worth keeping.
             cluster.keep = bootstrapped.is_err() && cluster.network.is_some();
             return bootstrapped.map(|()| cluster);
         }
@@ -161,7 +161,7 @@ impl Cluster {
         self.expect("settings set readmission.most_ms=5000", &[]).map(drop)
     }
 
-    /// Returns all processes of the cluster, running or not.
+    /// Returns all processes of the test cluster, running or not.
     pub fn processes(&self) -> Vec<Process> {
         let of = |role, count| (0..count).map(move |index| Process { role, index });
         of(Role::Mdm, self.spec.mdm).chain(of(Role::Sds, self.spec.sds)).chain(of(Role::Sdc, self.spec.sdc)).collect()
@@ -290,7 +290,7 @@ impl Cluster {
         crashed.into_iter().map(|process| (process, self.last_lines(process))).collect()
     }
 
-    /// Returns the panic messages in all logs.
+    /// Returns the panic messages in the logs of the test cluster's daemons.
     pub fn panics(&self) -> Vec<String> {
         let mut found = Vec::new();
         for process in self.processes() {
@@ -331,7 +331,7 @@ impl Cluster {
     /// If the query fails.
     pub fn chunks_of(&self, volume: &str, server: Process) -> Result<BTreeSet<u64>, ClusterError> {
         let rows = self.rows("volume chunks -o json", &[volume])?;
-        // A replica is listed as SERVER/DEVICE.
+        // `pflex volume chunks` lists each replica as SERVER/DEVICE.
         let on = format!("{server}/");
         let is_there = |copy: &serde_json::Value| copy.as_str().is_some_and(|copy| copy.starts_with(&on));
         let held =
@@ -377,7 +377,7 @@ impl Cluster {
         }
     }
 
-    /// Keeps the directory when the cluster is dropped.
+    /// Keeps the test cluster's data and logs, which are otherwise deleted when the cluster is dropped.
     pub fn keep(&mut self) {
         self.keep = true;
     }
@@ -405,9 +405,9 @@ impl Cluster {
         self.admin().0.args(subcommand.split_whitespace()).args(more).stdin(Stdio::null()).output()
     }
 
-    /// Returns a handle with which another thread can run `pflex` commands.
+    /// Returns a handle with which another thread can run `pflex` commands against the test cluster.
     pub fn admin(&self) -> Admin {
-        // The host for admin commands is numbered after the hosts of all daemons.
+        // In the test network, the host that runs admin commands is numbered after the hosts of all daemons.
         let mut command = self.binary(|| Host(self.processes().len() as u8));
         self.environment(&mut command);
         if self.network.is_some() {
@@ -465,7 +465,7 @@ impl Cluster {
         self.children.retain_mut(|(_, child)| matches!(child.try_wait(), Ok(None)));
     }
 
-    /// Returns the cluster's directory.
+    /// Returns the directory with the test cluster's data and logs.
     pub fn dir(&self) -> &Path {
         &self.spec.dir
     }

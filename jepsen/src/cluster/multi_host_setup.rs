@@ -21,7 +21,7 @@ const SOCKET: &str = "nbd";
 const DEVICE_BYTES: u64 = 4 << 30;
 
 impl Cluster {
-    /// Creates the hosts and bootstraps the cluster on them.
+    /// Creates a simulated host (a network namespace) for each process and bootstraps the test cluster on them.
     pub(super) fn bootstrap_on_hosts(&mut self) -> Result<(), ClusterError> {
         let processes = self.processes();
         let names = processes.iter().map(ToString::to_string).chain(["admin".to_owned()]).collect();
@@ -61,7 +61,7 @@ impl Cluster {
         self.wait_until_healthy(BOOTSTRAP_TIMEOUT, &|| false)
     }
 
-    /// Starts all stopped processes on their hosts, and waits until the cluster is healthy.
+    /// Starts the test cluster's stopped processes on their simulated hosts, and waits until it is healthy.
     pub(super) fn up_on_hosts(&mut self) -> Result<(), ClusterError> {
         for process in self.processes() {
             if self.find(process).is_none() {
@@ -112,7 +112,7 @@ impl Cluster {
     }
 }
 
-/// Returns the host of a process: hosts are created in the order of the processes.
+/// Returns a process's host in the test network, whose hosts are created in the order of the processes.
 fn host(process: Process, all: &[Process]) -> Host {
     Host(all.iter().position(|one| *one == process).expect("the process belongs to the cluster") as u8)
 }

@@ -12,7 +12,7 @@ use super::{
 const FIRST_LOCAL_PORT: u16 = 32_768;
 /// The highest port that `pflex up` uses without a port offset.
 const HIGHEST_PORT: u16 = 9_799;
-/// Lower port offsets could collide with services started by hand.
+/// The lowest port offset for a test cluster; lower ones could collide with services started by hand.
 const MIN_OFFSET: u16 = 4_000;
 const MAX_OFFSET: u16 = FIRST_LOCAL_PORT - 1 - HIGHEST_PORT;
 /// The step between port offsets: a prime, so that retries and concurrent runs spread over the range.
@@ -30,7 +30,7 @@ pub(super) fn nbd(offset: u16, index: u32) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, default_ports::NBD + 10 * index as u16 + offset).into()
 }
 
-/// Whether all ports of these processes are free.
+/// Whether all ports that these test cluster processes would use at this port offset are free.
 pub(super) fn are_free(processes: &[Process], offset: u16) -> bool {
     let mut ports = processes.iter().flat_map(|process| ports_of(*process));
     ports.all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port + offset)).is_ok())

@@ -1,4 +1,4 @@
-//! Finds and signals a process of the cluster, safe against pid reuse.
+//! Finds and signals a process of the test cluster, safe against pid reuse.
 
 use std::{fmt, fs, io, os::fd::OwnedFd, path::Path, time::Duration};
 
@@ -7,14 +7,14 @@ use rustix::{
     process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
 };
 
-/// The kind of daemon.
+/// The kind of a daemon in the test cluster: metadata manager, storage server or client.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Role {
-    /// Metadata manager.
+    /// A metadata manager process of the test cluster.
     Mdm,
-    /// Storage server.
+    /// A storage server process of the test cluster.
     Sds,
-    /// Client, with the NBD server.
+    /// A storage client process of the test cluster, which serves volumes over NBD.
     Sdc,
 }
 
@@ -31,9 +31,9 @@ impl fmt::Display for Role {
 /// Identifies one daemon. Its display name is also the name of its directory and of its object in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Process {
-    /// The kind of daemon.
+    /// Whether this test cluster process is a metadata manager, a storage server or a client.
     pub role: Role,
-    /// The index within the role, from 0; names count from 1.
+    /// The process's index among the test cluster's daemons of its role, from 0; names count from 1.
     pub index: u32,
 }
 

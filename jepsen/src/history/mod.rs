@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub use recorder::{Recorder, load};
 pub use stall::{Stall, stall};
 
-/// Identifies an operation. Assigned in invocation order, and unique within a history.
+/// Identifies a read or write in a Jepsen history. Assigned in invocation order, and unique within the history.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct OperationId(pub u64);
 
@@ -36,7 +36,7 @@ pub struct Value(pub u64);
 const VALUES_PER_CLIENT: u64 = 1_000_000_000;
 
 impl Value {
-    /// A block that was never written: zeros.
+    /// The value of a test block that was never written and so reads as zeros.
     pub const INITIAL: Self = Self(0);
 
     /// Returns the unique value that a client stores in its `count`th write; both count from 1.
@@ -55,21 +55,21 @@ impl fmt::Display for Value {
     }
 }
 
-/// The operation that a client invokes.
+/// The read or write that a client of the Jepsen workload invokes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
-    /// Read the whole block.
+    /// A test client reads one whole block.
     Read,
-    /// Write the whole block.
+    /// A test client overwrites one whole block with this value.
     Write(Value),
 }
 
-/// The data that a read returned.
+/// What a test client's read found in a block: one write's complete data, or corrupt data.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Content {
-    /// The complete data of one write to this block.
+    /// The read returned the complete, untorn data of one write to this block.
     Whole(Value),
     /// A description of anything else: a mix of writes, another block's data, or bytes that were never written.
     Broken(String),
@@ -79,41 +79,41 @@ pub enum Content {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum What {
-    /// An operation is about to be sent.
+    /// History event: a test client is about to send a read or write.
     Invoke {
-        /// The operation's id.
+        /// The id of the read or write being invoked, which its completion event repeats.
         op: OperationId,
-        /// The logical process that invokes the operation.
+        /// The logical Jepsen process (a test client) that invokes the read or write.
         process: ProcessId,
-        /// The block accessed.
+        /// The test workload's block that the invoked operation reads or writes.
         block: Block,
-        /// Whether it is a read or a write, and the value written.
+        /// Whether the invoked operation is a read or a write, and the value written.
         action: Action,
     },
-    /// The operation succeeded.
+    /// History event: a test client's read or write succeeded.
     Ok {
-        /// The operation's id.
+        /// The id, from its invocation event, of the read or write that succeeded.
         op: OperationId,
-        /// The data that a read returned; `None` for a write.
+        /// The data that the test client's successful read returned; `None` for a write.
         content: Option<Content>,
     },
-    /// The operation failed, and certainly has no effect.
+    /// History event: a test client's operation failed, and certainly has no effect.
     Fail {
-        /// The operation's id.
+        /// The id, from its invocation event, of the operation that failed without effect.
         op: OperationId,
-        /// The error that the client got.
+        /// The error that the test client got for the operation that failed without effect.
         why: String,
     },
-    /// The operation may have taken effect, may do so later, or never.
+    /// History event: a test client's operation may have taken effect, may do so later, or never.
     Unknown {
-        /// The operation's id.
+        /// The id, from its invocation event, of the operation whose outcome is unknown.
         op: OperationId,
-        /// The error that the client got.
+        /// The error that left the test client not knowing whether its operation took effect.
         why: String,
     },
-    /// A fault was injected or healed, or the harness noted progress.
+    /// History event: the test harness injected or healed a fault, or noted its progress.
     Fault {
-        /// A human-readable description.
+        /// A human-readable description of the injected or healed fault, or of the test's progress.
         text: String,
     },
 }
@@ -121,9 +121,9 @@ pub enum What {
 /// One event of a test run's recorded history, stored as one JSON line.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Event {
-    /// Monotonic time since the run began.
+    /// When the history event was recorded, in monotonic time since the Jepsen test run began.
     pub at_us: u64,
-    /// The event itself.
+    /// What the history event records: an operation's invocation or completion, or a fault.
     #[serde(flatten)]
     pub what: What,
 }

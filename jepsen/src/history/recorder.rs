@@ -35,7 +35,7 @@ impl Recorder {
         Ok(Self { started: Instant::now(), inner: Mutex::new(inner) })
     }
 
-    /// Records that an operation is about to be sent.
+    /// Records in the Jepsen history that a test client is about to send a read or write.
     pub fn invoke(&self, process: ProcessId, block: Block, action: Action) -> OperationId {
         self.with(|inner| {
             let op = OperationId(inner.next);
@@ -44,17 +44,17 @@ impl Recorder {
         })
     }
 
-    /// Records a completion or a fault.
+    /// Appends an operation's completion or an injected fault to the Jepsen history.
     pub fn record(&self, what: What) {
         self.with(|_| (what, ()));
     }
 
-    /// Records a fault or a progress note.
+    /// Appends an injected fault or a progress note to the Jepsen history.
     pub fn fault(&self, text: impl Into<String>) {
         self.record(What::Fault { text: text.into() });
     }
 
-    /// Returns the current time on the clock of the event timestamps.
+    /// Returns the time since the test run began, on the clock that timestamps the history's events.
     pub fn now_us(&self) -> u64 {
         self.started.elapsed().as_micros() as u64
     }
@@ -75,11 +75,11 @@ impl Recorder {
         // Read the clock inside the lock, so that timestamps agree with the order of events.
         let at_us = self.started.elapsed().as_micros() as u64;
         let event = Event { at_us, what };
-        // The checkers use the in-memory copy; a write error surfaces when the file is flushed.
+        // The checkers use the history's in-memory copy; an error writing its file surfaces at the flush.
         if serde_json::to_writer(&mut inner.file, &event).is_ok() {
             drop(inner.file.write_all(b"\n"));
         }
-        // Flush, so that a person tailing the file sees the run's progress.
+        // Flush at each fault, so that a person tailing the history file sees the test's progress.
         if let What::Fault { .. } = event.what {
             drop(inner.file.flush());
         }

@@ -7,9 +7,9 @@ use super::{Event, OperationId, What};
 /// The worst latency and the errors that clients saw during part of a test run.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Stall {
-    /// The longest time that an operation took, or has taken so far.
+    /// The longest time that a test client's read or write took, or has taken so far, in the measured period.
     pub longest: Duration,
-    /// The errors that clients got.
+    /// The IO errors that the test clients got in the measured period.
     pub errors: Vec<String>,
 }
 

@@ -32,32 +32,32 @@ const COMMAND_WRITE: u16 = 1;
 const COMMAND_FLUSH: u16 = 3;
 const COMMAND_TRIM: u16 = 4;
 const FLAG_FUA: u16 = 1;
-/// Timeout for the handshake, which never waits for storage.
+/// Timeout for the NBD handshake, which never waits for storage.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why an NBD connection or request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum NbdError {
-    /// The connection was refused, closed or timed out.
+    /// The connection to the NBD server was refused, closed or timed out.
     #[error("connection: {0}")]
     Connection(#[from] io::Error),
-    /// The server refused to open the export.
+    /// The NBD server refused to open the export.
     #[error("export {export} is refused with reply type {kind:#x}")]
     Refused {
-        /// The export asked for.
+        /// The name of the export that the NBD server refused to open.
         export: String,
-        /// The type of the server's reply.
+        /// The type of the option reply with which the NBD server refused the export.
         kind: u32,
     },
-    /// The server replied with this error code.
+    /// The NBD server answered an IO request with this error code.
     #[error("NBD error {0}")]
     Request(u32),
-    /// The server violated the protocol.
+    /// The server violated the NBD protocol.
     #[error("protocol: {0}")]
     Protocol(&'static str),
 }
 
-/// A connection in its transmission phase.
+/// The test harness's connection to an NBD server, past the handshake and ready for IO.
 #[derive(Debug)]
 pub struct NbdClient {
     stream: Stream,
@@ -101,7 +101,7 @@ impl NbdClient {
         Ok(Self { stream, cookie: 0, size })
     }
 
-    /// Returns the size of the export when it was opened.
+    /// Returns the size that the NBD export had when it was opened.
     pub const fn size(&self) -> u64 {
         self.size
     }
@@ -139,7 +139,7 @@ impl NbdClient {
         self.request(COMMAND_TRIM, 0, offset, length, &[])
     }
 
-    /// Sends a request and reads the header of its reply.
+    /// Sends an NBD request and reads the header of its reply.
     fn request(&mut self, command: u16, flags: u16, offset: u64, length: u32, data: &[u8]) -> Result<(), NbdError> {
         self.cookie += 1;
         let mut request = Vec::with_capacity(28 + data.len());
@@ -171,7 +171,7 @@ fn read_array<const N: usize>(stream: &mut impl io::Read) -> io::Result<[u8; N]>
     Ok(bytes)
 }
 
-/// Reads one option reply, and returns its type and data.
+/// Reads one option reply of the NBD handshake, and returns its type and data.
 fn read_option_reply(stream: &mut Stream) -> Result<(u32, Vec<u8>), NbdError> {
     let header: [u8; 20] = read_array(stream)?;
     let length = u32_at(&header, 16);

@@ -16,9 +16,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The address of an NBD server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Address {
-    /// TCP.
+    /// An NBD server that listens on this TCP address.
     Tcp(SocketAddr),
-    /// A socket in the file system.
+    /// An NBD server that listens on the Unix socket at this path.
     Unix(PathBuf),
 }
 
@@ -63,7 +63,6 @@ impl Stream {
         }
     }
 
-    /// Sets the socket's read and write timeouts.
     pub(super) fn set_timeouts(&self, timeout: Duration) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => {

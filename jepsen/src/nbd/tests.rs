@@ -9,7 +9,7 @@ use super::*;
 
 const SIZE: usize = 64 << 10;
 
-/// Serves one connection: export `v` of 64 KiB; reads at the last byte end with EIO.
+/// Starts a mock NBD server for one connection: export `v` of 64 KiB; reads at the last byte end with EIO.
 fn server() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

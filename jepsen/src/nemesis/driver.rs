@@ -19,7 +19,7 @@ use crate::{
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 const TICK: Duration = Duration::from_millis(50);
 
-/// The fault injector of one run.
+/// Injects faults (kills, pauses, network partitions) into the cluster during one Jepsen test run.
 pub struct Nemesis<'a> {
     cluster: &'a mut Cluster,
     recorder: &'a Recorder,
@@ -45,7 +45,7 @@ impl<'a> Nemesis<'a> {
         // Remember the process that each fault hit: the MDM leader at the end of a fault differs from the one at its
         // start.
         let mut victims: Vec<Option<Process>> = vec![None; round.faults.len()];
-        // The links broken by each fault. Overlapping faults break the union of their links.
+        // The network links broken by each injected fault. Overlapping faults break the union of their links.
         let mut broken = vec![Vec::new(); round.faults.len()];
         for (at_ms, edge) in round.timeline() {
             self.sleep_until(started + Duration::from_millis(at_ms));
@@ -68,7 +68,7 @@ impl<'a> Nemesis<'a> {
                 }
                 (Edge::End(_), Target::All) => self.heal()?,
                 (Edge::Begin(_), Target::Leader | Target::Sds(_) | Target::Sdc(_)) => {
-                    // Skip this fault if another fault of the round already has the same victim.
+                    // Skip this fault if another fault of the same round already targets the same process.
                     victims[index] = self.victim(scheduled.target).filter(|victim| !victims.contains(&Some(*victim)));
                     if let Some(victim) = victims[index] {
                         self.begin(scheduled.fault, victim)?;
@@ -122,7 +122,7 @@ impl<'a> Nemesis<'a> {
             Fault::Network(_) => return Ok(()),
         };
         match done {
-            // The process had already exited; `record_crashes` reports that.
+            // The process that the fault targets had already exited; `record_crashes` reports that.
             Err(ClusterError::NotRunning(_)) => Ok(()),
             done => {
                 self.recorder.fault(format!("{victim} is {word}"));

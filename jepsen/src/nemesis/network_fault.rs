@@ -7,25 +7,25 @@ use crate::{
     network::PacketAction,
 };
 
-/// The processes from which a network fault cuts off its victim.
+/// The processes from which an injected network fault cuts off its victim, the targeted process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Peers {
-    /// All other processes.
+    /// The network fault cuts its victim off from all other processes.
     All,
-    /// All processes of this role.
+    /// The network fault cuts its victim off from all processes of this role.
     Every(Role),
-    /// Only this process.
+    /// The network fault cuts its victim off from this process only.
     One(Process),
-    /// All other processes with this process's role.
+    /// The network fault cuts its victim off from all processes of this process's role, except this one.
     AllBut(Process),
-    /// The MDM and the SDS with this index, as if they shared a machine.
+    /// The network fault cuts its victim off from the MDM and the SDS with this index, as if they shared a machine.
     Machine(u32),
-    /// The processes on the other side of a two-way partition.
+    /// The network fault cuts its victim off from the other side of a two-way partition.
     Across(Side),
     /// With all processes in a ring, all except the two that are `step` positions away. Each process then reaches two
     /// others, and no two processes reach the same pair.
     NoNeighbour {
-        /// The distance in the ring; 1 for direct neighbours.
+        /// In a ring-shaped network partition, the distance to the two peers still reachable; 1 for direct neighbours.
         step: u8,
     },
 }
@@ -52,50 +52,50 @@ impl Side {
     }
 }
 
-/// The direction of the affected packets, as seen from the victim.
+/// Which packets an injected network fault affects, as seen from the process that it targets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Direction {
-    /// Packets in both directions.
+    /// The network fault affects packets both to and from the targeted process.
     Both,
-    /// Packets sent by the victim.
+    /// The network fault affects only packets sent by the targeted process.
     Out,
-    /// Packets sent to the victim.
+    /// The network fault affects only packets sent to the targeted process.
     In,
 }
 
-/// A network fault, described independently of a particular cluster.
+/// A network fault to inject, described independently of a particular test cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NetworkFault {
-    /// The peers whose links with the victim are affected.
+    /// The processes from which the network fault cuts off the process that it targets.
     pub peers: Peers,
-    /// The affected direction.
+    /// Whether the network fault affects the targeted process's incoming packets, outgoing packets or both.
     pub direction: Direction,
-    /// The affected service port; `None` affects all traffic.
+    /// The service port that the network fault affects; `None` affects all traffic.
     pub port: Option<u16>,
-    /// What becomes of the packets.
+    /// How the network fault treats the affected packets, for example by dropping them.
     pub action: PacketAction,
 }
 
-/// One direction of one broken link.
+/// One direction of a network link between two test processes that an injected fault breaks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Link {
-    /// The process whose outgoing packets are affected.
+    /// The test process at the sending end of the broken network link.
     pub from: Process,
-    /// The process whose incoming packets are affected.
+    /// The test process at the receiving end of the broken network link.
     pub to: Process,
-    /// The affected service port; `None` affects all traffic.
+    /// The service port affected on the broken network link; `None` affects all traffic.
     pub port: Option<u16>,
-    /// What becomes of the packets.
+    /// How packets on the broken network link are treated, for example dropped.
     pub action: PacketAction,
 }
 
 impl NetworkFault {
-    /// Creates a fault that drops all packets between each victim and these peers.
+    /// Creates a network fault that drops all packets between each targeted process and these peers.
     pub const fn from(peers: Peers) -> Self {
         Self { peers, direction: Direction::Both, port: None, action: PacketAction::Dropped }
     }
 
-    /// Returns the links that this fault breaks for `victims`, without duplicates.
+    /// Returns the network links that this fault breaks when it targets `victims`, without duplicates.
     pub fn links(&self, victims: &[Process], all: &[Process]) -> Vec<Link> {
         let link = |from, to| Link { from, to, port: self.port, action: self.action };
         let mut links = Vec::new();

@@ -1,4 +1,4 @@
-//! Generates the fault schedule from a seed. Pure.
+//! Generates a Jepsen test's schedule of faults from a seed, without IO.
 
 use std::fmt;
 
@@ -11,49 +11,49 @@ use crate::{
     network::PacketAction,
 };
 
-/// The process or processes that a fault hits.
+/// The process or processes of the test cluster that an injected fault hits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Target {
-    /// The MDM that is the leader when the fault begins.
+    /// The injected fault hits the MDM that is the leader when the fault begins.
     Leader,
-    /// A storage server, counted from 0; its name counts from 1.
+    /// The injected fault hits this storage server, counted from 0; its name counts from 1.
     Sds(u32),
-    /// An SDC, counted from 0; its name counts from 1.
+    /// The injected fault hits this storage client, counted from 0; its name counts from 1.
     Sdc(u32),
-    /// All processes.
+    /// The injected fault hits all processes of the test cluster.
     All,
 }
 
-/// The kind of fault.
+/// The kind of fault that a Jepsen test injects: a kill, a pause or a network fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
-    /// SIGKILL, and a restart at the end.
+    /// Kills the targeted process with SIGKILL, and restarts it when the fault ends.
     Kill,
-    /// SIGSTOP, and SIGCONT at the end.
+    /// Pauses the targeted process with SIGSTOP, and resumes it with SIGCONT when the fault ends.
     Pause,
-    /// A network fault, healed at the end. Requires a separate host for each process.
+    /// Breaks network links until the fault ends. Requires a separate host for each process.
     Network(NetworkFault),
 }
 
-/// One scheduled fault, with times relative to the start of its round.
+/// One fault that a Jepsen test will inject, with times relative to the start of its round of faults.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ScheduledFault {
-    /// The kind of fault.
+    /// Whether the scheduled fault kills its target, pauses it or breaks its network links.
     pub fault: Fault,
-    /// The process or processes that the fault hits.
+    /// The process or processes of the test cluster that the scheduled fault hits.
     pub target: Target,
-    /// When the fault is injected.
+    /// When the fault is injected, relative to the start of its round of faults.
     pub from_ms: u64,
-    /// When the fault is healed.
+    /// When the injected fault is healed, relative to the start of its round of faults.
     pub until_ms: u64,
 }
 
-/// A set of faults that may overlap in time.
+/// One round of a Jepsen test's fault injection: a set of faults that may overlap in time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Round {
-    /// The fault-free time before the round.
+    /// The fault-free time before this round of injected faults begins.
     pub gap_ms: u64,
-    /// The faults of the round.
+    /// The faults that the test injects in this round; they may overlap in time.
     pub faults: Vec<ScheduledFault>,
 }
 
@@ -65,12 +65,12 @@ pub(super) enum Edge {
 }
 
 impl Round {
-    /// A round of one fault.
+    /// Creates a round of fault injection that consists of a single fault.
     pub fn single(gap_ms: u64, fault: Fault, target: Target, duration_ms: u64) -> Self {
         Self { gap_ms, faults: vec![ScheduledFault { fault, target, from_ms: 0, until_ms: duration_ms }] }
     }
 
-    /// Returns the starts and ends of all faults, sorted by time.
+    /// Returns when each fault of this round is injected and healed, sorted by time.
     pub(super) fn timeline(&self) -> Vec<(u64, Edge)> {
         let edges = |(index, scheduled): (usize, &ScheduledFault)| {
             [(scheduled.from_ms, Edge::Begin(index)), (scheduled.until_ms, Edge::End(index))]
@@ -113,7 +113,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Creates a schedule for a cluster of `sds` storage servers and `sdcs` clients.
+    /// Creates a random fault schedule for a test cluster of `sds` storage servers and `sdcs` clients.
     pub fn new(seed: u64, sds: u32, sdcs: u32, rough: bool) -> Self {
         Self { random: ChaCha8Rng::seed_from_u64(seed), sds, sdcs, rough, hosts: false }
     }

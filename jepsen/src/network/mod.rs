@@ -20,30 +20,30 @@ use std::{
 use namespace_cleanup::{Guard, Run};
 pub use rules::{Host, PacketAction, Rule};
 
-/// The host name of the router's namespace.
+/// The host name of the network namespace that routes between the test network's hosts.
 const ROUTER: &str = "router";
-/// Where `ip` keeps the names of namespaces.
+/// Where `ip netns` keeps the names of network namespaces.
 const NAMESPACES: &str = "/run/netns";
 
 /// Why the test network cannot be created or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
-    /// A program that is not installed, or cannot be run.
+    /// A program that the test network needs, such as `ip` or `nft`, is not installed or cannot be run.
     #[error(
         "{program} cannot be run ({source}); Debian's packages iproute2, nftables and util-linux have what is needed"
     )]
     Program {
-        /// The program's name.
+        /// The name of the program that the test network needs but that cannot be run.
         program: String,
-        /// The error from running the program.
+        /// The OS error from starting a program that the test network needs.
         source: io::Error,
     },
     /// A program exited with an error. Without root, or in an unprivileged container, the very first command fails.
     #[error("`{command}` failed: {stderr}")]
     Refused {
-        /// The command line.
+        /// The command line that failed while setting up or changing the test network.
         command: String,
-        /// The program's stderr.
+        /// The stderr of the command that failed while setting up or changing the test network.
         stderr: String,
     },
     /// The test network has too few addresses for this many hosts.
@@ -53,12 +53,12 @@ pub enum NetworkError {
 
 const MAX_HOSTS: usize = 200;
 
-/// A set of hosts that can all reach one another until rules break links.
+/// A test network of simulated hosts that can all reach one another until firewall rules break links.
 #[derive(Debug)]
 pub struct Network {
     run: Run,
     names: Vec<String>,
-    /// Removes the namespaces when dropped, or when this process dies.
+    /// Removes the test network's namespaces when dropped, or when this process dies.
     _guard: Guard,
 }
 

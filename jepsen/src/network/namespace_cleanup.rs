@@ -25,12 +25,12 @@ pub(super) struct Run {
     pid: u32,
     /// The process's start time in kernel ticks. A pid can be reused, but not together with this.
     since: u64,
-    /// Distinguishes several networks of one process.
+    /// Distinguishes the namespace names of several test networks that one process creates.
     count: u32,
 }
 
 impl Run {
-    /// Returns a new, unique run id.
+    /// Returns a new, unique id for a test run, used in the names of its network namespaces.
     pub(super) fn new() -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let pid = std::process::id();
@@ -53,7 +53,7 @@ impl Run {
         start_time(self.pid) == Some(self.since)
     }
 
-    /// Returns the id of a run by an earlier process with the same pid.
+    /// Returns the id of a test run by an earlier, dead process that had the same pid.
     #[cfg(test)]
     pub(super) const fn of_a_dead_process(self) -> Self {
         Self { since: self.since - 1, ..self }

@@ -1,10 +1,10 @@
-//! Generates the router's nftables rules. Pure.
+//! Generates the nftables rules with which the test network's router breaks links, without IO.
 
 use std::{fmt::Write as _, net::Ipv4Addr};
 
 /// The subnet of all hosts. Every run uses the same one, because their namespaces are isolated.
 pub(super) const NETWORK: &str = "10.77.0.0/24";
-/// The router's address, as seen from every host.
+/// The address of the test network's router, as seen from every simulated host.
 pub(super) const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 1, 1);
 const TABLE: &str = "inet jepsen";
 
@@ -13,13 +13,13 @@ const TABLE: &str = "inet jepsen";
 pub struct Host(pub u8);
 
 impl Host {
-    /// Returns the host's address, which is the same in every run.
+    /// Returns the simulated host's IP address in the test network, which is the same in every test run.
     pub const fn address(self) -> Ipv4Addr {
         Ipv4Addr::new(10, 77, 0, self.0 + 1)
     }
 }
 
-/// What the router does with a matching packet.
+/// What the test network's router does with a packet that matches a fault's firewall rule.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum PacketAction {
     /// Drop the packet silently, like a broken cable or a dropping firewall.
@@ -29,9 +29,9 @@ pub enum PacketAction {
     Refused,
     /// Reject the packet with a TCP reset. This is indistinguishable from a process that has exited.
     Reset,
-    /// Drop the packet at random.
+    /// Drop matching packets at random, to simulate a lossy link.
     Lost {
-        /// The probability of a drop, in percent.
+        /// The probability, in percent, that the simulated lossy link drops a packet.
         percent: u8,
     },
 }
@@ -39,19 +39,19 @@ pub enum PacketAction {
 /// A firewall rule for one direction of a link, optionally limited to one service.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Rule {
-    /// The sending host.
+    /// The test network host whose outgoing packets the firewall rule matches.
     pub from: Host,
-    /// The receiving host.
+    /// The test network host to which the packets that the firewall rule matches are addressed.
     pub to: Host,
-    /// If set, matches only TCP packets with this source or destination port.
+    /// If set, the firewall rule matches only TCP packets with this source or destination port.
     pub port: Option<u16>,
-    /// What happens to matching packets.
+    /// What the test network's router does with packets that match the firewall rule.
     pub action: PacketAction,
 }
 
 /// Returns the `nft` script that replaces all rules with these. The first matching rule decides.
 pub(super) fn table(rules: &[Rule]) -> String {
-    // Declare the table first, because deleting a missing table fails.
+    // Declare the nftables table first, because deleting a missing table fails.
     let mut text = format!("table {TABLE}\ndelete table {TABLE}\ntable {TABLE} {{\n  chain links {{\n");
     text += "    type filter hook forward priority 0; policy accept;\n";
     for rule in rules {
@@ -78,7 +78,7 @@ pub(super) fn table(rules: &[Rule]) -> String {
 mod tests {
     use super::*;
 
-    /// Returns only the rule lines of the generated table.
+    /// Returns only the rule lines of the generated nftables table.
     fn lines(rules: &[Rule]) -> Vec<String> {
         let text = table(rules);
         text.lines().map(str::trim).filter(|line| line.starts_with("ip saddr")).map(str::to_owned).collect()

@@ -51,7 +51,6 @@ impl Peer {
         writeln!(input, "{what} {} {word}", to.address()).expect("the peer reads its stdin");
     }
 
-    /// Waits for the peer's next line of output.
     fn next_line(&mut self) -> String {
         let mut line = String::new();
         self.stdout.read_line(&mut line).expect("text");

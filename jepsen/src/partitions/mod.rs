@@ -15,12 +15,12 @@ use crate::{
 };
 pub use scenario_steps::{Outcome, ScenarioContext};
 
-/// One network partition scenario.
+/// One named network partition scenario of the Jepsen tests.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
-    /// The name on the command line.
+    /// The name that selects this network partition scenario on the command line.
     pub name: &'static str,
-    /// A description of the fault and the expected behaviour.
+    /// A description of the scenario's network partition and of how the cluster must behave.
     pub description: &'static str,
     run: fn(&mut ScenarioContext<'_, '_>) -> Result<(), ClusterError>,
 }
@@ -30,7 +30,7 @@ pub struct Scenario {
 const LONG: Duration = Duration::from_secs(12);
 const SHORT: Duration = Duration::from_secs(6);
 
-/// All scenarios, in the order in which they run.
+/// All network partition scenarios, in the order in which they run.
 pub const SCENARIOS: [Scenario; 9] = [
     Scenario {
         name: "raft-links",
@@ -79,7 +79,7 @@ pub const SCENARIOS: [Scenario; 9] = [
 ];
 
 impl Scenario {
-    /// Returns the scenario with this name.
+    /// Returns the network partition scenario with this name.
     pub fn named(name: &str) -> Option<Self> {
         SCENARIOS.into_iter().find(|check| check.name == name)
     }

@@ -21,14 +21,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The client id under which a partition scenario records its own reads; no workload client uses it.
 const SCENARIO_READER: ProcessId = ProcessId(u32::MAX - 1);
 
-/// The result of one scenario.
+/// The result of running one network partition scenario.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// The scenario that ran.
+    /// The network partition scenario that this result is for.
     pub scenario: Scenario,
-    /// The failed assertions; empty if the scenario passed.
+    /// The assertions that failed in the network partition scenario; empty if it passed.
     pub failures: Vec<String>,
-    /// The highest IO latency while links were broken, if the scenario measured it.
+    /// The highest IO latency during the network partition, if the scenario measured it.
     pub stall: Option<Duration>,
 }
 
@@ -84,7 +84,6 @@ impl<'a, 'b> ScenarioContext<'a, 'b> {
         self.nemesis.cluster()
     }
 
-    /// Returns the current MDM leader.
     pub(super) fn leader(&self) -> Result<Process, ClusterError> {
         self.cluster().leader()
     }
@@ -105,7 +104,7 @@ impl<'a, 'b> ScenarioContext<'a, 'b> {
         Ok(blocks.filter(|block| chunks.contains(&Load::chunk(*block))).collect())
     }
 
-    /// Breaks the links that the fault names for `victims`, and heals all others.
+    /// Breaks the network links that `fault` names for the processes `victims`, and heals all others.
     pub(super) fn partition(&mut self, victims: &[Process], fault: &NetworkFault) -> Result<(), ClusterError> {
         let names: Vec<_> = victims.iter().map(ToString::to_string).collect();
         self.recorder.fault(fault.describe(&names.join("+")));
@@ -138,7 +137,7 @@ impl<'a, 'b> ScenarioContext<'a, 'b> {
         let started = Instant::now();
         let mut still_true = true;
         while started.elapsed() < time && !(self.stop)() {
-            // Check twice, because a single query can fail during an election.
+            // Check the condition twice, because a single query can fail during an MDM leader election.
             if still_true && !condition(self.cluster()) && !condition(self.cluster()) {
                 still_true = false;
                 let after = started.elapsed().as_millis();
@@ -149,7 +148,7 @@ impl<'a, 'b> ScenarioContext<'a, 'b> {
         }
     }
 
-    /// Waits for `time` with the links still broken.
+    /// Keeps the injected network partition in place for `time`.
     pub(super) fn hold_for(&self, time: Duration) {
         let started = Instant::now();
         while started.elapsed() < time && !(self.stop)() {
@@ -157,7 +156,7 @@ impl<'a, 'b> ScenarioContext<'a, 'b> {
         }
     }
 
-    /// Asserts that no IO has failed or exceeded the stall limit since the links broke.
+    /// Asserts that no IO has failed or exceeded the latency limit since the network partition began.
     pub(super) fn expect_io_continues(&mut self) {
         self.expect_io_continues_after(1);
     }
@@ -173,7 +172,7 @@ impl<'a, 'b> ScenarioContext<'a, 'b> {
         }
     }
 
-    /// Asserts that each of these blocks can be read within the stall limit.
+    /// Asserts that each of these blocks can be read within the latency limit despite the network partition.
     pub(super) fn expect_readable(&mut self, blocks: &BTreeSet<Block>) {
         let load = Load { timeout: self.stall_limit, ..self.load.clone() };
         let blocks: Vec<_> = blocks.iter().copied().filter(|block| block.0 < load.blocks).collect();
@@ -187,7 +186,7 @@ impl<'a, 'b> ScenarioContext<'a, 'b> {
         }
     }
 
-    /// Asserts that no IO has failed. IO may stall for as long as the links are broken.
+    /// Asserts that no IO has failed. IO may stall for as long as the network partition lasts.
     pub(super) fn expect_no_io_errors(&mut self) {
         self.measure_stall();
     }

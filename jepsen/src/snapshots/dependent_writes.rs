@@ -39,7 +39,7 @@ impl Chain {
         self.acknowledged.load(SeqCst)
     }
 
-    /// Returns the number of the last write that may have been sent.
+    /// Returns the sequence number of the last write in the chain of dependent writes that may have been sent.
     pub(super) fn issued(&self) -> u64 {
         self.acknowledged() + 1
     }

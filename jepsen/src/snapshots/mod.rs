@@ -27,33 +27,33 @@ use dependent_writes::{CELLS, Cell, Chain, VOLUME_BYTES};
 
 const VOLUMES: [&str; 2] = ["chain-a", "chain-b"];
 const CHAINS: u64 = 3;
-/// The number of snapshot groups that are kept at a time.
+/// The number of snapshot groups that the snapshot test workload keeps at a time.
 const RETAINED_GROUPS: usize = 4;
-/// The maximum number of further snapshot groups that are being deleted.
+/// The maximum number of old snapshot groups that the test workload may be deleting, besides those it keeps.
 const RETIRING: usize = 8;
-/// Timeout for IO and retries; longer than any round of faults.
+/// Timeout for the snapshot test workload's IO and retries; longer than any round of injected faults.
 const TIMEOUT: Duration = Duration::from_secs(150);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// How the snapshots of the two volumes are taken.
+/// How the snapshot consistency test takes the snapshots of its two volumes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Method {
-    /// Atomically, by one command.
+    /// Snapshot both test volumes atomically, with one command.
     Group,
     /// A planted bug: the snapshots are taken one after the other with writes in between, but checked as a group.
     OneByOne,
 }
 
-/// The results of the snapshot workload.
+/// The results of the Jepsen workload that checks snapshots for crash consistency.
 #[derive(Debug, Default)]
 pub struct SnapshotReport {
-    /// The number of snapshot groups that were taken and passed the check.
+    /// The number of snapshot groups that the test took and found crash-consistent.
     pub verified: usize,
-    /// The consistency violations found.
+    /// The crash-consistency violations that the test found in snapshots.
     pub violations: Vec<String>,
 }
 
-/// A handle to the running snapshot workload.
+/// A handle to the running Jepsen workload that takes snapshots under load and checks them.
 #[derive(Debug)]
 pub struct SnapshotWorkload {
     stop: Arc<AtomicBool>,

@@ -1,4 +1,4 @@
-//! One client of the workload.
+//! One client of the Jepsen workload: it reads and writes blocks over NBD and records the results.
 
 use std::{
     sync::{
@@ -18,19 +18,19 @@ use crate::{
     nbd::{Address, NbdClient, NbdError},
 };
 
-/// Delay between connection attempts while the server is down.
+/// Delay between a test client's connection attempts while its NBD server is down.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 /// The share of writes among all operations. More writes give more unknown outcomes, but fewer are seen by a read.
 const WRITES_PERCENT: u32 = 55;
-/// The share of writes that use FUA.
+/// The share of the test workload's writes that set the NBD flag FUA (force unit access).
 const FUA_PERCENT: u32 = 15;
-/// The share of operations that are preceded by a FLUSH.
+/// The share of the test workload's operations that are preceded by an NBD FLUSH.
 const FLUSH_PERCENT: u32 = 2;
 
 pub(super) struct Client {
     load: Load,
     server: Address,
-    /// The client's number, from 1; 0 is reserved for [`Value::INITIAL`].
+    /// The test client's number, from 1; 0 is reserved for [`Value::INITIAL`], the value of unwritten blocks.
     number: u64,
     process: ProcessId,
     written: u64,
@@ -48,7 +48,7 @@ impl Client {
         Self { load, server, number, process: ProcessId(index), written: 0, connection: None, random, recorder }
     }
 
-    /// Performs one operation, or one connection attempt.
+    /// Performs the test client's next read or write, or one attempt to connect to its NBD server.
     pub(super) fn step(&mut self, stop: &AtomicBool) {
         let Some(mut connection) = self.connection.take().or_else(|| self.connect()) else {
             thread::sleep(RECONNECT_PAUSE);

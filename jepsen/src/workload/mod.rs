@@ -26,47 +26,47 @@ pub const BLOCK_BYTES: usize = 4096;
 /// Workload blocks per chunk. Blocks of one chunk share a version and a PG; other chunks are mostly in other PGs.
 const BLOCKS_IN_A_CHUNK: u64 = 2;
 const CHUNK_BYTES: u64 = 1 << 20;
-/// The offset of the first block within its chunk, away from the chunk's edges.
+/// The offset of the test workload's first block within its chunk, away from the chunk's edges.
 const OFFSET_IN_CHUNK_BYTES: u64 = 64 << 10;
 
-/// The parameters of the workload.
+/// The parameters of the Jepsen test's read and write workload.
 #[derive(Clone, Debug)]
 pub struct Load {
-    /// The NBD servers that export the volume; clients are assigned round-robin.
+    /// The NBD servers that export the test volume; the workload's clients are assigned round-robin.
     pub servers: Vec<Address>,
-    /// The export, large enough for all blocks.
+    /// The name of the test volume's NBD export, which must be large enough for all of the workload's blocks.
     pub export: String,
-    /// The number of concurrent clients.
+    /// The number of concurrent clients in the Jepsen workload.
     pub clients: u32,
-    /// The number of blocks that the clients contend for.
+    /// The number of volume blocks that the Jepsen workload's clients contend for.
     pub blocks: u64,
-    /// Seeds the clients' random choices.
+    /// Seeds the random choices of the Jepsen workload's clients.
     pub seed: u64,
-    /// The timeout for one reply; should exceed the product's IO deadline of 120 s.
+    /// How long a test client waits for an NBD reply; should exceed the product's IO deadline of 120 s.
     pub timeout: Duration,
     /// A client's maximum think time between two operations, which limits the load on a slow machine.
     pub max_think_time: Duration,
 }
 
 impl Load {
-    /// Returns the offset of a block in the volume.
+    /// Returns the byte offset in the test volume of one of the workload's blocks.
     pub const fn offset(block: Block) -> u64 {
         let Block(block) = block;
         block / BLOCKS_IN_A_CHUNK * CHUNK_BYTES + OFFSET_IN_CHUNK_BYTES + block % BLOCKS_IN_A_CHUNK * BLOCK_BYTES as u64
     }
 
-    /// Returns the index of the chunk that contains a block.
+    /// Returns the index of the volume chunk that contains one of the test workload's blocks.
     pub const fn chunk(block: Block) -> u64 {
         Self::offset(block) / CHUNK_BYTES
     }
 
-    /// Returns the volume size needed for all blocks.
+    /// Returns the volume size needed to hold all of the test workload's blocks.
     pub const fn volume_bytes(&self) -> u64 {
         self.blocks.div_ceil(BLOCKS_IN_A_CHUNK) * CHUNK_BYTES
     }
 }
 
-/// A handle to the running workload.
+/// A handle to the running clients of the Jepsen read and write workload.
 #[derive(Debug)]
 pub struct Workload {
     stop: Arc<AtomicBool>,
@@ -74,7 +74,7 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Starts all clients.
+    /// Starts the Jepsen workload's clients, which record their reads and writes in `recorder`.
     pub fn start(load: &Load, recorder: &Arc<Recorder>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let threads = (0..load.clients)
@@ -91,7 +91,7 @@ impl Workload {
         Self { stop, threads }
     }
 
-    /// Stops all clients, waiting for each to finish its operation in flight.
+    /// Stops the Jepsen workload's clients, waiting for each to finish its read or write in flight.
     pub fn stop(self) {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {

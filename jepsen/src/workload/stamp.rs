@@ -10,14 +10,14 @@ use crate::history::{Block, Content, Value};
 
 const STAMP_BYTES: usize = 32;
 const STAMPS: usize = BLOCK_BYTES / STAMP_BYTES;
-/// The magic number of the stamp that fills each written block: "pflexjep" as bytes.
+/// The magic number of the 32-byte record (stamp) that a test write repeats to fill its block.
 const MAGIC: u64 = u64::from_le_bytes(*b"pflexjep");
-/// The maximum number of distinct stamps listed in the description of a torn block.
+/// The maximum number of distinct write records (stamps) listed in the description of a torn block.
 const MAX_PARTS: usize = 6;
 
 const _: () = assert!(STAMP_BYTES * STAMPS == BLOCK_BYTES);
 
-/// Returns the content for writing `value` to `block`.
+/// Returns the data for a test write: a record of `run`, `block` and `value`, repeated to fill the block.
 pub fn write(run: u64, block: Block, value: Value) -> [u8; BLOCK_BYTES] {
     let mut data = [0; BLOCK_BYTES];
     for stamp in data.chunks_exact_mut(STAMP_BYTES) {

@@ -33,7 +33,7 @@ tokio::task_local! {
 
 /// Fails if the current request's deadline has passed. Call it immediately before proposing a command.
 pub(super) fn check_deadline() -> Result<(), Status> {
-    // The task-local is unset for the leader's own proposals.
+    // The leader's own Raft proposals belong to no API request, so they have no request deadline.
     match DEADLINE.try_with(|deadline| *deadline).ok().flatten() {
         Some(deadline) if Instant::now() >= deadline => {
             let what = "the request's deadline expired before it was processed; nothing was changed";
@@ -103,7 +103,7 @@ where
 
 /// Reports an undecodable or oversized request as invalid. tonic reports these as `Internal` and `OutOfRange`.
 fn remap_decode_error(answer: http::Response<Body>) -> http::Response<Body> {
-    // Only a response without a body has its status in the headers.
+    // Only a gRPC response without a body has its status in the headers rather than the trailers.
     let Some(status) = Status::from_header_map(answer.headers()) else { return answer };
     let unreadable = match status.code() {
         Code::Internal => status.message().contains("decode"),

@@ -51,7 +51,7 @@ pub struct Limits {
     /// Raft proposals in flight. One log sync commits a few hundred; a much longer queue would only make clients time
     /// out.
     pub proposals: usize,
-    /// Reads in flight.
+    /// The maximum number of metadata reads that an MDM's API serves concurrently.
     pub reads: usize,
 }
 
@@ -74,7 +74,7 @@ struct Inner {
     shutdown: Shutdown,
     addresses: Addresses,
     log_reporter: Reporter,
-    /// Limits the reads in flight.
+    /// Limits the number of metadata reads that this MDM's API serves concurrently.
     reads: Semaphore,
     /// Serializes Raft membership changes.
     membership_lock: tokio::sync::Mutex<()>,
@@ -238,7 +238,7 @@ impl Api {
             auth_deadline_middleware::check_deadline()?;
             match self.0.group.propose(command.clone()).await {
                 Ok(outcome) => break outcome,
-                // Nothing was appended to the Raft log, so a retry is safe.
+                // No leader is known and the command was not appended to the Raft log, so a retry is safe.
                 Err(ProposeError::NotLeader { leader: None, .. }) => {
                     self.wait_for_election(deadline, &mut backoff).await?
                 }
@@ -274,7 +274,7 @@ impl Api {
         }
     }
 
-    /// Reads the state: linearizably, or from this MDM's local copy if `stale` is set.
+    /// Reads the cluster metadata: linearizably, or from this MDM's local copy if `stale` is set.
     pub(crate) async fn read<T>(&self, stale: bool, f: impl FnOnce(&State) -> T) -> Result<(Revision, T), Status> {
         let Ok(_slot) = self.0.reads.try_acquire() else { return Err(error::too_many_reads()) };
         if stale {

@@ -81,7 +81,7 @@ tokio::task_local! {
     static SCRATCH: Arc<Mutex<()>>;
 }
 
-/// Serves dry runs by the routes of the real requests.
+/// The gRPC service that runs a request as a dry run, through the same handler as the real request.
 #[derive(Clone)]
 pub(super) struct DryRuns {
     routes: Routes,
@@ -103,7 +103,6 @@ impl Service<http::Request<HttpBody>> for DryRuns {
     type Error = Infallible;
     type Future = BoxFuture<Self::Response, Self::Error>;
 
-    /// The gRPC routes are always ready for a request.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }

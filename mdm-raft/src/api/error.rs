@@ -13,7 +13,7 @@ const BUSY_RETRY_MS: u64 = 50;
 /// The client's retry delay until a new cluster is bootstrapped.
 const BOOTSTRAP_RETRY_MS: u64 = 200;
 
-/// Converts the state machine's rejection of a command.
+/// Converts the metadata state machine's rejection of a Raft command to a gRPC status.
 pub(super) fn from_rejection(error: &proto::Error) -> Status {
     let message = error.to_string();
     let reason = match error.code() {
@@ -62,7 +62,7 @@ pub(super) fn too_many_reads() -> Status {
     grpc_error_status::overloaded("this MDM is overloaded (too many reads in flight); retry later", BUSY_RETRY_MS)
 }
 
-/// Returns the error for a request that arrives before the cluster's first command.
+/// Returns the error for a request that arrives before a new cluster is bootstrapped.
 pub(super) fn not_bootstrapped() -> Status {
     grpc_error_status::overloaded(
         "the cluster is not bootstrapped yet; start a majority of its MDMs and retry",
@@ -70,7 +70,7 @@ pub(super) fn not_bootstrapped() -> Status {
     )
 }
 
-/// A lookup by name that found nothing.
+/// Returns the gRPC error for a lookup by name that found no object of this `kind`.
 pub(super) fn not_found(kind: &str, name: &str) -> Status {
     grpc_error_status::status(
         Reason::NotFound,

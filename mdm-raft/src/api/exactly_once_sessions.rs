@@ -1,4 +1,4 @@
-//! Opens exactly-once sessions (S17).
+//! Opens client sessions, within which a retried metadata change is applied exactly once.
 
 use pflex_proto::pb::{OpenClientReply, OpenClientRequest, sessions_server::Sessions};
 use tonic::{Request, Response, Status};

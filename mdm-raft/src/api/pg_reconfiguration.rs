@@ -1,4 +1,4 @@
-//! The `Placement` service: primaries propose new PG configurations (S3).
+//! The `Placement` service, through which primaries propose new placement group configurations.
 
 use pflex_common::certificate::ProcessRole;
 use pflex_proto::{

@@ -112,7 +112,7 @@ pub(crate) fn pg(pg: &Pg) -> pb::Pg {
     }
 }
 
-/// Converts the PG configuration in a command's result.
+/// Converts the PG configuration in a Raft command's result to its API message.
 pub(crate) fn pg_config(config: &proto::PgConfig) -> pb::Pg {
     let member = |member: &proto::Member| pb::Member {
         device_id: member.device_id,
@@ -190,7 +190,7 @@ pub(crate) fn volume<'a>(
     }
 }
 
-/// Converts a volume, with its mappings and any open snapshot barrier.
+/// Converts a volume to its API message, with its mappings and any unfinished snapshot barrier.
 pub(crate) fn volume_in(state: &State, row: &Volume) -> pb::Volume {
     volume(row, state.mappings_of(row.id), state.open_barrier_of(row))
 }
@@ -258,7 +258,7 @@ fn removed(object: ObjectRef) -> Option<pb::Removed> {
     Some(pb::Removed { kind: kind.into(), id })
 }
 
-/// Returns ACTIVE, STALE, DOWN, or NEVER-SEEN before the first registration.
+/// Returns a component's status: ACTIVE, STALE, DOWN, or NEVER-SEEN before its first registration.
 pub(crate) fn status_of(state: &State, component: Component, registered: bool) -> String {
     match state.health_of(component) {
         Some(health) => health.status.to_string(),
@@ -271,9 +271,9 @@ pub(crate) fn status_of(state: &State, component: Component, registered: bool) -
 pub(crate) struct SoftState<'a> {
     pub(crate) reports: &'a Reports,
     pub(crate) liveness: &'a Liveness,
-    /// The current log time.
+    /// The current log time (the cluster clock that the Raft log carries).
     pub(crate) now: LogTime,
-    /// Whether this MDM is the leader. On a follower the data is stale.
+    /// Whether this MDM is the leader. On a follower the heartbeat and health report data is stale.
     pub(crate) is_leader: bool,
 }
 

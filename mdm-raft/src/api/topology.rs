@@ -143,7 +143,7 @@ impl Topology for Api {
         };
         let body = Body::Rebalance(proto::Rebalance { pool: pool.clone(), planned, cancel });
         self.propose_once(request, body).await?;
-        // An unused pool has no data to move.
+        // A rebalance of a pool that was never used moves no data, so report zero moves.
         let used = self.read_local(|state| state.pool_by_name(&pool).is_some_and(|pool| pool.used));
         Ok(Response::new(pb::RebalanceReply { moves: if used { planned } else { 0 } }))
     }

@@ -20,7 +20,7 @@ pub use write::BackupWriter;
 
 use crate::{pb::pflex::mdm::backup::v1 as proto, state::Table};
 
-/// The first bytes of a backup file.
+/// The first bytes of a metadata backup file.
 const MAGIC: &[u8; 8] = b"PFLEXBAK";
 /// The newest metadata backup format this version knows.
 const FORMAT: u32 = 2;

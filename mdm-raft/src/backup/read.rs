@@ -12,31 +12,31 @@ use crate::state::Table;
 /// Why a file is rejected as a backup. Each `Display` is one line that says what is wrong and where.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The file does not start with the backup magic.
+    /// The file does not start with the magic bytes of a metadata backup.
     #[error("the file is not a pflex metadata backup")]
     NotABackup,
-    /// The backup file has a newer format.
+    /// The metadata backup file has a newer format than this build reads.
     #[error(
         "the file has backup format {found}, this version reads up to {known}; restore with the version that made it"
     )]
     NewerFormat {
-        /// The file's format version.
+        /// The format version of the metadata backup file, which is too new for this build.
         found: u32,
-        /// The newest format that this build reads.
+        /// The newest metadata backup format that this build reads.
         known: u32,
     },
     /// The backup file is truncated before its end block.
     #[error("the backup file is truncated in the block at byte {at}; use another copy of the file")]
     Truncated {
-        /// Where the last, incomplete block begins.
+        /// The offset in the truncated metadata backup file at which its last, incomplete block begins.
         at: u64,
     },
-    /// The backup file is corrupt.
+    /// The metadata backup file is corrupt.
     #[error("the backup file is damaged at byte {at}: {what}; use another copy of the file")]
     Damaged {
-        /// Where the bad block begins.
+        /// The offset in the metadata backup file at which the corrupt block begins.
         at: u64,
-        /// What is wrong.
+        /// What is wrong with the corrupt block of the metadata backup file.
         what: String,
     },
     /// The backup file has a metadata table that this build does not know.
@@ -44,10 +44,10 @@ pub enum BackupError {
         "the backup has the table {table}, which this version does not know; restore with the version that made it"
     )]
     NewerTable {
-        /// The table's name.
+        /// The name of the table in the metadata backup that this build does not know.
         table: String,
     },
-    /// Reading the file failed.
+    /// Reading the metadata backup file failed.
     #[error("the backup file cannot be read: {0}")]
     Io(#[source] io::Error),
 }
@@ -55,9 +55,9 @@ pub enum BackupError {
 /// Rows of one metadata table, as read from a backup.
 #[derive(Debug)]
 pub struct TableRows {
-    /// The metadata table that the rows belong to.
+    /// The metadata table that these rows of a backup belong to.
     pub table: Table,
-    /// Keys and values.
+    /// The encoded keys and values of one metadata table's rows, as read from a backup.
     pub rows: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -95,7 +95,7 @@ impl<R: Read> BackupReader<R> {
         Ok(reader)
     }
 
-    /// Returns the backup's header.
+    /// Returns the header of the metadata backup file.
     pub const fn head(&self) -> &Head {
         &self.head
     }
@@ -155,7 +155,7 @@ impl<R: Read> BackupReader<R> {
         Ok(u32::from_le_bytes(bytes.try_into().expect("four bytes were read")))
     }
 
-    /// Reads exactly `length` bytes. `block` is the current block's offset, for errors.
+    /// Reads exactly `length` bytes of the backup file. `block` is the current block's offset, for errors.
     fn read_bytes(&mut self, length: usize, block: u64) -> Result<Vec<u8>, BackupError> {
         let mut bytes = vec![0; length];
         match self.from.read_exact(&mut bytes) {

@@ -54,7 +54,7 @@ macro_rules! references {
 }
 
 impl Body {
-    /// Returns whether the command refers to any object by id.
+    /// Returns whether this Raft command refers to any object by id instead of by name.
     pub fn refers_by_id(&self) -> bool {
         references!(self, &).iter().any(|(_, name)| id_in_place_of_name::id_of(name).is_some())
     }

@@ -15,7 +15,7 @@ pub use crate::pb::pflex::mdm::log::v1 as proto;
 pub use id_in_name_fields::PROPERTIES_VERSION;
 pub use proto::{Command, ErrorCode, Outcome, command::Body, outcome::Result as Answer};
 
-/// The newest command version this binary applies.
+/// The newest version of the Raft command set that this MDM binary can apply.
 pub const COMMAND_VERSION: u32 = 9;
 /// The command version that introduced volumes with several snapshot layers.
 pub const LAYERS_VERSION: u32 = 7;
@@ -23,9 +23,9 @@ pub const LAYERS_VERSION: u32 = 7;
 pub const SNAPSHOTS_VERSION: u32 = 8;
 /// The command version that lets a restored cluster recover metadata from the copies (catalogs) that its servers keep.
 pub const CATALOG_VERSION: u32 = 9;
-/// The command version that introduced calendar schedules and undeleting volumes.
+/// The Raft command version that introduced calendar snapshot schedules and undeleting volumes.
 const CALENDAR_VERSION: u32 = 9;
-/// The command version assumed for a binary that reports none.
+/// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
 impl Body {
@@ -156,14 +156,14 @@ impl Body {
     }
 }
 
-/// Which exactly-once session and request a command belongs to (S17).
+/// The client session and sequence number by which a retried Raft command is applied exactly once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Request {
     /// The id of the caller's exactly-once session.
     pub client: ClientId,
-    /// The request's sequence number within the session.
+    /// The request's sequence number within the client's exactly-once session.
     pub sequence: ClientSequence,
-    /// The client has received the replies to all lower sequence numbers.
+    /// The client has received the replies to all requests of its session with lower sequence numbers.
     pub low_water: ClientSequence,
 }
 
@@ -187,12 +187,12 @@ impl Command {
 }
 
 impl Outcome {
-    /// Creates the outcome of the command applied at `revision`.
+    /// Creates the outcome of the Raft command that was applied at metadata revision `revision`.
     pub fn new(revision: Revision, answer: Answer) -> Self {
         Self { revision: revision.get(), result: Some(answer) }
     }
 
-    /// The error, when the command was refused.
+    /// Returns the error if the metadata state machine rejected the Raft command.
     pub fn error(&self) -> Option<&proto::Error> {
         match &self.result {
             Some(Answer::Error(error)) => Some(error),
@@ -207,63 +207,63 @@ impl fmt::Display for proto::Error {
     }
 }
 
-/// Omits the secret, which belongs in the Raft log but never in diagnostics (I7).
+/// Omits the cluster secret, which belongs in the Raft log but never in diagnostics.
 impl fmt::Debug for proto::BootstrapCluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BootstrapCluster").field("key_id", &self.key_id).finish_non_exhaustive()
     }
 }
 
-/// Omits the secret (I7).
+/// Omits the new cluster secret, which must never be logged.
 impl fmt::Debug for proto::RotateSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("RotateSecret { .. }")
     }
 }
 
-/// Omits the CA key and the password hash (I7).
+/// Omits the CA key and the password hash, which must never be logged.
 impl fmt::Debug for proto::Founding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Founding").field("user", &self.user).finish_non_exhaustive()
     }
 }
 
-/// Omits the CA key (I7).
+/// Omits the CA key, which must never be logged.
 impl fmt::Debug for proto::MakeAuthority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MakeAuthority").field("generation", &self.generation).finish_non_exhaustive()
     }
 }
 
-/// Omits the CA key (I7).
+/// Omits the CA key, which must never be logged.
 impl fmt::Debug for crate::pb::pflex::mdm::rows::v1::AuthorityKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("AuthorityKey { .. }")
     }
 }
 
-/// Omits the password hash (I7).
+/// Omits the password hash, which must never be logged.
 impl fmt::Debug for proto::CreateUser {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CreateUser").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-/// Omits the password hash (I7).
+/// Omits the password hash, which must never be logged.
 impl fmt::Debug for proto::ChangeUser {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ChangeUser").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-/// Omits the password hash (I7).
+/// Omits the password hash, which must never be logged.
 impl fmt::Debug for crate::pb::pflex::mdm::rows::v1::Password {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Password { .. }")
     }
 }
 
-/// Omits the secret (I7).
+/// Omits the cluster secret, which must never be logged.
 impl fmt::Debug for crate::pb::pflex::mdm::rows::v1::Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret { .. }")

@@ -16,47 +16,47 @@ pub struct NewAddress {
     pub id: MdmId,
     /// The new address of the MDM's client API.
     pub api: Endpoint,
-    /// The Raft address. Defaults to the previous port on the host of `api`.
+    /// The MDM's new Raft address. Defaults to its previous Raft port on the host of its new API address.
     pub raft: Option<Endpoint>,
 }
 
-/// An MDM's addresses before and after the change.
+/// An MDM's addresses before and after an offline address change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Readdressed {
-    /// The MDM whose addresses these are.
+    /// The MDM whose old and new addresses an offline address change reports.
     pub id: MdmId,
-    /// The old addresses.
+    /// The MDM's API and Raft addresses before the offline address change.
     pub before: MdmNode,
-    /// The new addresses.
+    /// The MDM's API and Raft addresses after the offline address change.
     pub after: MdmNode,
 }
 
-/// Why no address was changed.
+/// Why an offline change of the MDMs' addresses failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReaddressError {
-    /// The store has no Raft members.
+    /// The MDM's store has no Raft members whose addresses could be changed.
     #[error("this MDM's store lists no members: it has never been part of a running cluster")]
     NoMembers,
-    /// The given id is not that of an MDM in the Raft membership.
+    /// A new address was given for an MDM id that is not in the Raft membership.
     #[error("MDM {id} is not a member of this cluster; the members are {members}")]
     NotAMember {
-        /// The id that was given.
+        /// The MDM id that the operator gave a new address for, which is not a Raft member.
         id: MdmId,
-        /// The ids of the actual members.
+        /// The ids of the actual Raft members, for the error about an unknown MDM id.
         members: String,
     },
-    /// The address is a wildcard, to which peers cannot connect.
+    /// An MDM's new address is a wildcard such as 0.0.0.0, to which peers cannot connect.
     #[error("MDM {id} cannot advertise {address}: it is a wildcard address; use an address that other hosts can reach")]
     Wildcard {
-        /// The MDM that the address was given for.
+        /// The MDM whose new address was refused as a wildcard.
         id: MdmId,
-        /// The address that was given.
+        /// The wildcard address that the operator gave as an MDM's new address.
         address: String,
     },
-    /// Two ports would have the same address.
+    /// After the address change, two API or Raft ports of the MDMs would have this same address.
     #[error("{0} would be used twice; each API and Raft port needs its own address")]
     Shared(String),
-    /// The store cannot be opened, read or written.
+    /// The MDM's store cannot be opened, read or written for the offline address change.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -115,7 +115,7 @@ fn apply_given(given: &[NewAddress], members: &mut BTreeMap<MdmId, MdmNode>) -> 
     Ok(())
 }
 
-/// Checks that no changed address is a wildcard and that all addresses are unique.
+/// Checks that no changed MDM address is a wildcard and that all MDM addresses are unique.
 fn check(before: &BTreeMap<MdmId, MdmNode>, after: &BTreeMap<MdmId, MdmNode>) -> Result<(), ReaddressError> {
     let mut taken = BTreeSet::new();
     for (id, node) in after {
@@ -137,7 +137,7 @@ fn check(before: &BTreeMap<MdmId, MdmNode>, after: &BTreeMap<MdmId, MdmNode>) ->
 pub(super) async fn warn_on_address_mismatch(config: &MdmConfig, group: &RaftGroup) {
     let Some(recorded) = group.member(config.id).await else { return };
     let own = &config.addresses;
-    // Members on one host may be recorded under a wildcard address, which means that host.
+    // MDMs that share a host may be recorded under a wildcard address, which then means that host.
     let resolves_to = |recorded: &str, own: &str| {
         recorded.parse::<Endpoint>().is_ok_and(|recorded| recorded.wildcard_to_loopback().to_string() == own)
     };

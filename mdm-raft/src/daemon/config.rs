@@ -26,23 +26,23 @@ use crate::{
 pub struct MdmConfigFile {
     /// The uuid of the cluster that this MDM belongs to.
     pub cluster: ClusterId,
-    /// This MDM's member id.
+    /// This MDM's id in the Raft group.
     pub id: MdmId,
     /// The directory of this MDM's store: its Raft log and metadata.
     pub data_dir: PathBuf,
-    /// The API's listen address, if different from the advertised one.
+    /// The address on which the MDM's API listens, if different from the advertised one.
     #[serde(default)]
     pub listen_api: Option<Endpoint>,
-    /// Raft's listen address, if different from the advertised one.
+    /// The address on which the MDM listens for Raft peers, if different from the advertised one.
     #[serde(default)]
     pub listen_raft: Option<Endpoint>,
     /// The initial Raft members, including this MDM. Used until the cluster has its own member list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<MemberFile>,
-    /// Set instead of `members` to join a running cluster.
+    /// Set instead of `members` in the configuration of an MDM that joins a running cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join: Option<JoinFile>,
-    /// Concurrency limits.
+    /// The limits on the requests that this MDM's API serves concurrently.
     #[serde(default)]
     pub limits: Limits,
 }
@@ -51,11 +51,11 @@ pub struct MdmConfigFile {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinFile {
-    /// The advertised client API address.
+    /// The client API address that a joining MDM advertises.
     pub api: Endpoint,
-    /// The advertised Raft address.
+    /// The Raft address that a joining MDM advertises to the other MDMs.
     pub raft: Endpoint,
-    /// The client API addresses of existing members.
+    /// The client API addresses of existing MDMs, through which a new MDM joins the cluster.
     pub mdm: Vec<Endpoint>,
     /// The uuid of the store to create, if the MDM joined with a join token. The cluster then expects this store, and
     /// the MDM adds itself instead of waiting for `cluster add-node`.
@@ -67,24 +67,24 @@ pub struct JoinFile {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberFile {
-    /// The MDM's id, starting at 1.
+    /// The id of one of the cluster's initial MDMs, starting at 1.
     pub id: MdmId,
-    /// The advertised client API address.
+    /// The advertised client API address of one of the cluster's initial MDMs.
     pub api: Endpoint,
-    /// The advertised Raft address.
+    /// The advertised Raft address of one of the cluster's initial MDMs.
     pub raft: Endpoint,
     /// The uuid of the MDM's data directory, generated with the configuration before the directory exists. A recreated
     /// directory gets another uuid, and so cannot vote under this id (S18).
     pub store: StoreUuid,
 }
 
-/// Why a configuration is invalid.
+/// Why an MDM's configuration file is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// Neither `members` nor `join` lists an MDM.
+    /// The MDM's configuration file lists no MDM, neither under `members` nor under `join`.
     #[error("`members` is empty; list the cluster's initial MDMs, or add a `join` section to join an existing cluster")]
     NoMembers,
-    /// Both `members` and `join` are set.
+    /// The MDM's configuration file has both `members` (start a cluster) and `join` (join a running one).
     #[error(
         "`members` and `join` exclude each other in an MDM's configuration; an MDM that is added later has only \
          `join`"
@@ -96,7 +96,7 @@ pub enum ConfigError {
     /// Two MDMs in the configuration have the same store uuid.
     #[error("store {0} is listed twice in `members`; each MDM needs its own store uuid")]
     SharedStore(StoreUuid),
-    /// This MDM's id is not in `members`.
+    /// This MDM's own id is not among the `members` in its configuration file.
     #[error("`members` has no entry for this MDM, id {0}; add one, or correct the id in its configuration")]
     NotAMember(MdmId),
 }
@@ -115,7 +115,7 @@ pub struct MdmConfig {
     pub(super) store: Option<StoreUuid>,
     /// The store uuid that the cluster expects from an MDM that joined with a join token.
     pub(super) expected_store: Option<StoreUuid>,
-    /// The initial members; empty for a joining MDM.
+    /// The MDMs that a new cluster starts with; empty for an MDM that joins a running cluster.
     pub(super) initial_members: BTreeMap<MdmId, MdmNode>,
     pub(super) apis: Vec<Endpoint>,
     pub(super) limits: Limits,
@@ -167,12 +167,12 @@ impl TryFrom<MdmConfigFile> for MdmConfig {
 }
 
 impl MdmConfig {
-    /// Returns the cluster id.
+    /// Returns the id of the cluster that this MDM is configured for.
     pub const fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// Sets the Raft link hooks, for fault injection.
+    /// Sets the hooks with which tests inject faults into this MDM's Raft traffic.
     #[must_use]
     pub fn with_fault_injector(self, fault_injector: FaultInjector) -> Self {
         Self { fault_injector, ..self }
@@ -202,7 +202,7 @@ impl MdmConfig {
     }
 }
 
-/// This MDM's own settings, from either `members` or `join`.
+/// This MDM's own entry in its configuration file, from either `members` or `join`.
 struct OwnSettings {
     api: Endpoint,
     raft: Endpoint,

@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::{DaemonError, MdmConfig};
 use crate::raft::{RaftGroup, StoreIdentity};
 
-/// The timeout for querying one MDM's member list.
+/// How long a joining MDM waits for an existing MDM to return the list of Raft members.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Creates this MDM's empty store, unless the cluster already has a member with this id.

@@ -20,12 +20,12 @@ use uuid::Uuid;
 
 use crate::raft::{MemberStatus, RaftGroup, SpaceLevel};
 
-/// The interval between health reports.
+/// The interval at which this MDM sends its health report to the leader.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 /// The delay before this MDM retries its registration with the leader.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// This MDM's identity, and the MDMs to contact.
+/// What this MDM needs to register with the leader: its identity, and the MDMs to contact.
 pub(super) struct Announcement {
     pub(super) cluster: ClusterId,
     pub(super) name: String,
@@ -59,7 +59,7 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
     let timeouts = CallTimeouts::within(Duration::from_secs(5));
     let work = async {
         wait_for_membership(&group, &client).await;
-        // Registering again is harmless, so this needs no exactly-once session.
+        // Registering this MDM twice is harmless, so the retries need no exactly-once session.
         while let Err(error) = client
             .read(timeouts, |connection| {
                 let register = register.clone();

@@ -14,9 +14,9 @@ use pflex_proto::{
 use super::MdmConfig;
 use crate::raft::{MemberStatus, RaftGroup};
 
-/// The timeout of one `AddNode` call; each call advances the change by one step.
+/// The timeout of one `AddNode` call, with which a joining MDM advances its admission by one step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The retry delay after a transient error.
+/// How long a joining MDM waits after a transient error before it asks again to become a Raft member.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The retry delay after an authorization failure: this MDM was removed, and only an administrator can undo that.
 const DENIED_RETRY_DELAY: Duration = Duration::from_secs(60);

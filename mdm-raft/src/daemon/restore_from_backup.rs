@@ -26,61 +26,61 @@ use crate::{
     },
 };
 
-/// Why a restore failed. Nothing was changed.
+/// Why restoring an MDM from a metadata backup failed. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// The backup file cannot be opened.
+    /// The metadata backup file to restore from cannot be opened.
     #[error("backup {}: {source}", path.display())]
     Open {
-        /// The backup file.
+        /// The metadata backup file that cannot be opened.
         path: PathBuf,
-        /// The cause.
+        /// The operating system's error from opening the metadata backup file.
         source: std::io::Error,
     },
-    /// The file is not a complete, readable backup.
+    /// The file to restore from is not a complete, readable metadata backup.
     #[error("backup {}: {source}", path.display())]
     Backup {
-        /// The backup file.
+        /// The file that is not a complete, readable metadata backup.
         path: PathBuf,
-        /// What is wrong, and where.
+        /// What is wrong with the metadata backup file, and where in the file.
         source: BackupError,
     },
     /// The backup file is intact, but its rows are not valid cluster metadata.
     #[error("backup {}: {source}", path.display())]
     State {
-        /// The backup file.
+        /// The backup file whose rows are not valid cluster metadata.
         path: PathBuf,
-        /// What is wrong.
+        /// Why the rows of the backup file are not valid cluster metadata.
         source: StateError,
     },
-    /// The empty state for a restore from the servers cannot be created.
+    /// The empty metadata state, from which a restore without a backup starts, cannot be created.
     #[error("cannot restore the cluster: cannot create an empty state for the MDM: {0}")]
     Empty(#[source] StateError),
-    /// The backup and the configuration belong to different clusters.
+    /// The backup being restored belongs to another cluster than the MDM's configuration names.
     #[error(
         "backup {} belongs to cluster {found}, but the configuration has {expected}; set `cluster` to the backup's id",
         path.display()
     )]
     OtherCluster {
-        /// The backup file.
+        /// The metadata backup file that belongs to another cluster than this MDM.
         path: PathBuf,
-        /// The cluster that the backup belongs to.
+        /// The cluster that the backup being restored belongs to, which is not this MDM's.
         found: ClusterId,
-        /// The cluster in this MDM's configuration.
+        /// The cluster in this MDM's configuration, which the backup being restored does not match.
         expected: ClusterId,
     },
-    /// The CA certificate belongs to another cluster.
+    /// The CA certificate given for a metadata restore belongs to another cluster than this MDM.
     #[error("the CA certificate belongs to cluster {found}, but the configuration has {expected}")]
     ForeignCa {
-        /// The certificate's cluster.
+        /// The cluster that the CA certificate given for a metadata restore belongs to.
         found: ClusterId,
-        /// The cluster in this MDM's configuration.
+        /// The cluster in this MDM's configuration, which the CA certificate given for a restore does not match.
         expected: ClusterId,
     },
-    /// The system random number generator failed.
+    /// The system random number generator failed during a metadata restore.
     #[error("cannot create a new cluster secret: the system random number generator failed")]
     Randomness,
-    /// The store cannot be created.
+    /// The MDM store that was to hold the restored metadata cannot be created.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -88,11 +88,11 @@ pub enum RestoreError {
 /// The result of restoring an MDM from a metadata backup.
 #[derive(Debug)]
 pub struct Restored {
-    /// The id of the restored cluster.
+    /// The id of the cluster whose metadata was restored.
     pub cluster: ClusterId,
     /// The restored cluster's new generation. Each restore raises it, so that MDMs from before the restore are refused.
     pub generation: ClusterGeneration,
-    /// The revision the backup was made at.
+    /// The metadata revision at which the restored backup was made.
     pub backup_revision: Revision,
     /// The uuid of the MDM store that the restore created.
     pub store: StoreUuid,

@@ -29,7 +29,7 @@ use crate::{
     reconciler,
 };
 
-/// The grace period for requests in flight at shutdown.
+/// The grace period for API requests in flight when the MDM shuts down.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// HTTP/2 pings find a client that vanished without a FIN, and end its streams.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -38,29 +38,29 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_STREAMS: u32 = 1_024;
 /// The health check fails after this long without contact to a quorum. An election takes up to 1.5 s.
 const QUORUM_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The header size limit; a request has about a dozen short headers.
+/// The header size limit of the MDM's API; a request has about a dozen short headers.
 const MAX_HEADER_BYTES: u32 = 16 << 10;
 
 /// Why an MDM failed to start or to keep running.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
-    /// The MDM's store cannot be made.
+    /// The MDM's store (its Raft log and metadata on disk) cannot be created.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Raft does not start.
+    /// The MDM cannot start its Raft member.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The uuid of the MDM's store is not the one that the configuration names (S18).
+    /// The uuid of the MDM's store is not the one that its configuration names.
     #[error(
         "{dir} holds store {found}, but the configuration expects {expected}; replace an MDM that lost its store \
          with `pflex cluster replace-node`"
     )]
     OtherStore {
-        /// The MDM's data directory.
+        /// The MDM's data directory, which holds another store than the configuration expects.
         dir: String,
-        /// The uuid of the store on disk.
+        /// The uuid of the MDM store on disk, which differs from the configured one.
         found: pflex_proto::ids::StoreUuid,
-        /// The uuid in the configuration.
+        /// The store uuid in the MDM's configuration, which the store on disk does not have.
         expected: pflex_proto::ids::StoreUuid,
     },
     /// A joining MDM has no store, but its id already belongs to a member.
@@ -69,21 +69,21 @@ pub enum DaemonError {
              new id: run `pflex cluster replace-node {id} NEW`"
     )]
     IdTaken {
-        /// The id that the joining MDM is configured with.
+        /// The id that the joining MDM is configured with, which already belongs to a Raft member.
         id: pflex_proto::ids::MdmId,
-        /// The MDM's data directory.
+        /// The data directory of a joining MDM, which has no store although the MDM is already a member.
         dir: String,
     },
-    /// The API port cannot be opened.
+    /// The MDM cannot listen on its API port.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// Raft rejected the initial membership.
+    /// Raft rejected the initial list of MDMs when a new cluster was bootstrapped.
     #[error("cannot bootstrap the cluster")]
     Bootstrap(#[from] MembershipError),
     /// The gRPC reflection descriptors do not parse, which is a bug.
     #[error("cannot start the MDM's API: cannot load the gRPC reflection descriptors")]
     Reflection(#[from] tonic_reflection::server::Error),
-    /// The API port failed while it ran.
+    /// The MDM's gRPC server failed after it had started.
     #[error("the MDM stops because its API port failed")]
     Serve(#[from] tonic::transport::Error),
 }
@@ -230,7 +230,7 @@ async fn bootstrap_if_needed(config: &MdmConfig, group: &RaftGroup) -> Result<()
     tracing::info!(cluster = %config.cluster, members = config.initial_members.len(), "bootstrapping a new cluster");
     match group.bootstrap(config.initial_members.clone()).await {
         Ok(()) => Ok(()),
-        // Bootstrapped since the check above, for example by another start of the same member.
+        // The Raft group was bootstrapped concurrently, for example by another start of the same MDM.
         Err(MembershipError::Refused { .. }) if group.is_bootstrapped().await? => Ok(()),
         Err(error) => Err(error.into()),
     }

@@ -23,27 +23,27 @@ use crate::{
 
 /// The initial credentials of a new cluster.
 pub struct InitialCredentials {
-    /// The name of the first administrator.
+    /// The user name of a new cluster's first administrator.
     pub user: String,
-    /// The first administrator's password.
+    /// The password of a new cluster's first administrator.
     pub password: String,
-    /// The MDM's public key.
+    /// The public key of a new cluster's first MDM, for which the new CA issues a certificate.
     pub key: PublicKey,
 }
 
 /// Why bootstrapping a cluster failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    /// The store cannot be created or opened.
+    /// The store of a new cluster's first MDM cannot be created or opened.
     #[error(transparent)]
     Daemon(#[from] DaemonError),
-    /// The password is not acceptable.
+    /// The password for a new cluster's first administrator is not acceptable.
     #[error("{0}")]
     Password(String),
-    /// The CA cannot be created.
+    /// The certificate authority of a new cluster cannot be created.
     #[error("cannot create the cluster CA")]
     Ca(#[from] rcgen::Error),
-    /// The MDM did not become the leader.
+    /// The first MDM of a new cluster did not become the Raft leader during the bootstrap.
     #[error("cannot bootstrap the cluster: the MDM was not elected leader of its new single-member cluster")]
     NoLeader,
     /// The cluster's first Raft command was not applied.
@@ -70,7 +70,7 @@ pub async fn bootstrap_secured(
     let signer = Signer::self_signed(config.cluster, 1)?;
     init(config)?;
 
-    // Listen on an ephemeral loopback port: there are no peers yet.
+    // The first MDM has no Raft peers during the bootstrap, so it listens on an ephemeral loopback port.
     let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let group =
         RaftGroup::open(&config.dir, GroupConfig::new(config.cluster, config.id, loopback, &TlsContext::plaintext()));

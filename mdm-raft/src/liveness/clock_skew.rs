@@ -17,7 +17,7 @@ const CLEAR_THRESHOLD_QUARTERS: u64 = 3;
 pub(super) struct ClockSamples(VecDeque<i64>);
 
 impl ClockSamples {
-    /// Records a report stamped `theirs` that arrived when the leader's clock showed `ours`.
+    /// Records a health report with the sender's clock at `theirs` that arrived at the leader's time `ours`.
     pub(super) fn record(&mut self, theirs: u64, ours: u64) {
         let ahead = i128::from(theirs) - i128::from(ours);
         if self.0.len() == SAMPLES {
@@ -53,7 +53,7 @@ mod tests {
     const TOLERANCE: u64 = 2_000;
     const NOW: u64 = 1_700_000_000_000;
 
-    /// Feeds in the reports in order and returns the result after each.
+    /// Feeds health reports to the clock skew detector in order and returns its result after each.
     fn skew_changes(reports: &[i64]) -> Vec<Option<Option<i64>>> {
         let (mut samples, mut recorded) = (ClockSamples::default(), None);
         let record = |ahead: &i64| {

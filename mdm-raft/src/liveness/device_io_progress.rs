@@ -20,7 +20,7 @@ const MIN_INTERVAL_MS: u128 = 100;
 /// Replicas that cannot be resynced because their device is full.
 pub(crate) type NoSpaceReplicas = BTreeSet<(PgId, DeviceId)>;
 
-/// The per-device part of a heartbeat.
+/// The part of a server's heartbeat that describes one of its devices.
 #[derive(Clone, Debug)]
 pub(crate) struct DeviceHeartbeat {
     pub(crate) device: DeviceId,
@@ -40,7 +40,7 @@ pub(crate) struct DeviceHeartbeat {
     pub(crate) journal_groups: u64,
     /// Replicas that this device, as primary, cannot resync because their devices are full.
     pub(crate) no_space: Vec<(PgId, DeviceId)>,
-    /// Free space; `None` if the server does not report it.
+    /// The device's free space from a heartbeat; `None` if its server does not report it.
     pub(crate) space: Option<DeviceSpace>,
 }
 
@@ -52,20 +52,20 @@ pub(crate) struct ReportedScrub {
     pub(crate) done: bool,
     /// The map revision that determined which placement groups the device scrubs as primary.
     pub(crate) as_of: Revision,
-    /// The results of this pass.
+    /// What the device has found in its current scrub pass.
     pub(crate) found: ScrubFindings,
 }
 
 /// The resync progress of the placement groups for which a device is the primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Resync {
-    /// Upper bound on the bytes still to be sent.
+    /// Upper bound on the bytes that a device, as primary, has yet to send to resync other replicas.
     pub(crate) left_bytes: u64,
     /// The resync rate: an exponential moving average over recent heartbeats.
     pub(crate) bytes_per_second: u64,
 }
 
-/// The tracked state of one device of an SDS process.
+/// What the leader tracks about one device from its server's heartbeats.
 #[derive(Debug)]
 pub(super) struct DeviceEntry {
     pub(super) incarnation: Incarnation,

@@ -14,7 +14,7 @@ use pflex_proto::ids::{ProcessId, SdcId};
 use super::{ProgressReport, Stall, clock_skew::ClockSamples};
 use crate::state::model::{Component, Kind, Status, UnreachableServer};
 
-/// The maximum number of metrics kept per report; components send about a dozen.
+/// The maximum number of metrics kept per health report; components send about a dozen.
 pub(crate) const MAX_METRICS: usize = 256;
 
 /// A component's status according to its health reports.
@@ -47,7 +47,7 @@ pub(crate) struct ReportTimeouts {
 
 impl ReportTimeouts {
     fn status_after(self, silence: Duration, next: Option<Duration>) -> Status {
-        // One late report may just mean load, so wait for three missed ones.
+        // One late health report may just mean load, so a component is stale only after three missed ones.
         let stale = next.map_or(self.stale, |next| (next * 3).max(self.silence).min(self.stale));
         if silence >= self.down {
             Status::Down
@@ -70,10 +70,10 @@ pub struct Reports {
 struct ReportTable(BTreeMap<Component, Report>);
 
 struct Report {
-    /// The component's registered process; `None` until the first poll.
+    /// The component's registered process; `None` until the leader first evaluates its health reports.
     process: Option<ProcessId>,
     at: Instant,
-    /// The announced interval until the next report.
+    /// The interval that the component announced until its next health report.
     next: Option<Duration>,
     has_reported: bool,
     metrics: BTreeMap<String, f64>,
@@ -173,14 +173,14 @@ impl Reports {
         }
     }
 
-    /// Stores the progress information from a component's latest report.
+    /// Stores the part of a component's latest health report that stall detection uses.
     pub(crate) fn record_progress(&self, component: Component, progress: ProgressReport) {
         if let Some(report) = self.table().0.get_mut(&component) {
             report.progress = progress;
         }
     }
 
-    /// The conditions of the components that reported less than `max_age` ago.
+    /// Returns the stall detection data of the components whose health report is younger than `max_age`.
     pub(crate) fn progress_reports(&self, max_age: Duration) -> BTreeMap<Component, ProgressReport> {
         let (table, now) = (self.table(), Instant::now());
         let recent = table.0.iter().filter(|(_, report)| report.silence(now) < max_age);
@@ -221,7 +221,7 @@ impl Reports {
         self.table().record(Instant::now(), component, metrics, next);
     }
 
-    /// The metrics of a component's last report.
+    /// Returns the metrics in a component's latest health report.
     pub fn metrics_of(&self, component: Component) -> BTreeMap<String, f64> {
         self.table().0.get(&component).map(|report| report.metrics.clone()).unwrap_or_default()
     }
@@ -232,7 +232,7 @@ impl Reports {
         table.0.get(&component).filter(|report| report.has_reported).map(|report| report.silence(Instant::now()))
     }
 
-    /// Each metric summed over all components, in whole numbers.
+    /// Returns each metric of the health reports summed over all components, in whole numbers.
     pub(crate) fn sums(&self) -> BTreeMap<String, u64> {
         let mut sums: BTreeMap<String, f64> = BTreeMap::new();
         for (name, value) in self.table().0.values().flat_map(|report| &report.metrics) {
@@ -251,12 +251,12 @@ impl Reports {
         self.table().statuses(Instant::now(), registered, timeouts)
     }
 
-    /// Returns and resets each component's reporting statistics.
+    /// Returns and resets each component's health report statistics, for a metrics sample.
     pub(crate) fn sample(&self) -> Vec<ReportingStats> {
         self.table().sample(Instant::now())
     }
 
-    /// See [`ReportTable::reset`].
+    /// Starts a new leader term: restarts all health report timers, with no component heard from yet.
     pub(crate) fn reset(&self) {
         self.table().reset(Instant::now());
     }

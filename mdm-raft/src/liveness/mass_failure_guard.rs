@@ -30,15 +30,15 @@ pub(super) struct MassFailureGuard {
 /// The mass-failure guard's decision on timed-out SDSs that no previous leader held back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum GuardDecision {
-    /// Declare the timed-out servers down.
+    /// The mass-failure guard lets the servers whose heartbeats timed out be declared down.
     DeclareDown,
     /// Start to delay declaring the servers down, and transfer leadership so that another MDM can check them.
     StartHold,
-    /// Keep delaying: the timed-out servers are not declared down yet.
+    /// The mass-failure guard keeps delaying: the servers whose heartbeats timed out are not declared down yet.
     KeepHolding,
 }
 
-/// The size of a suspected mass failure.
+/// The size of a suspected mass failure, in which many servers stop sending heartbeats at once.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct MassFailure {
     /// The number of servers whose heartbeats stopped within one timeout.
@@ -117,7 +117,7 @@ mod tests {
             guard.detect(at(1_000), TIMEOUT, &ids([2]), &ids([2, 3])),
             Some(MassFailure { silent: 2, total: 3 })
         );
-        // A much later failure is independent, so SDS 1 does not count.
+        // SDS 2 fails much later than SDS 1, so the two do not add up to a mass failure.
         let mut guard = MassFailureGuard::default();
         assert_eq!(guard.detect(at(0), TIMEOUT, &ids([1]), &ids(1..=3)), None);
         assert_eq!(guard.detect(at(9_000), TIMEOUT, &ids([2]), &ids([2, 3])), None);

@@ -5,11 +5,11 @@ use pflex_proto::pb;
 /// The part of a health report that shows whether a component is making progress.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ProgressReport {
-    /// The revision of a client's map. Clients of release 0.3.0 do not report it.
+    /// The revision of a client's cluster map, from its health report. Release 0.3.0 does not report it.
     pub(crate) map_revision: Option<u64>,
     /// A client's volumes with an IO that has long been retried.
     pub(crate) waiting: Vec<pb::WaitingIo>,
-    /// An MDM's file system, if it is short of space.
+    /// The file system of the reporting MDM, if it is short of space.
     pub(crate) disk: Option<pb::DiskShortage>,
     /// A client's keys for unwrapping volume encryption keys, and the encrypted volumes that it cannot open with them.
     pub(crate) volume_keys: Option<pb::VolumeKeyReport>,
@@ -20,7 +20,7 @@ pub(crate) struct ProgressReport {
 pub(crate) struct Stall {
     /// A short label for the process log, which also distinguishes stall warnings about the same object.
     pub(crate) kind: &'static str,
-    /// The affected object, as `noun name`.
+    /// The object that a stall warning is about, as kind and name (`volume v1`).
     pub(crate) object: String,
     /// Other objects whose `pflex why` output shows this stall warning.
     pub(crate) related: Vec<String>,

@@ -41,7 +41,7 @@ impl<K: Ord + Copy> LagTimers<K> {
 /// The progress counters of a background job. Any change is progress.
 pub(crate) type Counters = [u64; 3];
 
-/// How long the counters of each job have not changed.
+/// How long each background job has made no progress, for stall detection.
 #[derive(Debug)]
 pub(crate) struct IdleTimers<K> {
     last_change: BTreeMap<K, (Counters, Duration)>,

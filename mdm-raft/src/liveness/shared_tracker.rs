@@ -39,7 +39,7 @@ struct Inner {
     /// have sent its report by then.
     usage: Mutex<BTreeMap<DeviceId, Arc<DeviceCensus>>>,
     next_stream: AtomicU64,
-    /// Incremented on every heartbeat, which may confirm a map revision.
+    /// Incremented on every server heartbeat, to wake those who wait for servers to apply a map revision.
     heartbeats: watch::Sender<u64>,
 }
 
@@ -68,7 +68,7 @@ impl Liveness {
         self.tracker().stream_opened(Instant::now(), sds);
     }
 
-    /// See [`Tracker::streams_without_heartbeats`].
+    /// Returns the servers that keep opening heartbeat streams on which no heartbeat arrives.
     pub(crate) fn streams_without_heartbeats(&self) -> Vec<SdsId> {
         self.tracker().streams_without_heartbeats(Instant::now())
     }
@@ -77,7 +77,6 @@ impl Liveness {
         self.tracker().stream_ended(Instant::now(), sds, stream);
     }
 
-    /// See [`Tracker::record_shutdown`].
     pub(crate) fn record_shutdown(&self, sds: SdsId, process: ProcessId) {
         self.tracker().record_shutdown(Instant::now(), sds, process);
     }
@@ -115,7 +114,7 @@ impl Liveness {
         self.tracker().resync(Instant::now())
     }
 
-    /// See [`Tracker::no_space`].
+    /// Returns the replicas that primaries recently failed to resync because the target device is full.
     pub(crate) fn no_space(&self) -> NoSpaceReplicas {
         self.tracker().no_space(Instant::now())
     }
@@ -137,7 +136,7 @@ impl Liveness {
         }
     }
 
-    /// See [`Tracker::journals`].
+    /// Returns each device's last reported incarnation and number of durable journal groups.
     pub(crate) fn journals(&self) -> BTreeMap<DeviceId, (Incarnation, u64)> {
         self.tracker().journals()
     }

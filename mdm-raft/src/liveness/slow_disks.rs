@@ -16,7 +16,7 @@ const CONSECUTIVE_WINDOWS: i8 = 3;
 const EXPIRY_WINDOWS: u16 = 60;
 /// Minimum number of operations in a ten-second window for a disk's latency to be judged.
 const MIN_IOS: u64 = 20;
-/// Minimum number of other disks to compare with.
+/// The minimum number of other disks that a disk's latency is compared with before it is marked slow.
 const MIN_PEERS: usize = 2;
 /// A disk is slow if its mean latency is at least this multiple of the median of its peers' means.
 const FACTOR: u64 = 5;
@@ -27,17 +27,17 @@ const MIN_SLOW_US: u64 = 5_000;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DiskLatency {
     pub(super) incarnation: Incarnation,
-    /// Operations completed since the SDS process started.
+    /// Operations that the disk has completed since the SDS process started.
     pub(super) ios: u64,
-    /// Total latency of those operations, in microseconds.
+    /// The total latency of the disk's operations since the SDS process started, in microseconds.
     pub(super) us: u64,
 }
 
-/// A disk as recorded in the replicated state.
+/// What the replicated metadata records about a disk, as input to slow disk detection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RecordedDisk {
     pub(crate) pool: PoolId,
-    /// The disk is already marked slow.
+    /// The replicated metadata already marks this disk as slow.
     pub(crate) slow: bool,
 }
 
@@ -47,7 +47,7 @@ pub(crate) type SlowDiskChange = (DeviceId, Option<String>);
 #[derive(Debug)]
 struct DiskHistory {
     counters: DiskLatency,
-    /// Consecutive slow windows if positive, consecutive normal windows if negative.
+    /// A disk's consecutive ten-second windows with slow (if positive) or normal (if negative) latency.
     streak: i8,
     /// Ten-second windows since the disk's latency was last compared with its peers'.
     idle_windows: u16,
@@ -125,7 +125,7 @@ fn ms(us: u64) -> String {
 mod tests {
     use super::*;
 
-    /// A test pool with disks 1 to n.
+    /// A pool with disks 1 to n, for tests of slow disk detection.
     struct Pool {
         detector: SlowDiskDetector,
         disks: BTreeMap<DeviceId, DiskLatency>,
@@ -185,7 +185,7 @@ mod tests {
         let idle = [(100, 800), (100, 900), (2, 25_000), (100, 700)];
         assert!((1..EXPIRY_WINDOWS).all(|_| pool.window(&idle).is_empty()));
         assert_eq!(pool.window(&idle), [(DeviceId(3), None)], "the finding expires after ten idle minutes");
-        // The whole pool is idle.
+        // A disk's slow mark also expires when its whole pool is idle.
         let found: Vec<_> = (0..3).flat_map(|_| pool.window(&slow)).collect();
         assert_eq!(found.len(), 1, "detected again");
         assert_eq!((0..EXPIRY_WINDOWS).flat_map(|_| pool.window(&[])).collect::<Vec<_>>(), [(DeviceId(3), None)]);

@@ -74,7 +74,7 @@ fn apportion(
     }
     let mut left = amount;
     let mut of_domain: BTreeMap<FaultDomain, u32> = BTreeMap::new();
-    // The queue for leftover replicas: (already holds more, remainder, device).
+    // Devices in line for the replicas left after rounding quotas down: (holds more, remainder, device).
     let mut queue = Vec::with_capacity(candidates.len());
     for candidate in candidates {
         let product = u128::from(amount) * u128::from(candidate.capacity.get());

@@ -34,13 +34,13 @@ pub use rebuild_targets::{DisplacedReplica, choose_targets};
 /// Servers that fail together. No two replicas of a PG are in the same fault domain.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum FaultDomain {
-    /// All SDSs of a fault set.
+    /// A fault domain that consists of all SDSs of one fault set, such as a rack.
     Set(FaultSetId),
-    /// An SDS outside any fault set.
+    /// An SDS outside any fault set, which is a fault domain by itself.
     Sds(SdsId),
 }
 
-/// A device that may hold replicas.
+/// A device on which the placement planner may put replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Candidate {
     /// The id of the device that may hold replicas.

@@ -11,7 +11,7 @@ use pflex_proto::ids::DeviceId;
 
 use super::{ReplicaSet, count};
 
-/// One primary role in fixed point: divisible by every replica count from one to five.
+/// One PG's primary role in fixed-point units: divisible by every replica count from one to five.
 const PRIMARY_UNIT: u32 = 60;
 
 /// Plans primary changes, as (PG index, new primary), that bring devices to their shares. Each PG lists its current
@@ -70,7 +70,7 @@ impl PrimaryShares {
         Self { owed, primary_of: BTreeMap::new() }
     }
 
-    /// Starts from the current primaries.
+    /// Computes each device's share of primary roles and the PGs for which it is the primary now.
     fn from_current(replica_sets: &[ReplicaSet]) -> Self {
         let mut shares = Self::unassigned(replica_sets);
         for (at, pg) in replica_sets.iter().enumerate() {
@@ -175,7 +175,7 @@ impl PrimaryShares {
     }
 }
 
-/// Follows `reached` back from `to` to a start device and returns the path.
+/// Returns the chain of primary moves that ends at device `to`, by following the search result back.
 fn trace(reached: &BTreeMap<DeviceId, (usize, DeviceId)>, to: DeviceId) -> Vec<(usize, DeviceId)> {
     let mut path = Vec::new();
     let mut at = to;

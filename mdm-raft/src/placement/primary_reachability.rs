@@ -21,7 +21,7 @@ pub struct UnreachableCount {
     pub recently: usize,
 }
 
-/// Unreachability by device. All clients reach a device that has no entry.
+/// How many clients cannot reach each device. All clients reach a device that has no entry.
 pub type UnreachableCounts = BTreeMap<DeviceId, UnreachableCount>;
 
 /// Plans about `max_moves` primary changes, as (PG index, new primary). Each PG lists its current primary first, then
@@ -97,7 +97,7 @@ mod tests {
         panic!("the moves do not converge")
     }
 
-    /// Three devices; each pair shares two PGs.
+    /// The replica sets of a test pool with three devices, in which each pair of devices shares two PGs.
     const PAIRS: &[&[u32]] = &[&[1, 2], &[2, 1], &[2, 3], &[3, 2], &[3, 1], &[1, 3]];
 
     #[test]

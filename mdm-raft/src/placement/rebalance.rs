@@ -12,11 +12,11 @@ use super::{Candidate, FaultDomain, ReplicaSet, count, device_replica_quota, pai
 /// The move of one PG's replica from one device to another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Move {
-    /// The PG's index in the input list.
+    /// The PG whose replica moves, as an index into the planner's list of replica sets.
     pub pg: usize,
-    /// The source device.
+    /// The device that a planned move takes the replica from.
     pub from: DeviceId,
-    /// The target device.
+    /// The device that a planned move puts the replica on.
     pub to: DeviceId,
 }
 
@@ -134,7 +134,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Moves one replica off a device. Returns `false` if no chain of moves allows that.
+    /// Moves one replica off a device for a rebalance. Returns `false` if no chain of moves allows that.
     fn relieve(&mut self, from: DeviceId) -> bool {
         let Some(path) = self.direct_move(from).map(|step| vec![step]).or_else(|| self.chain(from)) else {
             return false;

@@ -6,10 +6,10 @@ use pflex_proto::ids::DeviceId;
 
 use super::{Candidate, Move, ReplicaSet, count, device_replica_quota, rebalance};
 
-/// What a rebalance would do.
+/// The replica moves that a rebalance of one pool would make.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// The replica moves, sorted by PG.
+    /// The replica moves of a planned rebalance, sorted by PG.
     pub moves: Vec<Move>,
     /// Replicas in excess of their devices' quotas: a lower bound on the number of moves.
     pub min_moves: u32,
@@ -50,11 +50,11 @@ fn loads(replica_sets: &[ReplicaSet]) -> BTreeMap<DeviceId, u32> {
     loads
 }
 
-/// Returns the largest deviation of a device from its quota, in thousandths of the quota.
+/// Returns the largest deviation of a device's replica count from its quota, in thousandths of the quota.
 fn imbalance(loads: &BTreeMap<DeviceId, u32>, quotas: &BTreeMap<DeviceId, u32>) -> u32 {
     let off = |(device, quota): (&DeviceId, &u32)| {
         let distance = u64::from(count(loads, *device).abs_diff(*quota));
-        // Divide by 1 if the quota is 0.
+        // Avoid dividing by zero for a device whose replica quota is 0.
         u32::try_from(distance * 1_000 / u64::from((*quota).max(1))).unwrap_or(u32::MAX)
     };
     quotas.iter().map(off).max().unwrap_or(0)

@@ -16,7 +16,7 @@ const MAX_FAILED_SEARCHES: u32 = 32;
 /// A lost replica that needs a new device.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct DisplacedReplica {
-    /// The PG's index in the input list.
+    /// The PG whose replica needs a new device, as an index into the planner's list of replica sets.
     pub pg: usize,
     /// The device whose replica is lost.
     pub from: DeviceId,
@@ -63,14 +63,14 @@ pub fn choose_targets(
     moves
 }
 
-/// A lost replica and the constraints on its target.
+/// A replica to be rebuilt, and the constraints on the device that may receive it.
 struct TargetRequest {
     replica: DisplacedReplica,
-    /// The fault domains of the PG's other replicas.
+    /// The fault domains of the PG's other replicas, which the rebuilt replica must avoid.
     used_domains: Vec<FaultDomain>,
-    /// The candidates, by index, that hold the PG's other replicas.
+    /// The devices, as indexes of candidates, that hold the other replicas of the PG being rebuilt.
     peers: Vec<usize>,
-    /// Number of devices that may take this replica.
+    /// The number of devices on which this lost replica may be rebuilt.
     choices: usize,
 }
 
@@ -144,7 +144,7 @@ impl Planner {
         request
     }
 
-    /// Iterates over the devices that may take the replica (I5).
+    /// Iterates over the devices that may take a lost replica; no two replicas may share a fault domain.
     fn allowed_targets<'a>(&'a self, request: &'a TargetRequest) -> impl Iterator<Item = usize> + 'a {
         let free = |at: &usize| {
             let candidate = &self.devices[*at];
@@ -162,7 +162,7 @@ impl Planner {
     fn best_target(&self, request: &TargetRequest) -> usize {
         let n = self.devices.len();
         let key = |at: usize| {
-            // Fractions of the quota in units of 1/2^20, to stay in integers.
+            // Express replica counts as fractions of the device's quota in units of 1/2^20, to stay in integers.
             let fraction = |count: u32| (u64::from(count) << 20) / u64::from(self.quotas[at].max(1));
             let shared = fraction(request.peers.iter().map(|peer| self.shared_pgs[at * n + peer]).sum());
             let hash = tie_breaker(self.pool, request.replica.pg as u32, self.devices[at].device);

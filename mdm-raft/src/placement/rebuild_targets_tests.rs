@@ -14,7 +14,7 @@ use crate::test_seeds::{Seeds, rng};
 const POOL: PoolId = PoolId(1);
 const PG_COUNT: u32 = 256;
 
-/// A placed pool of which some devices are lost.
+/// A test pool whose replicas were placed and which then lost some devices.
 struct DegradedPool {
     copies: usize,
     replica_sets: Vec<ReplicaSet>,
@@ -58,7 +58,7 @@ impl DegradedPool {
         choose_targets(POOL, &self.replica_sets, self.copies, &self.alive, domains, &self.displaced_replicas())
     }
 
-    /// Checks a plan independently of the planner and returns its first violation.
+    /// Checks a rebuild plan independently of the planner and returns its first placement violation.
     fn violation(&self, plan: &[Move]) -> Option<String> {
         let displaced: BTreeSet<DisplacedReplica> = self.displaced_replicas().into_iter().collect();
         let mut seen = BTreeSet::new();
@@ -81,7 +81,7 @@ impl DegradedPool {
         None
     }
 
-    /// Plans until nothing is left to move.
+    /// Plans rebuilds for the degraded test pool until no replica is left to move.
     fn heal(&mut self, seed: u64) {
         for _ in 0..=self.copies {
             let plan = self.plan(&self.domains);
@@ -153,7 +153,6 @@ fn a_rebuild_is_spread_over_all_other_servers() {
     assert!(degraded.displaced_replicas().is_empty());
 }
 
-/// The checker catches a planner that ignores fault domains.
 #[test]
 fn the_checker_catches_a_planner_that_ignores_fault_domains() {
     let plans = Seeds::half_fixed(40).filter_map(|seed| {

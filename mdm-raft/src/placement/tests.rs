@@ -183,7 +183,7 @@ fn assert_good(pgs: &[ReplicaSet], copies: usize, devices: &[Candidate], why: &s
     let shares = share(pgs, Clone::clone);
     for (device, fair) in ideal(pgs.len(), copies, devices) {
         let n = f64::from(shares.get(&device).copied().unwrap_or(0));
-        // Allow five per cent, or one replica for rounding.
+        // A device may deviate from its fair share of replicas by five percent, or by one for rounding.
         assert!((n - fair).abs() <= (fair * 0.05).max(1.0 + 1e-6), "{why}: device {device} has {n}, ideal {fair:.2}");
     }
 }

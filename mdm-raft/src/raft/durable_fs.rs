@@ -1,4 +1,4 @@
-//! Crash-safe file operations used by the stores.
+//! Crash-safe file operations for the MDM's Raft log, state and snapshot stores.
 
 use std::{
     fs::{self, File},
@@ -49,7 +49,7 @@ fn make_with(dir: &Path, mode: u32) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
-    // Parents get default permissions, because other users may keep directories in them.
+    // Parents of the MDM's data directory get default permissions: other users may keep directories there.
     make_with(parent(dir), 0o777)?;
     match fs::DirBuilder::new().mode(mode).create(dir) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -86,7 +86,7 @@ pub(super) fn remove_dir(dir: &Path) -> io::Result<()> {
 pub(super) fn names(dir: &Path, prefix: &str) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
-        // The store never creates names that are not UTF-8.
+        // Skip file names that are not UTF-8: the MDM's store never creates any.
         if let Ok(name) = entry?.file_name().into_string()
             && name.starts_with(prefix)
         {

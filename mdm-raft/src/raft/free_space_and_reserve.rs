@@ -19,26 +19,26 @@ const MAX_LOW_BYTES: u64 = 1 << 30;
 /// What a Raft snapshot needs besides the flushed tables: manifests, options and the rows not yet written.
 const SNAPSHOT_MARGIN_BYTES: u64 = 8 << 20;
 
-/// How urgently the file system needs free space.
+/// How urgently the file system of an MDM's data directory needs free space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SpaceLevel {
-    /// There is enough space.
+    /// The MDM's file system has enough free space.
     #[default]
     Enough,
-    /// Space is low, so the operator is warned.
+    /// Free space on the MDM's file system is low, so the operator is warned.
     Low,
     /// The file system is full, so the MDM releases its reserve file to keep running.
     Full,
 }
 
-/// A measurement of the store's disk usage and its file system's free space.
+/// A measurement of the MDM store's disk usage and of its file system's free space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DiskSpace {
     /// Free bytes on the file system, not counting what the MDM's reserve file holds.
     pub free_bytes: u64,
-    /// The size of the file system; 0 if it reports none.
+    /// The size of the file system that holds the MDM's store; 0 if it reports none.
     pub total_bytes: u64,
-    /// Bytes that the reserve file holds.
+    /// The size of the reserve file, which the MDM releases to keep running when its disk is full.
     reserved_bytes: u64,
     /// Bytes of the metadata database's RocksDB table files, which a Raft snapshot links and a compaction rewrites.
     table_bytes: u64,

@@ -21,7 +21,7 @@ use super::{
     store_identity,
 };
 
-/// An open store without a running member. Holds the locks that a running one would.
+/// The store of a stopped MDM, opened to change addresses. Holds the locks that a running MDM would.
 pub struct OfflineStore {
     log: LogStore,
     state: StateStore,
@@ -61,14 +61,14 @@ impl OfflineStore {
         self.log.readdress(&change)
     }
 
-    /// Simulates a crash between updating the state and the Raft log.
+    /// Simulates a crash in an offline MDM address change, between updating the state and the Raft log.
     #[cfg(test)]
     pub(super) fn readdress_state_only(&mut self, members: &BTreeMap<MdmId, MdmNode>) -> Result<(), StoreError> {
         self.state.readdress(&|membership| readdressed(membership, members))
     }
 }
 
-/// Returns `membership` with the new addresses, or `None` if nothing changes.
+/// Returns the Raft `membership` with the MDMs' new addresses, or `None` if nothing changes.
 fn readdressed(membership: &Membership, members: &BTreeMap<MdmId, MdmNode>) -> Option<Membership> {
     let mut changed = false;
     let nodes: BTreeMap<MdmId, MdmNode> = membership

@@ -29,7 +29,7 @@ pub struct Proposal {
     /// The leader's log time when it proposed. Proposals may reach the Raft log out of stamp order, so apply takes the
     /// larger of this and the previous entry's time.
     pub log_time: LogTime,
-    /// The command to apply.
+    /// The metadata command that this Raft log entry applies.
     pub command: EncodedCommand,
 }
 
@@ -50,7 +50,7 @@ impl EncodedCommand {
         Ok(Self { command: Arc::new(Command::decode(bytes.clone())?), bytes })
     }
 
-    /// Returns the encoding that is stored in the Raft log and sent to peers.
+    /// Returns the command's encoding, as it is stored in the Raft log and sent to peers.
     pub const fn bytes(&self) -> &Bytes {
         &self.bytes
     }
@@ -85,12 +85,12 @@ impl fmt::Debug for EncodedCommand {
 
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Never print the command itself: it may hold a secret (I7).
+        // Never print the Raft command itself: it may hold a secret.
         write!(f, "a command at log time {} ms", self.log_time)
     }
 }
 
-/// The result of applying an entry; `None` for blank and membership entries.
+/// The result of applying a Raft log entry; `None` for blank and membership entries.
 pub type Reply = Option<Outcome>;
 
 openraft::declare_raft_types!(
@@ -105,21 +105,21 @@ openraft::declare_raft_types!(
         AsyncRuntime = openraft_rt_tokio::TokioRuntime,
 );
 
-/// A candidate's or leader's id.
+/// The id of a Raft candidate or leader.
 pub type LeaderId = <TypeConfig as RaftTypeConfig>::LeaderId;
-/// The leader part of a log id: the term.
+/// The part of a Raft log id that identifies the leader: its term.
 pub type CommittedLeaderId = openraft::alias::CommittedLeaderIdOf<TypeConfig>;
-/// Term and index of an entry.
+/// The term and index of a Raft log entry.
 pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
-/// A vote: for whom, and whether a quorum granted it.
+/// A Raft vote: for which MDM, and whether a quorum granted it.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
 /// A Raft log entry.
 pub type Entry = openraft::alias::EntryOf<TypeConfig>;
 /// What a Raft log entry carries.
 pub type Payload = <TypeConfig as RaftTypeConfig>::Payload;
-/// The members and who of them votes.
+/// The MDMs in the Raft group, and which of them vote.
 pub type Membership = openraft::Membership<MdmId, MdmNode>;
-/// A membership with the id of the entry that made it.
+/// A Raft membership with the id of the log entry that introduced it.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 /// What a Raft snapshot covers.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;

@@ -22,7 +22,7 @@ use super::group::ProposeError;
 /// proposal is traced with those that remain.
 const MAX_RECORDS: usize = 4_096;
 
-/// The stage timings of one member's log. Clones share them.
+/// When this MDM's Raft log entries were written, synced, committed and applied. Clones share it.
 #[derive(Clone, Default)]
 pub(super) struct StageTimings(Arc<Stages>);
 
@@ -44,12 +44,12 @@ struct Stages {
 /// Latency histograms of the stages of this MDM's Raft log.
 #[derive(Debug, Default)]
 pub struct StageLatencies {
-    /// Duration of one disk sync, which covers all waiting entries.
+    /// Duration of one disk sync of the Raft log, which covers all waiting entries.
     pub sync: Histogram,
     /// Time from appending an entry until this MDM begins to apply it as committed. Measured for the last entry of each
     /// batch.
     pub commit: Histogram,
-    /// Time to apply one batch.
+    /// Time to apply one batch of committed Raft log entries.
     pub apply: Histogram,
 }
 
@@ -61,7 +61,7 @@ struct Milestones(Mutex<VecDeque<(u64, Instant)>>);
 impl Milestones {
     fn reached(&self, index: u64, at: Instant) {
         let mut records = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // A new leader may have truncated the Raft log.
+        // Drop the timings of entries at or after `index`: a new leader may have truncated the Raft log.
         while records.back().is_some_and(|(last, _)| *last >= index) {
             records.pop_back();
         }
@@ -101,7 +101,7 @@ impl StageTimings {
         peer.reached(index, Instant::now());
     }
 
-    /// Records that the entries up to `index` were applied in a batch that began at `from`.
+    /// Records that the Raft log entries up to `index` were applied in a batch that began at `from`.
     pub(super) fn applied(&self, index: u64, from: Instant) {
         let (now, took) = (Instant::now(), &self.0.latencies);
         self.0.committed.reached(index, from);

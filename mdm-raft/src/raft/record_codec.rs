@@ -21,21 +21,21 @@ use crate::pb::pflex::mdm::raft::v1 as pb;
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 5;
 
-/// Why a stored record could not be decoded.
+/// Why a record in the MDM's store could not be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
-    /// The stored record is shorter than its header.
+    /// A record in the MDM's store is shorter than its header.
     #[error("a stored Raft record of {0} bytes is shorter than its header")]
     Short(usize),
-    /// The stored record has a format version that this build does not know.
+    /// A record in the MDM's store has a format version that this build does not know.
     #[error("a stored Raft record has format version {0}, which is newer than this release supports")]
     Version(u8),
-    /// The stored record's bytes changed since they were written.
+    /// A record in the MDM's store fails its checksum: its bytes changed since they were written.
     #[error("checksum mismatch in a Raft record: stored {stored:08x}, computed {computed:08x}")]
     Checksum {
-        /// The checksum in the record.
+        /// The checksum stored in a corrupt record of the MDM's store.
         stored: u32,
-        /// The checksum of the bytes read.
+        /// The checksum computed over the bytes read from a corrupt record of the MDM's store.
         computed: u32,
     },
     /// The stored record's checksum matches, but it is not a message of the expected type.
@@ -79,7 +79,6 @@ fn checksum(key: &[u8], body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(key), body)
 }
 
-/// A Raft log entry as protobuf.
 pub(super) fn entry_to_pb(entry: &Entry) -> pb::Entry {
     let payload = match &entry.payload {
         EntryPayload::Blank => pb::entry::Payload::Blank(pb::Blank {}),
@@ -92,7 +91,6 @@ pub(super) fn entry_to_pb(entry: &Entry) -> pb::Entry {
     pb::Entry { log_id: Some(log_id_to_pb(&entry.log_id)), payload: Some(payload) }
 }
 
-/// A Raft log entry from protobuf.
 pub(super) fn entry_from_pb(entry: pb::Entry) -> Result<Entry, RecordError> {
     let log_id = entry.log_id.map(log_id_from_pb).ok_or(RecordError::Field("entry.log_id"))?;
     let payload = match entry.payload.ok_or(RecordError::Field("entry.payload"))? {
@@ -143,7 +141,7 @@ fn membership_to_pb(membership: &Membership) -> pb::Membership {
 }
 
 fn membership_from_pb(membership: pb::Membership) -> Result<Membership, RecordError> {
-    // An uninitialised store has an empty membership, so skip validation.
+    // An uninitialized MDM store has an empty Raft membership, so skip its validation.
     if membership == pb::Membership::default() {
         return Ok(Membership::default());
     }

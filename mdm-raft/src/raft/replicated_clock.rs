@@ -13,7 +13,7 @@ use pflex_proto::ids::LogTime;
 /// MDMs. A larger jump indicates a corrupt value, and could not be undone because log time never goes back.
 const MAX_OUTAGE: Duration = Duration::from_hours(30 * 24);
 
-/// Extrapolates log time from a known value and the monotonic instant at which it held.
+/// Extrapolates log time (the cluster clock in the Raft log) from a known value with the monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub struct LogClock {
     base: LogTime,
@@ -22,26 +22,26 @@ pub struct LogClock {
     floor: LogTime,
 }
 
-/// An SDS reported a log time that is implausibly far ahead.
+/// An SDS reported a log time (the cluster clock) that is implausibly far ahead of this MDM's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "a server's cluster clock (log time) {reported} is more than {} days ahead of this MDM's {ours}",
     MAX_OUTAGE.as_secs() / 86_400
 )]
 pub struct TooFarAhead {
-    /// The reported log time.
+    /// The implausibly high log time (cluster clock value) that an SDS reported.
     pub reported: LogTime,
-    /// This MDM's log time.
+    /// This MDM's log time (cluster clock value), which the server's report is too far ahead of.
     pub ours: LogTime,
 }
 
 impl LogClock {
-    /// Creates a clock that reads `base`, the time of the last applied entry, at `now`.
+    /// Creates a cluster clock that reads `base`, the time of the last applied Raft log entry, at `now`.
     pub const fn new(base: LogTime, now: Instant) -> Self {
         Self { base, at: now, floor: LogTime(0) }
     }
 
-    /// Returns the log time at `now`.
+    /// Returns the log time (the cluster clock in the Raft log) at the monotonic instant `now`.
     pub fn now(&self, now: Instant) -> LogTime {
         let elapsed_ms = now.saturating_duration_since(self.at).as_millis();
         LogTime(self.base.get().saturating_add(u64::try_from(elapsed_ms).unwrap_or(u64::MAX)))

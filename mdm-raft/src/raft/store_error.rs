@@ -13,91 +13,91 @@ pub enum StoreError {
     #[error("{} holds no MDM store; create one with `pflex cluster init`, or use `pflex cluster replace-node` if this \
          MDM lost its store", dir.display())]
     Missing {
-        /// The MDM's data directory.
+        /// The data directory in which no MDM store was found.
         dir: PathBuf,
     },
-    /// The directory already holds an MDM store.
+    /// A new MDM store cannot be created, because the directory already holds one.
     #[error("{} already holds an MDM store; choose an empty directory", dir.display())]
     Exists {
-        /// The MDM's data directory.
+        /// The data directory that already holds an MDM store.
         dir: PathBuf,
     },
-    /// The MDM's data directory belongs to another cluster.
+    /// The MDM's data directory belongs to another cluster than its configuration names.
     #[error("{} belongs to cluster {found}, not to {expected}; point the MDM at its own data directory", dir.display())]
     OtherCluster {
-        /// The MDM's data directory.
+        /// The MDM data directory that belongs to another cluster than the configured one.
         dir: PathBuf,
-        /// The cluster in this MDM's configuration.
+        /// The cluster in this MDM's configuration, which its data directory does not match.
         expected: ClusterId,
-        /// The cluster that the data directory belongs to.
+        /// The cluster that the MDM's data directory belongs to, which is not the configured one.
         found: ClusterId,
     },
-    /// The data directory belongs to another MDM.
+    /// The data directory belongs to another MDM id than the configured one.
     #[error("{} belongs to MDM {found}, not to MDM {expected}; point the MDM at its own data directory", dir.display())]
     OtherNode {
-        /// The MDM's data directory.
+        /// The data directory that belongs to another MDM than the configured one.
         dir: PathBuf,
-        /// The MDM id in the configuration.
+        /// The MDM id in the configuration, which the data directory does not match.
         expected: MdmId,
-        /// The MDM that the data directory belongs to.
+        /// The MDM that the data directory belongs to, which is not the configured one.
         found: MdmId,
     },
     /// Parts of the MDM's data directory come from stores with different uuids.
     #[error("{} holds parts of two stores ({header} and {part}); restore the directory whole, or replace the node", dir.display())]
     Mixed {
-        /// The MDM's data directory.
+        /// The MDM data directory that holds parts of two different stores.
         dir: PathBuf,
-        /// The store uuid in the `STORE` file.
+        /// The store uuid in the `STORE` identity file of an MDM data directory that mixes two stores.
         header: StoreUuid,
-        /// The store uuid in the database.
+        /// The store uuid in one of the MDM's databases, which differs from that in the `STORE` identity file.
         part: StoreUuid,
     },
     /// A newer release wrote the MDM's store.
     #[error("{} has format {found}, this version reads up to {known}; start the version that wrote it", path.display())]
     NewerFormat {
-        /// The file or database.
+        /// The file or database of the MDM's store that a newer release wrote.
         path: PathBuf,
-        /// The format version found on disk.
+        /// The format version found in the MDM's store, which is too new for this build.
         found: u32,
-        /// The newest format version that this build reads.
+        /// The newest format version of the MDM's store that this build reads.
         known: u32,
     },
-    /// Another process has the database open.
+    /// Another process has a database of the MDM's store open.
     #[error("{} is in use by another process; stop that one first", path.display())]
     InUse {
-        /// The path of the locked database.
+        /// The database of the MDM's store that another process has locked.
         path: PathBuf,
     },
-    /// The store is corrupt or has lost data.
+    /// The MDM's store is corrupt or has lost data.
     #[error("{} is damaged: {what}; do not repair it by hand: the other MDMs have the data, so replace this one with \
          `pflex cluster replace-node`", path.display())]
     Damaged {
-        /// The file or database.
+        /// The corrupt file or database of the MDM's store.
         path: PathBuf,
-        /// What is wrong.
+        /// How the MDM's store is corrupt, or what it has lost.
         what: String,
     },
-    /// A file operation failed.
+    /// A file operation in the MDM's data directory failed.
     #[error("cannot {doing} {}", path.display())]
     Io {
-        /// The operation that failed.
+        /// The file operation that failed in the MDM's data directory, for the error message.
         doing: &'static str,
-        /// The file or directory.
+        /// The file or directory of the MDM's store on which an operation failed.
         path: PathBuf,
-        /// The operating system's error.
+        /// The operating system's error from a file operation in the MDM's data directory.
         source: io::Error,
     },
     /// Accessing the sync mark failed: the file that records how far a database was synced.
     #[error(transparent)]
     Mark(DurableError),
-    /// A RocksDB operation failed.
+    /// A RocksDB operation on the MDM's Raft log or metadata database failed.
     #[error("cannot {doing} {}", path.display())]
     Database {
-        /// The operation that failed.
+        /// The RocksDB operation that failed in the MDM's store, for the error message.
         doing: &'static str,
-        /// The database.
+        /// The MDM's database on which a RocksDB operation failed.
         path: PathBuf,
-        /// RocksDB's error.
+        /// RocksDB's error from an operation on the MDM's Raft log or metadata database.
         source: rocksdb::Error,
     },
     /// An earlier sync of the Raft log failed, so all writes are refused.

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::state::State;
 
-/// The initial log id, revision and log time of a restored Raft group.
+/// The Raft log id, metadata revision and cluster clock at which an MDM restored from a backup starts.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InitialPosition {
     pub(super) last: LogId,
@@ -49,7 +49,7 @@ pub(super) fn make_store(
     let layered = state.has_layers();
     let position = AppliedPosition { last_applied: Some(last), revision, log_time, membership, layered };
     let database = StateStore::create_with(dir, identity, state, &position)?;
-    // The log does not contain the restored state, so new members need a Raft snapshot.
+    // The Raft log does not contain the metadata restored from a backup, so new MDMs need a Raft snapshot.
     let snapshots = SnapshotStore::open(dir, identity.cluster)?;
     snapshot::build_now(&snapshots, &|to: &Path| database.checkpoint(to))?;
     drop(database);

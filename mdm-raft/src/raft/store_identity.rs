@@ -27,14 +27,14 @@ const MAGIC: &str = "pflex-mdm-store";
 /// The newest format of an MDM's data directory that this version knows.
 pub(super) const FORMAT: u32 = 1;
 
-/// Identifies a store by cluster, member and uuid.
+/// Identifies an MDM's store (its data directory) by cluster, MDM id and uuid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StoreIdentity {
     /// The cluster that this MDM store was created for.
     pub cluster: ClusterId,
     /// The MDM that this store was created for.
     pub node: MdmId,
-    /// Distinguishes this directory from any other that was ever used under this MDM's id.
+    /// Distinguishes this data directory from any other that was ever used under this MDM's id.
     pub store: StoreUuid,
 }
 

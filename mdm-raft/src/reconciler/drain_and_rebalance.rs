@@ -25,22 +25,22 @@ use crate::{
 /// The inputs that decide whether a pool is balanced: the revision of its last PG change, and each device's weight.
 pub(super) type PoolShape = (Revision, Vec<(DeviceId, u64)>);
 
-/// The planning inputs of a pool whose replicas may have to move.
+/// The inputs for planning the drain or rebalance of one pool.
 #[derive(Debug)]
 pub(crate) struct MoveInputs {
     pool: PoolId,
     copies: usize,
     /// Index, epoch and primary of each PG, in the order of `replica_sets`.
     pgs: Vec<(PgIndex, Epoch, Option<DeviceId>)>,
-    /// Each PG's devices once the moves in flight have finished.
+    /// The devices that hold each PG's replicas once the replica moves in flight have finished.
     replica_sets: Vec<ReplicaSet>,
-    /// Whether each PG may start a move now.
+    /// Whether each PG may start a replica move for a drain or rebalance now.
     can_move: Vec<bool>,
     domains: BTreeMap<DeviceId, FaultDomain>,
     candidates: Vec<Candidate>,
     /// Devices that recently ran out of space and get no new replicas.
     out_of_space: BTreeSet<DeviceId>,
-    /// Replicas on draining devices.
+    /// The replicas that must move because their devices are being drained.
     draining: Vec<DisplacedReplica>,
     /// Set if the pool should be rebalanced once there is nothing to drain.
     balance: Option<PoolShape>,
@@ -52,10 +52,10 @@ pub(crate) struct MoveInputs {
 }
 
 impl MoveInputs {
-    /// Collects the pools that may need moves.
+    /// Collects the planning inputs of the pools that may need a drain or rebalance.
     pub(crate) fn all(state: &State, balancer: &BalancerState, now: LogTime) -> Vec<Self> {
         let used = state.all_pools().filter(|pool| pool.used && state.pgs_of(pool.id).next().is_some());
-        // Group the devices once for all pools, because this runs every second.
+        // Group the devices by pool in one pass, because drain and rebalance planning runs every second.
         let mut devices: BTreeMap<PoolId, Vec<&Device>> = BTreeMap::new();
         for device in state.all_devices() {
             if let Some(pool) = device.pool {
@@ -128,7 +128,7 @@ impl MoveInputs {
         }
         // The devices that stay in the pool. Matches `State::candidates` when no server is in maintenance.
         let remaining = || devices.iter().filter(|device| device.draining.is_none());
-        // A drain takes priority, even while it is blocked, for example by maintenance.
+        // A drain takes priority over a rebalance, even while it is blocked, for example by maintenance.
         let leaves = |device: &&&Device| {
             device.draining.is_some()
                 && state.pgs_of(pool.id).any(|pg| pg.final_replicas().any(|target| target == device.id))

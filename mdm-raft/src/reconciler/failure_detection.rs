@@ -11,13 +11,13 @@ use crate::{
 
 use proto::sds_verdict::Verdict as Judged;
 
-/// Packs the verdicts into commands of at most `MAX_VERDICTS` each.
+/// Packs failure detection results (down or back) into Raft commands of at most `MAX_VERDICTS` each.
 pub(super) fn verdict_commands(verdicts: Vec<LivenessVerdict>) -> Vec<Body> {
     let all: Vec<proto::SdsVerdict> = verdicts.into_iter().map(message).collect();
     all.chunks(MAX_VERDICTS).map(|part| Body::JudgeSds(proto::JudgeSds { verdicts: part.to_vec() })).collect()
 }
 
-/// Returns one log line per verdict, or nothing if `body` is another kind of command.
+/// Returns one log line per failure detection result in `body`; none for another kind of Raft command.
 pub(super) fn describe_verdicts(body: &Body) -> Vec<String> {
     let Body::JudgeSds(judge) = body else { return Vec::new() };
     let description = |verdict: &proto::SdsVerdict| match &verdict.verdict {
@@ -31,7 +31,7 @@ pub(super) fn describe_verdicts(body: &Body) -> Vec<String> {
     judge.verdicts.iter().map(description).collect()
 }
 
-/// Logs whether each verdict was applied.
+/// Logs whether each proposed failure detection result (down or back) was applied.
 pub(super) fn log_results(descriptions: &[String], outcome: &Outcome) {
     let Some(Answer::Judged(judged)) = &outcome.result else { return };
     for (description, result) in descriptions.iter().zip(&judged.results) {

@@ -35,13 +35,13 @@ use crate::{
     state::{State, model::Device},
 };
 
-/// Well below `Thresholds::refused_delay`, so that a proof of death is acted on at once.
+/// The leader's failure detection interval: well below `Thresholds::refused_delay`, to fail over promptly.
 const TICK: Duration = Duration::from_millis(50);
 /// Health reports arrive every 10 s, so checking them once a second is enough.
 const REPORT_TICKS: u32 = 20;
-/// The length, in ticks, of the window over which disk latencies are compared.
+/// The length, in reconciler ticks, of the window over which disk latencies are compared.
 const DISK_TICKS: u32 = 200;
-/// The connect timeout of a probe; ample on a LAN.
+/// The connect timeout when the leader probes a server's control port; ample on a LAN.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs the reconciler whenever this MDM is the leader, until `shutdown`.
@@ -77,9 +77,9 @@ struct Reconciler {
     group: RaftGroup,
     liveness: Liveness,
     reports: Reports,
-    /// The SDSs with a probe in flight; at most one probe each.
+    /// The SDSs whose control port the leader is probing now; at most one probe each.
     probing: Arc<Mutex<BTreeSet<SdsId>>>,
-    /// Whether the mass-failure guard delayed declaring servers down in the last poll (S23).
+    /// Whether the mass-failure guard delayed declaring servers down in the last failure detection scan.
     is_guard_holding: AtomicBool,
 }
 
@@ -159,7 +159,7 @@ impl Reconciler {
         }
     }
 
-    /// Returns the pool and the slow flag of each live device.
+    /// Returns the pool and the slow flag of each live device, for slow disk detection.
     fn recorded_disks(&self) -> BTreeMap<DeviceId, RecordedDisk> {
         let (_, disks) = self.group.read_stale(|state| {
             let in_service = state.all_devices().filter(|device| device.alive);
@@ -209,7 +209,7 @@ impl Reconciler {
         step.1
     }
 
-    /// Proposes the commands concurrently, so that they share one log sync.
+    /// Proposes the Raft commands concurrently, so that they share one log sync.
     async fn propose_all(&self, bodies: Vec<Body>) {
         let proposals = bodies.into_iter().map(|body| async {
             let description = describe(&body);

@@ -23,10 +23,10 @@ use crate::{
     state::{RebuildOutlook, ReplicaTargets, State, object_limits::MAX_MOVES},
 };
 
-/// The poll interval.
+/// How often the leader looks for replicas that must be rebuilt on another device.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The planning inputs of a pool with replicas that need a new target.
+/// The inputs for planning the rebuild of one pool whose replicas need new devices.
 #[derive(Debug)]
 pub(crate) struct RebuildInputs {
     pool: PoolId,
@@ -46,7 +46,7 @@ pub(crate) struct RebuildInputs {
 impl RebuildInputs {
     /// Collects the pools with replicas that are due for a rebuild.
     pub(crate) fn all(state: &State, now: LogTime) -> Vec<Self> {
-        // Usually no PG is degraded, and this costs one summary lookup per pool.
+        // Find the pools with degraded PGs; usually there are none, and this costs one lookup per pool.
         let degraded = state.all_pools().filter(|pool| {
             let lost = |device: &DeviceId| state.device(*device).is_some_and(|device| !device.alive);
             state.missing_in(pool.id).is_some_and(|missing| missing.by_device.keys().any(lost))
@@ -80,7 +80,7 @@ impl RebuildInputs {
         if targets.suspension().is_some() {
             return None;
         }
-        // A device that is too full for one replica is no target for the others either.
+        // A device that was too full to resync one replica is no rebuild target for other replicas either.
         targets.out_of_space.extend(refused.iter().map(|(_, device)| *device));
         let (mut displaced, mut without_target) = (Vec::new(), Vec::new());
         for (pg_index, pg) in state.pgs_of(pool).enumerate() {
@@ -123,7 +123,7 @@ impl RebuildInputs {
         })
     }
 
-    /// Returns the next command, or `None` if there is nothing to retarget, cancel or report.
+    /// Returns the pool's next rebuild command; `None` if there is no replica to retarget, cancel or report.
     pub(crate) fn command(&self) -> Option<Body> {
         let Self { pool, copies, replica_sets, candidates, domains, displaced, .. } = self;
         let mut moves = placement::choose_targets(*pool, replica_sets, *copies, candidates, domains, displaced);
@@ -131,7 +131,7 @@ impl RebuildInputs {
             let without_target =
                 |replica: &DisplacedReplica| placement::Move { pg: replica.pg, from: replica.from, to: DeviceId(0) };
             let unplaced = |replica: &&DisplacedReplica| {
-                // Skip a PG that already has a move in this command, which will change its epoch.
+                // Skip a PG that already has a replica move in this Raft command, which will change its epoch.
                 let has_move = moves.iter().any(|step| step.pg == replica.pg);
                 !has_move && !self.known_full.contains(&replica.from)
             };
@@ -173,7 +173,7 @@ pub(super) async fn commands(pg_index: &RaftGroup) -> Vec<Body> {
     plan(pg_index.read_stale(|state| RebuildInputs::all(state, now)).1).await
 }
 
-/// Like `commands`, for replicas whose target device is out of space.
+/// Returns the commands that give new devices to resyncing replicas whose device is out of space.
 pub(super) async fn out_of_space_commands(pg_index: &RaftGroup, refused: NoSpaceReplicas) -> Vec<Body> {
     if refused.is_empty() {
         return Vec::new();

@@ -22,7 +22,7 @@ pub(super) fn transitions(group: &RaftGroup, device_reports: &DeviceReports) -> 
     (!pools.is_empty() || !places.is_empty()).then_some(Body::JudgeRoom(proto::JudgeRoom { pools, places }))
 }
 
-/// Returns the pools for which `State::placement_problem` differs from the logged value.
+/// Returns the pools whose obstacle to placing replicas differs from the one recorded in the metadata.
 pub(crate) fn placement_changes(state: &State, now: LogTime) -> Vec<proto::PoolPlaces> {
     let differs = |pool: &Pool| {
         let found = state.placement_problem(pool, now);

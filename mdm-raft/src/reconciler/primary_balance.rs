@@ -25,7 +25,7 @@ use crate::{
 const MAX_MOVES_PER_POLL: usize = 16;
 const MOVE_FRACTION_DIVISOR: usize = 32;
 
-/// The planning state that a leader keeps between polls.
+/// What the leader remembers between polls to balance primaries and replicas across devices.
 #[derive(Debug, Default)]
 pub(crate) struct BalancerState {
     /// Since when each device has been up in its current incarnation.
@@ -36,7 +36,7 @@ pub(crate) struct BalancerState {
     primaries_balanced: BTreeMap<PoolId, Revision>,
     /// The pools whose replicas are balanced, with their shape at that time.
     replicas_balanced: BTreeMap<PoolId, PoolShape>,
-    /// Servers that clients cannot reach.
+    /// The history of which servers clients cannot reach, so that primaries avoid them.
     reachability: Reachability,
 }
 
@@ -56,7 +56,7 @@ impl BalancerState {
         state.all_devices().filter(serves).filter(is_stable).map(|device| device.id).collect()
     }
 
-    /// Returns whether the device had been up long enough at the last poll.
+    /// Returns whether, at the last poll, the device had been up long enough to receive primaries or replicas.
     pub(super) fn is_stable(&self, device: DeviceId) -> bool {
         self.eligible.contains(&device)
     }
@@ -83,7 +83,7 @@ impl BalancerState {
         }
     }
 
-    /// Returns the primary moves to propose now.
+    /// Returns the Raft commands that move PG primaries to other devices now.
     pub(crate) fn commands(&mut self, state: &State, now: LogTime) -> Vec<Body> {
         self.refresh(state, now);
         if state.is_recovering() || state.eviction_hold().is_some_and(|hold| hold.is_recent(now)) {
@@ -175,7 +175,7 @@ fn primary_candidates(state: &State, pg: &Pg, eligible: &BTreeSet<DeviceId>) -> 
     primary.into_iter().chain(others.map(|member| member.device).filter(is_eligible)).collect()
 }
 
-/// Returns the primary moves to propose now.
+/// Returns the Raft commands that move PG primaries to other devices now.
 pub(super) fn commands(group: &RaftGroup, balancer: &mut BalancerState) -> Vec<Body> {
     let now = group.log_time();
     group.read_stale(|state| balancer.commands(state, now)).1

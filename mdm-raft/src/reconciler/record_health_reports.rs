@@ -23,7 +23,7 @@ const MIN_SAMPLE_MS: u64 = 10_000;
 
 /// Returns a command for the components whose reported status differs from the logged one.
 pub(super) fn transitions(group: &RaftGroup, reports: &Reports) -> Option<Body> {
-    // A single read, so that everything compared is from the same revision.
+    // Compare reported and recorded component statuses in one read, so all come from the same revision.
     let (_, changed) = group.read_stale(|state| {
         let settings = state.settings();
         let after = |setting| Duration::from_millis(settings.get(setting));
@@ -143,7 +143,7 @@ pub(super) fn sample(group: &RaftGroup, reports: &Reports, liveness: &Liveness) 
     }))
 }
 
-/// Computes cluster-wide totals for a sample.
+/// Computes the cluster-wide totals for a sample of the metric history.
 fn sums(state: &State, liveness: &Liveness) -> BTreeMap<String, u64> {
     let mut sums: BTreeMap<String, u64> = BTreeMap::new();
     let mut add = |name: &str, value: u64| *sums.entry(name.to_owned()).or_default() += value;

@@ -62,7 +62,7 @@ fn scrub_command(
     let newest = state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default();
     let mut found = proto::ScrubFound::default();
     let mut devices = state.all_devices().filter(|device| device.pool == Some(pool.id) && device.alive).peekable();
-    // Without a live device nothing was scrubbed, so the scrub must not end.
+    // If the pool has no live device, nothing was scrubbed, so its scrub must not end.
     devices.peek()?;
     for device in devices {
         let (_, reported) = disks.get(&device.id)?;

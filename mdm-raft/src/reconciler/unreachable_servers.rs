@@ -72,7 +72,7 @@ struct OutageHistory {
     is_ongoing: bool,
 }
 
-/// The reachability history that a leader keeps between polls.
+/// The leader's history of which clients could not reach which servers.
 #[derive(Debug, Default)]
 pub(super) struct Reachability {
     outages: BTreeMap<(SdcId, SdsId), OutageHistory>,
@@ -87,7 +87,7 @@ struct UnreachablePairs {
 }
 
 impl Reachability {
-    /// Updates the history from the state. Returns whether the set of affected pairs changed.
+    /// Updates which clients cannot reach which servers. Returns whether the set of affected pairs changed.
     pub(super) fn refresh(&mut self, state: &State, now: LogTime) -> bool {
         let present: BTreeSet<_> =
             state.unreachable_servers().map(|(sdc, unreached)| (sdc.id, unreached.sds)).collect();

@@ -9,7 +9,7 @@ macro_rules! tables {
         }
 
         impl Table {
-            /// Every table.
+            /// Every table of the MDM's replicated state.
             pub const ALL: &'static [Self] = &[$(Self::$table),*];
 
             /// Returns the column family name, which is part of the on-disk format and must never change.
@@ -88,18 +88,18 @@ tables! {
     JoinTokens = "join_tokens",
 }
 
-/// One row an apply wrote (`Some`) or deleted (`None`).
+/// One row of the MDM state that applying a command wrote (`Some`) or deleted (`None`).
 #[derive(Clone, PartialEq, Eq)]
 pub struct RowChange {
-    /// The table.
+    /// The table of the MDM state that holds the changed row.
     pub table: Table,
-    /// The key, big-endian so that the store sorts by id.
+    /// The changed row's key, big-endian so that the store sorts by id.
     pub key: Vec<u8>,
     /// The encoded row, a format byte followed by protobuf; `None` if the row was deleted.
     pub value: Option<Vec<u8>>,
 }
 
-/// Omits the value, because rows hold secrets (I7).
+/// Omits the changed row's value, because rows hold secrets that must never be logged (I7).
 impl std::fmt::Debug for RowChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RowChange")

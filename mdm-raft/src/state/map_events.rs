@@ -13,32 +13,32 @@ use super::{
 /// One change of the cluster map, as sent to watchers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MapEvent {
-    /// The revision of the change. A watcher applies all changes of one revision together.
+    /// The revision of the cluster map change. A watcher applies all changes of one revision together.
     pub revision: Revision,
-    /// The object that changed or was removed.
+    /// The object of the cluster map that changed or was removed.
     pub change: MapChange,
 }
 
-/// The new value of an object, or its removal.
+/// The new value of an object in the cluster map, or its removal.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MapChange {
-    /// A protection domain.
+    /// A protection domain was added to the cluster map or changed.
     Domain(Domain),
-    /// A pool.
+    /// A pool was added to the cluster map or changed.
     Pool(Pool),
-    /// An SDS.
+    /// A server (SDS) was added to the cluster map or changed.
     Sds(Sds),
-    /// A device.
+    /// A device was added to the cluster map or changed.
     Device(Device),
-    /// A placement group and its configuration.
+    /// A placement group was added to the cluster map, or its configuration changed.
     Pg(Pg),
-    /// An SDC.
+    /// A client (SDC) was added to the cluster map or changed.
     Sdc(Sdc),
-    /// A volume tree.
+    /// A volume tree (a volume with its snapshots and clones) was added to the cluster map or changed.
     Tree(VolumeTree),
-    /// A volume with all its mappings and its open snapshot barrier.
+    /// A new or changed volume in the cluster map, with all its mappings and its open snapshot barrier.
     Volume(Volume, Vec<Mapping>, Option<OpenBarrier>),
-    /// An object was removed. Removing a pool also removes its placement groups.
+    /// An object was removed from the cluster map. Removing a pool also removes its placement groups.
     Removed(ObjectRef),
     /// The recovery after a restore from backup has ended (S19).
     RecoveryEnded,
@@ -47,7 +47,7 @@ pub enum MapChange {
     CatalogAdopted,
 }
 
-/// Identifies a removed object.
+/// Identifies an object that was removed from the cluster map.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(missing_docs, reason = "the kinds of objects")]
 pub enum ObjectRef {

@@ -72,12 +72,12 @@ use self::{
 };
 use crate::command::Outcome;
 
-/// The effects of applying one command.
+/// The effects of applying one Raft command to the MDM state.
 #[derive(Debug)]
 pub struct Applied {
-    /// The result for the caller that proposed the command.
+    /// The applied command's result, for the caller that proposed it.
     pub outcome: Outcome,
-    /// The row changes, which the store writes in one batch.
+    /// The rows that the applied command changed, which the store writes in one batch.
     pub rows: Vec<RowChange>,
     /// The changes for watchers of the cluster map.
     pub events: Vec<MapEvent>,
@@ -90,16 +90,16 @@ pub struct Applied {
     table = table.name()
 )]
 pub struct LoadError {
-    /// The row's table.
+    /// The table of the MDM state whose row could not be loaded.
     pub table: Table,
-    /// The row's key.
+    /// The key of the row of the MDM state that could not be loaded.
     pub key: Vec<u8>,
     /// Why the row failed to decode.
     #[source]
     pub source: RowError,
 }
 
-/// A row as a store has it: table, key, value.
+/// A row of the MDM state as it is stored on disk: table, key, value.
 pub type StoredRow = (Table, Box<[u8]>, Box<[u8]>);
 
 /// The replicated state of the cluster.
@@ -143,11 +143,11 @@ pub struct State {
     join_tokens: Tracked<JoinToken>,
     /// Indexes from object names to ids, derived from the tables after each apply and at load.
     names: NameIndex,
-    /// Per-pool totals, derived like `names`.
+    /// Per-pool totals such as capacity, derived from the tables and never stored.
     totals: PoolTotals,
 }
 
-/// Runs the same code on every table.
+/// Runs the same code on every table of the MDM state.
 macro_rules! each_table {
     ($state:expr, $table:ident => $code:expr) => {{
         each_table!(@ $state, $table => $code; config secrets sessions outcomes domains pools fault_sets sds devices
@@ -218,7 +218,7 @@ impl State {
         }
     }
 
-    /// Every row of the state, as a store has them.
+    /// Returns every row of the MDM state in its stored encoding.
     pub fn dump(&self) -> Vec<StoredRow> {
         let mut rows = Vec::new();
         let mut copy = self.clone();
@@ -297,7 +297,7 @@ impl State {
     }
 }
 
-/// Two states are equal when their tables are.
+/// Two MDM states are equal when their tables are.
 impl PartialEq for State {
     fn eq(&self, other: &Self) -> bool {
         self.dump() == other.dump()

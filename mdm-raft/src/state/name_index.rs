@@ -21,7 +21,7 @@ pub(super) struct NameIndex {
 }
 
 impl NameIndex {
-    /// Builds the indexes from the full tables.
+    /// Builds the name-to-id indexes from the full tables of the MDM state.
     pub(super) fn build(state: &State) -> Self {
         Self {
             domains: state.domains.values().map(|row| (row.name.clone(), row.id)).collect(),
@@ -46,7 +46,7 @@ impl State {
     /// Updates the indexes from the current command's changes. A command never looks up a name that it has just
     /// created.
     pub(super) fn refresh_names(&mut self) {
-        /// Removes the old names of the changed rows, then inserts their new names.
+        /// Updates a name-to-id index: removes the changed rows' old names, then inserts their new names.
         macro_rules! follow {
             ($($table:ident by $field:ident),*) => {$(
                 for (_, before, _) in self.$table.changes() {

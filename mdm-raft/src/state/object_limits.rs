@@ -6,7 +6,7 @@
 pub const MAX_DOMAINS: usize = 1_024;
 /// Maximum number of pools.
 pub const MAX_POOLS: usize = 4_096;
-/// Fault sets: one for each SDS at most.
+/// Maximum number of fault sets: one for each SDS.
 pub const MAX_FAULT_SETS: usize = 2_048;
 /// Maximum number of servers (SDSs).
 pub const MAX_SDS: usize = 2_048;
@@ -38,34 +38,34 @@ pub const MAX_SNAPSHOT_NAME_BYTES: usize = 255;
 pub const MAX_PROTECTED_MS: u64 = 3_653 * 86_400_000;
 /// Finished rebuild, drain and rebalance jobs kept per pool, so that a flapping disk cannot evict other pools' history.
 pub const MAX_JOBS_KEPT: usize = 8;
-/// Bytes kept of the reason for a rebuild.
+/// Maximum length of the stored reason for a rebuild job.
 pub const MAX_JOB_REASON_BYTES: usize = 256;
 /// Mappings of one volume: every watcher of the cluster map gets them all with each change.
 pub const MAX_MAPPINGS_PER_VOLUME: usize = 1_024;
-/// Bytes of a volume: 1 PiB.
+/// Maximum size of a volume: 1 PiB.
 pub const MAX_VOLUME_BYTES: u64 = 1 << 50;
 /// Placement groups (PGs) per pool. One command writes all their rows when the pool is placed.
 pub const MAX_PGS_PER_POOL: u32 = 4_096;
 /// Replica moves per command. Each briefly pauses its PG's IO, and the next command follows a second later.
 pub const MAX_MOVES: usize = 512;
-/// Replicas per placement group.
+/// Maximum number of replicas per placement group.
 pub const MAX_COPIES: u32 = 4;
 /// Maximum length of an object's name.
 pub const MAX_NAME_BYTES: usize = 63;
 /// Maximum number of user-defined labels on one object. Every MDM holds them in memory.
 pub const MAX_LABELS: usize = 16;
-/// Bytes of a label's value.
+/// Maximum length of the value of a user-defined label.
 pub const MAX_LABEL_BYTES: usize = 255;
-/// Bytes of an address, a version or a path.
+/// Maximum length of free text in the MDM state, such as an address, a version or a path.
 pub const MAX_TEXT_BYTES: usize = 1_024;
-/// Devices one registration may list.
+/// Maximum number of devices that a server may list when it registers.
 pub const MAX_DEVICES_PER_SDS: usize = 64;
 /// Maximum number of PG configuration proposals, volumes or IO token usage reports in one command, so that one apply
 /// stays short.
 pub const MAX_BATCH: usize = 16_384;
 /// Unreachable servers that one client may report; further ones are omitted.
 pub const MAX_UNREACHABLE: usize = 64;
-/// Volumes listed as blocked by one unreachable server.
+/// Maximum number of volumes that a client reports as blocked by one unreachable server.
 pub const MAX_WAITING_VOLUMES: usize = 64;
 /// Per-IO tokens issued by one command. Each leaves a record, and the result is kept for retries.
 pub const MAX_PER_IO_TOKENS: usize = 512;
@@ -122,7 +122,7 @@ pub const MAX_METRIC_SAMPLES: usize = 1_440;
 pub const MAX_METRICS_PER_SAMPLE: usize = 128;
 /// The maximum registration count of a component. An SDC packs the count into the bits above its other counters.
 pub const MAX_REGISTRATIONS: u64 = 1 << 20;
-/// Registrations remembered per component.
+/// Maximum number of process starts kept in a component's registration history.
 pub const MAX_REGISTRATIONS_KEPT: usize = 16;
 
 /// Maximum number of user accounts.

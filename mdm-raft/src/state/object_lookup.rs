@@ -8,7 +8,7 @@ use super::{
 };
 
 impl State {
-    /// Looks up an object by name or by `id:N`.
+    /// Looks up a cluster object, such as a volume or a pool, by name or by `id:N`.
     pub fn entity(&self, kind: EntityKind, name: &str) -> Option<Entity> {
         let id = id_in_place_of_name::id_of(name).or_else(|| self.id_of_name(kind, name))?;
         Some(Entity { kind, id }).filter(|entity| self.entity_name(*entity).is_some())
@@ -37,12 +37,12 @@ impl State {
             .unwrap_or_else(|| name.to_owned())
     }
 
-    /// The properties of one object, if it has any.
+    /// Returns the labels and access limit of one cluster object, if it has any.
     pub fn properties_of(&self, entity: Entity) -> Option<&Properties> {
         self.properties.get(entity)
     }
 
-    /// The properties of all objects of a kind, or of all kinds if it is unspecified.
+    /// Returns the labels and access limits of all objects of a kind, or of all kinds if it is unspecified.
     pub fn properties_of_kind(&self, kind: EntityKind) -> impl Iterator<Item = &Properties> {
         let from_first = self.properties.range(Entity { kind, id: 0 }..);
         from_first.take_while(move |row| kind == EntityKind::Unspecified || row.of.kind == kind)

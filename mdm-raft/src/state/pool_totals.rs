@@ -19,18 +19,18 @@ pub(super) struct PoolTotals {
     pub(super) capacity: BTreeMap<PoolId, u64>,
     /// The total size of the pool's writable volumes.
     pub(super) provisioned: BTreeMap<PoolId, u64>,
-    /// The number of volume trees with layers.
+    /// The number of volume trees with snapshot layers in each pool.
     pub(super) trees: BTreeMap<PoolId, u64>,
-    /// Replicas that are not in sync.
+    /// Each pool's replicas that are not in sync.
     pub(super) missing: BTreeMap<PoolId, MissingReplicas>,
-    /// Draining devices.
+    /// Each pool's draining devices.
     pub(super) draining: BTreeMap<PoolId, BTreeSet<DeviceId>>,
     /// The number of PGs with a replica move in flight, by source device.
     pub(super) moving: BTreeMap<PoolId, BTreeMap<DeviceId, u32>>,
 }
 
 impl PoolTotals {
-    /// Computes the totals from scratch.
+    /// Computes the per-pool totals from the full tables of the MDM state.
     pub(super) fn compute(state: &State) -> Self {
         let mut sums = Self::default();
         for (pool, bytes) in state.devices.values().filter_map(capacity) {
@@ -97,7 +97,7 @@ fn capacity(device: &Device) -> Option<(PoolId, u64)> {
 }
 
 impl State {
-    /// Updates the totals from the rows that the current command changed.
+    /// Updates the per-pool totals from the rows that the current command changed.
     pub(super) fn refresh_totals(&mut self) {
         for (_, before, now) in self.devices.changes() {
             update_total(&mut self.totals.capacity, before.and_then(capacity), now.and_then(capacity));

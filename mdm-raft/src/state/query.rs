@@ -20,7 +20,7 @@ use crate::placement::Candidate;
 /// The health of a placement group (PG).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PgState {
-    /// Every replica is in sync and alive.
+    /// Every replica of the PG is in sync and alive.
     Active,
     /// The PG serves IO with fewer replicas than it should have.
     Degraded,
@@ -34,15 +34,15 @@ pub struct PoolUsage {
     /// Bytes of its devices divided by its copies. Only the over-commit limit uses this, and every release must compute
     /// that alike. CAPACITY is in [`State::pool_space`].
     capacity: ByteCount,
-    /// Sum of its volumes' sizes.
+    /// Sum of the sizes of the pool's volumes.
     pub provisioned: ByteCount,
-    /// PGs with every replica in sync.
+    /// Number of the pool's PGs with every replica in sync.
     pub active: u32,
-    /// PGs that serve IO with too few replicas.
+    /// Number of the pool's PGs that serve IO with too few replicas.
     pub degraded: u32,
-    /// PGs without a primary or a live in-sync replica.
+    /// Number of the pool's PGs without a primary or a live in-sync replica.
     pub unavailable: u32,
-    /// PGs not yet assigned to devices.
+    /// Number of the pool's PGs that are not yet assigned to devices.
     pub unassigned: u32,
 }
 
@@ -53,7 +53,7 @@ impl PoolUsage {
     }
 }
 
-/// How many rows of each kind there are.
+/// The number of rows in each size-limited table of the MDM state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(missing_docs, reason = "each field is the table its name says")]
 pub struct RowCounts {
@@ -144,7 +144,7 @@ impl State {
         self.sds_by_name(name).or_else(|| self.sds_formerly(name))
     }
 
-    /// Like `sds_registering_as`, for an SDC.
+    /// Returns the client (SDC) that registers under `name`: its current name, or that from before a rename.
     pub fn sdc_registering_as(&self, name: &str) -> Option<&Sdc> {
         self.sdc_by_name(name).or_else(|| self.sdc_formerly(name))
     }
@@ -192,7 +192,7 @@ impl State {
         self.health.values().filter_map(|health| Some((health.component, health.clock_ahead_ms?)))
     }
 
-    /// The component of this kind and name.
+    /// Looks up an MDM, server, client or web console by its kind and name.
     pub fn component_named(&self, kind: Kind, name: &str) -> Option<Component> {
         let id = match kind {
             Kind::Sds => self.sds_by_name(name)?.id.get(),
@@ -260,12 +260,12 @@ impl State {
         self.pgs.get(id)
     }
 
-    /// Returns all placed PGs, ordered by pool and index.
+    /// Returns all PGs that are assigned to devices, ordered by pool and index.
     pub fn all_pgs(&self) -> impl ExactSizeIterator<Item = &Pg> {
         self.pgs.values()
     }
 
-    /// Returns the placed PGs of a pool.
+    /// Returns the PGs of a pool that are assigned to devices.
     pub fn pgs_of(&self, pool: PoolId) -> impl Iterator<Item = &Pg> {
         self.pgs.range(PgId { pool, index: PgIndex(0) }..=PgId { pool, index: PgIndex(u32::MAX) })
     }

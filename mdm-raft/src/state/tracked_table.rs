@@ -11,11 +11,11 @@ use super::{
     rows::{Row, RowError},
 };
 
-/// The rows of one table, ordered by key.
+/// The rows of one table of the MDM state, ordered by key, with the current command's changes tracked.
 #[derive(Clone)]
 pub struct Tracked<R: Row> {
     rows: BTreeMap<R::Key, R>,
-    /// The row as it was before this apply first touched it.
+    /// Each changed row as it was before the current command first touched it.
     before: BTreeMap<R::Key, Option<R>>,
 }
 
@@ -32,49 +32,48 @@ impl<R: Row> PartialEq for Tracked<R> {
 }
 
 impl<R: Row> Tracked<R> {
-    /// The row of a key.
+    /// Returns the row with this key in this table of the MDM state.
     pub fn get(&self, key: R::Key) -> Option<&R> {
         self.rows.get(&key)
     }
 
-    /// Whether the key has a row.
+    /// Returns whether this table of the MDM state has a row with this key.
     pub fn contains(&self, key: R::Key) -> bool {
         self.rows.contains_key(&key)
     }
 
-    /// Every row in key order.
+    /// Returns every row of this table of the MDM state, in key order.
     pub fn values(&self) -> btree_map::Values<'_, R::Key, R> {
         self.rows.values()
     }
 
-    /// Every key, in order.
+    /// Returns every key of this table of the MDM state, in order.
     pub fn keys(&self) -> impl Iterator<Item = R::Key> {
         self.rows.keys().copied()
     }
 
-    /// The rows of a range of keys.
+    /// Returns the rows of this table of the MDM state whose keys are in a range.
     pub fn range(&self, keys: impl RangeBounds<R::Key>) -> impl DoubleEndedIterator<Item = &R> {
         self.rows.range(keys).map(|(_, row)| row)
     }
 
-    /// Returns the number of rows.
+    /// Returns the number of rows in this table of the MDM state.
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Returns whether the table has no rows.
+    /// Returns whether this table of the MDM state has no rows.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// Writes a row.
     pub(super) fn put(&mut self, row: R) {
         let key = row.key();
         self.save_before(key);
         self.rows.insert(key, row);
     }
 
-    /// Changes a row in place, if it is there.
+    /// Changes a row of the MDM state in place, if it exists.
     pub(super) fn update(&mut self, key: R::Key, change: impl FnOnce(&mut R)) {
         self.save_before(key);
         if let Some(row) = self.rows.get_mut(&key) {
@@ -83,7 +82,6 @@ impl<R: Row> Tracked<R> {
         }
     }
 
-    /// Removes a row.
     pub(super) fn remove(&mut self, key: R::Key) -> Option<R> {
         self.save_before(key);
         self.rows.remove(&key)
@@ -101,7 +99,7 @@ impl<R: Row> Tracked<R> {
             .filter(|(_, before, now)| before != now)
     }
 
-    /// Appends the encoded changes to `into` and resets the tracking.
+    /// Appends the table's encoded row changes to `into` and resets the change tracking.
     pub(super) fn drain(&mut self, into: &mut Vec<RowChange>) {
         into.extend(self.changes().map(|(key, _, now)| RowChange {
             table: R::TABLE,

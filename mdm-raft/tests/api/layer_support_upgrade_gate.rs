@@ -33,7 +33,7 @@ async fn layer_support_is_not_recorded_while_a_member_is_unreachable() {
     away.stop().await;
     let two = FakeSds::create(&cluster, 2).await;
     assert!(!has_layer_support(&cluster, "s2").await);
-    // The MDM returns, and the server restarts.
+    // Once the stopped MDM is back, a restart of the server records its support for snapshot layers.
     away.start();
     two.kill();
     let noted = async {

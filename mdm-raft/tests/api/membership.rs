@@ -76,7 +76,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the voters according to the leader.
+    /// Returns the ids of the voting MDMs according to the Raft leader.
     pub(crate) async fn voters(&self) -> BTreeSet<u64> {
         let members = self.status().await.members;
         members.into_iter().filter(|member| member.role != "learner").map(|member| member.id).collect()
@@ -97,7 +97,7 @@ async fn a_member_cannot_be_added_again_at_another_address() {
     assert!(unreachable.to_string().contains("no MDM responds"), "{unreachable}");
 }
 
-/// A background task that writes until it is stopped; every write must succeed.
+/// A background task that changes metadata while MDMs are added and removed; every write must succeed.
 struct Writer {
     should_stop: Arc<AtomicBool>,
     written: Arc<AtomicU64>,
@@ -135,7 +135,7 @@ impl Writer {
 }
 
 impl Cluster {
-    /// Makes a small write: opens an unused session, which expires by itself.
+    /// Makes a small metadata write: opens an unused client session, which expires by itself.
     async fn small_write(&self, name: &str) -> Result<(), MdmError> {
         use pflex_proto::pb::{OpenClientRequest, sessions_client::SessionsClient};
         let opened = self.client.read(TIMEOUT, |connection| {
@@ -154,12 +154,12 @@ async fn three_become_five_and_three_again_while_a_client_writes() {
         let api = cluster.join(id);
         wait_until_reachable(&api).await;
         cluster.add(id, &api).await.unwrap();
-        // A retry, as after a lost reply, changes nothing.
+        // Adding the same MDM again, as after a lost reply, changes nothing.
         cluster.add(id, &api).await.unwrap();
     }
     assert_eq!(cluster.voters().await, [1, 2, 3, 4, 5].into());
 
-    // Remove the leader first, then a follower.
+    // Remove two MDMs from the cluster: first the Raft leader, then a follower.
     let leader = cluster.status().await.leader;
     cluster.remove(leader, false).await.unwrap();
     let other = (1..=5).find(|id| *id != leader).unwrap();
@@ -197,7 +197,7 @@ async fn a_member_that_lost_its_store_comes_back_under_a_new_id_only() {
     cluster.replace(lost, 4, &api).await.unwrap();
     let expected: BTreeSet<u64> = (1..=4).filter(|id| *id != lost).collect();
     assert_eq!(cluster.voters().await, expected);
-    // A retry, as after a lost reply, succeeds.
+    // Repeating the replacement of the MDM, as after a lost reply, succeeds.
     cluster.replace(lost, 4, &api).await.unwrap();
     cluster.create_domain("after").await.unwrap();
     cluster.stop().await;
@@ -252,7 +252,7 @@ async fn invalid_membership_changes_are_refused_and_change_nothing() {
     assert_eq!(reason(of_another_cluster.remove(1, false).await), Reason::Precondition, "the only one");
     of_another_cluster.stop().await;
 
-    // With one of three down, removing another would leave two members and no quorum.
+    // With one of three MDMs down, removing another would leave two members and no quorum.
     let leader = cluster.status().await.leader;
     let (down, up) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     cluster.take_member(down).stop().await;
@@ -336,12 +336,12 @@ async fn an_id_belongs_to_one_store_for_ever() {
     let removed_id = leader % 3 + 1;
     cluster.remove(removed_id, false).await.unwrap();
     let kept = cluster.take_member(removed_id);
-    // A different store cannot use the id of a removed member.
+    // An MDM with a different store cannot join under the id of a removed MDM.
     let foreign = cluster.join(removed_id);
     wait_until_reachable(&foreign).await;
     assert_eq!(cluster.add(removed_id, &foreign).await.unwrap_err().reason(), Some(Reason::AlreadyExists));
     cluster.take_member(removed_id).stop().await;
-    // The original store can rejoin under that id.
+    // The removed MDM can rejoin under its old id with its original store.
     cluster.add(removed_id, &kept.api()).await.unwrap();
     assert_eq!(cluster.voters().await, [1, 2, 3].into());
     cluster.members.lock().unwrap().push(kept);

@@ -72,7 +72,7 @@ async fn a_watcher_gets_the_pool_and_all_its_pgs_in_one_update() {
         }
     }
 
-    // Repeat the request in a new session, as a caller would that never got the first reply.
+    // Repeat the PG split request in a new session, as a caller would that never got the first reply.
     assert_eq!(set_pg_count(&cluster, "p", 1_024).await.unwrap(), pool);
     for (query, reason) in [(512, Reason::Invalid), (4_096, Reason::Invalid), (8_192, Reason::LimitReached)] {
         assert_eq!(set_pg_count(&cluster, "p", query).await.unwrap_err().reason(), Some(reason), "{query}");
@@ -91,7 +91,7 @@ async fn the_pool_counts_devices_that_have_not_applied_the_split() {
     wait_for_pending_devices(&cluster, 0).await;
     two.behavior.send_modify(|behavior| behavior.stuck = true);
     set_pg_count(&cluster, "p", 16).await.unwrap();
-    // The other server applies the split soon, but the stuck one never does.
+    // One server applies the PG split soon, but the stuck one never does, so its device stays pending.
     wait_for_pending_devices(&cluster, 1).await;
     assert_eq!(devices_pending_split(&cluster).await, 1);
     two.behavior.send_modify(|behavior| behavior.stuck = false);

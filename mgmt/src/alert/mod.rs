@@ -8,9 +8,9 @@ pub(crate) use tracker::{AlertChange, AlertTracker};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Severity {
-    /// Needs an operator's attention today.
+    /// The severity of an alert that needs an operator's attention today.
     Warning,
-    /// Data is unavailable, or one more fault would make it so.
+    /// The severity of an alert when data is unavailable, or one more fault would make it so.
     Critical,
 }
 
@@ -22,7 +22,7 @@ impl Severity {
         }
     }
 
-    /// Parses a stored or reported severity; an unknown one counts as critical.
+    /// Parses a stored or reported alert severity; an unknown one counts as critical.
     pub(crate) fn parse(word: &str) -> Self {
         if word == "warning" { Self::Warning } else { Self::Critical }
     }
@@ -32,7 +32,7 @@ impl Severity {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Finding {
     pub(crate) rule: Rule,
-    /// The affected object, like `pool fast`. Rule and object together identify a finding.
+    /// The object that the alert is about, like `pool fast`. Rule and object together identify the fault.
     pub(crate) object: String,
     pub(crate) severity: Severity,
     /// The alert's message. It includes measured values, so it may change while the alert is open.
@@ -46,7 +46,7 @@ pub(crate) struct Alert {
     pub(crate) finding: Finding,
     /// When the alert was raised, by the console's wall clock, like the alert's other times.
     pub(crate) raised_at_ms: u64,
-    /// The acknowledging user and the time.
+    /// The user who acknowledged the alert, and when.
     pub(crate) acknowledged: Option<(String, u64)>,
     pub(crate) resolved_at_ms: Option<u64>,
 }

@@ -73,7 +73,7 @@ const FULL_HYSTERESIS: u64 = 2;
 /// A rebuild that waits this long is stuck: the cluster waits only ten minutes for a server to return.
 const STUCK_MS: u64 = 15 * 60_000;
 const HOUR_MS: u64 = 3_600_000;
-/// Lead time needed to get a certificate signed by an external CA.
+/// How long before a certificate expires an alert is raised: the time needed to get one from an external CA.
 const CERTIFICATE_WARNING_MS: u64 = 21 * 24 * HOUR_MS;
 
 /// Evaluates all alert rules on one cluster poll. `was_open` tells whether an alert is already open, for hysteresis.

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 
 use super::{Alert, Finding, Rule};
 
-/// Maximum number of open alerts; further findings are dropped.
+/// Maximum number of open alerts; further detected faults raise none.
 const MAX_OPEN: usize = 1_000;
 
-/// What happened to an alert.
+/// A change in an alert's lifecycle, such as being raised, escalated or resolved.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum AlertChange {
     Raised(Alert),
-    /// The text changed or the severity fell; no notification is sent.
+    /// An open alert's text changed or its severity fell; no notification is sent.
     Updated(Alert),
-    /// A warning became critical.
+    /// An open alert's severity rose from warning to critical.
     Escalated(Alert),
     Acknowledged(Alert),
     Resolved(Alert),
@@ -32,7 +32,7 @@ impl AlertChange {
     }
 }
 
-/// The open alerts, by rule and object.
+/// Tracks the console's open alerts, by alert rule and affected object.
 #[derive(Debug)]
 pub(crate) struct AlertTracker {
     open: BTreeMap<(Rule, String), Alert>,

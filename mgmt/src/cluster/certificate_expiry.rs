@@ -23,7 +23,7 @@ use x509_parser::parse_x509_certificate;
 use super::ClusterPoll;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
-/// Timeout for connecting and the TLS handshake.
+/// Timeout for connecting and the TLS handshake when probing a port for its certificate's expiry.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_CONCURRENT_PROBES: usize = 16;
 /// Maximum number of ports probed for their TLS certificate; storage clients come last and are skipped first.
@@ -38,17 +38,17 @@ pub(crate) struct Certificate {
     pub(crate) until_ms: u64,
 }
 
-/// The latest scan results for all certificates.
+/// The latest results of scanning the cluster's ports for the expiry of their TLS certificates.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Certificates {
     /// The certificates last seen, including those of ports that have stopped answering.
     pub(crate) known: Vec<Certificate>,
-    /// Objects whose port has never answered; `None` until the first scan completes.
+    /// Components whose port has never answered a certificate probe; `None` until the first scan completes.
     unseen: Option<BTreeSet<String>>,
 }
 
 impl Certificates {
-    /// Whether it is unknown if the object has a certificate.
+    /// Whether no probe has shown yet if the component `object` has a TLS certificate.
     pub(crate) fn is_unknown(&self, object: &str) -> bool {
         self.unseen.as_ref().is_none_or(|unseen| unseen.contains(object))
     }
@@ -70,18 +70,18 @@ impl Certificates {
     }
 }
 
-/// The result of probing one port.
+/// The result of probing one component's port for its TLS certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ProbeResult {
     /// The port presented a certificate with this validity period.
     Certificate { from_ms: u64, until_ms: u64 },
-    /// The port answers without TLS.
+    /// The port probed for a certificate answers without TLS.
     NoTls,
-    /// The port did not answer, or did not finish the handshake.
+    /// The port probed for a certificate did not answer, or did not finish the TLS handshake.
     NoResponse,
 }
 
-/// Probes certificates in the background, so that polls of the cluster never wait.
+/// Probes the components' TLS certificates for expiry in the background, so that cluster polls never wait.
 pub(crate) struct CertificateReader {
     own_port: (String, Endpoint),
     tls: TlsContext,

@@ -8,13 +8,12 @@ use pflex_proto::pb::{SdsRow, SdsStats, SdsStatsRequest, sds_management_client::
 use super::query_management_ports::ManagementPorts;
 use crate::formatting;
 
-/// The maximum number of servers in a cluster.
+/// The most storage servers polled for device usage: as many as a cluster can have.
 const MAX_SERVERS: usize = 2_048;
 
 /// Percent of space used, by device id. Unreported devices are absent.
 pub(crate) type DeviceUsage = BTreeMap<u32, u64>;
 
-/// Polls the servers for device utilisation.
 #[derive(Debug, Default)]
 pub(super) struct DeviceUsageReader {
     ports: ManagementPorts<MAX_SERVERS>,

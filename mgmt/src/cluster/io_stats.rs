@@ -10,11 +10,11 @@ use pflex_proto::pb::{Latency, SdcRow, SdcStats, SdcStatsRequest, sdc_management
 
 use super::query_management_ports::{ManagementPorts, QueryResults};
 
-/// Maximum number of clients polled; totals omit the rest.
+/// Maximum number of storage clients polled for IO statistics; the console's totals omit the rest.
 const MAX_CLIENTS: usize = 1_024;
 /// Maximum number of cached latency histograms; beyond it the cache is cleared.
 const MAX_HISTOGRAMS: usize = 65_536;
-/// Number of busiest volumes shown on the overview.
+/// Number of busiest volumes shown on the console's overview page.
 const BUSIEST_VOLUMES: usize = 8;
 
 /// The IO rates of one volume on one client.
@@ -37,7 +37,7 @@ pub(crate) struct Rate {
 /// Read and write rates, by volume id and client id.
 pub(crate) type Traffic = Arc<HashMap<(u64, u32), [Rate; 2]>>;
 
-/// IO totals over all clients.
+/// Application IO statistics, summed over all storage clients for the console.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct IoTotals {
     pub(crate) reads_per_second: f64,
@@ -49,15 +49,14 @@ pub(crate) struct IoTotals {
     pub(crate) p99_us: Option<u64>,
     pub(crate) busiest: Vec<VolumeIo>,
     pub(crate) traffic: Traffic,
-    /// Number of active clients that did not answer this poll.
+    /// Number of active storage clients that did not answer this poll for IO statistics.
     pub(crate) unanswered: usize,
 }
 
-/// Polls the clients for IO statistics.
 #[derive(Default)]
 pub(crate) struct IoReader {
     ports: ManagementPorts<MAX_CLIENTS>,
-    /// The last latency histogram of each (client, volume).
+    /// The latency histogram of each (client, volume) at the previous poll for IO statistics.
     latencies: HashMap<(String, String), Snapshot>,
 }
 

@@ -45,18 +45,18 @@ impl Caller {
         self.mdm.tls()
     }
 
-    /// Replaces the access token.
+    /// Replaces the access token that this caller sends with its MDM calls.
     pub(crate) async fn set_token(&self, token: &Bearer) {
         self.mdm.set_token(Some(token)).await;
     }
 
-    /// Returns the same caller with another deadline for each call.
+    /// Returns the same MDM client with another deadline for each call.
     #[must_use]
     pub(crate) fn with_deadline(self, deadline: Duration) -> Self {
         Self { timeouts: CallTimeouts::within(deadline), ..self }
     }
 
-    /// Returns the same caller with other timeouts for a call and for each of its attempts.
+    /// Returns the same MDM client with other timeouts for a call and for each of its attempts.
     #[must_use]
     pub(crate) fn with_timeouts(self, timeouts: CallTimeouts) -> Self {
         Self { timeouts, ..self }
@@ -106,7 +106,7 @@ impl Caller {
     }
 }
 
-/// Formats an error for the user.
+/// Formats a failed MDM call's error for the console's user.
 pub(crate) fn explain(error: &MdmError) -> String {
     match error {
         MdmError::Refused(status) => status.message().to_owned(),
@@ -120,7 +120,7 @@ pub(crate) fn explain(error: &MdmError) -> String {
     }
 }
 
-/// Whether the caller has to log in again.
+/// Whether this MDM error means that the console's user has to log in again.
 pub(crate) fn is_logged_out(error: &MdmError) -> bool {
     error.reason() == Some(Reason::NotLoggedIn)
 }

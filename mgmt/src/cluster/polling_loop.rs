@@ -56,7 +56,7 @@ pub(crate) const MAX_QUEUED_NOTIFICATIONS: usize = 1_024;
 /// The latest cluster state, statistics and alerts, from which the console renders its pages.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterView {
-    /// The last successful poll; `None` before the first.
+    /// The cluster's state at the console's last successful poll; `None` before the first.
     pub(crate) poll: Option<Arc<ClusterPoll>>,
     pub(crate) polled_at_ms: u64,
     /// Since when cluster polls have been failing, and why.
@@ -95,7 +95,7 @@ impl StatsCollector {
     }
 }
 
-/// Handle to the cluster monitor. Cheap to clone.
+/// Handle to the console's task that polls the cluster and raises alerts. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Monitor {
     view: watch::Sender<Arc<ClusterView>>,
@@ -176,7 +176,7 @@ impl Monitor {
             }
             let mut measured = self.view().stats.clone();
             if let Some(done) = stats_task.try_join_next() {
-                // If the statistics task failed, continue with a new collector.
+                // If the task that collects IO and usage statistics failed, continue with a new collector.
                 let (idle, latest) = done.unwrap_or_default();
                 (collector, measured) = (Some(idle), latest);
                 self.sample(&poll, &measured.io).await;

@@ -11,7 +11,7 @@ use tonic::{Response, Status, transport::Channel};
 const MAX_CONCURRENT_QUERIES: usize = 32;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Cached connections to up to `MAX` management ports.
+/// The console's cached connections to the management ports of up to `MAX` storage servers or clients.
 #[derive(Debug, Default)]
 pub(super) struct ManagementPorts<const MAX: usize> {
     channels: HashMap<String, Channel>,
@@ -20,14 +20,14 @@ pub(super) struct ManagementPorts<const MAX: usize> {
 /// The results of querying the management ports of all servers or all clients once.
 #[derive(Debug)]
 pub(super) struct QueryResults<T> {
-    /// Each reply with its component's name.
+    /// Each reply from a management port, with the name of the server or client that sent it.
     pub(super) replies: Vec<(String, T)>,
-    /// Number of components that did not answer in time.
+    /// Number of servers or clients whose management port did not answer the query in time.
     pub(super) unanswered: usize,
 }
 
 impl<const MAX: usize> ManagementPorts<MAX> {
-    /// Sends `call` to the first `MAX` components of `components`.
+    /// Sends `call` to the management ports of the first `MAX` servers or clients in `components`.
     pub(super) async fn query<T, F>(
         &mut self,
         components: impl Iterator<Item = (&str, &Addresses)>,

@@ -34,12 +34,12 @@ pub(crate) struct ClusterPoll {
     /// The first record of the IO token audit log that breaks its hash chain; 0 if the chain is intact.
     pub(crate) audit_broken_at: u64,
     pub(crate) certificates: Certificates,
-    /// When the poll was taken, by the console's wall clock.
+    /// When the cluster's state was polled from the MDM leader, by the console's wall clock.
     pub(crate) taken_at_ms: u64,
 }
 
 impl ClusterPoll {
-    /// Polls the MDM leader.
+    /// Reads the cluster's current state from the MDM leader, for the console's pages and alerts.
     pub(crate) async fn fetch(caller: &Caller) -> Result<Self, MdmError> {
         let all = ListRequest::default;
         let events = ListEventsRequest { limit: RECENT_EVENTS, ..Default::default() };

@@ -19,12 +19,12 @@ use crate::{
 /// HTTP header that marks a page's automatic refresh, which does not reset the session's idle timeout.
 const LIVE_HEADER: &str = "x-pflex-live";
 
-/// The authenticated user of one request.
+/// The authenticated user of one HTTP request to the web console.
 pub(crate) struct Viewer {
     pub(crate) name: String,
     pub(crate) role: UserRole,
     pub(crate) caller: Caller,
-    /// `None` for an API client, which needs no CSRF protection.
+    /// The user's browser session; `None` for an API client, which needs no CSRF protection.
     pub(crate) session: Option<Arc<Session>>,
     /// Set for a page's automatic refresh, which must not consume the one-time notice with the last action's result.
     pub(crate) is_live: bool,

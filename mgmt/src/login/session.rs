@@ -56,15 +56,14 @@ pub(crate) struct Session {
     pub(crate) role: UserRole,
     /// When the cluster was last asked whether the session is still valid; `None` if not since the console started.
     last_checked: tokio::sync::Mutex<Option<Instant>>,
-    /// The session's CSRF token.
     pub(crate) csrf: String,
     /// Read-locked while a request uses the access token, because renewal invalidates the previous token.
     tokens: Arc<RwLock<Tokens>>,
-    /// Time of the user's last activity.
+    /// When the user was last active in this console session, for the idle timeout.
     seen_at_ms: AtomicU64,
     /// The user's MDM client; every call carries the access token.
     caller: Caller,
-    /// The result of the last action, shown on the next page.
+    /// The result message of the user's last action, which the next console page shows.
     notice: Mutex<Option<Notice>>,
 }
 

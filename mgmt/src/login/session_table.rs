@@ -31,7 +31,7 @@ use crate::{
 
 /// Maximum console sessions; beyond it the longest idle one is evicted.
 const MAX_SESSIONS: usize = 4_096;
-/// Maximum logins in flight; the cluster delays its answer to wrong passwords.
+/// Maximum console logins in flight; the cluster delays its answer to wrong passwords.
 const MAX_LOGINS: usize = 64;
 /// Maximum API clients whose MDM connections are cached.
 const MAX_API_CLIENTS: usize = 64;
@@ -41,17 +41,16 @@ const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// much early.
 const ACTIVITY_PERSIST_MS: u64 = 60_000;
 
-/// Login credentials.
 pub(crate) enum Credentials {
     Password {
         user: String,
         password: String,
     },
-    /// A one-time login code, from a link that `pflex up` printed.
+    /// A one-time code for logging in to the web console, from a link that `pflex up` printed.
     Code(String),
 }
 
-/// Why a login failed.
+/// Why a login to the web console failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LoginError {
     /// The cluster rejected the user name, password or one-time login code.
@@ -102,7 +101,7 @@ impl ApiClient {
     }
 }
 
-/// All sessions and cached API clients of this console.
+/// All user sessions and cached API clients of this web console.
 pub(crate) struct Sessions {
     open: Mutex<HashMap<[u8; 32], Arc<Session>>>,
     /// Cached API clients by bearer token, least recently used first.

@@ -14,7 +14,7 @@ use super::{Notification, webhook};
 /// console shows the alert's whole text.
 const MAX_CHARACTERS: usize = 1_000;
 
-/// The payload format of a webhook.
+/// The payload format in which alerts are posted to a webhook.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Format {
     /// The whole alert as JSON, for receivers that are not chat services.

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::{DELIVERY_TIMEOUT, DeliveryError, Notification, smtp_ehlo_hostname};
 use crate::{formatting, http_client::CaCertificate};
 
-/// Maximum recipients, each of which gets its own message; use a mailing list for more.
+/// Maximum recipients of alert e-mails, each of which gets its own message; use a mailing list for more.
 const MAX_RECIPIENTS: usize = 32;
 /// Concurrent SMTP connections for one alert; servers limit connections per host.
 const MAX_CONNECTIONS: usize = 4;
@@ -33,14 +33,14 @@ const MAX_SUBJECT_CHARS: usize = 150;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Encryption {
-    /// Mandatory STARTTLS. Port 587.
+    /// Connect to the SMTP server in plain text, then require STARTTLS. Port 587.
     StartTls,
-    /// Implicit TLS. Port 465.
+    /// Connect to the SMTP server with TLS from the start. Port 465.
     Tls,
     None,
 }
 
-/// The e-mail settings: server, sender and recipients.
+/// The settings for sending alerts by e-mail: SMTP server, sender and recipients.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Mail {
     server: Endpoint,
@@ -67,7 +67,7 @@ impl std::fmt::Debug for Login {
 }
 
 impl Encryption {
-    /// Returns the encryption mode's name as users write it.
+    /// Returns the SMTP encryption mode's name as users write it.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::StartTls => "starttls",
@@ -177,7 +177,7 @@ impl Mail {
 
     fn message(&self, notification: &Notification, to: &Address) -> Result<Message, lettre::error::Error> {
         let line = notification.summary();
-        // A subject must be one line, even if an object name contains line breaks.
+        // An e-mail subject must be one line, even if the alert names an object with line breaks.
         let subject: String =
             line.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_SUBJECT_CHARS).collect();
         let mut text = format!("{line}\n");
@@ -201,7 +201,7 @@ impl Mail {
     }
 }
 
-/// Delivery results of one notification, by recipient.
+/// The results of e-mailing one alert notification, by recipient.
 pub(super) type Outcomes = HashMap<Address, Result<(), DeliveryError>>;
 
 /// Sends one message per recipient, so that a rejected recipient does not affect the others. Skips recipients that an

@@ -36,7 +36,7 @@ const WEBHOOK_FORMAT: &str = "webhook_format";
 /// The `event` value in the notification of a resolved alert.
 const RESOLVED: &str = "resolved";
 
-/// A notification channel.
+/// A channel through which alert notifications are sent: webhook or e-mail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NotificationChannel {
     Webhook,
@@ -44,7 +44,7 @@ pub(crate) enum NotificationChannel {
 }
 
 impl NotificationChannel {
-    /// The settings key of this channel.
+    /// The key under which the console's database stores this notification channel's settings.
     const fn setting_key(self) -> &'static str {
         match self {
             Self::Webhook => "webhook",
@@ -63,11 +63,11 @@ impl NotificationChannel {
 /// A failed delivery of an alert notification.
 struct DeliveryError {
     why: String,
-    /// Whether a retry may succeed.
+    /// Whether retrying the failed delivery of the alert notification may succeed.
     is_retryable: bool,
 }
 
-/// Why a test notification failed.
+/// Why a test message to an alert notification channel (webhook or e-mail) failed.
 #[derive(PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum TestError {
     #[error("no {0} is configured; configure one first, then send the test alert")]
@@ -79,7 +79,7 @@ pub(crate) enum TestError {
 /// One notification of an alert change, or a test message, to send by webhook or e-mail.
 #[derive(Clone, Debug)]
 struct Notification {
-    /// The sending console's name.
+    /// The name of the web console that sends this alert notification.
     console: Arc<str>,
     /// What happened to the alert: `raised`, `worse` (escalated) or `resolved`; or `test` for a test message without an
     /// alert.
@@ -88,7 +88,7 @@ struct Notification {
 }
 
 impl Notification {
-    /// Returns a one-line summary, for chat messages and e-mail subjects.
+    /// Returns a one-line summary of the alert notification, for chat messages and e-mail subjects.
     fn summary(&self) -> String {
         match &self.alert {
             None => format!("This is a test notification from the console {}.", self.console),
@@ -104,7 +104,7 @@ impl Notification {
 pub(crate) struct Notifier {
     store: Store,
     http_agent: ureq::Agent,
-    /// The sending console's name.
+    /// The web console's name, which identifies the sender in alert notifications.
     name: Arc<str>,
 }
 
@@ -128,7 +128,7 @@ impl Notifier {
         self.set(NotificationChannel::Webhook, url.to_owned()).await
     }
 
-    /// Stores the e-mail settings; `None` disables e-mail.
+    /// Stores the settings for sending alerts by e-mail; `None` disables e-mail.
     pub(crate) async fn set_email(&self, mail: Option<&Mail>) -> Result<(), String> {
         self.set(NotificationChannel::Email, mail.map(Mail::to_setting).unwrap_or_default()).await
     }
@@ -145,7 +145,7 @@ impl Notifier {
         destinations
     }
 
-    /// Returns the webhook URL; empty if none is set.
+    /// Returns the URL of the webhook that receives alerts; empty if none is set.
     pub(crate) async fn webhook(&self) -> String {
         self.setting(NotificationChannel::Webhook).await.unwrap_or_default()
     }
@@ -155,7 +155,7 @@ impl Notifier {
         self.store.setting(WEBHOOK_FORMAT).await.ok()??.parse().ok()
     }
 
-    /// Returns the e-mail settings, if any.
+    /// Returns the settings for sending alerts by e-mail, if any.
     pub(crate) async fn mail(&self) -> Option<Mail> {
         Mail::from_setting(&self.setting(NotificationChannel::Email).await?)
     }
@@ -281,7 +281,6 @@ mod tests {
     use super::*;
     use crate::alert::{Finding, Rule, Severity};
 
-    /// Returns a sample notification about `object`.
     pub(super) fn sample_notification(object: &str) -> Notification {
         let finding = Finding {
             rule: Rule::Server,

@@ -48,7 +48,7 @@ pub(super) async fn post(
                 400 | 422 => format!(": it may expect a format other than `{}`", format.name()),
                 _ => String::new(),
             };
-            // Only server errors, timeouts and rate limits are worth a retry.
+            // A webhook post is retried only after a server error, a timeout or a rate limit.
             let is_retryable = status.is_server_error() || matches!(status.as_u16(), 408 | 429);
             Err(DeliveryError { why: format!("the webhook answered with status {status}{what_to_do}"), is_retryable })
         }
@@ -130,7 +130,7 @@ mod tests {
         assert!(bodies.recv().await.unwrap().contains("raised"));
         sender.send(AlertChange::Resolved(resolved)).await.unwrap();
         assert!(bodies.recv().await.unwrap().contains("resolved"));
-        // The first retry delay has passed by then.
+        // Wait past the webhook's first retry delay, to show that the resolved alert is not sent again.
         tokio::time::sleep(std::time::Duration::from_millis(1_500)).await;
         notifier.test(NotificationChannel::Webhook).await.unwrap();
         assert!(bodies.recv().await.unwrap().contains("test"), "nothing came between");

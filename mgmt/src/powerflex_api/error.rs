@@ -15,7 +15,7 @@ use crate::cluster::explain;
 
 pub(super) type Result<T> = std::result::Result<T, Error>;
 
-/// The `errorCode` of an error response.
+/// The `errorCode` of an error response from the PowerFlex-compatible REST API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Code {
     IllegalSyntax = 0,

@@ -38,7 +38,7 @@ use crate::{
 const MAX_CACHED: usize = 1_024;
 
 pub(super) struct Logins {
-    /// Random HMAC key for password digests.
+    /// Random HMAC key for the password digests of cached PowerFlex API logins.
     key: hmac::Key,
     accepted: Mutex<HashMap<String, CachedLogin>>,
     logged_out: Mutex<LoggedOut>,
@@ -57,7 +57,7 @@ impl Logins {
         Self { key, accepted: Mutex::default(), logged_out: Mutex::default() }
     }
 
-    /// Checks the user's password and returns a new gateway login token.
+    /// Checks the user's password and returns a new login token for the PowerFlex-compatible REST API.
     pub(super) async fn login(&self, app: &App, user: String, password: String, from: IpAddr) -> Result<String> {
         if user.is_empty() {
             return Err(Error::unauthorized("send a user and a password"));
@@ -76,14 +76,14 @@ impl Logins {
         Ok(Token { session: session.hash, serial }.sign(&session.csrf))
     }
 
-    /// Revokes this gateway login token. The user's other tokens stay valid.
+    /// Revokes this PowerFlex API login token. The user's other tokens stay valid.
     pub(super) async fn logout(&self, app: &App, token: &str) -> Result<()> {
         let (_, serial) = self.verify(app, token).await?;
         locked(&self.logged_out).add(serial, formatting::now_ms());
         Ok(())
     }
 
-    /// Authenticates a gateway login token and begins a request as its user.
+    /// Authenticates a PowerFlex API login token and begins a request as its user.
     pub(super) async fn authenticate(&self, app: &Arc<App>, token: &str) -> Result<RequestContext> {
         let (session, _) = self.verify(app, token).await?;
         let (caller, held) = caller(app, &session).await?;
@@ -165,7 +165,7 @@ pub(super) fn credentials(headers: &HeaderMap) -> Option<(String, String)> {
     text.split_once(':').map(|(user, secret)| (user.to_owned(), secret.to_owned()))
 }
 
-/// Logs in to the cluster, which checks the password.
+/// Opens a session for a PowerFlex API user by logging in to the cluster, which checks the password.
 async fn open_session(app: &App, credentials: Credentials, from: IpAddr) -> Result<Arc<Session>> {
     let cookie = app.sessions.login(&app.mdm, credentials, from).await.map_err(|error| match error {
         LoginError::Refused(_) | LoginError::NoUsers => Error::unauthorized(&error.to_string()),

@@ -49,7 +49,7 @@ const MAX_BODY_BYTES: usize = 256 << 10;
 /// does not bound them.
 const MAX_REQUESTS: usize = 1_024;
 
-/// The PowerFlex gateway's in-memory state.
+/// The in-memory state of the console's PowerFlex-compatible REST API.
 pub(crate) struct Gateway {
     /// The PowerFlex version that `/api/version` reports.
     version: String,

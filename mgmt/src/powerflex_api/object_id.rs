@@ -46,7 +46,7 @@ impl Kind {
         Self::SnapshotPolicy,
     ];
 
-    /// Parses a type name from a URL path, including the short forms that OpenStack uses.
+    /// Parses a PowerFlex object type from a URL path, including the short forms that OpenStack uses.
     pub(super) fn from_path_segment(word: &str) -> Option<Self> {
         match word {
             "Domain" => Some(Self::ProtectionDomain),
@@ -115,7 +115,7 @@ pub(super) struct Id {
 }
 
 impl Id {
-    /// Formats the id as an object reference for MDM requests.
+    /// Formats the PowerFlex id as an object reference for MDM requests.
     pub(super) fn reference(self) -> String {
         id_in_place_of_name::by_id(self.number)
     }

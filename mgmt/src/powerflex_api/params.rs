@@ -23,9 +23,9 @@ pub(super) struct Params {
     read: Mutex<BTreeSet<String>>,
 }
 
-/// A type that can be parsed from a request field.
+/// A type that can be parsed from a JSON field of a PowerFlex API request.
 pub(super) trait Field: Sized {
-    /// Describes the type in error messages.
+    /// Describes the expected type in the error for an invalid field of a PowerFlex API request.
     const EXPECTED: &'static str;
     fn read(value: &Value) -> Option<Self>;
 }
@@ -44,12 +44,12 @@ impl Params {
         Self { fields, read: Mutex::default() }
     }
 
-    /// Rejects unsupported fields, at any depth, that would be unsafe to ignore.
+    /// Rejects a PowerFlex API request with unsupported fields, at any depth, that would be unsafe to ignore.
     pub(super) fn refuse_unsafe_fields(&self) -> Result<()> {
         unsafe_field(&self.fields).map_or(Ok(()), |why| Err(Error::malformed(why)))
     }
 
-    /// Returns a warning that names the top-level fields that the handler did not read.
+    /// Returns a warning that names the PowerFlex API request's top-level fields that its handler did not read.
     pub(super) fn ignored_fields_warning(&self) -> Option<String> {
         let read = self.keys_read();
         let ignored = self.fields.iter().filter(|(key, value)| !read.contains(*key) && !value.is_null());
@@ -75,7 +75,7 @@ impl Params {
         self.get(key)?.ok_or_else(|| missing(key))
     }
 
-    /// Reads a flag such as `allSdcs` or `allIds`, for which an empty string means true.
+    /// Reads a PowerFlex request flag such as `allSdcs` or `allIds`, for which an empty string means true.
     pub(super) fn is_set(&self, key: &str) -> bool {
         self.value(key).is_some_and(|value| value.as_str() == Some("") || bool::read(value) == Some(true))
     }
@@ -93,7 +93,7 @@ impl Params {
         self.get::<String>(key)?.map(|text| base64_names::to_cluster_name(&text)).transpose()
     }
 
-    /// Reads a value that must be one of `words`, ignoring case.
+    /// Reads a PowerFlex request field whose value must be one of `words`, ignoring case.
     pub(super) fn one_of(&self, key: &str, words: &[&'static str]) -> Result<Option<&'static str>> {
         let Some(text) = self.get::<String>(key)? else { return Ok(None) };
         let word = words.iter().copied().find(|word| word.eq_ignore_ascii_case(&text));
@@ -132,7 +132,7 @@ impl Field for String {
 impl Field for u64 {
     const EXPECTED: &'static str = "a whole number that is not negative";
     fn read(value: &Value) -> Option<Self> {
-        // Python clients compute sizes by division and send "16.0".
+        // Python clients of the PowerFlex API compute sizes by division and send "16.0".
         let text = String::read(value)?;
         text.strip_suffix(".0").unwrap_or(&text).parse().ok()
     }

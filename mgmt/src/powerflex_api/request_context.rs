@@ -36,7 +36,7 @@ pub(super) mod label {
     pub(in crate::powerflex_api) const MEDIA_TYPE_LABEL: &str = "powerflex.media-type";
     /// The label that stores a server's comma-separated addresses, which are shown until its process registers.
     pub(in crate::powerflex_api) const IPS_LABEL: &str = "powerflex.ips";
-    /// The label that stores a server's port, which is shown until its process registers.
+    /// The label that stores a server's port, which the PowerFlex API shows until the server's process registers.
     pub(in crate::powerflex_api) const PORT_LABEL: &str = "powerflex.port";
     /// The label on a clone that emulates a snapshot of a read-only snapshot. It stores the source snapshot's number.
     pub(in crate::powerflex_api) const ANCESTOR_LABEL: &str = "powerflex.ancestor";
@@ -122,7 +122,7 @@ impl RequestContext {
         Ok(Properties(rows.into_iter().map(|row| (row.id, row)).collect()))
     }
 
-    /// Sets each label that has a value; the others are left unchanged.
+    /// Sets each key-value label of object `id` for which a value is given; the others are left unchanged.
     pub(super) async fn set_labels(&self, id: Id, labels: &[(&str, Option<&str>)]) -> Result<()> {
         let labels = labels.iter().filter_map(|(key, value)| Some(((*key).to_owned(), (*value)?.to_owned()))).collect();
         let request =

@@ -1,4 +1,4 @@
-//! Parses an HTTP method and path into a gateway route.
+//! Parses an HTTP method and path into a route of the PowerFlex-compatible REST API.
 
 use axum::http::{Method, StatusCode};
 use percent_encoding::percent_decode_str;

@@ -14,14 +14,14 @@ const VERSION: u8 = 1;
 /// Maximum logged-out login tokens remembered: one token lifetime (an hour) at 290 logouts per second, in about 30 MiB.
 const MAX_LOGGED_OUT: usize = 1 << 20;
 
-/// Uniquely identifies a gateway login token. Ordered by expiry.
+/// Uniquely identifies a login token of the PowerFlex-compatible REST API. Ordered by expiry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(super) struct Serial {
     pub(super) expires_ms: u64,
     pub(super) nonce: u64,
 }
 
-/// The signed content of a gateway login token.
+/// The signed content of a login token for the PowerFlex-compatible REST API.
 pub(super) struct Token {
     pub(super) session: [u8; 32],
     pub(super) serial: Serial,
@@ -47,7 +47,7 @@ impl Token {
     }
 }
 
-/// Gateway login tokens that were logged out and have not expired yet.
+/// PowerFlex API login tokens that were revoked by a logout and have not expired yet.
 #[derive(Default)]
 pub(super) struct LoggedOut<const MAX: usize = MAX_LOGGED_OUT> {
     serials: BTreeSet<Serial>,

@@ -1,4 +1,4 @@
-//! Metric samples, in retention tiers from fine to coarse.
+//! Stores metric samples in the console's database, in retention tiers from fine to coarse.
 
 use rusqlite::{Connection, params};
 
@@ -33,7 +33,7 @@ impl Store {
         .await
     }
 
-    /// Returns a metric's points from `since_s` on, oldest first.
+    /// Returns a metric's stored samples from `since_s` on, oldest first.
     pub(crate) async fn points(&self, tier: Tier, metric: Metric, since_s: u64) -> Result<Vec<Point>, StoreError> {
         self.run(move |connection| points(connection, tier, metric, since_s..u64::MAX)).await
     }

@@ -25,28 +25,28 @@ use rusqlite_migration::{M, Migrations};
 
 pub(crate) use sessions::SessionRow;
 
-/// Schema migrations, each applied once, in order. Append only.
+/// Schema migrations of the console's SQLite database, each applied once, in order. Append only.
 const MIGRATIONS: &[M<'_>] = &[M::up(include_str!("schema_1.sql"))];
 
 /// Why the console's database cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Creating the directory or file, or setting its permissions, failed.
+    /// Creating the console database's directory or file, or setting its permissions, failed.
     #[error("cannot create the console's database {path}")]
     File {
-        /// The database file.
+        /// The console's database file, which could not be created or given its permissions.
         path: PathBuf,
-        /// The I/O error.
+        /// The I/O error from creating the console's database file or setting its permissions.
         #[source]
         source: io::Error,
     },
-    /// SQLite returned an error.
+    /// SQLite returned an error for the web console's database.
     #[error(
         "the console's database failed; if `mgmt.db` is corrupt, move it away and restart the console to create a \
          new one"
     )]
     Sql(#[from] rusqlite::Error),
-    /// Schema migration failed; the file may be from a newer release.
+    /// Migrating the schema of the console's database failed; the file may be from a newer release.
     #[error("cannot migrate the console's database")]
     Migration(#[from] rusqlite_migration::Error),
 }
@@ -60,7 +60,7 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Opens or creates `mgmt.db` in `dir`.
+    /// Opens or creates the web console's SQLite database, `mgmt.db`, in `dir`.
     pub(crate) fn open(dir: &Path) -> Result<Self, StoreError> {
         let path = dir.join("mgmt.db");
         let failed = |source| StoreError::File { path: path.clone(), source };

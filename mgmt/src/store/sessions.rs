@@ -4,7 +4,7 @@ use rusqlite::params;
 
 use super::{Store, StoreError, signed, unsigned};
 
-/// A stored session.
+/// A user's login session as stored in the console's database.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct SessionRow {
     pub(crate) hash: [u8; 32],

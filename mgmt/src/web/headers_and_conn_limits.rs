@@ -29,7 +29,7 @@ const MAX_CONNECTIONS: usize = 1_500;
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-/// Adds the security headers to a response.
+/// Adds the HTTP security headers, such as the content security policy, to a console response.
 pub(super) async fn harden(mut response: Response) -> Response {
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
@@ -42,7 +42,7 @@ pub(super) async fn harden(mut response: Response) -> Response {
     response
 }
 
-/// The TCP peer: a browser or the reverse proxy.
+/// The other end of a TCP connection to the web console: a browser or the reverse proxy.
 #[derive(Clone, Debug)]
 pub(crate) struct TcpPeer {
     address: IpAddr,
@@ -110,7 +110,7 @@ impl FromRequestParts<Arc<App>> for RemoteClient {
     }
 }
 
-/// An axum listener that bounds the number of connections.
+/// The web console's axum listener, which bounds the number of open HTTP connections.
 pub(crate) struct Connections {
     incoming: Incoming,
     address: SocketAddr,

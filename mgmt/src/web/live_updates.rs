@@ -18,7 +18,7 @@ use crate::{cluster::ClusterView, formatting, login::Viewer};
 
 /// Maximum concurrent live-update streams: 200 users with several open pages each.
 pub(crate) const MAX_STREAMS: usize = 1_000;
-/// Minimum interval between refreshes of a page.
+/// Minimum interval between live refreshes of an open console page.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Keep-alive interval of a live-update stream. A page that receives nothing warns that the console is not responding.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);

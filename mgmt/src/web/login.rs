@@ -14,7 +14,7 @@ use serde::Deserialize;
 use super::{App, headers_and_conn_limits::RemoteClient, page::layout::shell};
 use crate::login::{Credentials, LoginError, Viewer, is_same_origin};
 
-/// Login parameters, from a link or the form.
+/// The parameters of a web console login, from a one-time link or the login form.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub(super) struct LoginParams {
@@ -109,7 +109,7 @@ pub(super) struct CsrfForm {
     csrf: String,
 }
 
-/// Sets the cookie with `HttpOnly`, `SameSite=Strict` and, under TLS, `Secure`.
+/// Sets the console's session cookie with `HttpOnly`, `SameSite=Strict` and, under TLS, `Secure`.
 fn with_cookie(mut response: Response, browser: RemoteClient, cookie: &str) -> Response {
     let secure = if browser.is_secure { "; Secure" } else { "" };
     if let Ok(value) = HeaderValue::from_str(&format!("{cookie}; Path=/; HttpOnly; SameSite=Strict{secure}")) {

@@ -39,7 +39,7 @@ pub(crate) use health_and_metrics::health;
 use lists::List;
 pub(crate) use live_updates::MAX_STREAMS;
 
-/// Maximum size of a form or JSON body.
+/// Maximum size of the form or JSON body of a request to the web console.
 const MAX_BODY_BYTES: usize = 64 << 10;
 
 /// State shared by all HTTP handlers of the console.
@@ -53,15 +53,15 @@ pub(crate) struct App {
     /// The name of the session cookie. It includes the console's port, because browsers send a host's cookies to all of
     /// its ports, and a host may run the consoles of several clusters.
     pub(crate) cookie: String,
-    /// The address of the TLS-terminating proxy, if any.
+    /// The address of the TLS-terminating reverse proxy in front of the console, if any.
     pub(crate) tls_proxy: Option<IpAddr>,
     /// The telemetry endpoints that every pflex process serves.
     pub(crate) telemetry: Pages,
-    /// Limits the number of live-update streams.
+    /// Limits the number of event streams that push live updates to open console pages.
     pub(crate) live_streams: Arc<Semaphore>,
 }
 
-/// Builds the router for all pages and APIs.
+/// Builds the HTTP router for all of the web console's pages and APIs.
 pub(crate) fn router(app: Arc<App>) -> Router {
     routes()
         .router
@@ -72,7 +72,7 @@ pub(crate) fn router(app: Arc<App>) -> Router {
         .with_state(app)
 }
 
-/// Handles unmatched paths: the PowerFlex gateway, or 404.
+/// Handles paths that match no console route: serves the PowerFlex-compatible REST API, or 404.
 async fn fallback(State(app): State<Arc<App>>, client: RemoteClient, request: Request) -> Response {
     let path = request.uri().path();
     if powerflex_api::is_gateway_path(path) {
@@ -136,7 +136,6 @@ fn routes() -> Routes {
 /// The API route shared by all console actions; `{list}/{verb}` is the action's path in the action table.
 const ACTION: &str = "/api/v1/{list}/{verb}";
 
-/// Percent-encodes a URL component.
 pub(crate) fn percent_encode(text: &str) -> String {
     let mut encoded = String::new();
     for byte in text.bytes() {
@@ -156,7 +155,7 @@ mod tests {
     fn every_api_route_is_in_the_openapi_document() {
         let document = openapi::document();
         let served = routes().paths.into_iter().filter(|address| address.starts_with("/api/"));
-        // Actions share one route, and are documented from the action table.
+        // Skip the route that all console actions share: the OpenAPI document lists each action separately.
         let served: Vec<_> = served.filter(|address| address != ACTION).collect();
         assert!(served.len() > List::ALL.len());
         let missing: Vec<_> =

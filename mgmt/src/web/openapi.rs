@@ -7,7 +7,7 @@ use super::{
     lists::List,
 };
 
-/// Routes outside those tables: path, description and parameter names.
+/// The OpenAPI document's routes that are neither object lists nor actions: path, description and parameter names.
 const OTHER_ROUTES: [(&str, &str, &[&str]); 7] = [
     ("/api/v1/status", "Cluster health and its reasons", &[]),
     ("/api/v1/samples", "The history of one metric", &["metric", "range_s"]),

@@ -33,10 +33,9 @@ use crate::{
     metric_history::{Metric, tier_for},
 };
 
-/// The header that carries the CSRF token.
 const CSRF_HEADER: &str = "x-csrf-token";
 
-/// Builds a JSON error response.
+/// Builds the JSON error response of the console's REST API.
 pub(crate) fn error_response(status: StatusCode, why: &str) -> Response {
     (status, Json(json!({"error": why}))).into_response()
 }

@@ -28,7 +28,7 @@ pub(crate) fn refusal(name: &str, value: &Value) -> Option<String> {
     is_set(value).then(|| format!("unknown field {}; nothing was changed; {remedy}", format_names([name])))
 }
 
-/// Whether a value enables something, as opposed to being empty or false.
+/// Whether the value of an unknown request field enables something, as opposed to being empty or false.
 pub(crate) fn is_set(value: &Value) -> bool {
     match value {
         Value::Null => false,

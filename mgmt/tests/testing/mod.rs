@@ -30,7 +30,7 @@ use tonic::{Request, Response, Status, async_trait};
 /// Name, password and role of a test user. Bob's name contains HTML, to test escaping.
 pub const ALICE: (&str, &str, UserRole) = ("alice", "right", UserRole::Admin);
 pub const BOB: (&str, &str, UserRole) = ("<b>bob</b>", "right too", UserRole::Monitor);
-/// A one-time login code for alice.
+/// The one-time login code that the fake MDM accepts for the test user alice.
 pub const CODE: &str = "once";
 
 /// A fake of the MDM's user service, which tracks logins by login token.
@@ -43,15 +43,15 @@ pub struct FakeUsers {
     is_slow: bool,
     is_empty: bool,
     is_unresponsive: Arc<AtomicBool>,
-    /// Number of logins attempted as [`HANGING_USER`].
+    /// Number of logins attempted as [`HANGING_USER`], which the fake MDM never answers.
     waiting: Arc<AtomicUsize>,
 }
 
-/// A user whose login never completes.
+/// A test user whose login the fake MDM never answers.
 pub const HANGING_USER: &str = "waits";
 
 impl FakeUsers {
-    /// Creates a service whose access tokens are valid for `access_ms`.
+    /// Creates a fake MDM user service whose access tokens are valid for `access_ms`.
     pub fn with_access_ms(access_ms: u64) -> Self {
         Self { access_ms, ..Self::default() }
     }
@@ -66,7 +66,7 @@ impl FakeUsers {
         Self { is_empty: true, ..self }
     }
 
-    /// Ends the user's sessions, as disabling the user does.
+    /// Ends the user's sessions in the fake MDM, as disabling the user does.
     pub fn disable(&self, user: &str) {
         self.tokens.lock().unwrap().retain(|_, (name, _)| name != user);
     }
@@ -168,7 +168,7 @@ not_here! {
     set_access(SetAccessRequest) -> SetAccessReply;
 }
 
-/// A running console and the resources that it depends on.
+/// A web console started for a test, and the resources that it depends on.
 pub struct Console {
     pub url: String,
     pub users: FakeUsers,
@@ -182,12 +182,12 @@ impl Drop for Console {
     }
 }
 
-/// Starts a console. Without `users`, the MDM has no user service.
+/// Starts a web console for a test. Without `users`, its fake MDM has no user service.
 pub async fn console(users: Option<FakeUsers>) -> Console {
     console_behind(None, users).await
 }
 
-/// Starts a console behind a TLS proxy at this address.
+/// Starts a web console for a test, configured to be behind a TLS proxy at this address.
 pub async fn console_behind(tls_proxy: Option<&str>, users: Option<FakeUsers>) -> Console {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mdm = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port());
@@ -231,7 +231,7 @@ pub async fn console_behind(tls_proxy: Option<&str>, users: Option<FakeUsers>) -
     console
 }
 
-/// An HTTP response.
+/// The web console's response to a test's HTTP request.
 pub struct HttpResponse {
     pub status: u16,
     pub headers: ureq::http::HeaderMap,
@@ -245,7 +245,7 @@ impl HttpResponse {
 }
 
 impl Console {
-    /// Sends one request, without following redirects.
+    /// Sends one HTTP request to the console under test, without following redirects.
     pub async fn request(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> HttpResponse {
         let mut request = ureq::http::Request::builder().method(method).uri(format!("{}{path}", self.url));
         for (name, value) in headers {
@@ -273,7 +273,7 @@ impl Console {
         self.request("GET", path, &[("cookie", cookie)], "").await
     }
 
-    /// Logs in and returns the session cookie.
+    /// Logs in to the console under test and returns the session cookie.
     pub async fn login(&self, (user, password, _): (&str, &str, UserRole)) -> String {
         let user = user.replace('<', "%3C").replace('>', "%3E").replace('/', "%2F");
         let answer = self.form("/login", "", &format!("user={user}&password={}", password.replace(' ', "+"))).await;

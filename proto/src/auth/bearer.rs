@@ -10,21 +10,21 @@ use std::{fmt, str::FromStr};
 
 use ring::digest::{SHA256, digest};
 
-/// The gRPC metadata key that carries the token.
+/// The gRPC metadata key that carries the caller's bearer token.
 pub const AUTHORIZATION: &str = "authorization";
 
 const SCHEME: &str = "Bearer ";
 const PREFIX: &str = "pflex_";
 const ID_DIGITS: usize = 16;
 const SECRET_BYTES: usize = 32;
-/// Marks a secret that ends in a lifetime. The 22 bytes before it stay random.
+/// Marks a bearer token secret that ends in the token's lifetime. The 22 bytes before it stay random.
 const LIFETIME_MARKER: &[u8] = b"ttl1";
 const MARKER_AT: usize = 22;
 const LIFETIME_AT: usize = MARKER_AT + LIFETIME_MARKER.len();
-/// The longest lifetime that fits into six bytes: about 8,900 years.
+/// The longest bearer token lifetime that fits into six bytes: about 8,900 years.
 const MAX_LIFETIME_MS: u64 = (1 << 48) - 1;
 
-/// A bearer token. `Debug` omits the secret (I7).
+/// A bearer token, which authenticates API calls. `Debug` omits the secret, to keep it out of logs (I7).
 #[derive(Clone, PartialEq, Eq)]
 pub struct Bearer {
     id: u64,
@@ -37,17 +37,17 @@ pub struct Bearer {
 pub struct ParseBearerError;
 
 impl Bearer {
-    /// Creates a token from its id and secret.
+    /// Creates a bearer token from its id and secret.
     pub const fn new(id: u64, secret: [u8; SECRET_BYTES]) -> Self {
         Self { id, secret }
     }
 
-    /// Returns the id under which the cluster stores the token.
+    /// Returns the id under which the cluster stores the bearer token.
     pub const fn id(&self) -> u64 {
         self.id
     }
 
-    /// Returns the hash of the secret, which is all that the cluster stores.
+    /// Returns the hash of the bearer token's secret, which is all that the cluster stores.
     pub fn hash(&self) -> [u8; 32] {
         hash(&self.secret)
     }
@@ -58,7 +58,7 @@ impl Bearer {
         Some(bytes.iter().fold(0, |ms, byte| (ms << 8) | u64::from(*byte)))
     }
 
-    /// Returns the value of the `authorization` metadata.
+    /// Returns the bearer token as the value of a gRPC call's `authorization` metadata.
     pub fn header(&self) -> String {
         format!("{SCHEME}{self}")
     }

@@ -23,9 +23,9 @@ use crate::{
     wire_enum, wire_fields,
 };
 
-/// Format version of a token without a [`Plan`].
+/// Format version of an IO token that is not bound to a single operation (has no [`Plan`]).
 const TOKEN_VERSION: u8 = 1;
-/// Format version of a single-operation token, which ends with a [`Plan`].
+/// Format version of a single-operation IO token, which ends with a [`Plan`].
 const PLANNED_TOKEN_VERSION: u8 = 2;
 const TOKEN_DOMAIN: &[u8] = b"pflex token v1";
 const TOKEN_KEY_DOMAIN: &[u8] = b"pflex token key v1";
@@ -35,17 +35,17 @@ const SESSION_DOMAIN: &[u8] = b"pflex session v1";
 /// authorisation (`make bench-auth`): such a build lets any client read and write anything.
 pub const IS_CHECKED: bool = !cfg!(feature = "bench-no-auth");
 
-/// Bytes of a signature or key.
+/// Size in bytes of an IO token's signature, and of the keys that sign tokens and requests.
 pub const KEY_SIZE: usize = 32;
-/// Bytes of a request's MAC.
+/// Size in bytes of the MAC that authenticates a client's IO request.
 pub const MAC_SIZE: usize = 16;
 
 /// What an IO token allows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rights {
-    /// Reads only.
+    /// The IO token allows reads only.
     Read,
-    /// Reads and writes.
+    /// The IO token allows reads and writes.
     ReadWrite,
 }
 wire_enum!(Rights { Read = 1, ReadWrite = 2 });
@@ -66,11 +66,11 @@ wire_enum!(TokenMode { Lease = 1, PerIo = 2 });
 /// token is used twice, even after a crash (S21). The operation id also makes a retried write execute only once (S7).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// The only device that may execute the operation.
+    /// The only device that may execute the operation of this single-use IO token.
     pub device: DeviceId,
     /// The device's incarnation when the IO token was issued; the token is void in any other.
     pub incarnation: Incarnation,
-    /// The operation id of a write (S7); 0 for reads and queries.
+    /// The id of the write that this single-use IO token allows (S7); 0 for reads and queries.
     pub operation: OperationId,
 }
 wire_fields!(Plan { device, incarnation, operation });
@@ -82,19 +82,19 @@ pub struct Token {
     pub cluster: ClusterId,
     /// The id of the cluster secret that signed the IO token.
     pub key: KeyId,
-    /// The id of the token's record in the MDM.
+    /// The id of the IO token's record in the MDM.
     pub id: TokenId,
     /// The only client that may use the IO token.
     pub sdc: SdcId,
-    /// The only process of that client that may use the IO token.
+    /// The only client process that may use the IO token.
     pub process: ProcessId,
     /// The volume that this IO token gives access to.
     pub volume: VolumeId,
-    /// The permitted access.
+    /// Whether the IO token allows only reads, or writes too.
     pub rights: Rights,
-    /// Start of the permitted byte range in the volume.
+    /// Start of the volume's byte range that the IO token gives access to.
     pub from: ByteOffset,
-    /// End of the permitted byte range, exclusive.
+    /// End, exclusive, of the volume's byte range that the IO token gives access to.
     pub to: ByteOffset,
     /// The volume's access epoch at issue. Revoking access raises the epoch, which voids this IO token (S20).
     pub volume_epoch: VolumeEpoch,
@@ -162,7 +162,7 @@ pub enum TokenError {
     /// The IO token is signed with a secret this side does not have: fetch the keys and try again (S21).
     #[error("IO token is signed with unknown key {0}")]
     UnknownKey(KeyId),
-    /// The signature does not match: forged, altered, or of another cluster's secret.
+    /// The IO token's signature does not match: it is forged, altered, or from another cluster.
     #[error("IO token signature does not match")]
     BadSignature,
 }
@@ -181,12 +181,12 @@ impl fmt::Debug for Secret {
 }
 
 impl Secret {
-    /// Creates a secret from its id and its 32 bytes of key material.
+    /// Creates a secret for signing IO tokens from its id and its 32 bytes of key material.
     pub fn new(id: KeyId, bytes: &[u8; KEY_SIZE]) -> Self {
         Self { id, key: hmac::Key::new(hmac::HMAC_SHA256, bytes) }
     }
 
-    /// Returns the key id.
+    /// Returns the id by which IO tokens name this signing secret.
     pub const fn id(&self) -> KeyId {
         self.id
     }
@@ -256,12 +256,12 @@ impl fmt::Debug for TokenKey {
 }
 
 impl TokenKey {
-    /// Wraps the key bytes received from the MDM.
+    /// Wraps the key that the MDM sent to a client together with an IO token.
     pub const fn from_bytes(bytes: [u8; KEY_SIZE]) -> Self {
         Self(bytes)
     }
 
-    /// Returns the key bytes, for the MDM's reply to the SDC.
+    /// Returns the bytes of an IO token's key, for the MDM's reply to the client.
     pub const fn as_bytes(&self) -> &[u8; KEY_SIZE] {
         &self.0
     }
@@ -294,7 +294,7 @@ impl SessionKey {
         tag.as_ref()[..MAC_SIZE].try_into().expect("16 of 32 bytes")
     }
 
-    /// Appends `message` and its MAC to `out`; for `frame::encode_frame_with`.
+    /// Appends an IO request and its MAC under the session key to `out`; for `frame::encode_frame_with`.
     pub fn append_with_mac(&self, header: &[u8; MAC_HEADER_SIZE], message: &impl Wire, out: &mut Vec<u8>) {
         let start = out.len();
         message.encode(out);
@@ -302,7 +302,7 @@ impl SessionKey {
         out.extend_from_slice(&mac);
     }
 
-    /// Verifies the MAC at the end of `body`.
+    /// Verifies the MAC at the end of an IO request's `body` with the session key.
     pub fn verify_mac(&self, header: &[u8; MAC_HEADER_SIZE], body: &[u8]) -> bool {
         body.split_last_chunk::<MAC_SIZE>()
             .is_some_and(|(message, mac)| !IS_CHECKED || equal_in_constant_time(&self.mac(header, message), mac))

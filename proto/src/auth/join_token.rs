@@ -10,7 +10,7 @@ use ring::digest::{SHA256, digest};
 
 use crate::auth::bearer::Bearer;
 
-/// Length of the hash prefix: 128 bits resist a second-preimage attack.
+/// Length of a CA certificate's fingerprint, a hash prefix: 128 bits resist a second-preimage attack.
 const FINGERPRINT_BYTES: usize = 16;
 
 /// The fingerprint of a CA certificate.

@@ -15,14 +15,14 @@ include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 pub enum Role {
     /// A user role that reads everything except secrets.
     Monitor,
-    /// A monitor's rights, plus managing volumes, clients, servers and devices.
+    /// A user role with a monitor's rights, plus managing volumes, clients, servers and devices.
     Operator,
-    /// An operator's rights, plus managing MDM members, settings, backups and users.
+    /// A user role with an operator's rights, plus managing MDM members, settings, backups and users.
     Admin,
 }
 
 impl Role {
-    /// Returns the role's number in stored state. These numbers must never change.
+    /// Returns the user role's number in stored state. These numbers must never change.
     pub const fn code(self) -> u32 {
         match self {
             Self::Monitor => 1,
@@ -31,7 +31,7 @@ impl Role {
         }
     }
 
-    /// The inverse of [`Self::code`].
+    /// Returns the user role with this stored number; the inverse of [`Self::code`].
     pub const fn from_code(code: u32) -> Option<Self> {
         match code {
             1 => Some(Self::Monitor),
@@ -70,10 +70,10 @@ impl Role {
     }
 }
 
-/// Who may call a method.
+/// Who may call a method of the MDM's gRPC API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RequiredAccess {
-    /// Anyone, without authentication, as for logging in.
+    /// Anyone may call the API method without authentication, as for logging in.
     Public,
     /// Only the cluster's own processes may call the method.
     Component,
@@ -81,7 +81,7 @@ pub enum RequiredAccess {
     Server,
     /// Only storage clients (SDC) may call the method.
     Client,
-    /// Users with at least this role, and the cluster's own processes.
+    /// Users with at least this role, and the cluster's own processes, may call the API method.
     Role(Role),
 }
 

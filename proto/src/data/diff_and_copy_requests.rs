@@ -13,7 +13,7 @@ pub const CHANGES_SINCE: u16 = 5;
 /// [`AllocationRequest`](super::AllocationRequest), with a bit for each block that differs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChangesRequest {
-    /// The session, chunk and byte range.
+    /// The IO session, and the chunk and byte range to query for changed blocks.
     pub io: IoHeader,
     /// The snapshot to compare with: a read-only one in the volume's snapshot tree.
     pub since: VolumeId,
@@ -24,15 +24,15 @@ wire_fields!(ChangesRequest { io, since });
 /// Answered when they are durable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CopyRequest {
-    /// The placement group of the chunk.
+    /// The placement group of the chunk that a volume move copies blocks into.
     pub pg: PgId,
-    /// The PG's epoch as the sender knows it.
+    /// The destination PG's configuration epoch, as the sender of a volume move's blocks knows it.
     pub epoch: Epoch,
-    /// The destination tree, the layer and the chunk index.
+    /// The chunk that a volume move copies into: destination snapshot tree, layer and chunk index.
     pub chunk: ChunkId,
-    /// The offset within the chunk; block-aligned.
+    /// The block-aligned offset, within the chunk, of the data that a volume move copies.
     pub offset: u32,
-    /// The length in bytes; a whole number of blocks.
+    /// The length in bytes of the data that a volume move copies; a whole number of blocks.
     pub length: u32,
     /// CRC32C of each block of the payload. Empty: the blocks are zeros, and there is no payload.
     pub checksums: Vec<u32>,
@@ -46,9 +46,9 @@ wire_fields!(CopyRequest { pg, epoch, chunk, offset, length, checksums, executed
 pub struct ExecutedWrite {
     /// The client that sent the write.
     pub sdc: SdcId,
-    /// The volume that was written.
+    /// The volume that the already executed client write addressed.
     pub volume: VolumeId,
-    /// The write's operation id.
+    /// The operation id of an already executed client write, by which a retry is detected.
     pub operation: OperationId,
     /// The client's low-water mark: it never retries an operation with a lower id.
     pub low_water: OperationId,

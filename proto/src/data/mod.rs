@@ -35,14 +35,14 @@ pub const fn common_version(oldest: u16, newest: u16) -> Option<u16> {
 /// The initiator of a connection, and the connection's purpose.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Peer {
-    /// Block IO of a client.
+    /// The data-plane connection carries a client's block IO.
     Sdc {
         /// The client that opens the connection.
         sdc: SdcId,
-        /// The client's process id.
+        /// The random id of the client process that opens the data-plane connection.
         process: ProcessId,
     },
-    /// Replication and resync traffic from another replica.
+    /// The data-plane connection carries replication and resync traffic from another replica.
     Replication(Member),
     /// The leases that secondaries grant their primary, on a connection of their own so that bulk data never delays one
     /// (S6).
@@ -88,15 +88,15 @@ impl Wire for Peer {
 /// The first message on a data-plane connection, from the side that opens it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hello {
-    /// Oldest protocol version the sender speaks.
+    /// The oldest data protocol version that the side opening the connection supports.
     pub oldest: u16,
-    /// Newest protocol version the sender speaks.
+    /// The newest data protocol version that the side opening the connection supports.
     pub newest: u16,
-    /// The sender's cluster, which must match the receiver's.
+    /// The cluster of the side opening the data-plane connection, which must match the server's.
     pub cluster: ClusterId,
-    /// The device the connection is for.
+    /// The storage device that the new data-plane connection is for.
     pub device: DeviceId,
-    /// The sender's identity and the connection's purpose.
+    /// Who opens the data-plane connection, and for what purpose.
     pub peer: Peer,
 }
 wire_fields!(Hello { oldest, newest, cluster, device, peer });
@@ -104,7 +104,7 @@ wire_fields!(Hello { oldest, newest, cluster, device, peer });
 /// A server's reply that accepts a data-plane connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HelloReply {
-    /// The negotiated protocol version.
+    /// The data protocol version negotiated in the connection's handshake.
     pub version: u16,
     /// The device's current incarnation, which increases each time that it is opened.
     pub incarnation: Incarnation,
@@ -119,7 +119,7 @@ pub struct OpenSession {
     pub volume: VolumeId,
     /// Orders this client's IO sessions for the volume: opening a higher generation fences the lower ones.
     pub generation: Generation,
-    /// A signed token, as `auth::io_token::Secret::sign` encodes it.
+    /// The signed IO token with which the client opens the session, as `auth::io_token::Secret::sign` encodes it.
     pub token: Vec<u8>,
     /// For an IO token renewal, the session to replace: same volume, generation and connection. The old session stays
     /// valid until the first request in the new one, so no request is lost in between.
@@ -130,9 +130,9 @@ wire_fields!(OpenSession { volume, generation, token, renews });
 /// The reply to a successful [`OpenSession`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SessionOpened {
-    /// Identifies the session on this connection.
+    /// Identifies the newly opened IO session on this data-plane connection.
     pub session: SessionId,
-    /// An input to the session key, so that no two sessions share a key.
+    /// The server's input to the new IO session's key, so that no two sessions share a key.
     pub nonce: [u8; 16],
     /// The SDS's log time (the cluster clock by which IO tokens expire), for clock comparison.
     pub log_time: LogTime,
@@ -144,7 +144,7 @@ wire_fields!(SessionOpened { session, nonce, log_time });
 pub enum Checksums {
     /// CRC32C of each 4 KiB block, for block-aligned ranges.
     Blocks(Vec<u32>),
-    /// One CRC32C of all bytes, where an end is not block-aligned.
+    /// One CRC32C of an IO's whole payload, used if the range is not block-aligned.
     Bytes(u32),
 }
 
@@ -200,27 +200,27 @@ impl Checksums {
 /// The fields common to all IO requests: session, PG and epoch, chunk and byte range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IoHeader {
-    /// A session that is open on this connection.
+    /// The IO session of this request, which must be open on the same connection.
     pub session: SessionId,
-    /// Strictly increasing within the session, to prevent replay.
+    /// The request's number, strictly increasing within its IO session to prevent replay.
     pub session_sequence: u64,
     /// The volume that the IO addresses.
     pub volume: VolumeId,
-    /// The placement group of the chunk.
+    /// The placement group of the chunk that the IO addresses.
     pub pg: PgId,
     /// The PG's epoch as the client knows it. A mismatch is refused with the current configuration (S9).
     pub epoch: Epoch,
     /// The chunk (1 MiB of a volume) that the IO addresses.
     pub chunk: ChunkId,
-    /// The offset of the first byte within the chunk.
+    /// The offset of the IO's first byte within the chunk.
     pub offset: u32,
-    /// The length in bytes: at least 1, and the range must lie within the chunk.
+    /// The IO's length in bytes: at least 1, and the range must lie within the chunk.
     pub length: u32,
 }
 wire_fields!(IoHeader { session, session_sequence, volume, pg, epoch, chunk, offset, length });
 
 impl IoHeader {
-    /// Whether the range is not empty and lies inside the chunk.
+    /// Whether the IO request's byte range is not empty and lies inside the chunk.
     pub const fn range_is_valid(&self) -> bool {
         self.length > 0 && self.length <= CHUNK_SIZE && self.offset <= CHUNK_SIZE - self.length
     }
@@ -232,7 +232,7 @@ const MAX_TOKEN_BYTES: usize = 1024;
 /// An IO request with its own single-use IO token, for a volume in per-io mode (S21).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WithToken<T> {
-    /// The signed IO token, which names this operation.
+    /// The signed single-use IO token that authorizes exactly the accompanying request.
     pub token: Vec<u8>,
     /// The IO request itself, the same as without a single-use token.
     pub request: T,
@@ -252,7 +252,7 @@ impl<T: Wire> Wire for WithToken<T> {
 /// Reads a range of a chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReadRequest {
-    /// The session, chunk and byte range.
+    /// The IO session, and the chunk and byte range to read.
     pub io: IoHeader,
 }
 wire_fields!(ReadRequest { io });
@@ -260,9 +260,9 @@ wire_fields!(ReadRequest { io });
 /// The reply to a read. The data follows as payload, unless the range is a hole.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReadReply {
-    /// The range was never written or is zeroed: no payload, `length` zero bytes.
+    /// The range that was read is unwritten or zeroed: the reply has no payload and stands for zeros.
     pub hole: bool,
-    /// The checksums of the payload; `Bytes(0)` for a hole.
+    /// The checksums of the read reply's data; `Bytes(0)` for a hole.
     pub checksums: Checksums,
 }
 wire_fields!(ReadReply { hole, checksums });
@@ -271,7 +271,7 @@ wire_fields!(ReadReply { hole, checksums });
 /// primary, under its leases, after every overlapping write that was ordered.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AllocationRequest {
-    /// The session, chunk and byte range.
+    /// The IO session, and the chunk and byte range to query for allocated blocks.
     pub io: IoHeader,
 }
 wire_fields!(AllocationRequest { io });
@@ -319,9 +319,9 @@ pub const MAX_ZEROS_CHUNKS: u32 = 4097;
 /// session's token like a write of zeros, but answered under the rules of a read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ZerosRequest {
-    /// Addresses the first chunk, for which this device must be the primary.
+    /// Addresses the first chunk of a query for all-zero chunks; this device must be its primary.
     pub io: IoHeader,
-    /// The number of chunks, starting with that first one: 1 to [`MAX_ZEROS_CHUNKS`].
+    /// The number of consecutive chunks to check for being all zeros: 1 to [`MAX_ZEROS_CHUNKS`].
     pub chunks: u32,
 }
 wire_fields!(ZerosRequest { io, chunks });
@@ -329,7 +329,7 @@ wire_fields!(ZerosRequest { io, chunks });
 /// The requested chunks that are all zeros. Never includes chunks for which this device is not the primary.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ZerosReply {
-    /// One bit per chunk, least significant bit of the first word first.
+    /// One bit per queried chunk, set if it is all zeros; least significant bit of the first word first.
     zeros: Vec<u64>,
 }
 
@@ -364,11 +364,11 @@ impl Wire for ZerosReply {
 /// What a write does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WriteKind {
-    /// The payload becomes the range's content.
+    /// An ordinary write: the request's payload becomes the range's content.
     Data,
-    /// The range becomes zeros; space may be freed.
+    /// A write of zeros, which may free the range's space.
     Zero,
-    /// As `Zero`, space may not be freed (NBD's NO_HOLE).
+    /// A write of zeros that must not free the range's space (NBD's NO_HOLE).
     ZeroNoHole,
     /// The range becomes zeros and its space is freed; whole blocks only.
     Trim,
@@ -378,9 +378,9 @@ wire_enum!(WriteKind { Data = 1, Zero = 2, ZeroNoHole = 3, Trim = 4 });
 /// Writes a range of a chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteRequest {
-    /// The session, chunk and byte range.
+    /// The IO session, and the chunk and byte range to write.
     pub io: IoHeader,
-    /// The operation id, which stays the same across retries (S7).
+    /// The client's id for this write, the same in every retry so that it executes only once (S7).
     pub operation: OperationId,
     /// Every operation of this (SDC, volume) with a lower id is finished; the SDS may forget those ids.
     pub low_water: OperationId,
@@ -388,7 +388,7 @@ pub struct WriteRequest {
     pub kind: WriteKind,
     /// Force unit access: acknowledge only when durable, whatever the pool's write policy.
     pub fua: bool,
-    /// The checksums of the payload; `Bytes(0)` without a payload.
+    /// The checksums of the data to write; `Bytes(0)` for a write without a payload.
     pub checksums: Checksums,
 }
 wire_fields!(WriteRequest { io, operation, low_water, kind, fua, checksums });
@@ -407,7 +407,7 @@ wire_fields!(WriteReply { volatility, version });
 /// Makes everything acknowledged in one placement group durable (S14).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FlushRequest {
-    /// The session; chunk, offset and length are zero.
+    /// The IO session and the PG to flush; chunk, offset and length are zero.
     pub io: IoHeader,
     /// The PG's volatility id when the writes were acknowledged; it changes if unflushed writes may be lost.
     pub volatility: VolatilityId,
@@ -447,13 +447,13 @@ pub enum RefusalCode {
     NotPrimary,
     /// The primary is still taking over the PG, waits for a lease, or lacks the cluster clock: retry shortly.
     NotReady,
-    /// A resource limit is reached: retry with backoff.
+    /// The server refuses the IO request because a resource limit is reached: retry with backoff.
     Busy,
     /// A replica has no space for the write.
     NoSpace,
     /// The range is outside the chunk or volume, or not block-aligned for a trim.
     BadRange,
-    /// The request is malformed or inconsistent.
+    /// The data-plane request is malformed or inconsistent.
     BadRequest,
     /// The payload does not match its checksums; send it again.
     BadChecksum,
@@ -499,14 +499,14 @@ impl RefusalCode {
     }
 }
 
-/// A request was refused.
+/// A server's error reply to a data-plane request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Refusal {
-    /// The machine-readable reason.
+    /// The machine-readable reason why the server refused the data-plane request.
     pub code: RefusalCode,
     /// The SDS's PG configuration, if the request had the wrong epoch or primary.
     pub config: Option<PgConfig>,
-    /// The human-readable reason.
+    /// The human-readable reason why the server refused the data-plane request.
     pub why: String,
 }
 wire_fields!(Refusal { code, config, why });

@@ -50,7 +50,7 @@ pub struct Tree {
 /// A layer of a snapshot tree that is still in use, and its parent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Node {
-    /// The layer's number.
+    /// The layer's number within its snapshot tree.
     pub layer: LayerId,
     /// The parent layer, which supplies the blocks that this layer lacks. With `None` they read as zeros.
     pub below: Option<LayerId>,
@@ -60,9 +60,9 @@ pub struct Node {
 /// live layer, or all unreferenced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RetiredRange {
-    /// The lowest layer number of the range.
+    /// The lowest number in a range of snapshot layers that are no longer in use.
     pub first: LayerId,
-    /// The highest layer number of the range, inclusive.
+    /// The highest number, inclusive, in a range of snapshot layers that are no longer in use.
     pub last: LayerId,
     /// The live layer that these retired layers are merged into, or `None` if no volume references them.
     pub into: Option<LayerId>,
@@ -71,7 +71,7 @@ pub struct RetiredRange {
 /// A shrink boundary: a volume that sees layer `under` sees no data of lower layers from offset `from` on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ShrinkBoundary {
-    /// The first layer after the volume shrank.
+    /// The first snapshot layer created after the volume shrank.
     pub under: LayerId,
     /// The volume's size after the shrink; block-aligned.
     pub from: ByteOffset,
@@ -80,21 +80,21 @@ pub struct ShrinkBoundary {
 /// What a layer number resolves to in a tree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LayerResolution {
-    /// This live layer: the layer itself, or the one that it is merged into.
+    /// The layer number resolves to this snapshot layer in use: itself, or the one that it is merged into.
     Live(LayerId),
-    /// Nothing: the layer is retired and no volume sees its data.
+    /// The snapshot layer is no longer in use, and no volume sees its data.
     Unreferenced,
-    /// Unknown: the layer is newer than this version of the tree.
+    /// The layer is unknown because it is newer than this version of the snapshot tree.
     Newer,
 }
 
-/// Why a layer or shrink boundary cannot be added. The tree is unchanged.
+/// Why a layer or a volume shrink cannot be recorded in a snapshot tree. The tree is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TreeError {
     /// The given layer is retired or unknown in this snapshot tree.
     #[error("layer {layer} is retired or unknown in the volume's snapshot tree")]
     NotLive {
-        /// The retired or unknown layer.
+        /// The requested snapshot layer, which is unknown or no longer in use.
         layer: LayerId,
     },
     /// The layer chain has reached its maximum length. `pflex volume import` matches this text in the replies of MDMs
@@ -107,7 +107,7 @@ pub enum TreeError {
          shrinks"
     )]
     TooManyRecords,
-    /// The layer numbers are exhausted.
+    /// The snapshot tree has used up all layer numbers.
     #[error("the snapshot tree has run out of layer numbers; copy the data to a new volume")]
     NumbersExhausted,
 }
@@ -115,7 +115,7 @@ pub enum TreeError {
 /// One step in merging the retired layers of a replica's chunk stack. It does not change what any volume reads (L11).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Merge {
-    /// The layer to remove.
+    /// The snapshot layer that the merge removes.
     pub from: LayerId,
     /// The layer that inherits the blocks for which it has no data or zero marker of its own. With `None` the blocks
     /// are freed.
@@ -127,7 +127,7 @@ pub struct Merge {
 /// The layers and shrink boundaries of a snapshot tree that one volume or snapshot reads through.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct View {
-    /// The visible layer numbers as inclusive ranges, newest first.
+    /// The snapshot layers that a volume sees, as inclusive ranges of layer numbers, newest first.
     ranges: Vec<(LayerId, LayerId)>,
     boundaries: Vec<ShrinkBoundary>,
 }
@@ -316,7 +316,7 @@ impl Tree {
         })
     }
 
-    /// Returns the parent of a live layer.
+    /// Returns the parent of a snapshot layer that is in use.
     pub fn parent(&self, layer: LayerId) -> Option<LayerId> {
         self.node(layer)?.below
     }
@@ -325,7 +325,7 @@ impl Tree {
         self.live.binary_search_by_key(&layer, |node| node.layer).ok().map(|at| &self.live[at])
     }
 
-    /// Returns the chain of live layers from `from` down to the root.
+    /// Returns the chain of snapshot layers from `from` down to the tree's root.
     fn chain(&self, from: LayerId) -> impl Iterator<Item = LayerId> {
         std::iter::successors(self.node(from), |node| self.node(node.below?)).map(|node| node.layer)
     }

@@ -85,7 +85,7 @@ impl TryFrom<&pb::Tree> for Tree {
             retired: message.gone.iter().map(range).collect(),
             boundaries: message.ends.iter().map(end).collect(),
         };
-        // With more runs, layer numbers would overflow `u32`.
+        // A snapshot tree allocates layer numbers in runs; with more runs they would overflow `u32`.
         if tree.runs > u32::MAX / RUN_LENGTH + 1 {
             return Err(MalformedMessage::Value { field: "tree.runs", value: tree.runs.into() });
         }

@@ -35,12 +35,12 @@ struct World {
     planted: Planted,
 }
 
-/// The bug to plant, if any.
+/// The bug, if any, injected into snapshot layer merging to prove that the model test detects it.
 #[derive(Clone, Copy, PartialEq)]
 enum Planted {
     Nothing,
     NoShrinkBoundaries,
-    /// Treats layers that the tree does not know as unreferenced, and drops them.
+    /// Injected bug: a replica drops snapshot layers that are newer than its version of the tree.
     DropsNewerLayers,
 }
 

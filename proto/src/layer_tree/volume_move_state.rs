@@ -20,7 +20,7 @@ pub struct Move {
     pub to_pool: PoolId,
     /// The volume being moved, followed by its snapshots.
     pub volumes: Vec<VolumeId>,
-    /// The copy round, counted from 1; 0 until the first snapshot barrier has completed.
+    /// The volume move's copy round, counted from 1; 0 until its first snapshot barrier has completed.
     pub round: u32,
     /// The immutable layers of a volume move: those of the snapshots, and those closed for each copy round. They are
     /// not merged until the move ends.

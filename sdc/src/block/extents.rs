@@ -11,12 +11,12 @@ pub enum ExtentState {
     Hole,
 }
 
-/// Consecutive bytes in one state.
+/// An entry of a block device's allocation map: consecutive bytes that are all data or all hole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
-    /// The length in bytes; never zero.
+    /// The extent's length in bytes; never zero.
     pub length: ByteCount,
-    /// Whether the bytes are data or a hole.
+    /// Whether the extent is data or a hole.
     pub state: ExtentState,
 }
 
@@ -29,7 +29,7 @@ pub struct Extents {
 }
 
 impl Extents {
-    /// Creates an empty list for at most `limit` extents.
+    /// Creates an empty allocation map that takes at most `limit` extents.
     pub const fn new(limit: usize) -> Self {
         Self { list: Vec::new(), limit, full: false }
     }
@@ -47,12 +47,12 @@ impl Extents {
         }
     }
 
-    /// Whether the limit was exceeded, so that further extents are ignored.
+    /// Whether the allocation map has exceeded its limit of extents, so that further extents are ignored.
     pub const fn is_full(&self) -> bool {
         self.full
     }
 
-    /// Returns the collected extents.
+    /// Returns the data and hole extents collected for the allocation map.
     pub fn into_list(self) -> Vec<Extent> {
         self.list
     }

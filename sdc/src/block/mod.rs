@@ -21,9 +21,9 @@ pub use sparse_read_result::{Payload, Piece};
 /// Consecutive bytes of a device. Never reaches past 2^64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ByteRange {
-    /// The offset of the first byte.
+    /// The offset of the range's first byte in the block device.
     pub offset: ByteOffset,
-    /// The length; never zero in a call to a backend.
+    /// The length of the byte range; never zero in a call to a block backend.
     pub length: ByteCount,
 }
 
@@ -48,10 +48,10 @@ pub enum Durability {
     Stable,
 }
 
-/// How zeros may be written.
+/// The options of a write-zeroes request to a block device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ZeroOptions {
-    /// When the request may be acknowledged.
+    /// Whether the write-zeroes request must be durable before it is acknowledged.
     pub durability: Durability,
     /// Keep the range provisioned instead of punching a hole (NBD's NO_HOLE).
     pub keep_provisioned: bool,
@@ -59,29 +59,29 @@ pub struct ZeroOptions {
     pub only_if_fast: bool,
 }
 
-/// Why a request failed permanently. The backend has already retried transient errors.
+/// Why a block IO request failed permanently. The backend has already retried transient errors.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IoError {
-    /// The mapping or the export is read-only.
+    /// The write is refused because the volume's mapping or the NBD export is read-only.
     #[error("the export is read-only (a volume mapped read-only, or a snapshot)")]
     ReadOnly,
-    /// The cluster denies this client the operation.
+    /// The cluster denies this client the requested IO operation on the volume.
     #[error("not allowed: {0}")]
     NotAllowed(String),
-    /// The backend rejects the request as invalid.
+    /// The block backend rejects the IO request as invalid.
     #[error("invalid request: {0}")]
     Invalid(String),
-    /// No space is left in the pool.
+    /// The write failed because no space is left in the volume's pool.
     #[error("the pool has no space left")]
     NoSpace,
-    /// The request cannot be served in the way asked for.
+    /// The block backend cannot serve the IO request in the way asked for.
     #[error("not supported: {0}")]
     NotSupported(&'static str),
     /// The request was not started, because its connection or the process is closing. No reply is sent: the client
     /// resends the request after reconnecting.
     #[error("shutting down")]
     ShuttingDown,
-    /// The volume was unmapped from this client.
+    /// The IO failed because the volume was unmapped from this client.
     #[error("{0} is no longer mapped to this client")]
     Unmapped(String),
     /// Acknowledged writes that were not flushed may be lost, because a writeback pool's replicas restarted (S14).
@@ -111,10 +111,10 @@ pub trait BlockBackend: Send + Sync + 'static {
         0
     }
 
-    /// Reads a range; the payload has exactly its length.
+    /// Reads a byte range of the block device; the payload has exactly the range's length.
     fn read(&self, range: ByteRange) -> impl Future<Output = Result<Payload, IoError>> + Send;
 
-    /// Writes `data` at `offset`.
+    /// Writes `data` to the block device at `offset`.
     fn write(
         &self,
         offset: ByteOffset,
@@ -155,12 +155,12 @@ pub trait BlockBackend: Send + Sync + 'static {
     }
 }
 
-/// An entry in the list of exports.
+/// An entry in the list of exports that NBD clients can request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExportSummary {
-    /// The name by which the export is opened.
+    /// The name by which an NBD client opens the export.
     pub name: String,
-    /// A human-readable description.
+    /// A human-readable description of the export, shown in the NBD export list.
     pub description: String,
 }
 
@@ -168,47 +168,47 @@ pub struct ExportSummary {
 /// the read-modify-write for partial blocks (S15), which two clients of one volume could not do safely.
 pub const MINIMUM_BLOCK_SIZE: u32 = 1;
 
-/// What a client must know of an export before it sends requests.
+/// The properties of an export (a volume or snapshot) that a client must know before it sends IO.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExportInfo {
-    /// The canonical name, even if the client opened the default export by the empty name.
+    /// The export's canonical name, even if the NBD client opened the default export by the empty name.
     pub name: String,
-    /// A human-readable description.
+    /// A human-readable description of the export, for NBD clients.
     pub description: String,
-    /// The size of the export.
+    /// The size of the exported volume or snapshot.
     pub size: ByteCount,
-    /// Whether writes are refused.
+    /// Whether the export refuses writes.
     pub read_only: bool,
-    /// The minimum IO size and offset alignment, in bytes.
+    /// The export's minimum IO size and offset alignment, in bytes.
     pub minimum_block: u32,
 }
 
-/// An opened export.
+/// A volume or snapshot that a client has opened as a block device.
 #[derive(Debug)]
 pub struct Export<B> {
-    /// The properties reported to the client.
+    /// The export's name, size and other properties, as reported to the client that opened it.
     pub info: ExportInfo,
-    /// The device that serves the export's requests.
+    /// The block backend that serves the export's IO requests.
     pub backend: Arc<B>,
     /// Cancelled when the export is withdrawn: its connections then finish their requests in flight and close.
     pub ended: CancellationToken,
 }
 
-/// Why an export cannot be opened.
+/// Why a client cannot open the volume or snapshot that it named as its export.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// No such volume is mapped to this client.
+    /// No volume with the requested export name is mapped to this client.
     #[error("no export is named {name:?}")]
     Unknown {
         /// The export name that the NBD client asked for.
         name: String,
     },
-    /// The volume is mapped, and has no such snapshot.
+    /// The requested export names a snapshot that the mapped volume does not have.
     #[error("volume {volume} has no snapshot {snapshot:?}")]
     NoSnapshot {
-        /// The volume part of the requested name.
+        /// The volume part of the export name that named an unknown snapshot.
         volume: String,
-        /// The snapshot part of the requested name.
+        /// The snapshot part of the requested export name, which the volume does not have.
         snapshot: String,
     },
     /// The export exists but is currently unavailable.
@@ -216,20 +216,20 @@ pub enum OpenError {
     Refused {
         /// The export name that the NBD client asked for.
         name: String,
-        /// The reason, as sent to the client.
+        /// Why the export is currently unavailable, as sent to the NBD client.
         reason: String,
     },
-    /// The process is shutting down.
+    /// The export cannot be opened because the SDC is shutting down.
     #[error("shutting down")]
     ShuttingDown,
 }
 
-/// The set of exports that clients can open.
+/// The set of named block devices (exports) that NBD clients can open.
 pub trait Exports: Send + Sync + 'static {
     /// The type of block device that serves the exports.
     type Backend: BlockBackend;
 
-    /// All exports, in the order of their names.
+    /// Returns all NBD exports, sorted by name.
     fn list(&self) -> Vec<ExportSummary>;
 
     /// Opens an export by name. The empty name selects the default export, which exists only if there is exactly one

@@ -10,14 +10,14 @@ static ZEROS: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(vec![0; 1 << 20]));
 /// A part of a read's result: data or a hole.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Piece {
-    /// Stored bytes.
+    /// A part of a read's result that holds stored bytes.
     Data(Bytes),
-    /// A run of this many zero bytes that are not stored.
+    /// A part of a read's result that is this many zero bytes, which are not stored.
     Hole(usize),
 }
 
 impl Piece {
-    /// Returns the length in bytes.
+    /// Returns the length in bytes of this data or hole piece of a read's result.
     pub const fn len(&self) -> usize {
         match self {
             Self::Data(bytes) => bytes.len(),
@@ -25,7 +25,7 @@ impl Piece {
         }
     }
 
-    /// Whether the length is zero.
+    /// Whether this data or hole piece of a read's result has no bytes.
     pub const fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -34,9 +34,9 @@ impl Piece {
 /// The data of a read, kept in pieces so that a read across several chunks needs no copy into one buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Payload {
-    /// The first piece. Most reads have only one, and so need no vector allocation.
+    /// The first piece of the read's result. Most reads have only one, and so need no vector allocation.
     pub first: Piece,
-    /// The pieces after it, in order.
+    /// The data and hole pieces of the read's result after the first, in order.
     pub rest: Vec<Piece>,
 }
 
@@ -47,34 +47,34 @@ impl Default for Payload {
 }
 
 impl Payload {
-    /// The pieces in order as one payload.
+    /// Builds a read's result from its data and hole pieces, in order.
     pub fn of(pieces: impl IntoIterator<Item = Piece>) -> Self {
         let mut pieces = pieces.into_iter();
         let first = pieces.next().unwrap_or(Piece::Data(Bytes::new()));
         Self { first, rest: pieces.collect() }
     }
 
-    /// The length of all pieces together.
+    /// Returns the length in bytes of the read's result, holes included.
     pub fn len(&self) -> usize {
         self.first.len() + self.rest.iter().map(Piece::len).sum::<usize>()
     }
 
-    /// Whether the payload has no bytes.
+    /// Whether the read's result has no bytes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Whether any piece is a hole.
+    /// Whether any piece of the read's result is a hole.
     pub fn has_holes(&self) -> bool {
         std::iter::once(&self.first).chain(&self.rest).any(|piece| matches!(piece, Piece::Hole(_)))
     }
 
-    /// The pieces in order.
+    /// Returns the data and hole pieces of the read's result, in order.
     pub fn into_pieces(self) -> impl Iterator<Item = Piece> {
         std::iter::once(self.first).chain(self.rest)
     }
 
-    /// Returns the bytes in order, with holes expanded to zeros.
+    /// Returns the bytes of the read's result in order, with holes expanded to zeros.
     pub fn pieces(self) -> impl Iterator<Item = Bytes> {
         self.into_pieces().flat_map(|piece| {
             let (data, mut zeros) = match piece {

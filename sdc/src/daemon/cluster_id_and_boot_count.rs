@@ -13,9 +13,9 @@ use pflex_common::durable_file::{self, DurableError};
 use pflex_proto::ids::{ClusterGeneration, ClusterId};
 use serde::{Deserialize, Serialize};
 
-/// The state file's format version; no other version exists.
+/// The format version of the SDC's state file; no other version exists.
 const VERSION: u32 = 1;
-/// The highest boot counter: it fills the upper 24 bits of a 64-bit operation id.
+/// The highest count of SDC starts: it fills the upper 24 bits of a write's 64-bit operation id.
 const MAX_BOOT: u64 = (1 << 24) - 1;
 /// Boot numbers reserved per registration. The MDM grants each registration to exactly one process, which uses the
 /// first number; the rest are for restarts in the same directory while no MDM answers. No two processes of one SDC
@@ -25,42 +25,42 @@ const STARTS_PER_REGISTRATION: u64 = 16;
 /// Why the files of an SDC cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// A file operation failed.
+    /// Reading or writing a file in the SDC's data directory failed.
     #[error(transparent)]
     Durable(#[from] DurableError),
-    /// Another process is using the data directory.
+    /// Another process is using the SDC's data directory.
     #[error("another SDC runs on {0}; stop it or use another data directory")]
     InUse(PathBuf),
-    /// The lock file cannot be created or locked.
+    /// The lock file in the SDC's data directory cannot be created or locked.
     #[error("cannot lock {path}")]
     Lock {
-        /// The lock file.
+        /// The lock file in the SDC's data directory that could not be created or locked.
         path: PathBuf,
-        /// The underlying error.
+        /// The OS error from creating or locking the lock file of the SDC's data directory.
         #[source]
         source: io::Error,
     },
-    /// The state file cannot be parsed.
+    /// The state file in the SDC's data directory cannot be parsed.
     #[error(
         "{path} is damaged; restore it, or remove the directory (the client's registration and mappings are kept \
          by the MDM)"
     )]
     Damaged {
-        /// The state file.
+        /// The SDC's state file that cannot be parsed.
         path: PathBuf,
-        /// The parse error.
+        /// Why the SDC's state file is not valid JSON of the expected form.
         #[source]
         source: serde_json::Error,
     },
-    /// The state file has an unknown version, presumably from a newer release.
+    /// The SDC's state file has an unknown format version, presumably from a newer release.
     #[error("{path} has format version {found}, but this release supports only {VERSION}; use a newer release")]
     Newer {
-        /// The state file.
+        /// The SDC's state file whose format version is unknown.
         path: PathBuf,
-        /// The format version in the state file.
+        /// The unknown format version found in the SDC's state file.
         found: u32,
     },
-    /// The 24-bit boot counter is exhausted.
+    /// The 24-bit counter of SDC starts, which keeps write operation ids unique, is exhausted.
     #[error("the boot counter in {0} is exhausted; remove this client and add one with another name")]
     Exhausted(PathBuf),
 }
@@ -80,17 +80,17 @@ struct StateFile {
     generation: ClusterGeneration,
 }
 
-/// The state of a running SDC.
+/// A running SDC's locked data directory and the state persisted in it.
 #[derive(Debug)]
 pub(super) struct State {
     path: PathBuf,
     stored: StateFile,
-    /// The data directory's lock, held as long as the process runs.
+    /// The lock on the SDC's data directory, held as long as the process runs.
     lock: File,
     lock_id: LockId,
 }
 
-/// Device and inode of the lock file, which differ in a copy of the directory.
+/// Device and inode of the SDC's lock file, which tell its data directory from a copy of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) struct LockId {
     device: u64,
@@ -98,7 +98,7 @@ pub(super) struct LockId {
 }
 
 impl State {
-    /// Opens the data directory, creating it if necessary, and increments the boot counter.
+    /// Opens the SDC's data directory, creating it if necessary, and increments the count of SDC starts.
     pub(super) fn open(dir: &Path) -> Result<Self, StateError> {
         durable_file::create_dir(dir)?;
         let lock_path = dir.join("lock");
@@ -129,7 +129,7 @@ impl State {
         self.stored.boot
     }
 
-    /// Returns the number of the last registration recorded in this directory.
+    /// Returns the number of the SDC's last registration with the MDM, as recorded in its data directory.
     pub(super) const fn registrations(&self) -> u64 {
         self.stored.boot / STARTS_PER_REGISTRATION
     }
@@ -157,7 +157,7 @@ impl State {
         self.stored.cluster
     }
 
-    /// Persists the id of the cluster that this directory belongs to.
+    /// Persists the id of the cluster that the SDC's data directory belongs to.
     pub(super) fn set_cluster(&mut self, cluster: ClusterId) -> Result<(), StateError> {
         if self.stored.cluster != Some(cluster) {
             self.stored.cluster = Some(cluster);
@@ -166,7 +166,7 @@ impl State {
         Ok(())
     }
 
-    /// Returns the newest cluster generation seen, or 0 if none.
+    /// Returns the newest cluster generation that this SDC has seen, or 0 if none.
     pub(super) const fn generation(&self) -> ClusterGeneration {
         self.stored.generation
     }

@@ -8,7 +8,7 @@ use pflex_common::net::{Endpoint, Port, PortConfig, resolve_ports};
 use pflex_common::registration::{is_legal_name, quoted};
 use serde::{Deserialize, Serialize};
 
-/// The configuration file before validation. Only `mdm` and `data_dir` are required.
+/// The SDC's configuration file before validation. Only `mdm` and `data_dir` are required.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct ConfigFile {
@@ -19,7 +19,7 @@ pub struct ConfigFile {
     pub mdm: Vec<Endpoint>,
     /// The directory in which this client keeps its identity and state.
     pub data_dir: PathBuf,
-    /// The TCP address for NBD clients.
+    /// The TCP address at which the SDC serves NBD clients.
     #[serde(default = "default_nbd")]
     pub nbd: Endpoint,
     /// The path of a unix socket for NBD clients; none by default.
@@ -38,19 +38,19 @@ pub struct ConfigFile {
     /// Whether the NBD TCP port serves only root and this process's user, on this host.
     #[serde(default)]
     pub nbd_own_user_only: bool,
-    /// The control-plane address, for the MDMs.
+    /// The SDC's control-plane address, at which the MDMs reach it.
     #[serde(default = "default_control")]
     pub control: Endpoint,
-    /// The management-plane address, for operators and monitoring.
+    /// The SDC's management-plane address, for operators and monitoring.
     #[serde(default = "default_management")]
     pub management: Endpoint,
-    /// The NBD listen address, if different from the advertised one.
+    /// The SDC's NBD listen address, if different from the advertised one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_nbd: Option<Endpoint>,
-    /// The control-plane listen address, if different from the advertised one.
+    /// The SDC's control-plane listen address, if different from the advertised one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_control: Option<Endpoint>,
-    /// The management-plane listen address, if different from the advertised one.
+    /// The SDC's management-plane listen address, if different from the advertised one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_management: Option<Endpoint>,
     /// An IO that could not be done in this many seconds fails with EIO.
@@ -59,7 +59,7 @@ pub struct ConfigFile {
     /// Seconds that a write to a full pool waits for free space before failing with ENOSPC; 0 fails at once.
     #[serde(default = "default_full_wait_s")]
     pub full_wait_s: u64,
-    /// The number of block IO threads; 0 means half of the processors, 4 at most.
+    /// The number of the SDC's block IO threads; 0 means half of the processors, 4 at most.
     #[serde(default)]
     pub data_threads: usize,
     /// Microseconds that an IO thread busy-polls for a client's next request before sleeping. 0 disables polling, which
@@ -72,7 +72,7 @@ pub struct ConfigFile {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct NbdTls {
-    /// A directory with `ca-cert.pem`, `server-cert.pem` and `server-key.pem`.
+    /// The directory with the NBD server's TLS files: `ca-cert.pem`, `server-cert.pem` and `server-key.pem`.
     pub certificates: PathBuf,
     /// Whether clients must present a certificate signed by the CA. If not, clients are unauthenticated.
     #[serde(default = "default_verify_clients")]
@@ -111,9 +111,9 @@ const fn default_busy_poll_us() -> u64 {
     BUSY_POLL_US
 }
 
-/// Upper limit of the default thread count.
+/// Upper limit of the SDC's block IO threads when `data_threads` is not configured.
 const MAX_DEFAULT_THREADS: usize = 4;
-/// Upper limit of `data_threads`.
+/// The most block IO threads that the SDC's `data_threads` setting may ask for.
 const MAX_THREADS: usize = 64;
 /// The longest path of a unix socket on Linux.
 const MAX_SOCKET_PATH: usize = 107;
@@ -123,7 +123,7 @@ const MAX_SOCKET_PATH: usize = 107;
 pub struct SdcConfig {
     /// The name under which this client registers with the MDM.
     pub name: String,
-    /// The addresses of the MDMs; at least one.
+    /// The addresses of the MDMs that the SDC registers with; at least one.
     pub mdm: Vec<Endpoint>,
     /// The directory in which this client keeps its identity and state.
     pub data_dir: PathBuf,
@@ -131,45 +131,45 @@ pub struct SdcConfig {
     pub nbd: Port,
     /// The path of the unix socket for NBD clients, if any.
     pub nbd_socket: Option<PathBuf>,
-    /// TLS on the NBD TCP port.
+    /// The TLS settings of the SDC's NBD TCP port; `None` serves plain text.
     pub nbd_tls: Option<NbdTls>,
-    /// The file with the keys that wrap volume keys.
+    /// The SDC's file of wrapping keys, which decrypt the data keys of encrypted volumes.
     pub volume_key_file: Option<PathBuf>,
     /// Whether the NBD TCP port serves only the user who runs this process, and root.
     pub nbd_own_user_only: bool,
-    /// The control-plane port, for the MDMs.
+    /// The SDC's control-plane port, at which the MDMs reach it.
     pub control: Port,
-    /// The management-plane port, for operators and monitoring.
+    /// The SDC's management-plane port, for operators and monitoring.
     pub management: Port,
     /// How long an IO is retried before it fails with EIO.
     pub io_deadline: Duration,
     /// How long a write to a full pool waits for free space.
     pub full_wait: Duration,
-    /// The number of block IO threads; at least one.
+    /// The number of the SDC's block IO threads; at least one.
     pub data_threads: usize,
-    /// How long to busy-poll for a client's next request.
+    /// How long the SDC busy-polls for an NBD client's next request before it sleeps.
     pub busy_poll: Duration,
 }
 
-/// An invalid configuration.
+/// Why the SDC's configuration file is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// No MDM is listed.
+    /// The SDC's configuration lists no MDM address.
     #[error("`mdm` is empty; give at least one HOST:PORT")]
     NoMdm,
-    /// The name is invalid.
+    /// The client name in the SDC's configuration is empty, too long or has a forbidden character.
     #[error("`name` is {}; use 1 to 63 letters, digits, `-`, `_` or `.`, the first a letter or digit", quoted(.0))]
     Name(String),
-    /// The IO deadline is zero.
+    /// The SDC's configuration sets the IO deadline (`io_deadline_s`) to zero.
     #[error("`io_deadline_s` is 0; give at least 1")]
     NoDeadline,
-    /// `data_threads` is too large.
+    /// The SDC's configuration asks for too many block IO threads (`data_threads`).
     #[error("`data_threads` is {0}; the maximum is {MAX_THREADS}")]
     Threads(usize),
-    /// `busy_poll_us` is too large.
+    /// The SDC's configuration sets the busy-polling time (`busy_poll_us`) above the maximum.
     #[error("`busy_poll_us` is {0}; the maximum is {MAX_BUSY_POLL_US}")]
     BusyPoll(u64),
-    /// The unix socket path is too long.
+    /// The SDC's configured NBD socket path (`nbd_socket`) is too long for a unix socket.
     #[error("`nbd_socket` is {0} bytes long; the maximum for a unix socket path is {MAX_SOCKET_PATH}")]
     SocketPath(usize),
     /// NBD would be exposed to other hosts without TLS, although `nbd_require_tls` is set.

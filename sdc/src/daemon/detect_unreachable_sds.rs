@@ -20,13 +20,13 @@ use tracing::{info, warn};
 
 use crate::engine::{Engine, stalled_devices::StalledDevice};
 
-/// Interval between checks for stalled IO.
+/// Interval between the SDC's checks for IO that is stalled on an unreachable server.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A server is probed once IO has waited this long for it.
+/// The SDC probes whether it can reach a server once IO has waited this long for it.
 const PROBE_AFTER: Duration = Duration::from_secs(1);
 /// A server that answered a probe is not probed again for this long; its IO is stalled for another reason.
 const REPROBE_DELAY: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent probes.
+/// Maximum number of servers whose reachability the SDC probes at once.
 const MAX_CONCURRENT_PROBES: usize = 16;
 /// Maximum number of unreachable servers, and of volumes per server, in a health report; the MDM accepts no more.
 const MAX_REPORTED: usize = 64;
@@ -37,14 +37,14 @@ pub(super) struct UnreachableServer {
     device: DeviceId,
     since: Instant,
     why: String,
-    /// The volumes whose IO is waiting for this server.
+    /// The volumes whose IO is waiting for the server that this client cannot reach.
     volumes: Vec<VolumeId>,
 }
 
-/// The unreachable servers.
+/// The servers that the cluster considers active but this client cannot reach.
 pub(super) type UnreachableServers = BTreeMap<SdsId, UnreachableServer>;
 
-/// Converts the unreachable servers for a health report.
+/// Converts the servers that this client cannot reach for its health report to the MDM.
 pub(super) fn report(unreachable: &UnreachableServers) -> Vec<pb::UnreachedSds> {
     let one = |(sds, server): (&SdsId, &UnreachableServer)| pb::UnreachedSds {
         sds_id: sds.0,
@@ -91,16 +91,16 @@ pub(super) async fn monitor(
     }
 }
 
-/// A server to probe.
+/// A server whose reachability this client will probe, because IO to it stalled or an earlier probe failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Suspect {
     device: DeviceId,
     since: Instant,
-    /// The volumes whose IO is waiting for this server.
+    /// The volumes whose IO is waiting for the server that is to be probed.
     volumes: Vec<VolumeId>,
 }
 
-/// The probe results so far. Performs no IO.
+/// The results so far of this client's reachability probes of servers. Performs no IO.
 #[derive(Debug, Default)]
 struct ProbeResults {
     unreachable: UnreachableServers,
@@ -110,7 +110,7 @@ struct ProbeResults {
 impl ProbeResults {
     /// Returns the servers to probe: those with stalled IO and those already unreachable.
     fn suspects(&mut self, stalls: &[StalledDevice], map: &ClusterMap, now: Instant) -> BTreeMap<SdsId, Suspect> {
-        // Skip servers that the MDM already knows are down.
+        // Do not probe the reachability of servers that the MDM already knows are down.
         let serves = |sds: &SdsId| map.sds.get(sds).is_some_and(|sds| sds.alive);
         self.unreachable.retain(|sds, _| serves(sds));
         self.answered.retain(|_, at| now.saturating_duration_since(*at) < REPROBE_DELAY);
@@ -133,7 +133,6 @@ impl ProbeResults {
         suspects
     }
 
-    /// Records the result of a probe.
     fn record_probe(&mut self, sds: SdsId, outcome: Result<(), String>, suspect: Suspect, now: Instant) {
         match outcome {
             Ok(()) => {

@@ -36,7 +36,7 @@ struct MappedVolume {
     info: ExportInfo,
     epoch: VolumeEpoch,
     limits: Limits,
-    /// Throttle and latency statistics, kept for the lifetime of the mapping.
+    /// The volume's QoS throttle and latency statistics, kept for as long as it is mapped to this client.
     usage: Arc<Usage>,
     /// Cancelled when the volume is no longer mapped to this client.
     ended: CancellationToken,
@@ -73,7 +73,6 @@ pub(super) async fn follow(volumes: Arc<MappedVolumes>, mut watcher: Watcher, sh
 }
 
 impl MappedVolumes {
-    /// Creates an empty set of volumes.
     pub(super) fn new(engine: Arc<Engine>, keeper: Arc<TokenKeeper>, sdc: SdcId, keys: WrappingKeys) -> Self {
         Self {
             engine,
@@ -86,7 +85,7 @@ impl MappedVolumes {
         }
     }
 
-    /// Returns the IO engine.
+    /// Returns the IO engine that serves this client's mapped volumes.
     pub const fn engine(&self) -> &Arc<Engine> {
         &self.engine
     }
@@ -194,7 +193,7 @@ impl MappedVolumes {
         Some(MappedVolume { spec, info, epoch, limits, usage, ended, wrapped_key })
     }
 
-    /// Returns each volume's throttle and statistics, and whether it is read-only.
+    /// Returns each mapped volume's QoS throttle and statistics, and whether it is read-only.
     pub(super) fn usage(&self) -> HashMap<VolumeId, (Arc<Usage>, bool)> {
         let volumes = self.read();
         volumes.values().map(|one| (one.spec.id, (Arc::clone(&one.usage), one.info.read_only))).collect()
@@ -290,7 +289,7 @@ impl Exports for MappedVolumes {
         let auth = self.keeper.auth(mapped.spec.id);
         let (id, volume) = (mapped.spec.id, self.engine.volume(mapped.spec, &auth));
         if mapped.ended.is_cancelled() {
-            // The volume was unmapped concurrently: remove the state that was just recreated.
+            // The volume was unmapped while being opened: remove its IO engine state, which was just recreated.
             self.engine.remove_volume(id);
             self.keeper.remove_volume(id);
             return Err(OpenError::Unknown { name: name.to_owned() });

@@ -35,7 +35,6 @@ pub(super) async fn health() -> (HealthReporter, HealthServer<impl Health>) {
     (reporter, service)
 }
 
-/// Sets the health status to "serving".
 pub(super) async fn set_serving(reporter: &HealthReporter) {
     reporter.set_service_status("", tonic_health::ServingStatus::Serving).await;
 }
@@ -99,7 +98,7 @@ fn health_checks(resumed: bool, unreachable: &UnreachableServers) -> HealthCheck
     HealthChecks::default().check("cluster", !resumed, cluster).check("servers", unreachable.is_empty(), servers)
 }
 
-/// The management service and the state that it reports.
+/// The SDC's management gRPC service and the state that it reports.
 pub(super) struct Management {
     pub(super) volumes: Arc<MappedVolumes>,
     pub(super) nbd: NbdServer<MappedVolumes>,
@@ -111,7 +110,7 @@ pub(super) struct Management {
 }
 
 impl Management {
-    /// Publishes the same counters as metrics, for as long as the observer is kept.
+    /// Publishes the SDC's IO counters as metrics, for as long as the returned observer is kept.
     pub(super) fn publish(&self) -> Observer {
         let (volumes, nbd, unreachable) = (Arc::clone(&self.volumes), self.nbd.clone(), self.unreachable.clone());
         observe(move |readings| {

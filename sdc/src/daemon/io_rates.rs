@@ -11,13 +11,13 @@ use tokio::time::Instant;
 use super::MappedVolumes;
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// Number of samples kept. Rates cover the time since the oldest.
+/// Number of per-second samples of the volumes' IO counters that are kept. IO rates cover the time since the oldest.
 const MAX_SAMPLES: usize = 10;
 
 /// Counters of a volume: reads, writes, bytes read, bytes written.
 pub(super) type Counters = [u64; 4];
 
-/// One sample of all volumes' counters.
+/// The IO counters of all mapped volumes at one instant, from which IO rates are computed.
 type Sample = (Instant, HashMap<VolumeId, Counters>);
 
 /// The recent samples of the volumes' IO counters, from which rates are computed. Clones share them.
@@ -25,7 +25,7 @@ type Sample = (Instant, HashMap<VolumeId, Counters>);
 pub(super) struct Rates(Arc<Mutex<VecDeque<Sample>>>);
 
 impl Rates {
-    /// Samples the counters until `shutdown`.
+    /// Samples the mapped volumes' IO counters once a second until `shutdown`.
     pub(super) async fn sample_periodically(self, volumes: Arc<MappedVolumes>, shutdown: Shutdown) {
         let mut period = tokio::time::interval(PERIOD);
         loop {

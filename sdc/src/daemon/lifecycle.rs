@@ -35,7 +35,7 @@ use crate::{
     nbd::{NbdServer, ServerLimits},
 };
 
-/// How long running requests may take to finish at shutdown.
+/// How long running IO requests may take to finish when the SDC shuts down.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for an MDM before starting from the cached cluster map and IO tokens. Longer than most elections.
 const RESUME_AFTER: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ pub(super) async fn serve(
 ) -> Result<(), SdcError> {
     // A child cancellation token, because this process also shuts itself down if another registers as the same client.
     let shutdown = shutdown.child_token();
-    // Cancelled once IO is drained, or when this function returns early.
+    // Cancelled once the stopping SDC has finished its running IO, or when this function returns early.
     let idle = Shutdown::new();
     let _at_return = idle.clone().drop_guard();
     let mut state = State::open(&config.data_dir)?;
@@ -183,7 +183,7 @@ pub(super) async fn serve(
     Ok(())
 }
 
-/// The process's listeners, bound before the cluster is contacted.
+/// The SDC's listening sockets, bound before the cluster is contacted.
 struct Ports {
     nbd: Option<TcpListener>,
     unix: Option<UnixListener>,

@@ -44,16 +44,16 @@ use crate::engine::{
 
 /// Timeout for one token request: far below the 45 s that tokens have left when it is made (S21).
 const TOKEN_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
-/// Interval between health reports.
+/// Interval between the SDC's health reports to the MDM.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// Retry interval after a failed request.
+/// How long the SDC waits before it retries a failed request to the MDM.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum volumes with waiting IO per report. A small report passes a link that drops large packets.
 const MAX_WAITING: usize = 4;
-/// Maximum volumes without a key per report.
+/// The most encrypted volumes that one health report lists as lacking a key on this client.
 const MAX_LOCKED: usize = 64;
 
-/// The addresses this process listens on, with the ports it really got.
+/// The addresses that this SDC listens on, with the ports that were actually bound.
 #[derive(Clone, Debug)]
 pub(super) struct Addresses {
     /// The NBD address; empty for an SDC that is embedded in an application.
@@ -104,7 +104,7 @@ pub(super) async fn register(
 
 /// Probes the MDMs with an identity query until one answers, without registering.
 pub(super) async fn wait_for_mdm(client: &MdmClient, config: &SdcConfig, state: &State) {
-    // A refusal also proves that an MDM is up; registration will report it.
+    // A refusal of this probe also proves that an MDM is up; the real registration will report the refusal.
     let _ = registration::register(client, state.cluster(), state.generation(), identity_query(config)).await;
 }
 
@@ -305,7 +305,7 @@ impl TokenSource for LeaderTokens {
     }
 }
 
-/// The inputs of the health reporter.
+/// The inputs of the task that sends the SDC's health reports to the MDM.
 pub(super) struct HealthReportTask {
     pub(super) client: MdmClient,
     pub(super) identity: Identity,
@@ -390,7 +390,7 @@ fn next_report_delay(outcome: Result<pb::HealthReportReply, MdmError>) -> Durati
     }
 }
 
-/// The volumes whose IO has waited longest.
+/// Returns the volumes whose IO has waited longest, for the SDC's health report to the MDM.
 fn waiting_io(volumes: &MappedVolumes) -> Vec<pb::WaitingIo> {
     let volumes = volumes.engine().volumes();
     let waiting = volumes.iter().filter_map(|volume| {

@@ -34,28 +34,28 @@ pub use cluster_id_and_boot_count::StateError;
 pub use config::{ConfigError, ConfigFile, NbdTls, SdcConfig};
 pub use exports::MappedVolumes;
 
-/// A fatal SDC error.
+/// Why the SDC process cannot start or must exit.
 #[derive(Debug, thiserror::Error)]
 pub enum SdcError {
-    /// The data directory cannot be used.
+    /// The SDC's data directory cannot be used.
     #[error(transparent)]
     State(#[from] StateError),
-    /// A TCP port cannot be bound.
+    /// The SDC cannot bind one of its TCP ports.
     #[error(transparent)]
     Listen(#[from] net::ListenError),
-    /// The unix socket cannot be bound.
+    /// The SDC cannot bind its unix socket for NBD clients.
     #[error("cannot listen on unix socket {path}")]
     Socket {
-        /// The socket path.
+        /// The path of the NBD unix socket that the SDC could not bind.
         path: PathBuf,
-        /// The underlying error.
+        /// The OS error from binding the SDC's unix socket for NBD clients.
         #[source]
         source: io::Error,
     },
-    /// The NBD certificates cannot be loaded.
+    /// The SDC cannot load its certificates for NBD over TLS.
     #[error("cannot set up TLS for NBD: {0}")]
     Tls(#[from] TlsError),
-    /// The data-plane runtime cannot be started.
+    /// The SDC cannot start the threads that run block IO.
     #[error("cannot start the data-plane threads")]
     Threads(#[source] io::Error),
     /// The MDMs belong to another cluster than this client's data directory.
@@ -64,32 +64,32 @@ pub enum SdcError {
              directory or list of MDMs"
     )]
     OtherCluster {
-        /// The data directory.
+        /// The SDC's data directory, which belongs to another cluster than the configured MDMs.
         dir: PathBuf,
-        /// The cluster that the data directory belongs to.
+        /// The cluster that the SDC's data directory belongs to, which is not that of the configured MDMs.
         ours: ClusterId,
-        /// The configured MDMs.
+        /// The addresses of the SDC's configured MDMs, which belong to another cluster than its data directory.
         members: String,
-        /// The MDMs' cluster id, or their error message.
+        /// The id of the other cluster that the SDC's configured MDMs belong to, or their error message.
         theirs: String,
     },
-    /// The configured volume key file cannot be loaded.
+    /// The SDC cannot load its configured file of wrapping keys for encrypted volumes.
     #[error(transparent)]
     VolumeKey(#[from] pflex_common::volume_wrapping_keys::KeyError),
     /// The MDM permanently refuses this client.
     #[error("the MDM refuses client {name}: {why}")]
     Refused {
-        /// The SDC's name.
+        /// The name of the client that the MDM permanently refuses.
         name: String,
-        /// The MDM's reason.
+        /// The MDM's reason for permanently refusing this client.
         why: String,
     },
     /// Another process has registered as this SDC, and the MDM issues IO tokens only to that one (S9).
     #[error("another process has registered as client {name}, so this one exits: {why}")]
     Superseded {
-        /// The SDC's name.
+        /// The client name under which another process has registered, superseding this one.
         name: String,
-        /// The MDM's reason.
+        /// The MDM's message that another process has registered as this client.
         why: String,
     },
 }
@@ -109,7 +109,7 @@ pub fn run(config: SdcConfig, tls: TlsContext, shutdown: Shutdown) -> BoxFuture<
 pub struct Embedding {
     /// The runtime for block IO. The application must drive it until the SDC has stopped.
     pub data: tokio::runtime::Handle,
-    /// Receives the mapped volumes once the first cluster map has arrived.
+    /// Hands the mapped volumes to the application that embeds the SDC, once the first cluster map has arrived.
     pub ready: tokio::sync::oneshot::Sender<Arc<MappedVolumes>>,
 }
 

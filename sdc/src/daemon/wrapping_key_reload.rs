@@ -13,7 +13,7 @@ use tracing::{info, warn};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The keys of `volume_key_file`. Clones share them.
+/// The keys from `volume_key_file` that decrypt the data keys of encrypted volumes. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WrappingKeys {
     path: Option<PathBuf>,
@@ -23,7 +23,7 @@ pub(super) struct WrappingKeys {
 #[derive(Debug, Default)]
 struct Loaded {
     ring: KeyRing,
-    /// Why the last reload of the key file failed.
+    /// Why the last reload of the SDC's `volume_key_file` failed.
     error: Option<String>,
 }
 
@@ -33,7 +33,7 @@ impl WrappingKeys {
         Ok(Self { path, loaded: Arc::new(Mutex::new(Loaded { ring, error: None })) })
     }
 
-    /// Reloads the key file periodically until `shutdown`.
+    /// Reloads the SDC's wrapping keys for encrypted volumes from their file periodically until `shutdown`.
     pub(super) async fn reload_periodically(self, shutdown: Shutdown) {
         while self.path.is_some() && shutdown.run_until_cancelled(tokio::time::sleep(RELOAD_INTERVAL)).await.is_some() {
             shutdown.run_until_cancelled(self.reload()).await;
@@ -62,7 +62,7 @@ impl WrappingKeys {
         }
     }
 
-    /// The key of a volume, or why this client cannot open the volume and what to do.
+    /// Decrypts an encrypted volume's data key, or says why this client cannot and what to do.
     pub(super) fn unwrap(&self, wrapped: &[u8]) -> Result<VolumeKey, String> {
         if self.path.is_none() {
             return Err(format!(

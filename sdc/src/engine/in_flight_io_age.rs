@@ -31,7 +31,7 @@ impl InFlight {
         InFlightGuard { set: self, slot }
     }
 
-    /// The age of the oldest operation; zero if there is none.
+    /// Returns the age of the oldest IO operation in flight; zero if there is none.
     pub fn oldest(&self, now: Instant) -> Duration {
         self.slots().started.iter().flatten().min().map_or(Duration::ZERO, |at| now.saturating_duration_since(*at))
     }

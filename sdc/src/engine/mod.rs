@@ -46,16 +46,16 @@ pub use volume::{Volume, VolumeSpec};
 pub struct Identity {
     /// The cluster that the SDC belongs to.
     pub cluster: ClusterId,
-    /// The SDC's id in that cluster.
+    /// The id that the MDM assigned to this SDC at registration.
     pub sdc: SdcId,
-    /// Identifies this run of the process.
+    /// Identifies this run of the SDC process; a restart gets a new id.
     pub process: ProcessId,
     /// The SDC's boot counter, incremented and synced to disk before the first IO, so that no restart reuses session
     /// generations or operation ids (S9).
     pub boot: u64,
 }
 
-/// The engine's timeouts.
+/// The timeouts of the SDC's IO engine.
 #[derive(Clone, Copy, Debug)]
 pub struct IoTimeouts {
     /// An IO that has not completed within this time fails with EIO.
@@ -65,7 +65,7 @@ pub struct IoTimeouts {
     /// A request that gets no reply within this time is resent in a newer IO session, which fences the first attempt.
     /// Broken connections and primary changes are detected immediately, so this only catches a hung device.
     pub request_timeout: Duration,
-    /// Timeout for connecting, including the `Hello` handshake.
+    /// Timeout for connecting to a device, including the `Hello` handshake.
     pub connect_timeout: Duration,
 }
 
@@ -100,7 +100,7 @@ impl Generations {
     }
 }
 
-/// State shared by all volumes of the process.
+/// The SDC's IO engine: the routing table, device connections and other state that all volumes share.
 #[derive(Debug)]
 pub struct Engine {
     identity: Identity,
@@ -167,7 +167,7 @@ impl Engine {
         }
     }
 
-    /// Returns all volumes that the engine currently tracks.
+    /// Returns all volumes that the SDC's IO engine currently tracks.
     pub fn volumes(&self) -> Vec<Arc<Volume>> {
         self.volumes.lock().expect("no holder panics").values().cloned().collect()
     }

@@ -27,12 +27,12 @@ pub struct OperationIds {
 }
 
 impl OperationIds {
-    /// Creates the allocator for the given boot counter.
+    /// Creates the allocator of write operation ids; `boot`, the count of SDC starts, keeps them unique.
     pub const fn new(boot: u64) -> Self {
         Self { next: AtomicU64::new((boot << COUNTER_BITS) + 1) }
     }
 
-    /// Skips ahead to the ids of a higher boot counter.
+    /// Skips ahead to the write operation ids of `boot`, a higher count of SDC starts.
     pub(super) fn raise(&self, boot: u64) {
         self.next.fetch_max((boot << COUNTER_BITS) + 1, Ordering::Relaxed);
     }
@@ -54,7 +54,7 @@ struct Entry {
 
 #[derive(Debug, Default)]
 struct TrackerState {
-    /// The writes in flight, keyed by the first operation id assigned on entry.
+    /// The volume's writes in flight, each keyed by the first operation id that was assigned to it.
     entries: BTreeMap<OperationId, Entry>,
     /// The first new operation id of each write that released its original ids while blocked, and has resumed.
     reissued: BTreeSet<OperationId>,
@@ -66,7 +66,7 @@ pub struct WriteTracker {
     state: Mutex<TrackerState>,
 }
 
-/// The result of entering a write in the tracker.
+/// The result of registering a write in its volume's range lock, which orders overlapping writes.
 #[derive(Debug)]
 pub struct Admission {
     /// The operation id of the write's first part; the other parts are numbered consecutively.
@@ -87,7 +87,7 @@ impl WriteTracker {
         Admission { first, unblocked: receiver }
     }
 
-    /// Removes a write, and wakes the writes that no other write blocks.
+    /// Releases a write's range lock, and wakes the overlapping writes that no other write blocks.
     pub fn leave(&self, first: OperationId) {
         let entries = &mut self.state().entries;
         let Some(gone) = entries.remove(&first) else { return };
@@ -130,12 +130,12 @@ impl WriteTracker {
         oldest.into_iter().chain(tracker_state.reissued.first().copied()).min()
     }
 
-    /// Returns the number of writes in the tracker, running or blocked.
+    /// Returns the number of the volume's writes that are running or blocked by an overlapping write.
     pub fn len(&self) -> usize {
         self.state().entries.len()
     }
 
-    /// Whether the tracker has no writes.
+    /// Whether the volume has no write that is running or blocked by an overlapping write.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

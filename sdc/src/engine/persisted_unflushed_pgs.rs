@@ -18,7 +18,7 @@ use pflex_proto::ids::{PgId, VolatilityId, VolumeId};
 use serde::{Deserialize, Serialize};
 use tracing::error;
 
-/// The file format version; no other version exists.
+/// The format version of the file that lists the PGs with unflushed writes; no other version exists.
 const VERSION: u32 = 1;
 
 /// For each PG, the id of the write cache (volatility id) from which its writes were acknowledged.
@@ -27,7 +27,7 @@ pub(super) type VolatilityIds = BTreeMap<PgId, VolatilityId>;
 #[derive(Debug, Deserialize, Serialize)]
 struct MarksFile {
     version: u32,
-    /// The kernel's boot id when the file was written.
+    /// The kernel's boot id when the list of PGs with unflushed writes was saved, to detect a host reboot.
     boot: String,
     groups: Vec<(PgId, VolatilityId)>,
 }
@@ -36,12 +36,12 @@ struct MarksFile {
 /// after an SDC restart covers them.
 #[derive(Clone, Debug)]
 pub struct UnflushedMarks {
-    /// The directory and the kernel's boot id. `None` disables persistence.
+    /// The directory for the lists of PGs with unflushed writes, and the kernel's boot id. `None` saves nothing.
     location: Option<(PathBuf, String)>,
 }
 
 impl UnflushedMarks {
-    /// Creates a store that keeps its records of unflushed writes in `dir`.
+    /// Creates a store that records in `dir` which PGs may hold unflushed writes.
     pub fn in_dir(dir: PathBuf) -> Self {
         // If the kernel's boot id is unreadable, all boots look the same and the records of unflushed writes are kept,
         // which is the safe side.
@@ -49,7 +49,7 @@ impl UnflushedMarks {
         Self { location: Some((dir, boot.trim().to_owned())) }
     }
 
-    /// Creates a store that persists nothing.
+    /// Creates a store that does not persist which PGs may hold unflushed writes.
     pub const fn disabled() -> Self {
         Self { location: None }
     }

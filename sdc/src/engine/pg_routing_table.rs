@@ -17,7 +17,7 @@ use tokio::sync::watch;
 pub struct Route {
     /// The PG's configuration epoch, which each request must name.
     pub epoch: Epoch,
-    /// The device to send requests to; `None` while no in-sync replica is available.
+    /// The PG's primary, to which IO is sent; `None` while no in-sync replica is available.
     pub primary: Option<DeviceId>,
     /// Identifies the PG's write cache in a writeback pool; changes when unflushed writes may have been lost (S14).
     pub volatility: VolatilityId,
@@ -39,7 +39,7 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// Creates an empty routing table, whose addresses are dialed with `tls`.
+    /// Creates an empty table of routes from PGs to their primaries, whose addresses are dialed with `tls`.
     pub fn new(tls: &TlsContext) -> Self {
         Self { table: RwLock::default(), changes: watch::Sender::new(0), tls: tls.clone() }
     }

@@ -34,18 +34,18 @@ use crate::{
 pub struct Usage {
     /// Enforces the mapping's IOPS and bandwidth limits.
     pub throttle: Arc<Throttle>,
-    /// Latency of reads.
+    /// Latency of the mapped volume's reads.
     pub reads: Histogram,
-    /// Latency of writes, trims and write-zeroes.
+    /// Latency of the mapped volume's writes, trims and write-zeroes.
     pub writes: Histogram,
-    /// Latency of flushes.
+    /// Latency of the mapped volume's flushes.
     pub flushes: Histogram,
-    /// The number of open connections.
+    /// The number of open client connections to the mapped volume.
     pub connections: AtomicU32,
 }
 
 impl Usage {
-    /// Creates empty metrics and a throttle without limits.
+    /// Creates a mapped volume's empty latency metrics and a QoS throttle without limits.
     pub fn new() -> Arc<Self> {
         Arc::new(Self {
             throttle: Throttle::new(),
@@ -83,7 +83,7 @@ impl Drop for ThrottleLane {
 pub struct MeteredBackend {
     volume: VolumeBackend<ThrottleLane>,
     usage: Arc<Usage>,
-    /// Set if the volume is encrypted.
+    /// Encrypts writes and decrypts reads; `None` if the volume is unencrypted.
     cipher: Option<VolumeCipher>,
 }
 
@@ -98,7 +98,7 @@ impl Drop for MeteredBackend {
 const THROTTLED_MAX_BYTES: usize = 4 << 20;
 
 impl MeteredBackend {
-    /// Creates the backend for a new connection. `session` comes from [`Volume::session`].
+    /// Creates the throttled, measured backend of one connection to a volume. `session` is from [`Volume::session`].
     pub fn new(
         volume: Arc<Volume>,
         session: CancellationToken,

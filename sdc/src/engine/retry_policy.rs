@@ -5,10 +5,10 @@ use pflex_proto::data::{Refusal, RefusalCode};
 use super::link::AttemptError;
 use crate::block::IoError;
 
-/// The action to take after a failed attempt.
+/// What the client does after a failed attempt of an IO request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RetryDecision {
-    /// Retry immediately, because the primary or the IO session has changed.
+    /// Retry the IO immediately, because the PG's primary or the IO session has changed.
     RetryNow,
     /// Retry after a backoff, or as soon as the PG's primary or epoch changes.
     BackOff,
@@ -19,7 +19,7 @@ pub enum RetryDecision {
     Grace(IoError),
     /// The pool is full. Retry periodically for a limited time, since a delete, a trim or a new device may free space.
     PoolFull,
-    /// Fail with this error: retrying cannot help.
+    /// Fail the IO with this error: retrying cannot help.
     Fail(IoError),
 }
 
@@ -49,7 +49,7 @@ fn classify_refusal(refusal: &Refusal, learned: bool) -> RetryDecision {
         RefusalCode::NoSession | RefusalCode::StaleGeneration => RetryDecision::BackOff,
         RefusalCode::NotAuthentic | RefusalCode::TokenExpired => RetryDecision::NewToken,
         RefusalCode::NotReady | RefusalCode::Busy | RefusalCode::ShuttingDown => RetryDecision::BackOff,
-        // Safe to retry, because the operation id deduplicates the write (S7).
+        // Safe to retry, because the server deduplicates a write by its operation id.
         RefusalCode::OutcomeUnknown | RefusalCode::BadChecksum => RetryDecision::BackOff,
         RefusalCode::NoSpace => RetryDecision::PoolFull,
         // Whether a volume needs per-operation IO tokens never changes, so `NoOperationToken` means that client or SDS

@@ -8,26 +8,26 @@ use crate::block::ByteRange;
 /// The parameters that map a volume's chunks to placement groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// The pool of the volume.
+    /// The storage pool whose placement groups hold the volume's chunks.
     pub pool: PoolId,
     /// The number of placement groups in the pool: a power of two.
     pub pg_count: u32,
     /// The snapshot tree whose chunks the volume shares.
     pub vtree: VtreeId,
-    /// The layer of the snapshot tree that the volume's requests name.
+    /// The layer (one level of the snapshot tree) that the volume's IO requests address.
     pub layer: LayerId,
 }
 
-/// A piece of a request inside one chunk.
+/// The piece of a volume IO request that lies within one chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// The placement group of the chunk.
+    /// The placement group that stores the chunk which this part of the IO request lies in.
     pub pg: PgId,
     /// The chunk that this part of the request lies in.
     pub chunk: ChunkId,
-    /// The offset of the first byte within the chunk.
+    /// The offset within the chunk at which this part of the IO request starts.
     pub offset: u32,
-    /// The length in bytes; at least 1.
+    /// The length in bytes of the IO request's part within one chunk; at least 1.
     pub length: u32,
 }
 

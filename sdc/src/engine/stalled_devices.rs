@@ -15,15 +15,15 @@ const STALL_EXPIRY: Duration = Duration::from_secs(3);
 /// A device on which IO is stalled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StalledDevice {
-    /// The device that does not respond.
+    /// The device that does not respond to this client's IO.
     pub device: DeviceId,
-    /// The start of the uninterrupted stall.
+    /// Since when this client's IO to the device has been stalled without interruption.
     pub since: Instant,
-    /// The volumes whose IO is stalled.
+    /// The volumes whose IO is stalled on the unresponsive device.
     pub volumes: Vec<VolumeId>,
 }
 
-/// The current IO stalls, by device.
+/// The devices on which this client's IO is currently stalled.
 #[derive(Debug, Default)]
 pub struct IoStalls(Mutex<BTreeMap<DeviceId, Stall>>);
 
@@ -53,7 +53,7 @@ impl IoStalls {
         wait.volumes.extend(volumes.into_iter().map(|volume| (volume, now)));
     }
 
-    /// Returns the current stalls, and drops expired ones.
+    /// Returns the devices on which IO is stalled now, and drops expired records.
     pub fn current(&self, now: Instant) -> Vec<StalledDevice> {
         let mut stalls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         stalls.retain(|_, wait| !is_expired(wait.last_reported, now));

@@ -43,7 +43,7 @@ use crate::{
     socket_read_and_writev::{Output, poll_fill},
 };
 
-/// Maximum concurrent requests per connection. Clients keep at most 64 to 128 in flight.
+/// Maximum concurrent requests per NBD connection. Clients keep at most 64 to 128 in flight.
 const MAX_REQUESTS: usize = 512;
 /// Maximum payload bytes per connection for running requests and unsent replies: two maximum-size requests.
 const MAX_BYTES: usize = 64 << 20;
@@ -59,22 +59,22 @@ const LINGER: Duration = Duration::from_millis(250);
 /// it is disconnected.
 const MIN_PROGRESS: u64 = 1 << 20;
 
-/// Why a connection ended other than by an orderly client disconnect.
+/// Why an NBD connection ended other than by an orderly client disconnect.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
-    /// The socket failed.
+    /// Reading or writing the NBD client's socket failed.
     #[error("the NBD socket failed")]
     Socket(#[from] io::Error),
     /// The TLS handshake failed: the client has no trusted certificate, or does not support TLS 1.3.
     #[error("TLS failed")]
     Tls(#[source] io::Error),
-    /// The client violated the protocol.
+    /// The NBD client violated the protocol.
     #[error("the client violated the NBD protocol: {0}")]
     Protocol(#[from] Violation),
     /// The NBD handshake timed out.
     #[error("the NBD handshake took longer than {}", format_duration(*.0))]
     HandshakeTimeout(Duration),
-    /// The limit on concurrent handshakes was reached, and this one was the oldest.
+    /// The limit on concurrent NBD handshakes was reached, and this connection's was the oldest.
     #[error("too many concurrent NBD handshakes; closing this one, the oldest")]
     HandshakeEvicted,
     /// The client transferred too little while it held memory that other connections waited for.
@@ -86,7 +86,7 @@ pub enum ConnectionError {
     TooSlow(Duration),
 }
 
-/// The settings and shared resources for serving one connection.
+/// The settings and shared resources for serving one NBD connection.
 pub(super) struct Service<E, A> {
     pub(super) exports: Arc<E>,
     pub(super) handshake_timeout: Duration,
@@ -94,9 +94,9 @@ pub(super) struct Service<E, A> {
     /// How long to poll for the next request before the task sleeps, once all requests are answered.
     pub(super) busy_poll: Duration,
     pub(super) shutdown: CancellationToken,
-    /// If set, the client must use TLS.
+    /// If set, the NBD client must upgrade its connection to TLS.
     pub(super) tls: Option<TlsAcceptor>,
-    /// Cancelled to abort the handshake when a newer connection needs its slot.
+    /// Cancelled to abort this NBD handshake when a newer connection needs its slot.
     pub(super) evicted: CancellationToken,
     /// Acquires a connection slot for the transmission phase; returns `None` at the connection limit.
     pub(super) admit: A,
@@ -140,7 +140,7 @@ where
     }
 }
 
-/// The conditions that abort a handshake: timeout, shutdown and eviction.
+/// The conditions that abort an NBD handshake: timeout, shutdown and eviction by a newer connection.
 struct HandshakeLimits<'a> {
     until: Instant,
     handshake_timeout: Duration,
@@ -163,14 +163,12 @@ impl HandshakeLimits<'_> {
     }
 }
 
-/// The result of a successful command.
 enum CommandOutput {
     Payload(Payload),
     /// The block status extents of each NBD metadata context, with the context's id.
     Extents(Vec<(u32, Vec<Extent>)>),
 }
 
-/// A finished request and its outcome.
 struct Completion {
     reply: Reply,
     reply_kind: ReplyKind,
@@ -178,48 +176,48 @@ struct Completion {
     outcome: Result<CommandOutput, IoError>,
 }
 
-/// Whether the connection accepts new requests.
+/// Whether an NBD connection accepts new requests.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Intake {
-    /// Read and start requests.
+    /// The NBD connection reads and starts new requests.
     Open,
-    /// The client sent DISC or closed its side: finish the running requests.
+    /// The NBD client sent DISC or closed its side: finish the running requests.
     Closed,
-    /// The export was withdrawn: refuse new requests and finish the running ones.
+    /// The export was withdrawn: refuse new NBD requests and finish the running ones.
     Refusing,
     /// The process is shutting down: finish the running requests, and leave all others unanswered.
     Ending,
 }
 
-/// A validated request that is admitted to run.
+/// A validated NBD request that fits the connection's limits and may run.
 struct AdmittedRequest {
     reply: Reply,
     reply_kind: ReplyKind,
     command: Command,
 }
 
-/// The transmission phase of one connection.
+/// An NBD connection in its transmission phase, which follows the handshake and carries IO.
 struct Transmission<S, B> {
     stream: S,
     export: Export<B>,
     agreed: NegotiatedOptions,
     input: BytesMut,
-    /// Bytes that `input` must hold for the next request to be complete.
+    /// Bytes that the input buffer must hold for the next NBD request to be complete.
     needed: usize,
     output: Output,
-    /// A parsed request that waits for the connection's limits or the memory budget.
+    /// A parsed NBD request that waits for the connection's limits or the shared memory budget.
     blocked: Option<Request>,
     running: usize,
     running_bytes: usize,
     intake: Intake,
     account: Account,
     budget: Budget,
-    /// Total bytes received and sent.
+    /// Total bytes received and sent on this NBD connection.
     bytes_transferred: u64,
     /// The slow-client timer and the value of `bytes_transferred` when it was started. Set only while pool memory is
     /// held.
     slow_client_timer: Option<(Pin<Box<Sleep>>, u64)>,
-    /// After the export is withdrawn: the timer after which the connection closes.
+    /// After its export is withdrawn: the timer after which the NBD connection closes.
     refusing: Option<Pin<Box<Sleep>>>,
     busy_poll: BusyPoll,
 }
@@ -309,13 +307,13 @@ where
         Ok(())
     }
 
-    /// Stops starting new requests.
+    /// Stops starting new requests on this NBD connection.
     fn stop(&mut self, intake: Intake) {
         self.intake = intake;
         match intake {
             Intake::Refusing => self.refusing = Some(Box::pin(tokio::time::sleep(LINGER))),
             Intake::Ending => {
-                // Drop requests that have not started: the client resends them after reconnecting.
+                // Drop NBD requests that have not started: the client resends them after reconnecting.
                 self.blocked = None;
                 self.export.backend.hang_up();
             }
@@ -337,7 +335,7 @@ where
         }
     }
 
-    /// Returns whether an idle connection can be closed.
+    /// Returns whether an NBD connection with no running requests can be closed.
     fn poll_can_close(&mut self, context: &mut Context<'_>) -> bool {
         match self.intake {
             Intake::Open => false,
@@ -350,7 +348,7 @@ where
 
     /// Resolves to `TooSlow` if the client makes too little progress while other connections wait for its memory.
     fn poll_slow_client(&mut self, context: &mut Context<'_>) -> Poll<ConnectionError> {
-        // Time spent waiting for the backend does not count against the client.
+        // Time spent waiting for the backend does not count towards disconnecting a slow NBD client.
         if self.account.held() == 0 || (self.output.len() == 0 && self.incoming() == 0) {
             self.slow_client_timer = None;
             return Poll::Pending;
@@ -368,12 +366,12 @@ where
         Poll::Pending
     }
 
-    /// Bytes held for running requests and unsent replies.
+    /// Buffer bytes that this NBD connection holds for running requests and unsent replies.
     fn held_bytes(&self) -> usize {
         self.running_bytes + self.output.len()
     }
 
-    /// Returns the size of a partly received request with a payload, or 0 if there is none.
+    /// Returns the size of a partly received NBD request with a payload, or 0 if there is none.
     fn incoming(&self) -> usize {
         if self.needed > request::EXTENDED_HEADER_SIZE { self.needed } else { 0 }
     }
@@ -390,7 +388,6 @@ where
             && self.account.poll_reserve(context, held + more).is_ready()
     }
 
-    /// Whether the connection still reads requests.
     const fn is_reading(&self) -> bool {
         matches!(self.intake, Intake::Open | Intake::Refusing)
     }
@@ -416,12 +413,12 @@ where
         }
     }
 
-    /// Returns the next request that may run. Invalid and empty requests are answered here.
+    /// Returns the next NBD request that may run. Invalid and empty requests are answered here.
     fn next_to_start(&mut self, context: &mut Context<'_>) -> Result<Option<AdmittedRequest>, ConnectionError> {
         while self.is_reading() {
             let request = match self.blocked.take() {
                 Some(request) => request,
-                // Error replies count towards the memory limit too.
+                // Unsent error replies count towards the NBD connection's memory limit too.
                 None if self.output.len() > MAX_BYTES => return Ok(None),
                 None => match request::parse(&mut self.input, &self.export.info, self.agreed)? {
                     Parsed::Request(request) => request,
@@ -506,7 +503,6 @@ where
     }
 }
 
-/// Runs one command on the backend.
 async fn execute<B: BlockBackend>(
     backend: Arc<B>,
     agreed: NegotiatedOptions,
@@ -534,7 +530,7 @@ async fn execute<B: BlockBackend>(
     Completion { reply, reply_kind, weight, outcome: outcome.map(CommandOutput::Payload) }
 }
 
-/// Returns the extents of each negotiated metadata context, about `max` in total.
+/// Answers NBD BLOCK_STATUS with the extents of each negotiated metadata context, about `max` in total.
 async fn block_status(
     backend: &impl BlockBackend,
     agreed: NegotiatedOptions,
@@ -547,7 +543,7 @@ async fn block_status(
         let extents = match backend.extents(range, max).await {
             Ok(extents) if !extents.is_empty() => extents,
             Err(error @ (IoError::ShuttingDown | IoError::Unmapped(_))) => return Err(error),
-            // Report an unknown range as data, which the specification always allows.
+            // Report a range of unknown allocation as data, which the NBD specification always allows.
             Ok(_) | Err(_) => vec![Extent { length: range.length, state: ExtentState::Data }],
         };
         contexts.push((BASE_ALLOCATION_ID, extents));

@@ -14,16 +14,16 @@ use super::{
 };
 use crate::block::{Export, Exports, OpenError};
 
-/// The number of exports per batch of LIST replies.
+/// The number of exports per batch of replies to the NBD option LIST.
 const LIST_BATCH: usize = 256;
 
-/// How a negotiation ended.
+/// How an NBD handshake ended.
 pub(super) enum Negotiated<B, P> {
-    /// The client disconnected or aborted, or the server is shutting down.
+    /// The NBD client disconnected or aborted during the handshake, or the server is shutting down.
     Closed,
-    /// The caller must upgrade the stream to TLS and continue this handshake on it.
+    /// The caller must upgrade the stream to TLS and continue this NBD handshake on it.
     StartTls(Handshake),
-    /// An export was opened.
+    /// The NBD client opened an export, so the connection goes on to serve IO.
     Opened(Export<B>, NegotiatedOptions, P),
 }
 
@@ -92,7 +92,7 @@ where
                 }
             }
             Err(violation) => {
-                // Send pending replies first: they may explain why the connection closes.
+                // Send pending NBD handshake replies first: they may explain why the connection closes.
                 send(stream, &mut output).await?;
                 return Err(violation.into());
             }

@@ -18,11 +18,11 @@ pub(super) const OWN_BYTES: usize = 1 << 20;
 /// How long a client may make too little progress while it holds memory that other connections wait for.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The shared pool of buffer memory.
+/// The pool of buffer memory that all NBD connections share.
 #[derive(Clone, Debug)]
 pub(super) struct Budget {
     pool: Arc<Semaphore>,
-    /// The number of connections that wait for memory.
+    /// The number of NBD connections that wait for shared buffer memory.
     waiting: Arc<AtomicUsize>,
     bytes: usize,
     stall: Duration,
@@ -33,7 +33,7 @@ impl Budget {
         Self { pool: Arc::new(Semaphore::new(bytes)), waiting: Arc::default(), bytes, stall }
     }
 
-    /// Whether any connection waits for memory.
+    /// Whether any NBD connection waits for shared buffer memory.
     pub(super) fn is_contended(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
     }
@@ -47,7 +47,7 @@ impl Budget {
         self.stall
     }
 
-    /// Creates the record of a new connection's share of the buffer memory.
+    /// Creates the record of a new NBD connection's share of the buffer memory.
     pub(super) fn account(&self) -> Account {
         Account {
             pool: PollSemaphore::new(Arc::clone(&self.pool)),
@@ -81,7 +81,7 @@ impl Drop for WaiterGuard {
     }
 }
 
-/// One connection's reservation of shared buffer memory.
+/// One NBD connection's reservation of shared buffer memory.
 #[derive(Debug)]
 pub(super) struct Account {
     pool: PollSemaphore,
@@ -102,7 +102,7 @@ impl Account {
             self.wait.set(false);
             return Poll::Ready(());
         }
-        // The cast to `u32` below is safe: a connection's limit is far below 4 GiB.
+        // The cast to `u32` below is safe: an NBD connection's buffer memory limit is far below 4 GiB.
         self.wait.set(true);
         let permit = ready!(self.pool.poll_acquire_many(context, missing as u32));
         self.wait.set(false);
@@ -114,7 +114,7 @@ impl Account {
         Poll::Ready(())
     }
 
-    /// Releases the part of the reservation that a total usage of `bytes` does not need.
+    /// Releases the buffer memory that the NBD connection has reserved beyond what a total usage of `bytes` needs.
     pub(super) fn shrink(&mut self, bytes: usize) {
         let Some(held) = &mut self.held else { return };
         let surplus = held.num_permits().saturating_sub(bytes.saturating_sub(OWN_BYTES));

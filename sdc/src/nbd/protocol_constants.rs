@@ -6,26 +6,26 @@ use crate::block::{ExportInfo, IoError};
 pub const INIT_MAGIC: u64 = 0x4e42_444d_4147_4943;
 /// `IHAVEOPT`: follows `NBDMAGIC` in newstyle, and starts every option that a client sends.
 pub const OPTION_MAGIC: u64 = 0x4948_4156_454f_5054;
-/// Starts every reply to an option.
+/// Starts every reply to an NBD handshake option.
 pub const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
-/// Starts every request.
+/// Starts every NBD request unless extended headers are negotiated.
 pub const REQUEST_MAGIC: u32 = 0x2560_9513;
-/// Starts a simple reply.
+/// Starts a simple NBD reply.
 pub const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
-/// Starts each chunk of a structured reply.
+/// Starts each chunk of a structured NBD reply.
 pub const STRUCTURED_REPLY_MAGIC: u32 = 0x668e_33ef;
 
-/// Starts every request once extended headers are negotiated.
+/// Starts every NBD request once extended headers are negotiated.
 pub const EXTENDED_REQUEST_MAGIC: u32 = 0x21e4_1c71;
-/// Starts every reply once extended headers are negotiated.
+/// Starts every NBD reply once extended headers are negotiated.
 pub const EXTENDED_REPLY_MAGIC: u32 = 0x6e8a_278c;
 
-/// Server handshake flag and matching client flag: fixed newstyle negotiation.
+/// NBD server handshake flag and matching client flag: fixed newstyle negotiation.
 pub const FLAG_FIXED_NEWSTYLE: u16 = 1 << 0;
 /// Server handshake flag and matching client flag: omit the 124 zero bytes after EXPORT_NAME.
 pub const FLAG_NO_ZEROES: u16 = 1 << 1;
 
-/// Options of the handshake.
+/// The codes of the options that a client can send in the NBD handshake.
 pub mod option {
     #![allow(missing_docs, reason = "named as in the NBD specification")]
     pub const EXPORT_NAME: u32 = 1;
@@ -40,7 +40,7 @@ pub mod option {
     pub const EXTENDED_HEADERS: u32 = 11;
 }
 
-/// Replies to options; errors have the top bit.
+/// The types of replies to NBD handshake options; errors have the top bit set.
 pub mod rep {
     #![allow(missing_docs, reason = "named as in the NBD specification")]
     pub const ACK: u32 = 1;
@@ -57,7 +57,7 @@ pub mod rep {
     pub const ERR_EXT_HEADER_REQD: u32 = 0x8000_000a;
 }
 
-/// Types of information about an export in replies to INFO and GO.
+/// Types of information about an export in replies to the NBD options INFO and GO.
 pub mod info {
     #![allow(missing_docs, reason = "named as in the NBD specification")]
     pub const EXPORT: u16 = 0;
@@ -66,7 +66,7 @@ pub mod info {
     pub const BLOCK_SIZE: u16 = 3;
 }
 
-/// Transmission flags: what an export can do.
+/// NBD transmission flags: the features that an export supports.
 pub mod transmission {
     #![allow(missing_docs, reason = "named as in the NBD specification")]
     pub const HAS_FLAGS: u16 = 1 << 0;
@@ -81,7 +81,7 @@ pub mod transmission {
     pub const SEND_FAST_ZERO: u16 = 1 << 11;
 }
 
-/// Requests of the transmission phase.
+/// The command codes of NBD requests in the transmission phase.
 pub mod command {
     #![allow(missing_docs, reason = "named as in the NBD specification")]
     pub const READ: u16 = 0;
@@ -94,7 +94,7 @@ pub mod command {
     pub const BLOCK_STATUS: u16 = 7;
 }
 
-/// Flags of a request.
+/// The flags that modify an NBD request.
 pub mod command_flag {
     #![allow(missing_docs, reason = "named as in the NBD specification")]
     pub const FUA: u16 = 1 << 0;
@@ -105,7 +105,7 @@ pub mod command_flag {
     pub const PAYLOAD_LEN: u16 = 1 << 5;
 }
 
-/// Types of a chunk of a structured reply, and its flag.
+/// The chunk types of a structured NBD reply, and the flag that marks its last chunk.
 pub mod chunk {
     #![allow(missing_docs, reason = "named as in the NBD specification")]
     pub const FLAG_DONE: u16 = 1 << 0;
@@ -117,32 +117,32 @@ pub mod chunk {
     pub const ERROR: u16 = 0x8001;
 }
 
-/// The metadata context that reports which parts of an export are allocated.
+/// The NBD metadata context that reports which parts of an export are allocated.
 pub const BASE_ALLOCATION: &str = "base:allocation";
-/// The context id of `base:allocation` on every connection.
+/// The id of the NBD metadata context `base:allocation` on every connection.
 pub const BASE_ALLOCATION_ID: u32 = 1;
 /// Prefix of the metadata context that reports blocks changed since a snapshot. The snapshot's name follows.
 pub const SINCE: &str = "pflex:since:";
-/// The context id of `pflex:since:`. A connection has at most one such context.
+/// The id of `pflex:since:`, the NBD metadata context of blocks changed since a snapshot. One per connection at most.
 pub const SINCE_ID: u32 = 2;
-/// Status flags of the metadata contexts.
+/// The flags of an extent in an NBD BLOCK_STATUS reply, for each metadata context.
 pub mod state {
     #![allow(missing_docs, reason = "named as in the NBD specification")]
     pub const HOLE: u32 = 1 << 0;
     pub const ZERO: u32 = 1 << 1;
-    /// In `pflex:since:`, marks a changed extent, as in qemu's dirty bitmaps.
+    /// Marks an extent as changed since the snapshot named in the NBD context `pflex:since:`, like qemu's dirty bit.
     pub const CHANGED: u32 = 1 << 0;
 }
 
-/// The negotiated message format of the transmission phase.
+/// The negotiated message format of the NBD transmission phase.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mode {
-    /// Simple replies only.
+    /// The NBD connection uses only simple replies: one header, followed by the data of a read.
     #[default]
     Simple,
-    /// Structured replies to READ and BLOCK_STATUS, and for errors.
+    /// The NBD connection uses structured replies to READ and BLOCK_STATUS, and for errors.
     Structured,
-    /// 32-byte headers in both directions, and nothing but chunks as replies.
+    /// NBD extended headers: 32 bytes in both directions, and every reply consists of structured chunks.
     Extended,
 }
 
@@ -157,31 +157,31 @@ pub const MAXIMUM_SKIPPED_OPTION: u32 = 1 << 20;
 /// Maximum extents per BLOCK_STATUS reply: 256 KiB in extended form. The specification allows 2^20, but clients request
 /// the rest anyway.
 pub const MAXIMUM_EXTENTS: usize = 16 << 10;
-/// The longest string that the specification allows.
+/// The longest string, such as an export name, that the NBD specification allows.
 pub const MAXIMUM_STRING: usize = 4096;
 
-/// Error numbers of replies.
+/// The error numbers of NBD replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum ErrorCode {
     /// A write to a read-only export, or an operation that the cluster denies.
     Eperm = 1,
-    /// The device failed.
+    /// The NBD error for an IO that the export's backend could not complete.
     Eio = 5,
-    /// The request is malformed or out of range.
+    /// The NBD request is malformed or out of range.
     Einval = 22,
-    /// No space, or a write beyond the end.
+    /// The NBD error for a full pool, or for a write beyond the end of the export.
     Enospc = 28,
-    /// A read longer than the maximum payload.
+    /// The NBD error for a read longer than the maximum payload.
     Eoverflow = 75,
-    /// FAST_ZERO that would not be fast.
+    /// The NBD error for a write-zeroes request with the FAST_ZERO flag that would not be fast.
     Enotsup = 95,
     /// The export was withdrawn. Not sent on process shutdown, which just closes the connection: see `connection`.
     Eshutdown = 108,
 }
 
 impl ErrorCode {
-    /// Returns a human-readable description.
+    /// Returns a human-readable description of the NBD error number.
     pub const fn text(self) -> &'static str {
         match self {
             Self::Eperm => "not permitted",
@@ -224,40 +224,40 @@ pub fn transmission_flags(info: &ExportInfo, mode: Mode) -> u16 {
     if mode == Mode::Simple { flags } else { flags | SEND_DF }
 }
 
-/// A protocol violation by the client, which closes its connection.
+/// A protocol violation by an NBD client, which closes its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    /// Client flags this server did not offer.
+    /// The NBD client sent handshake flags that this server did not offer.
     #[error("unsupported client flags {0:#x}")]
     ClientFlags(u32),
-    /// An option without its magic.
+    /// An NBD handshake option does not start with the option magic number.
     #[error("invalid option magic {0:#018x}")]
     OptionMagic(u64),
-    /// An option that is too long even to skip.
+    /// An NBD handshake option is too long even to skip.
     #[error("option {option} has {length} bytes, the limit is {MAXIMUM_SKIPPED_OPTION}")]
     OptionLength {
-        /// The option's number.
+        /// The code of the NBD handshake option that is too long.
         option: u32,
-        /// The length that the option claims.
+        /// The excessive length that the NBD handshake option claims.
         length: u32,
     },
-    /// EXPORT_NAME for an export that cannot be opened: the option has no error reply.
+    /// The NBD client sent EXPORT_NAME, which has no error reply, for an export that cannot be opened.
     #[error("EXPORT_NAME for an export that cannot be opened, or with extended headers")]
     ExportName,
     /// Plaintext bytes followed STARTTLS. They may have been injected, since the TLS handshake does not authenticate
     /// them.
     #[error("plaintext data followed STARTTLS before the TLS handshake")]
     PlaintextBeforeTls,
-    /// EXPORT_NAME before STARTTLS where that is required: the option has no error reply.
+    /// The NBD client sent EXPORT_NAME, which has no error reply, before the mandatory STARTTLS.
     #[error("EXPORT_NAME before STARTTLS, but TLS is required")]
     TlsRequired,
-    /// A request without its magic: the stream is desynchronised.
+    /// An NBD request does not start with the request magic number: the stream is desynchronised.
     #[error("invalid request magic {0:#010x}")]
     RequestMagic(u32),
-    /// A payload above the maximum size.
+    /// An NBD request claims a payload above the maximum size.
     #[error("a payload of {0} bytes, the limit is {MAXIMUM_PAYLOAD}")]
     PayloadLength(u64),
-    /// The peer closed its side in the middle of a message.
+    /// The NBD client closed its side of the connection in the middle of a message.
     #[error("the connection closed in the middle of a message")]
     Truncated,
 }

@@ -27,7 +27,7 @@ use crate::{
 /// Boundaries between data and hole chunks are aligned to this, as the specification requires.
 const CHUNK_ALIGNMENT: u64 = 512;
 
-/// Why a request failed: an error code and a human-readable message.
+/// Why an NBD request failed: an error code and a human-readable message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Failure {
     pub(super) code: ErrorCode,
@@ -40,17 +40,17 @@ impl From<ErrorCode> for Failure {
     }
 }
 
-/// The cookie, offset and reply mode needed to answer one request.
+/// The cookie, offset and reply mode needed to answer one NBD request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Reply {
     pub(super) mode: Mode,
     pub(super) cookie: Cookie,
-    /// The request's offset, which extended headers repeat.
+    /// The NBD request's offset, which a reply with extended headers repeats.
     pub(super) offset: ByteOffset,
 }
 
 impl Reply {
-    /// Writes a success reply without data.
+    /// Writes an NBD success reply without data.
     pub(super) fn done(self, output: &mut Output) {
         match self.mode {
             Mode::Simple | Mode::Structured => self.simple(output, None),
@@ -58,7 +58,6 @@ impl Reply {
         }
     }
 
-    /// Writes an error reply.
     pub(super) fn failed(self, output: &mut Output, failure: &Failure) {
         if self.mode == Mode::Simple {
             return self.simple(output, Some(failure.code));
@@ -73,7 +72,7 @@ impl Reply {
         output.put(&failure.why.as_bytes()[..end]);
     }
 
-    /// Writes the reply to a read. `whole` forbids fragmentation (the DF flag).
+    /// Writes the reply to an NBD read. `whole` forbids fragmentation (the DF flag).
     pub(super) fn data(self, output: &mut Output, payload: Payload, whole: bool) {
         if self.mode == Mode::Simple {
             self.simple(output, None);
@@ -183,7 +182,7 @@ impl Reply {
         output.put(&header);
     }
 
-    /// Writes the header of a reply chunk.
+    /// Writes the header of one chunk of a structured NBD reply.
     fn chunk(self, output: &mut Output, flags: u16, kind: u16, length: u32) {
         let mut header = [0; 32];
         let extended = self.mode == Mode::Extended;
@@ -203,7 +202,7 @@ impl Reply {
     }
 }
 
-/// Returns `length` zero bytes as data pieces.
+/// Returns `length` zero bytes as data pieces, for an NBD read reply that cannot send them as a hole.
 fn zeros(length: u64) -> impl Iterator<Item = Piece> {
     Payload::of([Piece::Hole(length as usize)]).pieces().map(Piece::Data)
 }

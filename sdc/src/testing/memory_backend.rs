@@ -14,11 +14,11 @@ use crate::block::{
     IoError, MINIMUM_BLOCK_SIZE, OpenError, Payload, Piece, ZeroOptions,
 };
 
-/// Bytes per lock: small enough that requests at different offsets rarely contend.
+/// Bytes of the in-memory block device per lock: small enough that requests at different offsets rarely contend.
 const SHARD_SIZE: u64 = 1 << 20;
 const BLOCK: usize = BLOCK_SIZE as usize;
 
-/// A part of the device, and which of its blocks were written: the others are holes.
+/// A part of the in-memory block device, and which of its blocks were written: the others are holes.
 #[derive(Debug)]
 struct Shard {
     data: Vec<u8>,
@@ -48,14 +48,14 @@ impl Shard {
     }
 }
 
-/// A device in memory.
+/// A block device held in memory, for tests and for benchmarks of the NBD server.
 #[derive(Debug)]
 pub struct MemoryBackend {
     shards: Vec<RwLock<Shard>>,
 }
 
 impl MemoryBackend {
-    /// Creates a zero-filled device of `size` bytes.
+    /// Creates a zero-filled in-memory block device of `size` bytes.
     pub fn new(size: ByteCount) -> Self {
         let shards = (0..size.0.div_ceil(SHARD_SIZE))
             .map(|shard| RwLock::new(Shard::new((size.0 - shard * SHARD_SIZE).min(SHARD_SIZE) as usize)))
@@ -145,14 +145,14 @@ struct MemoryExport {
     ended: CancellationToken,
 }
 
-/// Named devices in memory.
+/// In-memory block devices offered as named NBD exports, for tests and benchmarks.
 #[derive(Debug, Default)]
 pub struct MemoryExports {
     exports: RwLock<BTreeMap<String, MemoryExport>>,
 }
 
 impl MemoryExports {
-    /// Adds a zero-filled device of `size` bytes.
+    /// Adds an NBD export backed by a zero-filled in-memory device of `size` bytes.
     #[must_use]
     pub fn with(self, name: &str, size: ByteCount, read_only: bool) -> Self {
         let info = ExportInfo {
@@ -168,7 +168,7 @@ impl MemoryExports {
         Self { exports: RwLock::new(exports) }
     }
 
-    /// Removes a device and closes its connections.
+    /// Removes an in-memory export and closes the NBD connections to it.
     pub fn remove(&self, name: &str) {
         if let Some(gone) = self.exports.write().unwrap_or_else(PoisonError::into_inner).remove(name) {
             gone.ended.cancel();

@@ -15,7 +15,7 @@ fn connect(client: &Client) -> VolumeBackend {
     VolumeBackend::new(Arc::clone(volume), volume.session(&CancellationToken::new()), AdmitAll)
 }
 
-/// Returns the PGs flushed since the last call, with their write cache ids.
+/// Returns the PGs that the fake servers flushed since the last call, with the ids of their write caches.
 fn flushed(cluster: &FakeCluster) -> Vec<(u32, u64)> {
     let mut flushes = std::mem::take(&mut cluster.shared().flushes);
     flushes.sort_unstable();

@@ -103,7 +103,7 @@ fn timeouts() -> IoTimeouts {
 }
 
 impl Client {
-    /// Updates the volume's PG count, as a new map would.
+    /// Updates the PG count of the test volume's pool, as a new cluster map would after a PG split.
     fn set_pg_count(&self, pg_count: u32) {
         let spec = self.volume.volume().spec();
         let layout = Layout { pg_count, ..spec.layout };

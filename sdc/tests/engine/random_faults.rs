@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The violations that a torture run found.
+/// The consistency violations found by one test run of concurrent IO under random faults.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Findings {
     executed_twice: usize,

@@ -187,7 +187,7 @@ async fn abort_is_answered_with_ack_even_with_data() {
         assert_eq!(client.option(OPT_ABORT, data).await, [(1, vec![])]);
         assert!(is_closed(&mut client.stream).await);
     }
-    // A client may also close without waiting for the ACK.
+    // An NBD client may also close without waiting for the ACK of its ABORT option.
     let mut client = Client::greet(server.stream().await, 3).await;
     client.send_option(OPT_ABORT, &[]).await;
     drop(client);

@@ -18,12 +18,12 @@ fn sources(dir: &Path, all: &mut String) {
     }
 }
 
-/// Returns the backquoted text in table rows.
+/// Returns the backquoted text in the table rows of a Markdown document.
 fn quoted(document: &str) -> impl Iterator<Item = &str> {
     document.lines().filter(|line| line.starts_with('|')).flat_map(|line| line.split('`').skip(1).step_by(2))
 }
 
-/// Only test names are lower-case identifiers with three or more underscores.
+/// In docs/nbd.md, only test names are lower-case identifiers with three or more underscores.
 fn is_test(name: &str) -> bool {
     let is_name = name.chars().all(|letter| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '_');
     is_name && name.matches('_').count() >= 3

@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::{client::*, testing::fake_device::Server};
 
-/// Returns the client's bytes of a valid random session.
+/// Returns the bytes that a client sends in a valid random NBD session, as input for fuzzing.
 fn conversation(random: &mut ChaCha8Rng) -> Vec<u8> {
     let mut bytes = b"\0\0\0\x03".to_vec();
     let mut option = |kind: u32, data: &[u8]| {
@@ -70,7 +70,7 @@ async fn no_bytes_a_client_can_send_disturb_another_one() {
         // Read and write concurrently, so that a server blocked on sending cannot deadlock this writer.
         let (mut from, mut to) = stream.split();
         let writing = async {
-            // The server may have closed the connection already.
+            // The NBD server may have closed the fuzzed connection already.
             let _ = to.write_all(&bytes).await;
             let _ = to.shutdown().await;
         };

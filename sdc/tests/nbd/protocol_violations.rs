@@ -10,7 +10,7 @@ use crate::{
     testing::fake_device::{Server, is_closed},
 };
 
-/// A well-behaved client that the offenders must not disturb.
+/// A well-behaved NBD client that other clients' protocol violations must not disturb.
 struct Bystander(Client<TcpStream>);
 
 impl Bystander {
@@ -35,7 +35,7 @@ async fn wrong_magic_ends_that_connection_alone() {
         assert!(is_closed(&mut client.stream).await, "{bytes:?}");
         witness.check().await;
     }
-    // In the transmission phase, the magic of the other header form is wrong too.
+    // After the NBD handshake, the request magic of the header form that was not negotiated is wrong too.
     for (form, magic) in [
         (Form::Simple, 0x21e4_1c71_u32),
         (Form::Structured, 0x21e4_1c71),
@@ -74,14 +74,14 @@ async fn absurd_lengths_are_refused_and_nothing_is_kept_for_them() {
         assert_eq!(client.option(kind, &data).await.last().unwrap().0, 0x8000_0003, "ERR_INVALID for {kind}");
     }
     client.go("demo").await.unwrap();
-    // An option too long even to skip.
+    // An NBD handshake option whose claimed length is too large even to skip.
     for kind in [OPT_GO, OPT_LIST, 99] {
         let mut client = Client::greet(server.stream().await, 3).await;
         client.stream.write_all(&[b"IHAVEOPT", &kind.to_be_bytes()[..], &[0xff; 4]].concat()).await.unwrap();
         assert_eq!(client.option_reply(kind).await, 0x8000_0009, "ERR_TOO_BIG for {kind}");
         assert!(is_closed(&mut client.stream).await);
     }
-    // An oversized payload closes the connection before any of it is read.
+    // An oversized NBD request payload closes the connection before any of it is read.
     for (form, length) in
         [(Form::Simple, u64::from(u32::MAX)), (Form::Structured, (32 << 20) + 1), (Form::Extended, u64::MAX)]
     {
@@ -92,7 +92,7 @@ async fn absurd_lengths_are_refused_and_nothing_is_kept_for_them() {
         assert!(is_closed(&mut client.stream).await, "{form:?} {length}");
         witness.check().await;
     }
-    // A huge length without a payload gets an error reply, and the connection stays open.
+    // An NBD request with a huge length but no payload gets an error reply, and the connection stays open.
     let mut client = server.open(Form::Extended).await;
     for kind in [READ, TRIM, WRITE_ZEROES, CACHE, BLOCK_STATUS] {
         assert_ne!(client.ask(kind, 0, 512, u64::MAX).await.error, 0, "{kind}");

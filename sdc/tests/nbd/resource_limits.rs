@@ -28,7 +28,7 @@ async fn ten_thousand_silent_connections_starve_nobody() {
     }
     let held: usize = server.nbd.connections();
     assert!(held <= 64 + 25, "{held} connections");
-    // The oldest connections were evicted; the newest are still in their handshake.
+    // The NBD server evicted the oldest idle connections; the newest are still in their handshake.
     let mut oldest = silent.remove(0);
     let mut greeting = [0; 18];
     drop(oldest.read_exact(&mut greeting).await);
@@ -60,14 +60,14 @@ async fn pipelined_lists_that_nobody_reads_hold_no_memory_and_end_at_the_deadlin
     let server = Server::start(limits, 20_000).await;
     let mut stream = server.stream().await;
     stream.write_all(b"\0\0\0\x03").await.unwrap();
-    // 4,000 lists of 1 MiB each would be 4 GiB; TCP backpressure must stop the server first.
+    // 4,000 unread NBD export lists of 1 MiB each would be 4 GiB; TCP backpressure must stop the server first.
     let lists = b"IHAVEOPT\0\0\0\x03\0\0\0\0".repeat(4_000);
     let before = resident_bytes();
     let _ = tokio::time::timeout(Duration::from_secs(3), stream.write_all(&lists)).await;
     let mut client = server.open(Form::Simple).await;
     assert_eq!(client.read(0, 512).await, vec![0; 512]);
     assert!(stream.take_error().unwrap().is_none(), "the other client was served only after the flood had ended");
-    // The server closes with requests unread, which resets the connection.
+    // The NBD server closes with requests unread, which resets the connection.
     let started = tokio::time::Instant::now();
     while stream.take_error().unwrap().is_none() {
         let grown = resident_bytes().saturating_sub(before);
@@ -90,7 +90,7 @@ async fn a_trim_is_read_though_the_writes_before_it_wait_for_the_space_that_it_m
     let mut client = server.open(Form::Structured).await;
     server.hold();
     server.exports.device.waiting.store(64 << 20, std::sync::atomic::Ordering::Relaxed);
-    // Fill the connection's limit of bytes in flight.
+    // Fill the NBD connection's limit of bytes in flight.
     for nth in 0..2 {
         client.send(WRITE, 0, nth * (32 << 20), 32 << 20, &vec![1; 32 << 20]).await;
     }
@@ -121,7 +121,7 @@ async fn clients_that_never_read_are_bounded_and_hold_up_nobody() {
         }
         non_readers.push(client);
     }
-    // Small requests do not use the shared memory pool.
+    // Small NBD requests do not use the server's shared pool of buffer memory.
     let mut small = server.open(Form::Structured).await;
     for nth in 0..200 {
         assert_eq!(small.read(nth * 4096, 4096).await, [5; 4096]);

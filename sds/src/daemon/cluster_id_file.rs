@@ -69,7 +69,7 @@ impl Identity {
         self.generation
     }
 
-    /// Persists the cluster id.
+    /// Persists the cluster id in the identity file of the server's data directory.
     pub(super) fn save_cluster(&mut self, cluster: ClusterId) -> Result<(), SdsError> {
         self.replace(cluster, self.generation)
     }

@@ -18,7 +18,7 @@ pub struct ConfigFile {
     pub name: String,
     /// The addresses of the MDMs, as host:port.
     pub mdm: Vec<Endpoint>,
-    /// The directory for `sds_local.db` and the identity file.
+    /// The server's directory for its metadata database (`sds_local.db`) and its identity file.
     pub data_dir: PathBuf,
     /// The advertised address of the data plane, which carries client IO and replication.
     #[serde(default = "default_data")]
@@ -42,7 +42,7 @@ pub struct ConfigFile {
     /// release 0.2 rejects the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub busy_poll_us: Option<u64>,
-    /// The server's devices.
+    /// The storage devices listed in the server's configuration file.
     #[serde(default)]
     pub device: Vec<DeviceFile>,
 }
@@ -53,7 +53,7 @@ pub struct ConfigFile {
 pub struct DeviceFile {
     /// The device's path: a raw block device, or a file that is created and formatted if it does not exist.
     pub path: PathBuf,
-    /// Size of a newly created file; ignored if the file exists.
+    /// Size of the device's backing file if it must be created; ignored if the file exists.
     #[serde(default = "default_size_bytes")]
     pub size_bytes: u64,
     /// The journal size at format time. Defaults to 1/64 of the device, at least 64 MiB and at most 1 GiB.
@@ -63,7 +63,7 @@ pub struct DeviceFile {
     /// device first registers.
     #[serde(default)]
     pub pool: String,
-    /// Allocate all of a new file's space up front, so that it cannot run out later.
+    /// Allocate all space of a new device file up front, so that it cannot run out later.
     #[serde(default)]
     pub preallocate: bool,
     /// Allocate a file's space only as blocks are written. By default a chunk's whole MiB is allocated before its first
@@ -113,33 +113,33 @@ pub struct SdsConfig {
     pub(crate) devices: Vec<DeviceFile>,
 }
 
-/// An invalid configuration.
+/// Why a storage server's configuration file is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// No MDM is listed.
+    /// The server's configuration file lists no MDM address.
     #[error("`mdm` is empty; give at least one HOST:PORT")]
     NoMdm,
-    /// The server's name is invalid.
+    /// The server name in the configuration file is invalid.
     #[error("`name` is {}; use 1 to 63 letters, digits, `-`, `_` or `.`, the first a letter or digit", quoted(.0))]
     Name(String),
-    /// There are no devices, or too many.
+    /// The server's configuration file lists no devices, or too many.
     #[error("there are {0} `[[device]]` entries; give 1 to {MAX_DEVICES}")]
     Devices(usize),
-    /// A device is below the minimum size.
+    /// A device in the server's configuration file is below the minimum size.
     #[error(
         "device {path} is too small: `size_bytes` is {size}; give at least {MIN_SIZE_BYTES} ({})",
         format_size(MIN_SIZE_BYTES)
     )]
     TooSmall {
-        /// The device's path.
+        /// The path of the configured device that is too small.
         path: PathBuf,
-        /// The configured size in bytes.
+        /// The configured size in bytes of the device that is too small.
         size: u64,
     },
-    /// `busy_poll_us` is too large.
+    /// The busy-polling time (`busy_poll_us`) in the server's configuration file is too large.
     #[error("`busy_poll_us` is {0}; give at most {MAX_BUSY_POLL_US}")]
     BusyPoll(u64),
-    /// The same device path is listed twice.
+    /// The server's configuration file lists the same device path twice.
     #[error("device {0} is listed twice; remove one")]
     DuplicateDevice(PathBuf),
 }

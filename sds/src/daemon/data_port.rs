@@ -25,12 +25,12 @@ use crate::worker::{Accepted, Command};
 /// Maximum number of connections that have not sent a `Hello` yet; one more evicts an older one. 2,048 SDCs and 512
 /// SDSs may reconnect at the same moment.
 const MAX_PENDING_HANDSHAKES: usize = 4096;
-/// Timeout for receiving the `Hello`, which is one small frame.
+/// Timeout for receiving the `Hello`, the small first frame of a new data-plane connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed accept, which usually means a lack of file descriptors or memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Accepts connections until the task is aborted.
+/// Accepts connections on the server's data port until the task is aborted.
 pub(super) async fn run(server: Arc<Server>, listener: TcpListener) {
     let slots = ConnectionSlots::new(MAX_PENDING_HANDSHAKES);
     loop {

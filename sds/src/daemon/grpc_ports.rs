@@ -71,7 +71,7 @@ impl GrpcPort {
         Ok(Self { stop: Some(stop), thread: Some(thread) })
     }
 
-    /// Closes the port, and returns when it is closed.
+    /// Stops the gRPC server on the control or management port, and waits until the port is closed.
     pub(super) async fn close(mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {

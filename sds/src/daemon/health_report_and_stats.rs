@@ -19,14 +19,14 @@ use tracing::debug;
 use super::Server;
 use crate::{io_authorization::MAX_TIMESTAMP_AGE, worker::DeviceHandle};
 
-/// Interval between health reports.
+/// Interval between the server's health reports to the MDM.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Interval between samples of the IO counters.
+/// Interval between samples of the devices' IO counters, from which IO rates are computed.
 const RATES_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for sending one health report to the MDM.
 const REPORT_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
 
-/// Sends health reports until the task is aborted.
+/// Sends the server's health reports to the MDM until the task is aborted.
 pub(super) async fn report(server: Arc<Server>) {
     loop {
         let request = HealthReport {

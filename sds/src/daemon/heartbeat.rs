@@ -42,7 +42,7 @@ use crate::{
     worker::{Command, ScrubOrder},
 };
 
-/// Heartbeat interval.
+/// Interval between the server's heartbeats to the MDM leader.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// If the MDM has not answered a heartbeat for this long, an extra heartbeat reports the missing reply. Must be below
 /// 200 ms, after which TCP sends no new data on a link without acknowledgements.
@@ -88,7 +88,7 @@ impl SharedLogTime {
     }
 }
 
-/// Sends heartbeats until the process exits or announces its shutdown.
+/// Sends heartbeats to the MDM leader until the server exits or announces its shutdown.
 pub(super) async fn run(server: Arc<Server>) {
     let leaving = server.stopping.clone();
     leaving.run_until_cancelled_owned(stream_with_retry(server)).await;
@@ -330,12 +330,12 @@ pub(super) async fn fetch_keys(server: &Arc<Server>) -> bool {
 }
 
 impl Server {
-    /// Returns the map revision that every data thread has confirmed.
+    /// Returns the cluster map revision that the data threads of all this server's devices have confirmed.
     pub(super) fn confirmed_revision(&self) -> pflex_proto::ids::Revision {
         self.inventory.confirmed_revision()
     }
 
-    /// How many devices are out of service.
+    /// Returns how many of this server's devices are out of service.
     fn down_devices(&self) -> usize {
         let now = MonotonicTime::now();
         self.devices().iter().filter(|device| device.counters.failure_reason(now).is_some()).count()

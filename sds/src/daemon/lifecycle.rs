@@ -51,7 +51,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// PGs over.
 const CONFIRM_POLL: Duration = Duration::from_millis(10);
 
-/// Serves until `shutdown`, or until all devices must be reopened.
+/// Runs the storage server until `shutdown`, or until all its devices must be reopened.
 pub(super) async fn serve(
     config: SdsConfig,
     tls: &TlsContext,
@@ -177,7 +177,7 @@ impl Ports {
 struct LocalState {
     identity: Identity,
     client: MdmClient,
-    /// The devices, all refused, if the data directory is missing.
+    /// If the server's data directory is missing: the configured devices, all of them refused.
     without_dir: Option<devices::Devices>,
 }
 
@@ -287,7 +287,7 @@ async fn hand_over_pgs(server: &Server) {
 
 /// Why the server stops serving, other than a requested shutdown or a cluster restore (`Server::restored`).
 struct StopReasons {
-    /// The devices must be reopened.
+    /// Set if the server stops serving in order to reopen its devices.
     reopen_reason: Option<ExitReason>,
     /// Another process has registered as this server.
     superseded: Option<String>,

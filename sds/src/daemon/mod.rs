@@ -43,10 +43,10 @@ use crate::{
 /// An error that stops the SDS.
 #[derive(Debug, thiserror::Error)]
 pub enum SdsError {
-    /// A port cannot be bound.
+    /// The server cannot bind one of its listening ports.
     #[error(transparent)]
     Listen(#[from] net::ListenError),
-    /// A file in the data directory cannot be read or written.
+    /// A file in the server's data directory cannot be read or written.
     #[error(transparent)]
     File(#[from] DurableError),
     /// The data directory's `identity.json`, which names its cluster, is damaged or has an unknown version.
@@ -55,24 +55,24 @@ pub enum SdsError {
          file"
     )]
     Identity {
-        /// The file's path.
+        /// The path of the server's unusable identity file.
         path: PathBuf,
-        /// What is wrong with the file.
+        /// What is wrong with the identity file in the server's data directory.
         why: String,
     },
-    /// `sds_local.db` cannot be opened.
+    /// The server's metadata database, `sds_local.db`, cannot be opened.
     #[error("cannot open {path}")]
     Meta {
-        /// The database's path.
+        /// The path of the server's metadata database that cannot be opened.
         path: PathBuf,
-        /// The underlying error.
+        /// Why the server's metadata database cannot be opened.
         #[source]
         source: MetaError,
     },
     /// A device cannot be opened. It was left untouched.
     #[error("device {path} is refused: {source}")]
     Device {
-        /// The device's path.
+        /// The path of the device that the server cannot open.
         path: PathBuf,
         /// Why the device cannot be opened.
         source: OpenError,
@@ -83,19 +83,19 @@ pub enum SdsError {
              directory or list of MDMs"
     )]
     OtherCluster {
-        /// The data directory.
+        /// The server's data directory, which belongs to a different cluster than the MDMs.
         dir: PathBuf,
         /// The id of the cluster that the data directory belongs to.
         ours: ClusterId,
-        /// The configured MDMs.
+        /// The addresses of the configured MDMs, which belong to a different cluster than this server.
         members: String,
-        /// The MDMs' cluster id, or their error message.
+        /// The id of the foreign cluster that the configured MDMs belong to, or their error message.
         theirs: String,
     },
     /// The MDM refuses this server permanently.
     #[error("the MDM refuses server {name}: {why}")]
     Refused {
-        /// The server's name.
+        /// The name of the server that the MDM permanently refuses to register.
         name: String,
         /// The MDM's reason for refusing the server.
         why: String,
@@ -103,7 +103,7 @@ pub enum SdsError {
     /// Another process has registered as this SDS, so this one must stop (S2).
     #[error("another process has registered as server {name}: {why}; this process exits")]
     Superseded {
-        /// The server's name.
+        /// The name of this server, under which another process has now registered.
         name: String,
         /// The MDM's explanation of why this process is superseded.
         why: String,
@@ -114,7 +114,7 @@ pub enum SdsError {
              the server"
     )]
     DeviceHung {
-        /// The server's name.
+        /// The name of the server that exits because a hung device cannot be closed.
         name: String,
     },
     /// The thread of a device or of a port cannot be started.
@@ -122,7 +122,7 @@ pub enum SdsError {
     Threads(#[source] io::Error),
 }
 
-/// The state that the tasks of this process share.
+/// The state that the tasks of a storage server process share.
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) name: String,
@@ -146,7 +146,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Returns the open devices.
+    /// Returns the server's open devices.
     pub(crate) fn devices(&self) -> Arc<[DeviceHandle]> {
         self.inventory.open()
     }
@@ -157,11 +157,10 @@ impl Server {
     }
 }
 
-/// Why serving ended, other than by an error.
+/// Why the storage server stopped serving, other than by an error.
 enum ExitReason {
-    /// Shutdown was requested.
     Stopped,
-    /// The cluster was restored from a backup.
+    /// The cluster was restored from a backup, so the server must discard its in-memory state and start over.
     Restored,
     /// Some PGs cannot be served until their device is reopened.
     PgsStuck(String),
@@ -169,9 +168,9 @@ enum ExitReason {
     DevicesAvailable(String),
 }
 
-/// The state that survives reopening the devices.
+/// The server's state that survives closing and reopening all its devices.
 struct ReopenState {
-    /// The configured device entries, including those added by a reload.
+    /// The devices in the server's configuration, including those added by a reload.
     entries: Vec<DeviceFile>,
     /// Devices to reinitialise as empty if they lack acknowledged data.
     to_reinitialize: BTreeSet<DeviceUuid>,

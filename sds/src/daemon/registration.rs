@@ -32,15 +32,15 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// registration step.
 const OFFER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The result of registering the devices.
+/// The result of registering a server's devices with the MDM.
 pub(super) struct RegisteredDevices {
     /// The ids that the MDM assigned to the devices, in the order in which the devices were passed.
     pub(super) ids: Vec<DeviceId>,
-    /// The revision of the first cluster map that has this registration.
+    /// The revision of the first cluster map that has the registration of this server's devices.
     pub(super) registered: Revision,
     /// The cluster generation (raised by each restore from backup) that this server has now joined.
     pub(super) generation: ClusterGeneration,
-    /// The devices as registered, with their ids.
+    /// The server's devices as registered with the MDM, with their assigned ids.
     pub(super) rows: Vec<RegisteredDevice>,
 }
 

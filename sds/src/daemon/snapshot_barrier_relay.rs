@@ -24,7 +24,7 @@ const MAX_REPORTS: usize = 4096;
 /// While more messages than this are queued for the MDM leader, status reports are held back and only replies to
 /// snapshot barrier orders are sent.
 const MAX_BACKLOG: usize = 32;
-/// Interval between checks for new devices, or for space in the report queue.
+/// Interval at which the snapshot barrier relay checks for new devices, or for space in its report queue.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before reconnecting to the same MDM leader, which may run a release without snapshots.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
@@ -109,7 +109,7 @@ fn forward_order(server: &Server, order: Option<Order>, leader: &mpsc::Sender<La
                 device.try_send(Command::FindData(query, leader.clone()));
             }
         }
-        // Ignore an unknown kind of order, which comes from an MDM of a newer release.
+        // Ignore an unknown kind of snapshot barrier order, which comes from an MDM of a newer release.
         None => {}
     }
 }

@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::ALIGNMENT;
 
-/// A growable-to-capacity, zero-padded, aligned buffer.
+/// A zero-padded byte buffer of fixed capacity, aligned to 4 KiB for direct IO.
 pub struct AlignedBuffer {
     /// Never reallocated after `with_capacity`, so that `start` stays aligned. Memory is not cleared before it is
     /// filled.
@@ -40,27 +40,27 @@ impl AlignedBuffer {
         self.storage.extend_from_slice(bytes);
     }
 
-    /// Appends zeros up to the next whole block.
+    /// Pads the direct IO buffer with zeros up to the next 4 KiB boundary.
     pub fn pad(&mut self) {
         self.storage.resize(self.start + self.len().next_multiple_of(ALIGNMENT), 0);
     }
 
-    /// Returns the length in bytes.
+    /// Returns the length in bytes of the direct IO buffer's contents.
     pub const fn len(&self) -> usize {
         self.storage.len() - self.start
     }
 
-    /// Returns whether the buffer is empty.
+    /// Returns whether the direct IO buffer is empty.
     pub const fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Returns the contents.
+    /// Returns the direct IO buffer's contents.
     pub fn as_slice(&self) -> &[u8] {
         &self.storage[self.start..]
     }
 
-    /// Returns the contents mutably, for fields that are filled in last, such as checksums.
+    /// Returns the direct IO buffer's contents mutably, for fields that are filled in last, such as checksums.
     pub fn as_mut_slice(&mut self) -> &mut [u8] {
         &mut self.storage[self.start..]
     }

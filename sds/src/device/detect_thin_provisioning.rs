@@ -21,7 +21,7 @@ use rustix::{
     io::Errno,
 };
 
-/// Magic numbers of `statfs(2)`.
+/// The magic numbers by which `statfs(2)` identifies file system types.
 const BTRFS: u64 = 0x9123_683e;
 const XFS: u64 = 0x5846_5342;
 const ZFS: u64 = 0x2fc1_2fc1;
@@ -30,7 +30,7 @@ const BCACHEFS: u64 = 0xca45_1a4e;
 /// Why overwriting a device's allocated space may fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SpaceRisk {
-    /// The named file system is copy-on-write.
+    /// The device is on the named copy-on-write file system, where an overwrite needs new space.
     CopyOnWrite(&'static str),
     /// The disk is a thin volume of the named kind, which depends on free space in its pool.
     Thin(&'static str),
@@ -85,7 +85,7 @@ pub fn device_risk(path: &Path) -> io::Result<Option<SpaceRisk>> {
     }
     let number = metadata.rdev();
     let system = Path::new("/sys/dev/block").join(format!("{}:{}", major(number), minor(number)));
-    // Without /sys nothing can be detected, so assume no risk.
+    // Without /sys thin provisioning cannot be detected, so assume that the disk's space is guaranteed.
     let Ok(system) = system.canonicalize() else { return Ok(None) };
     let name = system.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let slaves = std::fs::read_dir(system.join("slaves")).into_iter().flatten().flatten();
@@ -181,7 +181,7 @@ mod tests {
             self.0.path().join("fs").join(name)
         }
 
-        /// Fills the file system.
+        /// Uses up all free space of the test's scratch file system.
         fn fill(&self) {
             let file = File::create(self.path("filler")).unwrap();
             let mut at = 0;
@@ -200,7 +200,7 @@ mod tests {
         }
     }
 
-    /// Creates a device with 64 MiB of data.
+    /// Creates a file-backed test device with 64 MiB of data.
     fn device(path: &Path) -> FileConfig {
         let config = FileConfig::default_layout(path);
         drop(FileDevice::create(&config, MIB, 100 * MIB, false).unwrap());

@@ -38,7 +38,7 @@ pub(super) struct DirectIo {
     file: Option<File>,
     /// A descriptor without readahead, for probing the page cache.
     probe: File,
-    /// Direct writes take a region's lock shared; buffered writes take it exclusively.
+    /// Locks for regions of the data file: direct writes take them shared, buffered writes exclusively.
     locks: [RwLock<()>; LOCKS],
 }
 
@@ -110,7 +110,7 @@ impl DirectIo {
         self.file.as_ref().filter(|_| is_whole && length >= MIN_DIRECT_BYTES)
     }
 
-    /// Returns a range's locks, deduplicated and in ascending order to prevent deadlock.
+    /// Returns the region locks for a range of the data file, deduplicated and ascending to prevent deadlock.
     fn locks_of(&self, offset: u64, length: u64) -> impl Iterator<Item = &RwLock<()>> {
         let regions = offset / REGION_BYTES..(offset + length).div_ceil(REGION_BYTES);
         let indices: BTreeSet<_> = regions.map(|region| region as usize % LOCKS).collect();

@@ -35,7 +35,7 @@ use super::{
     uring_reads::UringDevice,
 };
 
-/// Threads that read: enough to keep a solid-state disk's queue busy.
+/// Threads in a device's read pool: enough to keep a solid-state disk's queue busy.
 const READ_THREADS: usize = 4;
 /// Threads that write data: large writes and the checkpoint. Both wait for the disk.
 const WRITE_THREADS: usize = 4;
@@ -47,11 +47,11 @@ const MAX_PIECES: usize = 512;
 /// The paths and options of a file-backed device.
 #[derive(Clone, Debug)]
 pub struct FileConfig {
-    /// The file or block device.
+    /// The path of the regular file or raw block device that backs the storage device.
     pub path: PathBuf,
     /// A separate file for the front of the address space (superblock copy, journal); `None` keeps it in `path`.
     pub journal_path: Option<PathBuf>,
-    /// Allocate file system space on write instead of in advance.
+    /// Keep the device file sparse: allocate file system space on write instead of in advance.
     pub sparse: bool,
 }
 

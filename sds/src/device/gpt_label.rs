@@ -22,7 +22,7 @@ const PARTITION_NAME: &str = "pflex";
 const PARTITION_START: u64 = 512 << 10;
 const NESTED_BYTES: u64 = 256 << 10;
 
-/// The MBR's partition table; the superblock ends before it.
+/// The offset of the protective MBR's partition table on a raw disk; the superblock ends before it.
 const MBR_TABLE_AT: usize = 446;
 const MBR_BYTES: usize = 512;
 const HEADER_BYTES: usize = 92;
@@ -142,7 +142,7 @@ impl Gpt {
         let (first_usable, last_usable) = (2 + self.table_sectors(), self.backup_sector() - 1);
         let table_crc = crc32(&table[..(ENTRIES * ENTRY_BYTES) as usize]);
         let mut header = b"EFI PART".to_vec();
-        // The zeros are the header's checksum and a reserved field.
+        // The zeros are the GPT header's checksum and a reserved field.
         header.extend([REVISION, HEADER_BYTES as u32, 0, 0].into_iter().flat_map(u32::to_le_bytes));
         header.extend([own_sector, other_sector, first_usable, last_usable].into_iter().flat_map(u64::to_le_bytes));
         header.extend(self.id.to_bytes_le());

@@ -19,16 +19,16 @@ use super::{Completion, Device, DiskLayout, Op, OpKind};
 /// A device's latency statistics. Latencies run from submission to completion.
 #[derive(Debug, Default)]
 pub struct LatencyMeter {
-    /// Latency of [`Op::Read`].
+    /// Latency of the device's reads ([`Op::Read`]).
     pub reads: Histogram,
-    /// Latency of [`Op::Write`].
+    /// Latency of the device's writes that need a later sync ([`Op::Write`]).
     pub writes: Histogram,
     /// Latency of journal writes ([`Op::WriteDurable`]).
     pub durable_writes: Histogram,
-    /// Latency of [`Op::Sync`].
+    /// Latency of the device's syncs ([`Op::Sync`]).
     pub syncs: Histogram,
     completed: AtomicU64,
-    /// The total latency of all completed foreground operations, in microseconds.
+    /// The total latency of the device's completed foreground IO operations, in microseconds.
     spent_us: AtomicU64,
     next: AtomicU64,
     in_flight: Mutex<BTreeMap<u64, MonotonicTime>>,
@@ -66,7 +66,7 @@ impl LatencyMeter {
         (self.completed.load(Relaxed), self.spent_us.load(Relaxed))
     }
 
-    /// Returns the age of the oldest foreground operation in flight.
+    /// Returns the age of the device's oldest foreground IO in flight, which reveals a hung disk.
     pub fn oldest_in_flight(&self, now: MonotonicTime) -> Option<Duration> {
         let in_flight = self.in_flight.lock().unwrap_or_else(PoisonError::into_inner);
         in_flight.first_key_value().map(|(_, begun)| now.since(*begun))
@@ -80,7 +80,7 @@ pub struct TimedDevice {
 }
 
 impl TimedDevice {
-    /// Wraps `inner`, and returns the wrapper and its meter.
+    /// Wraps the block device `inner` to measure IO latency, and returns the wrapper and its meter.
     pub fn new(inner: Arc<dyn Device>) -> (Arc<Self>, Arc<LatencyMeter>) {
         let meter = Arc::<LatencyMeter>::default();
         (Arc::new(Self { inner, meter: Arc::clone(&meter) }), meter)

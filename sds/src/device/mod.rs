@@ -50,31 +50,31 @@ pub const SMALL_READ_BYTES: usize = 128 << 10;
 /// One IO operation on a block device. Offsets are bytes from the start of the device.
 #[derive(Debug)]
 pub enum Op {
-    /// Read `length` bytes.
+    /// Read `length` bytes from the block device.
     Read {
-        /// The start offset.
+        /// The device offset at which the read starts.
         offset: u64,
-        /// The length in bytes.
+        /// The number of bytes to read from the device.
         length: usize,
     },
     /// Write the buffers contiguously. Durable only after a later [`Op::Sync`].
     Write {
         /// The device offset of the first buffer.
         offset: u64,
-        /// The buffers to write, in order.
+        /// The buffers to write contiguously to the device, in order.
         data: Vec<Bytes>,
     },
     /// Many small [`Op::Write`]s as one operation, in any order. Completes when the disk has written them, so that the
     /// caller can pace itself. They still need an [`Op::Sync`].
     WriteMany {
-        /// The offset and pieces of each write; at least one.
+        /// The device offset and buffers of each write in the batch; at least one write.
         writes: Vec<(u64, Vec<Bytes>)>,
     },
     /// A write that is durable on completion, for the journal. These run one at a time in submission order.
     WriteDurable {
-        /// The device offset; a multiple of [`ALIGNMENT`].
+        /// The device offset of the durable write; a multiple of [`ALIGNMENT`].
         offset: u64,
-        /// The bytes to write; their length is a multiple of [`ALIGNMENT`].
+        /// The bytes to write durably to the device; their length is a multiple of [`ALIGNMENT`].
         data: AlignedBuffer,
     },
     /// Make every [`Op::Write`] durable whose completion was called before this was submitted.
@@ -82,34 +82,34 @@ pub enum Op {
     /// Allocate this range in the underlying file system, so that writes to it cannot fail for lack of space. Existing
     /// data is kept.
     Allocate {
-        /// The start offset.
+        /// The start of the device range to preallocate.
         offset: u64,
-        /// The length in bytes.
+        /// The length in bytes of the device range to preallocate.
         length: u64,
     },
-    /// The bytes are not needed any more; what a read returns afterwards is unspecified.
+    /// Discard (TRIM) a range of the device; what a read of it returns afterwards is unspecified.
     Discard {
-        /// The start offset.
+        /// The start of the device range to discard.
         offset: u64,
-        /// The length in bytes.
+        /// The length in bytes of the device range to discard.
         length: u64,
     },
 }
 
-/// The kind of an [`Op`], without its arguments.
+/// The kind of a block device operation ([`Op`]), without its arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum OpKind {
-    /// [`Op::Read`].
+    /// A device read: [`Op::Read`].
     Read,
-    /// [`Op::Write`] and [`Op::WriteMany`].
+    /// A device write that needs a later sync: [`Op::Write`] or [`Op::WriteMany`].
     Write,
-    /// [`Op::WriteDurable`].
+    /// A device write that is durable on completion: [`Op::WriteDurable`].
     WriteDurable,
-    /// [`Op::Sync`].
+    /// A device sync, which makes completed writes durable: [`Op::Sync`].
     Sync,
-    /// [`Op::Allocate`].
+    /// A preallocation of the device's backing space: [`Op::Allocate`].
     Allocate,
-    /// [`Op::Discard`].
+    /// A discard (TRIM) of a device range: [`Op::Discard`].
     Discard,
 }
 
@@ -121,7 +121,7 @@ impl OpKind {
 }
 
 impl Op {
-    /// Returns the kind, for errors, statistics and fault injection.
+    /// Returns the kind of this device operation, for errors, statistics and fault injection.
     pub const fn kind(&self) -> OpKind {
         match self {
             Self::Read { .. } => OpKind::Read,
@@ -164,55 +164,54 @@ impl Op {
     }
 }
 
-/// Returns the total length of all pieces.
 fn total_len(data: &[Bytes]) -> u64 {
     data.iter().map(|piece| piece.len() as u64).sum()
 }
 
-/// The result of a successful operation.
+/// The result of a successful block device operation.
 #[derive(Debug)]
 pub enum Done {
-    /// The bytes that were read.
+    /// The bytes that were read from the device.
     Read(BytesMut),
-    /// An operation other than a read succeeded.
+    /// A device operation other than a read succeeded.
     Ok,
 }
 
 /// A device operation failed, possibly after taking partial effect.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum DeviceError {
-    /// The operating system returned an error.
+    /// The operating system returned an error for the device operation.
     #[error("{kind:?} of {length} bytes at offset {offset} failed: {message}")]
     Io {
-        /// The kind of operation.
+        /// The kind of device operation that failed.
         kind: OpKind,
-        /// The start offset.
+        /// The device offset of the failed operation.
         offset: u64,
-        /// The length in bytes.
+        /// The length in bytes of the failed device operation.
         length: u64,
-        /// The class of the error.
+        /// The class of the operating system's error for the failed device operation.
         error: io::ErrorKind,
-        /// The error message.
+        /// The operating system's error message for the failed device operation.
         message: String,
     },
-    /// The range extends beyond the device.
+    /// The operation's byte range extends beyond the end of the device.
     #[error("{kind:?} of {length} bytes at offset {offset} is beyond the end of the device ({capacity} bytes)")]
     OutOfRange {
-        /// The kind of operation.
+        /// The kind of operation that reached beyond the end of the device.
         kind: OpKind,
-        /// The start offset.
+        /// The start of the range that extends beyond the end of the device.
         offset: u64,
-        /// The length in bytes.
+        /// The length in bytes of the range that extends beyond the end of the device.
         length: u64,
-        /// The device's size.
+        /// The device's size in bytes, which the operation's range exceeds.
         capacity: u64,
     },
     /// A durable write that is not made of whole 4 KiB blocks.
     #[error("a durable write of {length} bytes at offset {offset} is not aligned to {ALIGNMENT} bytes")]
     Unaligned {
-        /// The start offset.
+        /// The device offset of the durable write that is not aligned to 4 KiB.
         offset: u64,
-        /// The length in bytes.
+        /// The length in bytes of the durable write that is not aligned to 4 KiB.
         length: u64,
     },
     /// The device was closed before the operation ran.
@@ -221,22 +220,22 @@ pub enum DeviceError {
 }
 
 impl DeviceError {
-    /// Wraps an operating system error.
+    /// Wraps the operating system's error for a failed device operation.
     pub(crate) fn io(kind: OpKind, offset: u64, length: u64, error: &io::Error) -> Self {
         Self::Io { kind, offset, length, error: error.kind(), message: error.to_string() }
     }
 }
 
-/// How an operation ended.
+/// How a block device operation ended.
 pub type Outcome = Result<Done, DeviceError>;
 
 /// The callback of a device operation. Called once, on any thread, possibly before `submit` returns. It should only
 /// forward the outcome.
 pub type Completion = Box<dyn FnOnce(Outcome) + Send>;
 
-/// A block device.
+/// An asynchronous block device: the caller submits operations and gets a callback for each.
 pub trait Device: Send + Sync + 'static {
-    /// Returns the size in bytes.
+    /// Returns the block device's size in bytes.
     fn capacity(&self) -> u64;
 
     /// Returns where the data file starts, if the journal has its own file. No operation may straddle this offset.

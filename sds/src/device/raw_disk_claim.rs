@@ -28,13 +28,13 @@ const BLKDISCARD: Opcode = opcode::none(0x12, 119);
 /// The properties of a raw disk that its [label](super::Label) depends on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskLayout {
-    /// The logical sector size.
+    /// The raw disk's logical sector size.
     pub sector_bytes: u64,
-    /// Whether it is a device-mapper volume, such as a multipath disk.
+    /// Whether the raw disk is a device-mapper volume, such as a multipath disk.
     pub is_mapped: bool,
 }
 
-/// A block device that this process has claimed until the value is dropped.
+/// A block device that this process holds exclusively (`O_EXCL`) until the value is dropped.
 #[derive(Debug)]
 pub(super) struct ClaimedDisk {
     /// The descriptor that holds the disk exclusively. Never given to an `io_uring`, where a read would keep the claim
@@ -81,7 +81,7 @@ pub fn is_block_device(path: &Path) -> bool {
     std::fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_block_device())
 }
 
-/// Returns whether the path is a block device that could be claimed at this moment.
+/// Returns whether the path is a block device that could be opened exclusively at this moment.
 pub fn is_unclaimed(path: &Path) -> bool {
     is_block_device(path) && ClaimedDisk::try_claim(path).is_ok()
 }

@@ -29,7 +29,7 @@ struct State {
     blocked: usize,
 }
 
-/// Threads and their queue; dropping it finishes what is queued and joins the threads.
+/// A pool of threads for blocking device IO. Dropping it finishes the queued jobs and joins the threads.
 pub(super) struct IoThreadPool {
     queue: Arc<Queue>,
     threads: Vec<JoinHandle<()>>,
@@ -80,7 +80,7 @@ impl IoThreadPool {
 }
 
 impl Queue {
-    /// Waits for the next job. Returns `None` once the queue is closed and empty.
+    /// Blocks an IO thread until its next job. Returns `None` once the queue is closed and empty.
     fn next(&self) -> Option<Job> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         loop {

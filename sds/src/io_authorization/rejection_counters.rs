@@ -24,7 +24,7 @@ pub(crate) enum TokenFault {
     Expired,
     /// The IO token was revoked: the volume's epoch was raised after it was issued.
     Revoked,
-    /// The request or per-IO token was seen before.
+    /// The IO request or its single-use token was seen before: a replay.
     Replayed,
     /// The IO token belongs to another client, process, volume or cluster.
     Foreign,
@@ -54,7 +54,7 @@ impl From<(RefusalCode, String)> for AdmissionError {
     }
 }
 
-/// The sender of a rejected request.
+/// The sender of an IO request that was rejected for a bad token.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Source {
     /// The client id that the sender claimed in the connection handshake; not authenticated.

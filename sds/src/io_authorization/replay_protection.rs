@@ -29,9 +29,9 @@ const MARGIN_MS: u64 = 1_000;
 #[derive(Debug)]
 pub(super) struct UsedTokens {
     ids: HashSet<TokenId>,
-    /// The used tokens in the order of their use, which is nearly that of their expiry.
+    /// The spent single-use IO tokens in the order of their use, which is nearly that of their expiry.
     order: VecDeque<(LogTime, TokenId, SdcId)>,
-    /// The number of remembered tokens per client; never zero.
+    /// The number of spent single-use IO tokens remembered for each client; never zero.
     by_sdc: HashMap<SdcId, usize>,
     capacity: usize,
 }

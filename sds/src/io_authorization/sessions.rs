@@ -40,7 +40,6 @@ struct Session {
 /// The result of opening a client's IO session.
 #[derive(Debug)]
 pub(crate) struct OpenedSession {
-    /// The new session's id.
     pub(crate) session: SessionId,
     /// Set if the new session fences older sessions of this client and volume. Their queued requests must be ordered or
     /// discarded before the client is told that the session is open (S9).
@@ -185,7 +184,7 @@ impl Sessions {
         self.generations.forget_volumes(deleted);
     }
 
-    /// Closes all sessions of a connection.
+    /// Closes all client IO sessions of a data-plane connection.
     pub(crate) fn close(&mut self, connection: ConnectionId) {
         self.open.retain(|(owner, _), _| *owner != connection);
     }

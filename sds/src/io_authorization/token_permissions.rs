@@ -16,7 +16,7 @@ use super::{
 /// The inputs for authorising an IO request, other than its IO token.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AuthContext<'a> {
-    /// The newest cluster map.
+    /// The newest cluster map, against which the IO request is authorized.
     pub(crate) map: &'a ClusterMap,
     /// The newest timestamp from an MDM leader. `None` before the first: token expiry cannot be checked then, so no IO
     /// is admitted (S20).
@@ -26,11 +26,11 @@ pub(crate) struct AuthContext<'a> {
 /// What a client's IO request wants to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum IoIntent {
-    /// Read data, or query whether any exists.
+    /// The client's request reads data, or queries whether any exists.
     Read,
-    /// Change data.
+    /// The client's request changes the volume's data.
     Write,
-    /// Make earlier writes durable. Names a placement group and no range.
+    /// The client's request makes earlier writes durable. It names a placement group and no range.
     Flush,
 }
 

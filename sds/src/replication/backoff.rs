@@ -12,13 +12,13 @@ pub(super) struct Backoff {
 }
 
 impl Backoff {
-    /// Records a failure and returns the retry delay. `jitter` is uniformly random.
+    /// Records a failed attempt and returns how long to back off before the retry. `jitter` is uniformly random.
     pub(super) fn next_delay(&mut self, jitter: u16) -> Duration {
         let pause = self.next_delay_within(RESYNC_RETRY, MAX_RESYNC_RETRY);
         pause - pause / 4 * u32::from(jitter) / u32::from(u16::MAX)
     }
 
-    /// Like `next_delay`, with the given bounds and no jitter.
+    /// Records a failed attempt and returns the backoff delay, from `first` up to `max`, without jitter.
     pub(super) fn next_delay_within(&mut self, first: Duration, max: Duration) -> Duration {
         let pause = first.saturating_mul(1 << self.failures.min(16)).min(max);
         self.failures = self.failures.saturating_add(1);

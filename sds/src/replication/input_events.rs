@@ -21,17 +21,17 @@ pub struct ClientWrite<D> {
     pub epoch: Epoch,
     /// The client that issued the write.
     pub client: ClientKey,
-    /// The operation id, which is the same on every resend (S7).
+    /// The client's id for this write, the same on every resend, so that the write executes only once (S7).
     pub operation: OperationId,
     /// The client never resends operations below this id, so their deduplication records can be dropped.
     pub low_water: OperationId,
     /// The chunk stack (all snapshot layers of one chunk), identified by its layer 0 chunk whichever layer is written.
     pub chunk: ChunkId,
-    /// The volume's writable layer and view; the default value for a volume without layers.
+    /// The snapshot layers that the volume writes to and reads through; the default if it has no layers.
     pub head: Head,
-    /// The byte range; block-aligned unless `merge` is set.
+    /// The byte range that the client writes in the chunk; block-aligned unless `merge` is set.
     pub extent: Extent,
-    /// Data or zeros.
+    /// Whether the client writes data or zeros.
     pub kind: WriteKind<D>,
     /// The extent is not block-aligned, so the primary does a read-modify-write of the edge blocks (S15).
     pub merge: bool,
@@ -48,7 +48,7 @@ pub struct ClientWrite<D> {
     pub trace: Option<TraceBytes>,
 }
 
-/// An admitted FLUSH. Only PGs of writeback pools receive these.
+/// A client's FLUSH request that has passed admission checks. Only PGs of writeback pools receive these.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClientFlush {
     /// Identifies the client request, so that the reply can be routed to it.
@@ -69,13 +69,13 @@ pub struct ClientRead {
     pub epoch: Epoch,
     /// The chunk stack (all snapshot layers of one chunk), identified by its layer 0 chunk.
     pub chunk: ChunkId,
-    /// The volume's view of the layers; the default value for a volume without layers.
+    /// The snapshot layers that the client's read goes through; the default for a volume without layers.
     pub head: Head,
-    /// The byte range.
+    /// The byte range that the client reads in the chunk.
     pub extent: Extent,
 }
 
-/// One input of [`super::Pg::handle`].
+/// An input to a PG replica's replication state machine, [`super::Pg::handle`].
 #[derive(Clone, Debug)]
 pub enum Event<D> {
     /// The PG's configuration from the MDM, and the running out-of-sync replicas that may be resynced (joiners).
@@ -89,35 +89,35 @@ pub enum Event<D> {
     /// The layer trees from the cluster map. Must precede the `Config` events of the same map, because a new primary
     /// compares replicas using these trees (L5, L11).
     Trees(Arc<Trees>),
-    /// A client's write.
+    /// A client's write request, for the PG's primary to order and replicate.
     Write(ClientWrite<D>),
-    /// A client's read.
+    /// A client's read request, for the PG's primary to serve.
     Read(ClientRead),
-    /// A client's FLUSH.
+    /// A client's request to make its acknowledged writes to this PG durable.
     Flush(ClientFlush),
     /// Discards a write whose client session or IO token became invalid, unless it is already ordered (S9, S20). The
     /// client gets `Cancelled`.
     Cancel {
-        /// The write to discard.
+        /// The client write to discard because its session or IO token became invalid.
         request: RequestId,
     },
     /// Completes the read of a read-modify-write (`Effect::Merge`), with the write extended to whole blocks.
     Merged {
-        /// The client request.
+        /// The unaligned client write whose read-modify-write has finished reading.
         request: RequestId,
-        /// The aligned extent and its data; `None` if the store could not read the edge blocks.
+        /// The unaligned write extended to whole blocks; `None` if the store could not read the edge blocks.
         merged: Option<(Extent, D)>,
     },
     /// Every store effect up to this ticket is applied in memory: reads see it, and only losing the process or the
     /// device can undo it. Cumulative, and implied by `Durable`. Used only in writeback pools (S14), where the driver
     /// delays it to throttle clients that write faster than the disk.
     Applied {
-        /// The ticket of the last store change that is applied in memory.
+        /// The serial number (ticket) of the last store change that is applied in memory.
         through: EffectTicket,
     },
-    /// Every store effect up to this ticket is durable. Cumulative.
+    /// The local store has made all of this PG's changes durable, up to a serial number (ticket).
     Durable {
-        /// The ticket of the last store change that is durable.
+        /// The serial number (ticket) of the last store change that is durable.
         through: EffectTicket,
     },
     /// The store failed to execute this ticket, and executes no later one of this PG until `Effect::ClearFailure` (S4).
@@ -125,97 +125,97 @@ pub enum Event<D> {
     /// the very next event: later store reads lack the effect, and the primary would otherwise resync a joiner from
     /// them.
     StoreFailed {
-        /// The ticket of the first store change that failed.
+        /// The serial number (ticket) of the first store change that failed.
         ticket: EffectTicket,
-        /// Lack of space was the only cause.
+        /// The store change failed only for lack of space.
         no_space: bool,
     },
-    /// Completes `Effect::Read`.
+    /// The local store has finished reading for a client, in answer to `Effect::Read`.
     ReadDone {
-        /// The client request.
+        /// The client read that the local store has finished.
         request: RequestId,
-        /// The data; `None` if it is unreadable.
+        /// The data that the local store read for the client; `None` if it is unreadable.
         data: Option<D>,
     },
     /// The local store's list of chunk versions, in answer to `Effect::ListVersions`.
     Listed {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
-        /// The listed chunks with their versions, in any order.
+        /// The PG's chunks that the local store listed, with their versions, in any order.
         entries: Vec<ChunkEntry>,
     },
     /// A chunk's block checksums from the local store, in answer to `Effect::ReadSums`.
     SumsRead {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk whose block checksums the local store has read.
         chunk: ChunkId,
-        /// The chunk's block checksums.
+        /// The chunk's block checksums in the local store, for comparison with another replica's.
         sums: Sums,
     },
     /// The blocks in which another replica differs, read from the local store for `Effect::ReadDelta`.
     DeltaRead {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk in which another replica differs from this one.
         chunk: ChunkId,
-        /// The version and the differing blocks; `None` if they are unreadable.
+        /// The local chunk version and the blocks in which the other replica differs; `None` if unreadable.
         delta: Option<ChunkDelta<D>>,
     },
     /// The blocks that the local store cannot read, in answer to `Effect::FindUnreadable`.
     UnreadableFound {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk that the local store searched for unreadable blocks.
         chunk: ChunkId,
-        /// The chunk's version; `None` if the chunk is unsynced or absent.
+        /// The local version of the chunk under repair; `None` if it is absent or only partly resynced.
         version: Option<Version>,
-        /// The blocks that cannot be read, in rising order.
+        /// The chunk's blocks that the local store cannot read, in ascending order.
         blocks: Vec<LayerBlock>,
     },
     /// Blocks read from the local store to repair another replica, in answer to `Effect::ReadBlocks`.
     BlocksRead {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk whose blocks were read to repair another replica.
         chunk: ChunkId,
-        /// The snapshot layer that was read.
+        /// The snapshot layer whose blocks were read to repair another replica.
         live_layer: LiveLayer,
-        /// The blocks that were read.
+        /// The range of the chunk that was read to repair another replica.
         extent: Extent,
-        /// The chunk version that the data belongs to.
+        /// The local chunk's version when its blocks were read to repair another replica.
         version: Option<Version>,
-        /// The data; `None` if it is unreadable on this replica too.
+        /// The data read to repair another replica; `None` if it is unreadable on this replica too.
         data: Option<D>,
     },
     /// Reads this chunk on every replica and compares the results; answered by `Effect::Scrubbed`.
     Scrub {
-        /// The chunk.
+        /// The chunk to scrub on every replica.
         chunk: ChunkId,
-        /// An earlier scrub already found a mismatch (`ScrubOutcome::Suspect`).
+        /// An earlier scrub of this chunk already found that its replicas differ (`ScrubOutcome::Suspect`).
         confirmed: bool,
     },
     /// The result of verifying a local chunk's checksums for a scrub, in answer to `Effect::Verify`.
     Verified {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk whose checksums the local store verified for a scrub.
         chunk: ChunkId,
-        /// The chunk's version, stored checksums and unreadable blocks.
+        /// The scrubbed chunk's version, stored checksums and unreadable blocks in the local store.
         verified: VerifiedChunk,
     },
     /// Whether the local store reserved space for a new chunk, in answer to `Effect::Reserve`.
     Reserved {
-        /// The chunk.
+        /// The new chunk for which the local store was asked to reserve space.
         chunk: ChunkId,
-        /// Whether the space was reserved.
+        /// Whether the local store reserved space for the new chunk.
         granted: bool,
     },
     /// Whether the local store reserved space for snapshot layer blocks, in answer to `Effect::ReserveBlocks`.
     BlocksReserved {
-        /// The id of the space reservation.
+        /// The request to reserve space for blocks that the local store is answering.
         reservation: ReservationId,
-        /// Whether the space was reserved.
+        /// Whether the local store reserved space for the write's snapshot layer blocks.
         granted: bool,
     },
     /// A message from another replica. The driver has checked its `from` against the connection it arrived on.
@@ -226,12 +226,12 @@ pub enum Event<D> {
     PeerDisconnected(Member),
     /// The MDM rejected the proposed PG configuration for good. An accepted proposal arrives as a `Config` instead.
     ProposalRejected {
-        /// The PG epoch that the rejected proposal expected to be current.
+        /// The PG epoch on which the configuration change that the MDM rejected was based.
         expected_epoch: Epoch,
     },
     /// The MDM has recorded that this epoch is in use (its activation), so its primary may serve IO (S11).
     Activated {
-        /// The PG epoch that was activated.
+        /// The PG epoch that the MDM has recorded as in use, so that its primary may serve IO.
         epoch: Epoch,
     },
     /// The device deleted its stale replica of this PG, which is placed elsewhere. This replica is empty.
@@ -239,9 +239,9 @@ pub enum Event<D> {
     /// Lets the primary resync one more chunk, in response to [`super::ResyncDemand::wants_permit`]. Ignored if there
     /// is no resync.
     SyncPermit,
-    /// Time has passed; at least every `limits::TICK`.
+    /// The timer tick that drives a replica's timeouts and retries; sent at least every `limits::TICK`.
     Tick {
-        /// A random value for retry jitter.
+        /// A random value, supplied with each timer tick, with which the replica jitters its retry delays.
         jitter: u16,
     },
 }

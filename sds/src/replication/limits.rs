@@ -36,7 +36,7 @@ pub const LIST_PAGE: usize = 8192;
 /// Chunks compared or copied concurrently per PG and peer: enough to hide a round trip, at most 4 MiB of memory.
 pub const SYNC_PARALLEL: usize = 4;
 
-/// How often the driver sends `Event::Tick`.
+/// How often a replica's state machine gets the timer tick (`Event::Tick`) that drives its timeouts.
 pub const TICK: Duration = Duration::from_millis(50);
 
 /// Reply timeout after which the primary proposes to remove a secondary (S23). Writes stall until then.
@@ -49,7 +49,7 @@ pub const RESTART_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a secondary has to reconnect before the primary proposes to remove it.
 pub const RECONNECT_GRACE: Duration = Duration::from_millis(300);
 
-/// Reply timeout after which a resync is aborted, without an epoch change (S10).
+/// How long the primary waits for a resyncing replica's reply before it aborts the resync (S10).
 pub const JOINER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Initial delay before retrying an aborted resync, or a chunk that could not be copied.

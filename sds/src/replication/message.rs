@@ -16,22 +16,22 @@ use super::types::{
 /// A message between two replicas of a PG, with its sender, receiver and epoch.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Message<D> {
-    /// The sender, with its incarnation.
+    /// The replica that sends the message, with its device's incarnation.
     pub from: Member,
-    /// The intended receiver, with its incarnation.
+    /// The replica that the message is meant for, with its device's incarnation.
     pub to: Member,
-    /// The placement group.
+    /// The placement group whose replicas exchange the message.
     pub pg: PgId,
-    /// The sender's epoch.
+    /// The PG's configuration epoch as the sending replica knows it.
     pub epoch: Epoch,
-    /// The request or reply that the message carries.
+    /// The request or reply that one replica sends to the other.
     pub body: Body<D>,
 }
 
 /// The payload of a message. Requests go from the primary to a secondary or joiner, and replies go back.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Body<D> {
-    /// Request: apply this write. `previous` lets the receiver detect a gap (S4).
+    /// The primary asks another replica to apply a write. `previous` lets the receiver detect a missed one (S4).
     Write {
         /// The attempt in which the receiver was reconciled or began its resync; older attempts are ignored.
         round: Round,
@@ -39,31 +39,31 @@ pub enum Body<D> {
         previous: Sequence,
         /// The watermark: writes up to here are durable on every in-sync replica (S1).
         committed: Sequence,
-        /// The write.
+        /// The client write that the primary has ordered and is replicating.
         write: OrderedWrite<D>,
     },
     /// Reply: writes up to this sequence are durable, or in a writeback pool in memory (S14). Cumulative.
     WriteAck {
         /// The attempt in which the secondary was reconciled or began its resync; older attempts are ignored.
         round: Round,
-        /// Covers every write sent on this stream up to this sequence.
+        /// The replica acknowledges every write that the primary sent it up to this sequence number.
         through: Sequence,
     },
     /// Reply, in writeback pools only: writes up to this sequence are durable (S14). Cumulative.
     Durable {
         /// The attempt in which the secondary was reconciled or began its resync; older attempts are ignored.
         round: Round,
-        /// Covers every write sent on this stream up to this sequence.
+        /// The replica has made durable every write that the primary sent it up to this sequence number.
         through: Sequence,
     },
-    /// Reply: a write is missing; resend everything that follows `after`.
+    /// A replica tells the primary that it missed a write and needs everything after `after` resent.
     Gap {
         /// The attempt in which the secondary was reconciled or began its resync; older attempts are ignored.
         round: Round,
         /// The sequence number of the last write received before the gap.
         after: Sequence,
     },
-    /// Reply: the sender cannot apply ordered writes and must be removed (S4).
+    /// A replica tells the primary that it cannot apply writes and must leave the in-sync set (S4).
     CannotApply,
     /// Request: advance the watermark of committed writes. Sent when there is no write to carry it.
     Committed {
@@ -75,12 +75,12 @@ pub enum Body<D> {
     /// Request that starts reconciliation in a new epoch: list the chunks written after your watermark, the only ones
     /// in which in-sync replicas can differ (S1).
     Collect {
-        /// Identifies this reconciliation attempt.
+        /// Identifies the primary's attempt to make the in-sync replicas identical at the start of an epoch.
         round: Round,
     },
     /// Request that starts a resync: list the chunks above your watermark, or all if it is not valid (S10, S25).
     JoinStart {
-        /// Identifies this resync attempt.
+        /// Identifies the primary's attempt to resync an out-of-sync replica.
         round: Round,
     },
     /// Reply to `Collect` and `JoinStart`: one page of the chunk list. Everything listed is durable.
@@ -91,16 +91,16 @@ pub enum Body<D> {
         highest: Sequence,
         /// The write sequence up to which the sender knows all in-sync replicas to be identical.
         watermark: Sequence,
-        /// The chunks, with their versions, on this page of the list.
+        /// One page of the chunk versions that a replica lists for the primary to compare.
         entries: Vec<ChunkEntry>,
-        /// Another page of the chunk list follows.
+        /// Another page of the replica's list of chunk versions follows this message.
         more: bool,
     },
-    /// Request: send the block checksums of this chunk.
+    /// The primary asks another replica for a chunk's block checksums, to find the blocks that differ.
     SumsRequest {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk whose block checksums the primary requests.
         chunk: ChunkId,
         /// The primary's snapshot layer tree, if there may be layers above 0.
         tree: Option<Arc<Tree>>,
@@ -109,16 +109,16 @@ pub enum Body<D> {
     Sums {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk whose block checksums the replica returns to the primary.
         chunk: ChunkId,
-        /// The chunk's block checksums.
+        /// The replica's block checksums of the chunk, for the primary to compare with its own.
         sums: Sums,
     },
     /// Request to a secondary: apply this delta and replace the chunk's operation records (S1, S7).
     Fix {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk that the secondary must make equal to the primary's.
         chunk: ChunkId,
         /// The primary's chunk version and the blocks in which the receiver differs.
         delta: ChunkDelta<D>,
@@ -129,10 +129,10 @@ pub enum Body<D> {
     Fixed {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk that the secondary has made equal to the primary's.
         chunk: ChunkId,
     },
-    /// Request that ends reconciliation: all chunks are equal, so start accepting writes.
+    /// The primary tells a secondary that their chunks are now equal, so it may accept the new epoch's writes.
     Open {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
@@ -151,7 +151,7 @@ pub enum Body<D> {
     SyncChunk {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk that the primary is copying to the replica under resync.
         chunk: ChunkId,
         /// The primary's chunk version and the blocks in which the receiver differs.
         delta: ChunkDelta<D>,
@@ -160,14 +160,14 @@ pub enum Body<D> {
     ChunkSynced {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk whose blocks the replica under resync has persisted.
         chunk: ChunkId,
     },
     /// Request that ends a resync: all chunks are equal, so make everything durable and reply.
     JoinEnd {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
-        /// Every write up to this sequence is in the copied chunks or has been forwarded.
+        /// The resyncing replica was sent every write up to this sequence number, in copied chunks or forwarded.
         last: Sequence,
         /// The resynced replica's new watermark: the write sequence up to which in-sync replicas are identical.
         watermark: Sequence,
@@ -179,11 +179,11 @@ pub enum Body<D> {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
     },
-    /// Request: reserve space for a new chunk before its first write is ordered (S4).
+    /// The primary asks a secondary to reserve space for a new chunk before its first write is ordered (S4).
     Reserve {
         /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
-        /// The chunk.
+        /// The new chunk for which the secondary is asked to reserve space.
         chunk: ChunkId,
         /// May use the spare space kept for rebuilds; see [`ClientWrite::spare`](super::ClientWrite::spare).
         spare: bool,
@@ -192,53 +192,53 @@ pub enum Body<D> {
     Reserved {
         /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
-        /// The chunk.
+        /// The new chunk for which the secondary was asked to reserve space.
         chunk: ChunkId,
-        /// Whether the space was reserved.
+        /// Whether the secondary reserved space for the new chunk.
         granted: bool,
     },
-    /// Reply to `SyncChunk`: the joiner has no space and left the chunk unchanged (S10).
+    /// Reply to `SyncChunk`: the replica under resync has no space and left the chunk unchanged (S10).
     ChunkRefused {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk for which the replica under resync has no space.
         chunk: ChunkId,
     },
-    /// Reply from a joiner that ran out of space while applying a change.
+    /// A replica under resync tells the primary that it ran out of space while applying a change.
     NoSpace,
     /// Reply to a message from an older epoch or for another incarnation. The header carries the replier's epoch.
     Refused,
-    /// Request: send these blocks, which the primary cannot read (S13).
+    /// The primary asks a secondary for blocks that it cannot read itself, to repair them (S13).
     FetchBlocks {
         /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk in which the primary cannot read some blocks.
         chunk: ChunkId,
-        /// The snapshot layer to read.
+        /// The snapshot layer from which the secondary is to read the blocks that the primary cannot.
         live_layer: LiveLayer,
-        /// A block-aligned range of the chunk.
+        /// The block-aligned range of the chunk that the primary cannot read and asks a secondary for.
         extent: Extent,
     },
     /// Reply to `FetchBlocks`. Also sent by the primary to repair blocks that a secondary cannot read (S13).
     Blocks {
         /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk whose blocks are sent to repair the receiving replica.
         chunk: ChunkId,
-        /// The snapshot layer that the blocks belong to.
+        /// The snapshot layer of the blocks that are sent to repair the receiving replica.
         live_layer: LiveLayer,
-        /// The block-aligned range of the chunk that the data covers.
+        /// The block-aligned range of the chunk that is sent to repair the receiving replica.
         extent: Extent,
-        /// The chunk version that the data belongs to.
+        /// The sender's version of the chunk from which it read the blocks for the repair.
         version: Option<Version>,
-        /// The data; `None` if the sender cannot read it either.
+        /// The data to repair the receiver's unreadable blocks with; `None` if the sender cannot read it either.
         data: Option<D>,
     },
     /// Request: release the space reserved for this chunk, because its write was never ordered.
     Unreserve {
         /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk whose unused space reservation the secondary is to release.
         chunk: ChunkId,
     },
     /// Scrub request: read the whole chunk and verify each block's checksum.
@@ -247,7 +247,7 @@ pub enum Body<D> {
         round: Round,
         /// Identifies this scrub of the chunk, because the reply to an earlier one may still be in flight.
         scrub: Round,
-        /// The chunk.
+        /// The chunk that the secondary is to read and verify for a scrub.
         chunk: ChunkId,
         /// The primary's snapshot layer tree, if there may be layers above 0.
         tree: Option<Arc<Tree>>,
@@ -258,7 +258,7 @@ pub enum Body<D> {
         round: Round,
         /// Identifies the scrub of the chunk that this reply belongs to.
         scrub: Round,
-        /// The chunk.
+        /// The chunk that the secondary read and verified for a scrub.
         chunk: ChunkId,
         /// The chunk's version, stored checksums and unreadable blocks on the secondary.
         verified: VerifiedChunk,
@@ -267,9 +267,9 @@ pub enum Body<D> {
     ReserveBlocks {
         /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
-        /// The id of the space reservation.
+        /// Identifies the space reservation that the primary requests from a secondary for one write.
         reservation: ReservationId,
-        /// The number of blocks to reserve space for.
+        /// The number of blocks for which the secondary is asked to reserve space.
         blocks: u32,
         /// May use the spare space kept for rebuilds; see [`ClientWrite::spare`](super::ClientWrite::spare).
         spare: bool,
@@ -280,14 +280,14 @@ pub enum Body<D> {
         round: Round,
         /// The id of the space reservation that this reply answers.
         reservation: ReservationId,
-        /// Whether the space was reserved.
+        /// Whether the secondary reserved space for the write's blocks.
         granted: bool,
     },
-    /// Request: release all space reserved for blocks, except the listed reservations.
+    /// The primary asks a secondary to release all space reserved for blocks, except the listed reservations.
     KeepBlocks {
         /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
-        /// The reservations of writes that are waiting or in flight.
+        /// The space reservations that the secondary must keep, because their writes are waiting or in flight.
         wanted: Vec<ReservationId>,
     },
     /// From a former primary to the current one: the sender has stepped down and returns its leases (S6).

@@ -15,7 +15,7 @@ use super::types::{
     RequestId, ReservationId, Round, ScrubOutcome, Sums,
 };
 
-/// One output of [`super::Pg::handle`].
+/// An action that a PG replica's state machine, [`super::Pg::handle`], asks its caller to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect<D> {
     /// Apply a write: data, chunk version and operation record in one atomic step. After a crash each chunk holds
@@ -23,7 +23,7 @@ pub enum Effect<D> {
     Apply {
         /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
-        /// The write.
+        /// The ordered client write for the local store to apply.
         write: OrderedWrite<D>,
         /// For zeroing a snapshot layer above 0: the layers that the volume sees, so that zero markers are stored only
         /// where they hide data. With `None`, they are always stored.
@@ -37,7 +37,7 @@ pub enum Effect<D> {
     FixChunk {
         /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
-        /// The chunk; created when missing.
+        /// The chunk that the secondary makes equal to the primary's; created if it is missing.
         chunk: ChunkId,
         /// The primary's chunk version and differing blocks. A version of `None` deletes the chunk.
         delta: ChunkDelta<D>,
@@ -49,7 +49,7 @@ pub enum Effect<D> {
     MarkUnsynced {
         /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
-        /// The chunk.
+        /// The chunk to mark as incomplete (unsynced) while a resync copies it.
         chunk: ChunkId,
     },
     /// Write blocks of an unsynced chunk; need not be atomic. Zero markers are always stored, because the data they
@@ -57,25 +57,25 @@ pub enum Effect<D> {
     WriteBlocks {
         /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
-        /// The chunk.
+        /// The chunk into which a resync writes the primary's blocks.
         chunk: ChunkId,
-        /// The blocks. The delta's version is ignored.
+        /// The primary's blocks for the replica under resync to store. The delta's version is ignored.
         delta: ChunkDelta<D>,
     },
-    /// Set the version of a chunk that equals the primary's, and clear its unsynced mark.
+    /// Set the version of a chunk that now equals the primary's, so that it no longer counts as partly resynced.
     SetVersion {
         /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
-        /// The chunk.
+        /// The chunk that now equals the primary's and takes its version.
         chunk: ChunkId,
-        /// The chunk's new version; `None` deletes the chunk.
+        /// The primary's version of the chunk, for this replica to adopt; `None` deletes the chunk.
         version: Option<Version>,
     },
     /// Atomically replace this PG's table of executed client operations and its watermark (which may fall).
     ReplaceOperations {
         /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
-        /// The new table of executed client operations.
+        /// The table of executed client operations, which detects resent writes, to replace the stored one.
         operations: OperationSnapshot,
         /// The new watermark: the write sequence up to which in-sync replicas are identical. Valid only for the current
         /// configuration's volatility id (S25).
@@ -95,29 +95,29 @@ pub enum Effect<D> {
         /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
     },
-    /// Read for a client; answered by `ReadDone`.
+    /// Read from the local store to serve a client's read; answered by `ReadDone`.
     Read {
-        /// The client request.
+        /// The client read that the local store is to serve.
         request: RequestId,
-        /// The chunk.
+        /// The chunk that the client reads.
         chunk: ChunkId,
-        /// The volume's view of the layers; `None` if there is only layer 0.
+        /// The snapshot layers that the client's read goes through; `None` if there is only layer 0.
         view: Option<Arc<View>>,
-        /// The byte range.
+        /// The byte range that the client reads in the chunk.
         extent: Extent,
     },
     /// Read the edge blocks of an unaligned write and merge its bytes in; answered by `Merged` (S15). The driver still
     /// has the request's own bytes. Other writes to this chunk wait meanwhile.
     Merge {
-        /// The client request.
+        /// The unaligned client write that needs a read-modify-write.
         request: RequestId,
-        /// The chunk.
+        /// The chunk whose edge blocks are read for an unaligned write's read-modify-write.
         chunk: ChunkId,
         /// The snapshot layers that the volume reads through; `None` if there is only layer 0.
         view: Option<Arc<View>>,
-        /// The client's unaligned byte range.
+        /// The unaligned byte range that the client writes, to be extended to whole blocks.
         extent: Extent,
-        /// The client's data.
+        /// The bytes of the client's unaligned write, to be merged into the stored edge blocks.
         data: D,
     },
     /// List this PG's chunks whose last write is above a sequence number, or all chunks, and in both cases the partly
@@ -128,11 +128,11 @@ pub enum Effect<D> {
         /// List only chunks last written above this sequence number; `None` lists all.
         above: Option<Sequence>,
     },
-    /// Read a chunk's block checksums; answered by `SumsRead`.
+    /// Read a chunk's block checksums from the local store, to compare replicas; answered by `SumsRead`.
     ReadSums {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk whose block checksums the local store is to read.
         chunk: ChunkId,
         /// The snapshot layer tree that says which layers count as merged; `None` if there is only layer 0.
         tree: Option<Arc<Tree>>,
@@ -142,31 +142,31 @@ pub enum Effect<D> {
     ReadDelta {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk from which to read the blocks that differ on another replica.
         chunk: ChunkId,
-        /// The other replica's checksums.
+        /// The other replica's block checksums of the chunk; only local blocks that differ from them are read.
         theirs: Sums,
     },
-    /// Find the unreadable blocks in a range; answered by `UnreadableFound`.
+    /// Find the blocks of a chunk that the local store cannot read, to repair them; answered by `UnreadableFound`.
     FindUnreadable {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk to search for unreadable blocks.
         chunk: ChunkId,
         /// The snapshot layer tree, all of whose live layers are checked; `None` if there is only layer 0.
         tree: Option<Arc<Tree>>,
-        /// A block-aligned range of the chunk.
+        /// The block-aligned range of the chunk to search for unreadable blocks.
         extent: Extent,
     },
-    /// Read blocks for another replica; answered by `BlocksRead`.
+    /// Read local blocks to repair another replica that cannot read them; answered by `BlocksRead`.
     ReadBlocks {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk whose blocks are read to repair another replica.
         chunk: ChunkId,
-        /// The snapshot layer to read.
+        /// The snapshot layer whose blocks are read to repair another replica.
         live_layer: LiveLayer,
-        /// A block-aligned range of the chunk.
+        /// The block-aligned range of the chunk to read for the repair of another replica.
         extent: Extent,
     },
     /// Rewrite unreadable blocks. Succeeds without doing anything if the chunk's version has changed or the data does
@@ -174,59 +174,59 @@ pub enum Effect<D> {
     Repair {
         /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
-        /// The chunk.
+        /// The local chunk whose unreadable blocks are rewritten with another replica's data.
         chunk: ChunkId,
-        /// The snapshot layer to repair.
+        /// The snapshot layer whose unreadable blocks are rewritten with another replica's data.
         live_layer: LiveLayer,
-        /// The chunk's version, both here and on the replica that supplied the data.
+        /// The version of the chunk under repair, both here and on the replica that supplied the data.
         version: Version,
-        /// A block-aligned range of the chunk.
+        /// The block-aligned range of the local chunk that is unreadable and is rewritten.
         extent: Extent,
-        /// The intact data, from another replica.
+        /// Another replica's intact data, which replaces the unreadable local blocks.
         data: D,
     },
-    /// Read a whole chunk and verify each block's checksum; answered by `Verified`.
+    /// Read a whole local chunk for a scrub and verify each block's checksum; answered by `Verified`.
     Verify {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
-        /// The chunk.
+        /// The chunk that the local store is to read and verify for a scrub.
         chunk: ChunkId,
         /// The snapshot layer tree that says which layers count as merged; `None` if there is only layer 0.
         tree: Option<Arc<Tree>>,
     },
     /// Report how the scrub of a chunk, started by `Event::Scrub`, ended.
     Scrubbed {
-        /// The chunk.
+        /// The chunk whose scrub has ended.
         chunk: ChunkId,
-        /// The scrub result.
+        /// How the scrub of the chunk ended, and what it found.
         outcome: ScrubOutcome,
     },
     /// Report to the operator that no in-sync replica can read this range.
     Unreadable {
-        /// The chunk.
+        /// The chunk with data that no in-sync replica can read.
         chunk: ChunkId,
-        /// The unreadable byte range.
+        /// The byte range of the chunk that no in-sync replica can read.
         extent: Extent,
     },
     /// Reserve space for a chunk until it is created or `ReleaseReservations`; answered by `Reserved` (S4).
     Reserve {
-        /// The chunk.
+        /// The new chunk for which the local store is to reserve space.
         chunk: ChunkId,
         /// The reservation may use the spare space that is normally kept free for rebuilds.
         spare: bool,
     },
-    /// Release this chunk's reservation if it is unused.
+    /// Release the space that the local store reserved for a new chunk, unless the chunk was created.
     Unreserve {
-        /// The chunk.
+        /// The chunk whose unused space reservation the local store is to release.
         chunk: ChunkId,
     },
-    /// Release all unused chunk reservations of this PG.
+    /// Release all space that the local store reserved for chunks of this PG that were never created.
     ReleaseReservations,
-    /// Reserve block slots in layers above 0 (L14); answered by `BlocksReserved`.
+    /// Reserve local space for a write's blocks in a snapshot layer above 0 (L14); answered by `BlocksReserved`.
     ReserveBlocks {
-        /// The id of the space reservation.
+        /// Identifies the space reservation that the local store is asked to make for one write.
         reservation: ReservationId,
-        /// The number of blocks to reserve space for.
+        /// The number of blocks for which the local store is to reserve space.
         blocks: u32,
         /// The reservation may use the spare space that is normally kept free for rebuilds.
         spare: bool,
@@ -238,11 +238,11 @@ pub enum Effect<D> {
     },
     /// Send a message to another replica, `message.to`. Dropped when no connection to it is up.
     Send(Message<D>),
-    /// Answer a client.
+    /// Send a client the reply to its read, write or FLUSH.
     Reply {
-        /// The client request.
+        /// The client read, write or FLUSH that is being answered.
         request: RequestId,
-        /// The result of the client's request.
+        /// The result of the client's read, write or FLUSH, or why it was rejected.
         outcome: Outcome<D>,
     },
     /// Propose a PG configuration change to the MDM. The driver retries under one exactly-once sequence number until it
@@ -250,9 +250,9 @@ pub enum Effect<D> {
     Propose(Proposal),
     /// A newer epoch of the PG was seen: get its configuration from the MDM.
     FetchConfig {
-        /// The placement group.
+        /// The placement group whose newer configuration is needed from the MDM.
         pg: PgId,
-        /// The minimum epoch to fetch.
+        /// The newer PG epoch that this replica has seen; the configuration from the MDM must be at least as new.
         at_least: Epoch,
     },
     /// Request read leases from the other replicas for the new epoch now, instead of at the next periodic renewal.

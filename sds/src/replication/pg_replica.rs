@@ -50,50 +50,50 @@ pub(super) enum Role<D> {
     /// There is no configuration yet, or it names another incarnation of this device (S2). The replica serves,
     /// acknowledges and grants nothing.
     Outside,
-    /// In sync; orders writes.
+    /// This replica is the PG's primary: it is in sync and orders the writes.
     Primary(Box<Primary<D>>),
-    /// In sync; a secondary that applies the primary's writes.
+    /// This replica is in sync and applies the writes of the PG's primary.
     Secondary(Secondary),
-    /// In sync, but the PG has no primary.
+    /// This replica is in sync, but the PG has no primary.
     NoPrimary,
-    /// Out of sync; waits for or receives a resync.
+    /// This replica is out of sync, and waits for or receives a resync.
     Joiner(Joiner<D>),
 }
 
 /// A replica's state, for status output and metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PgStatus {
-    /// This replica's role.
+    /// This replica's role in its PG, such as primary or secondary, for status output.
     pub role: RoleName,
-    /// This replica's epoch.
+    /// The epoch of the PG configuration that this replica is using.
     pub epoch: Epoch,
-    /// The highest sequence that this replica has applied or seen.
+    /// The highest write sequence number that this replica has applied or seen.
     pub last: Sequence,
     /// The watermark: the highest write sequence known to be durable on every in-sync replica.
     pub committed: Sequence,
-    /// Ordered and uncommitted writes.
+    /// The number of writes that the primary has ordered but not yet committed.
     pub in_flight: usize,
-    /// The joiner being resynced, and the number of chunks left once that is known.
+    /// The replica that this primary is resyncing, and the number of chunks left once that is known.
     pub joining: Option<(Member, Option<usize>)>,
-    /// Why a resync is stalled.
+    /// Why this primary's resync of an out-of-sync replica is stalled, if it is.
     pub stall: Option<ResyncStall>,
     /// This replica could not apply a write.
     pub failed: bool,
 }
 
-/// A replica's role.
+/// A replica's role in its PG, as shown in status output.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RoleName {
     /// The PG's configuration does not name this incarnation of the device, so the replica has no role.
     Outside,
-    /// Primary that is still reconciling its new epoch.
+    /// A primary that does not serve yet, because it is making the in-sync replicas identical for its new epoch.
     Opening {
-        /// Chunks still to compare; zero while lists are collected or leases are waited for.
+        /// Chunks that the new primary has yet to compare; zero while it collects chunk lists or waits out leases.
         remaining: usize,
     },
     /// Primary that is serving clients.
     Serving,
-    /// Secondary.
+    /// An in-sync replica that applies the writes of the PG's primary.
     Secondary {
         /// Whether the secondary has been reconciled with the primary in this epoch and accepts writes.
         opened: bool,
@@ -105,7 +105,7 @@ pub enum RoleName {
 }
 
 impl<D: Clone> Pg<D> {
-    /// Creates the replica for a newly opened device. `leases` are that device's leases.
+    /// Creates a PG's replica on a newly opened device. `leases` are that device's read leases.
     pub fn new(id: PgId, own: Member, recovered: Recovered, leases: &Leases) -> Self {
         Self::with_injected_bug(id, own, recovered, leases, InjectedBug::default())
     }
@@ -159,7 +159,7 @@ impl<D: Clone> Pg<D> {
         self.base.config.as_ref().map(|config| config.epoch)
     }
 
-    /// Returns this replica's current configuration.
+    /// Returns the PG configuration (epoch, primary, in-sync set) that this replica is using.
     pub fn config(&self) -> Option<&CoreConfig> {
         self.base.config.as_ref()
     }
@@ -195,7 +195,7 @@ impl<D: Clone> Pg<D> {
         settled && (self.may_read(now, leases) || (leaseless && self.is_serving()))
     }
 
-    /// Returns the state for status output and metrics.
+    /// Returns this replica's role and progress, for status output and metrics.
     pub fn status(&self) -> PgStatus {
         let (role, in_flight, joining) = match &self.role {
             Role::Outside => (RoleName::Outside, 0, None),
@@ -240,7 +240,7 @@ impl<D: Clone> Pg<D> {
         }
     }
 
-    /// Returns the executed operations that clients may resend (S7).
+    /// Returns this replica's table of executed client operations, which detects resent writes (S7).
     pub fn operations(&self) -> OperationSnapshot {
         self.base.operations.snapshot()
     }
@@ -250,7 +250,7 @@ impl<D: Clone> Pg<D> {
         self.base.operations.forget(is_deleted);
     }
 
-    /// Handles one event and appends the resulting effects to `out`, in order.
+    /// Advances this replica's state machine by one event and appends the resulting effects to `out`, in order.
     pub fn handle(&mut self, now: Time, leases: &Leases, event: Event<D>, out: &mut Vec<Effect<D>>) {
         let cx = &mut Cx { now, leases, out };
         let base = &mut self.base;
@@ -387,7 +387,7 @@ impl<D: Clone> Pg<D> {
                 base.jitter = jitter;
                 primary.on_tick(base, cx);
             }
-            // Completions and events that were meant for an earlier role.
+            // Ignore store completions and events that were meant for a role that this replica has left.
             (
                 Event::Cancel { .. }
                 | Event::Merged { .. }
@@ -477,7 +477,7 @@ impl<D: Clone> Pg<D> {
             return;
         }
         let Message { from, body, .. } = message;
-        // A message in this epoch proves that its sender has left all earlier ones.
+        // A message in this PG epoch proves that its sender has left all earlier ones, so its old lease is void.
         base.lease_waits.on_returned(from);
         match &mut self.role {
             Role::Primary(primary) => primary.on_message(base, cx, from, body),
@@ -520,7 +520,7 @@ impl<D: Clone> Pg<D> {
     }
 }
 
-/// Ends a role. Returns the in-flight writes if the role was primary.
+/// Ends this replica's role in its PG. Returns the in-flight writes if it was primary.
 pub(super) fn leave_role<D: Clone>(
     role: Role<D>,
     base: &mut ReplicaState<D>,
@@ -554,14 +554,14 @@ fn return_leases<D: Clone>(was_primary: bool, base: &ReplicaState<D>, cx: &mut C
     }
 }
 
-/// Clears the failed state, so that the store accepts changes again.
+/// Clears a replica's record of a failed store change, so that the store accepts its changes again.
 pub(super) fn clear_failure<D: Clone>(base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
     (base.failed, base.no_space, base.behind) = (false, false, false);
     let ticket = base.ticket();
     cx.emit(Effect::ClearFailure { ticket });
 }
 
-/// Enters the role that the configuration assigns to this incarnation.
+/// Enters the role, such as primary or secondary, that the PG's configuration gives this replica.
 fn enter_role<D: Clone>(
     base: &mut ReplicaState<D>,
     cx: &mut Cx<'_, D>,

@@ -15,7 +15,7 @@ use super::{
     types::{ChunkEntry, OrderedWrite, Round},
 };
 
-/// The state of a secondary in one epoch.
+/// The state of a PG's secondary replica during one configuration epoch.
 #[derive(Debug)]
 pub(super) struct Secondary {
     primary: Member,
@@ -207,10 +207,10 @@ impl Secondary {
         let round = self.round;
         let sequence = write.version.sequence;
         if sequence <= self.received {
-            // A resend after a reconnect only needs to be acknowledged again.
+            // A write that the primary resends after a reconnect only needs to be acknowledged again.
             return base.acknowledge(cx, self.primary, round, self.received);
         }
-        // S4: a missing write is never skipped.
+        // A secondary never applies a write if it has missed the previous one (S4).
         if previous != self.received && !base.injected.is(Bug::AcceptGap) {
             if self.gap_reported != Some(self.received) {
                 self.gap_reported = Some(self.received);

@@ -17,7 +17,7 @@ use super::{
     write_deduplication::OperationTable,
 };
 
-/// The context of one call into the state machine.
+/// The context of one call into a replica's state machine: the time, the read leases and the output effects.
 pub(super) struct Cx<'a, D> {
     pub(super) now: Time,
     pub(super) leases: &'a Leases,
@@ -56,21 +56,21 @@ pub(super) struct ReplicaState<D> {
     pub(super) issued: EffectTicket,
     /// Every store effect up to here is applied in memory; reported only in writeback pools (S14).
     pub(super) applied: EffectTicket,
-    /// Every store effect up to here is durable.
+    /// The serial number (ticket) up to which this replica's store changes are durable.
     pub(super) durable: EffectTicket,
     /// Messages to other replicas that wait until the store changes they confirm are durable.
     pub(super) durable_gate: SendGate<D>,
     /// Messages to other replicas that wait until the store changes they confirm are applied in memory.
     pub(super) applied_gate: SendGate<D>,
-    /// Leases that must end before this replica may serve as primary (S6).
+    /// Earlier primaries' read leases, which must end before this replica may serve as primary (S6).
     pub(super) lease_waits: LeaseWaits,
-    /// A store effect failed, and this replica applies nothing until its next resync (S4).
+    /// A store change failed, so this replica applies nothing until its next resync (S4).
     pub(super) failed: bool,
     /// The store change that failed did so for lack of space.
     pub(super) no_space: bool,
-    /// This incarnation has completed a reconciliation or a resync.
+    /// Since its device was opened, this replica has been reconciled or resynced with the rest of its PG.
     pub(super) caught_up: bool,
-    /// `failed` is set because this replica restarted without committed writes (S26).
+    /// This replica counts as `failed` because it restarted from older files that lack committed writes (S26).
     pub(super) behind: bool,
     /// The random number of the last timer tick, for retry jitter.
     pub(super) jitter: u16,
@@ -79,7 +79,7 @@ pub(super) struct ReplicaState<D> {
     pub(super) trees: Arc<Trees>,
     /// The space that this replica has reserved for blocks in snapshot layers above 0 (L14).
     pub(super) reserved_blocks: ReservedBlocks,
-    /// Maximum blocks of a chunk stack by which replicas may differ (L9).
+    /// The most blocks of one chunk, over all its snapshot layers, by which in-sync replicas may differ (L9).
     pub(super) max_divergence: u32,
     pub(super) injected: InjectedBug,
 }
@@ -177,7 +177,7 @@ impl<D: Clone> ReplicaState<D> {
         self.send_when_durable(cx, to, Body::Durable { round, through });
     }
 
-    /// Discards the queued messages of an epoch or round that has ended.
+    /// Discards the unsent messages to other replicas when their PG epoch, reconciliation or resync has ended.
     pub(super) fn clear_gates(&mut self) {
         self.durable_gate.clear();
         self.applied_gate.clear();
@@ -203,7 +203,7 @@ impl<D: Clone> ReplicaState<D> {
         self.operations.record(&write);
         self.last = self.last.max(write.version.sequence);
         self.floor = self.floor.max(write.version.sequence);
-        // L14: release the write's reservation so that the write can use the space.
+        // Release the space reserved for this write, so that the write itself can use it (L14).
         if let Some(blocks) = write.reservation.and_then(|reservation| self.reserved_blocks.consume(reservation)) {
             cx.emit(Effect::ReleaseBlocks { blocks: Some(blocks) });
         }

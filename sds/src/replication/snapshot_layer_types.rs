@@ -33,7 +33,7 @@ pub struct Head {
     pub layer: LayerId,
     /// The snapshot layers that the volume reads through; `None` if there is only layer 0.
     pub view: Option<Arc<View>>,
-    /// The block reservation that all replicas hold for this write (L14).
+    /// The space reservation that all replicas hold for this write's blocks (L14).
     pub(super) reservation: Option<ReservationId>,
 }
 
@@ -49,19 +49,19 @@ impl Head {
     }
 }
 
-/// The content of a run of blocks in one layer.
+/// What consecutive blocks hold in one snapshot layer: data, zeros or nothing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RunContent<D> {
-    /// The blocks contain these bytes.
+    /// The snapshot layer stores these bytes for the run of blocks.
     Data(D),
-    /// Zero markers, which hide the data of lower layers.
+    /// The snapshot layer marks the blocks as zeros, which hides the data of lower layers.
     Zeros,
     /// The blocks are absent from this layer, so lower layers show through.
     Absent,
 }
 
 impl<D> RunContent<D> {
-    /// Returns the bytes of a `Data` run.
+    /// Returns the bytes of a run of blocks, unless the blocks are zeros or absent from their snapshot layer.
     pub const fn data(&self) -> Option<&D> {
         match self {
             Self::Data(data) => Some(data),
@@ -74,7 +74,7 @@ impl<D> RunContent<D> {
 /// layer 0 of a chunk without other layers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LiveLayer {
-    /// The layer id.
+    /// The id of a snapshot layer that is still in use and has not been merged into another.
     pub layer: LayerId,
     /// The snapshot layer tree in which the layer is live (not merged away); `None` if there is only layer 0.
     pub tree: Option<Arc<Tree>>,
@@ -90,7 +90,7 @@ pub struct LayerBlock {
 }
 
 impl LayerBlock {
-    /// Returns block `block` of layer 0.
+    /// Returns the address of block `block` in a chunk's base snapshot layer (layer 0).
     pub const fn in_base_layer(block: u16) -> Self {
         Self { layer: LayerId(0), block }
     }
@@ -99,22 +99,22 @@ impl LayerBlock {
 /// Block checksums of one live layer of a chunk stack, including the layers merged into it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LayerSums {
-    /// The snapshot layer that the checksums describe.
+    /// The snapshot layer of a chunk that these block checksums describe.
     pub layer: LayerId,
-    /// Bitmap of the blocks with data.
+    /// Bitmap of the chunk's blocks that have data in this snapshot layer.
     pub written: [u64; BLOCK_WORDS],
-    /// Bitmap of the zero markers that hide data of lower layers.
+    /// Bitmap of the chunk's blocks that this snapshot layer marks as zeros, hiding lower layers' data.
     pub zeroed: [u64; BLOCK_WORDS],
-    /// CRC32C of the written blocks.
+    /// The CRC32C of each block that has data in this snapshot layer of the chunk.
     pub sums: Vec<u32>,
 }
 
-/// The checksums by which replicas compare a chunk stack.
+/// The block checksums by which replicas compare a chunk and all its snapshot layers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Sums {
     /// CRC32C of each block of layer 0; holes have the checksum of zeros. Empty if the chunk is absent (all zeros).
     Plain(Vec<u32>),
-    /// The checksums of each layer that is live in this tree, in ascending layer order.
+    /// A chunk's block checksums for each snapshot layer in use in this tree, in ascending layer order.
     Layers(Arc<Tree>, Vec<LayerSums>),
 }
 
@@ -124,13 +124,13 @@ impl Default for Sums {
     }
 }
 
-/// Summary of the in-flight writes to one chunk stack.
+/// Summary of the in-flight writes to one chunk, over all its snapshot layers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StackWrites {
     pub(super) writes: u32,
-    /// The layer that all the writes target; `None` if they target several.
+    /// The snapshot layer that all in-flight writes to the chunk target; `None` if they target several.
     layer: Option<LayerId>,
-    /// Total blocks written; overlapping blocks count once per write.
+    /// The total blocks of the chunk's in-flight writes; overlapping blocks count once per write.
     blocks: u32,
 }
 

@@ -1,4 +1,4 @@
-//! Plain data types shared by events, effects and messages.
+//! Plain data types shared by the replication state machine's inputs, outputs and messages.
 
 use std::{sync::Arc, time::Duration};
 
@@ -48,9 +48,9 @@ pub struct RequestId(pub u64);
 /// One configuration of a placement group, as the MDM committed it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CoreConfig {
-    /// The placement group.
+    /// The placement group that this configuration from the MDM describes.
     pub pg: PgId,
-    /// The configuration's number, which grows by one with every change.
+    /// The PG configuration's number, which grows by one with every change.
     pub epoch: Epoch,
     /// The device that orders writes and serves clients; `None` if the PG is unavailable.
     pub primary: Option<DeviceId>,
@@ -78,9 +78,9 @@ impl CoreConfig {
 /// The scope of operation ids, which are unique per (SDC, volume) (S7).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ClientKey {
-    /// The client host.
+    /// The client host (SDC) that issues the writes; with the volume, it scopes their operation ids.
     pub sdc: SdcId,
-    /// The volume that the client writes.
+    /// The volume that the client writes; with the client host, it scopes the writes' operation ids.
     pub volume: VolumeId,
 }
 
@@ -92,9 +92,9 @@ impl ClientKey {
 /// A byte range within a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Extent {
-    /// First byte.
+    /// The offset of the range's first byte within its chunk.
     pub offset: u32,
-    /// Number of bytes, at least one.
+    /// The length in bytes of the range within a chunk, at least one.
     pub length: u32,
 }
 
@@ -105,10 +105,10 @@ impl Extent {
             && (other.offset as u64) < self.offset as u64 + self.length as u64
     }
 
-    /// A whole chunk.
+    /// The byte range that covers a whole chunk.
     pub const CHUNK: Self = Self { offset: 0, length: CHUNK_SIZE };
 
-    /// Returns the extent of block `number`.
+    /// Returns the byte range of block `number` within its chunk.
     pub const fn block(number: u16) -> Self {
         Self { offset: number as u32 * BLOCK_SIZE, length: BLOCK_SIZE }
     }
@@ -130,7 +130,7 @@ impl Extent {
     }
 }
 
-/// What a write puts into its extent.
+/// What a client write stores: data or zeros.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WriteKind<D> {
     /// The write stores these bytes, with their checksums.
@@ -146,41 +146,41 @@ pub struct OrderedWrite<D> {
     pub version: Version,
     /// The chunk stack. All its layers share one order, version and set of operation ids (L8).
     pub chunk: ChunkId,
-    /// The snapshot layer being written.
+    /// The snapshot layer of the chunk that this replicated write goes to.
     pub layer: LayerId,
-    /// The byte range within the chunk.
+    /// The byte range within the chunk that this replicated write covers.
     pub extent: Extent,
-    /// Data or zeros.
+    /// Whether this replicated write stores data or zeros.
     pub kind: WriteKind<D>,
     /// The space reservation that every replica holds for this write (L14).
     pub reservation: Option<ReservationId>,
-    /// The client that issued the write (S7).
+    /// The client that issued the write, which replicas record in order to detect resends (S7).
     pub client: ClientKey,
-    /// The operation id, which is the same on every resend (S7).
+    /// The client's id for this write, the same on every resend, so that the write executes only once (S7).
     pub operation: OperationId,
     /// The client never resends operations below this id, so their records are dropped.
     pub low_water: OperationId,
-    /// Trace context of the request. Forwarded, but never interpreted or stored.
+    /// The client write's distributed tracing context. Forwarded to replicas, but never interpreted or stored.
     pub trace: Option<TraceBytes>,
 }
 
 /// Records which write executed an operation, to detect resends (S7).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OperationEntry {
-    /// The client that issued the operation.
+    /// The client whose executed write is recorded here, to detect resends.
     pub client: ClientKey,
-    /// The operation id.
+    /// The client's id for the executed write, by which a resend is recognized.
     pub operation: OperationId,
-    /// The version of the write that executed the operation.
+    /// The chunk version that the write got when first executed, which is also the reply to a resend.
     pub version: Version,
-    /// The chunk written. Rolling back a chunk's writes also removes their operation ids.
+    /// The chunk that the recorded write changed. Rolling back a chunk's writes also removes their records.
     pub chunk: ChunkId,
 }
 
 /// A PG's whole table of executed client operations, which detects resent writes, as persisted and as sent.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct OperationSnapshot {
-    /// Operations executed and not yet below their client's low-water mark.
+    /// The executed writes that their clients may still resend, kept to detect duplicates.
     pub entries: Vec<OperationEntry>,
     /// For each client, the operation id below which it never resends.
     pub low_waters: Vec<(ClientKey, OperationId)>,
@@ -204,7 +204,7 @@ pub struct Recovered {
 /// A chunk and its version, in the lists by which replicas are compared.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChunkEntry {
-    /// The chunk.
+    /// The chunk whose version a replica lists for comparison with another replica.
     pub chunk: ChunkId,
     /// The chunk's version; `None` if it is partly resynced (*unsynced*), which matches no other replica (S10).
     pub version: Option<Version>,
@@ -213,20 +213,20 @@ pub struct ChunkEntry {
 /// The result of reading a whole chunk on one replica and verifying each block's checksum.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct VerifiedChunk {
-    /// The chunk's version; `None` if the chunk is unsynced or absent.
+    /// The scrubbed chunk's version on this replica; `None` if it is absent or only partly resynced.
     pub version: Option<Version>,
-    /// The stored checksums.
+    /// The block checksums that this replica stores for the scrubbed chunk.
     pub sums: Sums,
-    /// The unreadable blocks, in ascending order.
+    /// The scrubbed chunk's blocks that this replica cannot read, in ascending order.
     pub bad: Vec<LayerBlock>,
 }
 
 /// How the scrub of one chunk ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ScrubOutcome {
-    /// All replicas were read and compared, and errors were repaired where possible.
+    /// The scrub read and compared all replicas of the chunk, and repaired errors where possible.
     Checked(ScrubFindings),
-    /// The chunk is being written or has changed; retry later.
+    /// The chunk is being written or changed during the scrub; scrub it again later.
     Busy,
     /// The replicas appear to differ; scrub again later to confirm.
     Suspect,
@@ -237,24 +237,24 @@ pub enum ScrubOutcome {
 /// What a scrub found in one chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ScrubFindings {
-    /// Number of unreadable blocks on the primary.
+    /// The number of blocks of the chunk that the scrub found unreadable on the primary.
     pub bad_on_primary: usize,
-    /// Number of unreadable blocks on secondaries.
+    /// The number of blocks of the chunk that the scrub found unreadable on secondaries.
     pub bad_on_secondaries: usize,
     /// Number of secondaries that differ from the primary. Critical, because in-sync replicas must be identical (I4).
     pub differing: usize,
 }
 
-/// Consecutive blocks of one layer.
+/// Consecutive blocks of one snapshot layer of a chunk, sent to a replica on which they differ.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BlockRun<D> {
-    /// The snapshot layer that contains the blocks.
+    /// The snapshot layer that contains this run of consecutive blocks.
     pub layer: LayerId,
-    /// The first block.
+    /// The number, within the chunk, of the first of the consecutive blocks sent to another replica.
     pub first_block: u16,
-    /// The number of blocks.
+    /// The number of consecutive blocks in this run, which is sent to a replica on which they differ.
     pub blocks: u16,
-    /// The content of the blocks in that layer.
+    /// What this run of blocks holds in its snapshot layer: data, zeros or nothing.
     pub content: RunContent<D>,
 }
 
@@ -266,33 +266,33 @@ pub struct ChunkDelta<D> {
     /// The layer tree that the runs refer to; `None` if there is only layer 0. The delta is applied under the same
     /// tree, so layers that the receiver has merged since are treated as they were at the comparison (L11).
     pub tree: Option<Arc<Tree>>,
-    /// The differing blocks in rising order.
+    /// The chunk's blocks in which another replica differs from the primary, in ascending order.
     pub runs: Vec<BlockRun<D>>,
-    /// More blocks differ than fit into this message.
+    /// More blocks of the chunk differ between the two replicas than fit into this message.
     pub more: bool,
 }
 
 /// A configuration change that a primary asks the MDM for, by compare-and-set on the epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Proposal {
-    /// The placement group.
+    /// The placement group whose configuration the primary asks the MDM to change.
     pub pg: PgId,
     /// The MDM rejects the proposed configuration unless this is the PG's current epoch.
     pub expected_epoch: Epoch,
-    /// The proposed in-sync set.
+    /// The in-sync replicas that the primary proposes to the MDM for the PG's next epoch.
     pub in_sync: Vec<Member>,
-    /// The reason, shown in events and by `pflex why`.
+    /// Why the primary proposes to change the PG's configuration; shown in events and by `pflex why`.
     pub reason: ProposalReason,
 }
 
-/// Why a configuration should change.
+/// Why a primary asks the MDM to change its PG's configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProposalReason {
-    /// A secondary timed out or disconnected.
+    /// A secondary timed out or disconnected, so the primary proposes to remove it from the in-sync set.
     SecondaryTimedOut(Member),
     /// A secondary reported that it cannot apply an ordered write (S4).
     SecondaryCannotApply(Member),
-    /// A joiner has finished its resync (S3).
+    /// A replica has finished its resync, so the primary proposes to add it to the in-sync set (S3).
     JoinerSynced(Member),
     /// The primary cannot apply an ordered write and steps down (S4).
     PrimaryCannotApply(Member),
@@ -310,16 +310,16 @@ pub enum ProposalReason {
 /// `LostMemory`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PgRejection {
-    /// The request must go to the primary of the current epoch.
+    /// This replica is not the PG's primary; the client must send its request to the current one.
     #[error("this replica is not the primary in epoch {epoch}")]
     NotPrimary {
-        /// This replica's epoch.
+        /// The PG epoch known to the replica that rejects the request because it is not the primary.
         epoch: Epoch,
     },
-    /// The request's epoch differs from this replica's.
+    /// The client's request is rejected because it names a different PG epoch than this replica's.
     #[error("the placement group is in epoch {epoch}, but the request names another")]
     WrongEpoch {
-        /// This replica's epoch; lower than the request's if this replica is behind.
+        /// The PG epoch of the replica that rejects the request; lower than the client's if the replica is behind.
         epoch: Epoch,
     },
     /// The primary of a new epoch is still reconciling or waiting for old leases (S1, S6).
@@ -328,13 +328,13 @@ pub enum PgRejection {
          to end"
     )]
     Opening {
-        /// The new epoch.
+        /// The new PG epoch, which the primary is not ready to serve yet.
         epoch: Epoch,
     },
     /// A read needs leases from all in-sync replicas, and one is missing or has expired (S5).
     #[error("the primary lacks a read lease from an in-sync replica in epoch {epoch}")]
     NoLease {
-        /// The current epoch.
+        /// The PG epoch in which the primary lacks a read lease and so rejects the read.
         epoch: Epoch,
     },
     /// The PG has too many requests in flight: a limit in `limits` has been reached.
@@ -349,7 +349,7 @@ pub enum PgRejection {
     /// An in-sync replica has no space for the write (S4).
     #[error("device {device} has no space for another chunk")]
     NoSpace {
-        /// The full device.
+        /// The device whose lack of space made the primary reject the write.
         device: DeviceId,
     },
     /// The operation id is below the client's low-water mark: the client promised never to send it again.
@@ -359,10 +359,10 @@ pub enum PgRejection {
     /// must resend it.
     #[error("the write's outcome is unknown in epoch {epoch}: it may yet commit or be rolled back")]
     OutcomeUnknown {
-        /// This replica's epoch.
+        /// The PG epoch known to the former primary, which cannot tell whether the write will commit.
         epoch: Epoch,
     },
-    /// No in-sync replica can read the data.
+    /// The client's request fails because no in-sync replica can read the data.
     #[error("the data is unreadable on every in-sync replica")]
     Unreadable,
     /// The local read failed, but another in-sync replica may have the data (see `scrub::block_repair`).
@@ -382,19 +382,19 @@ pub enum PgRejection {
     /// The write's client session or IO token became invalid before the write was ordered (S9, S20).
     #[error("the request was cancelled before it was executed")]
     Cancelled,
-    /// This replica has failed and is waiting to be replaced (S4).
+    /// The request is rejected because this replica's store failed a change and it awaits replacement (S4).
     #[error("this replica cannot apply writes and has left the placement group")]
     ReplicaFailed,
 }
 
-/// The answer to a client request.
+/// A replica's answer to a client's read, write or FLUSH.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome<D> {
     /// The write is durable (in a writeback pool: in memory) on every in-sync replica. Resends get the same reply.
     Written {
         /// The PG's volatility id. The client names it in its next FLUSH, which fails if it has changed (S14).
         volatility: VolatilityId,
-        /// The version assigned when the write was first executed.
+        /// The chunk version that the acknowledged write got when it was first executed.
         version: Version,
     },
     /// All writes that this PG acknowledged under this volatility id are durable on every in-sync replica (S14).
@@ -402,9 +402,9 @@ pub enum Outcome<D> {
         /// The PG's volatility id, unchanged since the writes were acknowledged, so none of them was lost.
         volatility: VolatilityId,
     },
-    /// The read succeeded.
+    /// The client's read succeeded.
     Read {
-        /// The data that was read.
+        /// The data that the primary read for the client.
         data: D,
     },
     /// Not executed in this attempt (but see `OutcomeUnknown`); an earlier attempt of the same operation may have been.
@@ -414,19 +414,19 @@ pub enum Outcome<D> {
 /// Why the resync of a reachable joiner is stalled. The primary retries with exponential backoff.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ResyncStall {
-    /// The primary cannot read a chunk that it should copy.
+    /// The resync is stalled because the primary cannot read a chunk that it must copy.
     Unreadable {
-        /// The unreadable chunk.
+        /// The chunk that stalls the resync because the primary cannot read it.
         chunk: ChunkId,
     },
-    /// The joiner has no space for a chunk.
+    /// The resync is stalled because the receiving replica has no space for a chunk.
     NoSpace {
-        /// The joiner's device.
+        /// The device of the resyncing replica that has no space.
         device: DeviceId,
     },
-    /// The joiner could not apply a write.
+    /// The resync is stalled because the receiving replica could not apply a write.
     CannotApply {
-        /// The joiner's device.
+        /// The device of the resyncing replica that could not apply a write.
         device: DeviceId,
     },
 }

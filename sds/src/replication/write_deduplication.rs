@@ -10,7 +10,7 @@ use pflex_proto::ids::{ChunkId, OperationId, Version};
 use super::limits::{MAX_CLIENTS_PER_PG, MAX_OPERATIONS_PER_CLIENT, MAX_OPERATIONS_PER_PG};
 use super::types::{ClientKey, OperationEntry, OperationSnapshot, OrderedWrite};
 
-/// The result of looking up an operation id.
+/// The result of checking whether a client's write is a resend of one already executed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Lookup {
     /// The operation was never executed, so the write is not a resend.
@@ -19,9 +19,9 @@ pub(super) enum Lookup {
     Executed(Version),
     /// The client has promised never to resend this operation id: a late duplicate from the network.
     Old,
-    /// The client has too many operations that it may still resend.
+    /// The write cannot be recorded for deduplication: its client has too many writes that it may still resend.
     Full,
-    /// The table has reached the maximum size that can be sent and stored.
+    /// The table that detects resent writes has reached the maximum size that can be sent and stored.
     TableFull,
 }
 
@@ -35,7 +35,7 @@ struct ClientOperations {
 #[derive(Debug, Default, Clone)]
 pub(super) struct OperationTable {
     clients: HashMap<ClientKey, ClientOperations>,
-    /// The number of executed operations recorded, across all clients.
+    /// The number of executed writes recorded for deduplication, across all clients.
     executed: usize,
 }
 
@@ -106,7 +106,7 @@ impl OperationTable {
         self.insert(&snapshot.entries);
     }
 
-    /// Keeps only the records of chunks for which `is_kept` is true.
+    /// Keeps only the write deduplication records of the chunks for which `is_kept` is true.
     pub(super) fn retain_chunks(&mut self, is_kept: impl Fn(ChunkId) -> bool) {
         for known in self.clients.values_mut() {
             known.executed.retain(|_, (_, chunk)| is_kept(*chunk));
@@ -114,7 +114,7 @@ impl OperationTable {
         self.executed = self.clients.values().map(|known| known.executed.len()).sum();
     }
 
-    /// Drops the operation records of the clients for which `is_deleted` is true.
+    /// Drops the write deduplication records of the clients for which `is_deleted` is true.
     pub(super) fn forget(&mut self, is_deleted: impl Fn(ClientKey) -> bool) {
         self.clients.retain(|client, _| !is_deleted(*client));
         self.executed = self.clients.values().map(|known| known.executed.len()).sum();

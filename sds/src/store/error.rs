@@ -14,14 +14,14 @@ use crate::device::DeviceError;
 /// Why a device could not be opened or formatted. The device is left untouched.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// A file operation failed.
+    /// An operation on a device's file failed while the device was being opened or formatted.
     #[error("cannot {action} {path}")]
     File {
-        /// The operation that failed.
+        /// The file operation that failed while opening or formatting the device.
         action: &'static str,
-        /// The file.
+        /// The file that could not be accessed while opening or formatting the device.
         path: PathBuf,
-        /// The operating system's error.
+        /// The operating system's error for the file operation that failed while opening or formatting the device.
         source: io::Error,
     },
     /// The path names a disk or is a symbolic link, and the disk is absent. It may still appear.
@@ -32,24 +32,24 @@ pub enum OpenError {
         "{path} is in use by another process, a mounted file system or a volume manager; `lsblk` and `fuser` show which"
     )]
     Busy {
-        /// The file.
+        /// The path of the device that another process or the kernel is using.
         path: PathBuf,
     },
-    /// The device has no superblock.
+    /// The device cannot be opened because it has no superblock.
     #[error("not a pflex device: no superblock found")]
     NotFormatted,
     /// The device has a superblock, so formatting would destroy data.
     #[error("the device is already formatted for cluster {cluster}")]
     AlreadyFormatted {
-        /// The cluster that owns the device.
+        /// The cluster that owns the device which was about to be formatted again.
         cluster: ClusterId,
     },
-    /// The device belongs to another cluster.
+    /// The device's superblock names a different cluster than that of the server opening it.
     #[error("the device belongs to cluster {found}, not to {expected}")]
     OtherCluster {
-        /// The cluster id in the device's superblock.
+        /// The foreign cluster's id, found in the superblock of the device being opened.
         found: ClusterId,
-        /// The id of the cluster that this server belongs to.
+        /// The id of this server's cluster, which the device's superblock does not match.
         expected: ClusterId,
     },
     /// The device was formatted for another server and has no row in this server's `sds_local.db`.
@@ -58,7 +58,7 @@ pub enum OpenError {
              remove it there before you reuse it"
     )]
     OtherServer {
-        /// The server id in the device's superblock.
+        /// The id of the other server that the device belongs to, according to its superblock.
         found: SdsId,
         /// The id of the server that tried to open the device.
         expected: SdsId,
@@ -68,7 +68,7 @@ pub enum OpenError {
     /// on the caller's request ([`IfIncomplete::Reinitialize`](super::IfIncomplete)).
     #[error("{what}")]
     Incomplete {
-        /// The newest valid superblock found, which identifies the device.
+        /// The newest valid superblock of the device that lacks acknowledged data; it identifies the device.
         superblock: Box<Superblock>,
         /// Which of the device's data is missing, where, and what would bring it back.
         what: String,
@@ -80,7 +80,7 @@ pub enum OpenError {
              cluster restore --from-servers`"
     )]
     Removed {
-        /// The device id in the superblock.
+        /// The id, from its superblock, of the device that is no longer part of the cluster.
         device: DeviceId,
     },
     /// The device cannot be formatted or opened until a precondition is met.
@@ -92,13 +92,13 @@ pub enum OpenError {
     /// Formatting was refused because the backing storage may be thinly provisioned.
     #[error("not formatted because {risk}, or set `allow_thin = true` in its `[[device]]` entry")]
     Thin {
-        /// Why the space is not guaranteed.
+        /// Why the space of the device to be formatted is not guaranteed: thin provisioning or copy-on-write.
         risk: crate::device::detect_thin_provisioning::SpaceRisk,
     },
     /// The device was written by a later release, in a format that this one cannot read.
     #[error("the device has format {found}, but this release supports up to {known}; upgrade pflex on this server")]
     NewerFormat {
-        /// The on-disk format version in the superblock.
+        /// The on-disk format version in the device's superblock, which is too new for this release.
         found: u32,
         /// The newest on-disk format version that this release reads.
         known: u32,
@@ -112,7 +112,7 @@ pub enum OpenError {
     /// A valid superblock copy was written for another offset, so it belongs to another device.
     #[error("the superblock copy at offset {at} was written for offset {own}, so it belongs to another device")]
     Misplaced {
-        /// The device offset at which the superblock copy was found.
+        /// The device offset at which the misplaced superblock copy was found.
         at: u64,
         /// The offset that the superblock copy records as its own.
         own: u64,
@@ -120,9 +120,9 @@ pub enum OpenError {
     /// The device is smaller than its superblock says, or than the minimum size.
     #[error("the device is too small: it has {} and needs {}", format_size(*bytes), format_size(*needed))]
     TooSmall {
-        /// The device's size.
+        /// The actual size in bytes of the device that is too small.
         bytes: u64,
-        /// The required size.
+        /// The size in bytes that the undersized device would need.
         needed: u64,
     },
     /// A part of the journal that was acknowledged cannot be replayed.
@@ -138,7 +138,7 @@ pub enum OpenError {
     /// Journal records or metadata rows violate an invariant.
     #[error("the store's metadata is inconsistent: {reason}")]
     Inconsistent {
-        /// Describes the inconsistency.
+        /// Describes the invariant that the device's journal records or metadata rows violate.
         reason: String,
     },
     /// A journal record or metadata row does not decode.
@@ -146,10 +146,10 @@ pub enum OpenError {
     Codec {
         /// The kind of journal record or metadata row that does not decode.
         what: &'static str,
-        /// The decoding error.
+        /// Why the journal record or metadata row does not decode.
         source: CodecError,
     },
-    /// The disk failed.
+    /// Disk IO failed while the device was being opened or formatted.
     #[error("the device failed while it was being opened")]
     Device(#[from] DeviceError),
     /// The server's metadata database, `sds_local.db`, failed.
@@ -161,7 +161,7 @@ pub enum OpenError {
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("the local metadata store failed: {message}")]
 pub struct MetaError {
-    /// The database's error message.
+    /// The error message of the server's metadata database.
     pub message: String,
 }
 
@@ -181,30 +181,30 @@ impl From<WalError> for MetaError {
     }
 }
 
-/// Why a change was refused. The store is unchanged.
+/// Why a device's store refused a write or another change. The store is unchanged.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ApplyError {
     /// The device has no free unit (1 MiB extent) for another chunk (S4).
     #[error("no space for another chunk on device {device}")]
     NoSpace {
-        /// The full device.
+        /// The device that has no space for the write.
         device: DeviceUuid,
     },
     /// A write must have a higher version than the chunk (S4).
     #[error("the write's version {offered} is not newer than version {present} of chunk {chunk}")]
     StaleVersion {
-        /// The chunk.
+        /// The chunk for which a write with an outdated version was refused.
         chunk: ChunkId,
-        /// The chunk's current version.
+        /// The chunk's current version, which the refused write does not exceed.
         present: Version,
-        /// The write's version.
+        /// The refused write's version, which is not higher than the chunk's.
         offered: Version,
     },
     /// The chunk is in the wrong state for the change: client writes need a synced chunk, resync writes an unsynced
     /// one, and repairs the version at which their data was read.
     #[error("chunk {chunk} is in the wrong state for this change: it must be {needs}")]
     WrongState {
-        /// The chunk.
+        /// The chunk whose sync state does not allow the requested change.
         chunk: ChunkId,
         /// The state that the chunk must be in for this change.
         needs: &'static str,
@@ -212,62 +212,62 @@ pub enum ApplyError {
     /// The change names a different PG than the chunk belongs to.
     #[error("chunk {chunk} is in placement group {present}, not in {offered}")]
     WrongPg {
-        /// The chunk.
+        /// The chunk for which the refused change named the wrong PG.
         chunk: ChunkId,
-        /// The PG that has the chunk.
+        /// The PG that the chunk really belongs to, unlike the one that the refused change named.
         present: PgId,
-        /// The PG named by the change.
+        /// The PG that the refused change named, which is not the chunk's.
         offered: PgId,
     },
     /// The data or checksums of a run of blocks do not match its block count.
     #[error("the data or checksums for chunk {chunk} do not match the block count")]
     BadRun {
-        /// The chunk.
+        /// The chunk addressed by the write whose data or checksums do not match its block count.
         chunk: ChunkId,
     },
-    /// The placement group is being dropped.
+    /// The change is refused because the device is removing its replica of the placement group.
     #[error("placement group {pg} is being dropped from this device")]
     Dropping {
-        /// The placement group.
+        /// The placement group that refuses changes because its replica is being removed.
         pg: PgId,
     },
     /// The change does not fit into one journal write (group commit).
     #[error("a change of {bytes} bytes exceeds the journal group limit of {limit} bytes")]
     TooLarge {
-        /// The change's encoded size.
+        /// The encoded size of the change that does not fit into one journal write.
         bytes: usize,
-        /// The maximum encoded size of a change.
+        /// The maximum encoded size of a change that fits into one journal write.
         limit: usize,
     },
-    /// The device is out of service.
+    /// The change is refused because a fatal IO error has taken the device out of service.
     #[error("the device is down after an IO error")]
     Poisoned(#[from] Poison),
 }
 
-/// Why a read failed.
+/// Why a read from a device's store failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ReadError {
     /// The bytes on disk are not those that were written. They are never returned.
     #[error("block {block} of chunk {chunk} is corrupt: checksum {found:08x}, expected {expected:08x}")]
     Corrupt {
-        /// The chunk.
+        /// The chunk in which a block failed its checksum on read.
         chunk: ChunkId,
-        /// The block's index in the chunk.
+        /// The index, within its chunk, of the block that failed its checksum on read.
         block: u16,
-        /// The stored checksum.
+        /// The checksum that was stored when the now corrupt block was written.
         expected: u32,
-        /// The checksum of the bytes read.
+        /// The checksum of the corrupt bytes that were read from disk.
         found: u32,
     },
-    /// The disk failed to read.
+    /// The disk returned an IO error for the read.
     #[error("chunk {chunk} cannot be read")]
     Device {
-        /// The chunk.
+        /// The chunk that the disk failed to read.
         chunk: ChunkId,
-        /// The device's error.
+        /// The disk's IO error for the failed read.
         source: DeviceError,
     },
-    /// The device is out of service.
+    /// The read is refused because a fatal IO error has taken the device out of service.
     #[error("the device is down after an IO error")]
     Poisoned(#[from] Poison),
 }
@@ -276,9 +276,9 @@ pub enum ReadError {
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{during} failed; the device is down until it is reopened")]
 pub struct Poison {
-    /// The operation that failed.
+    /// The store operation whose failure took the device out of service.
     pub during: &'static str,
-    /// The underlying error.
+    /// The error that took the device out of service.
     #[source]
     pub cause: Arc<dyn std::error::Error + Send + Sync>,
 }

@@ -48,7 +48,7 @@ pub struct FormatConfig {
     pub cluster: ClusterId,
     /// The id of the server that the device is formatted for.
     pub sds: SdsId,
-    /// The device's uuid, chosen at random.
+    /// The uuid to give the device being formatted, chosen at random.
     pub uuid: DeviceUuid,
     /// Journal size in bytes, rounded up to a valid size. `None` derives it from the device's size.
     pub journal_bytes: Option<u64>,
@@ -82,7 +82,7 @@ impl StoreConfig {
 /// What to do with a device that lacks acknowledged writes ([`OpenError::Incomplete`]).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IfIncomplete {
-    /// Refuse the device and leave it untouched.
+    /// Refuse to open a device that lacks acknowledged writes, and leave it untouched.
     Refuse,
     /// Reinitialise the device, discarding its data. The caller must know that none of it is needed (S13).
     Reinitialize,
@@ -105,7 +105,7 @@ pub struct OpenReport {
     pub configs: Vec<(PgId, PersistedConfig)>,
     /// The newest persisted description of each volume tree that has snapshot layers (L13).
     pub trees: Vec<KnownTree>,
-    /// The PG count by which chunks are assigned to PGs, or `None` if not recorded yet.
+    /// The PG count by which this device assigns chunks to PGs, or `None` if not recorded yet.
     pub pg_count: Option<PoolPgCount>,
 }
 
@@ -354,12 +354,12 @@ impl Store {
         Ok(())
     }
 
-    /// Returns the device's latency meter.
+    /// Returns the device's IO latency statistics.
     pub fn meter(&self) -> Arc<LatencyMeter> {
         Arc::clone(&self.meter)
     }
 
-    /// Returns the current superblock.
+    /// Returns the device's current superblock.
     pub const fn superblock(&self) -> &Superblock {
         &self.superblock
     }

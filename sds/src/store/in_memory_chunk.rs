@@ -40,9 +40,9 @@ pub(super) struct Stable {
     /// The chunk is being resynced and matches no version, regardless of `version` (S10).
     pub(super) unsynced: bool,
     pub(super) unit: Option<UnitId>,
-    /// Blocks that were written; the others are zeros.
+    /// The chunk's blocks that were written; the others read as zeros.
     pub(super) written: BlockSet,
-    /// Checksums of the written blocks; `None` if no block was written.
+    /// Checksums of the chunk's written blocks; `None` if no block was written.
     pub(super) checksums: Option<Box<[u32; BLOCKS_PER_CHUNK as usize]>>,
     pub(super) overlay: BTreeMap<u16, DirtyBlock>,
     /// Number of the last journal record applied to the chunk. Replay skips records up to this number.
@@ -249,7 +249,7 @@ pub(super) fn block_of(data: &Bytes, index: usize) -> Bytes {
     data.slice(index * block..(index + 1) * block)
 }
 
-/// A change that readers see and that is not durable yet.
+/// A change to a chunk that readers already see but that is not durable in the journal yet.
 #[derive(Clone, Debug)]
 pub(super) struct Pending {
     pub(super) ticket: Ticket,
@@ -275,7 +275,7 @@ pub(super) struct Chunk {
 
 const _: () = assert!(size_of::<Chunk>() <= 200, "one entry per MiB is kept in memory, so it must stay small");
 
-/// Where a block's bytes are.
+/// Where a read finds a block's bytes: in memory, on disk, or nowhere (a hole).
 #[derive(Clone, Debug)]
 pub(super) enum BlockSource {
     /// The block was never written, or was zeroed.

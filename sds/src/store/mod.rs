@@ -126,7 +126,7 @@ pub struct Store {
     meter: Arc<LatencyMeter>,
     meta: Arc<dyn MetaStore>,
     superblock: Superblock,
-    /// Boxed because nearly half of the slots in a B-tree's nodes are empty.
+    /// The device's chunks. Boxed because nearly half of the slots in a B-tree's nodes are empty.
     chunks: BTreeMap<ChunkId, Box<Chunk>>,
     pgs: BTreeMap<PgId, Pg>,
     splits: PoolSplits,
@@ -157,11 +157,11 @@ pub struct Store {
 /// Progress of removing a PG's replica step by step with [`Store::drop_some`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DropProgress {
-    /// Removal of some chunks was submitted; call again.
+    /// Removal of some of the PG replica's chunks was submitted; call again to continue.
     Some,
     /// Removal of the PG itself was submitted and is not durable yet.
     Last,
-    /// The PG is completely and durably removed.
+    /// The PG's replica is completely and durably removed from the device.
     All,
 }
 
@@ -174,7 +174,7 @@ const _: () = {
 /// A device store's counts and sizes, for metrics and for admitting requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Stats {
-    /// 1 MiB units of the data area.
+    /// The total number of units (1 MiB extents) in the device's data area.
     pub units_total: u32,
     /// Units (1 MiB extents) that are not used, reserved or waiting to become reusable.
     pub units_available: u32,
@@ -184,15 +184,15 @@ pub struct Stats {
     pub units_reserved: u32,
     /// Released units (1 MiB extents) that cannot be reused yet, because a checkpoint or read may still access them.
     pub units_quarantined: u32,
-    /// Bytes of the journal ring.
+    /// Size in bytes of the device's journal ring.
     pub journal_bytes: u64,
     /// Journal bytes that would be replayed after a crash.
     pub journal_used_bytes: u64,
     /// Changes that wait for journal space; the data thread stops taking requests while this is not zero.
     pub waiting_changes: u64,
-    /// Submitted changes that are not durable yet.
+    /// Changes submitted to the device's store that are not durable in the journal yet.
     pub pending_changes: u64,
-    /// Free 4 KiB slots in packed units, which hold blocks of many chunk stacks.
+    /// Free 4 KiB slots in packed units, the 1 MiB extents shared by snapshot layers of many chunks.
     pub blocks_packed: u64,
     /// Snapshot layers above the base layer, summed over all chunks.
     pub layers: u64,
@@ -204,7 +204,7 @@ pub struct Stats {
     pub checkpoints: u64,
     /// Journal groups (group commits) written since the device was opened.
     pub journal_groups: u64,
-    /// Changes in the journal groups written since the device was opened.
+    /// Changes journaled since the device was opened; divided by `journal_groups`, the group commit size.
     pub grouped_changes: u64,
     /// Journal groups made durable since the device was last empty, across restarts. The MDM records this count to
     /// detect outdated device files (S26).

@@ -424,7 +424,7 @@ impl Store {
         Ok(())
     }
 
-    /// Makes a change visible to reads and listings.
+    /// Makes a submitted change visible to reads and chunk listings, before it is durable.
     fn make_visible(&mut self, ticket: Ticket, record: &Arc<Record>) {
         let pg = self.pgs.entry(record.pg).or_default();
         pg.visible.apply(record);

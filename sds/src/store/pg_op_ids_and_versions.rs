@@ -74,7 +74,7 @@ impl Operations {
         self.entries.len() + self.low_waters.len() < before
     }
 
-    /// Keeps only the operations on chunks for which `is_kept` is true.
+    /// Keeps a PG's records of executed client operations only for chunks for which `is_kept` is true.
     pub(super) fn retain_chunks(&mut self, is_kept: impl Fn(ChunkId) -> bool) {
         self.entries.retain(|_, (_, chunk)| is_kept(*chunk));
     }
@@ -159,7 +159,7 @@ fn highest(a: Version, b: Version) -> Version {
     if (b.sequence, b.epoch) > (a.sequence, a.epoch) { b } else { a }
 }
 
-/// A placement group in memory.
+/// The store's in-memory state of a placement group: operation ids, watermark and chunk version index.
 #[derive(Debug, Default)]
 pub(super) struct Pg {
     pub(super) visible: Operations,
@@ -175,7 +175,7 @@ pub(super) struct Pg {
     /// use the same lane to preserve order.
     pub(super) queued: usize,
     pub(super) lane: Option<Lane>,
-    /// The PG is being dropped and refuses changes.
+    /// The PG's replica is being removed from this device, so it refuses changes.
     pub(super) dropping: bool,
 }
 
@@ -218,7 +218,7 @@ impl Pg {
         self.outstanding.push_back((ticket, false));
     }
 
-    /// Returns the ticket of the PG's oldest change that is not durable.
+    /// Returns the ticket (submission number) of the PG's oldest change that is not durable.
     pub(super) fn oldest(&self) -> Option<Ticket> {
         self.outstanding.front().map(|(ticket, _)| *ticket)
     }

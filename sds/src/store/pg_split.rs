@@ -33,9 +33,9 @@ use super::{
 /// The PG count by which a pool's chunks are assigned to PGs on this device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PoolPgCount {
-    /// The pool.
+    /// The pool whose PG count this device has recorded.
     pub pool: PoolId,
-    /// The number of PGs; a power of two.
+    /// The pool's number of PGs as this device has recorded it; a power of two.
     pub pg_count: u32,
 }
 
@@ -299,7 +299,7 @@ impl Store {
     }
 }
 
-/// Returns the parent of `pg` at the time when the pool had `from` PGs.
+/// Returns the PG from which `pg` was split: its ancestor when the pool had `from` PGs.
 pub fn parent_pg(pg: PgId, from: u32) -> PgId {
     PgId { index: PgIndex(pg.index.0 & (from - 1)), ..pg }
 }

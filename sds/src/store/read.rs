@@ -36,7 +36,7 @@ const BLOCK: usize = BLOCK_SIZE as usize;
 /// read.
 const UNPRUNED_UNITS: usize = 32;
 
-/// The future of a read. It may be dropped; the device IO completes regardless.
+/// The future of a read from a device's store. It may be dropped; the device IO completes regardless.
 #[derive(Debug)]
 pub struct Read {
     chunk: ChunkId,
@@ -180,7 +180,7 @@ impl Store {
         Read::waiting(chunk, receiver)
     }
 
-    /// Pins blocks of a unit: they are not overwritten until the returned guard is dropped.
+    /// Pins blocks of a unit (1 MiB extent) for a read: they are not overwritten until the guard is dropped.
     pub(super) fn pin(&mut self, unit: UnitId, blocks: BlockSet) -> Arc<ReadPin> {
         let pin = Arc::new(ReadPin { blocks, awaited: Arc::clone(&self.awaits_readers), sender: self.sender.clone() });
         self.readers.add(unit, &pin);

@@ -43,13 +43,13 @@ pub(super) struct UnitAllocator {
     old: BTreeSet<UnitId>,
     /// How many more preallocations may run in the current second for units that were in use at open (`old`).
     old_batches: u32,
-    /// The file system preallocation in flight: first unit and count.
+    /// The file system preallocation in flight for the device file: first 1 MiB unit and count.
     backing: Option<(UnitId, u32)>,
     /// The preallocation in flight (`backing`) covers units that are already in use, not free ones.
     in_use: bool,
     /// The file system is full: preallocating a single unit failed, and none has succeeded since.
     fs_full: bool,
-    /// Preallocation should be retried despite `fs_full`.
+    /// Retry preallocating space for the device file although its file system was found full.
     retry: bool,
     /// Maximum 1 MiB units of the next file system preallocation.
     batch: u32,
@@ -104,7 +104,7 @@ impl UnitAllocator {
         self.available() <= self.spare + self.total as usize / divisor
     }
 
-    /// Returns the number of free units whose preallocation is in flight.
+    /// Returns the number of free 1 MiB units for which the file system is still preallocating space.
     fn preallocating(&self) -> usize {
         self.backing.filter(|_| !self.in_use).map_or(0, |(_, count)| count as usize)
     }
@@ -153,7 +153,7 @@ impl UnitAllocator {
         self.reserved_count -= self.reserved.remove(&pg).map_or(0, |chunks| chunks.len());
     }
 
-    /// Allocates a unit for a chunk, consuming its reservation if it has one.
+    /// Allocates a unit (1 MiB extent) for a chunk, consuming the chunk's space reservation if it has one.
     pub(super) fn allocate(&mut self, pg: PgId, chunk: ChunkId) -> Option<UnitId> {
         if let Some(chunks) = self.reserved.get_mut(&pg)
             && chunks.remove(&chunk)
@@ -191,7 +191,7 @@ impl UnitAllocator {
         if self.available() <= keep { None } else { self.free.pop() }
     }
 
-    /// Frees a unit. `discarded` means that its space was returned to the file system.
+    /// Frees a unit (1 MiB extent). `discarded` means that its space was returned to the file system.
     pub(super) fn deallocate(&mut self, unit: UnitId, discarded: bool) {
         let unbacked = self.used_unbacked.remove(&unit) | self.old.remove(&unit);
         if (discarded || unbacked) && self.thin {

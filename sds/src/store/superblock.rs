@@ -18,7 +18,7 @@ use pflex_proto::{
 use super::error::OpenError;
 use crate::device::{self, ALIGNMENT, AlignedBuffer, Device, Label, Op};
 
-/// Starts every superblock copy.
+/// The magic number that starts each copy of a device's superblock.
 const MAGIC: [u8; 8] = *b"pflexSDS";
 /// On-disk format version of devices without snapshot layers.
 const FORMAT: u32 = 1;
@@ -113,12 +113,12 @@ pub struct Superblock {
     pub generation: u64,
     /// The device's incarnation, raised each time that it is opened (S2).
     pub incarnation: Incarnation,
-    /// The device's layout.
+    /// The device's on-disk layout: the sizes of its journal and its data area.
     pub geometry: Geometry,
     /// The device was reinitialised (S13) and the MDM does not know yet. Persisted so that after a crash the device
     /// does not appear to still hold the data of its PGs.
     pub reinitialized: bool,
-    /// The device may have snapshot layers. Never reset.
+    /// The device may hold snapshot layers, which need the newer on-disk format. Never reset.
     pub layered: bool,
 }
 

@@ -15,18 +15,18 @@ pub struct Ticket(pub u64);
 /// Reports that every change of `pg` up to `through` is durable. Implies nothing about tickets of other PGs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Durable {
-    /// The placement group.
+    /// The placement group whose changes the store reports as durable.
     pub pg: PgId,
-    /// The ticket up to which all of the PG's changes are durable.
+    /// The ticket (submission number) up to which all of the PG's changes are durable.
     pub through: Ticket,
 }
 
 /// The queue and journal reserve that a change uses (S24). When the client share is full, replication still has space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lane {
-    /// A client's write, ordered by this device as the primary.
+    /// The journal queue for clients' writes that this device orders as the primary.
     Client,
-    /// Replication, resync and the store's own maintenance.
+    /// The journal queue for replication, resync and the store's own maintenance.
     Replication,
 }
 
@@ -41,7 +41,7 @@ impl BlockRange {
     /// All blocks of a chunk.
     pub const WHOLE: Self = Self { first: 0, count: BLOCKS_PER_CHUNK as u16 };
 
-    /// Returns `None` if the range is empty or extends beyond the chunk.
+    /// Creates a range of blocks within a chunk; `None` if it is empty or extends beyond the chunk.
     pub const fn new(first: u16, count: u16) -> Option<Self> {
         if count == 0 || first as u32 + count as u32 > BLOCKS_PER_CHUNK {
             return None;
@@ -69,7 +69,7 @@ impl BlockRange {
         Self::from_bytes(start, end.next_multiple_of(BLOCK_SIZE) - start)
     }
 
-    /// The first block.
+    /// Returns the index, within the chunk, of the range's first block.
     pub const fn first(self) -> u16 {
         self.first
     }
@@ -79,12 +79,12 @@ impl BlockRange {
         self.count
     }
 
-    /// The block numbers.
+    /// Returns the indices, within the chunk, of the range's blocks.
     pub fn blocks(self) -> std::ops::Range<u16> {
         self.first..self.first + self.count
     }
 
-    /// The length in bytes.
+    /// Returns the block range's length in bytes.
     pub const fn bytes(self) -> usize {
         self.count as usize * BLOCK_SIZE as usize
     }
@@ -98,7 +98,7 @@ impl BlockRange {
 /// Contiguous blocks and their new content.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Run {
-    /// The blocks to change.
+    /// The contiguous blocks of the chunk that are written or zeroed.
     pub blocks: BlockRange,
     /// The blocks' new data; `None` means zeros.
     pub data: Option<Bytes>,
@@ -107,12 +107,12 @@ pub struct Run {
 }
 
 impl Run {
-    /// Creates a run of zeros, for TRIM and WRITE_ZEROES (S13).
+    /// Creates a change that zeroes contiguous blocks, for TRIM and WRITE_ZEROES (S13).
     pub const fn zeros(blocks: BlockRange) -> Self {
         Self { blocks, data: None, checksums: Vec::new() }
     }
 
-    /// Creates a run with data and computes its checksums.
+    /// Creates a change that writes `data` to contiguous blocks, and computes their checksums.
     pub fn data(blocks: BlockRange, data: Bytes) -> Self {
         let checksums = data.chunks(BLOCK_SIZE as usize).map(crc32c::crc32c).collect();
         Self { blocks, data: Some(data), checksums }
@@ -131,9 +131,9 @@ impl Run {
 /// Contiguous blocks of one snapshot layer and their new content.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LayerRun {
-    /// The snapshot layer to change.
+    /// The snapshot layer of the chunk that the blocks are written to.
     pub layer: LayerId,
-    /// The blocks, and their data if any.
+    /// The contiguous blocks to write to the snapshot layer, with their data unless they are zeroed.
     pub run: Run,
     /// For a run without data: `true` records zero markers, which hide lower layers; `false` unmaps the blocks from
     /// this layer.
@@ -143,7 +143,7 @@ pub struct LayerRun {
 /// The scope of operation ids, which are unique per (SDC, volume) (S7).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Client {
-    /// The client host.
+    /// The client host that issues the writes, and within which their operation ids are unique per volume.
     pub sdc: SdcId,
     /// The volume that the client writes to.
     pub volume: VolumeId,
@@ -152,9 +152,9 @@ pub struct Client {
 /// Records which write executed a client operation, so that retries are detected (S7).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Operation {
-    /// The client that issued the operation.
+    /// The client and volume of the executed write that is remembered to detect retries.
     pub client: Client,
-    /// The operation's id.
+    /// The client's id for the executed write, by which a retry is recognized.
     pub id: OperationId,
     /// The version of the write that executed the client operation.
     pub version: Version,
@@ -165,7 +165,7 @@ pub struct Operation {
 /// A copy of a PG's table of executed client operations, which detects retries.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct OperationSnapshot {
-    /// The executed operations that their client may still resend.
+    /// The PG's executed client writes that may still be resent, and must not execute twice.
     pub entries: Vec<Operation>,
     /// Each client's low-water mark: it never resends an operation with a lower id.
     pub low_waters: Vec<(Client, OperationId)>,
@@ -174,9 +174,9 @@ pub struct OperationSnapshot {
 /// The client operation that caused a write (S7).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Origin {
-    /// The client.
+    /// The client that sent the write, and the volume that it addressed.
     pub client: Client,
-    /// The operation's id, which is the same on every resend.
+    /// The client's id for the write, which is the same on every resend.
     pub operation: OperationId,
     /// The client will never resend an operation below this id, so the store forgets those operations.
     pub low_water: OperationId,
@@ -185,11 +185,11 @@ pub struct Origin {
 /// A write to which the primary has assigned a version.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OrderedWrite {
-    /// The placement group.
+    /// The placement group whose primary has ordered the write.
     pub pg: PgId,
-    /// The chunk.
+    /// The chunk that the write changes.
     pub chunk: ChunkId,
-    /// The chunk's new version; must be higher than the current one.
+    /// The version that the primary assigned to the write; must be higher than the chunk's current one.
     pub version: Version,
     /// The blocks that the write changes, and their new content.
     pub run: Run,
@@ -207,9 +207,9 @@ pub struct OrderedWrite {
 /// Makes a chunk of an in-sync replica equal to the primary's in one atomic step (S1).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fix {
-    /// The placement group.
+    /// The placement group of the chunk that is being made equal to the primary's.
     pub pg: PgId,
-    /// The chunk; created when missing.
+    /// The chunk to make equal to the primary's; created if this replica lacks it.
     pub chunk: ChunkId,
     /// The primary's version, which may be lower than the local one. `None` removes the chunk.
     pub version: Option<Version>,
@@ -222,7 +222,7 @@ pub struct Fix {
 /// The state of a chunk in the local replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum ChunkState {
-    /// There is no such chunk.
+    /// The local replica does not have the chunk.
     #[default]
     Absent,
     /// The chunk is being resynced and matches no version (S10).
@@ -244,18 +244,18 @@ impl ChunkState {
 /// A chunk and its version, as listed for comparing replicas.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ChunkEntry {
-    /// The chunk.
+    /// The chunk whose version is listed for comparing replicas.
     pub chunk: ChunkId,
     /// The chunk's version. `None` means *unsynced*, which matches no version (S10).
     pub version: Option<Version>,
 }
 
-/// What a read returns.
+/// The data, checksums and chunk version that a read from a device's store returns.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReadData {
-    /// The bytes.
+    /// The bytes that were read from the chunk.
     pub data: Bytes,
-    /// CRC32C of each block, that of zeros for holes.
+    /// CRC32C of each block that was read; for a hole, that of a block of zeros.
     pub checksums: Vec<u32>,
     /// The chunk's version when the read was issued, or `None` if it is unsynced or absent.
     pub version: Option<Version>,
@@ -264,7 +264,7 @@ pub struct ReadData {
 /// All checksums of a chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Checksums {
-    /// The chunk's version, or `None` if it is unsynced.
+    /// The chunk version that these block checksums belong to, or `None` while the chunk is being resynced.
     pub version: Option<Version>,
     /// CRC32C of each of the chunk's blocks, that of zeros for holes.
     pub blocks: Vec<u32>,
@@ -273,7 +273,7 @@ pub struct Checksums {
 /// A PG's stored state, as reported when the device is opened.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PgReport {
-    /// The placement group.
+    /// The placement group whose stored state is reported.
     pub pg: PgId,
     /// The PG's last persisted commit watermark, up to which its in-sync replicas are identical: possibly old, never
     /// too high.

@@ -98,7 +98,7 @@ pub(super) struct Pipeline {
     pending: u64,
     groups: u64,
     grouped: u64,
-    /// Number of changes in the last journal group.
+    /// Number of changes in the last journal write (group commit).
     last_group: usize,
 }
 
@@ -200,7 +200,7 @@ impl Store {
             }
             match self.events.poll_recv(context) {
                 Poll::Ready(Some(event)) => self.on_event(event),
-                // The store holds a sender itself, so the channel never ends.
+                // The store itself holds a sender of IO completion events, so their channel never ends.
                 Poll::Ready(None) | Poll::Pending => return Poll::Pending,
             }
         }
@@ -540,7 +540,7 @@ impl Store {
         self.space.quarantine(freed, checkpoint);
     }
 
-    /// Makes released units and slots reusable once no checkpoint or read accesses them.
+    /// Makes freed disk space (units and slots) reusable once no checkpoint or read accesses it.
     fn release_quarantine(&mut self) {
         let completed = self.checkpoint.completed();
         let (mut waiting, mut units) = (Vec::new(), 0);
@@ -593,7 +593,7 @@ impl Store {
         self.advance();
     }
 
-    /// Creates the channel for completion events.
+    /// Creates the channel on which the store receives its IO completion events.
     pub(super) fn events() -> (mpsc::UnboundedSender<Event>, mpsc::UnboundedReceiver<Event>) {
         mpsc::unbounded_channel()
     }

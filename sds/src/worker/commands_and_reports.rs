@@ -16,22 +16,22 @@ use tokio::sync::{mpsc, oneshot};
 use super::scrub_scheduler::ScrubOrder;
 use crate::replication::Proposal;
 
-/// A connection whose `Hello` named this device and has not been answered yet.
+/// An incoming connection whose handshake (`Hello`) named this device and has not been answered yet.
 #[derive(Debug)]
 pub(crate) struct Accepted {
     pub(crate) stream: DetachedStream,
     pub(crate) hello: Hello,
     pub(crate) request_id: u64,
-    /// Bytes that were read past the `Hello` frame.
+    /// Bytes already read from a new connection beyond its handshake (`Hello`) frame.
     pub(crate) leftover: BytesMut,
 }
 
-/// A message to a data thread.
+/// A message from the rest of the server to the thread that runs one device's IO (its data thread).
 #[derive(Debug)]
 pub(crate) enum Command {
-    /// A client or peer connected.
+    /// Hands the device's data thread a new connection from a client or a peer device.
     Accepted(Accepted),
-    /// The cluster map changed.
+    /// Gives the device's data thread a new cluster map.
     Map(Arc<ClusterMap>),
     /// The cluster's clock (Raft log time) as reported by an MDM leader, by which IO tokens expire (S20).
     LogTime { term: u64, log_time: LogTime, at: MonotonicTime },
@@ -55,20 +55,20 @@ pub(crate) enum Command {
     /// Blocks the thread until the sender of `until` sends or is dropped, to test hang detection.
     #[cfg(test)]
     Hang { begun: oneshot::Sender<()>, until: std::sync::mpsc::Receiver<()> },
-    /// Persists everything and ends the thread.
+    /// Makes the device's data thread persist everything and end.
     Stop(oneshot::Sender<()>),
 }
 
-/// A message from a data thread.
+/// A message to the rest of the server from the thread that runs one device's IO (its data thread).
 #[derive(Debug)]
 pub(crate) enum Report {
-    /// A configuration change for the MDM to decide.
+    /// A PG configuration change that a primary on this device proposes to the MDM.
     Propose { device: DeviceId, proposal: Proposal },
     /// A replica that this device resyncs, or has resynced, disconnected: drop the join proposals still queued for it.
     JoinerDisconnected { device: DeviceId, joiner: Member },
     /// A client's IO token named a signing key that this process does not have, so the keys must be fetched (S21).
     UnknownKey,
-    /// Uses of IO tokens since the last report to the MDM.
+    /// The IO tokens (clients' volume access credentials) used since the last report to the MDM.
     TokenUses(Vec<TokenUse>),
     /// IO tokens refused since the last report to the MDM; at most one entry per source.
     BadTokens(Vec<BadTokens>),

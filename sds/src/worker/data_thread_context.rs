@@ -24,7 +24,7 @@ pub(super) struct Env {
     pub(super) log_time: LogTimeFollower,
     pub(super) counters: Arc<DeviceCounters>,
     pub(super) reports: mpsc::Sender<Report>,
-    /// Replaces the clock in the simulator.
+    /// The simulator's time, which replaces the data thread's real clock in tests.
     #[cfg(test)]
     pub(super) simulated_time: Option<Time>,
 }

@@ -32,7 +32,7 @@ const DISK_SLOW_THRESHOLD: Duration = Duration::from_secs(1);
 /// A device is taken out of service if one operation takes this long, even while others complete.
 const DISK_HANG_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Counters that the data thread writes and any thread may read.
+/// One device's status and statistics, which its data thread writes and any thread may read.
 #[derive(Debug, Default)]
 pub(crate) struct DeviceCounters {
     pub(crate) reads: AtomicU64,
@@ -40,14 +40,14 @@ pub(crate) struct DeviceCounters {
     pub(crate) writes: AtomicU64,
     pub(crate) written_bytes: AtomicU64,
     pub(crate) completed: AtomicU64,
-    /// Requests refused because of their IO token.
+    /// The number of client requests that this device refused because of their IO token (access credential).
     pub(crate) bad_tokens: AtomicU64,
     pub(crate) waiting: AtomicBool,
-    /// Why the store failed. Never cleared once set.
+    /// Why the device's store failed. Never cleared once set.
     pub(crate) poison: OnceLock<String>,
     /// PGs whose only in-sync replica is here and could not apply a write (S4).
     pub(crate) stuck_pgs: AtomicU32,
-    /// There is no space for another chunk.
+    /// The device has no space for another chunk.
     pub(crate) full: AtomicBool,
     /// The file system that holds the device is out of space.
     pub(crate) filesystem_full: AtomicBool,
@@ -57,18 +57,18 @@ pub(crate) struct DeviceCounters {
     resync_error: Mutex<Option<String>>,
     /// Resyncs from this device that are blocked by lack of space, as (PG, target device). Updated once per tick.
     blocked_resyncs: Mutex<Vec<(PgId, DeviceId)>>,
-    /// Event loop iterations. Stops advancing only if the thread hangs.
+    /// Iterations of the device's event loop. Stops advancing only if its data thread hangs.
     pub(crate) loop_iterations: AtomicU64,
     /// How long the event loop has been stuck, or 0 while below the hang threshold. Written by the watchdog.
     pub(crate) hung_ms: AtomicU64,
     pub(crate) capacity_bytes: AtomicU64,
     pub(crate) used_bytes: AtomicU64,
-    /// Total and free space available for new client data, excluding the spare space.
+    /// The device's total and free space for new client data, excluding the spare space kept for rebuilds.
     pub(crate) usable_bytes: AtomicU64,
     pub(crate) free_bytes: AtomicU64,
     pub(crate) journal_bytes: AtomicU64,
     pub(crate) journal_used_bytes: AtomicU64,
-    /// Checkpoints completed since the device was opened.
+    /// Journal checkpoints completed since the device was opened.
     pub(crate) checkpoints: AtomicU64,
     /// Changed chunks and PGs whose metadata the next journal checkpoints have to persist.
     pub(crate) checkpoint_backlog: AtomicU64,
@@ -121,7 +121,7 @@ pub(crate) struct DeviceCounters {
     pub(crate) read_latency: Histogram,
     /// Latency of acknowledged client writes.
     pub(crate) write_latency: Histogram,
-    /// Timing of the disk's operations.
+    /// Measures the latency of the device's disk operations.
     pub(crate) meter: Arc<LatencyMeter>,
     rates: Mutex<Rates>,
 }
@@ -148,7 +148,7 @@ impl DeviceCounters {
         self.rates.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Samples the counters for [`Self::current_rates`]. Called once a second.
+    /// Samples the device's IO counters for [`Self::current_rates`]. Called once a second.
     pub(crate) fn sample_rates(&self) {
         let of = [&self.reads, &self.read_bytes, &self.writes, &self.written_bytes, &self.resync_sent_bytes];
         let counts = of.map(|counter| counter.load(Ordering::Relaxed));
@@ -214,13 +214,13 @@ impl DeviceCounters {
     }
 }
 
-/// A handle to a data thread.
+/// A handle through which the server controls the thread that runs one device's IO (its data thread).
 #[derive(Clone, Debug)]
 pub(crate) struct DeviceHandle {
     pub(crate) own: Member,
     pub(crate) counters: Arc<DeviceCounters>,
     pub(super) commands: mpsc::Sender<Command>,
-    /// `None` once the thread has been joined.
+    /// The device's data thread; `None` once it has been joined.
     pub(super) thread: Arc<Mutex<Option<JoinHandle<()>>>>,
 }
 
@@ -242,11 +242,11 @@ impl DeviceHandle {
         offered.is_ok()
     }
 
-    /// Ends the thread after everything it holds is on disk.
+    /// Ends the device's data thread after everything it holds is on disk.
     pub(crate) async fn stop(&self) {
         let (done, ended) = oneshot::channel();
         self.send(Command::Stop(done)).await;
-        // An error means that the thread had already ended.
+        // An error means that the device's data thread had already ended.
         drop(ended.await);
     }
 
@@ -301,7 +301,6 @@ mod stuck_tests {
         worker::{event_loop::Worker, testing},
     };
 
-    /// Uses a single in-sync replica on a disk that fails a write.
     #[tokio::test]
     async fn a_pg_whose_only_replica_cannot_apply_a_write_is_stuck() {
         let (device, meta) = testing::disk();

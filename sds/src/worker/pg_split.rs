@@ -23,7 +23,7 @@ use crate::store::{self, PersistedConfig, PoolPgCount, Store};
 pub(super) enum PgCountComparison {
     /// The cluster map and the store have the same PG count.
     Equal,
-    /// The map has more PGs, so the store must split.
+    /// The cluster map has more PGs than the store, so the store must split its PGs.
     Split(PoolPgCount),
     /// The map has fewer PGs: it predates the split, or comes from a restored backup that does (S19).
     OldMap,
@@ -34,7 +34,7 @@ pub(super) enum PgCountComparison {
 /// faster devices wait for this one.
 const MAX_CHECKPOINTS_BEFORE_PAUSE: u64 = 2;
 
-/// A pending PG split.
+/// A PG split that the cluster map requires and this device has not executed yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct PendingSplit {
     into: PoolPgCount,
@@ -66,7 +66,7 @@ impl PgSplit {
         store.set_split_pending(true);
     }
 
-    /// Cancels the pending split and returns it.
+    /// Cancels this device's pending PG split and returns it.
     pub(super) fn cancel(&mut self, store: &mut Store) -> Option<PendingSplit> {
         store.set_split_pending(false);
         self.pending.take()
@@ -77,7 +77,7 @@ impl PgSplit {
         self.pending.is_some_and(|pending| pending.paused)
     }
 
-    /// Schedules a further split that directly follows one, while the PGs are still paused.
+    /// Schedules a further PG split right after one, while the PGs are still paused.
     pub(super) fn schedule_paused(&mut self, store: &mut Store, into: PoolPgCount) {
         let deadline_checkpoint = store.stats().checkpoints;
         self.schedule(store, into, Some(PendingSplit { into, deadline_checkpoint, paused: true }));
@@ -113,11 +113,11 @@ impl PgSplit {
     }
 }
 
-/// What the event loop does next for a pending split.
+/// What the event loop does next for a pending PG split.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SplitStep {
     PausePgs,
-    /// The PGs are paused, and their changes must become durable.
+    /// The PGs are paused for the split, which waits until their changes are durable.
     AwaitQuiescence,
 }
 
@@ -142,7 +142,7 @@ pub(super) fn compare_pg_counts(env: &Env, store: &Store) -> PgCountComparison {
     }
 }
 
-/// A split that is being executed.
+/// A PG split that this device is executing.
 pub(super) struct SplitPlan {
     into: PoolPgCount,
     /// The PG count before the split.
@@ -295,7 +295,7 @@ mod tests {
     async fn apply_map(worker: &mut Worker, map: ClusterMap) {
         worker.on_map(Arc::new(map));
         worker.advance_split().await;
-        // The in-memory disk commits at once.
+        // The test's in-memory disk persists the PG configurations at once.
         worker.on_configs_persisted(Ok(()));
         worker.run_cores();
     }

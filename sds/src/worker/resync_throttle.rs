@@ -26,7 +26,7 @@ use crate::{
     store::Store,
 };
 
-/// A device counts as idle after this long without a client request.
+/// The resync throttle treats a device as idle after this long without a client request.
 const IDLE_AFTER: Duration = Duration::from_millis(500);
 /// The token bucket holds at most this much time's worth of bytes, which bounds the burst after a pause.
 const BURST: Duration = Duration::from_millis(200);
@@ -46,13 +46,13 @@ pub(super) struct ResyncThrottle {
     /// The number of chunks being resynced, for each PG that has any.
     syncing: HashMap<PgId, usize>,
     in_flight: usize,
-    /// The token bucket's balance in bytes; negative when in debt.
+    /// The balance of the resync rate limit's token bucket, in bytes; negative when in debt.
     credit: f64,
     refilled: Time,
-    /// A client request was executed since the last call of `grant`.
+    /// A client request was executed since the throttle last handed out resync permits.
     had_client_io: bool,
     last_client_io: Option<Time>,
-    /// Moving average of the bytes sent per chunk.
+    /// Moving average of the bytes sent to resync one chunk.
     bytes_per_chunk: Option<f64>,
 }
 
@@ -75,18 +75,18 @@ impl ResyncThrottle {
         (u64::from(total_units) * u64::from(self.policy.spare_percent) / 100) as usize
     }
 
-    /// Returns how many of the store's units are withheld from clients.
+    /// Returns how many of the store's allocation units are withheld from clients as spare space for rebuilds.
     pub(super) fn device_spare_units(&self, store: &Store) -> usize {
         self.spare_units(store.stats().units_total)
     }
 
-    /// Returns how many units a client write must leave free.
+    /// Returns how many of the store's allocation units a client write must leave free for rebuilds.
     pub(super) fn units_withheld_from_clients(&self, store: &Store, may_use_spare: bool) -> usize {
         let spare = self.device_spare_units(store);
         if may_use_spare { spare / 2 } else { spare }
     }
 
-    /// Records that a client read or write was executed.
+    /// Records that a client read or write was executed, so that resyncs are throttled in favor of clients.
     pub(super) fn record_client_io(&mut self) {
         self.had_client_io = true;
     }
@@ -155,7 +155,7 @@ impl ResyncThrottle {
         self.last_client_io.is_some_and(|used| now.since(used) < IDLE_AFTER)
     }
 
-    /// Refills the token bucket. While no rate limit applies, any debt is cleared.
+    /// Refills the token bucket that limits resync bandwidth. While no limit applies, any debt is cleared.
     fn refill(&mut self, now: Time, limited: bool) {
         let passed = now.since(self.refilled).as_secs_f64();
         self.refilled = now;

@@ -24,20 +24,20 @@ use crate::{
 
 /// Delay before rechecking replicas that seem to differ: the chunk's volume may be in the middle of deletion.
 const RECHECK_DELAY: Duration = Duration::from_secs(5);
-/// Delay before retrying a chunk that is being written.
+/// Delay before the scrub retries a chunk that clients were writing.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Maximum retries of a chunk before it is left to the next pass. A chunk that is written constantly is read by its
 /// clients anyway.
 const MAX_TRIES: u32 = 20;
 /// Timeout for one chunk. The replication core always answers sooner, but a lost answer must not stall the scrub.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of chunks queued for a retry.
+/// Maximum number of chunks queued to be scrubbed again.
 const MAX_QUEUED_RETRIES: usize = 256;
 /// A device counts as busy if it completed more client requests than this in one tick (50 ms).
 const BUSY_IOS: u64 = 10;
 /// A busy device still scrubs one chunk per this interval.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between rechecks of unreadable chunks.
+/// How often chunks with a block that no replica could read are scrubbed again.
 const UNREADABLE_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// Bytes per second for rereading chunks known to be unreadable, while no scrub pass is running.
 const RECHECK_BYTES_PER_SECOND: u64 = 8 << 20;
@@ -53,7 +53,7 @@ pub(crate) struct ScrubOrder {
     pub(crate) bytes_per_second: u64,
 }
 
-/// A request to the replication core to check one chunk.
+/// A request to a PG's replication state machine to scrub one chunk.
 #[derive(Clone, Copy, Debug)]
 struct ChunkCheck {
     pg: PgId,
@@ -93,7 +93,7 @@ impl ScrubScheduler {
         }
     }
 
-    /// Clears a chunk's unreadable mark, for example after a repair.
+    /// Forgets that a chunk was unreadable on every replica, for example after a repair.
     pub(super) fn mark_readable(&mut self, chunk: ChunkId) {
         self.unreadable.remove(&chunk);
     }
@@ -141,7 +141,7 @@ impl ScrubScheduler {
             + usize::from(self.in_flight.is_some())
     }
 
-    /// Returns a chunk whose retry is due, or else the next chunk of the current PG.
+    /// Returns the next chunk to scrub: one whose retry is due, or else the next of the current PG.
     fn next_check(&mut self, now: Time) -> Option<ChunkCheck> {
         if let Some(position) = self.retries.iter().position(|(_, at)| *at <= now) {
             return self.retries.remove(position).map(|(check, _)| ChunkCheck { since: now, ..check });
@@ -157,7 +157,7 @@ impl ScrubScheduler {
         }
     }
 
-    /// Starts checking the next chunk if one is due. Runs every tick.
+    /// Starts scrubbing the next chunk if one is due. Runs on every timer tick.
     pub(super) fn tick(&mut self, env: &Env, store: &Store, pgs: &mut PgTable, split: &PgSplit) {
         let now = env.time();
         self.sample_load(env);
@@ -189,7 +189,7 @@ impl ScrubScheduler {
         self.publish(env, store);
     }
 
-    /// Records whether clients kept the device busy since the last tick.
+    /// Records whether clients kept the device busy since the last tick, which slows the scrub down.
     fn sample_load(&mut self, env: &Env) {
         let completed = env.counters.completed.load(Ordering::Relaxed);
         self.busy = completed.saturating_sub(self.completed) > BUSY_IOS;
@@ -222,7 +222,7 @@ impl ScrubScheduler {
         let Some(check) = self.in_flight.take_if(|check| (check.pg, check.chunk) == (pg, chunk)) else { return };
         let now = env.time();
         let again = ChunkCheck { tries: check.tries + 1, ..check };
-        // The chunk was purged with its volume meanwhile.
+        // The chunk was deleted with its volume while it was being scrubbed.
         if store.chunk(chunk).is_none() {
             self.mark_readable(chunk);
             return;
@@ -237,7 +237,7 @@ impl ScrubScheduler {
                 );
                 self.queue_retry(ChunkCheck { confirmed: true, ..again }, now.plus(RECHECK_DELAY));
             }
-            // The PG's new primary scrubs the chunk.
+            // This device is no longer the PG's primary, so the new primary scrubs the chunk.
             ScrubOutcome::Interrupted if !is_primary(env, pg) => {}
             ScrubOutcome::Interrupted => self.queue_retry(again, now.plus(RECHECK_DELAY)),
             ScrubOutcome::Checked(found) => {

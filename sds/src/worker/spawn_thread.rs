@@ -1,4 +1,4 @@
-//! Starting a data thread.
+//! Starts the thread that runs one device's IO (its data thread).
 
 use std::{
     io,
@@ -30,9 +30,9 @@ pub(crate) struct WorkerConfig {
     pub(crate) opened_at: MonotonicTime,
     /// The first cluster map revision that includes this device's registration with the MDM.
     pub(crate) registered: Revision,
-    /// How long a stale replica is kept.
+    /// How long the device keeps its replica of a PG that was placed elsewhere, before deleting it.
     pub(crate) stale_replica_grace: Duration,
-    /// How long the thread polls for the next event before it sleeps.
+    /// How long the device's data thread busy-polls for the next event before it sleeps.
     pub(crate) busy_poll: Duration,
     pub(crate) tls: TlsContext,
     pub(crate) reports: mpsc::Sender<Report>,

@@ -38,7 +38,7 @@ impl Addresses {
     }
 }
 
-/// A Raft membership change.
+/// A requested change to the set of MDMs that form the Raft group.
 #[derive(Clone, Debug)]
 pub(in crate::cli) enum MembershipChange {
     Add(AddNodeRequest),

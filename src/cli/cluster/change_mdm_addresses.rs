@@ -33,7 +33,7 @@ impl FromStr for MemberAddressArg {
     }
 }
 
-/// Changes the MDMs' addresses in the store of the MDM configured in `config`.
+/// Changes the member addresses in the Raft store of the stopped MDM whose configuration file is `config`.
 pub(super) fn readdress(
     env: &CommandEnv,
     config: &Path,

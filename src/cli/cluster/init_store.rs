@@ -16,7 +16,7 @@ use crate::{
     output::{Document, Record},
 };
 
-/// Creates the store of the MDM configured in `config`.
+/// Creates the Raft store of a new cluster's MDM, whose configuration file is `config`.
 pub(super) async fn init(env: &CommandEnv, config: &Path) -> Result<(), Failure> {
     let file = MdmFile::load(config)?;
     let refuse =

@@ -24,7 +24,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct MdmFile {
     pub(super) resolved: MdmConfig,
     pub(super) file: MdmConfigFile,
-    /// The certificate directory; `None` without TLS.
+    /// The certificate directory named in the MDM's configuration file; `None` without TLS.
     pub(super) tls: Option<PathBuf>,
     peers: Vec<Endpoint>,
 }

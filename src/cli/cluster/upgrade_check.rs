@@ -21,7 +21,7 @@ use crate::{
 const THIS_RELEASE: &str = env!("CARGO_PKG_VERSION");
 /// An MDM more than this many Raft log entries behind is still catching up; a busy one always lags by a few.
 const MAX_LAG: u64 = 1_024;
-/// A message names at most this many objects and counts the rest.
+/// A finding of the upgrade check names at most this many objects and counts the rest.
 const MAX_NAMES: usize = 12;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -44,11 +44,11 @@ struct Release {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum CheckOutcome {
     Ok,
-    /// Informational; does not block the upgrade.
+    /// An informational finding of the upgrade check, which does not block the upgrade.
     Note,
-    /// Blocks the upgrade until the cluster has recovered.
+    /// A finding that blocks a rolling upgrade until the cluster has recovered.
     Wait,
-    /// Blocks the upgrade permanently.
+    /// A finding that blocks a rolling upgrade permanently; waiting does not help.
     Incompatible,
 }
 

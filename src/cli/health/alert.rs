@@ -209,7 +209,7 @@ pub(crate) async fn run(verb: Verb, console: Option<String>, env: &CommandEnv) -
         Verb::Email(mail) => {
             let (what, mut values) = ("set up e-mail for alerts", mail.to_json()?);
             let answer = match console.post(what, "alerts/email", &values).await {
-                // The console of release 0.3.0 has no default for `encryption`.
+                // The web console of release 0.3.0 has no default for the SMTP setting `encryption`.
                 Err(failure) if failure.to_string().contains("`encryption` is missing") => {
                     values["encryption"] = json!(Encryption::Starttls.api_name());
                     console.post(what, "alerts/email", &values).await
@@ -237,7 +237,7 @@ async fn send_test_notifications(console: &Console) -> Result<(), Failure> {
                 print_result(&reply);
             }
             Err(failure) if failure.exit() == Exit::Conflict => {}
-            // Remember the failure, but still test the other notification channel.
+            // Remember that this test notification failed, but still test the other channel (webhook or e-mail).
             Err(failure) => failed = failed.or(Some(failure)),
         }
     }

@@ -9,7 +9,7 @@ use crate::{
     units::{format_size, format_time},
 };
 
-/// A component's kind as spelled on the command line.
+/// A component's kind, such as `sds`, as spelled on the command line.
 pub(crate) fn kind(component: &Component) -> &'static str {
     match component.kind() {
         ComponentKind::Unspecified => "unknown",
@@ -52,13 +52,13 @@ pub(crate) fn age(ms: u64) -> String {
     }
 }
 
-/// Failure counts for the last minute, hour and day: `1/4/4`.
+/// Formats how often an MDM, server or client failed in the last minute, hour and day: `1/4/4`.
 pub(crate) fn format_failure_counts(component: &Component) -> String {
     let counts = component.oscillation.unwrap_or_default();
     format!("{}/{}/{}", counts.minute, counts.hour, counts.day)
 }
 
-/// Whether the component failed more than twice in the last hour.
+/// Whether the MDM, server or client failed more than twice in the last hour.
 pub(crate) fn is_flapping(component: &Component) -> bool {
     component.oscillation.is_some_and(|counts| counts.hour > 2)
 }
@@ -121,7 +121,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Describes a component's host in one line, for `pflex topology`.
+/// Describes the host of an MDM, server or client in one line, for `pflex topology`.
 pub(crate) fn describe_host(component: &Component) -> String {
     let Some(host) = component.host.as_ref().filter(|host| !host.host_name.is_empty()) else { return String::new() };
     format!("{} ({}, {} cores, {})", host.host_name, host.os, host.cores, format_size(host.memory_bytes))

@@ -28,11 +28,11 @@ use crate::{
     units::format_size,
 };
 
-/// Timeout for the clients' statistics, which are fetched concurrently.
+/// How long `pflex status` waits for the storage clients' IO statistics, which it fetches concurrently.
 const STATS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for probing the servers: enough for a healthy one under load, and below the MDM's 3 s detection time.
 const SERVER_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// IO statistics are shown for at most this many clients, to fit one screen.
+/// `pflex status` shows IO statistics for at most this many storage clients, to fit one screen.
 const MAX_CLIENTS: usize = 8;
 
 #[derive(clap::Args, Clone, Debug)]
@@ -128,7 +128,6 @@ fn add_probe_failures(status: &mut ClusterStatus, suspects: Vec<Reason>) {
     }
 }
 
-/// The IO statistics of one client.
 struct ClientIo {
     name: String,
     stats: SdcStats,
@@ -148,7 +147,7 @@ async fn client_stats(status: &ClusterStatus, tls: &TlsContext) -> Vec<ClientIo>
         }))
     });
     let mut answers = Vec::new();
-    // Spawn all probes before awaiting any, so that their timeouts overlap.
+    // Spawn the statistics requests to all storage clients before awaiting any, so that their timeouts overlap.
     for task in probes.collect::<Vec<_>>() {
         answers.extend(task.await.ok().flatten());
     }
@@ -276,7 +275,7 @@ fn client_line(client: &ClientIo) -> String {
     )
 }
 
-/// The status for JSON, YAML and CSV output.
+/// The output of `pflex status` in the JSON, YAML and CSV formats.
 fn record(status: &ClusterStatus, io: &[ClientIo]) -> Record {
     let reason = |reason: &Reason| {
         Value::Object(vec![

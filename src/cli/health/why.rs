@@ -33,7 +33,7 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
         let request = WhyRequest { stale: fresh.is_stale(), object: object.clone() };
         let reply = mdm_read!(session, &what, fresh, InsightClient.why(request))?;
         match env.format(Format::Table) {
-            // Explanations are sentences, so they are printed as text instead of a table.
+            // The explanations of `pflex why` are sentences, so they are printed as text instead of a table.
             Format::Table | Format::Wide => {
                 output::write_out(&reply.explanations.iter().map(render_explanation).collect::<Vec<_>>().join("\n"))
             }

@@ -36,7 +36,7 @@ fn write(command: &Command, dir: &Path) -> io::Result<()> {
     command.get_subcommands().filter(|verb| !verb.is_hide_set()).try_for_each(|verb| write(verb, dir))
 }
 
-/// Renders `after_help` as a USAGE section; indented lines keep their layout.
+/// Renders a command's `after_help` text as the USAGE section of its manual page; indented lines keep their layout.
 fn notes(help: &str) -> Roff {
     let mut roff = Roff::new();
     roff.control("SH", ["USAGE"]);

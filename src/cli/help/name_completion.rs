@@ -18,7 +18,7 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_millis(500);
 const STALE: Freshness = Freshness::Stale;
 
-/// The kind of object whose names are completed.
+/// The kind of cluster object whose names the shell's tab completion offers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NameKind {
     Domains,
@@ -32,7 +32,7 @@ pub(crate) enum NameKind {
 }
 
 impl NameKind {
-    /// The completion candidates, for use in `#[arg(add = ...)]`.
+    /// The object names that shell completion offers for an argument, for use in `#[arg(add = ...)]`.
     pub(crate) fn candidates(self) -> ArgValueCandidates {
         ArgValueCandidates::new(move || {
             fetch_candidates(self).into_iter().map(CompletionCandidate::new).collect::<Vec<_>>()

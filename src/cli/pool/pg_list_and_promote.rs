@@ -178,7 +178,7 @@ async fn force_promote(
     }
 }
 
-/// Placement groups, with their pools and device names.
+/// The placement groups that `pflex pg` prints, with their pools and device names.
 struct PgTable {
     pgs: Vec<Pg>,
     pools: BTreeMap<u32, Pool>,
@@ -227,7 +227,7 @@ impl PgTable {
             && pg.in_sync.len() == pg.replica_device_ids.len() - usize::from(pg.leaving_device_id != 0)
     }
 
-    /// The device whose replica is being force-promoted.
+    /// The device whose replica an operator is forcibly promoting to primary of this PG, if any.
     fn promotion_target(&self, pg: &Pg) -> Option<u32> {
         let pool = self.pools.get(&pg_pool(pg))?;
         pool.frozen.iter().find(|frozen| frozen.index == index(pg)).map(|frozen| frozen.device_id)
@@ -288,7 +288,7 @@ fn index(pg: &Pg) -> u32 {
     pg.id.as_ref().map_or(0, |id| id.index)
 }
 
-/// The PG's id in the form that `why` and events print.
+/// The PG's id in the form that `pflex why` and the event log print.
 fn id(pg: &Pg) -> String {
     format!("{}.{}", pg_pool(pg), index(pg))
 }

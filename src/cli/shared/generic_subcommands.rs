@@ -17,13 +17,13 @@ use crate::{
 
 /// A kind of cluster object, such as pool or server, that has the generic list, show, rename and delete commands.
 pub(crate) trait ObjectKind {
-    /// What messages call this kind of object.
+    /// What command-line messages call this kind of cluster object, like "pool".
     const NOUN: &'static str;
-    /// The plural of `NOUN`.
+    /// The plural that command-line messages use for this kind of cluster object, like "pools".
     const PLURAL: &'static str;
-    /// The subcommand for this kind of object, like `fault-set`.
+    /// The `pflex` subcommand that manages this kind of cluster object, like `fault-set`.
     const COMMAND: &'static str;
-    /// The verb that removes an object, and its past participle.
+    /// The command-line verb that removes this kind of cluster object, and its past participle.
     const REMOVE: (&'static str, &'static str) = ("delete", "deleted");
     /// Appended to the confirmation prompt to say what is removed together with the object.
     const REMOVED_WITH: &'static str = "";
@@ -31,16 +31,15 @@ pub(crate) trait ObjectKind {
     /// Fetches the requested objects as output rows. `what` names the operation in errors.
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure>;
 
-    /// Adds the fields that `show` prints but `list` does not.
+    /// Adds the fields of a cluster object that its `show` command prints but `list` does not.
     async fn add_details(_: &Session, _: &str, _: Freshness, record: Record) -> Result<Record, Failure> {
         Ok(record)
     }
 
-    /// Removes one object.
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure>;
 }
 
-/// Runs the `list` verb.
+/// Runs `pflex KIND list` for one kind of cluster object, such as pools.
 pub(crate) async fn list<K: ObjectKind>(env: &CommandEnv, session: &Session, view: &ViewArgs) -> Result<(), Failure> {
     let what = format!("list {}", K::PLURAL);
     view.show(env, async || {
@@ -50,7 +49,7 @@ pub(crate) async fn list<K: ObjectKind>(env: &CommandEnv, session: &Session, vie
     .await
 }
 
-/// Runs the `show` verb.
+/// Runs `pflex KIND show` for one cluster object, such as a pool.
 pub(crate) async fn show<K: ObjectKind>(
     env: &CommandEnv,
     session: &Session,
@@ -60,12 +59,12 @@ pub(crate) async fn show<K: ObjectKind>(
     view.show(env, async || fetch_document::<K>(session, name, view.freshness()).await).await
 }
 
-/// Prints the object's state after a change.
+/// Prints a cluster object, such as a pool, after a command has changed it.
 pub(crate) async fn print<K: ObjectKind>(env: &CommandEnv, session: &Session, name: &str) -> Result<(), Failure> {
     env.print(&fetch_document::<K>(session, name, Freshness::Linearizable).await?)
 }
 
-/// Runs the `rename` verb.
+/// Runs `pflex KIND rename` for one cluster object, such as a pool.
 pub(crate) async fn rename<K: ObjectKind>(
     env: &CommandEnv,
     session: &Session,

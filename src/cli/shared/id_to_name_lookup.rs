@@ -56,7 +56,7 @@ impl Names {
     }
 }
 
-/// A request for all objects of a kind.
+/// An MDM list request for all objects of one kind, such as all pools.
 pub(crate) fn list_all(freshness: Freshness) -> ListRequest {
     ListRequest { stale: freshness.is_stale(), name: String::new() }
 }
@@ -66,7 +66,7 @@ pub(crate) fn list_named(freshness: Freshness, name: &str) -> ListRequest {
     ListRequest { stale: freshness.is_stale(), name: name.to_owned() }
 }
 
-/// The read consistency that a request asks for.
+/// Whether an MDM list request asks for a linearizable read or accepts a stale one.
 pub(crate) fn freshness(request: &ListRequest) -> Freshness {
     if request.stale { Freshness::Stale } else { Freshness::Linearizable }
 }

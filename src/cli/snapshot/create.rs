@@ -46,7 +46,7 @@ pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Resu
     print(env, &session, &snapshots).await
 }
 
-/// Returns the existing snapshots if they match what this command would have created.
+/// For `snapshot create --if-not-exists`: the existing snapshots, if they match what it would have created.
 async fn existing(session: &Session, names: &[String], args: &Args) -> Option<Vec<Volume>> {
     let mut found = Vec::new();
     for name in names {
@@ -60,7 +60,7 @@ async fn existing(session: &Session, names: &[String], args: &Args) -> Option<Ve
     found.iter().all(fits).then_some(found)
 }
 
-/// Splits at the last `@`, because the volume may itself be a writable snapshot.
+/// Parses `VOLUME@NAME` at the last `@`, because the volume may itself be a writable snapshot.
 fn parse_target(text: &str) -> Result<SnapshotTarget, &'static str> {
     let parts = text.rsplit_once('@').filter(|(volume, name)| !volume.is_empty() && !name.is_empty());
     let (volume, name) = parts.ok_or("expected VOLUME@NAME, like db@monday")?;

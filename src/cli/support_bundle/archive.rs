@@ -55,7 +55,7 @@ impl Archive {
         self.tar.append_data(&mut header, name, text.as_bytes()).map_err(|error| write_failure(&self.path, error))
     }
 
-    /// Completes the archive. Returns its size and the names of the missing parts.
+    /// Completes the support bundle. Returns its size and the names of the parts that could not be collected.
     pub(super) fn finish(mut self) -> Result<(u64, Vec<String>), Failure> {
         let lines: Vec<_> = self.missing.iter().map(|(name, why)| format!("{name}: {why}\n")).collect();
         self.add("missing.txt", Ok(lines.concat().into()))?;

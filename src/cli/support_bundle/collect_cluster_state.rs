@@ -36,7 +36,7 @@ const STATE_COMMANDS: [&str; 17] = [
     "limits",
     "why cluster",
 ];
-/// Metrics that the console stores at a finer resolution than the MDMs.
+/// Metrics that a support bundle takes from the web console, which stores them at a finer resolution than the MDMs.
 const CONSOLE_SERIES: [&str; 6] = [
     "reads_per_second",
     "writes_per_second",

@@ -60,7 +60,7 @@ pub(super) async fn collect(archive: &mut Archive, args: &Args, env: &CommandEnv
     Ok(())
 }
 
-/// Places the file's absolute path under `folder`, so that archive names are unique.
+/// A file's name in the support bundle: its absolute path under `folder`, so that names are unique.
 fn archive_path(folder: &str, path: &Path) -> String {
     format!("{folder}{}", fs::canonicalize(path).unwrap_or_else(|_| Path::new("/").join(path)).display())
 }

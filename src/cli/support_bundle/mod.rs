@@ -21,7 +21,7 @@ use crate::{
 };
 use archive::{Archive, Part};
 
-/// Timeout for each external program; `df` hangs on a dead mount.
+/// Timeout for each external program whose output goes into a support bundle; `df` hangs on a dead mount.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(clap::Args, Debug)]
@@ -59,7 +59,7 @@ pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     env.print(&Document::One(row.column("missing", "MISSING", missing)))
 }
 
-/// The time from `--since` until now.
+/// Parses `support-bundle --since` into the length of time from then until now.
 fn parse_period(text: &str) -> Result<Duration, String> {
     let now_ms = wall_ms();
     let period_ms = now_ms.checked_sub(parse_since(text)?.resolve(now_ms)).filter(|ms| *ms > 0);

@@ -12,7 +12,7 @@ const TOKEN_PREFIX: &str = "pflex_";
 const MIN_TOKEN_DIGITS: usize = 17;
 const SECRET_WORDS: [&str; 6] = ["pass", "secret", "token", "key", "credential", "auth"];
 
-/// Redacts pflex tokens and the credentials in URLs.
+/// Redacts pflex tokens and the credentials in URLs from text that goes into a support bundle.
 pub(super) fn text(text: &str) -> String {
     let text = redact_after(text, TOKEN_PREFIX, |rest| {
         Some(rest.bytes().take_while(u8::is_ascii_hexdigit).count()).filter(|digits| *digits >= MIN_TOKEN_DIGITS)

@@ -26,7 +26,7 @@ pub(crate) struct Args {
     cancel: bool,
 }
 
-/// The server or device to drain.
+/// The server or device that a drain command moves all replicas off.
 #[derive(Debug)]
 pub(crate) enum DrainTarget {
     Sds(String),

@@ -60,7 +60,7 @@ pub(crate) enum Verb {
     },
 }
 
-/// Enters or exits maintenance, and returns the server's name.
+/// Puts a storage server into maintenance mode or takes it out, and returns the server's name.
 pub(crate) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Result<String, Failure> {
     let deadline = Instant::now() + env.options.timeout.unwrap_or(WAIT_TIMEOUT);
     match verb {

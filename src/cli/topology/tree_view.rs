@@ -20,7 +20,7 @@ use crate::{
     units::format_size,
 };
 
-/// The tree lists at most this many volumes per pool and counts the rest.
+/// `pflex topology` lists at most this many volumes per pool and counts the rest.
 const MAX_LISTED_VOLUMES: usize = 32;
 
 #[derive(clap::Args, Clone, Debug)]
@@ -52,14 +52,14 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     .await
 }
 
-/// One line of the tree, with its children.
+/// One cluster object in the tree that `pflex topology` prints, with its children.
 #[derive(Default, Debug)]
 struct Node {
     kind: &'static str,
     name: String,
     /// The object's details in JSON, YAML and CSV. Scripts match this text, so its wording must not change.
     note: String,
-    /// The object's details in the tree printed for people.
+    /// The details that `pflex topology` prints beside an object in its human-readable tree.
     label: String,
     children: Vec<Node>,
 }

@@ -88,7 +88,7 @@ pub(super) async fn discard(session: &Session, id: u64) -> Result<(), Failure> {
     }
 }
 
-/// The temporary volumes whose final name is `name`. Fails if that name is taken.
+/// The temporary volumes of unfinished imports whose final name is `name`. Fails if that name is taken.
 async fn imports_of(session: &Session, name: &str) -> Result<Vec<Volume>, Failure> {
     let mut volumes = mdm_read!(session, "list volumes", FRESH, AdminClient.list_volumes(list_all(FRESH)))?.volumes;
     if let Some(taken) = volumes.iter().find(|volume| volume.name.split('@').next() == Some(name)) {
@@ -140,7 +140,7 @@ async fn idle_ms(session: &Session, volume: &Volume) -> Result<Option<u64>, Fail
     }
 }
 
-/// The volume as it is now; none if it was deleted.
+/// Fetches the volume's current state from the MDM; `None` if it was deleted.
 pub(super) async fn find(session: &Session, id: u64) -> Result<Option<Volume>, Failure> {
     match mdm_read!(
         session,

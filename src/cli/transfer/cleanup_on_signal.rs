@@ -6,7 +6,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::error::{Exit, Failure};
 
-/// SIGINT, SIGTERM and SIGHUP, queued from the moment of [`Signals::listen`].
+/// Receives SIGINT, SIGTERM and SIGHUP during a volume transfer; they queue from [`Signals::listen`] on.
 pub(super) struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -21,7 +21,7 @@ impl Signals {
         Ok(Self { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())?, hangup })
     }
 
-    /// Runs `work` until it ends or a signal arrives.
+    /// Runs `work` until it ends, or fails if SIGINT, SIGTERM or SIGHUP arrives first.
     pub(super) async fn interrupt<T>(&mut self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
         let hangup = async {
             match &mut self.hangup {

@@ -34,7 +34,7 @@ pub(super) const MAX_RECORD: u64 = 1 << 20;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) snapshot: Origin,
-    /// The base snapshot, if the export is incremental.
+    /// The base snapshot of an incremental volume export; `None` for a full export.
     pub(super) since: Option<Origin>,
     pub(super) size_bytes: u64,
     /// Whether the source volume is encrypted. The export stream itself never is.
@@ -45,7 +45,7 @@ pub(super) struct Header {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Origin {
     pub(super) name: String,
-    /// Distinguishes the snapshot from others with the same name.
+    /// Distinguishes an exported snapshot from other snapshots with the same name.
     pub(super) id: String,
 }
 
@@ -59,7 +59,7 @@ pub(super) struct UnknownFormat(pub(super) [u8; 8]);
 pub(super) struct Record {
     pub(super) offset: u64,
     pub(super) length: u64,
-    /// `None` for a range of zeros.
+    /// The bytes of one range in a volume export stream; `None` for a range of zeros.
     pub(super) data: Option<Vec<u8>>,
 }
 

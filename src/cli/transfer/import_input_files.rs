@@ -18,12 +18,12 @@ const LONG_CHAIN_SNAPSHOTS: usize = 100;
 
 type Input = Reader<BufReader<Box<dyn AsyncRead + Unpin>>>;
 
-/// One export file whose header has been read.
+/// One input file of `pflex volume import`, whose header has been read.
 pub(super) struct ExportFile {
-    /// Describes the file in error messages.
+    /// How error messages of `pflex volume import` refer to this input file.
     pub(super) what: String,
     pub(super) header: Header,
-    /// Whether the new volume gets this export's snapshot.
+    /// Whether the import recreates this export file's snapshot on the new volume.
     pub(super) keeps_snapshot: bool,
     path: PathBuf,
     /// The export stream, kept open only for a pipe. A regular file is reopened when needed, so many files need no
@@ -61,7 +61,7 @@ pub(super) async fn read(files: Vec<PathBuf>, name: &str) -> Result<Vec<ExportFi
 }
 
 impl ExportFile {
-    /// The snapshot's name without its `VOLUME@` prefix.
+    /// The exported snapshot's name without its `VOLUME@` prefix.
     pub(super) fn snapshot_name(&self) -> &str {
         self.header.snapshot.name.rsplit('@').next().unwrap_or_default()
     }

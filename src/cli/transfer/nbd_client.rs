@@ -16,7 +16,7 @@ use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 
 use super::export_format::Record;
 
-/// Maximum number of NBD requests in flight.
+/// Maximum number of NBD requests in flight during a volume export or import.
 pub(super) const BATCH: usize = 32;
 /// The range covered by one NBD block status request.
 const STATUS_BYTES: u64 = 1 << 30;
@@ -243,7 +243,7 @@ impl Disk {
         self.socket.flush().await
     }
 
-    /// Reads a length-prefixed payload.
+    /// Reads the length-prefixed payload of an NBD reply.
     async fn payload(&mut self) -> io::Result<Vec<u8>> {
         let length = self.socket.read_u32().await?;
         if length > protocol_constants::MAXIMUM_PAYLOAD {

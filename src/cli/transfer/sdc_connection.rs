@@ -96,7 +96,7 @@ impl<'a> Client<'a> {
         access: Access,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        // Boxed, because the futures of a transfer are large and would be copied at each level.
+        // Boxed, because the futures of a volume export or import are large and would be copied at each level.
         temporary_mapping::while_mapped(self.session, (volume, &self.sdc), access, Box::pin(work)).await
     }
 

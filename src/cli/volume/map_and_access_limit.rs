@@ -54,7 +54,7 @@ pub(super) async fn map(
     if request.exclusive || volume.mappings.iter().any(|mapping| mapping.sdc_id == sdc_id) {
         return mdm_write!(session, what, PropertiesClient.map_volume_if(request));
     }
-    // A new mapping has no settings to preserve, so use the RPC that every release supports.
+    // A new volume mapping has no access mode or limits to preserve, so use the RPC that every release supports.
     let request = MapVolumeRequest {
         request: None,
         volume: request.volume,

@@ -61,7 +61,7 @@ enum Wrapping {
     Unknown,
 }
 
-/// The keys given on the command line.
+/// The new and old key-encryption keys that the user gave for a rotation of volume keys.
 struct Keys<'a> {
     ring: &'a KeyRing,
     new: &'a ClientKey,

@@ -22,7 +22,7 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Timeout for one probe of the management port.
+/// Timeout for one probe of a storage client's management port while waiting for a new mapping.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn wait(session: &Session, what: &str, volume: &Volume, sdc: &str) -> Result<(), Failure> {

@@ -5,10 +5,10 @@ use toml::de::{DeTable, DeValue};
 /// A key or a list element of a TOML configuration file, with its line number.
 #[derive(Debug)]
 struct Entry {
-    /// The key's full path, like `device[1].path`.
+    /// The full path of a key in a TOML configuration file, like `device[1].path`.
     key: String,
     line: usize,
-    /// The value, if it is a string or an integer.
+    /// The configuration key's value, if it is a string or an integer.
     value: Option<String>,
 }
 
@@ -17,7 +17,7 @@ struct Entry {
 pub(in crate::daemon) struct KeyLines(Vec<Entry>);
 
 impl KeyLines {
-    /// Indexes the keys of `text`; the result is empty if it is not valid TOML.
+    /// Finds the line of each key in the configuration file `text`; the result is empty if it is not valid TOML.
     pub(in crate::daemon) fn parse(text: &str) -> Self {
         let mut source = Self::default();
         if let Ok(table) = DeTable::parse(text) {

@@ -13,7 +13,7 @@ use crate::{daemon::config_overrides::COMMON_KEYS, error::one_line};
 
 /// Maximum problems reported for one configuration file; a file with more is probably the wrong file.
 const MAX_PROBLEMS: usize = 20;
-/// The Jaro-Winkler similarity from which an unknown key counts as a typing error.
+/// The Jaro-Winkler similarity from which an unknown configuration key counts as a typo of a known one.
 const TYPO_SIMILARITY: f64 = 0.8;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct Problem {
     /// The configuration key at fault, like `device[1].path`; empty if the problem concerns the whole file.
     pub(crate) key: String,
     pub(crate) message: String,
-    /// Not fatal: the daemon can run anyway, or the file may be meant for another host.
+    /// The configuration problem is not fatal: the daemon can run anyway, or the file may be meant for another host.
     pub(crate) is_warning: bool,
 }
 
@@ -31,13 +31,13 @@ impl Problem {
         Self { line: source.line(key), key: key.to_owned(), message: what.into(), is_warning: false }
     }
 
-    /// Builds a problem from a component's validation error.
+    /// Turns a daemon's validation error into a problem to report for its configuration file.
     pub(in crate::daemon) fn from_validation(source: &KeyLines, why: impl fmt::Display) -> Self {
         let what = why.to_string();
         Self::at(source, source.subject_of(&what).unwrap_or_default(), what)
     }
 
-    /// Builds a problem from a TOML syntax error.
+    /// Turns a TOML syntax error into a problem to report for a daemon's configuration file.
     pub(in crate::daemon) fn syntax(text: &str, error: &toml::de::Error) -> Self {
         let at = error.span().map_or(0, |span| span.start);
         let line = text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1;

@@ -1,4 +1,4 @@
-//! Warnings about settings that are valid but probably a mistake on this host.
+//! Warnings about daemon settings that are valid but probably a mistake on this host.
 
 use std::{collections::BTreeMap, fs, net::ToSocketAddrs as _, path::Path};
 

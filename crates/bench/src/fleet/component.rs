@@ -1,4 +1,4 @@
-//! One simulated server or client, and its periodic requests.
+//! One simulated storage server or client of the MDM load benchmark, and its periodic requests.
 
 use std::{
     sync::atomic::Ordering,
@@ -50,15 +50,15 @@ pub(super) struct Component {
     name: String,
     process: Vec<u8>,
     client: MdmClient,
-    /// The id of the only device, if this component is a server.
+    /// The id of the simulated storage server's only device; unused for a simulated client.
     device: u32,
     incarnation: u64,
-    /// The id of the mapped volume, if this component is a client.
+    /// The id of the volume mapped to the simulated client; unused for a simulated server.
     volume: u64,
 }
 
 impl Component {
-    /// Creates and registers the component, and maps a volume if it is a client.
+    /// Creates a simulated server or client and registers it with the MDM; a client also gets a mapped volume.
     pub(super) async fn register(
         kind: ComponentKind,
         n: u32,

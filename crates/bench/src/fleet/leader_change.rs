@@ -22,7 +22,7 @@ use super::{
     request_and_stream_stats::{Counts, CountsSnapshot, Streams},
 };
 
-/// Polling interval, and so the resolution of the measured times.
+/// Polling interval during an MDM leader change, and so the resolution of the measured times.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Timeout for all simulated servers and clients to reconnect after an MDM leader change.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -104,7 +104,7 @@ async fn status(client: &MdmClient) -> anyhow::Result<ClusterStatus> {
     client.read(RETRY_POLICY, call).await.context("status")
 }
 
-/// Counts the audit events after `revision`, by kind.
+/// Counts the MDM's audit events after cluster revision `revision`, by kind.
 async fn events_after(client: &MdmClient, revision: u64) -> anyhow::Result<BTreeMap<String, usize>> {
     let call = |connection| async move {
         let request = ListEventsRequest { after_revision: revision, limit: 4_096, ..Default::default() };

@@ -35,7 +35,7 @@ use self::{
 };
 
 const RETRY_POLICY: CallTimeouts = CallTimeouts::within(Duration::from_secs(60));
-/// Number of components that register concurrently.
+/// Number of simulated servers and clients that register with the MDM concurrently.
 const CONCURRENT_REGISTRATIONS: usize = 64;
 /// The simulated components start spread over this time to avoid load peaks: each map watch begins with a full cluster
 /// map, and this one process has to receive them all.
@@ -122,7 +122,7 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
     .to_string())
 }
 
-/// Waits until every heartbeat and map stream is up and the startup load has passed.
+/// Waits until all simulated servers and clients have their MDM streams up and the startup load has passed.
 async fn settle(streams: &Streams) -> anyhow::Result<()> {
     tokio::time::sleep(SPREAD).await;
     let begun = Instant::now();

@@ -11,7 +11,7 @@ use std::{
 
 use pflex_proto::pb::ComponentKind;
 
-/// Number of failures that are printed; later ones are only counted.
+/// Number of failures of simulated servers and clients that are printed; later ones are only counted.
 const MAX_PRINTED_FAILURES: u64 = 8;
 
 #[derive(Default)]
@@ -20,13 +20,13 @@ pub(super) struct Counts {
     pub(super) reports: AtomicU64,
     pub(super) renewals: AtomicU64,
     pub(super) full_maps: AtomicU64,
-    /// Messages that carried map updates, and the number of updates in them.
+    /// Messages with cluster map updates that the simulated processes received, and the number of updates in them.
     pub(super) messages: AtomicU64,
     pub(super) updates: AtomicU64,
     pub(super) failures: AtomicU64,
 }
 
-/// A snapshot of `Counts`, or the difference between two.
+/// The benchmark's request counters at one moment, or the difference between two moments.
 #[derive(Clone, Copy, Default)]
 pub(super) struct CountsSnapshot {
     pub(super) heartbeats: u64,
@@ -39,7 +39,7 @@ pub(super) struct CountsSnapshot {
 }
 
 impl Counts {
-    /// Counts a failure, and prints it if it is among the first few.
+    /// Counts a failure of a simulated server or client, and prints it if it is among the first few.
     pub(super) fn record_failure(&self, who: &str, doing: &str, why: &dyn fmt::Display) {
         if self.failures.fetch_add(1, Ordering::Relaxed) < MAX_PRINTED_FAILURES {
             eprintln!("{who}: {doing}: {why}");
@@ -66,7 +66,7 @@ pub(super) struct Streams {
     terms: Vec<AtomicU64>,
     servers: Vec<AtomicBool>,
     clients: Vec<AtomicBool>,
-    /// When the first heartbeat stream broke since `forget_breaks`.
+    /// When the first simulated server lost its heartbeat stream to the MDM, since `forget_breaks`.
     first_break: Mutex<Option<Instant>>,
 }
 
@@ -104,7 +104,7 @@ impl Streams {
         self.terms.iter().filter(|last_term| last_term.load(Ordering::Relaxed) <= term).count()
     }
 
-    /// Returns the number of servers and clients without a live map watch.
+    /// Returns the number of simulated servers and clients that are not receiving cluster map updates.
     pub(super) fn count_without_watch(&self) -> usize {
         self.servers.iter().chain(&self.clients).filter(|is_watching| !is_watching.load(Ordering::Relaxed)).count()
     }

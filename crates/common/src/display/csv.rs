@@ -5,13 +5,13 @@ use crate::display::escape::csv_cell;
 /// What ends each CSV row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LineEnding {
-    /// A line feed, for terminals and pipes.
+    /// CSV rows end in a line feed, for terminals and pipes.
     Lf,
-    /// Carriage return and line feed, for downloads, as RFC 4180 specifies.
+    /// CSV rows end in a carriage return and line feed, for downloads, as RFC 4180 specifies.
     CrLf,
 }
 
-/// Renders a header and its rows. Every cell is escaped with [`csv_cell`].
+/// Renders a header and its rows as CSV. Every cell is escaped with [`csv_cell`].
 pub fn render<'a>(
     header: impl Iterator<Item = &'a str>,
     rows: impl Iterator<Item = impl Iterator<Item = String>>,

@@ -24,7 +24,7 @@ pub fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// [`format_duration`] for a number of milliseconds.
+/// Formats a number of milliseconds as a duration for people; see [`format_duration`].
 pub fn format_ms(ms: u64) -> String {
     format_duration(Duration::from_millis(ms))
 }

@@ -8,19 +8,19 @@ use super::parse_duration;
 
 const DAY_MS: i64 = 86_400_000;
 
-/// The start of a period that ends now.
+/// The start of a period that ends now, as a user gives it: a duration, a date or a day.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Since {
-    /// This long before now.
+    /// The period that the user asked for starts this long before now.
     Ago(Duration),
-    /// Milliseconds since 1970.
+    /// The period that the user asked for starts at this time, in milliseconds since 1970.
     Date(u64),
-    /// Midnight in UTC, this many days before today.
+    /// The period that the user asked for starts at midnight UTC, this many days before today.
     Midnight(u64),
 }
 
 impl Since {
-    /// Returns the start of the period, in milliseconds since 1970.
+    /// Returns the start of the period that the user asked for, in milliseconds since 1970.
     pub fn resolve(self, now_ms: u64) -> u64 {
         match self {
             Self::Ago(duration) => now_ms.saturating_sub(duration.as_millis().try_into().unwrap_or(u64::MAX)),

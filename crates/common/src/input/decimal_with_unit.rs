@@ -3,11 +3,11 @@
 /// A number and the unit that follows it, such as `1.5GB`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Term<'a> {
-    /// The number as the user typed it.
+    /// The numeric part of a size or duration, as the user typed it.
     pub(super) number: &'a str,
-    /// The unit as the user typed it; empty for a bare number.
+    /// The unit of a size or duration, as the user typed it; empty for a bare number.
     pub(super) unit: &'a str,
-    /// The number is `digits / scale`.
+    /// The decimal number that the user typed is exactly `digits / scale`.
     digits: u128,
     scale: u128,
 }
@@ -27,7 +27,7 @@ impl<'a> Term<'a> {
         self.digits.is_multiple_of(self.scale)
     }
 
-    /// The number times `factor`, rounded up.
+    /// Multiplies the decimal number that the user typed by `factor`, rounding up.
     pub(super) fn times(self, factor: u64) -> Option<u128> {
         Some(self.digits.checked_mul(factor.into())?.div_ceil(self.scale))
     }

@@ -6,9 +6,9 @@ use super::{parse_duration, parse_rate, parse_size};
 /// A setting's value, in the unit that the suffix of its key names.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SettingValue {
-    /// Never rounded down, because 0 often means "off" or "unlimited".
+    /// The setting's parsed value. Never rounded down, because 0 often means "off" or "unlimited".
     pub value: u64,
-    /// What to tell the user if the value was rounded.
+    /// What to tell the user if the value that they typed for the setting was rounded.
     pub note: Option<String>,
 }
 
@@ -45,7 +45,7 @@ pub fn config_value(key: &str, text: &str) -> Option<i64> {
 
 struct Unit {
     name: &'static str,
-    /// Parses a value into bytes or microseconds.
+    /// Parses a setting's size or duration into bytes or microseconds.
     parse: fn(&str) -> Result<u128, String>,
     factor: u128,
 }

@@ -54,7 +54,7 @@ pub struct VolumeSize {
 }
 
 impl VolumeSize {
-    /// What to tell the user if the size was rounded.
+    /// What to tell the user if the volume size that they typed was rounded up to whole blocks.
     pub fn note(self) -> Option<String> {
         let Self { bytes, typed_bytes } = self;
         (bytes != typed_bytes).then(|| {
@@ -80,10 +80,10 @@ impl FromStr for VolumeSize {
     }
 }
 
-/// The target of a resize: `20G`, or `+5G` more than the volume has.
+/// The target of a volume resize: `20G`, or `+5G` more than the volume has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NewSize {
-    /// The new size itself.
+    /// The total size that the volume has after the resize.
     Absolute(VolumeSize),
     /// The amount by which the volume grows.
     Increase(VolumeSize),
@@ -99,7 +99,7 @@ impl NewSize {
         }
     }
 
-    /// What to tell the user if the size was rounded.
+    /// What to tell the user if the size that they typed for a volume resize was rounded up.
     pub fn note(self) -> Option<String> {
         let (Self::Absolute(size) | Self::Increase(size)) = self;
         size.note()

@@ -20,27 +20,27 @@ use super::{DeviceInfo, PoolInfo, SdcInfo, SdsInfo, Table, TableKey, TreeInfo, V
 pub struct ClusterMap {
     /// The id of the cluster that this map describes.
     pub cluster: ClusterId,
-    /// The revision of the last applied change.
+    /// The revision of the last change applied to this cluster map.
     pub revision: Revision,
-    /// The cluster generation, which each restore of the MDMs from a backup raises (S19).
+    /// The cluster generation, which each restore of the MDMs from a backup raises.
     pub generation: ClusterGeneration,
     /// A restore of the MDMs from a backup is in progress: no PG is served and no chunk is deleted (S19).
     pub recovering: bool,
-    /// The names of protection domains.
+    /// The names of the cluster's protection domains, by id.
     pub domains: Table<DomainId, String>,
-    /// Pools by id.
+    /// The cluster's storage pools, by id.
     pub pools: Table<PoolId, PoolInfo>,
-    /// Storage servers by id.
+    /// The cluster's storage servers, by id.
     pub sds: Table<SdsId, Arc<SdsInfo>>,
-    /// Devices by id.
+    /// The cluster's storage devices, by id.
     pub devices: Table<DeviceId, DeviceInfo>,
-    /// Configurations of placement groups.
+    /// The configuration of each of the cluster's placement groups.
     pub pgs: Table<PgId, Arc<PgConfig>>,
-    /// Client hosts by id.
+    /// The cluster's client hosts, by id.
     pub sdcs: Table<SdcId, SdcInfo>,
-    /// Volumes by id.
+    /// The cluster's volumes, by id.
     pub volumes: Table<VolumeId, Arc<VolumeInfo>>,
-    /// Snapshot trees by id.
+    /// The cluster's snapshot trees (volumes and snapshots that share data), by id.
     pub trees: Table<VtreeId, Arc<TreeInfo>>,
     /// The highest volume id allocated; `None` if the MDM cannot tell whether ids missing from `volumes` were deleted.
     pub last_volume: Option<VolumeId>,
@@ -160,7 +160,7 @@ impl ClusterMap {
         Some(PgId { pool: pool.id, index: pg_of(volume.vtree, chunk, pool.pg_count) })
     }
 
-    /// The volume of that name.
+    /// Finds a volume in the cluster map by its name.
     pub fn volume_named(&self, name: &str) -> Option<&VolumeInfo> {
         self.volumes.values().find(|volume| volume.name == name).map(AsRef::as_ref)
     }
@@ -266,7 +266,7 @@ mod tests {
         assert!(map.pools.is_empty() && map.pgs.is_empty());
     }
 
-    /// A measurement: run with `--run-ignored all --no-capture`.
+    /// A benchmark of cluster map updates, not a test: run with `--run-ignored all --no-capture`.
     #[test]
     #[ignore = "a measurement"]
     fn cost_of_changing_one_volume_of_many() {

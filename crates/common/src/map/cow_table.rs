@@ -11,18 +11,18 @@ use pflex_proto::ids::{DeviceId, DomainId, PgId, PoolId, SdcId, SdsId, VolumeId,
 /// With 100,000 rows a bucket has a hundred, and the list of buckets is 8 KiB: copying either takes a microsecond.
 const BUCKETS: usize = 1_024;
 
-/// Rows in key order; `None` if empty.
+/// One hash bucket of a copy-on-write table: its rows in key order, or `None` if empty.
 type Bucket<K, V> = Option<Arc<Vec<(K, V)>>>;
 
 /// Rows by key, cheap to copy and to change after that. Rows should be small, or behind an `Arc`.
 #[derive(Clone)]
 pub struct Table<K, V> {
-    /// Either empty or exactly `BUCKETS` long.
+    /// The copy-on-write table's hash buckets: either none or exactly `BUCKETS`.
     buckets: Arc<Vec<Bucket<K, V>>>,
     len: usize,
 }
 
-/// A key of a table.
+/// A key of one of the cluster map's copy-on-write hash tables.
 pub trait TableKey: Copy + Ord {
     /// Returns the number that selects the key's bucket. Consecutive keys give different numbers.
     fn number(self) -> u64;
@@ -45,43 +45,43 @@ impl TableKey for PgId {
 }
 
 impl<K: TableKey, V: Clone> Table<K, V> {
-    /// The row of a key.
+    /// Looks up the row with this key in a table of the cluster map.
     pub fn get(&self, key: &K) -> Option<&V> {
         let bucket = self.bucket(*key)?;
         bucket.binary_search_by_key(key, |row| row.0).ok().map(|at| &bucket[at].1)
     }
 
-    /// Whether the key has a row.
+    /// Whether this table of the cluster map has a row with this key.
     pub fn contains_key(&self, key: &K) -> bool {
         self.get(key).is_some()
     }
 
-    /// Every row, in no order.
+    /// Iterates over the rows of a table of the cluster map, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         self.buckets.iter().flatten().flat_map(|bucket| bucket.iter()).map(|(key, value)| (key, value))
     }
 
-    /// Every key, in no order.
+    /// Iterates over the keys of a table of the cluster map, in no particular order.
     pub fn keys(&self) -> impl Iterator<Item = &K> {
         self.iter().map(|(key, _)| key)
     }
 
-    /// Every value, in no order.
+    /// Iterates over the values of a table of the cluster map, in no particular order.
     pub fn values(&self) -> impl Iterator<Item = &V> {
         self.iter().map(|(_, value)| value)
     }
 
-    /// Returns the number of rows.
+    /// Returns the number of rows in this table of the cluster map.
     pub const fn len(&self) -> usize {
         self.len
     }
 
-    /// Returns whether the table has no rows.
+    /// Returns whether this table of the cluster map has no rows.
     pub const fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Writes a row.
+    /// Inserts or replaces a row in this table of the cluster map.
     pub fn insert(&mut self, key: K, value: V) {
         let bucket = Arc::make_mut(self.bucket_mut(key).get_or_insert_default());
         match bucket.binary_search_by_key(&key, |row| row.0) {
@@ -93,7 +93,7 @@ impl<K: TableKey, V: Clone> Table<K, V> {
         }
     }
 
-    /// Removes a row.
+    /// Removes the row with this key from this table of the cluster map.
     pub fn remove(&mut self, key: &K) {
         if !self.contains_key(key) {
             return;
@@ -127,7 +127,7 @@ impl<K: TableKey, V: Clone> Table<K, V> {
 }
 
 impl<K: TableKey, V: Clone + PartialEq> Table<K, V> {
-    /// The keys whose rows differ from those `before`, in no order.
+    /// The keys whose rows differ from `before`, an earlier version of this cluster map table, in no order.
     pub fn changed_since(&self, before: &Self) -> Vec<K> {
         if self.is_same(before) {
             return Vec::new();
@@ -200,7 +200,7 @@ mod tests {
         for _ in 0..200 {
             let (mut table, mut plain) = versions[rng.random_range(0..versions.len())].clone();
             for _ in 0..rng.random_range(0..20) {
-                // Keys that differ by 1,024 share a bucket.
+                // Keys that differ by 1,024 share a hash bucket of the table, so this tests collisions.
                 let key = rng.random_range(0..40_u64) + 1_024 * rng.random_range(0..3);
                 if rng.random_bool(0.6) {
                     let value = rng.random_range(0..4);

@@ -5,7 +5,7 @@ use pflex_proto::ids::VolumeId;
 /// An inclusive range of volume ids: the first and the last.
 pub type IdRange = (VolumeId, VolumeId);
 
-/// Whether the id is in one of the ranges.
+/// Whether the volume id is in one of the sorted, inclusive ranges.
 pub fn contains(ranges: &[IdRange], id: VolumeId) -> bool {
     let after = ranges.partition_point(|(first, _)| *first <= id);
     after.checked_sub(1).is_some_and(|at| id <= ranges[at].1)

@@ -17,33 +17,33 @@ use crate::net::Endpoint;
 /// A storage pool, as the cluster map describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PoolInfo {
-    /// The pool's id.
+    /// The storage pool's id in the cluster map.
     pub id: PoolId,
-    /// The pool's name.
+    /// The storage pool's name in the cluster map.
     pub name: String,
     /// The protection domain that the pool belongs to.
     pub domain: DomainId,
-    /// How many replicas each chunk has.
+    /// How many replicas each chunk in the pool has.
     pub copies: u32,
-    /// How many placement groups; a power of two.
+    /// The number of the pool's placement groups; a power of two.
     pub pg_count: u32,
-    /// The PG count at creation, before any PG split (S25).
+    /// The number of placement groups that the pool was created with, before any PG split.
     pub first_pg_count: u32,
-    /// Whether writes are acknowledged from memory.
+    /// Whether the pool's writes are acknowledged from memory, before they are durable.
     pub writeback: bool,
     /// PGs in which an operator is forcing a replica to become primary, each with that replica's device. No IO tokens
     /// are issued for the pool meanwhile, so that the old primary loses its clients (S12).
     pub frozen: Vec<(PgIndex, DeviceId)>,
-    /// The policy that limits the resync rate.
+    /// The pool's policy that limits the rate at which replicas are resynced.
     pub rebuild: RebuildPolicy,
 }
 
-/// A storage server.
+/// A storage server, as the cluster map describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SdsInfo {
-    /// The server's id.
+    /// The storage server's id in the cluster map.
     pub id: SdsId,
-    /// The server's name.
+    /// The storage server's name in the cluster map.
     pub name: String,
     /// The protection domain that the server belongs to.
     pub domain: DomainId,
@@ -61,10 +61,10 @@ pub struct SdsInfo {
     pub proven_dead: bool,
 }
 
-/// A device of an SDS.
+/// A storage device of a server, as the cluster map describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceInfo {
-    /// The device's id.
+    /// The storage device's id in the cluster map.
     pub id: DeviceId,
     /// The server that has the device.
     pub sds: SdsId,
@@ -76,36 +76,36 @@ pub struct DeviceInfo {
     pub pool: Option<PoolId>,
     /// The size of the device's data area.
     pub capacity: ByteCount,
-    /// In service: open in its server's registered process, and not found down since.
+    /// Whether the device is in service: open in its server's registered process, and not found down since.
     pub alive: bool,
 }
 
-/// A client host.
+/// A client host (SDC), as the cluster map describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SdcInfo {
-    /// The client's id.
+    /// The client host's id in the cluster map.
     pub id: SdcId,
-    /// The client's name.
+    /// The client host's name in the cluster map.
     pub name: String,
-    /// Whether the client may obtain IO tokens.
+    /// Whether the client host is approved, and so may obtain the tokens that authorize volume IO.
     pub approved: bool,
 }
 
 /// What a volume's mapping allows its client to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// The client may only read.
+    /// The client may only read the volume that is mapped to it.
     ReadOnly,
-    /// The client may read and write.
+    /// The client may read and write the volume that is mapped to it.
     ReadWrite,
 }
 
-/// The QoS limits of a mapping.
+/// The QoS limits on one client's IO to a volume that is mapped to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// Operations per second; 0 means unlimited.
+    /// The client's limit of operations per second on the volume; 0 means unlimited.
     pub iops: u64,
-    /// Bytes per second; 0 means unlimited.
+    /// The client's limit of bytes per second on the volume; 0 means unlimited.
     pub bandwidth: u64,
 }
 
@@ -114,16 +114,16 @@ pub struct Limits {
 pub struct Mapping {
     /// The client that the volume is mapped to.
     pub sdc: SdcId,
-    /// The access mode.
+    /// Whether the client may write to the mapped volume or only read it.
     pub access: Access,
-    /// The QoS limits.
+    /// The IOPS and bandwidth limits of the client on the mapped volume.
     pub limits: Limits,
 }
 
 /// A volume, as the cluster map describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeInfo {
-    /// The volume's id.
+    /// The volume's id in the cluster map.
     pub id: VolumeId,
     /// The volume's name, which is also its NBD export name.
     pub name: String,

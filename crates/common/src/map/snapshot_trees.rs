@@ -12,7 +12,7 @@ use pflex_proto::{
 
 use super::ClusterMap;
 
-/// A snapshot tree that has, or had, more than one layer.
+/// A snapshot tree (volumes and snapshots that share data) that has, or had, more than one copy-on-write layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TreeInfo {
     /// The snapshot tree's id.
@@ -23,7 +23,7 @@ pub struct TreeInfo {
     pub changed: Revision,
     /// The snapshot tree's copy-on-write layers.
     pub layers: Arc<Tree>,
-    /// The move of volumes out of this snapshot tree, if one is in progress.
+    /// The move of volumes out of this snapshot tree into a new one, if one is in progress.
     pub moving: Option<Move>,
 }
 
@@ -48,7 +48,7 @@ pub struct VolumeLayers {
 impl Eq for VolumeLayers {}
 
 impl VolumeLayers {
-    /// Whether the volume's snapshot tree has only ever had its initial layer 0.
+    /// Whether the volume's snapshot tree has only ever had its initial layer 0, as before any snapshot.
     pub const fn is_plain(&self) -> bool {
         self.record.is_none()
     }

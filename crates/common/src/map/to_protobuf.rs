@@ -30,7 +30,7 @@ impl ClusterMap {
         }
     }
 
-    /// The update that turns the objects of `before` into those of this map.
+    /// The update that turns the objects of the cluster map `before` into those of this one.
     pub fn update_since(&self, before: &Self) -> pb::MapUpdate {
         let mut removed = Vec::new();
         macro_rules! changed {

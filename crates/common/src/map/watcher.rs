@@ -21,7 +21,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Initial timeout for opening a map stream, short so that an unreachable MDM costs little. It doubles with each
 /// consecutive timeout, so a slow MDM eventually succeeds.
 const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Minimum delay before trying the next MDM.
+/// Minimum delay before asking the next MDM for cluster map updates, after a stream has ended.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// Interval between searches of the cluster map for host names that are not in the DNS cache yet.
@@ -55,7 +55,7 @@ enum StreamError {
 }
 
 impl StreamError {
-    /// Returns whether the current map cannot be updated incrementally.
+    /// Returns whether this stream error requires a full cluster map rather than incremental updates.
     fn needs_full_map(&self) -> bool {
         match self {
             // This MDM has compacted the missing map updates. Another may have them, but a full map is always correct.
@@ -236,7 +236,7 @@ impl Stream<'_> {
     }
 }
 
-/// Returns the map with all updates applied, or an error if any fails.
+/// Returns the cluster map with all updates applied, or an error if any fails.
 fn with_updates(known: &ClusterMap, updates: Vec<MapUpdate>) -> Result<ClusterMap, StreamError> {
     let mut map = known.clone();
     for update in updates {
@@ -283,7 +283,7 @@ mod tests {
         }
     }
 
-    /// An MDM that has restarted at revision 20 and holds no earlier updates.
+    /// A mock MDM that has restarted at cluster map revision 20 and holds no earlier updates.
     struct Restarted;
 
     #[tonic::async_trait]

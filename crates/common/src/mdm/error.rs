@@ -14,11 +14,11 @@ pub enum MdmError {
     /// was executed.
     #[error("{}", no_leader(members, *waited, last.as_deref()))]
     NoLeader {
-        /// The addresses of the MDMs that were tried.
+        /// The addresses of the MDMs that were tried without finding a leader.
         members: String,
-        /// The time spent trying.
+        /// The time spent looking for an MDM leader.
         waited: Duration,
-        /// The error of the last attempt.
+        /// The error of the last attempt to reach an MDM leader.
         #[source]
         last: Option<Box<Status>>,
     },
@@ -28,9 +28,9 @@ pub enum MdmError {
         format_duration(*waited)
     )]
     Unknown {
-        /// The time spent trying.
+        /// The time spent waiting for the MDM's answer, including retries.
         waited: Duration,
-        /// The error of the last attempt.
+        /// The error of the last attempt of the MDM call whose outcome is unknown.
         #[source]
         last: Box<Status>,
     },

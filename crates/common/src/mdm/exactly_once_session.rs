@@ -25,7 +25,7 @@ impl Session {
         self.client
     }
 
-    /// Allocates a request id, which is outstanding until [`Self::complete`].
+    /// Allocates an id by which the MDM deduplicates retries of a request; outstanding until [`Self::complete`].
     pub(super) fn begin(&mut self) -> RequestId {
         let sequence = self.next;
         self.next = sequence.next();

@@ -41,7 +41,7 @@ impl SecretGuard {
         Self { channel, remote: (!endpoint.is_local()).then(|| tls.clone()) }
     }
 
-    /// Whether requests now cross the network in plain text.
+    /// Whether requests to the MDM, and any secrets in them, now cross the network in plain text.
     fn is_exposed(&self) -> bool {
         self.remote.as_ref().is_some_and(|tls| tls.mode() < Some(TlsMode::Use))
     }
@@ -102,7 +102,7 @@ mod tests {
     const STATUS: &str = "/pflex.v1.Cluster/Status";
     const LOGIN: &str = "/pflex.v1.Users/Login";
 
-    /// An MDM that records the paths of all requests.
+    /// A mock MDM that records the gRPC paths of all requests.
     #[derive(Clone)]
     struct Mdm {
         requires_tls: bool,

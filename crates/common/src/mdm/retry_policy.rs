@@ -8,15 +8,15 @@ use tonic::{Code, Status};
 /// Cap on a server's retry-after delay. No MDM requests more, and a longer one would look like an outage.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// What an attempt's failure means for the call.
+/// Whether and how a call to the MDM may be retried after a failed attempt.
 pub(super) enum FailureKind {
-    /// A definite error: return it to the caller.
+    /// The MDM call failed definitely: return the error to the caller without a retry.
     Final,
     /// The request was not executed: try another MDM.
     NotExecuted,
     /// The request was not executed, and the overloaded MDM asks for this pause.
     Overloaded(Duration),
-    /// The request may have been executed.
+    /// The MDM may or may not have executed the request.
     Ambiguous,
 }
 
@@ -48,7 +48,7 @@ pub(super) fn classify(error: &Status, pause: Duration) -> FailureKind {
     }
 }
 
-/// Whether the connection was never made.
+/// Whether an MDM call failed before a connection was made, so that nothing was sent.
 fn is_connect_failure(error: &Status) -> bool {
     let mut source = std::error::Error::source(error);
     while let Some(error) = source {

@@ -23,9 +23,9 @@ use tonic::Status;
 
 use crate::{durable_file, net::Endpoint};
 
-/// The file format version; no other version exists.
+/// Format version of the file that stores the newest cluster revision seen; no other version exists.
 const VERSION: &str = "1";
-/// Minimum interval between file writes; a busy cluster changes revision constantly.
+/// Minimum interval between saves of the newest cluster revision seen; a busy cluster changes it constantly.
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The newest cluster revision seen, and the file that persists it, for detecting MDMs that were rolled back.
@@ -100,7 +100,7 @@ impl History {
         }
     }
 
-    /// Writes the file whenever the newest cluster revision seen has advanced.
+    /// Saves the newest cluster revision seen to disk whenever it advances, to detect MDM rollback after a restart.
     pub(super) async fn persist(&self) {
         let Some(path) = &self.path else { return std::future::pending().await };
         loop {

@@ -45,15 +45,15 @@ const PREFACE_BYTES: usize = 24 + 9;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Back-off after a failed `accept`, most likely for lack of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// Minimum interval between connection-limit warnings.
+/// Minimum interval between warnings that a listener has reached its connection limit.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The limits of a listener.
+/// A listening port's limits on concurrent connections and handshake time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ConnectionLimits {
-    /// Maximum number of concurrent connections.
+    /// Maximum number of concurrent connections to the listening port.
     pub connections: usize,
-    /// Timeout for a connection's first bytes.
+    /// How long a listener waits for the first bytes of an accepted connection.
     pub handshake_timeout: Duration,
 }
 
@@ -64,7 +64,7 @@ impl ConnectionLimits {
     }
 }
 
-/// A stream of connections within limits, as tonic's server takes it.
+/// The connections that a listener accepts within its limits, as a stream for tonic's gRPC server.
 #[derive(Debug)]
 pub struct Incoming {
     listener: TcpListener,
@@ -86,9 +86,9 @@ pub struct Incoming {
 /// TLS for browsers and other HTTP/1 clients.
 #[derive(Clone, Debug)]
 pub struct Https {
-    /// Protocol versions, client authentication and the certificate.
+    /// The HTTPS port's TLS versions, client authentication and certificate.
     pub config: Arc<ServerConfig>,
-    /// Replace the certificate in `config` by the cluster's whenever the process has one.
+    /// Whether HTTPS presents the cluster-issued certificate, if there is one, instead of the one in `config`.
     pub prefer_cluster_certificate: bool,
 }
 
@@ -152,13 +152,13 @@ impl Incoming {
         Self { on_handshake_failure: Some(HandshakeFailureHook(Arc::new(refused))), ..self }
     }
 
-    /// Serves `pages` to clients that do not use HTTP/2.
+    /// Also serves the `/health` and `/metrics` pages on this gRPC port, to clients that do not use HTTP/2.
     #[must_use]
     pub fn with_pages(self, pages: Pages) -> Self {
         Self { pages: Some(pages), ..self }
     }
 
-    /// For a web server, which speaks HTTP/1 only.
+    /// Sets the HTTPS settings for a web server's listener, which speaks HTTP/1 only.
     #[must_use]
     pub fn with_https(self, https: Https) -> Self {
         Self { https: Some(https), ..self }
@@ -332,14 +332,13 @@ pub struct AcceptedConnection {
     slot: ConnectionSlot,
 }
 
-/// A plaintext or TLS stream.
 #[derive(Debug)]
 enum Stream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-/// Evaluates `$code` on either variant of a stream.
+/// Evaluates `$code` on an accepted connection's stream, whether that is plaintext or TLS.
 macro_rules! either {
     ($stream:expr, $inner:ident => $code:expr) => {
         match $stream {
@@ -350,7 +349,7 @@ macro_rules! either {
 }
 
 impl AcceptedConnection {
-    /// Returns the connection's peer.
+    /// Returns what is known about the remote end of this accepted connection.
     pub const fn peer(&self) -> &Peer {
         &self.peer
     }
@@ -400,7 +399,7 @@ impl AcceptedConnection {
             // Even without loopback trust, so that local health probes work. Such a peer is then not authenticated.
             if tls.is_required() && !self.peer.is_local_owner() {
                 if refused.is_some() {
-                    // Keep the connection open so that the client receives the refusal.
+                    // Keep the forbidden plaintext connection open, so that the client is told that TLS is required.
                     let (stream, peer) = (Stream::Plain(stream), self.peer.with_forbidden_plaintext());
                     return Some(Self { stream, registration: None, peer, ..self });
                 }

@@ -6,9 +6,9 @@ use super::endpoint::Endpoint;
 /// The listen and advertised addresses of one port of a process.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Port {
-    /// The listen address.
+    /// The local address that the process binds for this port.
     pub listen: Endpoint,
-    /// The advertised address; never a wildcard.
+    /// The address at which other processes are told to reach this port; never a wildcard.
     pub advertised: Endpoint,
 }
 
@@ -19,12 +19,12 @@ impl From<Endpoint> for Port {
     }
 }
 
-/// A port as it is configured.
+/// The advertised and listen addresses of a network port, as the configuration gives them.
 #[derive(Clone, Debug)]
 pub struct PortConfig {
-    /// The advertised address.
+    /// The configured address at which other processes are told to reach this port.
     pub advertised: Endpoint,
-    /// The listen address, if different.
+    /// The configured address to bind, if it differs from the advertised one.
     pub listen: Option<Endpoint>,
 }
 

@@ -36,7 +36,7 @@ pub struct CertificateProblem {
 }
 
 impl CertificateProblem {
-    /// Returns `None` if `error` is not about a certificate.
+    /// Explains a failed TLS connection; returns `None` if `error` is not about a certificate.
     fn from_error(address: &Endpoint, error: &io::Error, now_ms: u64) -> Option<Self> {
         let (cause, remedy) = match error.get_ref()?.downcast_ref::<rustls::Error>()? {
             rustls::Error::InvalidCertificate(error) => {
@@ -134,7 +134,7 @@ impl ProblemLog {
     }
 }
 
-/// A connector whose certificate failures are recorded.
+/// A connector that records which outgoing connections failed over a TLS certificate.
 #[derive(Clone)]
 pub(super) struct ObservedConnector<C> {
     pub(super) connector: C,

@@ -39,15 +39,15 @@ pub struct ExpectedPeer {
 }
 
 impl ExpectedPeer {
-    /// Accepts any process of the cluster as the peer.
+    /// Accepts the certificate of any process of the cluster as the TLS peer.
     pub const ANYONE: Self = Self { role: None, id: None };
 
-    /// Accepts any process with this role as the peer.
+    /// Accepts the certificate of any process with this role as the TLS peer.
     pub const fn role(role: ProcessRole) -> Self {
         Self { role: Some(role), id: None }
     }
 
-    /// Accepts only the process with this role and id as the peer.
+    /// Accepts only the certificate of the process with this role and id as the TLS peer.
     pub const fn exactly(role: ProcessRole, id: u64) -> Self {
         Self { role: Some(role), id: Some(id) }
     }
@@ -67,7 +67,7 @@ impl fmt::Display for ExpectedPeer {
     }
 }
 
-/// A valid certificate that names an unexpected process.
+/// The error for a TLS peer whose certificate is valid but names another process than expected.
 #[derive(Clone, thiserror::Error)]
 #[error("the peer is {found}, expected {expected}")]
 struct UnexpectedPeer {
@@ -91,7 +91,7 @@ struct KeyMaterial {
     anchors: TrustAnchors,
 }
 
-/// This process's trust anchors.
+/// The CAs by which this process verifies the certificates of its TLS peers.
 #[derive(Clone, Debug)]
 enum TrustAnchors {
     /// Trusts certificates signed by these CAs.
@@ -101,7 +101,7 @@ enum TrustAnchors {
 }
 
 impl TrustAnchors {
-    /// The roots by which a chain is verified.
+    /// Returns the root CAs against which a peer's certificate chain is verified.
     fn roots(&self, intermediates: &[CertificateDer<'_>]) -> Result<Arc<RootCertStore>, Error> {
         match self {
             Self::Cas { roots, .. } => Ok(Arc::clone(roots)),
@@ -124,7 +124,7 @@ pub(super) struct TrustStore {
 }
 
 impl TrustStore {
-    /// Presents `key` and trusts `roots`.
+    /// Creates a TLS trust store that presents the certificate in `key` and trusts the CAs in `roots`.
     pub(super) fn new(key: Option<CertifiedKey>, roots: RootCertStore) -> Result<Self, VerifierBuilderError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let material = RwLock::new(KeyMaterial::new(key, roots, &provider)?);
@@ -144,7 +144,7 @@ impl TrustStore {
         Ok(())
     }
 
-    /// A copy that trusts the same CAs and presents no certificate.
+    /// Returns a copy of the TLS trust store that trusts the same CAs and presents no certificate.
     pub(super) fn without_certificate(&self) -> Self {
         Self {
             provider: Arc::clone(&self.provider),
@@ -167,7 +167,7 @@ impl TrustStore {
         self.server_config_with(Arc::clone(&self.provider), mandatory)
     }
 
-    /// Like `server_config`, with the cipher suites of `provider`.
+    /// Returns a TLS server configuration like `server_config`, with the cipher suites of `provider`.
     pub(super) fn server_config_with(
         self: &Arc<Self>,
         provider: Arc<CryptoProvider>,
@@ -183,12 +183,12 @@ impl TrustStore {
         Ok(config)
     }
 
-    /// Returns a client configuration that accepts only an `expected` server.
+    /// Returns a TLS client configuration that accepts only an `expected` server.
     pub(super) fn client_config(self: &Arc<Self>, expected: ExpectedPeer) -> Result<ClientConfig, Error> {
         self.client_config_with(Arc::clone(&self.provider), expected)
     }
 
-    /// Like `client_config`, with the cipher suites of `provider`.
+    /// Returns a TLS client configuration like `client_config`, with the cipher suites of `provider`.
     pub(super) fn client_config_with(
         self: &Arc<Self>,
         provider: Arc<CryptoProvider>,
@@ -277,7 +277,6 @@ macro_rules! signatures {
     };
 }
 
-/// Verifies client certificates.
 #[derive(Debug)]
 struct ClientVerifier {
     trust: Arc<TrustStore>,
@@ -317,7 +316,6 @@ impl ClientCertVerifier for ClientVerifier {
     signatures!();
 }
 
-/// Verifies server certificates.
 #[derive(Debug)]
 struct ServerVerifier {
     trust: Arc<TrustStore>,

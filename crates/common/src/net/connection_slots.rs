@@ -42,7 +42,7 @@ pub(super) struct SlotHandle {
     slots: ConnectionSlots,
     source: IpAddr,
     number: u64,
-    /// Cancelled, under the table's lock, when the slot is evicted or released.
+    /// Cancelled, under the lock of the listener's connection table, when the connection is evicted or closed.
     ended: CancellationToken,
     authenticated: Arc<AtomicBool>,
 }
@@ -74,7 +74,7 @@ impl ConnectionSlots {
         Self(Arc::new(Mutex::new(Table { max_open, max_unauthenticated, ..Table::default() })))
     }
 
-    /// Whether the next connection evicts another one or is refused.
+    /// Whether the listener is at its connection limit, so that the next connection evicts another or is refused.
     pub fn is_full(&self) -> bool {
         self.table().is_full()
     }
@@ -139,9 +139,9 @@ impl Drop for ConnectionSlot {
 }
 
 impl SlotHandle {
-    /// Protects the connection from eviction. Has no effect if it was evicted already.
+    /// Protects an authenticated connection from eviction at the connection limit, unless it was evicted already.
     pub(super) fn mark_authenticated(&self) {
-        // Servers call this for every request, so the usual case takes no lock.
+        // Servers mark the connection as authenticated on every request, so the usual case takes no lock.
         if !self.authenticated.load(Ordering::Relaxed)
             && self.slots.table().remove_unauthenticated(self.source, self.number).is_some()
         {

@@ -31,7 +31,7 @@ use crate::certificate::ProcessIdentity;
 
 /// ALPN protocol name, which distinguishes a data port from a gRPC port.
 const ALPN_PROTOCOL: &[u8] = b"pflex-data";
-/// TLS handshake timeout.
+/// Timeout for the TLS handshake of a data-plane connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// TLS send buffer limit: one chunk plus framing. More wastes memory; less costs extra system calls.
 const SEND_BUFFER_BYTES: usize = (1 << 20) + (64 << 10);
@@ -41,15 +41,15 @@ const READ_BUFFER_BYTES: usize = 128 << 10;
 
 /// One end of a data-plane connection, plaintext or TLS.
 pub type DataStream = Either<PlaintextStream<TcpStream>, EncryptedStream>;
-/// A connection with TLS.
+/// A data-plane connection with TLS.
 pub type EncryptedStream = Box<TlsStream<Socket>>;
-/// The buffered socket beneath TLS.
+/// The buffered socket beneath the TLS layer of a data-plane connection.
 pub type Socket = BufReader<MaybeSocket>;
-/// A socket, or an empty placeholder while the connection moves between reactors.
+/// A data connection's socket, or an empty placeholder while it moves between the IO reactors of two threads.
 pub type MaybeSocket = Either<TcpStream, Empty>;
-/// The read half of a connection.
+/// The read half of a data-plane connection, plaintext or TLS.
 pub type DataReader = Either<PlaintextStream<OwnedReadHalf>, ReadHalf<EncryptedStream>>;
-/// The write half of a connection.
+/// The write half of a data-plane connection, plaintext or TLS.
 pub type DataWriter = Either<OwnedWriteHalf, WriteHalf<EncryptedStream>>;
 
 /// Returns the data-plane cipher suites in order of preference; the client's order decides.
@@ -145,7 +145,7 @@ pub fn peer_identity(stream: &DataStream) -> Option<ProcessIdentity> {
     }
 }
 
-/// Splits a connection into owned read and write halves.
+/// Splits a data-plane connection into owned read and write halves.
 pub fn split(stream: DataStream) -> (DataReader, DataWriter) {
     match stream {
         Either::Left(stream) => {

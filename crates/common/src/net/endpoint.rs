@@ -34,7 +34,7 @@ pub struct Endpoint {
     port: u16,
 }
 
-/// Text that is not `host:port`.
+/// The error for a network address that is not of the form `host:port`.
 #[derive(Debug, thiserror::Error)]
 #[error("`{text}` is not HOST:PORT")]
 pub struct ParseEndpointError {
@@ -74,7 +74,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// A peer that cannot be reached.
+/// The error for a TCP connection to a peer that could not be established.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot connect to {endpoint}")]
 pub struct ConnectError {
@@ -97,7 +97,7 @@ impl Endpoint {
         Self { host: host.into(), port }
     }
 
-    /// Returns the port number.
+    /// Returns the port number of this `host:port` address.
     pub const fn port(&self) -> u16 {
         self.port
     }

@@ -16,7 +16,7 @@ use super::{
 
 /// The response size limit, enough for the metrics of a process with thousands of volumes.
 const MAX_BYTES: u64 = 16 << 20;
-/// The limit on response headers; pflex's own pages send four.
+/// Maximum number of headers in a fetched `/health` or `/metrics` response; pflex's own pages send four.
 const MAX_HEADERS: usize = 32;
 
 /// Returns the HTTP status and the body. The caller limits the time.

@@ -37,7 +37,7 @@ impl Endpoint {
         self.channel_to(ExpectedPeer::ANYONE, tls)
     }
 
-    /// Like [`Endpoint::channel`], but the server's certificate must match `expected`.
+    /// Returns a gRPC channel like [`Endpoint::channel`], to a server whose certificate must match `expected`.
     pub fn channel_to(&self, expected: ExpectedPeer, tls: &TlsContext) -> Channel {
         let endpoint = self.http().unwrap_or_else(|error| {
             tracing::error!(endpoint = %self, %error, "invalid gRPC address");
@@ -52,7 +52,7 @@ impl Endpoint {
     }
 }
 
-/// Like [`Endpoint::channel_to`], with the timeouts and keepalives of `endpoint`.
+/// Returns a gRPC channel like [`Endpoint::channel_to`], with the timeouts and keepalives of `endpoint`.
 pub fn connect_lazy(
     endpoint: &transport::Endpoint,
     address: &Endpoint,

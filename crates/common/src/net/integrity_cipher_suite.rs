@@ -136,7 +136,7 @@ mod tests {
         Arc::new(provider)
     }
 
-    /// Returns a client and a server that have completed the handshake.
+    /// Returns a TLS client and server after their handshake, each with or without the integrity-only cipher suite.
     fn connected(client_has_suite: bool, server_has_suite: bool) -> (ClientConnection, ServerConnection) {
         let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["server".to_owned()]).unwrap();
         let mut roots = RootCertStore::empty();

@@ -16,22 +16,22 @@ const DEFAULT_MAX_CONNECTIONS: usize = 512;
 /// Failure to bind a port.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// The address is already in use.
+    /// The address to listen on is already in use.
     #[error("{plane} port {endpoint} is taken; stop the process that has it or configure another port")]
     InUse {
-        /// What the port is for.
+        /// The purpose of the port that is already in use, for the error message.
         plane: &'static str,
-        /// The listen address.
+        /// The listen address that is already in use.
         endpoint: Endpoint,
     },
-    /// Anything else: no such address, no permission.
+    /// Binding failed for another reason than a port in use: no such address, no permission.
     #[error("cannot listen on {plane} port {endpoint}")]
     Failed {
-        /// What the port is for.
+        /// The purpose of the port that could not be bound, for the error message.
         plane: &'static str,
-        /// The listen address.
+        /// The listen address that could not be bound.
         endpoint: Endpoint,
-        /// The underlying error.
+        /// The operating system's error from binding the port.
         #[source]
         source: io::Error,
     },
@@ -56,7 +56,7 @@ pub fn incoming(listener: TcpListener, tls: &TlsContext) -> Incoming {
     incoming_with_limits(listener, ConnectionLimits::new(DEFAULT_MAX_CONNECTIONS), tls)
 }
 
-/// Wraps a listener for tonic's server, with the given limits.
+/// Wraps a listener for tonic's gRPC server, with the given connection limits.
 pub fn incoming_with_limits(listener: TcpListener, limits: ConnectionLimits, tls: &TlsContext) -> Incoming {
     Incoming::new(listener, limits, tls)
 }

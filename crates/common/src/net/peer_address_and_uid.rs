@@ -25,25 +25,25 @@ use rustls::pki_types::CertificateDer;
 use super::connection_slots::SlotHandle;
 use crate::certificate::{ProcessIdentity, ProcessRole};
 
-/// Netlink's header, `struct nlmsghdr`.
+/// Size of a netlink message's header, `struct nlmsghdr`.
 const HEADER_BYTES: usize = 16;
-/// `struct inet_diag_req_v2`.
+/// Size of `struct inet_diag_req_v2`, the netlink request that asks which user owns a socket.
 const REQUEST_BYTES: usize = 56;
-/// Where `idiag_uid` is in the answer's `struct inet_diag_msg`.
+/// Offset of the socket owner's uid (`idiag_uid`) in the kernel's `sock_diag` answer.
 const UID_OFFSET: usize = HEADER_BYTES + 64;
-/// Offset of `idiag_inode`.
+/// Offset of the socket's inode (`idiag_inode`) in the kernel's `sock_diag` answer.
 const INODE_OFFSET: usize = HEADER_BYTES + 68;
-/// Offset of `idiag_state`.
+/// Offset of the socket's TCP state (`idiag_state`) in the kernel's `sock_diag` answer.
 const STATE_OFFSET: usize = HEADER_BYTES + 1;
 const TCP_LISTEN: u8 = 10;
-/// `SOCK_DIAG_BY_FAMILY`, for the request and for its answer.
+/// The netlink message type of a request that looks up a socket, and of its answer.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST: u16 = 1;
 const IPPROTO_TCP: u8 = 6;
 /// Netlink receive timeout. The kernel replies immediately, but a client request is blocked meanwhile.
 const NETLINK_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(200);
 
-/// The two ends of a connection.
+/// The addresses of an accepted connection, and what is known about who is at its remote end.
 #[derive(Clone, Debug)]
 pub struct Peer {
     remote: Option<SocketAddr>,
@@ -54,7 +54,7 @@ pub struct Peer {
     trusts_loopback: bool,
     /// The peer presented a certificate signed by the cluster's CA.
     has_certificate: bool,
-    /// The identity in that certificate.
+    /// The process identity in the certificate that the peer presented.
     identity: Option<ProcessIdentity>,
     /// The peer uses plaintext although TLS is required.
     is_forbidden_plaintext: bool,
@@ -175,7 +175,7 @@ fn owner_from_netlink(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>>
     let mut answer = [0; 512];
     let (length, _) = recv(&socket, &mut answer[..], RecvFlags::empty())?;
     let answer = &answer[..length.min(answer.len())];
-    // Any other message type is an error, such as "no such socket".
+    // Any other netlink message type is an error from the socket lookup, such as "no such socket".
     let kind = answer.get(4..6).map(|kind| u16::from_ne_bytes([kind[0], kind[1]]));
     let word = |at: usize| answer.get(at..at + 4)?.try_into().ok().map(u32::from_ne_bytes);
     let (Some(SOCK_DIAG_BY_FAMILY), Some(owner), Some(inode)) = (kind, word(UID_OFFSET), word(INODE_OFFSET)) else {
@@ -196,7 +196,7 @@ fn request(of: SocketAddr, to: SocketAddr) -> Vec<u8> {
     bytes.extend(NLM_F_REQUEST.to_ne_bytes());
     bytes.extend([0; 8]);
     bytes.extend([u8::try_from(family.as_raw()).unwrap_or_default(), IPPROTO_TCP, 0, 0]);
-    // Match sockets in any TCP state.
+    // The `sock_diag` request matches sockets in any TCP state.
     bytes.extend(u32::MAX.to_ne_bytes());
     bytes.extend(of.port().to_be_bytes());
     bytes.extend(to.port().to_be_bytes());
@@ -206,7 +206,7 @@ fn request(of: SocketAddr, to: SocketAddr) -> Vec<u8> {
             IpAddr::V6(v6) => bytes.extend(v6.octets()),
         }
     }
-    // Match any network interface, without a socket cookie.
+    // The `sock_diag` request matches any network interface, without a socket cookie.
     bytes.extend(0_u32.to_ne_bytes());
     bytes.extend([0xFF; 8]);
     bytes
@@ -253,7 +253,7 @@ mod tests {
 
     use super::*;
 
-    /// A connection over `host`: the listener's end, and the client's.
+    /// Returns both ends of a TCP connection over `host`: the listener's, then the client's.
     fn connected(host: &str) -> (TcpStream, TcpStream) {
         let listener = TcpListener::bind((host, 0)).unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

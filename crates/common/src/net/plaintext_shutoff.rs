@@ -61,7 +61,7 @@ struct Connections {
 }
 
 impl Registry {
-    /// Registers a connection. Returns `None` for a loopback peer, which needs no TLS.
+    /// Registers a plaintext connection, to close it once TLS is required. `None` for a loopback peer, which is exempt.
     pub(super) fn register(
         &self,
         remote: Option<SocketAddr>,
@@ -76,7 +76,7 @@ impl Registry {
         connections.next_number += 1;
         connections.open.insert(number, Arc::clone(&signal));
         drop(connections);
-        // Check after registering, so that a concurrent migration to TLS is never missed.
+        // Check whether plaintext is forbidden after registering, so that a concurrent TLS migration is never missed.
         signal.raise_if(is_forbidden);
         Some(Registration { registry: self.clone(), number, signal })
     }
@@ -91,7 +91,7 @@ impl Registry {
     }
 }
 
-/// A plaintext connection's entry in the registry, removed on drop.
+/// A plaintext connection's entry in the list of those to close once TLS is required; removed on drop.
 #[derive(Debug)]
 pub(super) struct Registration {
     registry: Registry,
@@ -124,7 +124,7 @@ impl Drop for Registration {
     }
 }
 
-/// A plaintext connection, or its read half.
+/// A plaintext connection, or its read half; one with another host is closed once TLS is required.
 #[derive(Debug)]
 pub struct PlaintextStream<S> {
     stream: S,

@@ -40,7 +40,7 @@ impl TestCa {
         Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
     }
 
-    /// Creates a directory with the CA and a certificate for these names.
+    /// Creates a directory with the test CA's certificate and a server certificate for these names.
     fn issue(&self, names: Vec<SanType>) -> TempDir {
         let (dir, key) = (tempfile::tempdir().unwrap(), KeyPair::generate().unwrap());
         let mut params = CertificateParams::new(Vec::new()).unwrap();
@@ -81,7 +81,7 @@ async fn call(address: &Endpoint, tls: &TlsContext, expected: ExpectedPeer) -> R
     call_over(address.channel_to(expected, tls)).await
 }
 
-/// Succeeds if the request reaches the service, whatever the reply.
+/// Sends a gRPC request over `channel`; succeeds if it reaches the service, whatever the reply.
 async fn call_over(channel: Channel) -> Result<(), String> {
     match ProcessClient::new(channel).log_filter(LogFilterRequest::default()).await {
         Err(status) if status.code() != Code::FailedPrecondition => Err(format!("{status:?}")),
@@ -153,7 +153,7 @@ async fn a_port_accepts_only_its_own_ca_and_local_plaintext() {
     fs::copy(own.path().join(CA_CERTIFICATE), foreign.path().join(CA_CERTIFICATE)).unwrap();
     let foreign = call(&address, &tls_only_context(&foreign), ExpectedPeer::ANYONE).await;
     assert!(foreign.is_err(), "a certificate from another CA is rejected");
-    // Local plaintext still works.
+    // A plaintext call from the same host still works on a port that uses TLS.
     call_over(address.channel(&tls)).await.unwrap();
 
     // A certificate from the same CA but for another host fails host name verification.
@@ -215,7 +215,7 @@ async fn two_contexts_in_one_process_each_reach_only_their_own_cluster() {
         assert_eq!(data_client_seen_by(&servers[own], client).await.map(|member| member.role), Some(ProcessRole::Sdc));
         assert_eq!(data_client_seen_by(&servers[other], client).await, None);
 
-        // Trusting the other CA does not help: that server rejects the client's certificate.
+        // Trusting the other cluster's CA does not help: that cluster's server rejects the client's certificate.
         let mixed = cas[own].issue(identity_names(1, ProcessRole::Sdc, 1));
         fs::write(mixed.path().join(CA_CERTIFICATE), cas[other].0.pem()).unwrap();
         assert!(call(&addresses[other], &tls_only_context(&mixed), ExpectedPeer::ANYONE).await.is_err());

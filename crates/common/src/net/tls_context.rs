@@ -36,19 +36,19 @@ use crate::{
     tls_pem_files::{self, TlsError},
 };
 
-/// The stage of a TLS migration.
+/// A process's stage in the cluster's migration from plaintext to TLS.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum TlsMode {
     /// Ports accept TLS and plaintext; outgoing connections are plaintext, since peers may not support TLS yet.
     Accept,
-    /// Ports accept both; connections to other hosts use TLS.
+    /// Ports accept TLS and plaintext; outgoing connections to other hosts use TLS.
     Use,
     /// Ports reject plaintext from other hosts.
     Require,
 }
 
 impl TlsMode {
-    /// Returns the spelling used in configuration files.
+    /// Returns the TLS mode's spelling in configuration files.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Accept => "accept",
@@ -58,9 +58,9 @@ impl TlsMode {
     }
 }
 
-/// Protobuf conversions; `None` stands for a process without certificates.
+/// Protobuf conversions of the TLS mode; `None` stands for a process without certificates.
 impl TlsMode {
-    /// Converts from the protobuf value.
+    /// Converts a TLS mode from its protobuf value; `None` for a process without certificates.
     pub const fn from_message(encryption: pb::Encryption) -> Option<Self> {
         match encryption {
             pb::Encryption::None => None,
@@ -70,7 +70,7 @@ impl TlsMode {
         }
     }
 
-    /// Converts to the protobuf value.
+    /// Converts a TLS mode to its protobuf value; `None` stands for a process without certificates.
     pub const fn to_message(encryption: Option<Self>) -> pb::Encryption {
         match encryption {
             None => pb::Encryption::None,
@@ -130,7 +130,7 @@ struct Identity {
     trust: Arc<TrustStore>,
     /// Accepts TLS connections; `None` for a process that does not listen, such as the CLI.
     acceptor: Option<TlsAcceptor>,
-    /// Uses TLS inside the host, too.
+    /// Whether the process also uses TLS for connections within its own host.
     uses_tls_locally: bool,
     /// Where the process's own certificate is; `None` for a process that does not listen.
     dir: Option<Arc<Path>>,
@@ -139,7 +139,7 @@ struct Identity {
 /// When outgoing gRPC connections present the certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ClientAuth {
-    /// Whenever the TLS mode and the address call for TLS.
+    /// Outgoing gRPC connections present the certificate whenever the TLS mode and the address call for TLS.
     ByMode,
     Always,
     Never,
@@ -352,7 +352,7 @@ impl TlsContext {
         !address.is_local() || !self.trusts_loopback()
     }
 
-    /// Returns the peer of an accepted connection.
+    /// Describes the remote end of an accepted connection, for authentication.
     pub(super) fn peer(&self, remote: SocketAddr, local: Option<SocketAddr>) -> Peer {
         Peer::new(Some(remote), local).trusting_loopback(self.trusts_loopback())
     }
@@ -367,7 +367,7 @@ impl TlsContext {
         PlaintextStream::new(stream, registration)
     }
 
-    /// Registers a plaintext connection whose owner checks for the forced closure itself.
+    /// Registers a plaintext connection whose owner closes it itself once TLS becomes required.
     pub(super) fn register_plaintext(&self, remote: Option<SocketAddr>, traffic: Traffic) -> Option<Registration> {
         self.shared.plaintext.register(remote, traffic, |traffic| self.forbids_plaintext(traffic))
     }

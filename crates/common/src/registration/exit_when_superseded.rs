@@ -32,7 +32,7 @@ impl Takeover {
         self.0.why.get().map(String::as_str)
     }
 
-    /// Waits until another process has superseded this one. Cancel-safe.
+    /// Waits until another process has registered with the MDM under this one's name. Cancel-safe.
     pub async fn declared(&self) {
         self.0.declared.cancelled().await;
     }

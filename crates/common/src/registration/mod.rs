@@ -32,46 +32,46 @@ const ATTEMPT_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(1
 /// Delay between attempts. Up to half as much is added as jitter, because all components of a cluster may start
 /// together.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
-/// Maximum length of a component's name, the same as the MDM's limit.
+/// Maximum length of a server's or client's name, the same as the MDM's limit.
 const MAX_NAME_BYTES: usize = 63;
 
-/// A registration failure that retrying cannot fix.
+/// Why a server or client cannot register with the MDM, when retrying cannot help.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistrationError {
-    /// The MDMs belong to another cluster than the component's files.
+    /// Registration failed: the MDMs belong to another cluster than the one recorded in this process's files.
     #[error("this process belongs to cluster {ours}, but the MDMs belong to {theirs}")]
     OtherCluster {
-        /// The cluster id in this process's files.
+        /// The cluster id recorded in this process's files, which differs from that of the MDMs.
         ours: ClusterId,
-        /// The MDMs' cluster id, or their error message.
+        /// The id of the other cluster that the MDMs belong to, or their error message.
         theirs: String,
     },
-    /// The MDM refuses the component permanently.
+    /// The MDM permanently refuses to register this server or client.
     #[error("the MDM refused the registration: {why}")]
     Refused {
-        /// The MDM's reason.
+        /// The MDM's reason for refusing the registration.
         why: String,
     },
     /// The MDMs were restored from a backup, and the SDS must report what it stores before it may register (S19).
     #[error("the cluster was restored, and this server must report its data before it registers: {why}")]
     ReportFirst {
-        /// The MDM's reason.
+        /// The MDM's message that asks the server to report its data after a restore of the cluster.
         why: String,
     },
     /// Another process has since registered under the same server or client name.
     #[error("another process has registered under the same name: {why}")]
     Superseded {
-        /// The MDM's reason.
+        /// The MDM's message that another process has registered under this name.
         why: String,
     },
 }
 
-/// The result of a successful registration.
+/// The result of a server's or client's successful registration with the MDM.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Registered {
     /// The cluster id, which the MDM client sends with every later call.
     pub cluster: ClusterId,
-    /// The MDM's complete reply.
+    /// The MDM's complete reply to the registration.
     pub reply: RegisterReply,
 }
 

@@ -33,9 +33,9 @@ const ALSO_RECYCLED: [u8; 2] = [11, 131];
 /// Why the valid part of a RocksDB write-ahead log ends early.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum TailDamage {
-    /// The file ends in the middle of a write.
+    /// The write-ahead log file ends in the middle of a write.
     Short,
-    /// The bytes are not a valid write.
+    /// The bytes at the tail of the write-ahead log are not a valid write.
     Damaged,
     /// A write-ahead log record has a type on which RocksDB would loop forever.
     Endless,
@@ -45,7 +45,7 @@ pub(super) enum TailDamage {
 #[derive(Debug)]
 pub(super) struct TornLog {
     pub(super) path: PathBuf,
-    /// Offset of the first incomplete or invalid write.
+    /// Offset of the first incomplete or invalid write in the write-ahead log.
     pub(super) at: u64,
     pub(super) why: TailDamage,
 }
@@ -168,7 +168,7 @@ mod tests {
         [crc.to_le_bytes().as_slice(), &length.to_le_bytes(), &[kind], data].concat()
     }
 
-    /// Builds a write batch of two operations.
+    /// Builds a RocksDB write batch of two operations, as the write-ahead log stores it.
     fn write(sequence: u64, length: usize) -> Vec<u8> {
         let mut data = [sequence.to_le_bytes().as_slice(), &2_u32.to_le_bytes()].concat();
         data.resize(length, 0xaa);

@@ -28,28 +28,28 @@ use rustix::{
 pub use synced_position::SyncMark;
 use truncation_dry_run::TrialCopy;
 
-/// Why a database cannot be opened.
+/// Why the check of a RocksDB database's write-ahead log failed, so that it cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// A file operation failed.
+    /// A file operation failed while checking or repairing a database's write-ahead log.
     #[error("cannot {doing} {}", path.display())]
     Io {
-        /// The operation that failed.
+        /// The operation on the database's files that failed, for the error message.
         doing: &'static str,
-        /// The file or directory.
+        /// The database file or directory on which the operation failed.
         path: PathBuf,
-        /// The operating system's error.
+        /// The operating system's error from the operation on the database's files.
         source: io::Error,
     },
     /// Creating the sync mark, the file that records how far the database was synced, failed.
     #[error(transparent)]
     Mark(#[from] DurableError),
-    /// Data is missing or unreadable in a way that a power loss cannot explain.
+    /// The database's data is missing or unreadable in a way that a power loss cannot explain.
     #[error("{} is damaged: {what}", path.display())]
     Damaged {
-        /// The directory of the database.
+        /// The directory of the damaged RocksDB database.
         path: PathBuf,
-        /// A description of the damage.
+        /// A description of the damage to the RocksDB database.
         what: String,
     },
 }

@@ -51,7 +51,7 @@ impl SyncMark {
                 return Err(WalError::damaged(database, missing_writes_message(sequence, synced)));
             }
             Some(_) => {}
-            // The database is from a release without a sync mark file, so create one.
+            // The database is from a release that did not record how far its log was synced, so create that file.
             None => Self::create(database)?,
         }
         let path = path_in(database);

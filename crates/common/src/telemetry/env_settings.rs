@@ -8,14 +8,14 @@ use std::{path::PathBuf, time::Duration};
 
 use super::{otel_resource, trace::Sampler};
 
-/// Default timeout for one message to the collector.
+/// Default timeout for one message to the OpenTelemetry collector.
 const TIMEOUT_MS: u64 = 10_000;
 /// Default interval between metric exports.
 const METRICS_INTERVAL_MS: u64 = 60_000;
 /// Default duration from which a trace span is exported even if it was not sampled.
 const SLOW_MS: u64 = 1_000;
 
-/// A kind of telemetry. Each can have its own collector.
+/// A kind of telemetry: traces, metrics or logs. Each can have its own OpenTelemetry collector.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Signal {
     Traces,
@@ -24,7 +24,7 @@ pub(super) enum Signal {
 }
 
 impl Signal {
-    /// Returns the signal's name in environment variables.
+    /// Returns how traces, metrics or logs are spelled in the names of `OTEL_*` environment variables.
     const fn variable(self) -> &'static str {
         match self {
             Self::Traces => "TRACES",
@@ -33,7 +33,7 @@ impl Signal {
         }
     }
 
-    /// Returns the signal's name in messages and metric attributes.
+    /// Returns the name of this kind of telemetry (traces, metrics or logs) in messages and metric attributes.
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Traces => "traces",
@@ -43,7 +43,7 @@ impl Signal {
     }
 }
 
-/// The connection settings for one signal's collector.
+/// The settings for connecting to the OpenTelemetry collector of traces, metrics or logs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Collector {
     /// The OTLP collector's URL, including its scheme.
@@ -53,22 +53,22 @@ pub(super) struct Collector {
     pub(super) gzip: bool,
     /// The CA file that verifies the collector's certificate; the system's CA bundle if `None`.
     pub(super) ca_file: Option<PathBuf>,
-    /// The client certificate and key files, for mutual TLS.
+    /// The client certificate and key files, for mutual TLS with the OpenTelemetry collector.
     pub(super) identity: Option<(PathBuf, PathBuf)>,
 }
 
 /// How spans or log records are batched for export.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Batching {
-    /// Queue capacity; further items are dropped and counted.
+    /// How many spans or log records may wait for export; further ones are dropped and counted.
     pub(super) queue: usize,
-    /// Maximum number of items per message.
+    /// Maximum number of spans or log records in one message to the collector.
     pub(super) batch: usize,
-    /// Maximum wait before a partial batch is sent.
+    /// Maximum wait before a partial batch of spans or log records is exported.
     pub(super) interval: Duration,
 }
 
-/// All telemetry settings.
+/// The settings for exporting traces, metrics and logs, read from environment variables.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Settings {
     pub(super) traces: Option<Collector>,
@@ -80,17 +80,17 @@ pub(super) struct Settings {
     pub(super) sampler: Sampler,
     /// Spans that take at least this long are exported even if not sampled.
     pub(super) slow: Duration,
-    /// Warnings about invalid settings, to be logged.
+    /// Warnings about invalid telemetry environment variables, to be logged.
     pub(super) warnings: Vec<String>,
 }
 
 impl Settings {
-    /// Reads the settings from this process's environment.
+    /// Reads the telemetry settings from this process's environment.
     pub(super) fn from_environment() -> Self {
         Self::read(&|name| std::env::var(name).ok())
     }
 
-    /// Reads the settings, looking up each variable by name with `variable`.
+    /// Reads the telemetry settings, looking up each environment variable by name with `variable`.
     pub(super) fn read(variable: &dyn Fn(&str) -> Option<String>) -> Self {
         let mut reader = Reader { variable, warnings: Vec::new() };
         Self {
@@ -106,7 +106,7 @@ impl Settings {
         }
     }
 
-    /// Returns whether no collector is configured.
+    /// Returns whether no OpenTelemetry collector is configured, so that nothing is exported.
     pub(super) fn has_no_collector(&self) -> bool {
         self.traces.is_none() && self.metrics.is_none() && self.logs.is_none()
     }
@@ -127,7 +127,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Returns a variable's value. By the specification, an empty variable counts as unset.
+    /// Returns an environment variable's value. As OpenTelemetry specifies, an empty one counts as unset.
     fn get(&self, name: &str) -> Option<String> {
         (self.variable)(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
     }

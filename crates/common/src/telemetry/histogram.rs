@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-/// Buckets per power of two.
+/// Latency histogram buckets per power of two.
 const SUB_BUCKETS: u64 = 4;
 const BUCKETS: usize = (33 * SUB_BUCKETS) as usize;
 
@@ -31,24 +31,24 @@ impl fmt::Debug for Histogram {
     }
 }
 
-/// A histogram at one moment. Buckets without a count are left out.
+/// A latency histogram at one moment. Empty buckets are left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The sum of all that was recorded, in microseconds.
+    /// The sum of all latencies in the histogram, in microseconds.
     pub sum_us: u64,
-    /// (upper bound in microseconds, count), in ascending order.
+    /// The latency histogram's buckets as (upper bound in microseconds, count), in ascending order.
     pub buckets: Vec<(u64, u64)>,
 }
 
 impl Histogram {
-    /// Records one sample.
+    /// Records one latency in the histogram.
     pub fn record(&self, took: Duration) {
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).min(u64::from(u32::MAX));
         self.buckets[bucket_of(us)].fetch_add(1, Relaxed);
         self.sum_us.fetch_add(us, Relaxed);
     }
 
-    /// Returns the current counts.
+    /// Returns the latency histogram's current bucket counts and sum.
     pub fn snapshot(&self) -> Snapshot {
         let counts = self.buckets.iter().map(|count| count.load(Relaxed)).enumerate();
         let buckets = counts.filter(|(_, count)| *count > 0).map(|(bucket, count)| (upper_bound(bucket), count));
@@ -57,7 +57,7 @@ impl Histogram {
 }
 
 impl Snapshot {
-    /// Returns the number of samples.
+    /// Returns the number of latency samples in the histogram.
     pub fn count(&self) -> u64 {
         self.buckets.iter().map(|(_, count)| count).sum()
     }

@@ -21,12 +21,12 @@ use env_settings::Settings;
 use export::{Exporter, Exports};
 pub use otel_resource::{CLUSTER, INSTANCE, set_attribute};
 
-/// How long the exporter may take to flush when a daemon exits.
+/// How long the telemetry exporter may take to flush when a daemon exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-/// The flush timeout for a CLI command, whose user is waiting.
+/// How long a CLI command, whose user is waiting, may take to flush its telemetry at exit.
 const COMMAND_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Returns the instrument tables that every process has.
+/// Returns the definitions of the metrics that every process exports.
 pub fn tables() -> [metrics::Table; 4] {
     [process_metrics::TABLE, rpc::TABLE, logs::TABLE, export::TABLE]
 }

@@ -6,16 +6,16 @@ use std::sync::{Mutex, PoisonError};
 
 use crate::host_info;
 
-/// The attribute for the process's name in its cluster, such as `sds1`.
+/// The OpenTelemetry resource attribute for the process's name in its cluster, such as `sds1`.
 pub const INSTANCE: &str = "service.instance.id";
-/// The attribute for the uuid of the process's cluster.
+/// The OpenTelemetry resource attribute for the uuid of the process's cluster.
 pub const CLUSTER: &str = "pflex.cluster.id";
 
 const SERVICE: &str = "service.name";
 const VERSION: &str = "service.version";
 const NODE: &str = "host.name";
 
-/// Name and value, sorted by name.
+/// OpenTelemetry resource attributes as (name, value) pairs, sorted by name.
 pub(super) type Attributes = Vec<(String, String)>;
 
 static ATTRIBUTES: Mutex<Attributes> = Mutex::new(Vec::new());
@@ -26,7 +26,7 @@ pub fn set_attribute(name: &str, value: impl ToString) {
     set(&mut ATTRIBUTES.lock().unwrap_or_else(PoisonError::into_inner), name, value.to_string());
 }
 
-/// Returns the current resource attributes.
+/// Returns the OpenTelemetry resource attributes that currently identify this process.
 pub(super) fn attributes() -> Attributes {
     let mut attributes = ATTRIBUTES.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let given = std::env::var("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
@@ -39,7 +39,7 @@ pub(super) fn attributes() -> Attributes {
     attributes
 }
 
-/// Sets the attributes that are known at startup: service name, version and host name.
+/// Sets the OpenTelemetry resource attributes known at startup: service name, version and host name.
 pub(super) fn init(service: &str) {
     set_attribute(SERVICE, service);
     set_attribute(VERSION, env!("CARGO_PKG_VERSION"));

@@ -25,7 +25,7 @@ crate::instruments! {
     UPTIME: Gauge = "process.uptime", "s", [];
 }
 
-/// Registers the observer of the process metrics, once.
+/// Registers, once, the callback that reports this process's resource usage as metrics.
 pub(super) fn register() {
     static OBSERVER: OnceLock<Observer> = OnceLock::new();
     OBSERVER.get_or_init(|| {

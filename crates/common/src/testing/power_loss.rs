@@ -8,19 +8,19 @@ const PAGE: usize = 4096;
 /// What a page that a simulated power loss destroyed contains instead of the written data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LostPage {
-    /// Zeros: the file's size was journaled before its data.
+    /// After the power loss, the unsynced page holds zeros: the file's size was journaled before its data.
     Zeros,
-    /// Random bytes.
+    /// After the power loss, the unsynced page holds random bytes.
     Garbage,
-    /// Stale disk content, simulated with an earlier page of the same file.
+    /// After the power loss, the unsynced page holds stale disk content, simulated with an earlier page of the file.
     Old,
 }
 
 impl LostPage {
-    /// All kinds of damage.
+    /// All kinds of damage that a simulated power loss does to an unsynced page.
     pub const ALL: [Self; 3] = [Self::Zeros, Self::Garbage, Self::Old];
 
-    /// Applies this kind of damage to `file[from..to]`.
+    /// Applies this kind of simulated power-loss damage to `file[from..to]`.
     pub fn damage(self, file: &mut [u8], from: usize, to: usize, random: &mut impl Rng) {
         match self {
             Self::Zeros => file[from..to].fill(0),
@@ -28,7 +28,7 @@ impl LostPage {
             Self::Old => {
                 let pages = from / PAGE;
                 let earlier = if pages > 0 { random.random_range(0..pages) * PAGE + from % PAGE } else { 0 };
-                // The first page has no earlier page, so pad with zeros.
+                // The file's first page has no earlier page to serve as stale content, so pad with zeros.
                 let old: Vec<u8> =
                     file[earlier..from].iter().copied().chain(std::iter::repeat(0)).take(to - from).collect();
                 file[from..to].copy_from_slice(&old);

@@ -52,7 +52,7 @@ fuzz_target!(|bytes: &[u8]| {
         18 => decodes::<WithToken<ChangesRequest>>(body),
         19 => decodes::<CopyRequest>(body),
         _ => {
-            // Two frames, of which the second may be cut off or changed.
+            // Build a stream of two data-protocol frames, of which the second may be truncated or corrupted.
             let mut stream = Vec::new();
             for _ in 0..2 {
                 encode_frame_with(FrameKind::Write, 7, payload.into(), &mut stream, |_, out| {

@@ -101,7 +101,7 @@ impl Api {
                     state.sdc_by_name(&state.resolve(EntityKind::Sdc, &name)),
                     state.all_sdcs(),
                 )?;
-                // One pass over the mappings for all clients, because there may be millions.
+                // Count the mapped volumes of all clients in one pass, because there may be millions of mappings.
                 let mut volumes: BTreeMap<SdcId, u32> = BTreeMap::new();
                 state.all_mappings().for_each(|mapping| *volumes.entry(mapping.sdc).or_default() += 1);
                 let row = |sdc: &crate::state::model::Sdc| pb::SdcRow {
@@ -224,7 +224,7 @@ fn pg_counts_by_server(state: &State) -> BTreeMap<SdsId, PgCounts> {
         if let Some(sds) = pg.config.primary.and_then(server) {
             pg_counts.entry(sds).or_default().primary += 1;
         }
-        // A server counts once, however many of its devices hold a replica.
+        // A server counts once per PG, however many of its devices hold a replica of it.
         let in_sync: BTreeSet<SdsId> = pg.config.in_sync.iter().map(|member| member.sds).collect();
         in_sync.into_iter().for_each(|sds| pg_counts.entry(sds).or_default().in_sync += 1);
         let joining: BTreeSet<SdsId> = state.joiners(pg).map(|device| device.sds).collect();

@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 use super::{Api, error, state_to_protobuf};
 use crate::command::{Answer, Body, proto};
 
-/// The default number of copies of a pool.
+/// The number of replicas of a new pool, unless the request gives one.
 const DEFAULT_COPIES: u32 = 2;
 /// The default PG count of a pool: about twenty per device in a small cluster, so that data spreads evenly and all
 /// other devices take part in a rebuild.

@@ -30,7 +30,7 @@ impl Api {
                 .filter(|(sds, process, ..)| self.liveness().applied(*sds, *process).is_none_or(|at| at < revision))
                 .map(|(_, _, name, alive)| (name, alive))
                 .collect();
-            // A server that is down is listed in the result but not waited for.
+            // A down server that has not confirmed the IO token revocation is reported, but not waited for.
             let worth_waiting = unconfirmed.iter().any(|(_, alive)| *alive);
             let next_heartbeat = tokio::time::timeout_at(deadline, heartbeats.changed());
             if !worth_waiting || !matches!(next_heartbeat.await, Ok(Ok(()))) {

@@ -47,7 +47,7 @@ impl Api {
             let is_measured = |state: &State| {
                 state.pools_affected(operation).iter().all(|pool| state.pool_space(pool, &device_reports).is_measured)
             };
-            // A device that never reports is about to be declared down, so the wait is bounded.
+            // Wait for space usage reports only until the deadline: a silent device is about to be declared down.
             if self.read(false, is_measured).await?.1 || Instant::now() >= deadline {
                 break device_reports;
             }

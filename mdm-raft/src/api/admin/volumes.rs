@@ -1,4 +1,4 @@
-//! Volumes and mappings.
+//! The admin API's calls for volumes and their mappings to clients.
 
 use pflex_proto::{
     ids::{Revision, VolumeId},

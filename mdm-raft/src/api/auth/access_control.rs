@@ -36,15 +36,15 @@ tokio::task_local! {
     static CALLER: Caller;
 }
 
-/// The sender of a request.
+/// The sender of a request to the MDM's API.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     pub(crate) identity: CallerIdentity,
-    /// The caller's address, for the audit log.
+    /// The API caller's network address, for the audit log.
     pub(crate) address: String,
 }
 
-/// How a caller was authenticated.
+/// How a caller of the MDM's API was authenticated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum CallerIdentity {
     /// Any caller of a cluster that requires no authentication; treated as an administrator.
@@ -54,14 +54,14 @@ pub(crate) enum CallerIdentity {
     Host,
     /// A cluster component identified by its certificate. It may call the methods meant for its kind.
     Process {
-        /// The identity in the certificate.
+        /// The cluster component that the API caller's TLS certificate names.
         member: ProcessIdentity,
-        /// The component's name in the audit log.
+        /// The name under which the calling cluster component appears in the audit log.
         name: String,
         /// The user role (such as monitor) that the component has, in addition to the API methods meant for its kind.
         role: Role,
     },
-    /// Authenticated by a bearer token.
+    /// An API caller that is authenticated by the bearer token of a login or an API key.
     Bearer(AuthenticatedCaller),
     /// Unauthenticated; may call only methods that need no authentication, such as login and join.
     Unauthenticated,
@@ -75,7 +75,7 @@ impl Caller {
             .unwrap_or_else(|_| Self { identity: CallerIdentity::Host, address: String::new() })
     }
 
-    /// Runs `request` with `self` as its caller.
+    /// Runs the API handler `request` with `self` as its task-local caller.
     pub(crate) async fn scope<T>(self, request: impl Future<Output = T>) -> T {
         CALLER.scope(self, request).await
     }

@@ -21,7 +21,7 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_TEXT_BYTES: usize = 256;
 const OTHERS: &str = "others";
 
-/// Counts of refused requests by caller and reason since the last flush.
+/// Counts of denied API requests, by caller and reason, that are not yet in the audit log.
 #[derive(Debug, Default)]
 pub(crate) struct DeniedRequests(Mutex<BTreeMap<(String, String), u64>>);
 

@@ -16,7 +16,7 @@ use tonic::{Status, body::Body, codegen::http::HeaderMap};
 use super::access_control::credential_error_text;
 use crate::{api::Api, state::model::CredentialId};
 
-/// The interval between credential checks.
+/// How often an open response stream checks that its caller's credential is still valid.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 struct ExpiringBody {

@@ -32,7 +32,7 @@ struct Failures {
     last: Instant,
 }
 
-/// Recent login failures, by name and by address.
+/// Recent login failures, by user name and by source address, which delay further attempts.
 #[derive(Debug, Default)]
 pub(crate) struct LoginThrottle(HashMap<Source, Failures>);
 

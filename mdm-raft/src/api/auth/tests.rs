@@ -108,7 +108,7 @@ impl Secured {
         self.api.admit("/pflex.v1.Admin/ListVolumes", &headers, &Extensions::new())
     }
 
-    /// Returns a peer that presents a certificate for this component.
+    /// Returns a TLS peer whose certificate names the cluster component `role` and `id`.
     fn peer(&self, role: ProcessRole, id: u64) -> Peer {
         let key = PublicKey::from_bytes(&public_key()).unwrap();
         let chain = self.signer.sign(&key, ProcessIdentity { cluster: CLUSTER, role, id }, &[], now()).unwrap();
@@ -167,7 +167,7 @@ async fn a_removed_mdm_is_unauthenticated_until_it_is_added_again() {
         }
     }
     cluster.apply(Body::CloseAccess(proto::CloseAccess { open: false })).await;
-    // Another MDM that is not a member cannot re-add the removed one either.
+    // An MDM that is not a Raft member cannot re-add a removed MDM to the cluster either.
     let other = cluster.admits(ProcessRole::Mdm, 4, ADD_NODE).unwrap();
     let refused = other.scope(async { cluster.api.check_may_add_member(3) }).await.unwrap_err();
     assert_eq!(grpc_error_status::reason(&refused), Some(Reason::NotAllowed));

@@ -326,7 +326,7 @@ impl Users for Api {
 }
 
 impl Api {
-    /// Refuses a password while the back-off of its user or address runs.
+    /// Refuses a password attempt while its user or source address is throttled after failed logins.
     fn check_login_throttle(&self, user: &str, address: Option<IpAddr>) -> Result<(), Status> {
         let wait = self.login_throttle().remaining_delay(user, address, Instant::now());
         if wait.is_zero() {

@@ -124,7 +124,7 @@ impl Api {
     /// heartbeat stream ends with it, and a leader that has no heartbeats yet accepts a process at the same address as
     /// the successor.
     fn reject_duplicate_server(&self, request: &RegisterRequest) -> Result<(), Status> {
-        // Only the leader receives heartbeats.
+        // Only the Raft leader receives the servers' heartbeats, which reveal a duplicate server.
         self.require_leader()?;
         let name = request.name.as_str();
         let known = self.read_local(|state| {
@@ -166,7 +166,7 @@ impl Api {
             let count = |registration: &Option<Registration>| registration.as_ref().map_or(0, |r| r.count);
             let known = match kind {
                 ComponentKind::Sds => state.sds_registering_as(name).map(|sds| {
-                    // After a restore, a server that the backup does not know may hold the newest replicas.
+                    // After a metadata restore, a server that the backup does not know may hold the newest replicas.
                     let awaited =
                         cluster.recovering || sds.awaited || state.devices_of(sds.id).any(|device| device.awaited);
                     let devices = state.devices_of(sds.id).map(|device| {

@@ -56,7 +56,7 @@ impl Process for Api {
     async fn log_filter(&self, request: Request<LogFilterRequest>) -> Result<Response<LogFilterReply>, Status> {
         let LogFilterRequest { filter, requested_by } = request.into_inner();
         let caller = Caller::current();
-        // An authenticated user must not act under another name.
+        // A logged-in user must not change the log filter under another name by setting `requested_by`.
         let is_forwarded = !requested_by.is_empty() && !matches!(caller.identity, CallerIdentity::Bearer(_));
         logs::answer(self.log_reporter(), filter, if is_forwarded { requested_by } else { name_of(&caller) })
             .await

@@ -37,13 +37,13 @@ const MAX_VOTERS: usize = 7;
 const CAUGHT_UP_LAG: u64 = 64;
 /// The longest wait per call for a new MDM (a Raft learner) to catch up; below the clients' 1.5 s timeout per attempt.
 const STEP_TIMEOUT: Duration = Duration::from_millis(700);
-/// The timeout of an `Identify` call.
+/// The timeout of an `Identify` call, which asks another MDM who it is.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The connect timeout when probing an MDM's Raft port.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns whether the MDM has the API address given in the request.
+/// Returns whether an existing Raft member has the API address given in a request to add an MDM.
 fn has_address(member: &MdmNode, request: &AddNodeRequest) -> bool {
     let endpoint = |address: &str| address.parse::<Endpoint>().ok();
     endpoint(&member.api_address) == endpoint(&request.api_address)
@@ -300,7 +300,7 @@ impl Api {
     pub(in crate::api) async fn all_members_support_layers(&self) -> bool {
         let supports_layers =
             |(_, version): (MdmId, Option<u32>)| version.is_some_and(|version| version >= LAYERS_VERSION);
-        // On a follower the MDMs' versions are irrelevant, because the proposal fails anyway.
+        // A follower skips the check that all MDMs support snapshot layers, because its proposal fails anyway.
         self.require_leader().is_err()
             || self.read_local(State::has_layers)
             || self.member_versions().await.into_iter().all(supports_layers)
@@ -417,7 +417,7 @@ fn new_id(id: u64) -> Result<MdmId, Status> {
     }
 }
 
-/// Refuses a change after which no majority of the voters would be reachable.
+/// Refuses a Raft membership change after which no majority of the voters would be reachable.
 async fn check_majority_reachable(group: &GroupStatus, voters: &BTreeSet<MdmId>, what: &str) -> Result<(), Status> {
     let listening = probe_members(group.members.iter().filter(|(id, _)| voters.contains(id)), group.id).await;
     let up = listening.values().filter(|up| **up).count();
@@ -451,7 +451,7 @@ fn precondition_error(what: String) -> Status {
     grpc_error_status::status(Reason::Precondition, what)
 }
 
-/// Returns the error for an MDM whose data directory was lost and recreated (S18).
+/// Returns the error for an MDM whose data directory was lost and recreated under the same id.
 fn store_lost(id: MdmId) -> Status {
     let what = format!("MDM id {id} belongs to another store; an MDM that lost its store must rejoin under a");
     grpc_error_status::status(

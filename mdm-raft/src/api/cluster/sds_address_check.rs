@@ -21,9 +21,9 @@ fn is_local(address: &str) -> bool {
 /// The connection of a registering SDS, and the cluster's MDM addresses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RegistrationOrigin<'a> {
-    /// The remote and the local address of the connection.
+    /// The remote and the local address of the connection over which an SDS registers.
     pub(crate) endpoints: Option<(SocketAddr, SocketAddr)>,
-    /// The client APIs of the MDMs.
+    /// The API addresses of the cluster's MDMs, which show whether the cluster spans several hosts.
     pub(crate) mdms: &'a [String],
 }
 
@@ -83,7 +83,7 @@ mod tests {
         assert_eq!(refused(other, &["10.0.0.1:8001"], "10.0.0.2:9700"), None);
         let why = refused(other, &["10.0.0.1:8001"], "127.0.0.1:9700").unwrap();
         assert!(why.contains("10.0.0.2") && why.contains("set `data`"), "{why}");
-        // The leader happens to be on the server's own host, the other MDMs are not.
+        // A server's loopback address is refused if only the leader, not every MDM, is on its host.
         let why = refused(loopback, &["10.0.0.1:8001", "10.0.0.2:8001", "[fd00::3]:8001"], "[::1]:9700").unwrap();
         assert!(why.contains("several hosts"), "{why}");
     }

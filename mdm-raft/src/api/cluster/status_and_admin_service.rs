@@ -231,7 +231,7 @@ impl Api {
 async fn run_to_completion<T: Send + 'static>(
     change: impl Future<Output = Result<T, Status>> + Send + 'static,
 ) -> Result<Response<T>, Status> {
-    // The dry-run flag is task-local, so a spawned task would not see it.
+    // Run a dry run in this task: the dry-run flag is task-local, so a spawned task would not see it.
     if dry_run::is_active() {
         return change.await.map(Response::new);
     }
@@ -252,7 +252,7 @@ pub(crate) fn membership_error(error: MembershipError) -> Status {
     }
 }
 
-/// Describes a joint-consensus configuration for the status.
+/// Describes the old and new voters of an unfinished Raft membership change, for the cluster status.
 fn describe_joint_consensus(old: &BTreeSet<MdmId>, new: &BTreeSet<MdmId>) -> String {
     let list = |voters: &BTreeSet<MdmId>| voters.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     format!(
@@ -316,7 +316,7 @@ fn critical(object: String, why: String) -> HealthReason {
     HealthReason { object, severity: "critical".to_owned(), why }
 }
 
-/// Builds an informational reason, which does not affect the cluster's health.
+/// Builds an informational entry of the cluster status, which does not affect the cluster's health.
 fn notice(object: String, why: String) -> HealthReason {
     HealthReason { object, severity: "info".to_owned(), why }
 }
@@ -331,7 +331,7 @@ fn overall_health(reasons: &[HealthReason]) -> &'static str {
     }
 }
 
-/// Computes the part of the status that comes from the replicated state.
+/// Computes the part of the cluster status that comes from the replicated metadata.
 fn status_from_state(
     state: &State,
     device_reports: &DeviceReports,

@@ -20,7 +20,7 @@ use crate::{
     },
 };
 
-/// The maximum number of events per reply.
+/// The maximum number of cluster events in one reply to a request that lists them.
 const MAX_EVENTS_PER_REPLY: usize = 4_096;
 const DEFAULT_EVENTS: usize = 256;
 /// The maximum length of an object reference in bytes: a kind and the longest name, plus a margin.

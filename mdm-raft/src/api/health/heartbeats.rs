@@ -65,7 +65,7 @@ impl LivenessService for Api {
                 api.liveness().stream_ended(sds, stream);
             }
             if let Err(why) = end {
-                // If the queue is full, the SDS just sees the stream end.
+                // If the heartbeat reply queue is full, the error is dropped and the SDS just sees the stream end.
                 drop(sender.try_send(Err(why)));
             }
         });
@@ -87,7 +87,7 @@ impl LivenessService for Api {
             let what = format!("health report rejected: {} is not registered; register first", report.name);
             grpc_error_status::status(Reason::NotFound, what)
         })?;
-        // Reports from a replaced process must not make its successor look alive.
+        // Health reports from a replaced process must not make its successor look alive.
         let process = ProcessId::from_slice(&report.process_id).map_err(|why| {
             grpc_error_status::status(Reason::Invalid, format!("{} sent an invalid process id: {why}", report.name))
         })?;
@@ -148,7 +148,7 @@ impl LivenessService for Api {
     }
 }
 
-/// The recorded reason for an SDS that announced its shutdown.
+/// The reason recorded when an SDS is declared down because it announced its shutdown.
 const STOPPED: &str = "it was stopped";
 
 /// Converts a client's list of unreachable servers, bounding its size and converting durations to log time.
@@ -282,7 +282,7 @@ fn parse_heartbeat(heartbeat: Beat) -> Result<ParsedHeartbeat, Status> {
         space: (device.room_bytes > 0).then(|| DeviceSpace {
             free: ByteCount(device.free_bytes),
             usable: ByteCount(device.room_bytes),
-            // Release 0.3.0 does not report used bytes; this fallback misses data in the spare space.
+            // Servers of release 0.3.0 do not report a device's used bytes; this estimate misses the spare space.
             used: ByteCount(device.used_bytes.unwrap_or_else(|| device.room_bytes.saturating_sub(device.free_bytes))),
         }),
         no_space: {

@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// The default number of samples per reply: one hour.
+/// The default number of samples in a reply with metric history: one hour.
 const DEFAULT_SAMPLES: usize = 60;
 
 #[tonic::async_trait]
@@ -58,7 +58,7 @@ impl Vitals for Api {
     }
 }
 
-/// The component that a request names.
+/// Looks up the cluster component whose metric history is requested.
 fn find(state: &State, kind: ComponentKind, name: &str) -> Result<Component, Status> {
     let (kind, word) = match kind {
         ComponentKind::Mdm => (Kind::Mdm, "mdm"),

@@ -24,7 +24,7 @@ use crate::api::Api;
 /// The maximum number of replies queued for one cluster map watcher. Small, because updates still in the shared ring
 /// buffer are batched and queued ones are not.
 pub(super) const MAX_QUEUED_REPLIES: usize = 4;
-/// The request size limit; a request holds only a few numbers.
+/// The size limit of a request to watch the cluster map, which holds only a few numbers.
 const REQUEST_BYTES: usize = 4 << 10;
 const WATCH: &str = "/pflex.v1.Map/Watch";
 
@@ -44,7 +44,7 @@ pub(super) struct Replies {
     end: Arc<Mutex<Option<Status>>>,
 }
 
-/// The sending half of [`Replies`].
+/// The sending half of a cluster map watcher's reply stream ([`Replies`]).
 pub(super) struct Sender {
     pub(super) queue: mpsc::Sender<Reply>,
     end: Arc<Mutex<Option<Status>>>,
@@ -57,7 +57,7 @@ pub(super) fn channel() -> (Sender, Replies) {
 }
 
 impl Sender {
-    /// Ends the stream; what is queued is delivered first.
+    /// Ends a cluster map watcher's stream with `why`, after the queued replies are delivered.
     pub(super) fn end(self, why: Status) {
         *self.end.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
     }
@@ -74,7 +74,7 @@ impl Stream for Replies {
     }
 }
 
-/// A codec that writes pre-encoded replies.
+/// A gRPC codec that writes already encoded cluster map updates, which all watchers share.
 #[derive(Default)]
 struct EncodedCodec;
 

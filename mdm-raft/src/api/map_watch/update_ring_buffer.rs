@@ -47,7 +47,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 #[derive(Clone)]
 pub(super) struct EncodedUpdate {
     pub(super) revision: Revision,
-    /// A complete `WatchReply`. Encoded updates can be concatenated into one message.
+    /// A cluster map update encoded as a `WatchReply`. Several can be concatenated into one message.
     pub(super) bytes: Bytes,
 }
 
@@ -84,7 +84,7 @@ impl Ring {
     fn push(&mut self, update: EncodedUpdate) {
         self.bytes += update.bytes.len();
         self.updates.push_back(update);
-        // Keep the newest update even if it alone exceeds the limit: watchers still need it.
+        // Keep the newest cluster map update even if it alone exceeds the size limit: watchers need it.
         while self.updates.len() > RING_CAPACITY || (self.bytes > RING_BYTES && self.updates.len() > 1) {
             let Some(oldest) = self.updates.pop_front() else { return };
             self.bytes -= oldest.bytes.len();
@@ -208,7 +208,7 @@ impl MapFeed {
     /// Waits for a change to a snapshot tree after `revision`. Such a change is urgent: taking a snapshot waits until
     /// the servers have it (L2), and so may IO (L15).
     pub(super) async fn urgent_after(&self, revision: Revision) {
-        // The sender lives as long as this feed, so the wait cannot fail.
+        // The wait for an urgent map update cannot fail: its sender lives as long as this feed.
         drop(Watched::from(self.0.urgent.subscribe()).wait_for(|urgent| *urgent > revision).await);
     }
 
@@ -222,7 +222,7 @@ impl MapFeed {
         Arc::clone(&self.0.watcher_slots).try_acquire_owned().ok()
     }
 
-    /// Waits for a permit to send a full map.
+    /// Waits for a permit to send a full cluster map, which limits how many are sent at once.
     pub(super) async fn acquire_full_map_permit(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
         self.0.full_map_permits.acquire().await.ok()
     }

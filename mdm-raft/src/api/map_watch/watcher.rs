@@ -44,7 +44,7 @@ pub(super) struct Watcher {
     _slot: OwnedSemaphorePermit,
 }
 
-/// Why a stream ends: a status for the client, or `None` to close the stream without one.
+/// Why a cluster map watch ends: a status for the client, or `None` to close the stream without one.
 type StreamEnd = Option<Status>;
 
 impl Watcher {
@@ -52,7 +52,7 @@ impl Watcher {
         Self { sender, api, sent: from, next_batch_at: Instant::now(), is_server, _slot: slot }
     }
 
-    /// Sends updates until the client disconnects or this MDM shuts down.
+    /// Sends cluster map updates to one client until it disconnects or this MDM shuts down.
     pub(super) async fn run(mut self) {
         if let Err(Some(end)) = self.stream_updates().await {
             self.sender.end(end);
@@ -89,7 +89,7 @@ impl Watcher {
                     self.send_members(&mut members).await?;
                 }
                 () = shutdown.cancelled() => {
-                    // Send the list of MDMs last, so that the client knows which MDMs remain.
+                    // Before shutting down, send the list of MDMs, so that the map watcher knows where to resume.
                     drop(self.sender.queue.try_send(self.progress(&members.get_and_update())));
                     let what = "this MDM is shutting down; resume the watch of the cluster map on another MDM";
                     return Err(Some(Status::unavailable(what)));
@@ -116,7 +116,7 @@ impl Watcher {
         let full = feed.full_map(self.api.group()).await;
         self.sent = full.revision;
         self.send(full.bytes.into()).await?;
-        // Hold the permit until the full map has left the queue.
+        // Hold the permit that limits concurrent full cluster maps until this one has left the send queue.
         let queue = self.sender.queue.clone();
         self.with_stall_timeout(queue.reserve_many(MAX_QUEUED_REPLIES)).await.map(drop)
     }

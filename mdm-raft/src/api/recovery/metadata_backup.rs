@@ -11,7 +11,7 @@ use tonic::Status;
 
 use crate::api::{Api, error};
 
-/// The maximum number of backup parts queued for one client.
+/// The maximum number of messages of a streamed metadata backup that are queued for one client.
 const MAX_QUEUED_PARTS: usize = 4;
 /// The size of one message of a streamed metadata backup.
 const PART_BYTES: usize = 256 << 10;
@@ -34,7 +34,7 @@ impl Api {
             let to = PartWriter { sender: sender.clone(), part: Vec::with_capacity(PART_BYTES) };
             match group.back_up(to, wall_ms()) {
                 Ok(rows) => tracing::info!(rows, "metadata backup completed"),
-                // The send fails only if the client has disconnected.
+                // Report the failed backup to the client; that send fails only if the client has disconnected.
                 Err(error) => {
                     tracing::warn!("metadata backup failed: {error}");
                     drop(sender.blocking_send(Err(grpc_error_status::status(
@@ -64,7 +64,7 @@ impl Api {
     }
 }
 
-/// A writer that buffers the backup and sends it in parts of about `PART_BYTES`.
+/// A writer that streams a metadata backup to the client in messages of about `PART_BYTES`.
 struct PartWriter {
     sender: mpsc::Sender<Result<BackupPart, Status>>,
     part: Vec<u8>,

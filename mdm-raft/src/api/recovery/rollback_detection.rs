@@ -74,7 +74,7 @@ impl RollbackDetector {
         }
     }
 
-    /// Returns the recently refused callers and the metadata revision that each has seen.
+    /// Returns the callers recently refused for having seen newer metadata than this MDM, with their revisions.
     fn recent_refusals(&self, now: Instant) -> Vec<(String, HistoryPosition)> {
         let refused = self.refused();
         let fresh = refused.iter().filter(|(_, (_, at))| now.duration_since(*at) < RETENTION);

@@ -92,7 +92,7 @@ impl Recovery for Api {
     async fn promote_pg(&self, request: Request<PromotePgRequest>) -> Result<Response<PromotePgReply>, Status> {
         let PromotePgRequest { request, pool, index, device_id } = request.into_inner();
         self.require_leader()?;
-        // Linearizable: a newly elected leader may not have applied the PG's freeze yet.
+        // Read linearizably: a new leader may not yet have applied the PG's freeze for a forced promotion.
         let (_, safety) = self
             .read(false, |state| {
                 self.freezes().observe(state);

@@ -102,7 +102,7 @@ impl Snapshots for Api {
     }
 
     async fn usage(&self, request: Request<pb::VolumeUsageRequest>) -> Reply<pb::VolumeUsageReply> {
-        // Only the leader receives the servers' usage reports.
+        // Only the leader receives the servers' space usage reports, so a follower cannot answer this.
         self.require_leader()?;
         let (name, device_reports) = (request.into_inner().volume, self.device_reports());
         let usage = |state: &State| {

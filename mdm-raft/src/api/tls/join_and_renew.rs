@@ -272,7 +272,7 @@ impl Joining for Api {
     ) -> Result<Response<pb::RotateAuthorityReply>, Status> {
         let newest = self.read_local(|state| state.trusted_cas().next_back().map_or(0, |newest| newest.generation.0));
         let generation = newest.saturating_add(1);
-        // After a restore there is no CA key that could cross-sign the new CA.
+        // After a restore from a metadata backup there is no old CA key that could cross-sign the new CA.
         let signer = match self.signer() {
             Ok(signer) => signer.successor(self.cluster(), generation),
             Err(_) => Signer::self_signed(self.cluster(), generation),
@@ -311,7 +311,7 @@ impl Api {
             (Some(ProcessRole::Mgmt), _) if member.role == ProcessRole::Mgmt => {
                 state.process_name(ProcessRole::Mgmt, member.id).as_deref() == Some(name)
             }
-            // A console may use the certificate of the MDM on its host.
+            // The web console may use the TLS certificate of the MDM on its host.
             (Some(ProcessRole::Mgmt) | None, _) => member.role == ProcessRole::Mdm,
         });
         if is_itself {
@@ -389,7 +389,7 @@ impl Api {
         self.read_local(|state| state.trusted_cas().map(|ca| ca.certificate.as_str()).collect())
     }
 
-    /// Returns an id that no MDM has ever had (S18).
+    /// Returns an id for a joining MDM that no current or removed MDM has had.
     fn unused_mdm_id(&self) -> u64 {
         let recorded = self.read_local(|state| state.mdm_stores().keys().next_back().copied());
         let member = self.group().status().members.keys().next_back().copied();
@@ -433,7 +433,7 @@ fn now() -> OffsetDateTime {
     OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH)
 }
 
-/// Converts a signing error. The message contains no key material.
+/// Converts a certificate signing error to a gRPC status. The message contains no key material.
 fn signing_error(error: &rcgen::Error) -> Status {
     grpc_error_status::status(Reason::Internal, format!("the cluster CA cannot sign the certificate: {error}"))
 }

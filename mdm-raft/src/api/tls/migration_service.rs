@@ -30,7 +30,7 @@ use crate::{
     state::State,
 };
 
-/// The poll interval of processes during a TLS migration.
+/// How often processes ask the leader for their next TLS stage during a migration to or from TLS.
 const MIGRATING_POLL_MS: u64 = 500;
 /// Added to the TLS migration's poll interval for every thousand processes.
 const MIGRATING_POLL_MS_PER_THOUSAND: u64 = 500;
@@ -54,7 +54,7 @@ impl Api {
         };
         let term = self.require_leader()?;
         if direction == Some(Direction::On) {
-            // Fail early without a CA: every process will need a certificate.
+            // Refuse the migration to TLS early if the cluster has no CA: every process will need a certificate.
             self.signer()?;
         }
         // In a cluster that requires authentication, only processes that were offline can lag in the TLS migration, and
@@ -158,7 +158,7 @@ impl Api {
     fn migration_participants(&self, state: &State) -> Vec<(String, Process)> {
         let members = self.group().status().members;
         let mdms = members.keys().map(|id| (format!("mdm{id}"), Process::Member(ProcessRole::Mdm, id.get())));
-        // An SDS that never registered has no process yet.
+        // An SDS that never registered has no process that could take part in the TLS migration.
         let sds = state.all_sds().filter(|sds| sds.registration.is_some());
         let sds = sds.map(|sds| (sds.name.clone(), Process::Member(ProcessRole::Sds, sds.id.get().into())));
         let sdcs = state.all_sdcs().filter(|sdc| sdc.registration.is_some());

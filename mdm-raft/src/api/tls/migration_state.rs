@@ -23,15 +23,15 @@ const REQUEST_TTL: Duration = Duration::from_secs(10);
 /// The maximum number of web consoles tracked for the TLS migration; a cluster usually has one or two.
 const MAX_CONSOLES: usize = 64;
 
-/// A process's TLS stage. `None` is plain text.
+/// How far a process has moved in the migration from plain text (`None`) to TLS.
 pub(crate) type Stage = Option<TlsMode>;
 
 /// A process that takes part in the TLS migration.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Process {
-    /// A registered component, by kind and id.
+    /// An MDM, SDS or SDC that takes part in the TLS migration, by kind and id.
     Member(ProcessRole, u64),
-    /// A web console, by name. Consoles only read, and may come and go at any time.
+    /// A web console in the TLS migration, by name. Consoles only read, and may come and go at any time.
     Console(String),
 }
 
@@ -152,7 +152,7 @@ impl TlsMigration {
 }
 
 impl StageReport {
-    /// Returns the age of the report.
+    /// Returns how long ago a process reported its stage in the TLS migration.
     pub(crate) fn age(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.at)
     }
@@ -192,7 +192,7 @@ mod tests {
         Process::Member(ProcessRole::Sds, number as u64)
     }
 
-    /// A simulated cluster with changing leaders and random migration requests.
+    /// A simulated cluster with changing leaders and random requests to migrate to or from TLS.
     struct Cluster {
         now: Instant,
         /// The processes' persisted TLS stages, which survive a restart.

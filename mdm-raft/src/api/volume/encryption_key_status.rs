@@ -17,9 +17,9 @@ use crate::{
 
 /// The kind of warning for a client that lacks the key of an encrypted volume.
 pub(crate) const FINDING_KIND: &str = "volume key";
-/// The maximum number of volume ids kept per report.
+/// The maximum number of ids kept from a client's report of encrypted volumes that it has no key for.
 const MAX_LOCKED: usize = 64;
-/// The reported cause is truncated to this many characters; it may contain a path.
+/// A client's explanation of missing volume keys is cut to this many characters; it may contain a path.
 const MAX_WHY_CHARS: usize = 512;
 
 #[tonic::async_trait]
@@ -58,7 +58,7 @@ impl Api {
     }
 }
 
-/// Truncates a client's report to the size that the leader keeps.
+/// Truncates a client's report on its volume encryption keys to the size that the leader keeps.
 pub(crate) fn truncate_report(mut report: pb::VolumeKeyReport) -> pb::VolumeKeyReport {
     report.fingerprints = report.fingerprints.into_iter().take(MAX_KEYS).collect();
     report.locked_volume_ids = report.locked_volume_ids.into_iter().take(MAX_LOCKED).collect();

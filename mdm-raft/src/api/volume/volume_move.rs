@@ -43,7 +43,7 @@ impl Relocation for Api {
     }
 
     async fn show_move(&self, request: Request<pb::ShowMoveRequest>) -> Result<Response<pb::ShowMoveReply>, Status> {
-        // Only the leader receives the servers' progress reports.
+        // Only the leader receives the servers' reports on the progress of volume moves.
         self.require_leader()?;
         let name = request.into_inner().volume;
         let (_, shown) = self.read(false, |state| self.move_reply(state, &name)).await?;

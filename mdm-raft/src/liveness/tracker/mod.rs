@@ -19,10 +19,9 @@ use crate::state::{
     model::{DeviceFaults, Setting, Settings},
 };
 
-/// The SDS heartbeat interval.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the statistics in a heartbeat stay valid.
+/// How long the device statistics in a server's heartbeat stay valid.
 const STATS_VALID_FOR: Duration = Duration::from_secs(5);
 
 /// A server whose heartbeats are dropped opens a new stream every few seconds. After this long without one it is simply
@@ -59,7 +58,7 @@ impl Thresholds {
 /// A gap this long between scans means that the leader itself was paused, so missed heartbeats prove nothing.
 const LEADER_PAUSE_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// A validated heartbeat.
+/// A server's heartbeat to the leader, after validation.
 #[derive(Clone, Debug)]
 pub(crate) struct ParsedHeartbeat {
     pub(crate) sds: SdsId,
@@ -72,45 +71,45 @@ pub(crate) struct ParsedHeartbeat {
     pub(crate) unanswered: Duration,
 }
 
-/// An SDS as recorded in the replicated state.
+/// What the replicated metadata records about an SDS, as input to failure detection.
 #[derive(Clone, Debug)]
 pub(crate) struct RegisteredSds {
     pub(crate) sds: SdsId,
     pub(crate) process: ProcessId,
     pub(crate) alive: bool,
-    /// Placement groups are waiting for unflushed writes that this SDS may still have (S2).
+    /// Placement groups are waiting for unflushed writes that this SDS may still have.
     pub(crate) is_awaited: bool,
     /// Each device with its current incarnation and whether it is in service.
     pub(crate) devices: Vec<(DeviceId, Incarnation, bool)>,
-    /// The SDS is flapping and within its readmission delay (S23).
+    /// The SDS has gone down repeatedly and must wait out a delay before it is declared active again.
     pub(crate) is_damped: bool,
-    /// The devices that are within their readmission delay.
+    /// The server's devices that have gone down repeatedly and must wait before they return to service.
     pub(crate) damped_devices: Vec<DeviceId>,
 }
 
 /// A failure detection result for one SDS process.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum LivenessVerdict {
-    /// The whole SDS is down.
+    /// Failure detection declares the whole SDS down, not only some of its devices.
     Down { sds: SdsId, process: ProcessId, proven: bool, why: String },
-    /// Only these devices are down.
+    /// Failure detection declares these devices down, while their SDS stays active.
     DevicesDown { sds: SdsId, process: ProcessId, devices: Vec<(DeviceId, Incarnation)>, why: String },
-    /// The SDS or these devices are back.
+    /// Failure detection declares the SDS or these devices, which were down, back in service.
     Returned { sds: SdsId, process: ProcessId, devices: Vec<(DeviceId, Incarnation)> },
 }
 
-/// Whether a registered process is alive, as far as this leader knows.
+/// Whether a registered SDS process is alive, as far as this leader knows from heartbeats.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ProcessStatus {
-    /// The heartbeat stream is open; the value is the time since the last heartbeat.
+    /// The server's heartbeat stream is open; the value is the time since its last heartbeat.
     Alive(Duration),
-    /// This leader has not been in office long enough to have received a heartbeat.
+    /// This MDM has not been the leader long enough to have received a heartbeat from the server.
     Unknown,
-    /// The heartbeat stream broke or heartbeats timed out.
+    /// The server's heartbeat stream broke or its heartbeats timed out.
     Dead,
 }
 
-/// The result of one scan of all SDSs.
+/// The result of one failure detection scan of all SDSs.
 #[derive(Debug, Default)]
 pub(crate) struct ScanResult {
     /// The server and device state changes (down or back) to propose to Raft now.
@@ -128,7 +127,7 @@ struct Entry {
     process: ProcessId,
     /// When the link between the server and this MDM was last known to work in both directions.
     last_contact: Instant,
-    /// A heartbeat arrived during this leadership.
+    /// A heartbeat of this SDS process has arrived since this MDM became the leader.
     has_heartbeat: bool,
     stream: Option<StreamId>,
     /// When the SDS first and last opened a heartbeat stream since its last heartbeat.
@@ -137,7 +136,7 @@ struct Entry {
     broken: Option<Instant>,
     /// The server's control port refused a connection after its heartbeat stream broke.
     refused: bool,
-    /// The process announced its shutdown, so heartbeats still in flight are ignored.
+    /// The SDS process announced its shutdown, so its heartbeats still in flight are ignored.
     has_shut_down: bool,
     applied: Revision,
     newest_key: KeyId,
@@ -153,12 +152,11 @@ pub(crate) struct Tracker {
 }
 
 impl Tracker {
-    /// Clears all state for a new leadership, which gives every SDS a full timeout.
+    /// Forgets all heartbeats when this MDM becomes the leader, which gives every SDS a full timeout.
     pub(super) fn reset(&mut self) {
         *self = Self::default();
     }
 
-    /// Records a heartbeat.
     pub(super) fn record_heartbeat(&mut self, now: Instant, stream: StreamId, heartbeat: &ParsedHeartbeat) {
         let entry = self.entries.entry(heartbeat.sds).or_insert_with(|| Entry::new(heartbeat.process, now));
         if entry.process != heartbeat.process {
@@ -207,7 +205,7 @@ impl Tracker {
         }
     }
 
-    /// Records that a process announced its shutdown.
+    /// Records that an SDS process announced its shutdown.
     pub(super) fn record_shutdown(&mut self, now: Instant, sds: SdsId, process: ProcessId) {
         let entry = self.entries.entry(sds).or_insert_with(|| Entry::new(process, now));
         if entry.process == process {
@@ -335,7 +333,7 @@ impl Tracker {
         for row in servers {
             let entry = self.entries.entry(row.sds).or_insert_with(|| Entry::new(row.process, now));
             if entry.process != row.process {
-                // A newly registered process gets a full timeout from now.
+                // A newly registered SDS process gets a full heartbeat timeout from now.
                 *entry = Entry::new(row.process, now);
             }
             if was_paused {

@@ -98,7 +98,7 @@ fn death_after_a_shutdown_is_proven_when_pgs_wait_for_unflushed_writes() {
             tracker.record_heartbeat(at(now), ONE, &parsed_heartbeat(0, false));
             tracker.record_shutdown(at(now), SdsId(1), process(1));
         } else {
-            // Scan twenty times a second, or the tracker would assume that the leader was paused.
+            // Scan twenty times a second, or failure detection would assume that the leader was paused.
             while tracker.to_probe().is_empty() {
                 assert_eq!(tracker.scan(at(now), &awaited, &thresholds, false).verdicts, []);
                 now += 50;
@@ -169,7 +169,7 @@ fn a_process_is_alive_while_it_sends_heartbeats_and_its_exit_is_seen_at_once() {
     assert_eq!(status_at(&tracker, 4_600, 1), ProcessStatus::Dead, "a restart need not wait");
 }
 
-/// Scans with the default thresholds.
+/// Runs one failure detection scan with the default timeouts.
 fn verdicts(tracker: &mut Tracker, now: Instant, servers: &[RegisteredSds]) -> Vec<LivenessVerdict> {
     verdicts_with(&Thresholds::from_settings(&Settings::default()), tracker, now, servers)
 }
@@ -193,12 +193,11 @@ fn verdicts_with(
     tracker.scan(now, &servers, thresholds, false).verdicts
 }
 
-/// An SDS without devices.
 fn without_devices(sds: SdsId) -> RegisteredSds {
     RegisteredSds { sds, devices: Vec::new(), ..registered_sds(true).remove(0) }
 }
 
-/// Three servers, scanned every 100 ms.
+/// A fixture of three servers that failure detection scans every 100 ms.
 struct ThreeServers {
     tracker: Tracker,
     start: Instant,
@@ -308,7 +307,7 @@ fn a_refused_connection_after_a_broken_stream_marks_a_server_down_early() {
             assert!(tracker.to_probe().is_empty(), "a server with an open stream is not probed");
             tracker.stream_ended(start + Duration::from_millis(ms), SdsId(1), ONE);
             assert_eq!(tracker.to_probe(), [(SdsId(1), process(1))]);
-            // The refusal comes at once, but counts as proof only after a delay.
+            // The server's port refuses connections at once, but that proves its death only after a delay.
             tracker.record_connection_refused(SdsId(1), process(1));
         }
         _ => {}
@@ -335,7 +334,7 @@ fn a_broken_stream_alone_proves_nothing() {
     let found = first_verdict(&mut Tracker::default(), start, 5_000, &registered_sds(true), |tracker, ms| match ms {
         0 => tracker.record_heartbeat(start, ONE, &parsed_heartbeat(0, false)),
         100 => tracker.stream_ended(start + Duration::from_millis(ms), SdsId(1), ONE),
-        // The server reconnects; the late end of its old stream is ignored.
+        // The server reconnects; the late end of its old heartbeat stream is ignored.
         500 => tracker.record_heartbeat(start + Duration::from_millis(ms), StreamId(2), &parsed_heartbeat(0, false)),
         600 => tracker.stream_ended(start + Duration::from_millis(ms), SdsId(1), ONE),
         _ => {}
@@ -411,7 +410,7 @@ fn simultaneous_failures_are_held_together_despite_staggered_heartbeats() {
     let mut tracker = Tracker::default();
     for ms in (0..=12_000_u64).step_by(50) {
         let now = start + Duration::from_millis(ms);
-        // Heartbeats are staggered by 400 ms; 2 and 3 stop at the same time.
+        // The servers' heartbeats are staggered by 400 ms; servers 2 and 3 stop at the same time.
         for n in 1..=3_u32 {
             if (ms + 400 * u64::from(n)).is_multiple_of(1_000) && (n == 1 || ms <= 5_000) {
                 let heartbeat = ParsedHeartbeat { sds: SdsId(n), devices: Vec::new(), ..parsed_heartbeat(0, false) };
@@ -450,7 +449,7 @@ fn the_guard_holds_timeouts_but_not_a_proof_of_death() {
         tracker.record_heartbeat(start, StreamId(n.into()), &heartbeat);
     }
     let mut at = |now| {
-        // Pretend that the last scan was just now, or the leader would count as paused.
+        // Pretend that failure detection has just scanned, or it would assume that the leader was paused.
         tracker.last_tick = Some(now);
         tracker.scan(now, &servers, &thresholds, false)
     };

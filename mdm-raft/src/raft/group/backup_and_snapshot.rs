@@ -1,4 +1,4 @@
-//! Backups of the state, and Raft snapshots on demand.
+//! Backups of the cluster metadata, and Raft snapshots on demand.
 
 use std::{io, time::Duration};
 

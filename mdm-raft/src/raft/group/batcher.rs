@@ -27,7 +27,7 @@ const MAX_WAIT: Duration = Duration::from_millis(5);
 
 type Queued = (Proposal, oneshot::Sender<WriteResult<TypeConfig>>);
 
-/// The sending end of the proposal queue. The batching task ends when this is dropped.
+/// The sending end of the Raft proposal queue. The batching task ends when this is dropped.
 pub(super) struct Batcher(mpsc::Sender<Queued>);
 
 impl Batcher {
@@ -58,7 +58,7 @@ async fn run(raft: Raft<TypeConfig, StateStore>, mut queue: mpsc::Receiver<Queue
         round = Some(tokio::spawn(async move {
             for caller in callers {
                 let Some(Ok(result)) = results.next().await else { return };
-                // The caller may have stopped waiting.
+                // Ignore a failed send: the proposer of this Raft command may have stopped waiting.
                 drop(caller.send(result));
             }
         }));

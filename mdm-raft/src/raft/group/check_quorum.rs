@@ -23,7 +23,7 @@ pub(super) enum QuorumState {
     Elected { term: u64 },
     /// A quorum acknowledged a message sent less than [`MAX_QUORUM_ACK_AGE`] ago. That period ends after `left`.
     Acknowledged { term: u64, left: std::time::Duration },
-    /// The quorum was lost, so the others may have elected another leader.
+    /// This MDM, as Raft leader, lost its quorum, so the other MDMs may have elected another leader.
     QuorumLost { term: u64 },
 }
 

@@ -1,4 +1,4 @@
-//! A member's configuration: identity, listen address, and openraft's settings.
+//! The configuration of an MDM's Raft member: identity, listen address, and openraft's settings.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -34,28 +34,28 @@ pub struct GroupConfig {
     pub cluster: ClusterId,
     /// The MDM id that the store must have, or it is not opened.
     pub node: MdmId,
-    /// The Raft port.
+    /// The address on which this MDM listens for its Raft peers.
     pub listen: SocketAddr,
     /// The TLS context of the Raft port and of connections to peers.
     pub tls: TlsContext,
     /// Raft log entries between two Raft snapshots. Up to half as many stay in the log for members that lag a little.
     pub snapshot_after: u64,
-    /// Maximum number of proposals in flight.
+    /// The maximum number of Raft proposals that this MDM has in flight.
     pub proposals: usize,
-    /// Timeout of a proposal. After it the outcome is unknown.
+    /// The timeout of a Raft proposal, after which its outcome is unknown.
     pub propose_timeout: Duration,
     /// Timeout of a linearizable read.
     pub read_timeout: Duration,
-    /// Called when the store fails.
+    /// Called when the MDM's Raft log or state store fails fatally.
     pub fatal: FatalHook,
-    /// Hooks for fault injection.
+    /// The hooks with which tests inject faults into this MDM's Raft member.
     pub fault_injector: FaultInjector,
     /// Added to the election timeouts, by tests whose leader must outlast a stall of the machine.
     pub extra_election_ms: u64,
 }
 
 impl GroupConfig {
-    /// Returns the default settings.
+    /// Returns a Raft member's configuration with the default limits and timeouts.
     pub fn new(cluster: ClusterId, node: MdmId, listen: SocketAddr, tls: &TlsContext) -> Self {
         Self {
             cluster,
@@ -95,7 +95,7 @@ impl GroupConfig {
             // A follower's host may be rolled back to an earlier disk image while the leader runs. The leader then
             // resends the Raft log.
             allow_log_reversion: Some(true),
-            // A returning member should catch up soon, while a dead one need not be retried often.
+            // Retry delays for an unreachable Raft peer: short for a quick catch-up, longer if it stays down.
             backoff: "50ms ..500ms".into(),
             ..openraft::Config::default()
         };

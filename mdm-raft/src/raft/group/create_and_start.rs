@@ -1,4 +1,4 @@
-//! Creating a store, and starting a member on it.
+//! Creating an MDM's store, and starting its Raft member on it.
 
 use std::{
     io,
@@ -48,27 +48,27 @@ const MAX_PENDING_RESETS: usize = 1_024;
 /// peers out.
 const MAX_PEER_CONNECTIONS: ConnectionLimits = ConnectionLimits::new(1_024);
 
-/// Why a member does not start.
+/// Why an MDM's Raft member does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The store could not be opened.
+    /// The MDM's store could not be opened when its Raft member started.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The Raft port could not be bound.
     #[error("cannot listen on {address} for Raft peers; is another process using the port?")]
     Listen {
-        /// The configured address.
+        /// The configured Raft address, which the MDM could not bind.
         address: SocketAddr,
-        /// The operating system's error.
+        /// The operating system's error from binding the MDM's Raft port.
         source: io::Error,
     },
     /// The Raft settings contradict one another.
     #[error("cannot start the MDM: the Raft settings are inconsistent")]
     Config(#[from] openraft::ConfigError),
-    /// The Raft runtime could not be created.
+    /// The Tokio runtime on which the MDM runs Raft could not be created.
     #[error("cannot start the Raft threads")]
     Runtime(#[source] io::Error),
-    /// openraft refused the stores.
+    /// openraft refused to start on the MDM's log store and state store.
     #[error("cannot start Raft: {0}")]
     Raft(String),
 }
@@ -84,7 +84,7 @@ pub(super) fn create_store(dir: &Path, identity: StoreIdentity) -> Result<(), St
     store_identity::write(dir, identity, Phase::Ready)
 }
 
-/// Fails if `dir` holds a store, which must never be overwritten.
+/// Fails if `dir` already holds an MDM store, which must never be overwritten.
 pub(super) fn refuse_existing(dir: &Path) -> Result<(), StoreError> {
     if let Some((_, Phase::Ready)) = store_identity::read(dir)? {
         return Err(StoreError::Exists { dir: dir.into() });
@@ -92,7 +92,7 @@ pub(super) fn refuse_existing(dir: &Path) -> Result<(), StoreError> {
     let without_header =
         store_identity::read(dir)?.is_none() && ["raft.db", "CURRENT_STATE"].iter().any(|part| dir.join(part).exists());
     if without_header {
-        // This may be the store of a member whose `STORE` file was lost.
+        // Do not overwrite: this may be the data directory of an MDM whose `STORE` identity file was lost.
         let what = "it holds a store, but the STORE file is missing".to_owned();
         return Err(StoreError::Damaged { path: dir.into(), what });
     }
@@ -101,7 +101,7 @@ pub(super) fn refuse_existing(dir: &Path) -> Result<(), StoreError> {
 
 pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenError> {
     let identity = store_identity::check(dir, config.cluster, config.node)?;
-    // Earlier builds created world-readable stores.
+    // Earlier builds left the MDM's data directory, which holds the cluster's keys, world-readable.
     durable_fs::make_private(dir);
     let runtime = RuntimeGuard(Some(build_runtime().map_err(OpenError::Runtime)?));
 
@@ -130,7 +130,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     let log_at_start = log_at_start.last_log_id.map_or(0, |last| last.index);
     let (shared, snapshots, syncs, timings) = (state.shared(), state.snapshots(), log.counter(), log.timings());
 
-    // Elections start disabled; the `elections` task enables them when that is safe.
+    // Raft elections start disabled; the `elections` task enables them once this MDM may safely lead.
     let settings = Arc::new(openraft::Config { enable_elect: false, ..config.openraft()? });
     let removal = RemovalNotice::default();
     let rollback_check = RollbackCheck::new(Instant::now());
@@ -225,7 +225,7 @@ async fn joined<T>(task: JoinHandle<T>) -> Result<T, OpenError> {
     task.await.map_err(|error| OpenError::Raft(error.to_string()))
 }
 
-/// A runtime that may be dropped from async code when opening fails half-way.
+/// Holds the Raft runtime so that async code may drop it if the MDM's startup fails halfway.
 struct RuntimeGuard(Option<Runtime>);
 
 impl RuntimeGuard {

@@ -1,4 +1,4 @@
-//! A running member's disk space, and the task that maintains its reserve file.
+//! A running MDM's disk space, and the task that maintains the reserve file it releases when the disk is full.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::raft::DiskSpace;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 impl Group {
-    /// Measures the store's file system. Returns `None` if that fails.
+    /// Measures the file system that holds the MDM's store. Returns `None` if that fails.
     pub async fn disk_space(&self) -> Option<DiskSpace> {
         let dir = self.0.dir.clone();
         tokio::task::spawn_blocking(move || DiskSpace::measure(&dir)).await.ok()?.ok()

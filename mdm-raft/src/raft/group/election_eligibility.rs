@@ -27,14 +27,14 @@ const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of a query for another voter's last Raft log index.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The task that enables and disables this MDM's elections.
+/// The task that decides whether this MDM may stand in Raft elections.
 pub(super) struct Elections {
     raft: Raft<TypeConfig, StateStore>,
     shared: SharedState,
     removal: RemovalNotice,
     rollback_check: RollbackCheck,
     peers: PeerFactory,
-    /// When the other voters were last queried.
+    /// When this MDM last asked the other Raft voters for their last log index.
     last_query: Option<Instant>,
 }
 
@@ -67,7 +67,7 @@ impl Elections {
             removed = removed_at.is_some();
             let should_wait = self.must_wait().await;
             self.raft.runtime_config().elect(!removed && !should_wait);
-            // Only `must_wait` ends the rollback check, so poll until it has.
+            // Poll while this MDM checks whether its Raft log was rolled back: only `must_wait` ends that check.
             let poll = async {
                 match self.rollback_check.has_ended() {
                     true => std::future::pending().await,
@@ -103,7 +103,7 @@ impl Elections {
         if self.last_query.is_some_and(|queried_at| now.duration_since(queried_at) < QUERY_INTERVAL) {
             return true;
         }
-        // A member that has just joined has no log yet, which is not an error.
+        // Log no rollback error for an MDM that has just joined and so has no Raft log yet.
         if self.last_query.is_none() && seen.last_log_index.is_some() {
             tracing::error!(
                 "this MDM's files are older than the cluster: its log ends at entry {}, but the cluster \
@@ -130,7 +130,7 @@ impl Elections {
         servers
     }
 
-    /// Whether another voter has log entry `entry` or does not answer.
+    /// Whether another voter has, or may have, the Raft log entry that this MDM lacks; no answer counts as yes.
     async fn peer_may_have_entry(&mut self, seen: &RaftMetrics<TypeConfig>, entry: u64) -> bool {
         let membership = seen.membership_config.membership();
         let others: Vec<_> = membership.voter_ids().filter(|id| *id != seen.id).collect();

@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Grace period for the original caller to finish the membership change, or to retry it after the leader died.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// The log id of a joint membership, and when this leader first saw it.
+/// The Raft log id of an unfinished membership change (joint consensus), and when this leader first saw it.
 type JointSince = Option<(Option<LogId>, Instant)>;
 
 /// Finishes abandoned Raft membership changes until `stop`, or until the member is dropped.

@@ -14,7 +14,7 @@ use crate::{
 
 type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 
-/// A leader's id and client address.
+/// The Raft leader's MDM id and client API address.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeaderInfo {
     /// The leader's MDM id.
@@ -23,23 +23,23 @@ pub struct LeaderInfo {
     pub api_address: String,
 }
 
-/// The current leader, as one member knows it.
+/// The current Raft leader, as this MDM knows it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LeaderView {
-    /// The highest term seen.
+    /// The highest Raft term that this MDM has seen.
     pub term: u64,
-    /// That term's leader, once known. This MDM is named only while a quorum acknowledges it.
+    /// The latest Raft term's leader, once known. This MDM is named only while a quorum acknowledges it.
     pub leader: Option<LeaderInfo>,
     /// Whether this MDM is the leader and a quorum acknowledges it.
     pub is_leader: bool,
-    /// Number of terms in which this process has seen a leader.
+    /// The number of Raft terms in which this MDM process has seen a leader.
     pub leaderships: u64,
 }
 
-/// The voters' client addresses, as one member knows them.
+/// The client API addresses of the voting MDMs, as this MDM knows them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Members {
-    /// Index of the membership's log entry. A later membership has a higher index.
+    /// The index of the Raft log entry that this list of MDMs comes from. A later list has a higher index.
     pub as_of: u64,
     /// The client API address of every voter; of both voter sets during joint consensus.
     pub apis: Vec<String>,
@@ -88,7 +88,7 @@ pub(super) fn watch(
                 match quorum {
                     QuorumState::NotLeader => std::future::pending().await,
                     QuorumState::Acknowledged { left, .. } => tokio::time::sleep(left).await,
-                    // If this channel closes, so does `metrics`, which is handled below.
+                    // Ignore a closed quorum ack channel: Raft has then ended, which `metrics` reports too.
                     QuorumState::Elected { .. } | QuorumState::QuorumLost { .. } => drop(acks.changed().await),
                 }
             };

@@ -15,18 +15,18 @@ use crate::state::State;
 /// Why a linearizable read was not served.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReadError {
-    /// This MDM is not the leader; retry at the leader.
+    /// This MDM is not the Raft leader; retry the linearizable read at the leader.
     #[error("this MDM is not the leader (term {term})")]
     NotLeader {
-        /// The leader, if known.
+        /// The Raft leader at which to retry the linearizable read, if known.
         leader: Option<LeaderInfo>,
-        /// The highest term seen.
+        /// The highest Raft term seen by the MDM that refused the read because it is not the leader.
         term: u64,
     },
     /// No quorum confirmed this MDM's leadership in time, the state did not catch up, or Raft stopped.
     #[error("no quorum of MDMs confirmed the read: {reason}")]
     Unconfirmed {
-        /// What happened.
+        /// Why no quorum of MDMs confirmed the linearizable read.
         reason: String,
     },
 }

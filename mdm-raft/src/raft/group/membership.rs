@@ -25,30 +25,30 @@ use crate::{
 /// soon.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why the membership was not changed.
+/// Why a change of the Raft membership (the set of MDMs) failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MembershipError {
-    /// This MDM is not the leader; retry at the leader.
+    /// This MDM is not the Raft leader; retry the membership change at the leader.
     #[error("this MDM is not the leader (term {term})")]
     NotLeader {
-        /// The leader, if known.
+        /// The Raft leader at which to retry the membership change, if known.
         leader: Option<LeaderInfo>,
-        /// The highest term seen.
+        /// The highest Raft term seen by the MDM that refused the membership change as a non-leader.
         term: u64,
     },
     /// An earlier membership change, possibly of an earlier leader, is not committed yet; retry shortly.
     #[error("an earlier MDM membership change is not committed yet; retry later")]
     Busy,
-    /// The membership change is invalid, at least in the current state.
+    /// The Raft membership change is invalid, at least in the current state.
     #[error("the MDM membership was not changed: {reason}")]
     Refused {
-        /// Why it was refused.
+        /// Why the Raft membership change was refused.
         reason: String,
     },
     /// The membership change may or may not have taken effect.
     #[error("the MDM membership change may or may not have taken effect: {reason}; check `pflex cluster status`")]
     Unknown {
-        /// What happened.
+        /// Why it is unknown whether the Raft membership change took effect.
         reason: String,
     },
 }
@@ -56,28 +56,28 @@ pub enum MembershipError {
 /// An MDM's Raft role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// Gets the Raft log, does not vote.
+    /// The MDM receives the Raft log but does not vote.
     Learner,
-    /// Votes and follows.
+    /// The MDM is a Raft voter that follows the leader.
     Follower,
-    /// Is running an election.
+    /// The MDM is standing for election as Raft leader.
     Candidate,
-    /// Is the leader.
+    /// The MDM is the Raft leader.
     Leader,
-    /// Has shut down.
+    /// The MDM's Raft member has shut down.
     Stopped,
 }
 
-/// The status of a member, and its view of the Raft group.
+/// The Raft status of this MDM, and its view of the other members.
 #[derive(Clone, Debug)]
 pub struct GroupStatus {
-    /// This MDM's id.
+    /// The id of the MDM that this Raft status describes.
     pub id: MdmId,
     /// This MDM's current Raft role.
     pub role: Role,
     /// The highest Raft term that this MDM has seen.
     pub term: u64,
-    /// The leader, if known.
+    /// The Raft leader, if this MDM knows it.
     pub leader: Option<MdmId>,
     /// Index of this MDM's last Raft log entry.
     pub last_log: Option<u64>,
@@ -89,11 +89,11 @@ pub struct GroupStatus {
     pub snapshot: Option<LogId>,
     /// The last entry purged from this MDM's Raft log.
     pub purged: Option<LogId>,
-    /// The voters; two sets during joint consensus.
+    /// The MDMs that vote in Raft; two sets, old and new, during a membership change (joint consensus).
     pub voters: Vec<BTreeSet<MdmId>>,
-    /// All members, voting or not.
+    /// All MDMs in the Raft membership, voting or not.
     pub members: BTreeMap<MdmId, MdmNode>,
-    /// On the leader: the last entry replicated to each MDM.
+    /// On the leader: the last Raft log entry replicated to each MDM.
     pub matched: BTreeMap<MdmId, Option<LogId>>,
     /// The fatal error, if Raft has stopped.
     pub failed: Option<String>,
@@ -219,7 +219,7 @@ impl Group {
         self.0.raft.trigger().snapshot().await.map_err(|fatal| raft_stopped(&fatal))
     }
 
-    /// Returns this MDM's status.
+    /// Returns this MDM's Raft status: its role, log positions and view of the membership.
     pub fn status(&self) -> GroupStatus {
         let seen = pick(&self.0.raft.metrics(), Clone::clone);
         let membership = seen.membership_config.membership();
@@ -248,7 +248,7 @@ impl Group {
         if seen.state.is_leader() {
             let voters = seen.membership_config.membership().get_joint_config();
             if voters.iter().all(|voters| voters.iter().eq([&seen.id])) {
-                // A sole voter is its own majority.
+                // A sole Raft voter is its own majority, so it is always in contact with a quorum.
                 self.0.quorum_contact.record(now);
             } else if let Some(at) = seen.last_quorum_acked.and_then(|acked| now.checked_sub(acked.elapsed())) {
                 self.0.quorum_contact.record(at);
@@ -283,7 +283,7 @@ impl Group {
     }
 }
 
-/// Guard that counts a voter change as in progress until it is dropped.
+/// Counts a change of the Raft voters as in progress until it is dropped.
 struct ChangeGuard<'a>(&'a AtomicUsize);
 
 impl<'a> ChangeGuard<'a> {

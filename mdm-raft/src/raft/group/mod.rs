@@ -85,10 +85,10 @@ struct Inner {
     /// The last term in which this MDM, as leader, committed the random marker that tells its history from those of
     /// MDMs with rolled-back files (S18).
     marked_term: AtomicU64,
-    /// Held while the leadership marker is being proposed.
+    /// Held while the leader proposes its term's random marker, by which rolled-back MDM files are detected.
     marker_lock: tokio::sync::Mutex<()>,
     log_at_start: u64,
-    /// Number of voter changes in progress on this MDM.
+    /// The number of changes of the Raft voters in progress on this MDM.
     changes: AtomicUsize,
     server: Mutex<Option<JoinHandle<()>>>,
     stop: CancellationToken,
@@ -179,7 +179,7 @@ impl Group {
         self.0.shared.map_revision()
     }
 
-    /// Runs `f` on the state as applied here, however old that is.
+    /// Runs `f` on the cluster metadata as this MDM has applied it, however old that is.
     pub fn read_stale<T>(&self, f: impl FnOnce(&State) -> T) -> (Revision, T) {
         self.0.shared.read(f)
     }
@@ -227,7 +227,7 @@ impl Group {
         self.0.rollback_check.missing_index(self.status().last_log)
     }
 
-    /// Returns the latency histograms of sync, commit and apply.
+    /// Returns the latency histograms of syncing, committing and applying Raft log entries.
     pub fn stage_latencies(&self) -> &StageLatencies {
         self.0.timings.latencies()
     }

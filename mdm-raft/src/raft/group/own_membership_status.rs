@@ -1,4 +1,4 @@
-//! Whether this member belongs to the group, as far as it knows.
+//! Whether this MDM is a member of the Raft group, as far as it knows.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::watch_read_without_guard::pick;
 /// not have reached the entry that adds it. Leaders send ten heartbeats a second.
 const CATCHING_UP: Duration = Duration::from_secs(3);
 
-/// This MDM's membership status.
+/// Whether this MDM is waiting to join the Raft group, is a member, or was removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MemberStatus {
     /// The MDM's store is new, or has not yet received the Raft log entry that adds it.
@@ -21,7 +21,7 @@ pub enum MemberStatus {
 }
 
 impl MemberStatus {
-    /// Returns the status as a lowercase word.
+    /// Returns this MDM's Raft membership status as a lowercase word.
     pub const fn text(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",
@@ -32,7 +32,7 @@ impl MemberStatus {
 }
 
 impl Group {
-    /// Whether this MDM belongs to the group, as far as it knows.
+    /// Whether this MDM is a member of the Raft group, as far as it knows.
     pub fn member_status(&self) -> MemberStatus {
         let seen = pick(&self.0.raft.metrics(), Clone::clone);
         let membership = seen.membership_config;

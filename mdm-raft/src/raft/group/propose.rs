@@ -1,4 +1,4 @@
-//! Proposing a command: from the leader's stamp to the outcome of its apply.
+//! Proposing a Raft command: from the leader's timestamp on it to the result of applying it.
 
 use std::sync::atomic::Ordering;
 
@@ -23,34 +23,34 @@ use crate::{
 /// out.
 pub const MAX_PROPOSALS: usize = 4_096;
 
-/// Why a proposal has no outcome. Only `Unknown` may still take effect.
+/// Why a Raft proposal has no outcome. Only after `Unknown` may the command still take effect.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// Not appended: this MDM is not the leader.
+    /// The command was not appended to the Raft log, because this MDM is not the leader.
     #[error("this MDM is not the leader (term {term})")]
     NotLeader {
-        /// The leader, if known.
+        /// The Raft leader at which to retry the proposal, if known.
         leader: Option<LeaderInfo>,
-        /// The highest term seen.
+        /// The highest Raft term seen by the MDM that refused the proposal because it is not the leader.
         term: u64,
     },
-    /// Not appended: too many proposals are in flight.
+    /// The command was not appended to the Raft log, because too many proposals are in flight.
     #[error("this MDM is overloaded (too many changes in flight); retry later")]
     Busy,
-    /// Not appended: the command does not fit into a message between members.
+    /// The command was not appended to the Raft log, because it does not fit into a message between MDMs.
     #[error(
         "the command of {} exceeds the {} limit for a metadata change; split the request",
         format_size(*bytes as u64),
         format_size(COMMAND_BYTES as u64)
     )]
     TooLarge {
-        /// The command's encoded size.
+        /// The encoded size of the Raft command that was refused as too large.
         bytes: usize,
     },
     /// The command may be in the Raft log and may yet be applied: retry only with the same session and sequence number.
     #[error("the outcome is unknown, so the metadata change may still take effect: {reason}")]
     Unknown {
-        /// What happened.
+        /// Why it is unknown whether the proposed Raft command will be applied.
         reason: String,
     },
 }

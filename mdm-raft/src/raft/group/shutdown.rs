@@ -13,11 +13,11 @@ use pflex_proto::ids::MdmId;
 
 /// Timeout of a leadership transfer, which takes one message and one election. After it a normal election takes over.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for peer requests in flight.
+/// How long a stopping MDM waits for its Raft peers' requests in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The name of the Raft runtime's threads.
 pub(super) const THREAD_NAME: &str = "raft";
-/// How long to wait for the Raft runtime's tasks and disk work.
+/// How long a stopping MDM waits for the Raft runtime's tasks and disk work.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Group {
@@ -28,11 +28,11 @@ impl Group {
         self.stop().await;
     }
 
-    /// Stops the member without transferring leadership, and closes its stores.
+    /// Stops this MDM's Raft member without transferring leadership, and closes its stores.
     pub async fn stop(&self) {
         self.0.stop.cancel();
         if let Some(server) = take(&self.0.server) {
-            // Peer streams that are still open after the timeout are dropped with the runtime.
+            // Raft peers' streams that are still open after the shutdown timeout are dropped with the runtime.
             drop(tokio::time::timeout(DRAIN_TIMEOUT, server).await);
         }
         match tokio::time::timeout(RUNTIME_SHUTDOWN_TIMEOUT, self.0.raft.shutdown()).await {
@@ -78,7 +78,7 @@ fn take<T>(slot: &Mutex<Option<T>>) -> Option<T> {
 /// during process exit finds RocksDB's static state destroyed, and aborts the process.
 pub(super) fn shut_down_runtime(runtime: Runtime) {
     if thread::current().name() == Some(THREAD_NAME) {
-        // A thread of the runtime cannot wait for the runtime to end.
+        // A thread of the Raft runtime cannot wait for that runtime to end, so shut it down in the background.
         runtime.shutdown_background();
         return;
     }
@@ -87,7 +87,7 @@ pub(super) fn shut_down_runtime(runtime: Runtime) {
 }
 
 impl Drop for Inner {
-    /// Stops the member's tasks without a graceful shutdown.
+    /// Stops the tasks of this MDM's Raft member without a graceful shutdown.
     fn drop(&mut self) {
         self.stop.cancel();
         if let Some(runtime) = take(&self.runtime) {

@@ -31,7 +31,6 @@ impl Default for EntryCache {
 }
 
 impl EntryCache {
-    /// Creates a cache of at most `capacity` entries.
     pub(super) const fn with_capacity(capacity: usize) -> Self {
         Self { entries: VecDeque::new(), bytes: 0, capacity }
     }

@@ -39,7 +39,7 @@ pub trait WalSync: Send {
     }
 }
 
-/// Counters that show how well group commit batches writes.
+/// Counters that show how well group commit batches the Raft log's writes into disk syncs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SyncCount {
     /// Raft log appends, votes and truncations made durable.
@@ -48,12 +48,12 @@ pub struct SyncCount {
     pub syncs: u64,
 }
 
-/// A handle to the sync counters that does not keep the store open.
+/// A handle to the Raft log's write and sync counters that does not keep the log store open.
 #[derive(Clone)]
 pub struct SyncCounter(Arc<Counts>);
 
 impl SyncCounter {
-    /// Returns the current counts.
+    /// Returns the current counts of the Raft log's writes and disk syncs.
     pub fn get(&self) -> SyncCount {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         SyncCount { writes: load(&self.0.writes), syncs: load(&self.0.syncs) }
@@ -66,15 +66,15 @@ struct Counts {
     syncs: AtomicU64,
 }
 
-/// A write that waits for a sync.
+/// A write to the Raft log that waits for a disk sync.
 pub(super) enum Waiter {
-    /// An append, with the index of its last entry.
+    /// A Raft log append that waits for a disk sync, with the index of its last entry.
     Append(IOFlushed<TypeConfig>, u64),
     Call(oneshot::Sender<io::Result<()>>),
 }
 
 impl Waiter {
-    /// Returns the index of the last entry if this waiter is an append.
+    /// Returns the index of the last Raft log entry if the write that waits for a sync is an append.
     fn last(&self) -> Option<u64> {
         match self {
             Self::Append(_, last) => Some(*last),
@@ -85,7 +85,7 @@ impl Waiter {
     fn complete(self, result: io::Result<()>) {
         match self {
             Self::Append(callback, _) => callback.io_completed(result),
-            // Sending fails only if openraft's core task was dropped.
+            // Sending the result of a Raft log sync fails only if openraft's core task was dropped.
             Self::Call(sender) => drop(sender.send(result)),
         }
     }
@@ -175,7 +175,7 @@ impl Drop for Flusher {
         if let Some(thread) = self.thread.take()
             && thread.thread().id() != std::thread::current().id()
         {
-            // Ignore a panic of the thread: its waiters already saw their channels close.
+            // Ignore a panic of the Raft log's sync thread: its waiters already saw their channels close.
             drop(thread.join());
         }
     }
@@ -200,7 +200,7 @@ fn run(shared: &Shared, mut sync: Box<dyn WalSync>, fatal: &FatalHook) {
     }
 }
 
-/// Waits for work; `None` when the store closes and nothing is left.
+/// Waits for Raft log writes that need a sync; `None` when the log store closes and none is left.
 fn next_batch(shared: &Shared) -> Option<Vec<Waiter>> {
     let mut queue = shared.queue();
     loop {

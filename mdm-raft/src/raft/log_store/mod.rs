@@ -45,7 +45,7 @@ type Database = DBWithThreadMode<MultiThreaded>;
 const LOG: &str = "log";
 const META: &str = "meta";
 
-/// A handle on `raft.db`; clones share it. Also the reader openraft's replication uses.
+/// A handle on the Raft log's database, `raft.db`; clones share it. Also openraft's log reader.
 #[derive(Clone)]
 pub struct LogStore(Arc<Inner>);
 
@@ -58,7 +58,7 @@ struct Inner {
     cached: Mutex<Cached>,
 }
 
-/// In-memory copy of the values that openraft reads frequently.
+/// In-memory copy of the Raft log store's values that openraft reads frequently.
 #[derive(Default)]
 struct Cached {
     vote: Option<Vote>,
@@ -130,19 +130,19 @@ impl LogStore {
         })))
     }
 
-    /// Disables the cache of recent entries, so that all reads go to the database.
+    /// Disables the cache of recent Raft log entries, so that all reads go to the database.
     #[cfg(test)]
     pub(super) fn without_cache(self) -> Self {
         self.0.cached().recent = entry_cache::EntryCache::with_capacity(0);
         self
     }
 
-    /// Returns the recorder of this log's per-entry timings.
+    /// Returns the recorder of when Raft log entries are written, synced, committed and applied.
     pub(super) fn timings(&self) -> StageTimings {
         self.0.flusher.timings().clone()
     }
 
-    /// Returns the counters of durable writes and syncs.
+    /// Returns the counters of the Raft log's durable writes and disk syncs.
     pub fn counter(&self) -> SyncCounter {
         self.0.flusher.counter()
     }

@@ -1,4 +1,4 @@
-//! Creating and opening `raft.db`. Every record is verified at open.
+//! Creating and opening the Raft log's database, `raft.db`. Every record is verified at open.
 
 use std::path::Path;
 
@@ -46,7 +46,7 @@ fn options(create: bool) -> Options {
     // Writes only go to memory; the flusher thread passes them to the kernel and syncs. Writes run on the Raft thread,
     // and a write system call can wait 100 ms or more for the file system's journal commit of an unrelated fsync.
     options.set_manual_wal_flush(true);
-    // Only the flusher syncs; background syncs would just compete with it.
+    // Only the group commit thread syncs the Raft log; RocksDB's background syncs would compete with it.
     options.set_wal_bytes_per_sync(0);
     // Refuse to open if a synced write-ahead log is missing or truncated.
     options.set_track_and_verify_wals_in_manifest(true);

@@ -123,7 +123,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 }
 
 impl Inner {
-    /// Waits for a sync that covers everything written so far.
+    /// Waits for a disk sync that covers everything written to the Raft log so far.
     async fn synced(&self) -> io::Result<()> {
         let (sender, synced) = oneshot::channel();
         self.flusher.push(Waiter::Call(sender));
@@ -161,7 +161,7 @@ impl Drop for Inner {
         let mut batch = WriteBatch::default();
         self.add_committed(&mut batch);
         if !batch.is_empty() && self.flusher.check().is_ok() {
-            // Ignore a failure: the stored commit index only speeds up a restart.
+            // Ignore a failure to store the Raft commit index: it only speeds up a restart.
             drop(self.db.write(batch));
         }
     }

@@ -1,4 +1,4 @@
-//! Reading entries and the vote: replication, apply and start-up.
+//! Reading Raft log entries and the vote, for replication, apply and startup.
 
 use std::{
     fmt::Debug,
@@ -33,13 +33,13 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(self.0.cached().vote)
     }
 
-    /// Returns as many entries as fit into one RPC, and at least one.
+    /// Returns as many Raft log entries as fit into one RPC, and at least one.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         Ok(self.0.entries(start, end, APPEND_PAYLOAD_BYTES)?)
     }
 }
 
-/// Converts a range of indexes to half-open `(start, end)`.
+/// Converts a range of Raft log indexes to half-open `(start, end)`.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,

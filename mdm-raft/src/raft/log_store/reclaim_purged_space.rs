@@ -19,7 +19,7 @@ use super::{Database, LOG, META};
 /// rewrites at most what is left of the log, some megabytes.
 const EVERY_BYTES: u64 = 16 << 20;
 
-/// Counts appended bytes and starts a reclaim round when one is due.
+/// Counts bytes appended to the Raft log, and starts the compactions that free purged entries' space.
 #[derive(Default)]
 pub(super) struct Reclaimer {
     appended: Arc<AtomicU64>,
@@ -36,7 +36,7 @@ struct Rounds {
 }
 
 impl Reclaimer {
-    /// Counts `bytes` as appended.
+    /// Counts `bytes` appended to the Raft log toward the next compaction of its database.
     pub(super) fn appended(&self, bytes: usize) {
         self.appended.fetch_add(bytes as u64, Ordering::Relaxed);
     }
@@ -45,7 +45,7 @@ impl Reclaimer {
     pub(super) fn purged(&self, db: &Arc<Database>, end: u64) {
         let db = Arc::clone(db);
         self.purged_with(end, move |end| {
-            // Only warn: if the disk is failing, the next append fails too and stops the process.
+            // A failed Raft log compaction only warns: if the disk is failing, the next append stops the process.
             if let Err(error) = reclaim(&db, end) {
                 tracing::warn!("cannot reclaim the disk space of purged Raft log entries: {error}");
             }
@@ -90,7 +90,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Drop for Reclaimer {
-    /// Waits for the running compaction, so that the database closes together with its store.
+    /// Waits for the running compaction, so that the Raft log's database closes together with its store.
     fn drop(&mut self) {
         lock(&self.rounds).wanted = None;
         let thread = lock(&self.thread).take();

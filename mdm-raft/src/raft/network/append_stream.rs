@@ -61,7 +61,7 @@ struct Sent {
     has_notice: bool,
 }
 
-/// The window of unanswered requests, oldest first.
+/// The window of Raft append requests that the peer has not answered yet, oldest first.
 struct InFlight {
     sent: Mutex<VecDeque<Sent>>,
     slots: Semaphore,
@@ -79,7 +79,7 @@ impl InFlight {
         })
     }
 
-    /// Waits until one more request may be sent.
+    /// Waits until the window of unanswered Raft append requests has room for one more.
     async fn acquire_slot(&self) {
         if let Ok(permit) = self.slots.acquire().await {
             permit.forget();
@@ -100,7 +100,7 @@ impl InFlight {
         }
     }
 
-    /// Returns the age of the oldest unanswered request.
+    /// Returns the age of the oldest Raft append request that the peer has not answered.
     fn oldest(&self) -> Option<Duration> {
         self.queue().front().map(|sent| sent.at.elapsed())
     }
@@ -137,7 +137,7 @@ where
     })))
 }
 
-/// Builds the outgoing request stream. Only its first request names sender and recipient.
+/// Builds the stream of Raft append requests to a peer. Only the first names sender and recipient.
 fn requests<S>(
     ends: pb::Ends,
     input: S,
@@ -275,7 +275,7 @@ mod tests {
         },
     };
 
-    /// A mock peer that answers only the given number of requests on each stream.
+    /// A mock Raft peer that answers only the given number of append requests on each stream.
     struct MockPeer(usize);
 
     #[tonic::async_trait]
@@ -371,7 +371,7 @@ mod tests {
         for index in 1..=9 {
             assert_eq!(answers.next().await.unwrap().unwrap().unwrap(), Some(log_id(1, index)));
         }
-        // Stay idle for longer than the request deadline.
+        // An idle Raft append stream must stay open for longer than the request deadline.
         assert!(tokio::time::timeout(crate::raft::network::APPEND_DEADLINE * 2, answers.next()).await.is_err());
         drop(answers);
         assert!(dropped.await.is_err(), "the log stream is dropped with the responses");

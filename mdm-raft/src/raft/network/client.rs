@@ -51,7 +51,7 @@ enum Purpose {
     Snapshot,
 }
 
-/// Creates clients for peers and caches their connections.
+/// Creates the Raft RPC clients for the other MDMs and caches their connections.
 pub(in crate::raft) struct PeerFactory {
     identity: StoreIdentity,
     fault_injector: FaultInjector,
@@ -79,7 +79,7 @@ impl PeerFactory {
         }
     }
 
-    /// Makes the clients record peers' acknowledgements in `timings`.
+    /// Makes the Raft RPC clients record in `timings` when peers acknowledge log entries.
     pub(in crate::raft) fn with_timings(self, timings: StageTimings) -> Self {
         Self { timings, ..self }
     }
@@ -144,7 +144,7 @@ impl RaftNetworkFactory<TypeConfig> for PeerFactory {
 
 pub(super) type Client = RaftPeerClient<Channel>;
 
-/// A client for one peer and one kind of traffic.
+/// A Raft RPC client for one other MDM and one kind of traffic.
 pub(in crate::raft) struct Peer {
     me: MdmId,
     target: MdmId,
@@ -165,7 +165,7 @@ impl Peer {
         &self.fault_injector
     }
 
-    /// Records that the peer has durably stored all entries up to `index`.
+    /// Records that the peer has durably stored all Raft log entries up to `index`.
     pub(super) fn acknowledged(&self, index: u64) {
         self.timings.acknowledged(self.target, index);
     }
@@ -260,7 +260,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         Box::pin(append_stream::append(self, input, deadline))
     }
 
-    /// Sends a heartbeat. Entries are sent by `stream_append`.
+    /// Sends a Raft heartbeat to the peer. Log entries are sent by `stream_append` instead.
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
@@ -390,7 +390,7 @@ fn send_file(path: &std::path::Path, number: u32, sender: &mpsc::Sender<pb::Snap
         offset += read as u64;
         let part = pb::SnapshotPart { part: Some(pb::snapshot_part::Part::Bytes(bytes)) };
         if sender.blocking_send(part).is_err() {
-            // The RPC has ended and reports its own error.
+            // Stop reading the Raft snapshot: the RPC that sends it has ended and reports its own error.
             return Ok(());
         }
     }

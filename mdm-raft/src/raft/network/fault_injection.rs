@@ -11,14 +11,14 @@ use std::{
 /// Number of steps of a Raft snapshot installation after which a failure can be injected.
 pub const INSTALL_STEPS: u32 = 4;
 
-/// The injected faults of one member. Clones share them.
+/// The faults that a test injects into one MDM's Raft member. Clones share them.
 #[derive(Clone, Default, Debug)]
 pub struct FaultInjector(Arc<Faults>);
 
 #[derive(Default, Debug)]
 struct Faults {
     partitioned: AtomicBool,
-    /// The installation step after which to fail; 0 disables the fault.
+    /// The step of a Raft snapshot installation after which to inject a failure; 0 disables the fault.
     install_fails_at: AtomicU32,
     partition_in_joint_consensus: AtomicBool,
 }
@@ -29,7 +29,7 @@ impl FaultInjector {
         self.0.partitioned.store(true, Ordering::Relaxed);
     }
 
-    /// Heals the partition.
+    /// Ends the injected network partition, so that this MDM's Raft traffic flows again.
     pub fn heal(&self) {
         self.0.partitioned.store(false, Ordering::Relaxed);
     }
@@ -48,19 +48,19 @@ impl FaultInjector {
         self.0.partition_in_joint_consensus.store(true, Ordering::Relaxed);
     }
 
-    /// Cancels `partition_in_joint_consensus`.
+    /// Cancels the network partition that `partition_in_joint_consensus` set up for a Raft membership change.
     pub fn disarm(&self) {
         self.0.partition_in_joint_consensus.store(false, Ordering::Relaxed);
     }
 
-    /// Hook that is called while a joint membership is applied.
+    /// Fault injection hook, called while a joint (old and new) Raft membership is applied.
     pub(in crate::raft) fn on_joint_membership(&self) {
         if self.0.partition_in_joint_consensus.load(Ordering::Relaxed) {
             self.partition();
         }
     }
 
-    /// Hook that is called after each installation step. Returns the injected error, if any.
+    /// Called after each step of a Raft snapshot installation. Returns the injected error, if any.
     pub(in crate::raft) fn on_install_step(&self, step: u32) -> io::Result<()> {
         if self.0.install_fails_at.load(Ordering::Relaxed) == step {
             return Err(io::Error::other(format!("injected failure after step {step}")));

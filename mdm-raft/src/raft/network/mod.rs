@@ -18,7 +18,7 @@ use std::time::Duration;
 pub(super) use client::PeerFactory;
 pub(super) use server::PeerService;
 
-/// Maximum entry bytes in one append. A larger entry is sent alone.
+/// The maximum bytes of Raft log entries in one append request. A larger entry is sent alone.
 pub(super) const APPEND_PAYLOAD_BYTES: usize = 1 << 20;
 /// The largest Raft command: with its envelope it must pass `MESSAGE_BYTES`.
 pub(super) const COMMAND_BYTES: usize = 4 << 20;
@@ -33,5 +33,5 @@ const APPEND_DEADLINE: Duration = Duration::from_secs(1);
 const CONNECT_DEADLINE: Duration = Duration::from_millis(300);
 /// Longest wait between two messages of a Raft snapshot.
 const SNAPSHOT_IDLE: Duration = Duration::from_secs(10);
-/// Server-side deadline of a request, in case its client has gone away.
+/// The deadline for serving a Raft peer's request, in case that peer has gone away.
 const SERVE_DEADLINE: Duration = Duration::from_secs(10);

@@ -6,12 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The time of the last contact with a quorum. Clones share it.
+/// When this MDM was last in contact with a Raft quorum. Clones share it.
 #[derive(Clone, Debug)]
 pub(in crate::raft) struct QuorumContact(Arc<Mutex<Instant>>);
 
 impl QuorumContact {
-    /// Counts startup as a contact.
+    /// Counts the MDM's startup as its last contact with a Raft quorum.
     pub(in crate::raft) fn new(now: Instant) -> Self {
         Self(Arc::new(Mutex::new(now)))
     }
@@ -22,7 +22,7 @@ impl QuorumContact {
         *last = at.max(*last);
     }
 
-    /// Returns the time since the last contact.
+    /// Returns the time since this MDM's last contact with a Raft quorum.
     pub(in crate::raft) fn elapsed(&self, now: Instant) -> Duration {
         now.saturating_duration_since(*self.last())
     }

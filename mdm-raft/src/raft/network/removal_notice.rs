@@ -34,7 +34,7 @@ impl RemovalNotice {
         self.watch().get()
     }
 
-    /// Returns a watch that fires when a removal is reported or cleared.
+    /// Returns a watch that fires when this MDM's removal from the Raft group is reported or cleared.
     pub(in crate::raft) fn watch(&self) -> Watched<Option<LogId>> {
         self.0.subscribe().into()
     }

@@ -54,13 +54,13 @@ struct PeerValidator {
     quorum_contact: QuorumContact,
     removal: RemovalNotice,
     rollback_check: RollbackCheck,
-    /// The applied state, which lists removed members.
+    /// The applied cluster metadata, which lists the removed MDMs whose Raft requests are refused.
     state: SharedState,
-    /// The caller's identity from its certificate, if it has one.
+    /// The identity in the TLS certificate of the calling Raft peer, if it has one.
     caller: Option<ProcessIdentity>,
 }
 
-/// The Raft port of one member.
+/// The gRPC service on which this MDM receives Raft requests from the other MDMs.
 pub(in crate::raft) struct PeerService {
     validator: PeerValidator,
     raft: Raft<TypeConfig, StateStore>,
@@ -70,7 +70,7 @@ pub(in crate::raft) struct PeerService {
 }
 
 impl PeerValidator {
-    /// Returns a copy with `caller` set from the request's certificate.
+    /// Returns a copy of the Raft request validator with `caller` set from the request's certificate.
     fn for_request<T>(&self, request: &Request<T>) -> Self {
         Self { caller: request.extensions().get::<Peer>().and_then(Peer::identity).copied(), ..self.clone() }
     }
@@ -174,7 +174,7 @@ impl PeerValidator {
                     if let Some(named) = request.ends.take() {
                         ends = Some(named);
                     }
-                    // Check every request: the caller may have been removed or partitioned since the first.
+                    // Check every append of the stream: the sending MDM may since have been removed or partitioned.
                     validator.check_leader(ends.as_ref())?;
                     let append = append_request(request)?;
                     validator.record_committed(&append);
@@ -183,7 +183,7 @@ impl PeerValidator {
                 match rpc.await {
                     Ok(rpc) => rpc.map(|rpc| (rpc, (validator, requests, ends))),
                     Err(status) => {
-                        // Cannot fail: this is the only writer, and the stream ends here.
+                        // Storing why the Raft append stream is refused cannot fail: it is set only once.
                         drop(refused.set(status));
                         None
                     }
@@ -330,7 +330,7 @@ impl RaftPeer for PeerService {
             };
             Ok(pb::AppendStreamReply { result: Some(result) })
         });
-        // Send the refusal last, after the responses to the requests that preceded it.
+        // Send the refusal of a Raft append last, after the responses to the appends that preceded it.
         let last = futures::stream::once(async move { refused.get().cloned() });
         let last = last.filter_map(|refused| async move { refused.map(Err) });
         Ok(Response::new(replies.chain(last).boxed()))
@@ -365,7 +365,7 @@ impl RaftPeer for PeerService {
         };
         let (vote, handle) = self.receive(request).await?;
         let snapshot = Snapshot { meta: handle.meta(), snapshot: handle };
-        // No server-side deadline: loading may take long, and the caller has its own deadline.
+        // Installing a Raft snapshot may take long, so only the sending leader's deadline applies.
         let response = self.raft.install_full_snapshot(vote, snapshot).await;
         let response = response.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(pb::SnapshotReply { vote: Some(record_codec::vote_to_pb(&response.vote)) }))

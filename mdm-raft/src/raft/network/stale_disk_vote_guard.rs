@@ -48,9 +48,9 @@ struct Evidence {
     /// The restarted MDM is still collecting the revisions that servers have seen, so no vote may be granted.
     is_collecting: bool,
     servers: BTreeSet<String>,
-    /// The highest log index that a caller has reported.
+    /// The highest Raft log index that a server or client has reported seeing to this restarted MDM.
     seen_index: u64,
-    /// The highest commit index received from a leader.
+    /// The highest Raft commit index that this restarted MDM has received from a leader.
     committed: u64,
     /// The first commit index that a leader reported for an entry of its own term. Only such an index is sure to cover
     /// everything that earlier leaders committed.
@@ -81,7 +81,7 @@ impl RollbackCheck {
         self.0.ended.load(Ordering::Relaxed)
     }
 
-    /// Records that `caller` has seen log index `index`.
+    /// Records that `caller` has seen Raft log index `index`, to detect a rollback of this MDM's log.
     pub(in crate::raft) fn record_seen_index(&self, caller: &str, index: u64) {
         let mut evidence = self.evidence();
         evidence.seen_index = evidence.seen_index.max(index);

@@ -43,7 +43,7 @@ const INCOMING_PREFIX: &str = "incoming-";
 const FORMAT: u32 = 1;
 const READ_BYTES: usize = 1 << 20;
 
-/// The Raft snapshots of one store.
+/// The Raft snapshots in one MDM's data directory.
 pub struct SnapshotStore {
     root: PathBuf,
     cluster: ClusterId,
@@ -115,7 +115,7 @@ impl SnapshotStore {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a new unique path with `prefix`.
+    /// Returns a unique path for a new Raft snapshot directory whose name starts with `prefix`.
     fn unique_path(&self, prefix: &str) -> PathBuf {
         self.root.join(format!("{prefix}{}", uuid::Uuid::new_v4().simple()))
     }
@@ -199,7 +199,7 @@ impl SnapshotHandle {
         Ok(())
     }
 
-    /// Marks the directory for deletion when its last handle is dropped.
+    /// Marks the Raft snapshot's directory for deletion when its last handle is dropped.
     fn mark_for_deletion(&self) {
         self.0.is_persistent.store(false, Ordering::Relaxed);
     }
@@ -228,7 +228,7 @@ pub(super) fn is_table_file(name: &str) -> bool {
     name.ends_with(".sst")
 }
 
-/// Whether `name` is a safe file name without path components. Manifests come from peers.
+/// Whether a file name in a peer's Raft snapshot manifest is safe: it has no path components.
 fn is_plain_name(name: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
     !name.is_empty() && name.len() < 256 && !name.starts_with('.') && name != MANIFEST && name.bytes().all(plain)

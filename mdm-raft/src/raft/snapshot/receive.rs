@@ -83,7 +83,7 @@ impl Incoming {
         self.create_empty_files()
     }
 
-    /// Creates the empty files that come next in the manifest, for which no part is sent.
+    /// Creates the incoming Raft snapshot's next files that are empty, for which the leader sends no data.
     fn create_empty_files(&mut self) -> Result<(), ReceiveError> {
         while let Some(file) = self.manifest.files.get(self.file_index).filter(|file| file.size == 0) {
             File::create_new(self.path.join(&file.name))?;
@@ -92,7 +92,7 @@ impl Incoming {
         Ok(())
     }
 
-    /// Checks that all files have arrived, syncs them, and writes the manifest.
+    /// Checks that all files of an incoming Raft snapshot have arrived, syncs them, and writes the manifest.
     pub(in crate::raft) fn finish(mut self) -> Result<SnapshotHandle, ReceiveError> {
         let missing = self.manifest.files.len() - self.file_index;
         if missing > 0 {

@@ -47,7 +47,7 @@ pub(in crate::raft) struct AppliedPosition {
     pub(in crate::raft) revision: Revision,
     pub(in crate::raft) log_time: LogTime,
     pub(in crate::raft) membership: StoredMembership,
-    /// The state has rows of snapshot trees or barriers, which require format 2.
+    /// The metadata has rows of snapshot trees or snapshot barriers, which require on-disk format 2.
     pub(in crate::raft) layered: bool,
 }
 
@@ -57,7 +57,7 @@ pub(in crate::raft) struct StateDatabase {
     path: PathBuf,
     cluster: ClusterId,
     replaced: AtomicBool,
-    /// Buffered changes, written before a backup, checkpoint, sync or close.
+    /// Metadata changes not yet in RocksDB; written before a backup, checkpoint, sync or close.
     pending: Mutex<WriteBuffer>,
 }
 
@@ -131,7 +131,7 @@ impl StateDatabase {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Durably writes a whole state into an empty database.
+    /// Durably writes the whole cluster metadata into an empty database.
     pub(super) fn write_state(&self, state: &State, position: &AppliedPosition) -> Result<(), StoreError> {
         let rows = state.dump().into_iter().map(|(table, key, value)| RowChange {
             table,
@@ -142,7 +142,7 @@ impl StateDatabase {
         self.sync()
     }
 
-    /// Durably writes the applied position and the membership.
+    /// Durably records how far the metadata has applied the Raft log, and the membership at that point.
     pub(super) fn save(&self, position: &AppliedPosition) -> Result<(), StoreError> {
         self.write(Vec::new(), position)?;
         self.sync()
@@ -198,7 +198,7 @@ impl StateDatabase {
         Checkpoint::new(self.db()).map_err(failed)?.create_checkpoint(to).map_err(failed)
     }
 
-    /// Marks the directory for deletion when the database is dropped.
+    /// Marks a replaced metadata database, so that its directory is deleted when it is dropped.
     pub(super) fn mark_replaced(&self) {
         self.replaced.store(true, Ordering::Relaxed);
     }
@@ -215,7 +215,7 @@ impl Drop for StateDatabase {
         if self.replaced.load(Ordering::Relaxed)
             && let Err(error) = durable_fs::remove_dir(&self.path)
         {
-            // Only warn: the leftover directory is removed at the next start.
+            // Only warn: a replaced metadata database's leftover directory is removed at the next start.
             tracing::warn!(
                 path = %self.path.display(),
                 "cannot remove the old state database that a Raft snapshot replaced: {error}"
@@ -224,7 +224,7 @@ impl Drop for StateDatabase {
     }
 }
 
-/// Opens a checkpoint read-only and returns its applied position.
+/// Opens a RocksDB checkpoint of the metadata read-only and returns how far it has applied the Raft log.
 pub(in crate::raft) fn read_checkpoint(path: &Path, cluster: ClusterId) -> Result<AppliedPosition, StoreError> {
     check_tables(path)?;
     let db = DB::open_cf_descriptors_read_only(&options(false), path, columns(), false)
@@ -236,7 +236,7 @@ fn options(create: bool) -> Options {
     let mut options = Options::default();
     options.create_if_missing(create);
     options.create_missing_column_families(true);
-    // A lost WAL tail is replayed from the Raft log.
+    // The metadata database may lose the tail of its WAL, because that is replayed from the Raft log.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     // Buffering the WAL in memory is safe for the same reason: the Raft log is purged only up to a checkpoint. It keeps
     // the Raft thread out of write system calls, which can wait for other files' fsyncs.

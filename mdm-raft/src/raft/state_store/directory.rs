@@ -9,7 +9,7 @@ const POINTER: &str = "CURRENT_STATE";
 const PREFIX: &str = "state-";
 pub(super) const FIRST: &str = "state-0000000001";
 
-/// Returns the name of the live state directory.
+/// Returns the name of the directory that holds the MDM's live metadata database.
 pub(super) fn current(dir: &Path) -> Result<String, StoreError> {
     let path = dir.join(POINTER);
     let text = fs::read_to_string(&path)
@@ -22,14 +22,14 @@ pub(super) fn current(dir: &Path) -> Result<String, StoreError> {
     }
 }
 
-/// Durably makes `name` the live state directory.
+/// Durably makes `name` the directory of the MDM's live metadata database.
 pub(super) fn set_current(dir: &Path, name: &str) -> Result<(), StoreError> {
     let path = dir.join(POINTER);
     durable_fs::write_file(&path, format!("{name}\n{}", checksum(name)).as_bytes())
         .map_err(StoreError::io("write", path))
 }
 
-/// The name for the directory after `name`.
+/// Returns the name for the metadata database directory that succeeds `name`.
 pub(super) fn next(name: &str) -> String {
     let next = number(name).unwrap_or(0) + 1;
     format!("{PREFIX}{next:010}")

@@ -31,7 +31,7 @@ use super::{
 };
 use crate::state::State;
 
-/// The state machine as openraft drives it.
+/// The cluster metadata and its database, as the state machine that openraft drives.
 pub struct StateStore {
     dir: PathBuf,
     identity: StoreIdentity,
@@ -95,19 +95,19 @@ impl StateStore {
         })
     }
 
-    /// Sets the fault injection hooks.
+    /// Sets the hooks with which tests inject faults into the Raft state machine.
     #[must_use]
     pub fn with_fault_injector(self, fault_injector: FaultInjector) -> Self {
         Self { fault_injector, ..self }
     }
 
-    /// Makes the store record its apply times in `timings`.
+    /// Makes the state machine record in `timings` when it applies Raft log entries.
     #[must_use]
     pub(super) fn with_timings(self, timings: StageTimings) -> Self {
         Self { timings, ..self }
     }
 
-    /// Returns a read handle on the applied state.
+    /// Returns a read handle on the cluster metadata that this MDM has applied.
     pub fn shared(&self) -> SharedState {
         self.shared.clone()
     }

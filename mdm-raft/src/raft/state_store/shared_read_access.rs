@@ -24,36 +24,36 @@ use crate::{
 /// makes one batch, and one replication round may have this many commands.
 const EVENT_BATCHES: usize = MAX_PROPOSALS;
 
-/// A notification of applied changes, sent to subscribers in log order.
+/// A notification of applied metadata changes, sent to subscribers in Raft log order.
 #[derive(Clone, Debug)]
 pub enum Committed {
-    /// A command changed the map.
+    /// An applied Raft command changed the cluster map.
     Changed {
-        /// The command's revision.
+        /// The metadata revision of the Raft command that changed the cluster map.
         revision: Revision,
-        /// What it changed.
+        /// The changes that one Raft command made to the cluster map.
         events: Arc<[MapEvent]>,
     },
     /// A Raft snapshot replaced the state, so subscribers must read the full state again.
     Replaced {
-        /// The revision of the new state.
+        /// The metadata revision after a Raft snapshot replaced the state.
         revision: Revision,
     },
 }
 
-/// A handle on the applied state; clones share it.
+/// A handle on the cluster metadata that this MDM has applied; clones share it.
 #[derive(Clone)]
 pub struct SharedState(Arc<Shared>);
 
 struct Shared {
-    // Read often and briefly; written once per batch.
+    // The cluster metadata: read often and briefly, and written once per batch of Raft log entries.
     state: RwLock<Versioned>,
     /// The cluster generation, copied out of `state` because every request reads it and must not wait for an apply.
     generation: AtomicU64,
-    /// See [`SharedState::map_revision`].
+    /// A revision at or after the last cluster map change by any command that this MDM has answered.
     map_revision: AtomicU64,
     clock: Mutex<LogClock>,
-    /// The database that backups read. Reading `state` for that long would block apply.
+    /// The metadata database, which backups read: locking `state` for that long would block applying entries.
     database: Mutex<Arc<StateDatabase>>,
     events: broadcast::Sender<Committed>,
 }
@@ -88,17 +88,17 @@ impl SharedState {
         self.0.events.subscribe()
     }
 
-    /// Returns the current log time, as this MDM would stamp a command.
+    /// Returns the current log time: the cluster clock with which this MDM would timestamp a Raft command.
     pub fn log_time(&self) -> LogTime {
         self.clock().now(Instant::now())
     }
 
-    /// Advances log time to at least `heard`, the value reported by an SDS.
+    /// Advances log time (the cluster clock) to at least `heard`, the value reported by an SDS.
     pub fn catch_up(&self, heard: LogTime) -> Result<(), TooFarAhead> {
         self.clock().catch_up(heard, Instant::now())
     }
 
-    /// Runs `f` on the state under the write lock and returns its result.
+    /// Runs `f` on the cluster metadata under the write lock and returns its result.
     pub(super) fn apply<T>(&self, f: impl FnOnce(&mut State, &mut Revision) -> T) -> T {
         // Ignore lock poisoning: a panic in apply stops the process, so a half-applied state is not read for long.
         let mut versioned = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
@@ -118,7 +118,7 @@ impl SharedState {
         Revision(self.0.map_revision.load(Ordering::Acquire))
     }
 
-    /// Returns the database of the applied state.
+    /// Returns the RocksDB database that stores the applied cluster metadata.
     pub(in crate::raft) fn database(&self) -> Arc<StateDatabase> {
         self.0.database.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -136,7 +136,7 @@ impl SharedState {
     pub(super) fn publish(&self, committed: Committed) {
         let (Committed::Changed { revision, .. } | Committed::Replaced { revision }) = &committed;
         self.0.map_revision.store(revision.get(), Ordering::Release);
-        // Having no subscribers is not an error.
+        // It is no error if nobody subscribes to applied metadata changes.
         drop(self.0.events.send(committed));
     }
 

@@ -1,4 +1,4 @@
-//! Applying entries, and installing a snapshot.
+//! Applying Raft log entries to the cluster metadata, and installing a Raft snapshot.
 
 use std::{
     any::Any,
@@ -27,7 +27,7 @@ use crate::{
     state::{RowChange, State},
 };
 
-/// Maximum entries applied under one write lock, which bounds how long readers wait.
+/// The maximum number of Raft log entries applied under one write lock, which bounds readers' waits.
 const BATCH_ENTRIES: usize = 256;
 /// Larger batches of Raft log entries could delay heartbeats, so they are applied with `block_in_place`.
 const LONG_BATCH: usize = 32;
@@ -92,7 +92,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     }
 }
 
-/// The results of applying one batch.
+/// The results of applying one batch of Raft log entries.
 #[derive(Default)]
 struct Effects {
     rows: Vec<RowChange>,
@@ -210,7 +210,7 @@ fn apply_entry(
         }
         EntryPayload::Normal(proposal) => {
             let revision = Revision(entry.log_id.index);
-            // Proposals may reach the Raft log out of stamp order, and log time must never go back.
+            // Proposals may reach the Raft log out of timestamp order, and the cluster clock must never go back.
             position.log_time = position.log_time.max(proposal.log_time);
             position.revision = revision;
             let applied = state.apply(revision, position.log_time, &proposal.command);

@@ -16,9 +16,9 @@ const WRITE_AFTER_BYTES: usize = 256 << 10;
 
 #[derive(Default)]
 pub(super) struct WriteBuffer {
-    /// The last value of each changed row; `None` deletes it.
+    /// The last value of each changed metadata row that is not yet in RocksDB; `None` deletes the row.
     pub(super) rows: BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>,
-    /// The applied position that includes these rows; `None` if there is nothing to write.
+    /// The Raft log position that the buffered metadata rows reflect; `None` if there is nothing to write.
     pub(super) position: Option<AppliedPosition>,
     /// Bytes of all buffered changes. Overwritten ones count too, so that this also bounds the replay after a restart.
     bytes: usize,

@@ -12,22 +12,21 @@ use std::{
 use super::harness::{Cluster, domain, states_differing, until};
 use crate::raft::{FatalHook, GroupConfig, RaftGroup, network::fault_injection::INSTALL_STEPS};
 
-/// Bytes of all files under a directory.
 fn disk_bytes(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).map(|entries| entries.filter_map(Result::ok).collect::<Vec<_>>());
     let sizes = entries.unwrap_or_default().into_iter().map(|entry| match entry.metadata() {
         Ok(meta) if meta.is_dir() => disk_bytes(&entry.path()),
         Ok(meta) => meta.len(),
-        // The file was deleted after it was listed.
+        // A file that was deleted after it was listed uses no disk space.
         Err(_) => 0,
     });
     sizes.sum()
 }
 
-/// Commands in flight, to simulate many clients.
+/// The number of Raft commands that the test keeps in flight, to simulate many clients.
 const WINDOW: u64 = 256;
 
-/// Proposes `count` commands that leave the state small and the log long.
+/// Proposes `count` commands that leave the metadata small and the Raft log long.
 async fn propose_many(cluster: &Cluster, count: u64) {
     for first in (0..count).step_by(WINDOW as usize) {
         let window =
@@ -144,7 +143,7 @@ async fn the_space_of_a_purged_log_is_reclaimed() {
     let group = cluster.0[0].group().clone();
     let log = cluster.0[0].dir.path().join("raft.db");
     let mut peak_bytes = 0;
-    // Use random text, which does not compress well.
+    // Fill the Raft commands with random text, so that the log does not compress well on disk.
     let letters: String = (0..2 * BYTES).map(|_| rand::random_range('a'..='z')).collect();
     for _ in 0..COMMANDS / 16 {
         let long = || letters[rand::random_range(0..BYTES)..][..BYTES].to_owned();

@@ -76,10 +76,10 @@ fn a_kill_during_appends_loses_no_acknowledged_entry() {
     assert!(acknowledged > 0);
 }
 
-/// The data that is sure to survive a power loss.
+/// The part of the Raft log that is sure to survive a simulated power loss.
 #[derive(Clone, Default)]
 struct DurableData {
-    /// How long each write-ahead log was before the last sync.
+    /// The length of each RocksDB write-ahead log file before the Raft log's last sync.
     lengths: HashMap<String, u64>,
     /// The sync mark (the file that records the synced position) before the last sync. It describes the previous sync,
     /// which those lengths cover.
@@ -148,7 +148,7 @@ async fn run_power_loss(seed: u64, skips_sync: bool) -> Result<(), String> {
     let mut rng = test_seeds::rng(seed);
     let (dir, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     LogStore::create(dir.path(), identity(1)).unwrap();
-    // What was synced while the store was created counts as durable too.
+    // What was synced while the Raft log store was created also survives the simulated power loss.
     let database = dir.path().join("raft.db");
     let synced = Arc::new(Mutex::new(current_durable_data(&database)));
     let wrap = |real| {
@@ -232,7 +232,7 @@ async fn loss_of_synced_data_is_detected_and_the_files_are_untouched() {
         let path = after.path().join("raft.db").join(name);
         let mut bytes = fs::read(&path).unwrap();
         let from = rng.random_range(*length / 4..*length) as usize;
-        // Repeat until a byte changes, since zeroing zeros is no damage.
+        // Corrupt the write-ahead log until a byte really changes, since zeroing zeros is no damage.
         let whole = bytes.clone();
         while bytes == whole {
             match rng.random_range(0..4) {

@@ -63,7 +63,7 @@ async fn the_state_has_another_format_only_while_it_has_rows_that_older_builds_d
         // Building a Raft snapshot also flushes the state to disk.
         group.snapshot_now().await.unwrap();
         group.stop().await;
-        // The group holds the database open.
+        // Drop the Raft group, which holds the metadata database open.
         drop(group);
         assert_eq!(format(dir.path()), expected);
     }

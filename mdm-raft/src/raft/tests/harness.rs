@@ -52,10 +52,10 @@ pub(in crate::raft) fn entry(term: u64, index: u64) -> Entry {
     Entry { log_id: log_id(term, index), payload: EntryPayload::Normal(proposal) }
 }
 
-/// Resolves when the disk has the entries.
+/// Resolves when appended Raft log entries are synced to disk.
 pub(super) type Synced = tokio::sync::oneshot::Receiver<Result<(), std::io::Error>>;
 
-/// Appends without waiting for the sync.
+/// Appends entries to the Raft log without waiting for the disk sync.
 pub(super) async fn append(store: &mut LogStore, entries: impl IntoIterator<Item = Entry>) -> std::io::Result<Synced> {
     let (sender, synced) = TypeConfig::oneshot();
     let entries: Vec<Entry> = entries.into_iter().collect();
@@ -63,7 +63,7 @@ pub(super) async fn append(store: &mut LogStore, entries: impl IntoIterator<Item
     Ok(synced)
 }
 
-/// One member of a test group, running or not.
+/// One member of a test Raft group, running or not.
 pub(super) struct Member {
     pub(super) dir: TempDir,
     pub(super) identity: StoreIdentity,
@@ -81,7 +81,7 @@ impl Member {
         Self::create(node, snapshot_after, 0).await
     }
 
-    /// A member for [`Cluster::with_stable_leader`].
+    /// Creates a Raft member that is slow to start elections, for [`Cluster::with_stable_leader`].
     pub(super) async fn with_long_election_timeout(node: u64, snapshot_after: u64) -> Self {
         Self::create(node, snapshot_after, 60_000).await
     }
@@ -145,7 +145,7 @@ impl Member {
     }
 }
 
-/// A group of members in this process.
+/// A Raft group whose members all run in the test process.
 pub(super) struct Cluster(pub(super) Vec<Member>);
 
 impl Cluster {

@@ -17,7 +17,7 @@ pub(super) fn config(cluster: ClusterId, node: u64) -> GroupConfig {
     GroupConfig::new(cluster, MdmId(node), "127.0.0.1:0".parse().unwrap(), &TlsContext::plaintext())
 }
 
-/// Returns the error message of a member that must fail to start.
+/// Returns the error message of a Raft member that must refuse to start on the store in `dir`.
 async fn refusal(dir: &Path, config: GroupConfig) -> String {
     match RaftGroup::open(dir, config).await {
         Ok(group) => {
@@ -28,7 +28,7 @@ async fn refusal(dir: &Path, config: GroupConfig) -> String {
     }
 }
 
-/// A store of one member with a few commands in it.
+/// Creates the data directory of a single-member Raft group with a few commands in it.
 pub(super) async fn store() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     RaftGroup::create_store(dir.path(), identity(1)).unwrap();
@@ -97,7 +97,7 @@ async fn a_foreign_store_is_reported_and_untouched() {
     assert!(message.contains("point the MDM at its own data directory"), "{message}");
     let message = refusal(dir.path(), config(CLUSTER, 2)).await;
     assert!(message.contains("belongs to MDM 1") && message.contains("its own data directory"), "{message}");
-    // The refused starts changed nothing: the store still opens.
+    // The refused attempts to start an MDM on this store changed nothing: it still opens.
     RaftGroup::open(dir.path(), config(CLUSTER, 1)).await.unwrap().stop().await;
 }
 

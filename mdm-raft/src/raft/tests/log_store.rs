@@ -28,7 +28,7 @@ struct GatedSync {
 
 impl WalSync for GatedSync {
     fn sync(&mut self) -> io::Result<()> {
-        // Once the test has dropped the sender, let every sync succeed.
+        // Once the test has dropped its sender of results, let every sync of the Raft log succeed.
         if self.results.recv().unwrap_or(true) { self.real.sync() } else { Err(io::Error::other("planted")) }
     }
 }
@@ -51,7 +51,7 @@ async fn all_waiters_share_one_sync() {
         assert_eq!(store.try_get_log_entries(index..=index).await.unwrap().len(), 1);
     }
     assert_eq!(store.counter().get().writes, 0);
-    // The first sync began with whatever was queued then, the second takes all the rest.
+    // The first Raft log sync covers the appends queued when it began; the second covers all the rest.
     sync_results.send(true).unwrap();
     sync_results.send(true).unwrap();
     for synced in waiting {
@@ -96,7 +96,7 @@ async fn the_first_failed_sync_fails_everything_and_stops_the_process() {
     sync_results.send(false).unwrap();
     assert!(first.await.unwrap().is_err());
     assert!(second.await.unwrap().is_err());
-    // The store stays poisoned, even if the disk would now succeed.
+    // After a failed sync the Raft log refuses appends, even if the disk would now succeed.
     assert!(append(&mut store, [entry(1, 2)]).await.is_err());
     assert!(store.save_vote(&Vote::new(2, MdmId(1))).await.is_err());
     stopping.recv().unwrap();
@@ -109,7 +109,7 @@ async fn ten_entries(dir: &std::path::Path) {
     append(&mut store, (0..10).map(|index| entry(1, index))).await.unwrap().await.unwrap().unwrap();
 }
 
-/// Modifies the database directly, bypassing the store.
+/// Modifies the Raft log's RocksDB database directly, bypassing the log store.
 fn tamper(dir: &std::path::Path, change: impl FnOnce(&DB)) {
     let db = DB::open_cf(&Options::default(), dir.join("raft.db"), ["default", "log", "meta"]).unwrap();
     change(&db);

@@ -1,4 +1,4 @@
-//! Membership: online changes, and stores that must be refused (S18).
+//! Raft membership: online changes, and recreated or foreign MDM stores that must be refused.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -91,14 +91,14 @@ async fn a_recreated_store_under_an_old_id_gets_no_vote() {
     cluster.0[lost].kill().await;
     cluster.0[dead].kill().await;
 
-    // Simulate a lost directory that is recreated under the same member id.
+    // Simulate an MDM data directory that is lost and recreated under the same member id.
     let member = &mut cluster.0[lost];
     member.dir = tempfile::tempdir().unwrap();
     member.identity.store = StoreUuid(Uuid::from_u128(777));
     RaftGroup::create_store(member.dir.path(), member.identity).unwrap();
     member.start().await;
 
-    // The recreated store must not count towards the old leader's quorum.
+    // An MDM whose store was lost and recreated must not count toward the old leader's quorum.
     let group = cluster.0[leader].group();
     assert!(group.propose(domain("never")).await.is_err());
     let recreated = cluster.0[lost].group().status();
@@ -132,7 +132,7 @@ async fn an_interrupted_store_creation_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let first = super::harness::identity(1);
     RaftGroup::create_store(dir.path(), first).unwrap();
-    // Simulate a crash before the last step of the creation.
+    // Simulate a crash before the last step of creating an MDM's store.
     store_identity::write(dir.path(), first, store_identity::Phase::Creating).unwrap();
     let config = || {
         let mut config =

@@ -1,4 +1,4 @@
-//! Offline change of all members' addresses, in each member's files and without a leader.
+//! Offline change of all MDMs' addresses, in each MDM's files and without a Raft leader.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use pflex_proto::ids::MdmId;
 use super::harness::{CLUSTER, Cluster, domain, until};
 use crate::raft::{MdmNode, OfflineStore, StoreError};
 
-/// Moves each member to a port of another loopback address.
+/// Gives each Raft member of the test cluster a port on another loopback address.
 fn renumber(cluster: &mut Cluster) -> BTreeMap<MdmId, MdmNode> {
     for member in &mut cluster.0 {
         member.address.set_ip([127, 0, 0, 5].into());
@@ -17,7 +17,7 @@ fn renumber(cluster: &mut Cluster) -> BTreeMap<MdmId, MdmNode> {
 
 async fn stopped(cluster: &Cluster, index: usize) -> OfflineStore {
     let member = &cluster.0[index];
-    // A killed member may still be closing its databases, unlike a killed process.
+    // A Raft member killed within the test process may still be closing its databases.
     until("the store to be closed", || match OfflineStore::open(member.dir.path(), CLUSTER, member.identity.node) {
         Err(StoreError::InUse { .. } | StoreError::Mark(_)) => None,
         opened => Some(opened.unwrap()),
@@ -40,7 +40,7 @@ async fn a_group_whose_members_all_moved_has_a_leader_again() {
         let mut store = stopped(&cluster, index).await;
         let before = store.members().unwrap();
         assert_ne!(before, moved);
-        // A known id with another store uuid, and an unknown id, are both ignored.
+        // The address change ignores a known MDM id with another store uuid, and an unknown id.
         let other_store = MdmNode { store: Default::default(), ..moved[&MdmId(1)].clone() };
         store.readdress(&BTreeMap::from([(MdmId(1), other_store.clone()), (MdmId(9), other_store)])).unwrap();
         assert_eq!(store.members().unwrap(), before);

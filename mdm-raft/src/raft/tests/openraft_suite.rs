@@ -1,4 +1,4 @@
-//! openraft's own storage suite on the real stores.
+//! Runs openraft's own storage test suite on the MDM's Raft log store and state store.
 
 use openraft::{
     EntryPayload, StorageError,
@@ -13,9 +13,9 @@ use crate::{
     raft::{FatalHook, RaftGroup, log_store::LogStore, openraft_types::TypeConfig, state_store::StateStore},
 };
 
-/// Builds the stores as a real member does.
+/// Builds the Raft log store and state store for openraft's test suite, as a real MDM does.
 struct Builder;
-/// Builds the stores without the log's entry cache, so that all reads go to the database.
+/// Builds the stores for openraft's test suite without the log's entry cache, so all reads go to RocksDB.
 struct UncachedBuilder;
 
 impl StoreBuilder<TypeConfig, LogStore, StateStore, TempDir> for UncachedBuilder {

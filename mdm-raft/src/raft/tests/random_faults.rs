@@ -66,7 +66,7 @@ async fn client(world: Arc<World>, number: usize) {
         if let Ok((_, Some(name))) = group.read(unseen).await {
             world.stale.lock().unwrap().push(name);
         }
-        // Followers refuse at once, so pause to avoid spinning.
+        // Raft followers refuse requests at once, so pause to avoid spinning.
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -105,7 +105,7 @@ async fn restart(cluster: &mut Cluster, world: &World, member: usize) {
 async fn nothing_acknowledged_is_lost_and_no_read_is_stale() {
     for seed in Seeds::new(1) {
         let mut rng = test_seeds::rng(seed);
-        // The threshold is small enough that snapshots and log purges happen all the time.
+        // The Raft snapshot threshold is so small that snapshots and log purges happen all the time.
         let mut cluster = Cluster::start(3, 40).await;
         let world = Arc::new(World::default());
         world.update_members(&cluster);
@@ -130,7 +130,7 @@ async fn nothing_acknowledged_is_lost_and_no_read_is_stale() {
         println!("{acknowledged} acknowledged writes through {STEPS} faults");
         assert!(acknowledged > 0);
 
-        // Verify that the checker detects a missing write.
+        // Plant an acknowledged write that never happened, to verify that the checker detects a lost write.
         world.acknowledged.lock().unwrap().insert("planted".into());
         let group = cluster.0[0].group();
         assert_eq!(group.read_stale(|state| world.missing(state)).1, ["planted"]);

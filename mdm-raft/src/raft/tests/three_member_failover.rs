@@ -1,4 +1,4 @@
-//! Three members on loopback: leaders die, members lag, links break.
+//! A Raft group of three members on loopback: leaders die, members lag, links break.
 
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,7 @@ async fn the_group_survives_a_leader_crash_and_the_old_leader_rejoins() {
     cluster.wait_for_domain("d9").await;
     let (successor, (revision, seen)) = cluster.read(|state| state.domain_by_name("d3").is_some()).await;
     assert!(seen && revision.get() > 0);
-    // Log time continues across leaders.
+    // Log time (the cluster clock) does not go back when the Raft leader changes.
     assert!(cluster.0[successor].group().log_time() >= *times.iter().min().unwrap());
     cluster.stop().await;
 }
@@ -60,7 +60,7 @@ async fn a_member_behind_the_purged_log_gets_a_snapshot() {
     assert!(tokio::time::timeout(Duration::from_secs(5), replaced).await.unwrap(), "caught up without a snapshot");
     assert_eq!(states_differing(&cluster).await, 0);
 
-    // The installed snapshot survives a restart.
+    // The Raft snapshot that the lagging member installed survives its restart.
     cluster.0[lagging].kill().await;
     cluster.0[lagging].start().await;
     cluster.propose(domain("last")).await;
@@ -85,7 +85,7 @@ async fn a_leader_without_a_quorum_serves_no_reads_and_acknowledges_no_writes() 
     let proposed = cluster.0[old].group().propose(domain("lost")).await.unwrap_err();
     assert!(matches!(proposed, ProposeError::Unknown { .. } | ProposeError::NotLeader { .. }), "{proposed}");
 
-    // The others continue, and the old leader's uncommitted entries are discarded.
+    // The majority continues without the partitioned leader, whose uncommitted entries are discarded.
     cluster.propose(domain("meanwhile")).await;
     cluster.0[old].fault_injector.heal();
     cluster.wait_for_domain("meanwhile").await;
@@ -164,7 +164,7 @@ async fn only_a_partitioned_member_loses_quorum_contact() {
         .await;
         let others = cluster.0.iter().enumerate().filter(|(member, _)| *member != partitioned);
         for (_, member) in others {
-            // The others may have to elect a leader first.
+            // The Raft members that are not partitioned may have to elect a leader first.
             cluster.leader().await;
             let contact = until("quorum contact", || (member.group().since_quorum_contact() < long).then_some(()));
             tokio::time::timeout(2 * long, contact).await.expect("the others keep their quorum");

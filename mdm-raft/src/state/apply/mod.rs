@@ -24,7 +24,7 @@ use crate::command::{
     Answer, Body, COMMAND_VERSION, Command, ErrorCode, Outcome, proto, version_by_release::LAST_UNRECORDED_VERSION,
 };
 
-/// The inputs of `apply` besides the state and the command.
+/// What applying a Raft command needs besides the state and the command: its revision and time.
 #[derive(Clone, Copy, Debug)]
 struct Context {
     revision: Revision,
@@ -36,7 +36,7 @@ struct Context {
     wall_time_ms: u64,
 }
 
-/// Why a command was refused; nothing was changed.
+/// Why the state machine rejected a command; nothing was changed.
 #[derive(Debug)]
 struct CommandRejection {
     code: ErrorCode,
@@ -108,7 +108,7 @@ impl State {
         Applied { outcome, rows, events }
     }
 
-    /// Updates what is derived from the rows that the running command has changed.
+    /// Updates the derived state, such as pool totals, from the rows that the current command changed.
     fn update_derived_state(&mut self, Context { revision, log_time, wall_time_ms, .. }: Context) {
         self.adopt_late_trees();
         self.drop_reports_of_served_pgs();

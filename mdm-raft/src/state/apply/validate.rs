@@ -137,7 +137,7 @@ impl State {
         named_volume, volume_by_name, "volume": Volume;
     }
 
-    /// Returns the named domain, or the only domain if `name` is empty.
+    /// Returns the named protection domain, or the only one if `name` is empty.
     pub(super) fn domain_or_only(&self, name: &str) -> Result<&Domain, CommandRejection> {
         if !name.is_empty() {
             return self.named_domain(name);

@@ -18,13 +18,13 @@ const OWNER: &str = "owner";
 /// An authenticated API caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AuthenticatedCaller {
-    /// The caller's name in audit events.
+    /// The authenticated API caller's name in audit events.
     pub name: String,
-    /// The caller's effective role.
+    /// The authenticated API caller's effective role, which decides what it may do.
     pub role: Role,
-    /// The user account; `None` for the owner of an MDM's host.
+    /// The API caller's user account; `None` for the owner of an MDM's host, who needs none.
     pub user: Option<UserId>,
-    /// The credential that the caller presented.
+    /// The id of the stored credential that the API caller's bearer token matched.
     pub credential: CredentialId,
     /// When the caller's bearer token expires; `None` if it is valid until deleted.
     pub until: Option<LogTime>,

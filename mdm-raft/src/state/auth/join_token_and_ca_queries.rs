@@ -45,9 +45,9 @@ pub enum JoinRejection {
 pub struct JoinApplicant<'a> {
     /// The join token's id and hash.
     pub token: (JoinTokenId, TokenHash),
-    /// The process's component type.
+    /// The component type of the process that asks to join the cluster.
     pub part: ProcessRole,
-    /// The public key, which identifies a retry by the same process.
+    /// The joining process's public key, which identifies a retry by the same process.
     pub public_key: &'a [u8],
 }
 
@@ -134,7 +134,7 @@ impl State {
         !self.authorities.is_empty() && self.knows_mdm(id) && !self.is_removed_mdm(id)
     }
 
-    /// Returns a component's type and name for messages.
+    /// Returns a component's type and name, as error messages and audit events show them.
     pub fn process_label(&self, part: ProcessRole, id: u64) -> String {
         self.process_name(part, id).map_or_else(|| format!("{part} #{id} (removed)"), |name| format!("{part} {name}"))
     }
@@ -145,7 +145,7 @@ impl State {
         sdc.and_then(|id| self.sdcs.get(SdcId(id))).is_some_and(|sdc| !sdc.approved)
     }
 
-    /// Returns the trusted CAs, oldest first. The last one signs.
+    /// Returns the cluster's trusted CAs, oldest first. The last one signs new certificates.
     pub fn trusted_cas(&self) -> impl DoubleEndedIterator<Item = &TrustedCa> {
         self.authorities.values()
     }

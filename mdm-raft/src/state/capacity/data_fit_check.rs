@@ -19,7 +19,7 @@ use crate::state::{
     model::{Device, Pool, Volume},
 };
 
-/// An operation that needs free space. Names are as in the request.
+/// An operator's request that is admitted only if the data still fits. Names are as in the request.
 #[derive(Clone, Copy, Debug)]
 #[allow(missing_docs, reason = "the fields are those of the requests")]
 pub enum Operation<'a> {

@@ -24,7 +24,7 @@ impl State {
         };
         let known = pool.fullness.map(|filling| filling.stage);
         let now = stage(percent);
-        // Lower the level only if it would still be lower with `HYSTERESIS_PERCENT` more usage.
+        // Lower a pool's fullness warning only if it would still be lower with `HYSTERESIS_PERCENT` more usage.
         let stage = if now < known { stage(percent + HYSTERESIS_PERCENT).min(known) } else { now }?;
         Some(FullnessWarning { stage, percent, device, writable })
     }

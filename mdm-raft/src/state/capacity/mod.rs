@@ -37,7 +37,7 @@ pub struct DeviceReports {
     pub counts: BTreeMap<DeviceId, Arc<DeviceCensus>>,
 }
 
-/// The space of one device.
+/// One device's free, usable and used bytes, as reported to the MDM leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DeviceSpace {
     /// Bytes of the device that clients may still allocate.
@@ -58,7 +58,7 @@ fn scaled(bytes: u64, numerator: u64, denominator: u64) -> Option<u64> {
     Some(u64::try_from(scaled).unwrap_or(u64::MAX))
 }
 
-/// Reported figures come from the network, so their sums saturate.
+/// Adds up space figures that devices reported. They come from the network, so the sum saturates.
 fn sum(values: impl Iterator<Item = u64>) -> u64 {
     values.fold(0, u64::saturating_add)
 }

@@ -35,7 +35,7 @@ pub struct PoolSpace {
     pub capacity: ByteCount,
     /// What one copy of the pool's data allocates (USED); an estimate unless `is_measured`.
     pub used: ByteCount,
-    /// Every device in service that has replicas has reported its space.
+    /// The pool's used space is measured: every device in service that has replicas has reported its space.
     pub is_measured: bool,
     /// What can still be written to the pool; `None` if no device has reported its space, or the pool has no PGs yet.
     pub left: Option<PoolHeadroom>,
@@ -43,12 +43,12 @@ pub struct PoolSpace {
     pub fullness: Option<FullnessWarning>,
 }
 
-/// What is left in a pool.
+/// How much more can be written to a pool before its first device is full.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PoolHeadroom {
-    /// The device that will be full first.
+    /// The device of the pool that will be full first.
     pub device: DeviceId,
-    /// How full the fullest device is now.
+    /// How full the pool's fullest device is now.
     pub percent: u32,
     /// Bytes that can be written to the pool before its first device is full (LEFT).
     pub writable: ByteCount,

@@ -142,7 +142,7 @@ fn figures(count: &DeviceCensus, volume: u64) -> VolumeCensus {
     })
 }
 
-/// Sums the devices' usage counts by volume id.
+/// Sums the space usage that the devices counted for each volume.
 fn totals<'a>(
     volumes: impl Iterator<Item = &'a Volume>,
     counts: impl Iterator<Item = &'a DeviceCensus>,

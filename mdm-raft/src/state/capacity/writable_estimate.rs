@@ -15,7 +15,7 @@ const LOGISTIC_SCALE: f64 = 1.702;
 const STEPS: u32 = 20;
 const CHUNK: f64 = CHUNK_SIZE as f64;
 
-/// A device that receives a share of all writes.
+/// A device that receives a share of a pool's writes, in the estimate of how much can still be written.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Target {
     pub(super) free_bytes: u64,

@@ -27,7 +27,7 @@ macro_rules! hold {
     };
 }
 
-// Declared after `hold!`, which they use.
+// These invariant checks are declared after the `hold!` macro, which they use.
 mod snapshot_invariants;
 mod transition_invariants;
 

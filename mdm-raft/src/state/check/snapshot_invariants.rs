@@ -139,7 +139,7 @@ impl State {
         for (id, before, now) in self.trees.changes() {
             let Some(now) = now else { continue };
             let first = Tree::new();
-            // The target tree of a volume move is compared with the source tree.
+            // The invariant check compares the target volume tree of a volume move with its source tree.
             let fills = |tree: &&VolumeTree| tree.moving.as_ref().is_some_and(|moving| moving.to_tree == id);
             let before = before.or_else(|| self.trees.changes().filter_map(|(_, before, _)| before).find(fills));
             let before = before.map_or(&first, |before| &before.layers);

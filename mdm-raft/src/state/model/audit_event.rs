@@ -4,14 +4,14 @@ use std::fmt;
 
 use pflex_proto::ids::{LogTime, Revision};
 
-/// The severity of an event.
+/// The severity of an audit event.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Severity {
-    /// A configuration change or a recovery.
+    /// An audit event about a configuration change or a recovery.
     Info,
-    /// Something failed, but the cluster keeps serving.
+    /// An audit event about a failure despite which the cluster keeps serving.
     Warning,
-    /// Data is unavailable.
+    /// An audit event that reports unavailable data.
     Critical,
 }
 
@@ -28,52 +28,52 @@ impl fmt::Display for Severity {
 /// The audit record of a command that changed the state. There is at most one per revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
-    /// The revision of the command that caused the event.
+    /// The revision (Raft log index) of the command that caused the audit event.
     pub revision: Revision,
-    /// The command's log time, by which events are ordered and aged.
+    /// The log time of the audit event's command, by which events are ordered and aged.
     pub at: LogTime,
     /// The wall clock time of the MDM that proposed the command, for display.
     pub at_wall_ms: u64,
-    /// The severity.
+    /// The audit event's severity.
     pub severity: Severity,
-    /// The event type, as `noun.verb`. Stable, for filters and alerts.
+    /// The audit event's type, as `noun.verb`. Stable, for filters and alerts.
     pub kind: String,
-    /// The affected object, as `noun name`.
+    /// The object that the audit event is about, as `noun name`.
     pub object: String,
-    /// A one-sentence description of what happened.
+    /// The audit event's text: one sentence that says what happened.
     pub what: String,
-    /// The user or component that caused the event.
+    /// The user or component that caused the audit event.
     pub who: String,
-    /// Per-object details if the command affected several objects; otherwise empty.
+    /// The audit event's per-object details if its command affected several objects; otherwise empty.
     pub parts: Vec<EventPart>,
 }
 
-/// The part of a multi-object event that concerns one object.
+/// The part of a multi-object audit event that concerns one object.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EventPart {
-    /// The event type, as `noun.verb`.
+    /// The event type, as `noun.verb`, for this object of a multi-object audit event.
     pub kind: String,
-    /// The affected object, as `noun name`.
+    /// The object that this part of a multi-object audit event is about, as `noun name`.
     pub object: String,
-    /// A one-sentence description of what happened.
+    /// What happened to this object of a multi-object audit event, in one sentence.
     pub what: String,
 }
 
-/// A view of an event, restricted to one object.
+/// A view of an audit event, restricted to one object.
 #[derive(Clone, Copy, Debug)]
 pub struct ObjectEvent<'a> {
-    /// The command's revision.
+    /// The revision (Raft log index) of the command that caused the object's audit event.
     pub revision: Revision,
-    /// The event type, as `noun.verb`.
+    /// The type of the object's audit event, as `noun.verb`.
     pub kind: &'a str,
-    /// A one-sentence description of what happened.
+    /// The text of the object's audit event: one sentence that says what happened.
     pub what: &'a str,
-    /// The user or component that caused the event.
+    /// The user or component that caused the object's audit event.
     pub who: &'a str,
 }
 
 impl Event {
-    /// Returns the part of this event that concerns `object`, if any.
+    /// Returns the part of this audit event that concerns `object`, if any.
     pub fn for_object(&self, object: &str) -> Option<ObjectEvent<'_>> {
         let (kind, what) = if self.object == object {
             (&self.kind, &self.what)

@@ -20,7 +20,7 @@ pub struct ServingSet {
 }
 
 impl ServingSet {
-    /// Returns the in-sync member on `device`, if any.
+    /// Returns the PG's in-sync replica on `device`, if any.
     pub fn member(&self, device: DeviceId) -> Option<&Member> {
         self.in_sync.iter().find(|member| member.device == device)
     }
@@ -32,9 +32,9 @@ impl ServingSet {
 pub struct Pg {
     /// The PG's id.
     pub id: PgId,
-    /// The devices assigned to hold replicas, with one extra during a replica move.
+    /// The devices assigned to hold the PG's replicas, with one extra during a replica move.
     pub replicas: Vec<DeviceId>,
-    /// The current configuration.
+    /// The PG's current configuration: its epoch, primary and in-sync set.
     pub config: ServingSet,
     /// Revision that opened the PG's current configuration; its audit event gives the reason. 0 in rows written before
     /// events existed.

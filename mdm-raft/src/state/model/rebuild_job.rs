@@ -14,19 +14,19 @@ impl fmt::Display for JobId {
     }
 }
 
-/// What a job is for.
+/// Whether a pool's background job is a rebuild, a drain or a rebalance.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum JobKind {
-    /// Resyncs missing replicas.
+    /// A job that resyncs a pool's missing replicas.
     Rebuild,
-    /// Moves replicas off draining devices.
+    /// A job that moves replicas off draining devices.
     Drain,
-    /// Moves replicas to devices that hold less than their share.
+    /// A job that moves replicas to devices that hold less than their share.
     Rebalance,
 }
 
 impl JobKind {
-    /// Every kind.
+    /// Every kind of job that resyncs or moves replicas.
     pub const ALL: [Self; 3] = [Self::Rebuild, Self::Drain, Self::Rebalance];
 }
 
@@ -40,15 +40,15 @@ impl fmt::Display for JobKind {
     }
 }
 
-/// The state of a job.
+/// The state of a rebuild, drain or rebalance job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum JobState {
     /// No replica is being resynced or moved, for example because its device is down or its placement group (PG) has no
     /// primary.
     Waiting,
-    /// At least one replica is being resynced, or is about to be.
+    /// The job is running: at least one replica is being resynced, or is about to be.
     Running,
-    /// Every PG of the pool is fully redundant, or all planned moves are complete.
+    /// The job is done: every PG of the pool is fully redundant, or all planned replica moves are complete.
     Done,
 }
 
@@ -62,14 +62,14 @@ impl fmt::Display for JobState {
     }
 }
 
-/// When something happened, and by which command.
+/// When a change to the MDM state (such as the start of a drain) happened, and by which command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Moment {
-    /// The command's revision.
+    /// The revision (Raft log index) of the command that made the recorded change.
     pub revision: Revision,
-    /// The command's log time.
+    /// The log time of the command that made the recorded change.
     pub at: LogTime,
-    /// The proposer's wall clock time, for display.
+    /// When the recorded change was made, by the proposing MDM's wall clock, for display.
     pub wall_ms: u64,
 }
 
@@ -78,39 +78,39 @@ pub struct Moment {
 /// kind, and that job is the newest of its kind.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Job {
-    /// The job's pool.
+    /// The pool that the job rebuilds, drains or rebalances.
     pub pool: PoolId,
-    /// The job's id.
+    /// The id of the rebuild, drain or rebalance job.
     pub id: JobId,
-    /// The job's kind.
+    /// Whether the job is a rebuild, a drain or a rebalance.
     pub kind: JobKind,
-    /// The current state.
+    /// Whether the rebuild, drain or rebalance job is waiting, running or done.
     pub state: JobState,
-    /// Number of PGs that lack a replica or have one that must move.
+    /// Number of PGs that the job has yet to complete: they lack a replica or have one that must move.
     pub pgs_left: u32,
     /// For a rebalance: number of PGs whose replica moves have not started.
     pub planned: u32,
-    /// Number of PGs completed since the job was opened. Never decreases.
+    /// Number of PGs that the rebuild, drain or rebalance job has completed. Never decreases.
     pub pgs_done: u64,
-    /// When the job was opened.
+    /// When the rebuild, drain or rebalance job was opened.
     pub opened: Moment,
-    /// When the job finished; `None` until then.
+    /// When the rebuild, drain or rebalance job finished; `None` until then.
     pub finished: Option<Moment>,
-    /// When the current `state` began.
+    /// When the rebuild, drain or rebalance job entered its current `state`.
     pub since: LogTime,
     /// The value of `pgs_done` when the job's current state began, from which its pace is computed.
     pub done_before: u64,
-    /// Human-readable reason for the job.
+    /// Human-readable reason for the rebuild, drain or rebalance job.
     pub why: String,
 }
 
 impl Job {
-    /// Returns whether the job is done and so will not change again.
+    /// Returns whether the rebuild, drain or rebalance job is done and so will not change again.
     pub const fn is_finished(&self) -> bool {
         matches!(self.state, JobState::Done)
     }
 
-    /// Returns the job's duration so far, or its total duration, in log time.
+    /// Returns how long the rebuild, drain or rebalance job has taken so far or in total, in log time.
     pub fn duration_ms(&self, now: LogTime) -> u64 {
         self.finished.map_or(now, |finished| finished.at).get().saturating_sub(self.opened.at.get())
     }

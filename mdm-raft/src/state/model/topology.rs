@@ -16,9 +16,9 @@ use crate::placement::FaultDomain;
 /// A protection domain: a set of SDSs and pools that shares nothing with other domains.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Domain {
-    /// The domain's id.
+    /// The protection domain's id.
     pub id: DomainId,
-    /// The unique name.
+    /// The protection domain's unique name.
     pub name: String,
 }
 
@@ -27,9 +27,9 @@ pub struct Domain {
 pub struct FaultSet {
     /// The fault set's id.
     pub id: FaultSetId,
-    /// The protection domain.
+    /// The protection domain that the fault set belongs to.
     pub domain: DomainId,
-    /// The name, unique in the cluster.
+    /// The fault set's name, unique in the cluster.
     pub name: String,
 }
 
@@ -47,25 +47,25 @@ pub enum WritePolicy {
 pub struct Pool {
     /// The pool's id.
     pub id: PoolId,
-    /// The protection domain.
+    /// The protection domain that the pool belongs to.
     pub domain: DomainId,
-    /// The name, unique in the cluster because volumes name only their pool.
+    /// The pool's name, unique in the cluster because volumes name only their pool.
     pub name: String,
-    /// Number of replicas of each chunk.
+    /// Number of replicas that the pool keeps of each chunk.
     pub copies: u32,
     /// Number of placement groups (PGs): a power of two that can only double (S25).
     pub pg_count: u32,
-    /// The PG count at creation, which a store without PG split support uses.
+    /// The pool's PG count at creation, which a device's store without PG split support uses.
     pub first_pg_count: u32,
-    /// When a write is acknowledged.
+    /// When a write to the pool is acknowledged: once durable, or once in the replicas' memory.
     pub write_policy: WritePolicy,
     /// The pool has had a volume. Until then its PGs are empty and are placed again whenever a device is added.
     pub used: bool,
     /// PGs with a pending forced promotion. No IO tokens are issued for the pool meanwhile (S12).
     pub frozen: BTreeMap<PgIndex, Freeze>,
-    /// Resync rate limits and spare space.
+    /// The pool's resync rate limits and spare space.
     pub rebuild: RebuildPolicy,
-    /// The latest scrub, if any.
+    /// The pool's latest scrub, if any.
     pub scrub: Option<PoolScrub>,
     /// An operator cancelled the rebalance. None starts automatically until one is requested or a device is added.
     pub rebalance_cancelled: bool,
@@ -78,9 +78,9 @@ pub struct Pool {
 /// What a pool lacks to rebuild its missing replicas. Informational only.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PlacementProblem {
-    /// Another fault domain with a device in service.
+    /// To rebuild its missing replicas, the pool lacks another fault domain with a device in service.
     NoFaultDomain = 1,
-    /// Free space on an eligible device.
+    /// To rebuild its missing replicas, the pool lacks free space on an eligible device.
     NoSpace = 2,
 }
 
@@ -99,29 +99,29 @@ impl PlacementProblem {
 /// A capacity warning for a pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FullnessWarning {
-    /// The warning level.
+    /// The level of the pool's capacity warning.
     pub stage: Fullness,
-    /// Utilisation of the device that will fill up first.
+    /// Utilisation of the pool's device that will fill up first.
     pub percent: u32,
-    /// The device that will fill up first.
+    /// The pool's device that will fill up first.
     pub device: DeviceId,
-    /// Bytes of new data that can be written before that device is full.
+    /// Bytes of new data that can be written to the pool before its first device is full.
     pub writable: ByteCount,
 }
 
 /// A pool's capacity warning level. Informational only.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Fullness {
-    /// More devices should be planned.
+    /// The pool is filling up: more devices should be planned.
     Filling = 1,
-    /// More devices should be added.
+    /// The pool is nearly full: more devices should be added.
     NearlyFull = 2,
-    /// Writes that need new space fail on at least one device.
+    /// The pool is full: writes that need new space fail on at least one device.
     Full = 3,
 }
 
 impl Fullness {
-    /// Returns the pool state shown to users. `FullnessWarning` is still shown as "ok".
+    /// Returns the pool's fullness as shown to users. `Filling` is still shown as "ok".
     pub const fn label(self) -> &'static str {
         match self {
             Self::Filling => "ok",
@@ -153,9 +153,9 @@ impl Pool {
 /// A pending forced promotion. The PG stays without a primary until the promotion is committed or cancelled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Freeze {
-    /// The device whose replica is to be promoted.
+    /// The device whose out-of-sync replica the pending forced promotion makes the PG's primary.
     pub device: DeviceId,
-    /// Revision at which the PG was frozen.
+    /// Revision at which the PG's forced promotion became pending.
     pub at: Revision,
 }
 
@@ -171,22 +171,22 @@ pub struct Addresses {
     pub nbd: String,
 }
 
-/// The last start of a component's process.
+/// What a component's process registered with the MDM at its last start.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Registration {
-    /// The process's id.
+    /// The id of the component's registered process, which is new at every start.
     pub process: ProcessId,
-    /// The addresses that the process listens on.
+    /// The addresses that the component's registered process listens on.
     pub addresses: Addresses,
-    /// The binary's version.
+    /// The version of the binary that the component's registered process runs.
     pub version: String,
-    /// Registration time by the leader's wall clock, for display.
+    /// When the component's process registered, by the MDM leader's wall clock, for display.
     pub at_wall_ms: u64,
-    /// Number of process starts so far.
+    /// Number of times that the component's process has started so far.
     pub count: u64,
-    /// The host name.
+    /// The name of the host that the component's registered process runs on.
     pub host_name: String,
-    /// The build supports PG splits (S25).
+    /// The registered process's build supports PG splits (S25).
     pub supports_pg_split: bool,
     /// The process's build supports volume layers (snapshots).
     pub supports_layers: bool,
@@ -214,9 +214,9 @@ impl Registration {
 /// One entry in a component's registration history.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HistoryRow {
-    /// The component.
+    /// The cluster component whose registration history this entry belongs to.
     pub component: Component,
-    /// The registration.
+    /// What the component's process registered at one of its starts.
     pub registration: Registration,
 }
 
@@ -225,15 +225,15 @@ pub struct HistoryRow {
 pub struct Sds {
     /// The server's id.
     pub id: SdsId,
-    /// The unique name.
+    /// The server's unique name.
     pub name: String,
-    /// The protection domain.
+    /// The protection domain that the server belongs to.
     pub domain: DomainId,
     /// The server's fault set, if any.
     pub fault_set: Option<FaultSetId>,
-    /// The latest registration; `None` before the first.
+    /// What the server's process registered at its latest start; `None` before the first.
     pub registration: Option<Registration>,
-    /// Whether failure detection considers the registered process alive.
+    /// Whether failure detection considers the server's registered process alive.
     pub alive: bool,
     /// The name under which the process last registered, if the SDS was renamed since. The process knows no other name,
     /// so this one stays reserved.
@@ -250,7 +250,7 @@ pub struct Sds {
 }
 
 impl Sds {
-    /// Returns the fault domain, which no two replicas of a PG may share.
+    /// Returns the server's fault domain, which no two replicas of a PG may share.
     pub fn fault_domain(&self) -> FaultDomain {
         self.fault_set.map_or(FaultDomain::Sds(self.id), FaultDomain::Set)
     }
@@ -260,7 +260,7 @@ impl Sds {
         self.protected.is_some() && self.maintenance.is_none()
     }
 
-    /// Returns whether `process` is the most recently registered process.
+    /// Returns whether `process` is the server's most recently registered process.
     pub fn runs(&self, process: ProcessId) -> bool {
         self.registration.as_ref().is_some_and(|r| r.process == process)
     }
@@ -277,11 +277,11 @@ pub struct Device {
     pub sds: SdsId,
     /// The pool that the device belongs to, if any.
     pub pool: Option<PoolId>,
-    /// The newest registered incarnation (S2).
+    /// The device's newest registered incarnation, which changes whenever it is reopened (S2).
     pub incarnation: Incarnation,
-    /// Size of the data area.
+    /// Size of the device's data area.
     pub capacity: ByteCount,
-    /// Path on the SDS's host, for display.
+    /// The device's path on its server's host, for display.
     pub path: String,
     /// The registered process has the device open, and neither it nor its SDS has been declared down since.
     pub alive: bool,
@@ -318,15 +318,15 @@ pub struct Device {
 /// Why a running SDS refuses to use a device, and what was decided about it. Kept until the device is back in service.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeviceRefusal {
-    /// The reason given by the SDS.
+    /// The reason that the server gave for refusing to use the device.
     pub why: String,
     /// The device lacks acknowledged writes but is otherwise sound, so it can be reinitialised.
     pub incomplete: bool,
-    /// An operator agreed to discard the device's data.
+    /// An operator agreed to discard the data of the device that its server refuses to use.
     pub discard_approved: bool,
-    /// The SDS was given permission to reinitialise the device.
+    /// The server was given permission to reinitialise the device that it refuses to use.
     pub reinit_allowed: bool,
-    /// An operator chose to continue with the device's older files.
+    /// An operator chose to use the refused device although its files are older than the MDM expects.
     pub use_older_files: bool,
 }
 
@@ -334,9 +334,9 @@ pub struct DeviceRefusal {
 /// without a backoff a nearly full device would be chosen, filled and emptied endlessly.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OutOfSpaceBackoff {
-    /// The device receives no replicas before this time.
+    /// The device that ran out of space receives no replicas before this time.
     pub until: LogTime,
-    /// Length of the current backoff.
+    /// Length of the current backoff of the device that ran out of space.
     pub pause_ms: u64,
 }
 
@@ -385,12 +385,12 @@ impl Device {
 pub struct Sdc {
     /// The client's id.
     pub id: SdcId,
-    /// The unique name.
+    /// The client's unique name.
     pub name: String,
-    /// The latest registration; `None` before the first.
+    /// What the client's process registered at its latest start; `None` before the first.
     pub registration: Option<Registration>,
     /// The client may receive IO tokens.
     pub approved: bool,
-    /// The reserved name from before a rename; see [`Sds::former_name`].
+    /// The client's name from before a rename, which stays reserved; see [`Sds::former_name`].
     pub former_name: Option<String>,
 }

@@ -13,7 +13,7 @@ pub enum TokenMode {
     PerIo,
 }
 
-/// What a mapping allows.
+/// What a volume mapping allows its client to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(missing_docs, reason = "the names say it")]
 pub enum Access {
@@ -43,7 +43,7 @@ impl Protection {
 pub struct Volume {
     /// The volume's id.
     pub id: VolumeId,
-    /// The unique name; `VOLUME@NAME` for a snapshot.
+    /// The volume's unique name; `VOLUME@NAME` for a snapshot.
     pub name: String,
     /// The pool that stores the volume's chunks.
     pub pool: PoolId,
@@ -57,9 +57,9 @@ pub struct Volume {
     pub head: LayerId,
     /// The volume's epoch, raised to revoke every IO token issued before (S20).
     pub epoch: VolumeEpoch,
-    /// How IO to the volume is authorised.
+    /// Whether an IO token for the volume is valid until it expires, or for a single request.
     pub token_mode: TokenMode,
-    /// Creation time by the proposer's wall clock, for display.
+    /// When the volume was created, by the proposing MDM's wall clock, for display.
     pub created_wall_ms: u64,
     /// Whether the volume's data was found after a restore from backup.
     pub data: VolumeData,
@@ -77,7 +77,7 @@ pub struct Volume {
     pub policy: Option<PolicyId>,
     /// For a scheduled snapshot: the run of the schedule that took it.
     pub tick: Option<Tick>,
-    /// Deletion protection, if any.
+    /// The snapshot's protection from deletion until a deadline, if any.
     pub protected: Option<Protection>,
 }
 
@@ -97,7 +97,7 @@ impl Volume {
 /// reappears and reads as zeros, and its owner must be warned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum VolumeData {
-    /// There is no indication that data is missing.
+    /// There is no indication that a restore from backup left the volume without its data.
     #[default]
     Presumed,
     /// The recovery from a backup is in progress, and no device has reported data for the volume yet.
@@ -109,14 +109,14 @@ pub enum VolumeData {
 /// An SDC's access to a volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Mapping {
-    /// The volume.
+    /// The volume that is mapped to the client.
     pub volume: VolumeId,
-    /// The client.
+    /// The client that the volume is mapped to.
     pub sdc: SdcId,
-    /// The access mode.
+    /// Whether the volume mapping allows only reads, or writes too.
     pub access: Access,
-    /// IOs per second; 0 is no limit.
+    /// The volume mapping's limit in IOs per second; 0 is no limit.
     pub iops_limit: u64,
-    /// Bytes per second; 0 is no limit.
+    /// The volume mapping's limit in bytes per second; 0 is no limit.
     pub bandwidth_limit: u64,
 }

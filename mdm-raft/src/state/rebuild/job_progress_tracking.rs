@@ -27,11 +27,11 @@ const MAX_PARTS: usize = 64;
 /// The rebuild, drain and rebalance progress that the current command made in one pool.
 #[derive(Clone, Copy, Default)]
 struct Progress {
-    /// PGs that became fully redundant.
+    /// Number of PGs that the current command made fully redundant.
     rebuilt: u64,
-    /// PGs whose last replica left the draining devices.
+    /// Number of PGs whose last replica left the draining devices in the current command.
     drained: u64,
-    /// PGs that completed a rebalance move.
+    /// Number of PGs that completed a rebalance move in the current command.
     moved: u64,
 }
 
@@ -51,7 +51,7 @@ impl State {
         self.jobs.values()
     }
 
-    /// Returns the jobs of a pool, oldest first.
+    /// Returns the rebuild, drain and rebalance jobs of a pool, oldest first.
     pub fn jobs_of(&self, pool: PoolId) -> impl DoubleEndedIterator<Item = &Job> {
         self.jobs.range((pool, JobId(0))..=(pool, JobId(u64::MAX)))
     }
@@ -61,12 +61,12 @@ impl State {
         self.open_job(pool, JobKind::Rebuild)
     }
 
-    /// Returns the unfinished job of this kind in a pool, if any.
+    /// Returns a pool's unfinished rebuild, drain or rebalance job, as selected by `kind`, if any.
     pub fn open_job(&self, pool: PoolId, kind: JobKind) -> Option<&Job> {
         self.jobs_of(pool).rev().find(|job| job.kind == kind).filter(|job| !job.is_finished())
     }
 
-    /// Returns the distinct reasons why a job cannot progress.
+    /// Returns the distinct reasons why a rebuild, drain or rebalance job cannot progress.
     pub fn job_waits_for(&self, job: &Job, now: LogTime) -> Vec<String> {
         let waits = match job.kind {
             JobKind::Rebuild => return self.rebuild_waits_for(job.pool, now),
@@ -379,7 +379,7 @@ impl State {
         }
     }
 
-    /// Removes the jobs of a deleted pool.
+    /// Removes the rebuild, drain and rebalance jobs of a deleted pool.
     fn remove_jobs(&mut self, pool: PoolId) {
         let gone: Vec<_> = self.jobs_of(pool).map(|job| (job.pool, job.id)).collect();
         gone.into_iter().for_each(|key| drop(self.jobs.remove(key)));

@@ -12,16 +12,16 @@ use crate::state::model::Pg;
 /// The missing replicas of one pool.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct MissingReplicas {
-    /// Number of PGs that lack at least one replica.
+    /// Number of the pool's PGs that lack at least one replica.
     pub pgs: u32,
-    /// Missing replicas by assigned device.
+    /// The pool's missing (not in-sync) replicas, by the device that they are assigned to.
     pub by_device: BTreeMap<DeviceId, MissingOnDevice>,
 }
 
 /// Counts of missing replicas on one device.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct MissingOnDevice {
-    /// All missing replicas.
+    /// Number of missing (not in-sync) replicas assigned to the device.
     pub all: u32,
     /// Missing replicas whose PG has a primary that could resync them.
     pub served: u32,
@@ -44,19 +44,19 @@ impl Pg {
         self.replicas.iter().copied().filter(counts).filter(move |device| !has(*device))
     }
 
-    /// Returns whether no replica is missing.
+    /// Returns whether no replica of the pool is missing.
     pub fn is_fully_redundant(&self) -> bool {
         self.missing_replicas().next().is_none()
     }
 }
 
 impl MissingReplicas {
-    /// Returns the number of missing replicas.
+    /// Returns the number of the pool's missing (not in-sync) replicas.
     pub fn total(&self) -> u64 {
         self.by_device.values().map(|copies| u64::from(copies.all)).sum()
     }
 
-    /// Updates the counts for a PG that changed from `before` to `now`.
+    /// Updates the pools' counts of missing replicas for a PG that changed from `before` to `now`.
     pub(in crate::state) fn update(pools: &mut BTreeMap<PoolId, Self>, before: Option<&Pg>, now: Option<&Pg>) {
         for pg in now.into_iter().filter(|pg| !pg.is_fully_redundant()) {
             let pool = pools.entry(pg.id.pool).or_default();
@@ -78,7 +78,7 @@ impl MissingReplicas {
                     pool.by_device.remove(&device);
                 }
             }
-            // Remove empty entries, so that equal counts compare as equal maps.
+            // Remove a pool without missing replicas, so that equal counts compare as equal maps.
             if pool.pgs == 0 {
                 pools.remove(&pg.id.pool);
             }

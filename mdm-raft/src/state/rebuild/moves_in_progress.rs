@@ -79,17 +79,17 @@ impl Pg {
 /// Why a replica on a draining device cannot move now.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum DrainBlocker {
-    /// All replica moves are suspended.
+    /// The replica cannot leave its draining device because all replica moves are suspended.
     Suspended(MoveSuspension),
-    /// The PG has no primary.
+    /// The replica cannot leave its draining device because its PG has no primary.
     NoPrimary,
-    /// The PG lacks a replica, which is rebuilt first.
+    /// The replica cannot leave its draining device yet: its PG lacks a replica, which is rebuilt first.
     Degraded,
-    /// The device's SDS is in maintenance.
+    /// The replica cannot leave its draining device because the device's server is in maintenance.
     Maintenance,
-    /// No eligible device is outside the fault domains of the PG's other replicas (I5).
+    /// The drain is blocked: no eligible device is outside the fault domains of the PG's other replicas (I5).
     NoFaultDomain,
-    /// The device is out of service, so the replica is replaced by a rebuild instead.
+    /// The draining device is out of service, so its replica is replaced by a rebuild instead of moved.
     DeviceDown,
 }
 

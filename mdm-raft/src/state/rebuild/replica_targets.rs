@@ -17,13 +17,13 @@ use crate::{
 /// What will happen to a missing replica whose device is out of service or full.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum RebuildOutlook {
-    /// The MDM leader assigns the replica to another device at its next scan.
+    /// The MDM leader assigns the missing replica to another device at its next scan.
     Due,
     /// The replica is due for another device, but all replica moves are suspended.
     Suspended(MoveSuspension),
     /// The replica is assigned to another device in this many milliseconds, unless its own returns first.
     Delayed(u64),
-    /// The replica stays assigned because its SDS is in maintenance.
+    /// The missing replica is not rebuilt elsewhere, because its server is in maintenance.
     Maintenance,
     /// No device in service is outside the fault domains of the placement group's (PG's) other replicas (I5).
     NoFaultDomain,
@@ -82,11 +82,11 @@ impl fmt::Display for RebuildOutlook {
 /// The devices that can receive a pool's replicas.
 #[derive(Clone, Debug)]
 pub struct ReplicaTargets {
-    /// The pool's eligible devices in service.
+    /// The pool's devices in service that are eligible to receive replicas.
     pub candidates: Vec<Candidate>,
     /// Candidates that receive no replicas for now, because they recently ran out of space.
     pub out_of_space: BTreeSet<DeviceId>,
-    /// The fault domains that have a candidate with space.
+    /// The fault domains that have a device with space to receive the pool's replicas.
     domains: BTreeSet<FaultDomain>,
     all_domains: BTreeSet<FaultDomain>,
     suspension: Option<MoveSuspension>,
@@ -227,7 +227,7 @@ impl PlacementProblem {
 }
 
 impl ReplicaTargets {
-    /// Returns the candidates that can receive replicas now.
+    /// Returns the pool's devices that can receive replicas now: those that did not just run out of space.
     pub fn with_space(&self) -> Vec<Candidate> {
         let has_space = |candidate: &&Candidate| !self.out_of_space.contains(&candidate.device);
         self.candidates.iter().filter(has_space).copied().collect()

@@ -21,7 +21,7 @@ use crate::state::model::{KnownConfig, PgReports};
 /// Which replicas of a PG are in sync after a restore from backup, according to the devices' reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaChoice {
-    /// The newest known configuration.
+    /// The PG's newest configuration known after a restore, from the backup or from a device's report.
     pub newest: KnownConfig,
     /// Devices that reported and hold every acknowledged write, in the order of the newest configuration.
     pub valid: Vec<DeviceId>,
@@ -65,7 +65,7 @@ pub fn is_still_valid(reports: Option<&PgReports>, device: DeviceId) -> bool {
     own.has_in_sync(device) || reports.base.as_ref().is_some_and(|chosen| own.order() < chosen.order())
 }
 
-/// Returns all devices that a configuration refers to.
+/// Returns all devices that a PG configuration from before a restore refers to.
 pub fn devices_of(known: &KnownConfig) -> BTreeSet<DeviceId> {
     known.replicas.iter().copied().chain(known.in_sync.iter().map(|member| member.device)).collect()
 }

@@ -44,7 +44,7 @@ pub enum RestoreError {
     /// The backup has no bootstrap record.
     #[error("it is from a cluster that was never bootstrapped, so there is nothing to restore")]
     NotBootstrapped,
-    /// An id space is exhausted, which takes 255 restores.
+    /// The restore cannot skip enough ids: an id space is exhausted, which takes 255 restores.
     #[error("the cluster was restored too many times: each restore skips a range of object ids, and no range is left")]
     IdsExhausted,
 }
@@ -52,20 +52,20 @@ pub enum RestoreError {
 /// The initial state of a restored cluster.
 #[derive(Debug)]
 pub struct RestoredState {
-    /// The restored state.
+    /// The MDM state restored from the backup.
     pub state: State,
-    /// The initial revision.
+    /// The revision (Raft log index) at which the cluster restored from a backup starts.
     pub revision: Revision,
-    /// The initial log time.
+    /// The log time at which the cluster restored from a backup starts.
     pub log_time: LogTime,
-    /// The new cluster generation.
+    /// The cluster generation after the restore from backup, higher than the backup's.
     pub generation: ClusterGeneration,
 }
 
 impl State {
     /// How far a restore advances 64-bit counters. The caller advances the Raft term and index by the same amount.
     pub const RESTORE_SKIP: u64 = SKIP;
-    /// How far a restore advances 32-bit ids.
+    /// How far a restore from backup advances 32-bit ids, to skip those allocated after the backup.
     pub(in crate::state) const RESTORE_SKIP_SHORT: u32 = SKIP_SHORT;
 
     /// Builds the initial state of a new cluster generation from a backup's rows. `wall_seconds` makes the generations
@@ -291,7 +291,7 @@ impl State {
             self.remove_component_rows(component);
         }
         self.config.put(ConfigRow::MdmStores(MdmStores::new()));
-        // The new Raft group reuses MDM ids.
+        // The restored cluster's new Raft group reuses MDM ids, so forget which ones were removed.
         self.config.remove(ConfigKey::RemovedMdms);
     }
 }

@@ -24,14 +24,14 @@ use crate::state::{
     },
 };
 
-/// The rows of `config`.
+/// A row of the MDM state's `config` table, which holds cluster-wide records.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ConfigRow {
-    /// The cluster's identity.
+    /// The row that holds the cluster's identity.
     Cluster(Cluster),
-    /// The last ids allocated.
+    /// The row that holds the last id allocated for each kind of object.
     Counters(Counters),
-    /// The last command applied.
+    /// The row that holds the Raft log position of the last command applied.
     Position(Position),
     /// Ends of the hash chain over IO token records.
     TokenChain(TokenChain),
@@ -45,7 +45,7 @@ pub enum ConfigRow {
     RemovedMdms(BTreeSet<MdmId>),
 }
 
-/// Identifies a row of `config`. The stored key is the text form.
+/// Identifies a row of the MDM state's `config` table. The stored key is the text form.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[allow(missing_docs, reason = "as `ConfigRow`")]
 pub enum ConfigKey {
@@ -354,7 +354,7 @@ impl Row for Node {
 
 impl Row for HistoryRow {
     const TABLE: Table = Table::RegistrationHistory;
-    /// The component and its registration count.
+    /// A registration history row is keyed by the component and its registration count.
     type Key = (Component, u64);
 
     fn key(&self) -> (Component, u64) {

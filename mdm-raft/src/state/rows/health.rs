@@ -132,7 +132,7 @@ impl Row for NodeMetadata {
     }
 }
 
-/// The parts of `Row` that are the same for both tables of samples.
+/// The parts of `Row` that the tables of heartbeat samples and metric samples share.
 macro_rules! keyed_by_revision {
     ($table:ident) => {
         const TABLE: Table = Table::$table;

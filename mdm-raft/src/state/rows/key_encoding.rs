@@ -2,7 +2,7 @@
 
 use super::RowError;
 
-/// Builds a key from big-endian integers.
+/// Builds a row key of the MDM state database from big-endian integers.
 #[derive(Default)]
 pub(super) struct KeyWriter(Vec<u8>);
 
@@ -27,7 +27,7 @@ impl KeyWriter {
     }
 }
 
-/// Parses a key and checks that it has no trailing bytes.
+/// Parses a row key of the MDM state database and checks that it has no trailing bytes.
 pub(super) struct KeyReader<'a> {
     key: &'a [u8],
     rest: &'a [u8],
@@ -61,7 +61,7 @@ impl<'a> KeyReader<'a> {
     }
 }
 
-/// Parses a key that is one 32-bit id.
+/// Parses a stored row key that is one 32-bit id.
 pub(super) fn one_u32(key: &[u8]) -> Result<u32, RowError> {
     let mut reader = KeyReader::new(key);
     let id = reader.u32()?;
@@ -69,7 +69,7 @@ pub(super) fn one_u32(key: &[u8]) -> Result<u32, RowError> {
     Ok(id)
 }
 
-/// Parses a key that is one 64-bit id.
+/// Parses a stored row key that is one 64-bit id.
 pub(super) fn one_u64(key: &[u8]) -> Result<u64, RowError> {
     let mut reader = KeyReader::new(key);
     let id = reader.u64()?;
@@ -77,7 +77,7 @@ pub(super) fn one_u64(key: &[u8]) -> Result<u64, RowError> {
     Ok(id)
 }
 
-/// Parses a key that is two 32-bit ids.
+/// Parses a stored row key that is two 32-bit ids.
 pub(super) fn two_u32(key: &[u8]) -> Result<(u32, u32), RowError> {
     let mut reader = KeyReader::new(key);
     let ids = (reader.u32()?, reader.u32()?);

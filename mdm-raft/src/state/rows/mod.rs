@@ -28,18 +28,18 @@ pub(crate) use crate::pb::pflex::mdm::rows::v1 as proto;
 /// The format byte of every row that this version writes.
 const FORMAT: u8 = 1;
 
-/// A type that is the row of a table.
+/// A type that is stored as the row of a table of the MDM state.
 pub trait Row: Clone + PartialEq {
     /// The table that stores rows of this type.
     const TABLE: Table;
     /// The key type, which orders the table.
     type Key: Copy + Ord + std::fmt::Debug;
 
-    /// The key of this row.
+    /// Returns this row's key in its table of the MDM state.
     fn key(&self) -> Self::Key;
-    /// Encodes a key for storage.
+    /// Encodes a row's key for the MDM state database.
     fn encode_key(key: Self::Key) -> Vec<u8>;
-    /// Encodes the row's value for storage.
+    /// Encodes the row's value for the MDM state database.
     fn encode(&self) -> Vec<u8>;
     /// Decodes a stored row.
     ///
@@ -54,24 +54,24 @@ pub enum RowError {
     /// The row's key has the wrong length or an invalid value.
     #[error("key {key:02x?} is invalid for this table")]
     Key {
-        /// The key.
+        /// The stored row key that failed to decode.
         key: Vec<u8>,
     },
     /// The row's value is empty or from a newer version.
     #[error("unsupported row format {found:?}; this binary reads format {FORMAT}")]
     Format {
-        /// The value's format byte, if any.
+        /// The unsupported format byte of the stored row; `None` if the row's value is empty.
         found: Option<u8>,
     },
-    /// The value is not a valid protobuf message of this table.
+    /// The stored row's value is not a valid protobuf message of its table.
     #[error("the stored row does not decode as protobuf")]
     Protobuf(#[from] prost::DecodeError),
-    /// A field has an invalid value.
+    /// A field of the stored row has an invalid value.
     #[error("field {field} has an invalid value: {value}")]
     Field {
-        /// The field's name.
+        /// The name of the stored row's field that has an invalid value.
         field: &'static str,
-        /// The invalid value.
+        /// The invalid value found in the stored row's field.
         value: String,
     },
 }

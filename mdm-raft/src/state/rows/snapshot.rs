@@ -23,7 +23,7 @@ use crate::state::{
     },
 };
 
-/// The first byte of a key gives the kind of row.
+/// In the `snapshots` table, the first byte of a key gives the kind of row.
 const TREE: u8 = 1;
 const BARRIER: u8 = 2;
 const POLICY: u8 = 3;
@@ -32,15 +32,15 @@ const CATALOG: u8 = 5;
 
 /// The kinds of row in the `snapshots` table.
 pub enum SnapshotsRowKind {
-    /// A [`VolumeTree`].
+    /// A row that holds a [`VolumeTree`]: the layers of a volume with its snapshots and clones.
     Tree,
-    /// A [`Barrier`].
+    /// A row that holds an open snapshot [`Barrier`].
     Barrier,
-    /// A [`Policy`].
+    /// A row that holds a snapshot schedule ([`Policy`]).
     Policy,
-    /// A [`ReportedTree`].
+    /// A row that holds a volume tree that a device reported after a restore ([`ReportedTree`]).
     ReportedTree,
-    /// A [`CatalogPart`].
+    /// A row that holds a part of the cluster map that a server uploads after a restore ([`CatalogPart`]).
     Catalog,
 }
 

@@ -25,7 +25,7 @@ use crate::{
 };
 
 const DONE: (PoolId, JobId) = (POOL, JobId(1));
-/// The rebuild that waits for the third SDS.
+/// The fixture's rebuild job, which waits for the third server to return.
 const REBUILD: (PoolId, JobId) = (POOL, JobId(2));
 /// A snapshot of volume 1, in tree 1.
 const SNAPSHOT: VolumeId = VolumeId(3);
@@ -33,7 +33,7 @@ const SNAPSHOT: VolumeId = VolumeId(3);
 const OPEN: BarrierId = BarrierId(2);
 const PG: PgId = PgId { pool: POOL, index: PgIndex(0) };
 
-/// A state with something in every table that `check` looks at.
+/// A valid MDM state with something in every table that the invariant check looks at.
 fn good() -> State {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
@@ -142,7 +142,7 @@ fn check_finds_bad_pgs() {
     );
     assert_detected(|s| s.pgs.update(PG, |pg| pg.replicas.push(DeviceId(3))), "replicas");
     assert_detected(|s| s.totals.moving.entry(POOL).or_default().extend([(DeviceId(1), 1)]), "not an open rebalance");
-    // A replica move that ignores the in-sync set.
+    // The invariant check must detect a replica move that ignores the in-sync set.
     assert_detected(
         |s| {
             s.pgs.update(PG, |pg| {
@@ -216,7 +216,7 @@ fn check_finds_bad_rebuilds() {
         },
         "no such pool",
     );
-    // PGs become fully redundant without the job being updated.
+    // The invariant check must detect PGs that become fully redundant without their rebuild job's update.
     assert_detected(
         |s| {
             let all: Vec<PgId> = s.pgs.values().map(|pg| pg.id).collect();
@@ -379,7 +379,7 @@ fn check_step_finds_counters_that_do_not_grow() {
         (|s| s.sds.update(1.into(), |sds| sds.maintenance = Some(Moment::default())), "with the only replica"),
         (enter_maintenance_as_primary, "as the primary of pg"),
         (reassign_in_sync_replica, "reassigned an in-sync replica"),
-        // Incomplete PG splits.
+        // The invariant check must detect incomplete PG splits.
         (|s| s.pools.update(POOL, |pool| pool.first_pg_count = 4), "changed its initial PG count"),
         (|s| s.pools.update(POOL, |pool| pool.pg_count = 4), "from 8 PGs to 4"),
         (|s| s.pools.update(POOL, |pool| pool.pg_count = 16), "PGs in an old epoch"),
@@ -404,7 +404,7 @@ fn enter_maintenance_as_primary(state: &mut State) {
     state.sds.update(1.into(), |sds| sds.maintenance = Some(Moment::default()));
 }
 
-/// Splits the pool, then corrupts one child with `plant`.
+/// Splits the pool's PGs, then corrupts one child PG with `plant`.
 fn split_and_corrupt(state: &mut State, plant: impl FnOnce(&mut Pg)) {
     state.split_pool_once(POOL);
     state.pgs.update(PgId { index: PgIndex(8), ..PG }, plant);

@@ -17,20 +17,20 @@ use super::{State, model::ObjectEvent};
 /// One reason for an object's state, as `pflex why` shows it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cause {
-    /// The cause, as a sentence.
+    /// One reason for an object's state, as a sentence that `pflex why` prints.
     pub what: String,
-    /// The revision of the command responsible, if any.
+    /// The revision of the command responsible for this cause in `pflex why`, if any.
     pub revision: Option<Revision>,
 }
 
-/// The state of an object and what is behind it.
+/// The answer of `pflex why`: an object's state and its causes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Explanation {
-    /// The object, as `noun name`.
+    /// The object that `pflex why` explains, as `noun name`.
     pub object: String,
     /// The object's state, in one or two words. Programs compare this value, so its spelling is fixed.
     pub state: String,
-    /// The causes, most important first.
+    /// The causes of the object's state that `pflex why` lists, most important first.
     pub causes: Vec<Cause>,
 }
 

@@ -13,7 +13,7 @@ use crate::testing::{
     mdm_cluster::{Cluster, GIB, TIMEOUT},
 };
 
-/// Far longer than the test runs, so only the heartbeat can explain the jump in log time.
+/// A simulated cluster outage far longer than the test, so only a heartbeat can explain the clock's jump.
 const OUTAGE_MS: u64 = 600_000;
 
 async fn issue(cluster: &Cluster, sdc: u32, volume: u64) -> Result<IssueTokensReply, MdmError> {
@@ -59,13 +59,13 @@ async fn new_tokens_are_valid_on_servers_whose_log_time_is_ahead() {
     let tokens = issue(&cluster, sdc, volume).await.unwrap().tokens;
     assert!(tokens[0].expires_log_ms > ahead, "{} is expired at {ahead}", tokens[0].expires_log_ms);
 
-    // The new log time survives a leader change, because a log entry has replicated it.
+    // The advanced cluster clock survives a leader change, because a Raft log entry has replicated it.
     cluster.stop_leader().await;
     one.behavior.send_modify(|behavior| behavior.log_time_ms = 0);
     let tokens = issue(&cluster, sdc, volume).await.unwrap().tokens;
     assert!(tokens[0].expires_log_ms > ahead);
 
-    // An implausibly large log time is ignored.
+    // The MDM ignores an implausibly large log time (cluster clock value) in a server's heartbeat.
     one.behavior.send_modify(|behavior| behavior.log_time_ms = u64::MAX);
     stamp.changed().await.unwrap();
     stamp.changed().await.unwrap();

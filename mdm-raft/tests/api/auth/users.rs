@@ -203,7 +203,7 @@ async fn a_session_belongs_to_its_opener_and_a_retry_returns_the_same_key() {
     let ours = SessionsClient::new(connection.clone()).open_client(OpenClientRequest { name: "us".into() }).await;
     let request = Some(RequestId { client_id: ours.unwrap().into_inner().client_id, sequence: 1, low_water: 0 });
 
-    // A logged-in user cannot use another user's session.
+    // A logged-in user cannot send requests in another user's exactly-once session.
     let mut borrowed = tonic::Request::new(DeleteRequest { request, name: "d".into() });
     borrowed.metadata_mut().insert("authorization", token.header().parse().unwrap());
     let refused = AdminClient::new(connection.clone()).delete_domain(borrowed).await.unwrap_err();

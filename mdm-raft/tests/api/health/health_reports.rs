@@ -61,7 +61,7 @@ async fn report_at(cluster: &Cluster, process: u8, wall_ms: u64) -> Result<(), M
     sent.await.map(drop)
 }
 
-/// Registers client `c` as process 1.
+/// Registers the test's client (SDC) `c` with the MDM, under process id 1.
 async fn register(cluster: &Cluster) {
     let registered = cluster.client.read(TIMEOUT, |connection| async move {
         let host = HostInfo { host_name: "box7".into(), cores: 2, ..HostInfo::default() };
@@ -120,7 +120,7 @@ async fn a_silent_component_becomes_stale_and_returns_with_its_next_report() {
     cluster.stop().await;
 }
 
-/// Returns the cluster's health reasons that concern the client.
+/// Returns the reasons in the cluster's health status that concern the test's client (SDC).
 async fn reasons(cluster: &Cluster) -> Vec<String> {
     let query = cluster.client.read(TIMEOUT, |connection| async move {
         ClusterClient::new(connection).status(ClusterStatusRequest::default()).await

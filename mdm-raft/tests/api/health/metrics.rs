@@ -9,7 +9,7 @@ use crate::testing::{
     mdm_cluster::{Cluster, GIB},
 };
 
-/// Sums a metric over all members in this process, as a dashboard would.
+/// Sums a metric over all MDMs in the test process, as a dashboard would.
 fn value(name: &str, labels: &[&str]) -> Option<f64> {
     REGISTRY.snapshot().value(name, labels).map(Data::total)
 }
@@ -55,7 +55,7 @@ async fn only_the_leader_exports_cluster_metrics() {
     until("pflex.pool.provisioned", &["measured"], GIB as f64).await;
     // The new leader reports the old one as unreachable, so the cluster is degraded.
     until("pflex.cluster.health", &[], 1.0).await;
-    // The new leader has seen two leaderships, and the other member at least the first.
+    // Leader changes summed over MDMs: the new leader has seen two, and the other MDM at least the first.
     at_least("pflex.mdm.raft.leader.changes", &[], 3.0);
     cluster.stop().await;
     assert_eq!(value("pflex.pool.provisioned", &["measured"]), None, "a stopped MDM exports nothing");

@@ -38,7 +38,7 @@ fn member(cluster: &Cluster, at: usize) -> (Endpoint, FaultInjector) {
     (members[at].api(), members[at].fault_injector.clone())
 }
 
-/// Asserts that the server keeps receiving log time stamps for `time`.
+/// Asserts that the server keeps receiving the cluster clock in the leader's heartbeat replies for `time`.
 async fn expect_stamps_for(sds: &FakeSds, time: Duration) {
     let (deadline, mut stamp) = (Instant::now() + time, sds.stamp.clone());
     while Instant::now() < deadline {

@@ -26,10 +26,10 @@ use crate::testing::{
 };
 
 const LONG: Duration = Duration::from_secs(60);
-/// Just below the cluster's limit of 1,024 domains.
+/// The most protection domains that a test creates: just below the cluster's limit of 1,024.
 const MAX_TEST_DOMAINS: usize = 1_000;
 
-/// Opens a watch, retrying like a real client while the member is behind `from_revision`.
+/// Opens a cluster map watch, retrying like a real client while the MDM is behind `from_revision`.
 pub(crate) async fn open_with_retry(api: &Endpoint, from_revision: u64) -> Streaming<WatchReply> {
     loop {
         match open(api, from_revision).await {
@@ -79,7 +79,7 @@ async fn follow(api: Endpoint, goal: Arc<AtomicU64>, history: Arc<Mutex<History>
 }
 
 async fn transfer(cluster: &Cluster) {
-    // The transfer fails if no member can take over right now; the next round retries.
+    // The leadership transfer fails if no other MDM can take over right now; the next round retries.
     drop(
         cluster
             .client
@@ -185,7 +185,7 @@ async fn pending_updates_are_batched_into_one_message() {
     assert_eq!(check(&[history.clone()], &created), Ok(()));
     assert_eq!(history.updates().filter(|update| !update.domains.is_empty()).count(), created.len());
 
-    // A watcher that keeps reading also gets closely spaced updates in one message.
+    // A cluster map watcher that keeps reading also gets closely spaced updates in one message.
     let begun = history.messages;
     let more: Vec<String> = (0..200).map(|n| format!("e{n}")).collect();
     let writing = async {
@@ -223,7 +223,7 @@ async fn a_stalled_watcher_is_disconnected_and_resumes_without_a_gap() {
         slowest = slowest.max(began.elapsed());
     }
     println!("slowest of {CHANGES} writes beside a stalled watcher: {} ms", slowest.as_millis());
-    // Wait past the stall timeout, after which the MDM closes the stream.
+    // Wait past the timeout after which the MDM closes the stream of a map watcher that does not read.
     tokio::time::sleep(Duration::from_secs(7)).await;
     let end = loop {
         match stalled.message().await {
@@ -257,7 +257,7 @@ async fn an_evicted_revision_is_reported_with_the_oldest_available() {
     let api = cluster.members.lock().unwrap()[0].api();
     cluster.stop_leader().await;
     cluster.restart(0);
-    // A restarted member has no updates from before its restart.
+    // A restarted MDM has no cluster map updates from before its restart to resume a watch from.
     let evicted = loop {
         match open(&api, 1).await {
             Ok(_) => panic!("it cannot have what came after revision 1"),

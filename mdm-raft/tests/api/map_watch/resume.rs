@@ -38,7 +38,7 @@ async fn watchers_get_a_full_map_then_each_change_and_can_resume() {
     };
     assert!(update.revision > full.revision);
 
-    // A resumed watch gets the missed updates and no full map.
+    // A resumed cluster map watch gets the missed updates and no full map.
     let mut resumed = watch(full.revision).await.unwrap();
     let again = loop {
         let reply = resumed.message().await.unwrap().unwrap();

@@ -128,7 +128,7 @@ async fn replicas_of_a_dead_server_are_rebuilt_on_other_servers() {
     let [done] = rebuilds(&cluster).await.try_into().unwrap();
     assert_eq!((done.id, done.state.as_str(), done.groups_done), (row.id, "done", row.groups_left));
 
-    // The server returns and no longer has any replicas.
+    // The failed server returns after the rebuild and no longer has any replicas.
     let back = FakeSds::start(&cluster, 4, 2).await;
     // A watcher may first receive a map from before the server's registration.
     let here = |map: &ClusterMap| map.devices.values().any(|device| device.alive && device.incarnation.get() == 2);

@@ -176,7 +176,7 @@ async fn server_reports_override_the_backup_after_a_restore() {
     let seen = first.wait_for_map(|map| !map.recovering).await;
     assert!(seen.pgs.values().all(|pg| pg.primary == Some(DeviceId(1))));
 
-    // New objects never reuse an id that was issued before the restore.
+    // New objects never reuse an id that was issued before the metadata was restored from the backup.
     let created = client.write(TIMEOUT, |connection, request| {
         let message = pflex_proto::pb::CreateVolumeRequest {
             request: Some(request),
@@ -188,7 +188,7 @@ async fn server_reports_override_the_backup_after_a_restore() {
     });
     assert!(created.await.unwrap().id > volume.id + (1 << 40) - 1);
 
-    // A client that has seen a newer cluster generation rejects the MDMs of this one.
+    // A client that has seen a later cluster generation (a later metadata restore) rejects these MDMs.
     let ahead = MdmClient::new("ahead", vec![joining.api()], &TlsContext::plaintext());
     ahead.set_generation(ClusterGeneration(after.cluster_generation + 1));
     let timeouts = CallTimeouts::within(std::time::Duration::from_millis(500));

@@ -53,7 +53,7 @@ fn copy_running(from: &Path, to: &Path) {
     }
 }
 
-/// Stops all members and runs `change` on each one's directory.
+/// Stops all MDMs and runs `change` on each one's data directory.
 async fn while_stopped(cluster: &Cluster, change: impl Fn(&Path)) {
     let mut members = std::mem::take(&mut *cluster.members.lock().unwrap());
     for member in &mut members {
@@ -81,7 +81,7 @@ async fn query_status(client: &MdmClient) -> Result<ClusterStatus, MdmError> {
     client.read(timeouts, call).await
 }
 
-/// Waits until the server has persisted that it saw `revision`.
+/// Waits until the server has persisted that it saw metadata revision `revision`.
 async fn wait_for_persisted_revision(dir: &Path, revision: u64) {
     let followed = || {
         let line = fs::read_to_string(dir.join("followed")).unwrap_or_default();
@@ -314,7 +314,7 @@ async fn wait_for_revision(member: &MdmClient, revision: u64) {
     }
 }
 
-/// Returns the contacted member's own, possibly stale, status.
+/// Returns the cluster status as the contacted MDM itself knows it, possibly stale.
 async fn stale_status(client: &MdmClient) -> Result<ClusterStatus, tonic::Status> {
     let (_, connection) = client.any_member();
     let answer = ClusterClient::new(connection).status(ClusterStatusRequest { stale: true }).await?;

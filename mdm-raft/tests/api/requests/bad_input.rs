@@ -26,7 +26,7 @@ use crate::testing::{
     mdm_cluster::{Cluster, GIB, TIMEOUT},
 };
 
-/// A codec that sends bytes unchanged.
+/// A gRPC codec that sends bytes unchanged, for testing malformed requests.
 #[derive(Default)]
 struct RawCodec;
 
@@ -64,7 +64,7 @@ impl Decoder for RawCodec {
     }
 }
 
-/// Calls a method with arbitrary bytes as the request.
+/// Calls a gRPC method of the MDM with arbitrary bytes as the request.
 pub(crate) async fn raw_call(api: &Endpoint, path: &'static str, message: &'static [u8]) -> Result<Bytes, Status> {
     let mut grpc = Grpc::new(api.channel(&TlsContext::plaintext()));
     grpc.ready().await.unwrap();
@@ -126,19 +126,19 @@ async fn every_refusal_is_precise_and_changes_nothing() {
     let resize = |name: &str, size_bytes| ResizeVolumeRequest { name: name.into(), size_bytes, ..Default::default() };
     let rename = |from: &str, to: &str| RenameRequest { name: from.into(), new_name: to.into(), ..Default::default() };
     let mut cases: Vec<(&str, Result<(), MdmError>, Reason)> = vec![
-        // Duplicate names.
+        // Requests that reuse the name of an existing object are refused.
         ("domain d again", cluster.create_domain("d").await, Reason::AlreadyExists),
         ("pool p again", write!(cluster, create_pool(pool("p", 8))), Reason::AlreadyExists),
         ("sds s1 again", write!(cluster, create_sds(sds("s1"))), Reason::AlreadyExists),
         ("volume v again", cluster.create_volume("v", GIB).await.map(drop), Reason::AlreadyExists),
         ("volume v as w", write!(cluster, rename_volume(rename("v", "w"))), Reason::AlreadyExists),
-        // Deletes of things in use.
+        // Requests that delete an object that is in use are refused.
         ("delete a full domain", write!(cluster, delete_domain(name("d"))), Reason::InUse),
         ("delete a full pool", write!(cluster, delete_pool(name("p"))), Reason::InUse),
         ("delete a used sds", write!(cluster, delete_sds(name("s1"))), Reason::InUse),
         ("delete a used sdc", write!(cluster, delete_sdc(name("c"))), Reason::InUse),
         ("delete a mapped volume", write!(cluster, delete_volume(name("v"))), Reason::InUse),
-        // Unknown names.
+        // Requests that name an object that does not exist are refused.
         ("delete nobody", write!(cluster, delete_volume(name("nobody"))), Reason::NotFound),
         ("resize nobody", write!(cluster, resize_volume(resize("nobody", GIB))), Reason::NotFound),
         ("rename nobody", write!(cluster, rename_volume(rename("nobody", "x"))), Reason::NotFound),
@@ -150,7 +150,7 @@ async fn every_refusal_is_precise_and_changes_nothing() {
         ("beyond any", cluster.create_volume("huge", !4095).await.map(drop), Reason::Invalid),
         ("half a block", cluster.create_volume("odd", GIB + 1).await.map(drop), Reason::Invalid),
         ("shrink", write!(cluster, resize_volume(resize("w", GIB / 2))), Reason::Precondition),
-        // Invalid names.
+        // Requests with an invalid object name are refused.
         ("64 bytes", cluster.create_domain(&long).await, Reason::Invalid),
         ("no name", cluster.create_domain("").await, Reason::Invalid),
         ("a newline", cluster.create_domain("a\nb").await, Reason::Invalid),

@@ -33,7 +33,7 @@ const CLIENTS: usize = 3;
 const ROUNDS: usize = 6;
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Set `PFLEX_SEED` to repeat a run.
+/// Returns the test's random seed; set `PFLEX_SEED` to repeat a test run.
 fn seed() -> u64 {
     let given = pflex_proto::test_seed::seed_from_env();
     let seed = given.unwrap_or_else(|| rand::rng().random());
@@ -46,7 +46,7 @@ struct Client {
     session: u64,
     members: Vec<AdminClient<Channel>>,
     rng: StdRng,
-    /// The number of acknowledged renames.
+    /// The number of volume renames that the MDMs have acknowledged to this test client.
     done: u64,
     late: u64,
     unanswered: u64,
@@ -62,7 +62,7 @@ impl Client {
         }
     }
 
-    /// Sends the request to a random member, sometimes without waiting for the reply.
+    /// Sends a volume rename to a random MDM, sometimes without waiting for the reply.
     async fn send(&mut self, message: RenameRequest) -> Result<Volume, Status> {
         let mut member = self.members.choose(&mut self.rng).unwrap().clone();
         let timeouts = Duration::from_millis(self.rng.random_range(1..400));
@@ -72,7 +72,7 @@ impl Client {
         }
     }
 
-    /// Retries the rename until its outcome is definite.
+    /// Retries a volume rename until its outcome is definite.
     async fn rename(&mut self, message: RenameRequest) -> Result<Volume, Reason> {
         let deadline = Instant::now() + LONG_TIMEOUT;
         loop {
@@ -97,7 +97,7 @@ impl Client {
             assert_eq!(volume.name, message.new_name);
             self.done += 1;
             if self.rng.random_bool(0.3) {
-                // Simulate a delayed duplicate: it must get the same reply and have no effect.
+                // Simulate a delayed duplicate of the volume rename: it must get the same reply and have no effect.
                 let again = self.rename(message.clone()).await;
                 assert_eq!(again.map(|volume| volume.id), Ok(volume.id), "the first outcome");
                 self.late += 1;
@@ -150,11 +150,11 @@ async fn renames(cluster: &Cluster) -> Vec<String> {
 /// The recorded results of a run. The check uses only these, so the test can also prove that it detects bugs.
 #[derive(Clone)]
 struct RunResult {
-    /// The number of acknowledged renames per client.
+    /// The number of volume renames that the MDMs acknowledged to each test client.
     answered: Vec<u64>,
-    /// The final volume names, in client order.
+    /// The name of each test client's volume after all its renames.
     names: Vec<String>,
-    /// The new name of every rename in the audit log.
+    /// The new name of every volume rename in the audit log.
     renamed: Vec<String>,
 }
 
@@ -206,7 +206,7 @@ async fn fault(cluster: &Cluster, rng: &mut impl Rng) -> &'static str {
             let transfer = cluster.client.read(TIMEOUT, |connection| async move {
                 ClusterClient::new(connection).transfer_leader(TransferLeaderRequest { to: 0 }).await
             });
-            // The transfer may fail because its target is still starting.
+            // The leadership transfer may fail because its target MDM is still starting.
             drop(transfer.await);
             "transfer"
         }

@@ -62,7 +62,7 @@ async fn a_flood_gets_retry_delays_and_does_not_disturb_raft() {
             })
         })
         .collect();
-    // A client that honours the retry delay gets through.
+    // A client that honors the overloaded MDM's retry delay gets its requests through.
     for n in 0..10 {
         cluster.create_domain(&format!("d{n}")).await.unwrap();
     }
@@ -96,7 +96,7 @@ async fn connections_without_a_handshake_are_limited_and_time_out() {
             silent.push(tokio::net::TcpStream::connect(raft).await.unwrap());
         }
     }
-    // Existing connections are still served.
+    // The MDM still serves existing connections while many silent ones are open.
     cluster.create_domain("meanwhile").await.unwrap();
     let began = Instant::now();
     for mut connection in silent {
@@ -134,7 +134,7 @@ async fn thousands_of_idle_connections_and_garbage_on_every_port_disturb_nobody(
     println!("PFLEX_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let mut idle = Vec::new();
-    // The preface, and an empty SETTINGS frame.
+    // The HTTP/2 connection preface, and an empty SETTINGS frame.
     let greeting = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".as_slice(), &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat();
     for [api, raft] in cluster.ports() {
         for _ in 0..700 {
@@ -146,13 +146,13 @@ async fn thousands_of_idle_connections_and_garbage_on_every_port_disturb_nobody(
             for n in 0..20 {
                 let mut garbage = match n % 4 {
                     0 => b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".to_vec(),
-                    // A TLS hello's first bytes.
+                    // Garbage for a plain-text port: the first bytes of a TLS client hello.
                     1 => vec![0x16, 0x03, 0x01, 0x02, 0x00, 0x01, 0x00, 0x01, 0xfc, 0x03, 0x03],
                     2 => greeting.clone(),
                     _ => Vec::new(),
                 };
                 garbage.extend((0..rng.random_range(1..4_096)).map(|_| rng.random::<u8>()));
-                // The server may close the connection before all of it is written.
+                // The MDM may close the connection before all of the garbage is written.
                 drop(TcpStream::connect(port).unwrap().write_all(&garbage));
             }
         }
@@ -198,7 +198,7 @@ async fn oversized_malformed_and_late_requests_never_reach_the_log() {
     let message = CreateDomainRequest { request: Some(request), name: "late".into(), if_not_exists: false };
     let mut late = tonic::Request::new(message.clone());
     late.set_timeout(Duration::from_nanos(1));
-    // The client's own timeout also ends the call; either way nothing may be proposed.
+    // The client's own timeout may end the late request instead; either way no Raft command may be proposed.
     drop(admin.create_domain(late).await.unwrap_err());
     let domains = admin.list_domains(ListRequest::default()).await.unwrap().into_inner().domains;
     assert_eq!(domains.len(), 1, "{domains:?}");

@@ -30,9 +30,9 @@ pub(crate) struct FakeSds {
     pub(crate) id: u32,
     pub(crate) process: Vec<u8>,
     pub(crate) map: Watcher,
-    /// The latest log time received from the leader, and the leader's term.
+    /// The latest log time (cluster clock) that the fake server received from the leader, and the Raft term.
     pub(crate) stamp: watch::Receiver<(u64, u64)>,
-    /// Controls what the server reports in its heartbeats.
+    /// Controls what the fake server reports in its heartbeats.
     pub(crate) behavior: watch::Sender<Behavior>,
     shutdown: Shutdown,
     control: Option<TcpListener>,
@@ -41,16 +41,16 @@ pub(crate) struct FakeSds {
 
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Behavior {
-    /// Stays connected but sends no heartbeats.
+    /// The fake server stays connected to the leader but sends no heartbeats.
     pub(crate) silent: bool,
     /// The fake server does not apply new cluster map revisions.
     pub(crate) stuck: bool,
     pub(crate) device_failed: bool,
     /// The fake server does not fetch new IO token signing keys.
     pub(crate) no_keys: bool,
-    /// The log time that the server reports.
+    /// The log time (cluster clock value) that the fake server reports in its heartbeats.
     pub(crate) log_time_ms: u64,
-    /// Resync bytes remaining, and bytes sent.
+    /// The resync bytes remaining and sent that the fake server reports in its heartbeats.
     pub(crate) resync: (u64, u64),
 }
 
@@ -70,7 +70,7 @@ impl FakeSds {
         Self::start_process(&cluster.client, n, incarnation, None).await
     }
 
-    /// Like `start`, for a restored cluster: the server first reports its PG configurations.
+    /// Starts a fake SDS in a cluster with restored metadata: it first reports its PG configurations.
     pub(crate) async fn start_after_restore(
         client: &MdmClient,
         n: u8,
@@ -147,7 +147,7 @@ impl FakeSds {
         Self { id: registered.id, process, map, stamp, behavior, shutdown, control: Some(control), heartbeats }
     }
 
-    /// Simulates a crash: the connections close and the control port refuses new ones.
+    /// Simulates a crash of the fake server: its connections close and its control port refuses new ones.
     pub(crate) fn kill(mut self) {
         self.shutdown.cancel();
         self.control.take();
@@ -169,7 +169,7 @@ impl FakeSds {
         self.propose(cluster, proposals).await;
     }
 
-    /// Proposes configurations; each must be accepted.
+    /// Proposes PG configurations to the MDM as their primary; each must be accepted.
     pub(crate) async fn propose(&self, cluster: &Cluster, proposals: Vec<PgProposal>) {
         let (sds_id, process_id) = (self.id, self.process.clone());
         let message = ReconfigureRequest { request: None, sds_id, process_id, proposals };
@@ -182,7 +182,7 @@ impl FakeSds {
         }
     }
 
-    /// Waits until the server's map satisfies `wanted`.
+    /// Waits until the fake server's cluster map satisfies `wanted`.
     pub(crate) async fn wait_for_map(&self, wanted: impl Fn(&ClusterMap) -> bool) -> Arc<ClusterMap> {
         let mut map = self.map.clone();
         let seen = map.wait_for(|map| map.as_deref().is_some_and(&wanted));

@@ -44,7 +44,7 @@ impl Member {
         self.running = Some((shutdown, task));
     }
 
-    /// Stops the member cleanly, transferring leadership first.
+    /// Stops the test MDM cleanly, transferring leadership first.
     pub(crate) async fn stop(&mut self) {
         let (shutdown, task) = self.running.take().expect("runs");
         shutdown.cancel();
@@ -59,7 +59,7 @@ impl Member {
     }
 }
 
-/// The MDMs, and a client that has all their addresses.
+/// The in-process MDMs of a test, and a client that has all their addresses.
 pub(crate) struct Cluster {
     pub(crate) id: ClusterId,
     pub(crate) members: Mutex<Vec<Member>>,
@@ -67,12 +67,12 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `n` members and waits until the cluster is bootstrapped.
+    /// Starts `n` MDMs and waits until the cluster is bootstrapped.
     pub(crate) async fn start(n: u64) -> Self {
         Self::start_with_limits(n, Limits::default()).await
     }
 
-    /// Like [`start`](Self::start), with the given concurrency limits.
+    /// Starts a test cluster of `n` MDMs with the given limits on concurrent API requests.
     pub(crate) async fn start_with_limits(n: u64, limits: Limits) -> Self {
         let id = ClusterId(Uuid::new_v4());
         let ports: Vec<u16> = (0..2 * n).map(|_| ports::claim()).collect();
@@ -183,7 +183,7 @@ impl Cluster {
         self.start_joining(self.joining_member(id, self.client.members()))
     }
 
-    /// Like [`join`](Self::join), but the MDM cannot reach any existing member.
+    /// Starts an MDM that waits to be added to the cluster but cannot reach any existing member.
     pub(crate) fn join_without_peers(&self, id: u64) -> Endpoint {
         self.start_joining(self.joining_member(id, vec![Endpoint::new("127.0.0.1", 1)]))
     }

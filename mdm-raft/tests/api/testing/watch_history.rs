@@ -8,23 +8,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use pflex_proto::pb::{MapUpdate, WatchReply, watch_reply::Event};
 use rand::{Rng, RngExt as _};
 
-/// One event that a watcher received.
+/// One event that a cluster map watcher received.
 #[derive(Clone, Debug)]
 pub(crate) enum WatchEvent {
-    /// A full map of this revision, with these domains.
+    /// A full cluster map that a watcher received: its revision and its protection domains.
     Full(u64, BTreeSet<String>),
     Update(Box<MapUpdate>),
-    /// A progress message: the watcher has everything up to this revision.
+    /// A progress message: the watcher has all cluster map updates up to this revision.
     Progress(u64),
 }
 
-/// Everything that one watcher received, over all its streams.
+/// Everything that one cluster map watcher received, over all its streams.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct History {
     pub(crate) events: Vec<WatchEvent>,
     /// The newest cluster map revision that the watcher received.
     pub(crate) newest: u64,
-    /// The number of messages that carried updates.
+    /// The number of messages with cluster map updates that the watcher received.
     pub(crate) messages: usize,
 }
 
@@ -57,7 +57,7 @@ impl History {
             .filter_map(|recorded| if let WatchEvent::Update(update) = recorded { Some(&**update) } else { None })
     }
 
-    /// Splits a watcher's recorded events into runs, one per full map.
+    /// Splits a watcher's recorded events into sequences that each start with a full cluster map.
     fn runs(&self) -> Result<Vec<Run<'_>>, String> {
         let mut runs: Vec<Run<'_>> = Vec::new();
         for recorded in &self.events {
@@ -87,7 +87,7 @@ impl History {
     }
 }
 
-/// A full map and the updates that follow it.
+/// A full cluster map that a watcher received, and the updates that followed it.
 struct Run<'a> {
     first: u64,
     newest: u64,
@@ -146,7 +146,7 @@ fn mutation_points(good: &[History], acknowledged: &[String], victim: usize) -> 
     let Some(last_map) = recorded.iter().rposition(|recorded| matches!(recorded, WatchEvent::Full(..))) else {
         return Vec::new();
     };
-    // It is no error if an unacknowledged change reached no watcher.
+    // It is no error if a metadata change that was never acknowledged reached no cluster map watcher.
     let must_be_received = |update: &MapUpdate| {
         update.domains.iter().any(|domain| acknowledged.contains(&domain.name)) && others_received(update.revision)
     };

@@ -113,7 +113,7 @@ const OPTIONS: &[(Kind, &str, &[&str])] = &[
     (SnapshotPolicy, "secureSnapshots", &["false"]),
 ];
 
-/// Rejects creation options that pflex cannot honour.
+/// Rejects options in a PowerFlex API create request that pflex cannot honour.
 pub(super) fn check_new(kind: Kind, params: &Params) -> Result<()> {
     OPTIONS.iter().filter(|row| row.0 == kind).try_for_each(|(_, key, values)| params.one_of(key, values).map(drop))
 }

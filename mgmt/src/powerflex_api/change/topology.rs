@@ -79,7 +79,7 @@ impl RequestContext {
         self.roll_back_on_error(id, labelled).await
     }
 
-    /// Assigns a device that its server has already registered to a pool.
+    /// Handles PowerFlex's request to add a device: assigns one that its server has already registered to a pool.
     pub(super) async fn add_device(&self, params: &Params) -> Result<Id> {
         let (sds, pool) = (params.id("sdsId", Kind::Sds)?, params.id("storagePoolId", Kind::StoragePool)?);
         let (path, name) = (params.require::<String>("deviceCurrentPathname")?, params.get::<String>("name")?);
@@ -208,7 +208,7 @@ fn domain(params: &Params) -> Result<String> {
     params.id("protectionDomainId", Kind::ProtectionDomain).map(Id::reference)
 }
 
-/// Returns the addresses of `sdsIpList`, comma-separated.
+/// Returns the server addresses in a PowerFlex request's `sdsIpList`, comma-separated.
 fn sds_ips(entries: Vec<Params>) -> Result<String> {
     let ip = |entry: Params| {
         let entry: Params = entry.get("SdsIp")?.unwrap_or(entry);

@@ -63,7 +63,7 @@ impl RequestContext {
     }
 
     pub(super) async fn object(&self, id: Id) -> Result<Value> {
-        // Volumes are fetched by id; the other kinds are few enough to list.
+        // Volumes are fetched from the MDM by id; objects of other kinds are few enough to list and search.
         let found = if id.kind == Kind::Volume {
             self.volume_objects(Some(id)).await?.pop().map(|volume| object_relationships::with_links(id.kind, volume))
         } else {
@@ -100,7 +100,7 @@ impl RequestContext {
         }
     }
 
-    /// Returns the objects named in the request's `ids` field, all of which must exist.
+    /// Returns the objects named in the PowerFlex API request's `ids` field, all of which must exist.
     async fn selected(&self, kind: Kind, params: &Params) -> Result<Vec<Value>> {
         let ids = params.require::<Vec<String>>("ids")?;
         let ids: HashSet<String> = ids.iter().map(|id| Ok(kind.parse(id)?.to_string())).collect::<Result<_>>()?;
@@ -135,7 +135,7 @@ impl RequestContext {
     }
 }
 
-/// Returns a string field of an object that the gateway built.
+/// Returns a string field of a JSON object built for a PowerFlex API response; empty if it is not a string.
 pub(super) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }

@@ -12,11 +12,11 @@ use crate::powerflex_api::object_id::Kind::{
 #[derive(Clone, Copy)]
 pub(super) enum Membership {
     All,
-    /// The objects whose JSON field of this name holds the id of the relationship's owner.
+    /// A PowerFlex relationship that lists the objects whose JSON field of this name holds the parent's id.
     Field(&'static str),
-    /// The volumes mapped to the client (SDC) that owns the relationship.
+    /// A PowerFlex relationship that lists the volumes mapped to a client (SDC).
     Mapping,
-    /// The servers with a device in the pool that owns the relationship.
+    /// A PowerFlex relationship that lists the servers with a device in a pool.
     Device,
 }
 

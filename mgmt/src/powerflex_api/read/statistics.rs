@@ -35,7 +35,7 @@ struct StatisticsSource {
     pools: Vec<PoolRow>,
     servers: Vec<pb::SdsRow>,
     volumes: Vec<pb::Volume>,
-    /// For each object, the indexes in `volumes` of the volumes that belong to it.
+    /// For each PowerFlex object, such as a pool, the indexes in `volumes` of the volumes that belong to it.
     members: BTreeMap<Id, Vec<usize>>,
     traffic: Traffic,
 }

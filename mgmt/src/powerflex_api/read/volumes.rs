@@ -21,7 +21,7 @@ use crate::{
 struct VolumeContext {
     properties: Properties,
     policy_labels: Properties,
-    /// Snapshot policy ids, by volume number.
+    /// The PowerFlex id of each volume's snapshot policy, by the MDM's volume id.
     policies: HashMap<u64, Id>,
     clients: HashMap<u32, pb::Sdc>,
     /// Volumes known to exist. Ansible fails on a snapshot that names an ancestor which was removed.

@@ -34,7 +34,7 @@ pub(crate) enum Verb {
     Accounts(AccountVerb),
 }
 
-/// Actions on snapshots and clones.
+/// The web console's actions on snapshots and clones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SnapshotVerb {
     Take,
@@ -43,7 +43,7 @@ pub(crate) enum SnapshotVerb {
     Delete,
 }
 
-/// Actions on snapshot schedules.
+/// The web console's actions on snapshot schedules.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ScheduleVerb {
     Create,
@@ -53,7 +53,7 @@ pub(crate) enum ScheduleVerb {
     Delete,
 }
 
-/// Actions on notification channels.
+/// The web console's actions on the channels that deliver alerts: webhook and e-mail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NotificationVerb {
     SetWebhook,
@@ -62,7 +62,7 @@ pub(crate) enum NotificationVerb {
     TestEmail,
 }
 
-/// Actions on users and API keys.
+/// The web console's actions on users and API keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AccountVerb {
     CreateUser,
@@ -78,11 +78,11 @@ pub(crate) enum AccountVerb {
 /// Where in the console an action's form is shown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FormLocation {
-    /// The form is shown above this list of objects.
+    /// The action's form is shown on the console page with this list of objects, above the list.
     List(List),
     /// The form is shown on an object's detail page; the action's first field is that object's name.
     Object(List),
-    /// The form is shown beside each open alert.
+    /// The action's form is shown in the console beside each open alert.
     Alert,
 }
 
@@ -91,23 +91,23 @@ pub(crate) enum FormLocation {
 pub(crate) enum FieldKind {
     /// A hidden form field with the name of the object whose page shows the form.
     Object,
-    /// The object's name, retyped to confirm a destructive action.
+    /// A form field in which the user retypes the object's name to confirm a destructive action.
     ConfirmName,
     Text,
-    /// An optional text field.
+    /// A text field in a console form that may be left empty.
     Optional,
-    /// A required password, which is masked and not autofilled by the browser.
+    /// A required password field in a console form, which is masked and not autofilled by the browser.
     Password,
-    /// An optional password.
+    /// A password field in a console form that may be left empty.
     Secret,
-    /// A size with a unit, like `10GiB`.
+    /// A console form field for a size with a unit, like `10GiB`.
     Size,
     Number,
     Pool,
     Client,
     /// A choice among the snapshots of the volume whose page shows the form. The form is omitted if there are none.
     Snapshot,
-    /// A drop-down list; each choice is a submitted value and its label.
+    /// A drop-down list in a console form; each choice is a submitted value and its label.
     Choice(&'static [(&'static str, &'static str)]),
 }
 
@@ -117,7 +117,7 @@ pub(crate) struct Field {
     pub(crate) name: &'static str,
     pub(crate) label: &'static str,
     pub(crate) kind: FieldKind,
-    /// If set, an absent or empty value leaves the setting unchanged.
+    /// If set, omitting this field of a console action, or leaving it empty, keeps the current setting.
     pub(crate) is_optional: bool,
 }
 
@@ -136,7 +136,7 @@ pub(crate) struct Action {
     /// The action's URL path, under `/do/` for forms and under `/api/v1/` for API clients.
     pub(crate) path: &'static str,
     pub(crate) title: &'static str,
-    /// Describes the action's effect to the user.
+    /// Describes the console action's effect to the user.
     pub(crate) description: &'static str,
     pub(crate) role: UserRole,
     pub(crate) location: FormLocation,

@@ -57,7 +57,7 @@ fn form(
     }
 }
 
-/// Maximum entries in a drop-down list; beyond it a text field is shown.
+/// Maximum entries in a console form's drop-down list; beyond it a text field is shown.
 const MAX_CHOICES: usize = 200;
 
 fn select_or_input<'a>(field: &Field, names: impl Iterator<Item = &'a str>) -> Markup {

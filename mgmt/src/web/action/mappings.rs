@@ -1,4 +1,4 @@
-//! Actions that create and change mappings. Omitted properties keep their values.
+//! Console actions that map volumes to clients and change those mappings. Omitted properties keep their values.
 
 use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{

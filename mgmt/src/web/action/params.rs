@@ -13,22 +13,22 @@ const MAX_VALUE_BYTES: usize = 2_048;
 /// Why a console action was refused or failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ActionError {
-    /// A parameter is invalid.
+    /// A parameter of the console action is missing or invalid.
     #[error("{0}")]
     InvalidValue(String),
-    /// The user's role does not allow the action.
+    /// The user's role does not allow the console action.
     #[error("your role does not allow this; an administrator can change your role")]
     InsufficientRole,
     /// The CSRF check failed: the page is stale, or another site sent the request.
     #[error("the form is outdated or came from another site (CSRF check); reload the page and try again")]
     Csrf,
-    /// The MDM call failed.
+    /// The MDM call that executes the console action failed.
     #[error("{}", crate::cluster::explain(.0))]
     Cluster(#[from] MdmError),
     /// The action cannot be performed yet, for example because it needs confirmation or an upgrade.
     #[error("{0}")]
     Precondition(String),
-    /// The action failed in the console itself.
+    /// The user's action failed in the web console itself, not in the cluster.
     #[error("{0}")]
     Failed(String),
 }
@@ -42,7 +42,7 @@ impl From<TestError> for ActionError {
     }
 }
 
-/// An action's parameters, by field name.
+/// A console action's parameters, from an HTML form or JSON body, by field name.
 #[derive(Debug, Default)]
 pub(crate) struct ActionParams(BTreeMap<String, String>);
 
@@ -53,7 +53,7 @@ impl From<Vec<(String, String)>> for ActionParams {
 }
 
 impl ActionParams {
-    /// Parses a JSON object of strings, numbers and booleans.
+    /// Parses a console action's parameters from a JSON object of strings, numbers and booleans.
     pub(crate) fn from_json(value: Value) -> Result<Self, ActionError> {
         let Value::Object(object) = value else {
             return Err(ActionError::InvalidValue("the body must be a JSON object".to_owned()));
@@ -69,12 +69,11 @@ impl ActionParams {
         object.into_iter().map(pair).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Returns the value as typed; empty if it was not given.
+    /// Returns a console action's parameter as typed, untrimmed; empty if it was not given.
     pub(crate) fn raw(&self, name: &str) -> &str {
         self.0.get(name).map_or("", String::as_str)
     }
 
-    /// Returns each parameter's name and value.
     pub(crate) fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
@@ -85,7 +84,7 @@ impl ActionParams {
         self.0.remove(name).unwrap_or_default()
     }
 
-    /// Parses an optional parameter with `read`; `None` if it is absent or empty.
+    /// Parses a console action's optional parameter with `read`; `None` if it is absent or empty.
     pub(crate) fn optional<T>(
         &self,
         name: &str,
@@ -94,7 +93,7 @@ impl ActionParams {
         (!self.raw(name).trim().is_empty()).then(|| read(self, name)).transpose()
     }
 
-    /// Returns a required value.
+    /// Returns a console action's required parameter, trimmed; an error if it is absent or empty.
     pub(crate) fn text(&self, name: &str) -> Result<String, ActionError> {
         match self.raw(name).trim() {
             "" => Err(ActionError::InvalidValue(format!("`{name}` is missing"))),
@@ -109,7 +108,7 @@ impl ActionParams {
         self.parsed(name, str::parse)
     }
 
-    /// Parses a parameter as a bandwidth, in bytes per second.
+    /// Parses a console action's parameter as a bandwidth, in bytes per second.
     pub(crate) fn rate(&self, name: &str) -> Result<u64, ActionError> {
         self.parsed(name, parse_rate)
     }

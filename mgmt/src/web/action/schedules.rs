@@ -1,4 +1,4 @@
-//! Actions on snapshot schedules.
+//! The web console's actions on snapshot schedules.
 
 use pflex_common::input::{duration_warning, parse_duration};
 use pflex_proto::pb::{

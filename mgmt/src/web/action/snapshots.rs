@@ -1,4 +1,4 @@
-//! Actions on snapshots and clones, offered on a volume's page.
+//! The web console's actions on snapshots and clones, offered on a volume's page.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Actions on users and API keys.
+//! The web console's actions on users and API keys.
 
 use pflex_proto::pb::{
     ChangeUserRequest, CreateKeyRequest, CreateUserRequest, DeleteKeyRequest, DeleteUserRequest, UserRole,
@@ -55,7 +55,7 @@ pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) 
     }
 }
 
-/// Returns the required password without trimming whitespace.
+/// Returns the console action's required password parameter, without trimming whitespace.
 fn password(params: &ActionParams) -> Result<String, ActionError> {
     params.text("password")?;
     Ok(params.raw("password").to_owned())

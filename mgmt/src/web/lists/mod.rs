@@ -169,7 +169,7 @@ impl List {
         }
     }
 
-    /// Returns the minimum role for viewing the list, which the cluster enforces.
+    /// Returns the minimum user role for viewing this console list; the cluster enforces it.
     pub(crate) const fn role(self) -> UserRole {
         match self {
             Self::Users | Self::Keys => UserRole::Admin,

@@ -24,7 +24,7 @@ fn bytes_if_known(bytes: Option<u64>) -> Cell {
     bytes.map_or_else(|| Cell::Text(String::new()), Cell::Bytes)
 }
 
-/// Returns a link to a named object's page.
+/// Returns a table cell that links to a named object's console page.
 fn link(list: List, name: &str) -> Cell {
     Cell::Link(name.to_owned(), format!("{}/{}", list.path(), crate::web::percent_encode(name)))
 }
@@ -223,7 +223,7 @@ pub(crate) fn member_row(member: &ClusterMember) -> Vec<Cell> {
     ]
 }
 
-/// Returns the role's name as users write it.
+/// Returns a user role's name as users write it.
 pub(crate) const fn role_name(role: UserRole) -> &'static str {
     match Role::from_message(role) {
         Some(role) => role.label(),

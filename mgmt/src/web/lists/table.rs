@@ -18,25 +18,25 @@ const MAX_NAMES: usize = 5;
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Cell {
     Text(String),
-    /// An object's name and the URL of its console page.
+    /// A table cell with an object's name and the URL of its console page.
     Link(String, String),
-    /// An object's state, and the severity that colors it.
+    /// A table cell with an object's state, and the severity that colors it.
     State(String, Tone),
-    /// A list of names. HTML shows the first few, JSON and CSV all.
+    /// A table cell with a list of names. HTML shows the first few, JSON and CSV all.
     Names(Vec<String>),
     Number(u64),
     Bytes(u64),
-    /// An IOPS or bandwidth limit and its display text; 0 is unlimited.
+    /// A table cell with an IOPS or bandwidth limit and its display text; 0 is unlimited.
     Limit(u64, String),
-    /// Used and total bytes.
+    /// A table cell with capacity usage: used and total bytes.
     Usage(u64, u64),
-    /// A timestamp in milliseconds since 1970; 0 is shown as "never".
+    /// A table cell with a timestamp in milliseconds since 1970; 0 is shown as "never".
     Time(u64),
-    /// A duration in milliseconds; `None` if it is unknown or unlimited.
+    /// A table cell with a duration in milliseconds; `None` if it is unknown or unlimited.
     Duration(Option<u64>),
 }
 
-/// The severity that colours a state. Always shown with text, for colour-blind users.
+/// The severity that colours an object's state in the console. Always shown with text, for colour-blind users.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Tone {
     Good,
@@ -108,7 +108,7 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Filters and sorts the rows by `query`, without paging.
+    /// Filters and sorts the console table's rows by the URL's `query`, without paging.
     pub(crate) fn filter_and_sort(mut self, query: &Query) -> Self {
         let wanted = query.q.to_lowercase();
         if !wanted.is_empty() {
@@ -233,7 +233,7 @@ impl Cell {
         html! { td class=(class) { (self.content()) } }
     }
 
-    /// Renders the cell's content as HTML.
+    /// Renders a console table cell's content as HTML.
     pub(crate) fn content(&self) -> Markup {
         html! {
             @match self {
@@ -264,7 +264,7 @@ pub(crate) fn time(ms: u64) -> Markup {
     html! { time datetime=(text) { (text.get(..19).unwrap_or(&text).replace('T', " ")) " UTC" } }
 }
 
-/// Renders a utilisation bar.
+/// Renders an HTML utilisation bar that shows `part` as a share of `whole`.
 pub(crate) fn bar(part: u64, whole: u64) -> Markup {
     let percent = formatting::percent(part, whole);
     html! { meter min="0" max="100" low="80" high="90" optimum="0" value=(percent) aria-label="used" { (percent) " %" } }

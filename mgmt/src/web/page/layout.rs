@@ -16,15 +16,15 @@ use crate::{
     },
 };
 
-/// A page's content, without the common frame.
+/// A console page's own content, without the header and menu that all pages share.
 pub(crate) struct Page<'a> {
     pub(crate) title: &'a str,
-    /// The path of the highlighted menu entry.
+    /// The URL path of the console menu entry that is highlighted on this page.
     pub(crate) menu_path: &'a str,
     pub(crate) body: Markup,
 }
 
-/// Renders a whole page for a logged-in user.
+/// Renders a whole console page, with its header and menu, for a logged-in user.
 pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
     let view = app.monitor.view();
     let notice = viewer.session.as_ref().filter(|_| !viewer.is_live).and_then(|session| session.take_notice());
@@ -85,7 +85,7 @@ fn health_line(view: &ClusterView) -> Markup {
     }
 }
 
-/// Renders an error page, which needs no login.
+/// Renders a console error page, which needs no login.
 pub(crate) fn error_page(status: StatusCode, title: &str, why: &str) -> Response {
     let body = html! {
         main.alone { h1 { (title) } p { (why) } p { a href="/" { "Back to the overview" } } }

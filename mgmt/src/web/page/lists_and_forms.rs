@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-/// The form field by which a person accepts the risk of an action.
+/// The form field by which a user confirms a console action after a warning about its risk.
 const CONFIRMED: &str = "confirmed";
 
 /// Serves the console page that lists objects of one kind.
@@ -161,7 +161,7 @@ fn confirmation(action: &Action, viewer: &Viewer, given: &ActionParams, risk: &s
     }
 }
 
-/// Returns the HTTP status for an action's error.
+/// Returns the HTTP status for a failed console action.
 pub(crate) fn action_error_status(refusal: &ActionError) -> StatusCode {
     match refusal {
         ActionError::InvalidValue(_) => StatusCode::BAD_REQUEST,

@@ -17,7 +17,7 @@ use crate::{
 /// Maximum mappings shown on a volume's or client's page; the volume list has them all.
 const MAX_ROWS: usize = 500;
 
-/// Renders the mappings of a volume or client; `None` for other kinds of object.
+/// Renders the mappings section of a volume's or client's console page; `None` for other kinds of object.
 pub(crate) async fn section(
     list: List,
     name: &str,

@@ -11,21 +11,21 @@ const HEIGHT: f64 = 120.0;
 /// Number of sampling intervals without a sample after which a chart's line is broken rather than interpolated.
 const MAX_GAP_SPANS: u64 = 3;
 
-/// One line of a chart.
+/// One data series of a metric chart in the web console.
 pub(crate) struct Line {
     pub(crate) name: &'static str,
     /// The chart line's metric samples, oldest first.
     pub(crate) points: Vec<Point>,
 }
 
-/// A chart's data and axes.
+/// The data and axes of a metric chart in the web console.
 pub(crate) struct Chart {
     pub(crate) title: &'static str,
     pub(crate) lines: Vec<Line>,
     pub(crate) unit: fn(f64) -> String,
     /// The chart's time axis, in seconds since 1970.
     pub(crate) range_s: std::ops::Range<u64>,
-    /// Interval between samples.
+    /// Interval between the metric samples that the chart plots.
     pub(crate) span_s: u64,
 }
 

@@ -45,7 +45,7 @@ pub(crate) fn diagram(reading: &ClusterPoll, fill: &DeviceUsage) -> Markup {
     }
 }
 
-/// Returns the servers to draw, by domain and fault set, and the number omitted.
+/// Returns the topology diagram's servers, by protection domain and fault set, and the number omitted.
 fn servers_to_draw(poll: &ClusterPoll) -> (BTreeMap<u32, BTreeMap<u32, Servers<'_>>>, usize) {
     let boxes = |row: &SdsRow| 1 + row.devices.len();
     let is_large = poll.servers.iter().map(boxes).sum::<usize>() > MAX_DRAWN;

@@ -45,9 +45,9 @@ const VERSION: u32 = 1;
 const HEADER: usize = 20;
 const MAP: &str = "kept-map";
 const TOKENS: &str = "kept-tokens";
-/// The lifetime of an IO token (S21); older cached tokens are not used.
+/// The lifetime of an IO token; an SDC that starts without the MDMs does not use older cached tokens.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(60);
-/// Minimum interval between writes of the cache files.
+/// Minimum interval between writes of the SDC's cached cluster map and IO tokens.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Why the cached cluster map and IO tokens cannot be used to start without the MDMs.
@@ -96,7 +96,7 @@ pub(super) struct Owner {
 }
 
 impl Owner {
-    /// Describes this process after registration.
+    /// Identifies this registered SDC process as the writer of the cached cluster map and IO tokens.
     pub(super) fn new(state: &State, cluster: ClusterId, sdc: SdcId, process: ProcessId) -> Self {
         let (lock, boot_id) = (state.lock_id(), boot_id());
         let (generation, registration) = (state.generation(), state.registrations());
@@ -261,7 +261,7 @@ impl CacheWriter {
         }
     }
 
-    /// Writes the cache files whose content differs from what was written last.
+    /// Writes the cached cluster map and IO tokens to disk, each only if it changed since the last write.
     fn write(&self, map: Option<&ClusterMap>, last_map: &mut Vec<u8>, last_tokens: &mut Vec<u8>) {
         let Some(map) = map else { return };
         let owner = self.owner.lock().unwrap_or_else(PoisonError::into_inner).clone();

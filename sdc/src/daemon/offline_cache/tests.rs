@@ -73,7 +73,7 @@ fn a_copied_directory_is_refused_and_the_original_resumes() {
     assert!(start(dir.path(), at(101)).is_ok());
 }
 
-/// Replaces text in the JSON of both cache files, with valid checksums.
+/// Replaces text in the JSON of the cached cluster map and IO tokens, keeping their checksums valid.
 fn forge(dir: &Path, was: &str, is: &str) {
     for name in [MAP, TOKENS] {
         let path = dir.join(name);
@@ -180,7 +180,7 @@ fn a_resumed_process_that_registers_uses_the_new_boot_numbers() {
     let state = State::open(dir.path()).unwrap();
     assert!(OfflineCache::load(&state, at(101)).is_ok());
     assert_eq!(state.boot(), 49);
-    // Killed before the cache was rewritten, so the files still name the first registration.
+    // The SDC was killed before rewriting its cached map and tokens, so they still name its first registration.
     let (dir, _) = killed_process();
     State::open(dir.path()).unwrap().raise_boot(3).unwrap();
     assert!(matches!(start(dir.path(), at(101)), Err(CacheError::BootNumbersExhausted)));

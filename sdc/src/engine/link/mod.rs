@@ -24,16 +24,16 @@ use super::{
 /// this only bounds a burst.
 const CHANNEL_CAPACITY: usize = 1024;
 
-/// The identities sent in `Hello`, the first frame of every connection.
+/// The identities that a client sends in `Hello`, the first frame of every connection to a device.
 #[derive(Clone, Copy, Debug)]
 pub struct Greeting {
     /// The id of the cluster that this client belongs to.
     pub cluster: ClusterId,
-    /// The id of this client.
+    /// The id of this client, as it introduces itself to a device.
     pub sdc: SdcId,
     /// The id of this run of the client process.
     pub process: ProcessId,
-    /// The device the connection is for.
+    /// The storage device that the client expects to reach over this connection.
     pub device: DeviceId,
 }
 
@@ -69,33 +69,33 @@ pub struct Write {
     pub kind: WriteKind,
     /// Whether the write must be durable on all in-sync replicas before it is acknowledged.
     pub fua: bool,
-    /// The checksums of `data`.
+    /// The checksums of the write's payload, which the server verifies.
     pub checksums: Checksums,
-    /// The payload; empty for zeros.
+    /// The write's payload; empty when it writes zeros.
     pub data: Bytes,
 }
 
-/// A request to a device.
+/// An IO request from this client to the device that is a placement group's primary.
 #[derive(Debug)]
 pub struct Request {
-    /// The volume and its IO token.
+    /// The volume that the IO request accesses, and its IO token.
     pub auth: Arc<VolumeAuth>,
-    /// The PG, chunk and byte range. A fence uses only the PG.
+    /// The request's PG, chunk and byte range. A request that fences an abandoned write uses only the PG.
     pub part: Part,
-    /// The PG's epoch as the caller knows it.
+    /// The PG's configuration epoch as known to the client that sends the request.
     pub epoch: Epoch,
-    /// The operation to perform.
+    /// The operation, such as a read or write, that the request asks the device to perform.
     pub operation: Operation,
     /// The single-use IO token for this attempt, if the volume needs one for each operation (S21).
     pub operation_token: Option<Vec<u8>>,
 }
 
-/// The result of a successful request.
+/// A device's reply to a successful IO request of this client.
 #[derive(Debug, PartialEq, Eq)]
 pub enum DeviceReply {
     /// The data read and its checksums, or `None` for a hole.
     Read(Option<(Checksums, Bytes)>),
-    /// Which blocks hold data.
+    /// The reply to a block status query: which blocks of the range hold data.
     Allocation(AllocationReply),
     /// The chunks that are all zeros; empty if the server's protocol version lacks the query.
     Zeros(ZerosReply),
@@ -108,19 +108,19 @@ pub enum DeviceReply {
     Done,
 }
 
-/// Why a request failed, or why its outcome is unknown.
+/// Why one attempt to send an IO request to a device failed, or why its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AttemptError {
-    /// Nothing was sent: there is no connection.
+    /// The IO request was not sent, because there is no connection to the device.
     #[error("the primary is unreachable: {0}")]
     Unreachable(String),
-    /// The connection broke after sending.
+    /// The connection to the device broke after the IO request was sent.
     #[error("the connection to the primary was lost")]
     ConnectionLost,
     /// The request timed out, or a newer IO session superseded the one that it was sent in.
     #[error("the primary did not answer in time")]
     Retired,
-    /// The placement group's primary has changed.
+    /// The placement group's primary moved to another device while the IO request was outstanding.
     #[error("the placement group's primary moved to another device")]
     PrimaryMoved,
     /// The volume has no IO token with which to open a session at the device.
@@ -148,11 +148,11 @@ impl AttemptError {
     }
 }
 
-/// A request and the channel for its outcome.
+/// An IO request for a device, and the channel on which its outcome is returned.
 #[derive(Debug)]
 struct Submission {
     request: Request,
-    /// The trace context of this attempt.
+    /// The distributed tracing context of this attempt of the IO request.
     trace: Option<Context>,
     outcome: oneshot::Sender<Result<DeviceReply, AttemptError>>,
 }

@@ -39,7 +39,7 @@ const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A request without a reply for this long is reported as stalled. Shorter than the request timeout.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 
-/// A request that was sent and awaits its reply.
+/// An IO request that was sent to a device and awaits its reply.
 #[derive(Debug)]
 struct SentRequest {
     submission: Submission,
@@ -47,7 +47,7 @@ struct SentRequest {
     at: Instant,
 }
 
-/// An `OpenSession` request in flight, which opens or renews a session.
+/// An `OpenSession` request in flight, which opens or renews a volume's IO session at a device.
 #[derive(Debug)]
 struct PendingOpen {
     request_id: u64,
@@ -90,10 +90,10 @@ impl Session {
     }
 }
 
-/// Why the connection must be closed.
+/// Why the client must close its connection to a device.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectionFault {
-    /// A frame is corrupt.
+    /// A frame received from the device is corrupt.
     #[error("corrupt frame: {0}")]
     Frame(#[from] FrameError),
     /// A frame that an SDS never sends to a client.
@@ -108,11 +108,11 @@ pub(super) enum ConnectionFault {
 #[derive(Debug)]
 pub(super) struct LinkState {
     device: DeviceId,
-    /// Whether the negotiated protocol version supports trace contexts.
+    /// Whether the data protocol version negotiated with the device supports trace contexts.
     supports_traces: bool,
-    /// Whether the negotiated protocol version supports `ZerosRequest`.
+    /// Whether the data protocol version negotiated with the device supports queries for all-zero chunks.
     supports_zeros: bool,
-    /// Whether the negotiated protocol version supports `ChangesRequest`.
+    /// Whether the data protocol version negotiated with the device supports changed-block queries.
     supports_changes: bool,
     generations: Arc<Generations>,
     request_timeout: Duration,
@@ -125,7 +125,7 @@ pub(super) struct LinkState {
 }
 
 impl LinkState {
-    /// Creates the state for a connection that negotiated protocol `version`.
+    /// Creates the state of a new connection to a device that negotiated data protocol `version`.
     pub(super) fn new(
         device: DeviceId,
         version: u16,
@@ -219,7 +219,7 @@ impl LinkState {
         }
     }
 
-    /// Sends a request in the open session of its volume.
+    /// Sends an IO request to the device in the open IO session of the request's volume.
     fn send(&mut self, submission: Submission, now: Instant) {
         // The caller was cancelled. Its write must not be sent: the request that fences the abandoned write may be
         // queued right behind.

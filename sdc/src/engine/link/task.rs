@@ -32,13 +32,13 @@ use crate::{
     socket_read_and_writev::poll_fill,
 };
 
-/// Interval between checks for request timeouts.
+/// Interval between checks for timed-out requests on a client's connection to a device.
 const TICK: Duration = Duration::from_millis(250);
 /// Minimum delay between connection attempts. The callers of failed requests retry on their own.
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
-/// Maximum number of requests taken from the channel before the socket is polled again.
+/// Maximum number of IO requests taken from a device's queue before its socket is polled again.
 const BATCH: usize = 256;
-/// Maximum body size of the reply to `Hello`.
+/// Maximum body size of a device's reply to the client's `Hello` handshake frame.
 const MAX_GREETING_BODY: u32 = 64 << 10;
 /// Payload size of the `Hello` that probes for MTU problems. Larger than a jumbo frame, so that full-size packets are
 /// sent.
@@ -114,7 +114,6 @@ async fn probe_with(padding: u32, timeout: Duration, greeting: Greeting, routes:
     }
 }
 
-/// Why a connection attempt failed.
 #[derive(Debug, thiserror::Error)]
 enum ConnectError {
     #[error("{0}")]
@@ -158,7 +157,7 @@ async fn connect(greeting: Greeting, routes: &Routes, padding: u32) -> Result<(D
     }
 }
 
-/// Returns the header and the body of the next frame, and skips its payload.
+/// Reads the next frame of the handshake with a device: returns its header and body, and skips its payload.
 async fn read_greeting_frame(
     stream: &mut DataStream,
     max_payload: u32,
@@ -205,9 +204,9 @@ async fn park_while<T>(
     }
 }
 
-/// How a connection ended.
+/// How the client's connection to a device ended.
 enum CloseReason {
-    /// All handles to the link were dropped.
+    /// The connection to the device is no longer needed: all handles for sending requests on it were dropped.
     Unused,
     Socket(io::Error),
     Fault(ConnectionFault),

@@ -37,7 +37,7 @@ struct State {
     pumping: bool,
 }
 
-/// Removes a request from the queue on drop, in case its future is cancelled.
+/// Removes a throttled IO request from the QoS queue on drop, in case its future is cancelled.
 struct QueueGuard<'a> {
     throttle: &'a Throttle,
     position: QueuePosition,
@@ -50,7 +50,7 @@ impl Drop for QueueGuard<'_> {
 }
 
 impl Throttle {
-    /// Creates a throttle without limits. Its timers run on the current tokio runtime.
+    /// Creates a volume's QoS throttle without limits. Its timers run on the current tokio runtime.
     pub fn new() -> Arc<Self> {
         Arc::new(Self {
             state: Mutex::new(State { queue: Queue::default(), next_lane: 1, pumping: false }),
@@ -63,7 +63,7 @@ impl Throttle {
         })
     }
 
-    /// Changes the limits, also for requests that are already queued.
+    /// Changes the volume's IOPS and bandwidth limits, also for requests that are already queued.
     pub fn set(&self, limits: Limits) {
         let mut state = self.state();
         if state.queue.limits() != limits {
@@ -74,12 +74,12 @@ impl Throttle {
         }
     }
 
-    /// Returns the current limits.
+    /// Returns the mapped volume's current IOPS and bandwidth limits.
     pub fn limits(&self) -> Limits {
         self.state().queue.limits()
     }
 
-    /// Whether any limit is set.
+    /// Whether the mapped volume has an IOPS or bandwidth limit.
     pub fn is_limited(&self) -> bool {
         self.limited.load(Ordering::Acquire)
     }
@@ -91,7 +91,7 @@ impl Throttle {
         Lane(state.next_lane)
     }
 
-    /// Releases the lane of a closed connection.
+    /// Releases the fair-queueing state (lane) that a closed connection had in the volume's QoS throttle.
     pub fn close_lane(&self, lane: Lane) {
         self.state().queue.close_lane(lane);
     }
@@ -117,13 +117,13 @@ impl Throttle {
         };
         let began = Instant::now();
         self.delayed.fetch_add(1, Ordering::Relaxed);
-        // The sender is dropped unsent only with the `QueueGuard`, so this cannot fail.
+        // The throttle drops the wake-up sender unused only with the `QueueGuard`, so this wait cannot fail.
         let _ = passed.await;
         drop(queue_guard);
         self.delayed_us.fetch_add(began.elapsed().as_micros() as u64, Ordering::Relaxed);
     }
 
-    /// Returns the total number of requests that were delayed.
+    /// Returns the total number of IO requests that the IOPS or bandwidth limit has delayed.
     pub fn delayed(&self) -> u64 {
         self.delayed.load(Ordering::Relaxed)
     }
@@ -133,12 +133,12 @@ impl Throttle {
         Duration::from_micros(self.delayed_us.load(Ordering::Relaxed))
     }
 
-    /// Returns the number of queued requests.
+    /// Returns the number of IO requests that are waiting for the IOPS or bandwidth limit.
     pub fn waiting(&self) -> usize {
         self.state().queue.len()
     }
 
-    /// Releases queued requests as they become due, until the queue is empty.
+    /// Releases throttled IO requests as the QoS limits allow, until the queue is empty.
     async fn pump(self: Arc<Self>) {
         loop {
             let next = {

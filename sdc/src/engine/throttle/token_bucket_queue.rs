@@ -20,13 +20,13 @@ pub const BURST: Duration = Duration::from_millis(100);
 /// The amounts that a request is charged against the IOPS and bandwidth limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cost {
-    /// Charged against the IOPS limit.
+    /// The number of operations that the request is charged against the volume's IOPS limit.
     pub operations: u64,
-    /// Charged against the bandwidth limit.
+    /// The bytes that the request is charged against the volume's bandwidth limit.
     pub bytes: u64,
 }
 
-/// A fair-queueing flow: one of the connections that share a mapping's limits.
+/// A fair-queueing flow: one of the connections that share a mapped volume's IOPS and bandwidth limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Lane(pub u64);
 
@@ -44,7 +44,7 @@ struct QueuedRequest<T> {
 /// The token bucket of one rate limit, IOPS or bandwidth.
 #[derive(Clone, Copy, Debug, Default)]
 struct Bucket {
-    /// Units per second; 0 is unlimited.
+    /// The QoS limit in operations or bytes per second; 0 is unlimited.
     rate: u64,
     /// The instant from which the rate limit admits the next request.
     free_at: Duration,
@@ -66,7 +66,7 @@ impl Bucket {
         self.free_at = from.saturating_add(self.time_for(amount));
     }
 
-    /// Changes the rate. Outstanding debt is kept, and paid off at the new rate.
+    /// Changes the token bucket's rate. Outstanding debt is kept, and paid off at the new rate.
     fn set(&mut self, rate: u64, now: Duration) {
         if rate == self.rate {
             return;
@@ -79,7 +79,7 @@ impl Bucket {
     }
 }
 
-/// The token buckets and delayed requests of one mapping.
+/// The IOPS and bandwidth token buckets of one mapped volume, and the requests that they delay.
 #[derive(Debug)]
 pub struct Queue<T> {
     operations: Bucket,
@@ -107,13 +107,13 @@ impl<T> Default for Queue<T> {
 }
 
 impl<T> Queue<T> {
-    /// Changes the limits.
+    /// Changes the IOPS and bandwidth limits of the token buckets.
     pub fn set(&mut self, limits: Limits, now: Duration) {
         self.operations.set(limits.iops, now);
         self.bytes.set(limits.bandwidth, now);
     }
 
-    /// Returns the current limits.
+    /// Returns the current IOPS and bandwidth limits of the token buckets.
     pub const fn limits(&self) -> Limits {
         Limits { iops: self.operations.rate, bandwidth: self.bytes.rate }
     }
@@ -129,7 +129,7 @@ impl<T> Queue<T> {
         passes
     }
 
-    /// Queues a request. [`Self::pop_due`] returns `waiter` when the request is admitted.
+    /// Queues a throttled IO request. [`Self::pop_due`] returns `waiter` when the QoS limits admit it.
     pub fn enqueue(&mut self, lane: Lane, cost: Cost, waiter: T) -> QueuePosition {
         self.next += 1;
         let position = QueuePosition(self.tag(lane, cost), self.next);
@@ -137,7 +137,7 @@ impl<T> Queue<T> {
         position
     }
 
-    /// Admits and returns the next queued request, if the limits allow it at `now`.
+    /// Admits and returns the next throttled IO request, if the QoS limits allow it at `now`.
     pub fn pop_due(&mut self, now: Duration) -> Option<T> {
         if self.free_at() > now {
             return None;
@@ -148,12 +148,12 @@ impl<T> Queue<T> {
         Some(waiter)
     }
 
-    /// Returns when the next queued request can be admitted, or `None` if the queue is empty.
+    /// Returns when the QoS limits admit the next throttled request, or `None` if none is queued.
     pub fn next_at(&self) -> Option<Duration> {
         (!self.waiting.is_empty()).then(|| self.free_at())
     }
 
-    /// Removes a request if it is still queued.
+    /// Removes a cancelled IO request from the QoS queue if it is still there.
     pub fn cancel(&mut self, position: QueuePosition) {
         self.waiting.remove(&position);
     }
@@ -163,12 +163,12 @@ impl<T> Queue<T> {
         self.lanes.remove(&lane);
     }
 
-    /// Returns the number of queued requests.
+    /// Returns the number of IO requests that are queued behind the QoS limits.
     pub fn len(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Whether no request is queued.
+    /// Whether no IO request is queued behind the QoS limits.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
@@ -294,7 +294,7 @@ mod tests {
         ) {
             let mut queue = limited(iops, bandwidth);
             let mut now = Duration::from_secs(10);
-            // The time and cost of each admitted request.
+            // The time and cost of each request that the QoS limits admitted.
             let mut passed: Vec<(Duration, Cost)> = Vec::new();
             let mut costs = Vec::new();
             for (lane, bytes, pause_ms) in script {
@@ -316,7 +316,7 @@ mod tests {
             for (from, (began, _)) in passed.iter().enumerate() {
                 let (mut operations, mut bytes) = (0, 0);
                 for (at, cost) in &passed[from..] {
-                    // The sums exclude the last request, which may be of any size.
+                    // The totals checked against the QoS limits exclude the last request, which may be of any size.
                     let time = (*at - *began + BURST).as_secs_f64() + 1e-6;
                     prop_assert!(iops == 0 || operations as f64 <= time * iops as f64 + 1.0);
                     prop_assert!(bandwidth == 0 || bytes as f64 <= time * bandwidth as f64 + 1.0);

@@ -281,7 +281,7 @@ mod tests {
 
     use super::*;
 
-    /// A token source whose first `failures` requests fail.
+    /// A fake source of IO tokens whose first `failures` requests fail.
     struct Source {
         failures: AtomicU32,
         requests: Arc<AtomicU32>,

@@ -23,17 +23,17 @@ const QUEUE_CAPACITY: usize = 4096;
 /// The operation that a single-use IO token is requested for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// The volume to access.
+    /// The volume that the single-use IO token is requested for.
     pub volume: VolumeId,
-    /// The device that will execute the operation.
+    /// The device that will execute the operation that the single-use IO token authorises.
     pub device: DeviceId,
-    /// The operation id of a write; 0 for reads and queries.
+    /// The operation id of the write that the single-use IO token is for; 0 for reads and queries.
     pub operation: OperationId,
-    /// `ReadWrite` for a write, otherwise `Read`.
+    /// The access that the single-use IO token must grant: `ReadWrite` for a write, otherwise `Read`.
     pub rights: Rights,
-    /// Start of the byte range in the volume.
+    /// Start of the volume's byte range that the single-use IO token must cover.
     pub from: ByteOffset,
-    /// End of the byte range, exclusive.
+    /// Exclusive end of the volume's byte range that the single-use IO token must cover.
     pub to: ByteOffset,
 }
 
@@ -77,7 +77,7 @@ impl PerIoTokenQueue {
         let mut waiting = self.receiver.lock().await;
         let mut batch = Vec::new();
         while waiting.recv_many(&mut batch, BATCH).await > 0 {
-            // Skip callers that were cancelled while queued.
+            // Request no IO token for operations that were cancelled while queued.
             batch.retain(|request| !request.reply.is_closed());
             let plans: Vec<_> = batch.iter().map(|request| request.plan).collect();
             if plans.is_empty() {

@@ -60,7 +60,7 @@ impl Schedule {
         self.entries.entry(volume).or_insert(Entry { due: now, backoff: Duration::ZERO, issued: None, wanted: true });
     }
 
-    /// Removes an unmapped volume.
+    /// Stops scheduling IO token renewals for an unmapped volume.
     pub(super) fn remove(&mut self, volume: VolumeId) {
         self.entries.remove(&volume);
     }

@@ -32,7 +32,7 @@ pub(super) struct Backoff {
     /// The time and IO token version of the first refusal that may stem from a server's stale cluster map
     /// (`RetryDecision::Grace`).
     grace_start: Option<(Instant, u64)>,
-    /// The time of the first refusal for lack of space.
+    /// When this write was first refused because the pool is full.
     full_since: Option<Instant>,
     immediate_retries: u32,
     pause: Duration,
@@ -50,7 +50,7 @@ impl Backoff {
         }
     }
 
-    /// Whether an attempt has failed.
+    /// Whether an attempt of this IO has already failed.
     pub(super) const fn is_retrying(&self) -> bool {
         self.started.is_some()
     }
@@ -70,7 +70,7 @@ impl Backoff {
         since.elapsed() >= period && token > first
     }
 
-    /// Returns the time left until the deadline.
+    /// Returns the time left until this IO's deadline, after which it fails with EIO.
     pub(super) fn time_left(&self) -> Duration {
         self.allowed.saturating_sub(self.stalled().unwrap_or_default())
     }
@@ -83,7 +83,7 @@ impl Backoff {
         }
     }
 
-    /// Starts the deadline clock at `at`, unless it is already running.
+    /// Starts counting towards this IO's deadline at `at`, unless the clock is already running.
     pub(super) fn start_clock(&mut self, at: Instant) {
         self.started.get_or_insert(at);
     }
@@ -96,11 +96,11 @@ impl Backoff {
         self.sleep(pause, why, std::future::pending()).await
     }
 
-    /// Backs off, but wakes early when `changes` fires. Fails past the deadline.
+    /// Backs off before retrying an IO, but wakes early when `changes` fires. Fails past the IO deadline.
     pub(super) async fn wait(&mut self, changes: &mut watch::Receiver<u64>, why: impl Display) -> Result<(), IoError> {
         let pause = self.next_pause();
         let changed = async {
-            // A closed channel reports no more changes, so wait for the timer alone.
+            // A closed channel reports no more changes, so wait for the IO's retry backoff timer alone.
             if changes.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -141,7 +141,7 @@ impl Backoff {
         if left.is_zero() || self.time_left() <= FULL_POOL_RETRY_DELAY {
             return Err(IoError::NoSpace);
         }
-        // Jitter, so that waiting writes do not all retry at once.
+        // Jitter, so that writes waiting for space in a full pool do not all retry at once.
         let pause = rand::rng().random_range(FULL_POOL_RETRY_DELAY / 2..=FULL_POOL_RETRY_DELAY);
         tokio::time::sleep(left.min(pause)).await;
         Ok(())

@@ -16,7 +16,7 @@ use crate::{
     engine::{link::DeviceReply, split_into_chunks::Part},
 };
 
-/// Maximum chunk queries in flight per request.
+/// Maximum per-chunk queries to the primaries in flight for one block status or changed-block request.
 pub(super) const MAX_CONCURRENT_QUERIES: usize = 32;
 /// Maximum chunks that one block status request covers (1 GiB). The client gets the rest with further requests.
 pub(super) const MAX_CHUNKS: usize = 1024;

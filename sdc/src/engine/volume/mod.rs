@@ -56,36 +56,36 @@ const NO_PRIMARY: &str = "the placement group has no primary (no in-sync replica
 /// The properties of a mapped volume, from the cluster map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeSpec {
-    /// The volume's id.
+    /// The cluster-wide id of the mapped volume.
     pub id: VolumeId,
-    /// The volume's name, which is also the export name.
+    /// The volume's name, which is also its NBD export name.
     pub name: String,
     /// How the volume's chunks map to placement groups.
     pub layout: Layout,
-    /// Whether the pool acknowledges writes before they are durable (S14).
+    /// Whether the volume's pool acknowledges writes before they are durable, so that FLUSH must reach the servers.
     pub writeback: bool,
-    /// Whether each operation needs its own IO token from the MDM (S21).
+    /// Whether each operation on the volume needs its own single-use IO token from the MDM.
     pub per_io: bool,
 }
 
 /// The monotonic counters and in-flight requests of one volume.
 #[derive(Debug, Default)]
 pub struct Statistics {
-    /// Completed reads.
+    /// The number of reads of the volume that this client has completed.
     pub reads: AtomicU64,
-    /// Bytes read.
+    /// The bytes that this client has read from the volume.
     pub read_bytes: AtomicU64,
-    /// Completed writes, trims and write-zeroes.
+    /// The number of writes, trims and write-zeroes of the volume that this client has completed.
     pub writes: AtomicU64,
-    /// Bytes written, excluding ranges that became holes.
+    /// The bytes that this client has written to the volume, excluding ranges that became holes.
     pub written_bytes: AtomicU64,
-    /// Retried attempts, counted for each chunk of a request.
+    /// The number of retried IO attempts on the volume, counted for each chunk of a request.
     pub retries: AtomicU64,
-    /// Requests that failed permanently.
+    /// The number of IO requests on the volume that failed permanently.
     pub errors: AtomicU64,
     /// The longest time that a finished request took, as its client saw it, in microseconds.
     pub longest_stall_us: AtomicU64,
-    /// Requests in flight, timed from their arrival and including throttling delay.
+    /// The volume's IO requests in flight, timed from their arrival and including QoS throttling delay.
     pub(super) requests: InFlight,
     /// The per-chunk parts of requests that are being retried, timed from their first failure. Excludes requests that
     /// are merely large, throttled or slow.
@@ -95,7 +95,7 @@ pub struct Statistics {
 }
 
 impl Statistics {
-    /// Returns the highest latency so far, including requests still in flight.
+    /// Returns the volume's highest IO latency so far, including requests still in flight.
     pub fn longest_stall(&self) -> Duration {
         let waiting = self.requests.oldest(Instant::now());
         waiting.max(Duration::from_micros(self.longest_stall_us.load(Ordering::Relaxed)))
@@ -114,7 +114,7 @@ impl Statistics {
         }
     }
 
-    /// Returns `[reads, writes, bytes read, bytes written]`.
+    /// Returns the volume's IO counters: `[reads, writes, bytes read, bytes written]`.
     pub fn counters(&self) -> [u64; 4] {
         [&self.reads, &self.writes, &self.read_bytes, &self.written_bytes].map(|count| count.load(Ordering::Relaxed))
     }
@@ -131,7 +131,7 @@ struct Target {
 
 /// The operation-specific hooks of the loop that retries a request to one chunk.
 trait Attempts: Send {
-    /// Returns the operation to send to `target` in the next attempt.
+    /// Returns the operation to send to the primary `target` in the next attempt of a chunk's IO.
     fn next(&mut self, target: Target) -> Operation;
 
     /// Returns the operation id and rights that a single-use IO token must name, or `None` if the operation needs no
@@ -140,13 +140,13 @@ trait Attempts: Send {
         Some((OperationId(0), Rights::Read))
     }
 
-    /// Records the outcome of an attempt.
+    /// Records the outcome of one attempt of a chunk's IO, before the retry loop decides what to do.
     fn record_outcome(&mut self, _outcome: &Result<DeviceReply, AttemptError>) {}
 
     /// Called when the pool is full, before the write waits for space.
     fn defer(&mut self) {}
 
-    /// Called after waiting for space, before the next attempt.
+    /// Called after a write has waited for space in a full pool, before its next attempt.
     fn resume(&mut self) {}
 }
 
@@ -168,7 +168,7 @@ impl Attempts for AllocationAttempts {
     }
 }
 
-/// A mapped volume.
+/// The IO engine's state of one volume that is mapped to this client.
 #[derive(Debug)]
 pub struct Volume {
     engine: Arc<Engine>,
@@ -206,7 +206,7 @@ impl Volume {
         Arc::clone(&self.spec.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Applies the spec from a newer cluster map to later requests.
+    /// Applies the volume's properties from a newer cluster map to later IO requests.
     pub(super) fn update(&self, spec: VolumeSpec) {
         let mut current = self.spec.write().unwrap_or_else(PoisonError::into_inner);
         if **current != spec {
@@ -411,7 +411,7 @@ impl Volume {
 
 /// Admission control for requests before they are sent: the throttle of a mapping, or none.
 pub trait AdmissionControl: Send + Sync + 'static {
-    /// Waits until a request of `bytes` bytes may proceed.
+    /// Waits until an IO request of `bytes` bytes may be sent to the servers, for example under QoS limits.
     fn admit(&self, bytes: u64) -> impl Future<Output = Result<(), IoError>> + Send;
 }
 
@@ -434,17 +434,17 @@ pub struct VolumeBackend<G = AdmitAll> {
 }
 
 impl<G> VolumeBackend<G> {
-    /// Creates a handle. `session` comes from [`Volume::session`].
+    /// Creates a block device handle on a mapped volume. `session` comes from [`Volume::session`].
     pub const fn new(volume: Arc<Volume>, session: CancellationToken, admission: G) -> Self {
         Self { volume, session, admission }
     }
 
-    /// Returns the volume behind this handle.
+    /// Returns the mapped volume behind this block device handle.
     pub const fn volume(&self) -> &Arc<Volume> {
         &self.volume
     }
 
-    /// Returns the admission control that requests pass before they are sent.
+    /// Returns the admission control, such as a QoS throttle, that IO requests pass before they are sent.
     pub const fn admission(&self) -> &G {
         &self.admission
     }

@@ -63,7 +63,7 @@ impl<G: AdmissionControl> VolumeBackend<G> {
     }
 }
 
-/// Chunks that are known to be zeros.
+/// The chunks known to be zeros already, which a trim or write-zeroes request can skip.
 #[derive(Debug)]
 struct ZeroChunks {
     first: ChunkIndex,
@@ -82,7 +82,7 @@ impl ZeroChunks {
         if volume.spec().per_io {
             return Self { first, found: Vec::new() };
         }
-        // For each device, the first chunk of the range for which it is the primary.
+        // For each device, the first chunk of the range to be zeroed for which that device is the primary.
         let mut asked: BTreeMap<DeviceId, Part> = BTreeMap::new();
         for part in parts {
             if let Some((_, device)) = volume.primary_of(part.pg) {

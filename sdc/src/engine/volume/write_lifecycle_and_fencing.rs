@@ -26,14 +26,14 @@ use crate::{
     },
 };
 
-/// Pause between attempts to fence an abandoned write.
+/// Pause between attempts to fence an abandoned write, that is, to ensure that it can no longer execute.
 const FENCE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A write's range lock in the write tracker of its volume. Released when the last part has finished.
 #[derive(Debug)]
 pub(super) struct RangeLock {
     volume: Arc<Volume>,
-    /// The key of the write tracker entry: the first id assigned on entry.
+    /// The write's first operation id, which identifies its range lock in the volume's write tracker.
     key: OperationId,
     /// The operation id of the write's first per-chunk part; the other parts are numbered consecutively.
     first: OperationId,
@@ -101,7 +101,7 @@ impl Drop for RangeLock {
 struct DeferredPart {
     volume: Arc<Volume>,
     bytes: usize,
-    /// The operation id of the current attempt; `None` between attempts.
+    /// The operation id of the current attempt of a write that waits for pool space; `None` between attempts.
     operation: Option<OperationId>,
 }
 
@@ -137,9 +137,9 @@ pub(super) struct WritePart {
     range_lock: Arc<RangeLock>,
     part: Part,
     write: Write,
-    /// The device and PG epoch of the attempt in flight.
+    /// The device and PG epoch that the write's attempt in flight was sent to.
     current: Option<Target>,
-    /// The device and PG epoch of the latest earlier attempt that may have executed.
+    /// The device and PG epoch of the write's latest earlier attempt that may have executed.
     unresolved: Option<Target>,
     deferred: Option<DeferredPart>,
 }

@@ -6,17 +6,17 @@ use pflex_proto::ids::VolumeId;
 use super::string;
 use crate::nbd::protocol_constants::{BASE_ALLOCATION, SINCE, option};
 
-/// The namespace of `base:allocation`.
+/// The namespace of the NBD metadata context `base:allocation`.
 const BASE: &str = "base:";
 
 /// An NBD request to list or select the metadata contexts (kinds of block status) of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetaRequest {
-    /// The export; empty means the default one.
+    /// The export whose metadata contexts the NBD client lists or selects; empty means the default export.
     pub name: String,
-    /// `true` for SET_META_CONTEXT, `false` for LIST_META_CONTEXT.
+    /// `true` for the NBD option SET_META_CONTEXT, `false` for LIST_META_CONTEXT.
     pub(super) is_set: bool,
-    /// Whether the queries match `base:allocation`.
+    /// Whether the NBD client's metadata context queries match `base:allocation`.
     pub(super) matches_allocation: bool,
     /// The base snapshot for changed-block queries, named by the first query for `pflex:since:`.
     pub since: Option<String>,
@@ -33,12 +33,12 @@ pub(super) fn parse(kind: u32, data: &mut BytesMut) -> Option<MetaRequest> {
     let is_set = kind == option::SET_META_CONTEXT;
     let name = length_prefixed_string(data)?;
     let count = data.try_get_u32().ok()?;
-    // With no queries, LIST returns all contexts and SET selects none.
+    // With no queries, NBD's LIST_META_CONTEXT returns all contexts and SET_META_CONTEXT selects none.
     let mut matches_allocation = count == 0 && !is_set;
     let mut since = None;
     for _ in 0..count {
         let query = length_prefixed_string(data)?;
-        // The `base:` wildcard is valid only for LIST.
+        // The `base:` wildcard is valid only for NBD's LIST_META_CONTEXT, not for SET_META_CONTEXT.
         matches_allocation |= query == BASE_ALLOCATION || (query == BASE && !is_set);
         since = since.or_else(|| query.strip_prefix(SINCE).map(str::to_owned));
     }

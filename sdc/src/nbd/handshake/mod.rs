@@ -23,36 +23,36 @@ const OPTION_HEADER: usize = 16;
 /// What the code that drives the NBD handshake must do next.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Read more input.
+    /// The NBD handshake needs more bytes from the client.
     NeedInput,
     /// Call [`Handshake::reply_list`] for each batch of exports, then [`Handshake::finish_list`].
     List,
     /// The client asks for metadata contexts: look up the export and call [`Handshake::reply_meta`].
     Meta(MetaRequest),
-    /// The client asks for an export: open it and call [`Handshake::reply_open`].
+    /// The NBD client asks for an export: open it and call [`Handshake::reply_open`].
     Open(OpenRequest),
-    /// Send the output, upgrade the stream to TLS, and continue the handshake.
+    /// Send the pending replies, upgrade the stream to TLS, and continue the NBD handshake.
     StartTls,
-    /// Send the output and close.
+    /// The NBD handshake is over without an export: send the pending replies and close the connection.
     Close,
 }
 
 /// The TLS mode, from the specification's section "TLS versions". Its other modes allow downgrade attacks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Tls {
-    /// NOTLS: STARTTLS is refused.
+    /// The NBD specification's NOTLS mode: STARTTLS is refused.
     #[default]
     Disabled,
-    /// FORCEDTLS: only STARTTLS and ABORT are accepted until TLS has started.
+    /// The NBD specification's FORCEDTLS mode: only STARTTLS and ABORT are accepted until TLS has started.
     Forced,
-    /// TLS has started.
+    /// The NBD connection has been upgraded to TLS by STARTTLS.
     Started,
 }
 
-/// A client's INFO, GO or EXPORT_NAME request for an export.
+/// An NBD client's INFO, GO or EXPORT_NAME request for an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenRequest {
-    /// The export name; empty means the default export.
+    /// The export name that the NBD client asks for; empty means the default export.
     pub name: String,
     option: OpenOption,
     requests: Vec<u16>,
@@ -66,24 +66,24 @@ enum OpenOption {
 }
 
 impl OpenRequest {
-    /// Whether success leads to the transmission phase.
+    /// Whether opening the export ends the NBD handshake and starts IO, as GO and EXPORT_NAME do but INFO does not.
     pub const fn enters_transmission(&self) -> bool {
         !matches!(self.option, OpenOption::Info)
     }
 }
 
-/// The options negotiated in the handshake.
+/// The options negotiated in the NBD handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NegotiatedOptions {
-    /// The form of requests and replies.
+    /// The negotiated form of NBD requests and replies: simple, structured or extended.
     pub mode: Mode,
-    /// Whether BLOCK_STATUS reports `base:allocation`.
+    /// Whether the NBD client selected `base:allocation`, so that BLOCK_STATUS reports holes and data.
     pub allocation: bool,
     /// The base snapshot, if BLOCK_STATUS reports the blocks changed since one (`pflex:since:`).
     pub since: Option<VolumeId>,
 }
 
-/// One connection's handshake.
+/// The state machine of one NBD connection's handshake.
 #[derive(Debug)]
 pub struct Handshake {
     tls: Tls,
@@ -94,12 +94,12 @@ pub struct Handshake {
     chosen: Option<MetaRequest>,
     allocation: bool,
     since: Option<VolumeId>,
-    /// Remaining bytes of an oversized option, which are discarded.
+    /// Remaining bytes of an oversized NBD handshake option, which are discarded.
     skipping: u32,
 }
 
 impl Handshake {
-    /// Starts a handshake and writes the server's greeting.
+    /// Starts an NBD handshake and writes the server's greeting.
     pub fn begin(tls: Tls, output: &mut BytesMut) -> Self {
         output.put_u64(INIT_MAGIC);
         output.put_u64(OPTION_MAGIC);
@@ -167,7 +167,7 @@ impl Handshake {
                 // NBD has no error reply to EXPORT_NAME, so close the connection.
                 None => Some(Event::Close),
             },
-            // Any data sent with ABORT must be ignored.
+            // Any data sent with the NBD option ABORT must be ignored.
             option::ABORT => {
                 reply(output, kind, rep::ACK, &[]);
                 Some(Event::Close)
@@ -191,7 +191,7 @@ impl Handshake {
             }
             option::LIST_META_CONTEXT | option::SET_META_CONTEXT => {
                 if kind == option::SET_META_CONTEXT {
-                    // Even a failed SET_META_CONTEXT clears the previous selection.
+                    // Even a failed NBD SET_META_CONTEXT clears the previously selected metadata contexts.
                     self.chosen = None;
                 }
                 // LIST_META_CONTEXT is allowed without structured replies: it is harmless, and other servers allow it.
@@ -237,7 +237,7 @@ impl Handshake {
         None
     }
 
-    /// Takes one complete option off the input, or returns `None` if more input is needed.
+    /// Takes one complete NBD handshake option off the input, or returns `None` if more input is needed.
     fn next_option(
         &mut self,
         input: &mut BytesMut,
@@ -269,7 +269,7 @@ impl Handshake {
         Ok(Some((option, input.split_to(length as usize))))
     }
 
-    /// Answers [`Event::Meta`], given the result of looking up the export.
+    /// Answers an NBD client's metadata context option ([`Event::Meta`]), given the result of looking up the export.
     pub fn reply_meta(
         &mut self,
         request: &MetaRequest,
@@ -293,7 +293,7 @@ impl Handshake {
         reply(output, kind, rep::ACK, &[]);
     }
 
-    /// Adds exports to the answer of [`Event::List`].
+    /// Adds exports to the answer to an NBD client's LIST option ([`Event::List`]).
     pub fn reply_list(&self, exports: &[ExportSummary], output: &mut BytesMut) {
         for export in exports {
             let mut data = BytesMut::with_capacity(4 + export.name.len() + export.description.len());
@@ -304,7 +304,7 @@ impl Handshake {
         }
     }
 
-    /// Ends the answer to [`Event::List`].
+    /// Ends the answer to an NBD client's LIST option ([`Event::List`]).
     pub fn finish_list(&self, output: &mut BytesMut) {
         reply(output, option::LIST, rep::ACK, &[]);
     }
@@ -402,7 +402,7 @@ fn reply(output: &mut BytesMut, option: u32, kind: u32, data: &[u8]) {
     output.put_slice(data);
 }
 
-/// Writes an error reply with a human-readable message.
+/// Writes an error reply to an NBD handshake option, with a human-readable message.
 fn refuse(output: &mut BytesMut, option: u32, error: u32, why: &str) {
     let mut end = why.len().min(MAXIMUM_STRING);
     while !why.is_char_boundary(end) {

@@ -30,7 +30,7 @@ fn go_data(name: &str, requests: &[u16]) -> Vec<u8> {
     data
 }
 
-/// Drives a handshake against a server with one export, `demo`.
+/// Drives an NBD handshake against a server with one export, `demo`.
 struct Conversation {
     handshake: Handshake,
     input: BytesMut,
@@ -38,7 +38,7 @@ struct Conversation {
 }
 
 impl Conversation {
-    /// Starts a handshake and advances it past the greeting and the client's flags.
+    /// Starts an NBD handshake and advances it past the greeting and the client's flags.
     fn with_flags(flags: u16) -> Self {
         Self::with_tls(Tls::Disabled, flags)
     }
@@ -85,7 +85,7 @@ impl Conversation {
         }
     }
 
-    /// Sends an option and splits the answer into (type, data).
+    /// Sends an NBD handshake option and splits the replies into (type, data).
     fn ask(&mut self, kind: u32, data: &[u8]) -> Vec<(u32, Vec<u8>)> {
         let (_event, answer) = self.send(&option_bytes(kind, data)).expect("no violation");
         replies(kind, &answer)
@@ -263,7 +263,7 @@ fn structured() -> Conversation {
     dialogue
 }
 
-/// Returns the metadata contexts in a reply, which must end with ACK.
+/// Returns the metadata contexts in the replies to an NBD option, which must end with ACK.
 fn contexts(received: &[(u32, Vec<u8>)]) -> Vec<(u32, String)> {
     let (last, named) = received.split_last().unwrap();
     assert_eq!(*last, (rep::ACK, vec![]));

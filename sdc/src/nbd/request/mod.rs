@@ -15,42 +15,42 @@ use super::{
 };
 use crate::block::{ByteRange, Durability, ExportInfo, ZeroOptions};
 
-/// Size of a request header: magic, flags, type, cookie, offset and a 32-bit length.
+/// Size of an NBD request header: magic, flags, type, cookie, offset and a 32-bit length.
 pub const HEADER_SIZE: usize = 28;
-/// Size of an extended request header, which has a 64-bit length.
+/// Size of an extended NBD request header, which has a 64-bit length.
 pub const EXTENDED_HEADER_SIZE: usize = 32;
-/// Maximum encoded size of one extent in a reply.
+/// Maximum encoded size of one extent in an NBD BLOCK_STATUS reply.
 const EXTENT_SIZE: usize = 16;
 
-/// The client's identifier for a request, echoed in the reply.
+/// The NBD client's identifier for a request, echoed in the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cookie(pub u64);
 
-/// A request that is valid for the export that it was sent to.
+/// An NBD request that is valid for the export that it was sent to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Read a range.
+    /// NBD READ: read a byte range of the export.
     Read(ByteRange),
-    /// Write bytes at an offset.
+    /// NBD WRITE: write bytes at an offset of the export.
     Write(ByteOffset, Bytes, Durability),
-    /// Make all acknowledged writes durable.
+    /// NBD FLUSH: make all acknowledged writes durable.
     Flush,
-    /// Discard a range.
+    /// NBD TRIM: discard a byte range of the export.
     Trim(ByteRange, Durability),
-    /// Zero a range.
+    /// NBD WRITE_ZEROES: make a byte range of the export read as zeros.
     WriteZeroes(ByteRange, ZeroOptions),
-    /// A range will be read soon.
+    /// NBD CACHE: a hint that a byte range of the export will be read soon.
     Cache(ByteRange),
-    /// Report the block status of a range in at most this many extents.
+    /// NBD BLOCK_STATUS: describe a byte range of the export in at most this many extents.
     BlockStatus(ByteRange, usize),
-    /// Nothing to do (a length of 0): answered with success.
+    /// An NBD request of length 0, which does nothing and is answered with success.
     Nothing,
-    /// Finish the running requests, then close.
+    /// NBD DISC: finish the running requests, then close the connection.
     Disconnect,
 }
 
 impl Command {
-    /// Returns the bytes of buffer memory that the command needs while it runs.
+    /// Returns the bytes of buffer memory that the NBD command needs while it runs.
     pub fn buffer_bytes(&self) -> usize {
         match self {
             Self::Read(range) => range.length.0 as usize,
@@ -66,41 +66,41 @@ impl Command {
     }
 }
 
-/// The kind of reply that a request expects.
+/// The kind of reply that an NBD request expects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplyKind {
-    /// Only success or an error.
+    /// An NBD reply that carries only success or an error.
     Status,
-    /// The data of a read.
+    /// An NBD reply that carries the data of a read.
     Data {
-        /// The requested length in bytes.
+        /// The number of bytes that the NBD read asked for.
         length: usize,
-        /// Whether the data must be sent in one chunk (the DF flag).
+        /// Whether the NBD read's data must be sent in one reply chunk (the don't-fragment flag, DF).
         whole: bool,
     },
-    /// The extents of a block status request.
+    /// An NBD reply that carries the extents of a BLOCK_STATUS request.
     Extents,
 }
 
-/// A parsed request.
+/// A parsed NBD request, valid or not, with what is needed to answer it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The client's identifier for the request.
+    /// The NBD client's identifier for the request, echoed in the reply.
     pub cookie: Cookie,
-    /// The offset as sent by the client.
+    /// The request's byte offset in the export, as sent by the NBD client.
     pub offset: ByteOffset,
-    /// The kind of reply that the request expects.
+    /// The kind of reply that the NBD request expects.
     pub reply_kind: ReplyKind,
-    /// The validated command, or the error code to reply with.
+    /// The validated NBD command, or the error code to reply with.
     pub command: Result<Command, ErrorCode>,
 }
 
-/// The result of one call to [`parse`].
+/// The result of trying to [`parse`] one NBD request from a connection's input buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Parsed {
-    /// A whole request, taken off the input.
+    /// A whole NBD request, taken off the input buffer.
     Request(Request),
-    /// The input must hold this many bytes first.
+    /// The NBD request is incomplete: the input buffer must hold this many bytes first.
     Incomplete(usize),
 }
 
@@ -113,7 +113,7 @@ struct Header {
     length: u64,
 }
 
-/// Returns the size of a request header in this mode.
+/// Returns the size of an NBD request header, which is larger if extended headers were negotiated.
 pub const fn header_size(mode: Mode) -> usize {
     match mode {
         Mode::Simple | Mode::Structured => HEADER_SIZE,
@@ -169,10 +169,10 @@ const fn check_magic(magic: u32, mode: Mode) -> Result<(), Violation> {
     }
 }
 
-/// Returns the flags allowed for a command, or `None` if the command is unknown.
+/// Returns the flags allowed for an NBD command, or `None` if the command is unknown.
 const fn allowed_flags(kind: u16, agreed: NegotiatedOptions) -> Option<u16> {
     let own = match kind {
-        // The DF (don't fragment) flag is valid only in modes that can fragment a reply.
+        // NBD's DF (don't fragment) flag is valid only in modes that can fragment a reply.
         command::READ if !matches!(agreed.mode, Mode::Simple) => command_flag::DF,
         command::WRITE if matches!(agreed.mode, Mode::Extended) => command_flag::PAYLOAD_LEN,
         command::WRITE_ZEROES => command_flag::NO_HOLE | command_flag::FAST_ZERO,
@@ -180,11 +180,11 @@ const fn allowed_flags(kind: u16, agreed: NegotiatedOptions) -> Option<u16> {
         command::READ | command::WRITE | command::TRIM | command::FLUSH | command::CACHE => 0,
         _unknown => return None,
     };
-    // FUA is valid with every command, and is ignored by those that do not write.
+    // FUA is valid with every NBD command, and is ignored by those that do not write.
     Some(own | command_flag::FUA)
 }
 
-/// Validates flags, write permission and range, and builds the command.
+/// Validates an NBD request's flags, write permission and range, and builds the command.
 fn check(
     header: &Header,
     payload: Bytes,
@@ -192,7 +192,7 @@ fn check(
     agreed: NegotiatedOptions,
 ) -> Result<Command, ErrorCode> {
     let Header { flags, kind, offset, length } = *header;
-    // DISC has no reply, so it cannot fail.
+    // NBD's disconnect request (DISC) has no reply, so it cannot fail.
     if kind == command::DISC {
         return Ok(Command::Disconnect);
     }
@@ -241,7 +241,7 @@ fn check(
     })
 }
 
-/// Encodes a request header, for tests and clients.
+/// Encodes an NBD request header, for tests and clients.
 pub fn encode_header(
     kind: u16,
     flags: u16,
@@ -259,7 +259,7 @@ pub fn encode_header(
     header
 }
 
-/// Encodes an extended request header, for tests and clients.
+/// Encodes an extended NBD request header, for tests and clients.
 pub fn encode_extended_header(
     kind: u16,
     flags: u16,

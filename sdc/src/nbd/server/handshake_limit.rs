@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio_util::sync::CancellationToken;
 
-/// The handshakes in progress, oldest first.
+/// The NBD handshakes in progress, oldest first.
 #[derive(Clone, Debug)]
 pub(super) struct Handshakes {
     open: Arc<Mutex<InProgress>>,
@@ -34,7 +34,7 @@ impl Handshakes {
         Self { open: Arc::default(), max: max.max(1) }
     }
 
-    /// Takes a slot, evicting the oldest handshake if none is free.
+    /// Takes a slot for a new NBD handshake, evicting the oldest handshake if none is free.
     pub(super) fn enter(&self) -> HandshakeSlot {
         let mut open = self.open();
         if open.queue.len() >= self.max
@@ -48,7 +48,6 @@ impl Handshakes {
         HandshakeSlot { all: self.clone(), number, evicted }
     }
 
-    /// Returns the number of handshakes in progress.
     pub(super) fn count(&self) -> usize {
         self.open().queue.len()
     }
@@ -64,10 +63,10 @@ impl HandshakeSlot {
         self.evicted.clone()
     }
 
-    /// Releases the slot. Idempotent.
+    /// Stops counting this NBD handshake against the limit on concurrent handshakes. Idempotent.
     pub(super) fn leave(&self) {
         let mut open = self.all.open();
-        // The queue of handshakes is sorted by arrival number.
+        // The queue of NBD handshakes in progress is sorted by arrival number.
         if let Ok(at) = open.queue.binary_search_by_key(&self.number, |(number, _)| *number) {
             open.queue.remove(at);
         }

@@ -34,7 +34,7 @@ const KEEPALIVE: Duration = Duration::from_secs(30);
 pub struct ServerLimits {
     /// Maximum established connections across all listeners. Further connections are closed immediately.
     pub max_connections: usize,
-    /// Maximum concurrent handshakes. A further connection evicts the oldest handshake.
+    /// Maximum concurrent NBD handshakes. A further connection evicts the oldest handshake.
     pub max_handshakes: usize,
     /// Buffer memory shared by all connections for requests and replies, in addition to 1 MiB per connection.
     pub max_bytes: usize,
@@ -42,9 +42,9 @@ pub struct ServerLimits {
     pub stall_timeout: Duration,
     /// How long to poll for the next request once all of a client's requests are answered. Zero disables busy polling.
     pub busy_poll: Duration,
-    /// Time a client has from connecting to the end of its handshake.
+    /// Time an NBD client has from connecting to the end of its handshake.
     pub handshake_timeout: Duration,
-    /// Time that running requests get to finish after shutdown begins.
+    /// Time that running NBD requests get to finish after the server's shutdown begins.
     pub drain_timeout: Duration,
     /// Accept TCP connections only from this process's user and root, because the host may have other users.
     pub own_user_only: bool,
@@ -111,7 +111,7 @@ trait Accept: Send + Sync {
     fn accept_one(&self) -> impl Future<Output = io::Result<(Self::Stream, String)>> + Send;
 }
 
-/// A TCP listener that optionally accepts only this process's user and root.
+/// An NBD TCP listener that optionally accepts only connections from this process's user and root.
 struct TcpPort {
     listener: TcpListener,
     own_user_only: bool,
@@ -133,7 +133,7 @@ impl Accept for TcpPort {
             }
             warn!(%peer, "NBD connection refused: it comes from another user, and `nbd_own_user_only` is set");
         };
-        // These calls fail only on a closed connection, which the connection's task will notice.
+        // Setting socket options fails only on a closed connection, which the connection's task will notice.
         let _ = stream.set_nodelay(true);
         let probes = socket2::TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 3);
         let _ = socket2::SockRef::from(&stream).set_tcp_keepalive(&probes);
@@ -150,7 +150,7 @@ impl Accept for UnixListener {
 }
 
 impl<E: Exports> NbdServer<E> {
-    /// A server of `exports`.
+    /// Creates an NBD server that offers `exports` within `limits`.
     pub fn new(exports: Arc<E>, limits: ServerLimits) -> Self {
         Self {
             exports,
@@ -168,7 +168,7 @@ impl<E: Exports> NbdServer<E> {
         Self { tls: Some(config.into()), ..self }
     }
 
-    /// Returns the number of open connections, including those still in the handshake.
+    /// Returns the number of open NBD connections, including those still in the handshake.
     pub fn connections(&self) -> usize {
         self.limits.max_connections - self.slots.available_permits() + self.handshakes.count()
     }
@@ -180,7 +180,7 @@ impl<E: Exports> NbdServer<E> {
         self.serve(port, shutdown).await;
     }
 
-    /// Like [`Self::serve_tcp`] for a unix socket, without TLS.
+    /// Serves NBD clients on a unix socket, without TLS, until `shutdown`.
     pub async fn serve_unix(self, listener: UnixListener, shutdown: CancellationToken) {
         Self { tls: None, ..self }.serve(listener, shutdown).await;
     }
@@ -219,7 +219,7 @@ impl<E: Exports> NbdServer<E> {
         let evicted = handshake.evicted();
         let admit = move || {
             let slot = Arc::clone(&slots).try_acquire_owned().ok()?;
-            // The connection counts against `max_connections` from here on.
+            // From here on the NBD connection counts against `max_connections`, not against the handshake limit.
             handshake.leave();
             Some(slot)
         };

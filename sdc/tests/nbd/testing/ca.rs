@@ -4,7 +4,7 @@ use std::path::Path;
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
-/// A self-signed CA.
+/// A self-signed CA that issues the certificates of NBD TLS tests.
 pub(crate) struct TestCa {
     pem: String,
     issuer: Issuer<'static, KeyPair>,

@@ -70,7 +70,7 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
-    /// Assembles the data of a read that started at `offset`.
+    /// Assembles the data from the chunks of the reply to an NBD read that started at `offset`.
     pub(crate) fn bytes(&self, offset: u64, length: usize) -> Vec<u8> {
         let mut bytes = vec![0; length];
         for chunk in &self.chunks {
@@ -99,7 +99,7 @@ struct PendingRequest {
     length: u64,
 }
 
-/// One NBD connection.
+/// A test client on one NBD connection, which checks every reply against the specification.
 pub(crate) struct Client<S> {
     pub(crate) stream: S,
     pub(crate) form: Form,
@@ -109,12 +109,12 @@ pub(crate) struct Client<S> {
     pending: HashMap<u64, PendingRequest>,
     partial: HashMap<u64, Answer>,
     contexts: Vec<u32>,
-    /// The longest reply chunk allowed: the advertised maximum payload plus a header.
+    /// The longest NBD reply chunk that the test client accepts: the advertised maximum payload plus a header.
     pub(crate) longest_chunk: usize,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
-    /// Reads the server's greeting and answers with these client flags.
+    /// Reads the NBD server's greeting and answers with these client flags.
     pub(crate) async fn greet(mut stream: S, flags: u32) -> Self {
         let mut greeting = [0; 18];
         stream.read_exact(&mut greeting).await.unwrap();
@@ -153,18 +153,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         client
     }
 
-    /// Sends an option; no reply is read.
+    /// Sends an NBD handshake option; no reply is read.
     pub(crate) async fn send_option(&mut self, kind: u32, data: &[u8]) {
         let bytes = [b"IHAVEOPT", &kind.to_be_bytes()[..], &(data.len() as u32).to_be_bytes(), data].concat();
         self.stream.write_all(&bytes).await.unwrap();
     }
 
-    /// Sends an option and returns all its replies, including the final one.
+    /// Sends an NBD handshake option and returns all its replies, including the final one.
     pub(crate) async fn option(&mut self, kind: u32, data: &[u8]) -> Vec<(u32, Vec<u8>)> {
         self.try_option(kind, data).await.expect("the connection ended")
     }
 
-    /// Like [`Self::option`], but returns `None` if the connection closes.
+    /// Sends an NBD handshake option and returns all its replies, or `None` if the connection closes.
     pub(crate) async fn try_option(&mut self, kind: u32, data: &[u8]) -> Option<Vec<(u32, Vec<u8>)>> {
         let bytes = [b"IHAVEOPT", &kind.to_be_bytes()[..], &(data.len() as u32).to_be_bytes(), data].concat();
         self.stream.write_all(&bytes).await.ok()?;
@@ -186,7 +186,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         }
     }
 
-    /// Reads the single reply to a partly sent option, and returns its type.
+    /// Reads the single reply to a partly sent NBD handshake option, and returns its type.
     pub(crate) async fn option_reply(&mut self, kind: u32) -> u32 {
         assert_eq!(self.stream.read_u64().await.unwrap(), 0x0003_e889_0455_65a9);
         assert_eq!(self.stream.read_u32().await.unwrap(), kind, "a reply repeats its option");
@@ -196,7 +196,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         reply
     }
 
-    /// Sends GO to enter the transmission phase; returns the error reply's type on failure.
+    /// Sends the NBD option GO to end the handshake and open an export; returns the error reply's type on failure.
     pub(crate) async fn go(&mut self, name: &str) -> Result<(), u32> {
         let replies = self.option(OPT_GO, &export(name, &[])).await;
         if replies.last().unwrap().0 != 1 {
@@ -213,7 +213,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         Ok(())
     }
 
-    /// Encodes a request and registers it as awaiting a reply. Returns its cookie and bytes.
+    /// Encodes an NBD request and registers it as awaiting a reply. Returns its cookie and bytes.
     pub(crate) fn request(
         &mut self,
         kind: u16,
@@ -241,7 +241,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         (cookie, bytes)
     }
 
-    /// Sends a request. With extended headers, PAYLOAD_LEN is set if there is a payload.
+    /// Sends an NBD request. With extended headers, PAYLOAD_LEN is set if there is a payload.
     pub(crate) async fn send(&mut self, kind: u16, flags: u16, offset: u64, length: u64, payload: &[u8]) -> u64 {
         let announces = self.form == Form::Extended && !payload.is_empty();
         let flags = if announces { flags | PAYLOAD_LEN } else { flags };
@@ -250,7 +250,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         cookie
     }
 
-    /// Sends a request and waits for its reply.
+    /// Sends an NBD request and waits for its reply.
     pub(crate) async fn ask(&mut self, kind: u16, flags: u16, offset: u64, length: u64) -> Answer {
         let cookie = self.send(kind, flags, offset, length, &[]).await;
         let (answered, answer) = self.answer().await;
@@ -258,7 +258,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         answer
     }
 
-    /// Writes `data`, and returns the reply's error number.
+    /// Writes `data` over NBD, and returns the reply's error number.
     pub(crate) async fn write(&mut self, offset: u64, data: &[u8]) -> u32 {
         let cookie = self.send(WRITE, 0, offset, data.len() as u64, data).await;
         let (answered, answer) = self.answer().await;
@@ -272,12 +272,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         answer.bytes(offset, length)
     }
 
-    /// Returns the next complete reply, with its cookie.
+    /// Returns the NBD server's next complete reply, with its cookie.
     pub(crate) async fn answer(&mut self) -> (u64, Answer) {
         self.try_answer().await.expect("the connection ended")
     }
 
-    /// Like [`Self::answer`], but returns `None` if the connection closes.
+    /// Returns the NBD server's next complete reply with its cookie, or `None` if the connection closes.
     pub(crate) async fn try_answer(&mut self) -> Option<(u64, Answer)> {
         loop {
             let magic = self.stream.read_u32().await.ok()?;
@@ -365,7 +365,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         Some((cookie, answer))
     }
 
-    /// Asserts the rules that apply to a complete reply.
+    /// Asserts the NBD specification's rules for a complete reply to the request `pending`.
     fn check(&self, pending: PendingRequest, answer: &Answer) {
         if pending.kind == READ && answer.error == 0 {
             let mut parts: Vec<_> = answer.chunks.iter().map(extent_of).collect();
@@ -408,7 +408,7 @@ fn context_of(chunk: &Chunk) -> u32 {
     }
 }
 
-/// Encodes the data of INFO and GO.
+/// Encodes the data of the NBD handshake options INFO and GO.
 pub(crate) fn export(name: &str, requests: &[u16]) -> Vec<u8> {
     let mut data = (name.len() as u32).to_be_bytes().to_vec();
     data.extend(name.as_bytes());
@@ -417,7 +417,7 @@ pub(crate) fn export(name: &str, requests: &[u16]) -> Vec<u8> {
     data
 }
 
-/// Encodes the data of LIST_META_CONTEXT and SET_META_CONTEXT.
+/// Encodes the data of the NBD handshake options LIST_META_CONTEXT and SET_META_CONTEXT.
 pub(crate) fn meta(name: &str, queries: &[&str]) -> Vec<u8> {
     let mut data = (name.len() as u32).to_be_bytes().to_vec();
     data.extend(name.as_bytes());

@@ -18,16 +18,16 @@ use crate::client::{Client, Form};
 
 pub(crate) const SIZE: u64 = 64 << 20;
 
-/// An in-memory device that logs its requests.
+/// A fake in-memory block device behind the NBD server under test, which logs its requests.
 pub(crate) struct Device {
     memory: MemoryBackend,
     /// Each request briefly takes a permit, so a test blocks requests by removing all permits.
     pub(crate) gate: Semaphore,
-    /// A description of each request received.
+    /// A description of each request that the fake block device has received.
     pub(crate) requests: Mutex<Vec<String>>,
-    /// If set, every request fails with this error.
+    /// If set, the fake block device fails every request with this error.
     pub(crate) broken: Mutex<Option<IoError>>,
-    /// The bytes reported as waiting for space in a full pool.
+    /// The bytes of writes that the fake block device reports as waiting for space in a full pool.
     pub(crate) waiting: AtomicUsize,
 }
 
@@ -81,12 +81,12 @@ impl BlockBackend for Device {
     }
 }
 
-/// One device under two export names: `demo`, and the read-only `frozen`.
+/// One fake block device under two NBD export names: `demo`, and a read-only one named `frozen`.
 pub(crate) struct FakeExports {
     pub(crate) device: Arc<Device>,
     pub(crate) size: AtomicU64,
     pub(crate) ended: CancellationToken,
-    /// The number of extra names in the export list.
+    /// The number of extra names with which the test pads the NBD export list.
     pub(crate) listed: usize,
 }
 
@@ -162,12 +162,12 @@ impl Server {
         Client::open(self.stream().await, name, form).await
     }
 
-    /// Returns the requests that the device received since the last call.
+    /// Returns the requests that the fake block device received since the last call.
     pub(crate) fn take_requests(&self) -> Vec<String> {
         std::mem::take(&mut *self.exports.device.requests.lock().unwrap())
     }
 
-    /// Waits until the device has received `count` more requests.
+    /// Waits until the fake block device has received `count` more requests.
     pub(crate) async fn wait_for_requests(&self, mut count: usize) {
         while count > 0 {
             count = count.saturating_sub(self.take_requests().len());
@@ -175,7 +175,7 @@ impl Server {
         }
     }
 
-    /// Blocks all new requests in the device.
+    /// Makes the fake block device hold all new requests without completing them.
     pub(crate) fn hold(&self) {
         self.exports.device.gate.forget_permits(Semaphore::MAX_PERMITS);
     }

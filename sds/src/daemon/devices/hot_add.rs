@@ -37,7 +37,7 @@ use crate::{
 /// Timeout for closing a removed device, so that a hung disk cannot block adding the next one.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The trigger for rereading the configuration, and the function that reads it.
+/// The trigger for rereading the server's configuration to add devices, and the function that reads it.
 pub struct Reload {
     requests: mpsc::Receiver<()>,
     read: Box<dyn Fn() -> Result<SdsConfig, String> + Send + Sync>,
@@ -50,7 +50,7 @@ impl fmt::Debug for Reload {
 }
 
 impl Reload {
-    /// Creates a reloader that calls `read` for each message on `requests`.
+    /// Creates a reloader of the server's configuration that calls `read` for each message on `requests`.
     pub fn new(
         requests: mpsc::Receiver<()>,
         read: impl Fn() -> Result<SdsConfig, String> + Send + Sync + 'static,
@@ -94,7 +94,7 @@ impl HotAdd<'_> {
                 asked = reload.requests.recv(), if may_be_asked => match asked {
                     Some(()) => {
                         self.reload_config(reload, &mut feeds).await;
-                        // The set of refused devices may have changed.
+                        // The set of devices that could not be opened may have changed, so watch it afresh.
                         incomplete = RefusedDeviceWatch::watch(self.config, &self.server.refused()).await;
                     }
                     None => may_be_asked = false,

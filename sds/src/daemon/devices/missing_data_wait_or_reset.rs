@@ -34,7 +34,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// How long to wait before asking the MDM whether a device with missing data may be reinitialised as empty: a file
 /// system may be mounted a little late, and a full resync takes hours.
 const REINITIALIZE_DELAY: Duration = Duration::from_secs(60);
-/// Timeout for one request to the MDM.
+/// Timeout for asking the MDM about a device that was refused for lacking acknowledged data.
 const REQUEST_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
 /// Maximum length in bytes of the text that tells the MDM why a device could not be opened.
 const MAX_REASON_BYTES: usize = 1_000;
@@ -64,7 +64,7 @@ pub(crate) struct PollResult {
 }
 
 impl RefusedDeviceWatch {
-    /// Starts watching the refused devices' files from their current state.
+    /// Starts watching the files of the devices that could not be opened, from their current state.
     pub(crate) async fn watch(config: &SdsConfig, refused: &[RefusedDevice]) -> Self {
         Self { since: MonotonicTime::now(), files: fingerprints(config, refused).await, reported: BTreeSet::new() }
     }

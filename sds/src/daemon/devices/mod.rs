@@ -41,14 +41,14 @@ pub(super) struct OpenDevice {
 /// A configured device that could not be opened.
 #[derive(Clone, Debug)]
 pub(crate) struct RefusedDevice {
-    /// The device's entry in the configuration.
+    /// The configuration file's entry for the device that could not be opened.
     pub(crate) file: DeviceFile,
     pub(crate) why: String,
     /// Set if the device lacks acknowledged data. It may serve again once the data is back, or be reinitialised.
     pub(super) incomplete: Option<DeviceUuid>,
-    /// Another process has the device open.
+    /// The device could not be opened because another process has it open.
     pub(super) busy: bool,
-    /// The device's disk is not attached.
+    /// The device could not be opened because its disk is not attached.
     pub(super) missing: bool,
 }
 
@@ -354,7 +354,7 @@ fn create_file_device(
         move |source| refused(OpenError::File { action, path, source })
     };
     if let Some(missing) = device.path.parent().filter(|dir| !dir.as_os_str().is_empty() && !dir.exists()) {
-        // Do not create the directory: it may be on a disk that is not mounted yet.
+        // Do not create the device file's directory: it may be on a disk that is not mounted yet.
         let what = format!("directory {} does not exist; create it, or mount its disk", missing.display());
         return Err(refused(OpenError::NotReady { what }));
     }

@@ -18,7 +18,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// Interval between checks for PGs that are unavailable until their device is reopened.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The current backoff: the minimum time in service before the devices are reopened.
+/// The backoff for recovering from write errors: the minimum time in service before devices are reopened.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReopenBackoff(Duration);
 
@@ -31,12 +31,12 @@ impl Default for ReopenBackoff {
 impl ReopenBackoff {
     /// Updates the backoff when the devices are reopened after `served` in service.
     fn record_attempt(&mut self, served: Duration) {
-        // After so long in service this is a new failure, so reset the backoff.
+        // After so long in service this write error is a new failure, so reset the backoff for reopening devices.
         self.0 = if served > MAX_BACKOFF { MIN_BACKOFF } else { (self.0 * 2).min(MAX_BACKOFF) };
     }
 }
 
-/// Waits until the devices should be reopened, and returns the reason.
+/// Waits until the devices should be reopened to recover from a write error, and returns the reason.
 pub(crate) async fn wait_until_needed(server: &Server, backoff: &mut ReopenBackoff) -> String {
     let began = MonotonicTime::now();
     loop {

@@ -32,7 +32,7 @@ impl DeviceInventory {
         how(&mut self.0.write().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// Returns the open devices, the newest last.
+    /// Returns the server's open devices, the most recently added last.
     pub(in crate::daemon) fn open(&self) -> Arc<[DeviceHandle]> {
         self.read(|rows| Arc::clone(&rows.open))
     }
@@ -61,7 +61,7 @@ impl DeviceInventory {
         });
     }
 
-    /// Removes a device from the open ones.
+    /// Removes a device from the server's list of open devices.
     pub(in crate::daemon) fn remove(&self, device: DeviceId) {
         self.update(|rows| rows.open = rows.open.iter().filter(|open| open.own.device != device).cloned().collect());
     }

@@ -22,10 +22,10 @@ use crate::daemon::Server;
 const HANG_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between the watchdog's checks for hung data threads.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// A gap this long between checks means that the watchdog was paused too.
+/// A gap this long between checks for hung data threads means that the watchdog itself was paused.
 const MAX_CHECK_GAP: Duration = Duration::from_secs(2);
 
-/// The watchdog's state for one data thread.
+/// The state for detecting that one device's data thread is hung.
 #[derive(Debug)]
 struct Watchdog {
     iterations: u64,
@@ -50,7 +50,7 @@ impl Watchdog {
     }
 }
 
-/// Watches all data threads until the task is aborted.
+/// Checks all devices' data threads for hangs until the task is aborted.
 pub(crate) async fn run(server: Arc<Server>) {
     let mut watchdogs: BTreeMap<DeviceId, Watchdog> = BTreeMap::new();
     loop {

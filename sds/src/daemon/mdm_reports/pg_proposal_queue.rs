@@ -69,7 +69,7 @@ impl ProposalQueue {
         self.0.values().map(|waiting| (waiting.device, waiting.proposal.clone())).collect()
     }
 
-    /// Removes all proposals, once the MDM has decided them.
+    /// Removes all queued PG configuration proposals, once the MDM has decided them.
     pub(crate) fn clear(&mut self) {
         self.0.clear();
     }

@@ -12,7 +12,7 @@ use tracing::warn;
 
 use crate::daemon::Server;
 
-/// Queue capacity: enough for a minute of reports from 64 devices, one every 5 s.
+/// Capacity of the queue of rejected IO token reports: a minute's worth from 64 devices, one every 5 s.
 pub(crate) const QUEUE_CAPACITY: usize = 1_024;
 /// Maximum number of senders of rejected IO tokens tracked while no MDM answers, the same as the MDM's limit. Further
 /// senders are counted as one.
@@ -63,7 +63,7 @@ impl UnreportedCounts {
         for more in more {
             let own = (more.sdc_id, more.address.clone());
             let fits = self.0.len() < MAX_SOURCES || self.0.contains_key(&own);
-            // Senders beyond the table's limit share the default key, which has no address.
+            // Once the table is full, further senders of rejected IO tokens share one entry without an address.
             let key = if fits { own } else { Default::default() };
             let (sdc_id, address) = key.clone();
             let sum = self.0.entry(key).or_insert_with(|| BadTokens { sdc_id, address, ..Default::default() });

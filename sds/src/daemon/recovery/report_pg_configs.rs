@@ -13,7 +13,7 @@ use pflex_proto::{
 
 use crate::{daemon::devices::OpenDevice, store::PersistedConfig};
 
-/// PGs per message: 100 KiB. A device with 65,536 PGs sends 64 messages.
+/// PG configurations per message to a restored MDM: 100 KiB. A device with 65,536 PGs sends 64 messages.
 const PGS_PER_PART: usize = 1_024;
 /// Volume tree ids per message to a restored MDM: typically 50 KiB.
 const TREE_IDS_PER_PART: usize = 16_384;
@@ -40,7 +40,7 @@ impl Reporter<'_> {
         let superblock = &opened.superblock;
         let trees: Vec<u64> = store.vtrees().into_iter().map(|tree| tree.0).collect();
         let layered = split_into_parts(&opened.trees);
-        // A reinitialised device has nothing to report, and sends one empty part.
+        // A reinitialised device has no PG configurations to report to the restored MDM, and sends one empty part.
         let parts = opened
             .configs
             .len()

@@ -7,13 +7,13 @@ use crate::device::{Completion, Device, DeviceError, DiskLayout, Done, Op, OpKin
 /// The effect of an injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultEffect {
-    /// The operation is not done and reports an error.
+    /// Injected fault: the device operation is not performed and reports an error.
     Error,
-    /// The operation is done, and reports an error nevertheless.
+    /// Injected fault: the device operation is performed, but reports an error.
     ErrorAfterwards,
-    /// Reads return one flipped bit.
+    /// Injected fault: the device read returns one flipped bit.
     FlipBit,
-    /// The operation waits until [`FaultyDevice::release`].
+    /// Injected fault: the device operation waits until the test calls [`FaultyDevice::release`].
     Delay,
 }
 
@@ -22,11 +22,11 @@ pub enum FaultEffect {
 pub struct Fault {
     /// The kind of device operation that the fault hits.
     pub kind: OpKind,
-    /// The number of matching operations to let through first.
+    /// The number of matching device operations to let through before the injected fault fires.
     pub after: u32,
-    /// The byte range that the operation must overlap; `None` matches any.
+    /// The byte range that a device operation must overlap to trigger the fault; `None` matches any.
     pub within: Option<std::ops::Range<u64>>,
-    /// The fault's effect.
+    /// What the injected fault does to the device operation that it hits.
     pub effect: FaultEffect,
 }
 
@@ -38,17 +38,17 @@ pub struct FaultyDevice {
 }
 
 impl FaultyDevice {
-    /// Wraps `inner`, initially without faults.
+    /// Wraps the block device `inner` for fault injection, initially without faults.
     pub fn new(inner: Arc<dyn Device>) -> Arc<Self> {
         Arc::new(Self { inner, faults: Mutex::default(), delayed: Mutex::default() })
     }
 
-    /// Schedules a fault, which fires once.
+    /// Schedules a fault for a later device operation. It fires once.
     pub fn inject(&self, fault: Fault) {
         self.faults.lock().unwrap_or_else(PoisonError::into_inner).push(fault);
     }
 
-    /// Submits the delayed operations.
+    /// Submits the device operations that an injected delay has held back.
     pub fn release(&self) {
         for (op, done) in std::mem::take(&mut *self.delayed.lock().unwrap_or_else(PoisonError::into_inner)) {
             self.inner.submit(op, done);

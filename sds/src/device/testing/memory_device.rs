@@ -16,15 +16,15 @@ use crate::device::{ALIGNMENT, Completion, Device, Done, Op, OpKind};
 
 /// The unit that disks write atomically.
 const SECTOR: usize = 512;
-/// Sectors per page.
+/// Disk sectors per 4 KiB page of the simulated device.
 pub const SECTORS: usize = ALIGNMENT / SECTOR;
 
 /// A page that was written and not synced when power failed.
 #[derive(Clone, Copy, Debug)]
 pub struct UnsyncedPage {
-    /// The page's position in write order.
+    /// The page's position among the writes that were unsynced at the simulated power loss.
     pub number: usize,
-    /// The total number of unsynced page writes.
+    /// The total number of page writes that were unsynced at the simulated power loss.
     pub total: usize,
 }
 
@@ -42,9 +42,9 @@ pub struct MemoryDevice {
 /// A durability guarantee that the device violates on purpose, to prove that a crash checker notices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DurabilityBug {
-    /// Durable writes are not made durable.
+    /// Injected disk bug: writes that should be durable on completion are not.
     WriteDurable,
-    /// Syncs do nothing.
+    /// Injected disk bug: syncs make nothing durable.
     Sync,
 }
 
@@ -66,27 +66,27 @@ struct State {
 }
 
 impl MemoryDevice {
-    /// Creates a device that is all zeros.
+    /// Creates a simulated in-memory device that is all zeros.
     pub fn new(capacity: u64) -> Arc<Self> {
         Arc::new(Self { capacity, state: Mutex::default() })
     }
 
-    /// Sets whether operations wait for [`Self::step`].
+    /// Sets whether the simulated device queues operations until the test calls [`Self::step`].
     pub fn set_manual(&self, manual: bool) {
         self.state().manual = manual;
     }
 
-    /// Makes operations of this kind usually run last, so that rare orderings become common.
+    /// Makes the simulated device usually run this kind of operation last, so that rare orderings become common.
     pub fn set_slow(&self, kind: Option<OpKind>) {
         self.state().slow = kind;
     }
 
-    /// Makes the device violate the given guarantee.
+    /// Makes the simulated device violate the given durability guarantee.
     pub fn set_durability_bug(&self, bug: DurabilityBug) {
         self.state().durability_bug = Some(bug);
     }
 
-    /// Returns the number of waiting operations.
+    /// Returns the number of operations that the simulated device has queued and not run yet.
     pub fn queued(&self) -> usize {
         self.state().queue.len()
     }

@@ -22,9 +22,9 @@ use tokio::sync::mpsc;
 use self::queue::{Queue, Read};
 use super::{Completion, Device, DeviceError, DiskLayout, Done, FileDevice, Op, OpKind, SMALL_READ_BYTES};
 
-/// Maximum reads waiting for a slot in the ring. Further reads go to the thread pool.
+/// Maximum reads waiting for a slot in the `io_uring`. Further reads go to the thread pool.
 const MAX_WAITING: usize = 1024;
-/// Retry delay when the kernel did not accept all submissions, for lack of memory.
+/// Retry delay when the kernel did not accept all `io_uring` submissions, for lack of memory.
 const SUBMIT_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// A handle to a [`FileDevice`] that sends small reads through `io_uring`.

@@ -13,18 +13,18 @@ use tokio::io::{Interest, unix::AsyncFd};
 
 use crate::device::Completion;
 
-/// Maximum reads in flight: enough to keep a solid-state disk busy.
+/// Maximum reads in flight in the `io_uring`: enough to keep a solid-state disk busy.
 const DEPTH: usize = 256;
 
 /// An `io_uring` and its in-flight reads. Only the thread that created it may use it.
 pub(super) struct Queue {
     ring: AsyncFd<IoUring>,
     file: File,
-    /// The in-flight reads, keyed by the `user_data` of their entries.
+    /// The reads in flight in the `io_uring`, keyed by the `user_data` of their entries.
     in_flight: Slab<Read>,
 }
 
-/// A pending read and its buffer.
+/// A device read pending in the `io_uring`, and its buffer.
 pub(super) struct Read {
     /// The read's offset from the start of the device.
     pub(super) offset: u64,
@@ -34,7 +34,7 @@ pub(super) struct Read {
 }
 
 impl Queue {
-    /// Creates the ring. Fails on kernels before Linux 6.0, which reject the setup flags.
+    /// Creates the `io_uring`. Fails on kernels before Linux 6.0, which reject the setup flags.
     pub(super) fn new(file: File) -> io::Result<Self> {
         // With these `io_uring` flags, completions wait for this thread's next system call and do not interrupt it.
         let ring = IoUring::builder().setup_coop_taskrun().setup_single_issuer().build(DEPTH as u32)?;
@@ -45,7 +45,7 @@ impl Queue {
         Ok(Self { ring, file, in_flight: Slab::new() })
     }
 
-    /// Returns how many more reads may be pushed.
+    /// Returns how many more reads the `io_uring` can take.
     pub(super) fn free_slots(&self) -> usize {
         DEPTH - self.in_flight.len()
     }
@@ -54,7 +54,7 @@ impl Queue {
         self.in_flight.is_empty()
     }
 
-    /// Queues a read for the next [`Self::submit`].
+    /// Queues a device read in the `io_uring` for the next [`Self::submit`].
     pub(super) fn push(&mut self, read: Read) {
         let key = self.in_flight.insert(read);
         let Read { file_offset, buffer, .. } = &mut self.in_flight[key];
@@ -77,7 +77,7 @@ impl Queue {
         self.ring.readable().await.map(|mut ready| ready.clear_ready())
     }
 
-    /// Returns the next completed read and the number of bytes read.
+    /// Returns the next read that the `io_uring` has completed, and the number of bytes read.
     pub(super) fn next_finished(&mut self) -> Option<(Read, io::Result<usize>)> {
         let entry = self.ring.get_mut().completion().next()?;
         let result = usize::try_from(entry.result()).map_err(|_| io::Error::from_raw_os_error(-entry.result()));

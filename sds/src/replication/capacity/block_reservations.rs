@@ -28,7 +28,7 @@ use crate::replication::{
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ReservationId(pub u64);
 
-/// The block reservations on this replica, in any role.
+/// The space that this replica, in any role, has reserved for writes to snapshot layers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReservedBlocks {
     by_id: BTreeMap<ReservationId, Reservation>,
@@ -78,7 +78,7 @@ impl ReservedBlocks {
         self.by_id.remove(&reservation).map(|entry| entry.blocks)
     }
 
-    /// Cancels all reservations except `wanted`. Returns the number of blocks to release.
+    /// Cancels this replica's space reservations except `wanted`. Returns the number of blocks to release.
     fn retain(&mut self, wanted: &[ReservationId]) -> u32 {
         let mut free = 0;
         self.by_id.retain(|reservation, entry| {
@@ -118,7 +118,7 @@ impl<D: Clone> ReplicaState<D> {
         wanted
     }
 
-    /// Releases all reservations except `wanted`.
+    /// Releases the space that this replica reserved for blocks, except the reservations in `wanted`.
     pub(crate) fn keep_blocks(&mut self, cx: &mut Cx<'_, D>, wanted: &[ReservationId]) {
         let blocks = self.reserved_blocks.retain(wanted);
         if blocks > 0 {
@@ -135,7 +135,7 @@ impl<D: Clone> ReplicaState<D> {
     }
 }
 
-/// A primary's writes that wait for block reservations.
+/// A primary's client writes that wait for every replica to reserve space for their blocks.
 #[derive(Debug)]
 pub(crate) struct BlockReservations<D> {
     waiting: BTreeMap<ReservationId, WaitingWrite<D>>,
@@ -169,7 +169,7 @@ impl<D> BlockReservations<D> {
         found.is_some_and(|reservation| self.waiting.remove(&reservation).is_some())
     }
 
-    /// Stops tracking a reservation whose write has been ordered.
+    /// Stops tracking a space reservation once the primary has given its write a sequence number.
     pub(crate) fn remove(&mut self, reservation: ReservationId) {
         self.outstanding.remove(&reservation);
     }
@@ -202,7 +202,7 @@ impl<D: Clone> Primary<D> {
         self.block_reservations.waiting.insert(reservation, WaitingWrite { write, missing });
     }
 
-    /// Handles a reservation reply from a secondary or from the local store.
+    /// Handles the reply of a secondary, or of the local store, to a request to reserve space for blocks.
     pub(crate) fn on_blocks_reserved(
         &mut self,
         base: &mut ReplicaState<D>,
@@ -225,7 +225,7 @@ impl<D: Clone> Primary<D> {
         self.on_write(base, cx, write);
     }
 
-    /// Returns the reservations of waiting and in-flight writes.
+    /// Returns the space reservations that the primary's waiting and in-flight writes still need.
     fn needed_reservations(&self) -> Vec<ReservationId> {
         let in_flight = self.window.after(Sequence(0)).filter_map(|entry| entry.write.reservation);
         self.block_reservations

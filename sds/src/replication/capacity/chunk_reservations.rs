@@ -15,7 +15,7 @@ use crate::replication::{
     testing::injected_bugs::Bug,
 };
 
-/// The chunks with outstanding reservations.
+/// The new chunks for which a primary has asked its secondaries to reserve space.
 #[derive(Debug, Default)]
 pub(crate) struct ChunkReservations {
     /// The secondaries that have not answered a chunk's space reservation, once per request. `Unreserve` must wait for
@@ -41,7 +41,7 @@ impl ChunkReservations {
         self.pending.values_mut().for_each(|awaited| awaited.retain(|secondary| *secondary != member));
     }
 
-    /// Stops tracking `chunk`, whose reservation was consumed or released.
+    /// Stops tracking the space reservation for the new `chunk`, once it is consumed or released.
     pub(crate) fn remove(&mut self, chunk: ChunkId) {
         self.pending.remove(&chunk);
     }

@@ -15,36 +15,36 @@ use crate::replication::{
     types::{Extent, RequestId, ReservationId, WriteKind},
 };
 
-/// Why a chunk is locked.
+/// Why the primary has locked a chunk against client writes.
 #[derive(Debug)]
 pub(crate) enum LockReason<D> {
-    /// The chunk is being copied to a joiner.
+    /// The chunk is locked while it is copied to a replica under resync.
     Syncing,
-    /// This unaligned write's read-modify-write is in progress.
+    /// The chunk is locked for this unaligned write's read-modify-write.
     Merging(ClientWrite<D>),
     /// This write would create the chunk, and these secondaries have not yet granted the space.
     Reserving(ClientWrite<D>, Vec<Member>),
     /// Ordering this write could make the replicas differ by more than one atomic repair can fix (L9).
     DivergenceLimit(ClientWrite<D>),
-    /// Unreadable blocks are being repaired, for this unaligned write if there is one.
+    /// The chunk is locked while unreadable blocks are repaired, for this unaligned write if there is one.
     Repairing(Option<ClientWrite<D>>),
-    /// Scrub is overwriting a secondary that differs.
+    /// The chunk is locked while a scrub overwrites a secondary that differs from the primary.
     ScrubFix,
 }
 
-/// The lock on one chunk.
+/// A primary's lock on one chunk, with the client writes that wait for it.
 #[derive(Debug)]
 pub(crate) struct ChunkLock<D> {
     pub(crate) reason: LockReason<D>,
     pub(crate) waiting: VecDeque<ClientWrite<D>>,
-    /// The write that owns the lock was cancelled, and is rejected when the lock is released.
+    /// The write that owns the chunk lock was cancelled, and is rejected when the lock is released.
     pub(crate) cancelled: bool,
     /// The result of repairing the edge blocks of a read-modify-write.
     pub(crate) repaired: RepairResult,
 }
 
 impl<D> ChunkLock<D> {
-    /// Returns the lock's owner, if it is a write, and all queued requests.
+    /// Returns the client write that owns the chunk lock, if any, and all requests queued behind it.
     fn requests(self) -> impl Iterator<Item = RequestId> {
         let first = match self.reason {
             LockReason::Syncing | LockReason::ScrubFix | LockReason::Repairing(None) => None,
@@ -57,7 +57,7 @@ impl<D> ChunkLock<D> {
     }
 }
 
-/// A primary's chunk locks.
+/// The chunks that a primary has locked against client writes.
 #[derive(Debug)]
 pub(crate) struct ChunkLocks<D> {
     chunks: HashMap<ChunkId, ChunkLock<D>>,
@@ -78,7 +78,7 @@ impl<D: Clone> ChunkLocks<D> {
         self.chunks.contains_key(&chunk)
     }
 
-    /// Locks a chunk, which must be unlocked.
+    /// Locks a chunk against client writes. It must not be locked already.
     pub(crate) fn lock(&mut self, chunk: ChunkId, reason: LockReason<D>) {
         if let LockReason::Merging(write) = &reason {
             self.merging.insert(write.request, chunk);
@@ -141,7 +141,7 @@ impl<D: Clone> ChunkLocks<D> {
         chunks
     }
 
-    /// Returns the block reservations of the waiting writes.
+    /// Returns the space reservations of the writes that wait for a chunk lock.
     pub(crate) fn block_reservations(&self) -> impl Iterator<Item = ReservationId> {
         let owner_reservation = |lock: &ChunkLock<D>| match &lock.reason {
             LockReason::Syncing | LockReason::ScrubFix | LockReason::Repairing(None) => None,
@@ -164,7 +164,7 @@ impl<D: Clone> ChunkLocks<D> {
         self.throttled.iter().find(can_proceed).copied()
     }
 
-    /// Ends the read of a read-modify-write and returns its chunk.
+    /// Ends the read phase of an unaligned write's read-modify-write and returns the locked chunk.
     pub(crate) fn merged(&mut self, request: RequestId) -> Option<ChunkId> {
         self.merging.remove(&request)
     }
@@ -189,7 +189,7 @@ impl<D: Clone> ChunkLocks<D> {
         Some(extent)
     }
 
-    /// Resumes a read-modify-write after its repair. Returns the write and its data.
+    /// Resumes a read-modify-write after its unreadable edge blocks were repaired. Returns the write and its data.
     pub(crate) fn resume_merge(
         &mut self,
         chunk: ChunkId,
@@ -204,7 +204,7 @@ impl<D: Clone> ChunkLocks<D> {
         Some((write, data))
     }
 
-    /// Unlocks a chunk. The caller must readmit the returned writes.
+    /// Unlocks a chunk. The caller must resubmit the client writes that waited for the lock.
     pub(crate) fn unlock(&mut self, chunk: ChunkId) -> Option<ChunkLock<D>> {
         let lock = self.chunks.remove(&chunk)?;
         self.throttled.remove(&chunk);

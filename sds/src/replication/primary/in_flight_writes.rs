@@ -13,11 +13,11 @@ use crate::replication::{
     types::{EffectTicket, Extent, OrderedWrite, RequestId},
 };
 
-/// An ordered, uncommitted write.
+/// A write that the primary has given a sequence number but not yet committed.
 #[derive(Debug)]
 pub(crate) struct InFlight<D> {
     pub(crate) write: OrderedWrite<D>,
-    /// The write is durable on the primary once the store reports this ticket.
+    /// The write is durable on the primary once its store reports this serial number (ticket) as durable.
     pub(crate) ticket: EffectTicket,
     /// The client requests that wait for this write: the original and its resends.
     pub(crate) waiting: Vec<RequestId>,
@@ -75,7 +75,7 @@ impl<D> WriteWindow<D> {
         Some(first)
     }
 
-    /// Keeps a completed write's waiter list for reuse.
+    /// Keeps a completed write's list of waiting requests for reuse, to save an allocation.
     pub(crate) fn recycle(&mut self, mut waiting: Vec<RequestId>) {
         if self.spare.len() < MAX_IN_FLIGHT {
             waiting.clear();

@@ -37,11 +37,11 @@ use write_path::{reply_written, resend};
 use write_stream::WriteStream;
 use writeback_durability::Durability;
 
-/// The state of a primary in one epoch.
+/// The state of a PG's primary replica during one configuration epoch.
 #[derive(Debug)]
 pub(super) struct Primary<D> {
     pub(super) phase: Phase,
-    /// The secondaries; empty until reconciliation ends.
+    /// The primary's write stream to each secondary; empty until the replicas are reconciled for the new epoch.
     pub(super) secondaries: Vec<WriteStream>,
     pub(super) resync: Option<Resync>,
     pub(super) membership: Membership,
@@ -57,7 +57,7 @@ pub(super) struct Primary<D> {
     pub(super) scrub: Option<Scrub>,
 }
 
-/// The primary's phase within its epoch.
+/// How far a PG's primary has got in its epoch, from reconciling the replicas to serving clients.
 #[derive(Debug)]
 pub(super) enum Phase {
     /// Reconciling replicas and waiting for the old primary's read leases to end; requests are rejected (S1, S6).

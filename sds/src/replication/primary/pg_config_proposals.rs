@@ -46,7 +46,7 @@ impl Membership {
         (self.retry_at, self.backoff) = (Time(0), Backoff::default());
     }
 
-    /// Returns why a dropped joiner's resync failed.
+    /// Returns why the primary aborted the resync of an out-of-sync replica.
     pub(crate) fn stall_reason(&self) -> Option<ResyncStall> {
         self.dropped.iter().find_map(|rest| rest.stall)
     }
@@ -55,7 +55,7 @@ impl Membership {
         self.joiners.contains(&member)
     }
 
-    /// Returns whether the pending proposal adds `member` to the in-sync set.
+    /// Returns whether the configuration change proposed to the MDM adds `member` to the in-sync set.
     pub(crate) fn proposes(&self, member: Member) -> bool {
         self.pending.as_ref().is_some_and(|open| open.reason == ProposalReason::JoinerSynced(member))
     }

@@ -38,7 +38,7 @@ struct PendingRead {
     repaired: RepairResult,
 }
 
-/// A primary's reads in flight.
+/// The client reads that a primary has started and not yet answered.
 #[derive(Debug)]
 pub(crate) struct Reads<D> {
     reading: HashMap<RequestId, PendingRead>,

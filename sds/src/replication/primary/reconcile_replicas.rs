@@ -17,7 +17,7 @@ use crate::replication::{
     types::{ChunkDelta, ChunkEntry, Round, Time},
 };
 
-/// The reconciliation state of one secondary.
+/// A new primary's progress in making one secondary identical to itself.
 #[derive(Debug)]
 struct Peer {
     member: Member,
@@ -32,7 +32,7 @@ struct Peer {
     to_fix: Vec<ChunkId>,
     /// Chunks being compared: `true` while waiting for the peer, `false` while waiting for the local store.
     fixing: HashMap<ChunkId, bool>,
-    /// A chunk stack differs by more than fits into one message and one journal record (L9).
+    /// The secondary differs in one chunk by more than fits into one message and one journal record (L9).
     has_diverged: bool,
 }
 
@@ -53,7 +53,7 @@ enum OwnListing {
     Listed,
 }
 
-/// The primary's state during reconciliation.
+/// A primary's state while it makes the in-sync replicas identical at the start of an epoch.
 #[derive(Debug)]
 pub(crate) struct Reconcile {
     peers: Vec<Peer>,
@@ -61,7 +61,7 @@ pub(crate) struct Reconcile {
 }
 
 impl Reconcile {
-    /// Starts reconciling with the secondaries `others`.
+    /// Starts making the secondaries `others` identical to the primary, at the start of an epoch.
     pub(crate) fn start<D: Clone>(base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, others: &[Member]) -> Self {
         let peers = others.iter().map(|member| Peer::new(*member, cx.now)).collect();
         let mut reconcile = Self { peers, own: OwnListing::Waiting };
@@ -146,7 +146,7 @@ impl Reconcile {
         all.then(|| self.peers.iter().map(|peer| (peer.member, peer.round)).collect())
     }
 
-    /// Returns the number of chunks left to compare.
+    /// Returns the number of chunks that the new primary has yet to compare with its secondaries.
     pub(crate) fn remaining(&self) -> usize {
         self.peers.iter().map(|peer| peer.to_fix.len() + peer.fixing.len()).sum()
     }

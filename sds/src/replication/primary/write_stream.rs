@@ -10,7 +10,7 @@ use crate::replication::{
     types::{OrderedWrite, Round, Time},
 };
 
-/// Tracks what one replica has been sent and has acknowledged.
+/// The primary's record of which writes one replica has been sent and has acknowledged.
 #[derive(Debug)]
 pub(crate) struct WriteStream {
     pub(crate) member: Member,
@@ -24,9 +24,9 @@ pub(crate) struct WriteStream {
     volatile: VecDeque<Sequence>,
     /// Since when the replica has had writes only in memory (`volatile`) without reporting any as durable.
     volatile_since: Option<Time>,
-    /// Since when a reply from the replica has been outstanding.
+    /// Since when the primary has been waiting for a reply from this replica.
     awaiting_since: Option<Time>,
-    /// Since when the connection to the replica has been down.
+    /// Since when the primary's connection to this replica has been down.
     down_since: Option<Time>,
     /// The last watermark (highest committed write sequence) sent to the replica.
     sent_watermark: Sequence,
@@ -106,7 +106,7 @@ impl WriteStream {
         self.outstanding.front().is_none_or(|first| *first > sequence)
     }
 
-    /// Like `has_acked`, but requires durability in writeback pools too.
+    /// Returns whether the replica has write `sequence` on disk, not only in memory as writeback pools allow.
     pub(crate) fn has_durable(&self, sequence: Sequence) -> bool {
         self.has_acked(sequence) && self.volatile.front().is_none_or(|first| *first > sequence)
     }

@@ -17,7 +17,7 @@ use crate::replication::{
 /// A client request that waits until writes are durable on all replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Waiter {
-    /// A FLUSH.
+    /// A client's FLUSH, waiting for earlier writes to become durable on all replicas.
     Flush,
     /// A FUA write that every replica has in memory. It is ordered, so it proceeds even if the request fails.
     Fua(Version),

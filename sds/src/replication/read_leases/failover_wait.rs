@@ -10,12 +10,12 @@ use pflex_proto::ids::Member;
 use super::Leases;
 use crate::replication::types::Time;
 
-/// The leases that must end before this replica may serve as primary.
+/// The read leases of earlier primaries that must end before this replica may serve as primary.
 #[derive(Clone, Debug)]
 pub(crate) struct LeaseWaits {
     /// When the unknown leases granted by earlier incarnations of this device have expired.
     restart_wait_until: Time,
-    /// Earlier primaries, and when their leases expire.
+    /// The PG's earlier primaries, and when their read leases expire.
     holders: Vec<(Member, Time)>,
 }
 
@@ -29,7 +29,7 @@ impl LeaseWaits {
         self.restart_wait_until = Time(0);
     }
 
-    /// Records the lease of `holder`, the primary of the epoch that is ending.
+    /// Records the read lease of `holder`, the primary of the PG epoch that is ending, for its successor to wait out.
     pub(crate) fn add_holder(&mut self, now: Time, holder: Member, expires_at: Time) {
         self.holders.retain(|(known, until)| *until > now && *known != holder);
         if expires_at > now {

@@ -13,31 +13,31 @@ use pflex_proto::ids::{DeviceId, Epoch, Incarnation, Member, PgId};
 use super::limits::{LEASE, LEASE_GRANTED};
 use super::types::Time;
 
-/// Requests leases for all PGs that the two devices share.
+/// One device's request to another for read leases on all PGs that the two share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseRequest {
-    /// The requester, with its incarnation.
+    /// The device that requests the read leases, with its incarnation.
     pub from: Member,
-    /// The granter, with its incarnation.
+    /// The device that is asked to grant the read leases, with its incarnation.
     pub to: Member,
     /// The requester's clock at the time of the request. Opaque to the granter, which echoes it.
     pub requested_at: Time,
 }
 
-/// Grants leases for the listed PGs.
+/// A device's reply that grants read leases, which let a primary serve reads of the listed PGs locally.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseGrant {
-    /// The granter, with its incarnation.
+    /// The device that grants the read leases, with its incarnation.
     pub from: Member,
-    /// The holder, with its incarnation.
+    /// The device that receives the read leases, with its incarnation.
     pub to: Member,
     /// The requester's clock at the time of its request, echoed; the lease counts from then.
     pub requested_at: Time,
-    /// The granter's epoch for each shared PG.
+    /// The current epoch, on the device that grants the read leases, of each PG that the two devices share.
     pub epochs: Vec<(PgId, Epoch)>,
 }
 
-/// One device's leases, held and granted.
+/// The read leases that one device holds from its peers and has granted to them.
 #[derive(Debug)]
 pub struct Leases {
     own: Member,
@@ -57,7 +57,7 @@ struct HeldLease {
 }
 
 impl Leases {
-    /// Creates the lease state of a device opened at `opened_at`.
+    /// Creates the read lease state of a device that was opened at `opened_at`.
     pub fn new(own: Member, opened_at: Time) -> Self {
         Self { own, opened_at, held: HashMap::new(), granted: HashMap::new(), dead: HashMap::new() }
     }
@@ -84,9 +84,9 @@ impl Leases {
         Some(LeaseGrant { from: self.own, to: request.from, requested_at: request.requested_at, epochs })
     }
 
-    /// Records a received grant. An older grant that arrives late is ignored.
+    /// Records the read leases that a peer has granted. An older grant that arrives late is ignored.
     pub fn on_grant(&mut self, now: Time, grant: LeaseGrant) {
-        // `requested_at` ahead of the clock can only be a forged or misrouted grant.
+        // A lease grant whose request time is in the future can only be forged or misrouted.
         if grant.to != self.own || grant.requested_at > now {
             return;
         }

@@ -37,13 +37,13 @@ use crate::replication::{
 /// Whether a client write must be forwarded to the replica under resync (the joiner).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Forward {
-    /// The chunk will be copied later, including this write.
+    /// The write is not forwarded to the resyncing replica: its chunk will be copied later, with the write.
     No,
-    /// The chunk is synced, so forward the write.
+    /// The resyncing replica already has the chunk, so the write must be forwarded to it.
     Yes,
 }
 
-/// A chunk being copied.
+/// The progress of copying one chunk to a replica under resync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct ChunkCopy {
     waiting_for: WaitingFor,
@@ -52,7 +52,7 @@ struct ChunkCopy {
     precopy: bool,
     /// More blocks of the chunk differ than the last resync message contained.
     more: bool,
-    /// The number of resync messages sent for this chunk.
+    /// The number of messages sent so far to copy this chunk to the replica under resync.
     parts: u32,
 }
 
@@ -70,7 +70,7 @@ enum WaitingFor {
 enum ResyncStage {
     /// The replica under resync is sending its list of chunk versions.
     Listing,
-    /// The primary is listing its own chunks; `dirty` has those written since.
+    /// The primary lists its own chunks to find those to resync; `dirty` has those written meanwhile.
     OwnList { dirty: HashSet<ChunkId> },
     /// The differing chunks are being copied to the replica under resync.
     Syncing { needs: BTreeSet<ChunkId>, syncing: HashMap<ChunkId, ChunkCopy>, deferred: BTreeMap<ChunkId, ResyncStall> },
@@ -86,9 +86,9 @@ enum ResyncStage {
 /// Whether a resync needs a permit from the rebuild throttle (`Event::SyncPermit`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ResyncDemand {
-    /// Chunks being copied.
+    /// The number of chunks that this PG's primary is copying to a replica under resync.
     pub syncing: usize,
-    /// Another chunk could be copied if the rebuild throttle gave a permit.
+    /// The resync could copy another chunk if the rebuild throttle gave it a permit.
     pub wants_permit: bool,
 }
 
@@ -98,7 +98,7 @@ pub(crate) struct Resync {
     pub(crate) stream: WriteStream,
     stage: ResyncStage,
     joiner_versions: HashMap<ChunkId, Option<Version>>,
-    /// Since when a reply other than a write acknowledgement has been outstanding.
+    /// Since when the primary has awaited a resyncing replica's reply, other than a write acknowledgement.
     awaiting_since: Option<Time>,
     own_round: Round,
     /// When to retry the chunks that could not be copied (unreadable here, or no space on the target).
@@ -106,9 +106,9 @@ pub(crate) struct Resync {
     backoff: Backoff,
     /// Chunks that the joiner has rejected for lack of space. Its next rejection defers these too.
     too_large: BTreeSet<ChunkId>,
-    /// Unreadable chunks for which a repair has been attempted.
+    /// Chunks that the primary could not read for the resync and has already tried to repair.
     repaired: BTreeSet<ChunkId>,
-    /// Pre-copied chunk stacks, of which only recent writes remain to be copied.
+    /// Chunks that the resync has copied once without locking them, so that only recent writes remain to be copied.
     precopied: BTreeSet<ChunkId>,
     /// The number of further chunks that the rebuild throttle allows to be copied.
     permits: usize,
@@ -141,7 +141,7 @@ impl Resync {
         ResyncDemand { syncing: syncing.len(), wants_permit }
     }
 
-    /// Allows one more chunk to be copied.
+    /// Lets the resync copy one more chunk, on a permit from the rebuild throttle.
     pub(crate) fn permit<D: Clone>(
         &mut self,
         base: &mut ReplicaState<D>,
@@ -160,13 +160,13 @@ impl Resync {
         matches!(self.stage, ResyncStage::Ready)
     }
 
-    /// Returns whether the joiner has timed out.
+    /// Returns whether the replica under resync has failed to reply in time.
     pub(crate) fn has_timed_out(&self, now: Time) -> bool {
         let late = |since: Option<Time>| since.is_some_and(|since| now.since(since) > JOINER_TIMEOUT);
         late(self.awaiting_since) || late(self.stream.awaiting_since())
     }
 
-    /// Returns the number of chunks left to copy; `None` while still listing.
+    /// Returns the number of chunks that the resync has yet to copy; `None` while it is still listing them.
     pub(crate) fn remaining(&self) -> Option<usize> {
         match &self.stage {
             ResyncStage::Listing | ResyncStage::OwnList { .. } => None,
@@ -210,7 +210,7 @@ impl Resync {
         }
     }
 
-    /// Handles a message from the joiner. Returns a chunk to unlock, if any.
+    /// Handles a message from the replica under resync. Returns a chunk to unlock, if any.
     pub(crate) fn on_message<D: Clone>(
         &mut self,
         base: &mut ReplicaState<D>,
@@ -262,7 +262,7 @@ impl Resync {
             }
             (Body::ChunkRefused { round: of, chunk }, ResyncStage::Syncing { needs, deferred, .. }) if *of == round => {
                 let stall = ResyncStall::NoSpace { device: self.stream.member.device };
-                // The joiner is full, so also defer the chunks that it rejected before.
+                // The replica under resync is out of space, so also defer the chunks that it rejected before.
                 for other in self.too_large.intersection(&needs.clone()) {
                     needs.remove(other);
                     deferred.insert(*other, stall);
@@ -306,7 +306,7 @@ impl Resync {
                 needs.insert(entry.chunk);
             }
         }
-        // Chunks that only the joiner has must be deleted there.
+        // Chunks that only the replica under resync has must be deleted there.
         needs.extend(theirs.into_keys());
         self.stage = ResyncStage::Syncing { needs, syncing: HashMap::new(), deferred: BTreeMap::new() };
         self.sync_next(base, cx, locks);
@@ -344,7 +344,7 @@ impl Resync {
         }
     }
 
-    /// Defers a chunk that cannot be copied. Returns `true` if the caller must unlock it.
+    /// Postpones a chunk that the resync cannot copy now. Returns `true` if the caller must unlock it.
     fn defer_chunk<D: Clone>(
         &mut self,
         base: &mut ReplicaState<D>,
@@ -383,7 +383,7 @@ impl Resync {
         round == self.stream.round && syncing.contains_key(&chunk) && self.repaired.insert(chunk)
     }
 
-    /// Requests a chunk's checksums again, for its next part or after a local repair.
+    /// Asks the resyncing replica for a chunk's checksums again, to copy its next part or after a local repair.
     pub(crate) fn compare_again<D: Clone>(
         &mut self,
         base: &ReplicaState<D>,
@@ -401,7 +401,7 @@ impl Resync {
         }
     }
 
-    /// Retries the deferred chunks when their backoff has elapsed.
+    /// Retries the chunks that the resync could not copy, once their backoff has elapsed.
     pub(crate) fn on_tick<D: Clone>(
         &mut self,
         base: &mut ReplicaState<D>,
@@ -443,7 +443,7 @@ impl Resync {
             && let Some(copying) = syncing.get_mut(&chunk)
         {
             (copying.waiting_for, copying.more, copying.parts) = (WaitingFor::Joiner, delta.more, copying.parts + 1);
-            // The joiner keeps the chunk unsynced until the final pass under the lock (S10).
+            // The resyncing replica treats the chunk as incomplete until the final, locked copy pass (S10).
             delta.more |= copying.precopy;
             self.awaiting_since.get_or_insert(cx.now);
             base.send(cx, self.stream.member, Body::SyncChunk { round, chunk, delta });

@@ -29,7 +29,7 @@ pub(crate) struct Joiner<D> {
     round: Round,
     /// The sequence number of the last write received in this resync attempt; zero before the first.
     received: Sequence,
-    /// Chunks waiting for a local space reservation.
+    /// Chunks received in a resync that wait for the local store to reserve space.
     unreserved: BTreeMap<ChunkId, ChunkDelta<D>>,
     /// The space reservations for the waiting chunks' blocks in snapshot layers above 0 (L14).
     block_reservations: BTreeMap<ChunkId, ReservationId>,
@@ -42,9 +42,9 @@ pub(crate) struct Joiner<D> {
 
 #[derive(Debug)]
 enum Step<D> {
-    /// The chunk is marked unsynced; its blocks are written next.
+    /// The chunk under resync is marked as incomplete (unsynced); its blocks are written next.
     Marked(ChunkId, ChunkDelta<D>),
-    /// The chunk's blocks are written; its version is set last.
+    /// The blocks of the chunk under resync are written; its version is set last.
     Written(ChunkId, ChunkDelta<D>),
 }
 
@@ -84,7 +84,7 @@ impl<D: Clone> Joiner<D> {
         let Some(primary) = self.primary else { return };
         match body {
             Body::JoinStart { round } if round > self.round => self.start(base, cx, round),
-            // S4: apply nothing after a failed write; the primary aborts this attempt.
+            // After a failed write the resyncing replica applies nothing more, and the primary aborts the resync (S4).
             _ if base.failed => base.send(cx, primary, cannot_apply(base)),
             Body::SumsRequest { round, chunk, tree } if round == self.round => {
                 if tree.is_some() {
@@ -286,7 +286,7 @@ impl<D: Clone> Joiner<D> {
         self.steps.push_back((ticket, Step::Written(chunk, rest)));
     }
 
-    /// Advances every chunk whose current step has become durable.
+    /// Advances the resync of every chunk whose current step (mark, write blocks, set version) is now durable.
     pub(crate) fn on_durable(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         while self.steps.front().is_some_and(|(ticket, _)| *ticket <= base.durable) {
             let Some((_, step)) = self.steps.pop_front() else { return };
@@ -316,7 +316,7 @@ pub(crate) fn list_lower_bound(watermark: Sequence) -> Option<Sequence> {
     (watermark > Sequence(0)).then_some(watermark)
 }
 
-/// Returns the reply that a failed joiner sends to every request.
+/// Returns the reply that a resyncing replica sends to every request after its store failed a change.
 pub(crate) fn cannot_apply<D>(base: &ReplicaState<D>) -> Body<D> {
     if base.no_space { Body::NoSpace } else { Body::CannotApply }
 }

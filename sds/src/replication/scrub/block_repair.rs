@@ -26,7 +26,7 @@ use crate::replication::{
     types::{Extent, LayerBlock, LiveLayer, PgRejection, RequestId, Round, Time},
 };
 
-/// Chunks that are being repaired.
+/// The chunks whose unreadable blocks the primary is repairing from its secondaries.
 #[derive(Debug, Default)]
 pub(crate) struct Repairs {
     chunks: BTreeMap<ChunkId, Repair>,
@@ -37,11 +37,11 @@ pub(crate) struct Repairs {
 pub(crate) enum Requester {
     /// A client read. It stays in `Reads` during the repair, so the limit on reads also bounds these waiters.
     Read(RequestId),
-    /// An unaligned write that needs its edge blocks and waits in the chunk lock.
+    /// The repair is for an unaligned write whose read-modify-write could not read its edge blocks.
     Merge,
-    /// The scrub of the chunk.
+    /// The repair is for a scrub that found unreadable blocks on the primary.
     Scrub,
-    /// The resync of an out-of-sync replica, in this attempt.
+    /// The repair is for this attempt to resync a replica, which could not read the primary's chunk.
     Joiner(Round),
 }
 
@@ -50,27 +50,27 @@ pub(crate) enum Requester {
 pub(crate) enum RepairSource {
     /// A secondary can be asked for the unreadable blocks.
     Available,
-    /// Secondaries may have the blocks, but cannot be asked at the moment.
+    /// Secondaries may have the blocks that the primary cannot read, but cannot be asked at the moment.
     Unreachable,
-    /// There is no other in-sync replica.
+    /// There is no other in-sync replica from which to repair the primary's unreadable blocks.
     Nowhere,
 }
 
-/// The result of a repair.
+/// The result of repairing the primary's unreadable blocks from its secondaries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RepairResult {
-    /// No repair was attempted.
+    /// No repair of unreadable blocks was attempted.
     NotTried,
     /// Every unreadable block was repaired.
     Complete,
-    /// A block is still missing, but a replica that did not reply may have it.
+    /// A block is still unreadable after the repair, but a replica that did not reply may have it.
     Partial,
-    /// No in-sync replica has one of the blocks.
+    /// The repair failed: no in-sync replica can read one of the blocks.
     Lost,
 }
 
 impl RepairResult {
-    /// Returns the error for a read that fails after this repair result.
+    /// Returns the error for a client read whose blocks are still unreadable after a repair with this result.
     pub(crate) const fn refusal(self) -> PgRejection {
         match self {
             Self::Lost => PgRejection::Unreadable,
@@ -81,7 +81,7 @@ impl RepairResult {
 
 #[derive(Debug)]
 struct Repair {
-    /// The block-aligned range to repair.
+    /// The block-aligned range of the chunk in which the primary repairs unreadable blocks.
     extent: Extent,
     reads: Vec<RequestId>,
     joiner: Option<Round>,
@@ -90,7 +90,7 @@ struct Repair {
 
 #[derive(Debug)]
 enum RepairStage {
-    /// Waiting for the chunk lock and for in-flight writes to commit.
+    /// The repair of unreadable blocks waits for the chunk lock and for in-flight writes to commit.
     Waiting,
     /// The local store is finding the unreadable blocks.
     Finding(Round, Option<Arc<Tree>>),
@@ -102,16 +102,16 @@ struct BlockFetch {
     version: Version,
     /// Blocks left to repair; the first is being fetched from a secondary.
     blocks: VecDeque<LayerBlock>,
-    /// The layer tree that all replicas use for these blocks.
+    /// The snapshot layer tree by which all replicas locate the blocks under repair.
     tree: Option<Arc<Tree>>,
     pending: Option<(Member, Time)>,
-    /// Secondaries not yet asked for the first block.
+    /// Secondaries not yet asked for the unreadable block that is being repaired.
     untried: Vec<Member>,
     /// Secondaries that may be asked for blocks. One that times out is removed from this list.
     candidates: Vec<Member>,
-    /// A secondary was unreachable or did not reply.
+    /// A secondary was unreachable, or did not reply, when asked for a block to repair.
     had_no_reply: bool,
-    /// The result of the repair for the blocks tried so far.
+    /// The result of repairing the unreadable blocks that have been tried so far.
     repaired: RepairResult,
 }
 
@@ -180,7 +180,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Starts the repairs that were waiting for writes to commit.
+    /// Starts the repairs of unreadable blocks that were waiting for their chunk's writes to commit.
     pub(crate) fn start_repairs(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let waits = |repair: &Repair| matches!(repair.stage, RepairStage::Waiting);
         let waiting = self.repairs.chunks.iter().filter(|(_, repair)| waits(repair)).map(|(chunk, _)| *chunk);
@@ -222,7 +222,7 @@ impl<D: Clone> Primary<D> {
             RepairStage::Finding(asked, tree) if *asked == round => tree.take(),
             RepairStage::Waiting | RepairStage::Finding(..) | RepairStage::Fetching(_) => return,
         };
-        // Without a version, no other replica can have matching content.
+        // If the chunk to repair has no version, no other replica can have matching content.
         let Some(version) = version else { return self.end_repair(base, cx, chunk, RepairResult::Lost) };
         let candidates: Vec<Member> = self.secondaries.iter().map(|secondary| secondary.member).collect();
         let untried = candidates.clone();
@@ -239,7 +239,7 @@ impl<D: Clone> Primary<D> {
         self.fetch_block(base, cx, chunk);
     }
 
-    /// Asks the next secondary for the first remaining block, or ends the repair.
+    /// Asks the next secondary for the first block that is still unreadable here, or ends the repair.
     fn fetch_block(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
         while let Some(fetch) = self.repairs.fetch_mut(chunk) {
             fetch.pending = None;
@@ -270,7 +270,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Handles a secondary's reply to `FetchBlocks`. The caller has checked the round.
+    /// Handles a secondary's reply with blocks for the primary's repair. The caller has checked that it is current.
     pub(crate) fn on_blocks(
         &mut self,
         base: &mut ReplicaState<D>,
@@ -327,7 +327,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Ends a repair and retries the requests that needed its blocks.
+    /// Ends the repair of a chunk's unreadable blocks and retries the requests that needed them.
     fn end_repair(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, repaired: RepairResult) {
         let Some(repair) = self.repairs.chunks.remove(&chunk) else { return };
         let what = repair.extent;

@@ -103,7 +103,7 @@ mod tests {
         let kinds = ['-', 'z', '0', '1', '2'];
         let all: Vec<String> =
             (0..125).map(|n| [n % 5, n / 5 % 5, n / 25].map(|at| kinds[at]).iter().collect()).collect();
-        // What each of the three layers reads, with the layer that has it; none for zeros.
+        // Per snapshot layer, the data that a read sees and the layer that stores it; none for zeros.
         let reads = |blocks: &str| {
             let read = |top: usize| blocks[..=top].char_indices().rfind(|(_, kind)| *kind != '-');
             [0, 1, 2].map(|top| read(top).filter(|(_, kind)| !"z0".contains(*kind)))

@@ -35,9 +35,9 @@ use block_repair::Requester;
 #[derive(Debug)]
 pub(super) struct Scrub {
     chunk: ChunkId,
-    /// The layer tree that all replicas use for their reports.
+    /// The snapshot layer tree by which all replicas report their checksums for this scrub.
     tree: Option<Arc<Tree>>,
-    /// An earlier scrub already found a mismatch.
+    /// An earlier scrub of this chunk already found that its replicas differ.
     confirmed: bool,
     /// Identifies this scrub's requests to the local store.
     round: Round,
@@ -45,9 +45,9 @@ pub(super) struct Scrub {
     /// A write to the chunk was ordered during the scrub.
     touched: bool,
     found: ScrubFindings,
-    /// Blocks that a secondary cannot read.
+    /// The blocks that the scrub found unreadable on a secondary, each with that secondary.
     bad: Vec<(Member, LayerBlock)>,
-    /// Secondaries that differ and have not been fixed yet.
+    /// Secondaries whose chunk the scrub found to differ from the primary's and has not overwritten yet.
     differing: Vec<Member>,
     /// The last corrective delta sent to a secondary was partial, so that secondary still differs.
     more: bool,
@@ -61,13 +61,13 @@ enum ScrubStage {
         own: Option<VerifiedChunk>,
         others: Vec<(Member, Option<VerifiedChunk>)>,
     },
-    /// Repairing the blocks that the primary cannot read.
+    /// The scrub is repairing the blocks that the primary cannot read.
     Repairing,
-    /// Overwriting the last secondary in `differing`. The chunk is locked.
+    /// The scrub is overwriting a secondary that differs (the last in `differing`). The chunk is locked.
     Fixing {
         since: Time,
     },
-    /// Reading the blocks that secondaries cannot read.
+    /// The scrub is reading the primary's blocks to repair secondaries that cannot read theirs.
     Supplying {
         left: BTreeSet<LayerBlock>,
     },
@@ -106,14 +106,14 @@ impl<D: Clone> Primary<D> {
         });
     }
 
-    /// Notes that a write to `chunk` was ordered, which invalidates a comparison in progress.
+    /// Notes a client write to `chunk`, which invalidates a scrub that is comparing that chunk's replicas.
     pub(super) fn touch_scrub(&mut self, chunk: ChunkId) {
         if let Some(scrub) = self.scrub.as_mut().filter(|scrub| scrub.chunk == chunk) {
             scrub.touched = true;
         }
     }
 
-    /// Records one replica's verification result. `from` is `None` for the primary's own.
+    /// Records what one replica found when it read the chunk for a scrub. `from` is `None` for the primary.
     pub(super) fn on_verified(
         &mut self,
         base: &mut ReplicaState<D>,
@@ -268,7 +268,7 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Reads each block that a secondary cannot read, once.
+    /// Reads on the primary, once each, the blocks that the scrub found unreadable on a secondary.
     fn supply_blocks(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         self.end_fixing(base, cx);
         let Some(scrub) = &mut self.scrub else { return };
@@ -320,7 +320,7 @@ impl<D: Clone> Primary<D> {
     pub(super) fn scrub_on_tick(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let Some(scrub) = &self.scrub else { return };
         let late = match scrub.stage {
-            // Client writes are blocked in this stage, so use the short timeout.
+            // Client writes are blocked while the scrub overwrites a secondary, so use the short timeout.
             ScrubStage::Fixing { since } => cx.now.since(since) > SECONDARY_TIMEOUT,
             ScrubStage::Verifying { .. } | ScrubStage::Repairing | ScrubStage::Supplying { .. } => {
                 cx.now.since(scrub.since) > SCRUB_TIMEOUT

@@ -1,111 +1,111 @@
 //! Injected bugs. Each breaks one rule, and the simulator must detect it. They can be enabled only in tests.
 
-/// A deliberate violation of one rule.
+/// A deliberate violation of one replication rule, which the simulator must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Bug {
-    /// S1: a new epoch skips reconciliation.
+    /// Injected bug: a primary starts a new epoch without making the replicas identical (S1).
     SkipReconcile,
-    /// S26: a replica that restarted from older files is trusted to be up to date.
+    /// Injected bug: a replica that restarted from older files is trusted to be up to date (S26).
     TrustOldFiles,
-    /// S2: a restarted device is mistaken for its earlier incarnation in the in-sync set.
+    /// Injected bug: a restarted device is mistaken for its earlier incarnation in the in-sync set (S2).
     AcceptOldIncarnation,
-    /// S3: writes are acknowledged without waiting for the replica that is being resynced.
+    /// Injected bug: writes are acknowledged without waiting for the replica that is being resynced (S3).
     JoinerNotAwaited,
-    /// S10: the resync of an unresponsive replica is never aborted.
+    /// Injected bug: the resync of an unresponsive replica is never aborted (S10).
     KeepUnresponsiveJoiner,
-    /// S4: a secondary applies writes after a gap.
+    /// Injected bug: a secondary applies writes although it has missed an earlier one (S4).
     AcceptGap,
-    /// S4: writes are acknowledged when they are durable on the primary alone.
+    /// Injected bug: writes are acknowledged when they are durable on the primary alone (S4).
     AckBeforeSecondary,
-    /// S5: a read may return an uncommitted write.
+    /// Injected bug: a read may return an uncommitted write (S5).
     DirtyRead,
-    /// S5: reads do not check leases.
+    /// Injected bug: the primary serves reads without checking its read leases (S5).
     ReadWithoutLease,
-    /// S13: a chunk is reported as zeros before the zeroing is durable everywhere.
+    /// Injected bug: a chunk is reported as zeros before the zeroing is durable everywhere (S13).
     ZerosInFlight,
-    /// S13: a primary without leases reports chunks as zeros.
+    /// Injected bug: a primary without read leases reports chunks as zeros (S13).
     ZerosWithoutLease,
-    /// S6: a new primary does not wait for the old primary's lease to expire.
+    /// Injected bug: a new primary does not wait for the old primary's read lease to expire (S6).
     NoLeaseWait,
     /// S6: a primary that learns of a newer epoch returns its leases before it has stepped down.
     ReturnLeasesTooEarly,
-    /// S8: a timeout counts as proof of death.
+    /// Injected bug: a timeout counts as proof that a peer is dead (S8).
     #[cfg(test)]
     TimeoutIsProof,
-    /// S11: a primary serves IO before the MDM has recorded that its epoch is in use.
+    /// Injected bug: a primary serves IO before the MDM has recorded that its epoch is in use (S11).
     AnswerUnactivated,
-    /// A replica that is being moved is deleted before its replacement is in sync.
+    /// Injected bug: a replica that is being moved is deleted before its replacement is in sync.
     #[cfg(test)]
     DropLeaving,
-    /// S19: a stale replica's chunks are deleted before its configuration row.
+    /// Injected bug: a stale replica's chunks are deleted before its persisted PG configuration (S19).
     #[cfg(test)]
     DropChunksFirst,
-    /// A partly deleted replica takes part in its PG.
+    /// Injected bug: a partly deleted replica takes part in its PG.
     #[cfg(test)]
     UsePartlyDeleted,
     /// S25: a deleted replica keeps its watermark, so a later resync skips chunks that it no longer has.
     #[cfg(test)]
     KeepWatermarkOfDeleted,
-    /// S25: a joiner adopts the primary's watermark before its resync is complete.
+    /// Injected bug: a replica adopts the primary's committed sequence number before its resync ends (S25).
     WatermarkDuringResync,
     /// S25: a resync trusts a replica's watermark although the PG may have lost writes since (new volatility id).
     IgnoreWatermarkVolatility,
-    /// S13: an unreadable block is repaired from a different chunk version.
+    /// Injected bug: an unreadable block is repaired from a different chunk version (S13).
     RepairFromOtherVersion,
-    /// S4: the reservations of writes that were never ordered are not released.
+    /// Injected bug: the space reserved for writes that were never ordered is not released (S4).
     KeepReservations,
-    /// S13: scrub overwrites a differing replica without locking the chunk.
+    /// Injected bug: scrub overwrites a differing replica without locking the chunk (S13).
     FixWithoutLock,
-    /// S13: an unresponsive replica is assumed to lack the block too.
+    /// Injected bug: in the repair of an unreadable block, an unresponsive replica is assumed to lack it too (S13).
     TimeoutIsLoss,
-    /// S13: a block that fails its checksum on the primary is sent to the other replicas.
+    /// Injected bug: a block that fails its checksum on the primary is sent to the other replicas (S13).
     RepairUnverified,
-    /// S7: a resent operation is ordered again.
+    /// Injected bug: a write that a client resends is executed again (S7).
     ForgetOperations,
-    /// S7: rolling back a chunk's writes keeps their operation ids.
+    /// Injected bug: writes that were rolled back stay recorded as executed, so their resends are skipped (S7).
     KeepUndoneOperations,
     /// S10: a resync changes a chunk's blocks under its old version, without marking it unsynced first.
     SkipUnsyncedMark,
-    /// S10: chunks written while the version lists are being read are considered synced.
+    /// Injected bug: a resync skips the chunks that are written while it lists chunk versions (S10).
     ForgetDirtyDuringList,
-    /// L8: a read waits for uncommitted writes of its own layer alone.
+    /// Injected bug: a read waits only for the uncommitted writes of its own snapshot layer (L8).
     ReadByLayer,
-    /// L9: in-flight writes to several layers of a chunk stack are not limited.
+    /// Injected bug: in-flight writes to several snapshot layers of one chunk are not limited (L9).
     NoDivergenceLimit,
-    /// L11: a replica merges layers using a tree that other replicas do not know yet.
+    /// Injected bug: a replica merges snapshot layers using a tree that other replicas do not know yet (L11).
     #[cfg(test)]
     MergeUnknown,
-    /// L11: a replica merges layers before it has applied the map that permits the merge.
+    /// Injected bug: a replica merges snapshot layers before it has applied the cluster map that permits it (L11).
     #[cfg(test)]
     MergeBeforeMap,
-    /// L14: a queued write is ordered without rechecking whether it needs a reservation.
+    /// Injected bug: a queued write is ordered without rechecking whether it needs space reserved (L14).
     SkipReservation,
     /// S14: a FLUSH succeeds although unflushed writes may have been lost (its volatility id is old).
     FlushWithOldVolatility,
-    /// S14: a FLUSH does not wait for the secondaries' disks.
+    /// Injected bug: a FLUSH does not wait for the secondaries' disks (S14).
     FlushPrimaryOnly,
-    /// S14: a FUA write is answered when it is in memory.
+    /// Injected bug: a FUA write is acknowledged when it is only in memory (S14).
     AckFuaFromMemory,
-    /// S14: the persisted watermark covers writes that are only in memory.
+    /// Injected bug: the persisted committed sequence number covers writes that are only in memory (S14).
     WatermarkOfMemory,
     /// S14: the MDM keeps the volatility id after every replica has restarted, which hides the loss of unflushed
     /// writes.
     #[cfg(test)]
     KeepVolatility,
-    /// S2: the MDM assumes that a restarted replica of a writeback pool kept its memory.
+    /// Injected bug: the MDM assumes that a restarted replica of a writeback pool kept its memory (S2).
     #[cfg(test)]
     RestartStaysInSync,
-    /// S25: the new PG of a split loses its operation records.
+    /// Injected bug: the new PG of a split loses the records that detect resent writes (S25).
     SplitForgetsOperations,
-    /// S25: the new PG of a split forgets which sequences were assigned.
+    /// Injected bug: the new PG of a split forgets which write sequence numbers were assigned (S25).
     SplitForgetsOrder,
-    /// S25: the new PG of a split forgets the leases that this device granted.
+    /// Injected bug: the new PG of a split forgets the read leases that this device granted (S25).
     SplitForgetsGrants,
-    /// S25: a replica keeps its role during a PG split.
+    /// Injected bug: a replica keeps its role (primary or secondary) during a PG split (S25).
     SplitKeepsRole,
 }
 
-/// The bug injected into one replica, if any.
+/// The deliberate bug, if any, that a simulation injects into one replica to test its own checks.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct InjectedBug(pub(crate) Option<Bug>);
 

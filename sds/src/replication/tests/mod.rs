@@ -31,12 +31,12 @@ struct Harness {
     leases: Leases,
     now: Time,
     ticket: EffectTicket,
-    /// Grant resync permits immediately.
+    /// The test harness lets a resync copy each chunk at once, without throttling.
     permits: bool,
 }
 
 impl Harness {
-    /// Returns a serving primary with these reconciled secondaries.
+    /// Returns a test harness whose replica is a serving primary with these in-sync secondaries.
     fn primary(secondaries: &[u32]) -> Self {
         let leases = Leases::new(member(1), Time(0));
         let pg = Pg::new(PgId::default(), member(1), Recovered::default(), &leases);
@@ -52,7 +52,7 @@ impl Harness {
         harness
     }
 
-    /// Returns a secondary whose primary is device 2, reconciled in round 1.
+    /// Returns a test harness whose replica is a secondary, already reconciled with its primary, device 2.
     fn secondary() -> Self {
         let leases = Leases::new(member(1), Time(0));
         let pg: Pg<u64> = Pg::new(PgId::default(), member(1), Recovered::default(), &leases);
@@ -125,7 +125,7 @@ impl Harness {
     }
 }
 
-/// Returns the delta of a chunk without layers whose first block differs.
+/// Returns a test resync payload for a chunk without snapshot layers in which only the first block differs.
 fn delta(data: u64) -> ChunkDelta<u64> {
     let version = Some(Version { epoch: Epoch(1), sequence: Sequence(1) });
     let run = BlockRun { layer: Default::default(), first_block: 0, blocks: 1, content: RunContent::Data(data) };
@@ -346,7 +346,7 @@ fn another_incarnation_of_this_device_is_a_different_member() {
     assert_eq!(out, []);
 }
 
-/// Returns the messages sent to device 2.
+/// Returns the messages that the replica under test sent to its peer, device 2.
 fn sent_messages(out: &Out) -> Vec<Body<u64>> {
     let sent = out.iter().filter_map(|effect| match effect {
         Effect::Send(message) if message.to == member(2) => Some(message.body.clone()),
@@ -404,7 +404,7 @@ fn an_unreadable_chunk_blocks_no_other_and_is_retried_with_backoff() {
     let out = harness.receive(member(2), Body::ChunkSynced { round, chunk: chunk(1) });
     assert_eq!(sent_messages(&out), [], "the joiner is not ready while a chunk is missing");
     assert_eq!(harness.pg.status().joining, Some((member(2), Some(1))));
-    // Writes continue, and are forwarded to the joiner only for synced chunks.
+    // Writes continue during the resync, and are forwarded only for chunks that are already copied.
     assert_eq!(sent_messages(&harness.write(1, |_| {})), []);
     assert!(matches!(sent_messages(&harness.write(2, |write| write.chunk = chunk(1)))[..], [Body::Write { .. }]));
     let through = harness.pg.status().last;
@@ -517,7 +517,7 @@ fn unused_reservations_are_released_once_all_replicas_have_replied() {
     harness.receive(three, answer(in_three, true));
     assert_eq!(released(&harness.handle(Event::Tick { jitter: 0 })), 2);
     assert_eq!(released(&harness.handle(Event::Tick { jitter: 0 })), 0, "once");
-    // An ordered write consumes its reservation.
+    // A write that the primary has ordered consumes the space reserved for its new chunk.
     harness.write(2, |write| write.creates_chunk = true);
     harness.receive(two, answer(in_two, true));
     assert_eq!(applied(&harness.receive(three, answer(in_three, true))), [(2, BLOCK)]);

@@ -1,4 +1,4 @@
-//! Tests of when a primary requests leases.
+//! Tests of when a primary requests read leases from its secondaries.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Tests of chunk stacks with layers (L8 to L11, L14): reservations, locking and merging.
+//! Tests of replicating chunks with snapshot layers: space reservations, locking and merging (L8 to L11, L14).
 
 use std::sync::Arc;
 
@@ -99,7 +99,7 @@ fn a_secondary_keeps_a_reservation_until_the_primary_releases_it() {
         "a duplicate request reserves nothing more"
     );
     assert_eq!(out.len(), 1);
-    // Reservation 2 is released immediately, reservation 3 once the store has replied.
+    // The secondary releases space reservation 2 at once, and reservation 3 once its store has replied.
     let out = secondary.receive(member(2), Body::KeepBlocks { round, wanted: vec![ReservationId(1)] });
     assert_eq!(out, [Effect::ReleaseBlocks { blocks: Some(3) }]);
     let out = secondary.handle(Event::BlocksReserved { reservation: ReservationId(3), granted: true });
@@ -169,7 +169,7 @@ fn a_large_chunk_stack_is_precopied_in_acknowledged_parts_before_it_is_locked() 
     assert_eq!(sent_messages(&out), std::slice::from_ref(&request));
     let synced = Body::ChunkSynced { round, chunk: chunk(0) };
     for operation in 1..=70 {
-        // Together, the parts of the chunk take longer than the resync timeout.
+        // Each part of the chunk is copied in time, but together they take longer than the resync timeout.
         harness.now = harness.now.plus(limits::JOINER_TIMEOUT / 2);
         assert!(sent_messages(&harness.handle(Event::Tick { jitter: 0 })).is_empty());
         let sent = harness.part(round, &tree, operation < 70);
@@ -216,7 +216,7 @@ fn a_replica_does_not_merge_layers_while_a_delta_may_be_in_flight() {
     secondary.receive(member(2), Body::Fix { round, chunk, delta: image, operations: Vec::new() });
     secondary.receive(member(2), Body::Open { round, last: Sequence(3), operations: OperationSnapshot::default() });
     assert!(secondary.pg.may_merge(chunk), "the epoch is open");
-    // A scrub starts to fix the chunk.
+    // A scrub on the primary starts to overwrite the secondary's differing chunk.
     secondary.receive(member(2), request);
     assert!(!secondary.pg.may_merge(chunk));
     secondary.handle(Event::PeerConnected(member(2)));

@@ -59,7 +59,7 @@ pub(crate) struct Checkpoint {
     paused: bool,
     /// A checkpoint is needed because a change is waiting for journal space.
     requested: bool,
-    /// The store is closing: write back everything, however little.
+    /// The store is closing, so the checkpoint writes back all journaled changes, however few.
     forced: bool,
     /// The device is idle: run checkpoint rounds until the journal is nearly empty.
     idle: bool,

@@ -49,12 +49,12 @@ pub(crate) enum Kind {
     MarkUnsynced = 4,
     /// Ends a chunk's resync: it is in sync, at the record's version.
     SetVersion = 5,
-    /// Removes the chunk and its operation ids, without a tombstone.
+    /// A journal record that removes a chunk and its client operation ids, without a tombstone.
     Remove = 6,
     /// Replaces a PG's table of executed operations and its commit watermark. The record's version holds the highest
     /// write sequence assigned (S25).
     ReplaceOperations = 7,
-    /// Removes the PG's remaining state after its chunks were removed.
+    /// A journal record that removes a PG's remaining state after its chunks were removed.
     DropPg = 8,
 }
 
@@ -107,7 +107,7 @@ pub(crate) struct UpperChanges {
 }
 
 impl UpperChanges {
-    /// Returns the number of blocks with data.
+    /// Returns the number of data blocks that the journal record writes to snapshot layers.
     pub(crate) fn blocks(&self) -> usize {
         self.runs.iter().map(|change| change.run.checksums.len()).sum()
     }

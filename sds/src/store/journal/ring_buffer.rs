@@ -21,9 +21,9 @@ use crate::{
     store::{error::OpenError, superblock::Geometry},
 };
 
-/// Starts every journal group's header.
+/// The magic number that starts the header of every journal group (group commit).
 const MAGIC: [u8; 8] = *b"pflexJNL";
-/// Bytes of a journal group's header.
+/// Size in bytes of the header of a journal group (group commit).
 pub(crate) const HEADER_BYTES: usize = 128;
 const CRC_AT: usize = 8;
 /// The largest journal group (one group commit): bounds both the latency of one durable write and the space wasted
@@ -202,15 +202,15 @@ impl Header {
 pub(crate) struct HeaderMaxima {
     /// The highest sequence number of a journal group, even if that group is torn; 0 if there is none.
     pub(crate) group: u64,
-    /// The highest count of durable `sds_local.db` batches.
+    /// The highest count of durable metadata database batches that any journal header records.
     pub(crate) batches: u64,
 }
 
 /// A journal group (the records of one group commit) as read during replay.
 pub(crate) struct JournalGroup {
-    /// The group's position in the journal.
+    /// The position in the journal of the group commit being replayed.
     pub(crate) at: Position,
-    /// The group's journal records, encoded.
+    /// The encoded journal records of the group commit being replayed.
     pub(crate) payload: Bytes,
     pub(crate) records: u32,
     pub(crate) first_record: u64,
@@ -223,7 +223,7 @@ pub(crate) struct Replay<'a> {
     uuid: DeviceUuid,
     generation: u64,
     pub(crate) maxima: HeaderMaxima,
-    /// Where the next journal group should be.
+    /// The journal position at which replay expects the next group commit.
     pub(crate) next: Position,
 }
 
@@ -241,7 +241,7 @@ impl<'a> Replay<'a> {
         Ok(replay)
     }
 
-    /// Returns the next group, or `None` at the end of the journal.
+    /// Returns the next group commit to replay, or `None` at the end of the journal.
     pub(crate) fn next_group(&mut self) -> Result<Option<JournalGroup>, OpenError> {
         let ring = self.geometry.journal_bytes;
         for lsn in [self.next.lsn, self.next.lsn.next_multiple_of(ring)] {

@@ -67,7 +67,7 @@ pub(super) struct Layer {
     pub(super) number: LayerId,
     /// The blocks that were zeroed in this snapshot layer (zero markers), which hide the data of lower layers.
     pub(super) zeroed: BlockSet,
-    /// The blocks with data, sorted by block index.
+    /// Where this snapshot layer's data blocks are stored, sorted by block index.
     mappings: Vec<BlockMapping>,
     /// Has the [`filter_bit`] of every block in `mappings`, and possibly more. Lets a read skip most layers without a
     /// cache miss for each list. Fits in the struct's padding.
@@ -115,7 +115,7 @@ impl Layer {
         self.zeroed.contains(block) || self.find(block).is_some()
     }
 
-    /// Inserts a block mapping and returns the one that it replaces.
+    /// Records where a block of this snapshot layer is stored, and returns the mapping that it replaces.
     fn insert(&mut self, mapping: BlockMapping) -> Option<BlockMapping> {
         self.zeroed.remove(mapping.block.into());
         self.filter |= filter_bit(mapping.block.into());
@@ -227,7 +227,7 @@ impl Layers {
         self.all.retain(|layer| !layer.mappings.is_empty() || !layer.zeroed.is_empty());
     }
 
-    /// Frees the spare capacity of the lists, like `Chunk::shrink_to_fit`.
+    /// Frees the spare memory of the lists that describe a chunk's snapshot layers.
     pub(super) fn shrink_to_fit(&mut self) {
         if self.overlay.is_empty() {
             self.overlay = BTreeMap::new();

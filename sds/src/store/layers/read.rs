@@ -137,7 +137,7 @@ fn visible_sources(
 /// An extent: blocks that are contiguous both in the requested range and on the device.
 #[derive(Clone, Copy)]
 struct Piece {
-    /// Index of the first block, relative to the requested range.
+    /// Index of this extent's first block, relative to the range being read.
     first: usize,
     count: usize,
     slot: BlockSlot,

@@ -21,9 +21,9 @@ const SEARCH_UNITS: usize = 8;
 #[derive(Debug, Default)]
 pub(crate) struct SlotAllocator {
     free: BTreeMap<UnitId, BlockSet>,
-    /// Free slots of the units that compaction is emptying. No new block is put there.
+    /// Free 4 KiB slots of the units (1 MiB extents) that compaction is emptying. No new block is put there.
     emptying: BTreeMap<UnitId, BlockSet>,
-    /// Number of allocatable 4 KiB slots, which are those in `free`.
+    /// Number of allocatable 4 KiB slots for blocks of snapshot layers, which are those in `free`.
     count: usize,
     /// Per PG, the 4 KiB slots reserved for writes that the primary has not ordered yet, so that an ordered write never
     /// lacks space (S4).
@@ -55,12 +55,12 @@ impl SlotAllocator {
         self.count + self.emptying.values().map(BlockSet::len).sum::<usize>()
     }
 
-    /// Returns the number of allocatable slots, including reserved ones.
+    /// Returns the number of allocatable 4 KiB slots for snapshot layers, including reserved ones.
     pub(crate) const fn count(&self) -> usize {
         self.count
     }
 
-    /// Returns the number of allocatable slots that are not reserved.
+    /// Returns the number of allocatable 4 KiB slots for snapshot layers that no PG has reserved.
     const fn unreserved(&self) -> usize {
         self.count.saturating_sub(self.total_reserved)
     }
@@ -75,7 +75,7 @@ impl SlotAllocator {
         self.total_reserved += blocks;
     }
 
-    /// Releases `blocks` reserved slots of a PG, or all of them if `None`.
+    /// Releases `blocks` of the 4 KiB slots that a PG has reserved for writes, or all of them if `None`.
     pub(crate) fn release(&mut self, pg: PgId, blocks: Option<usize>) {
         let Some(reserved) = self.reserved.get_mut(&pg) else { return };
         let blocks = blocks.unwrap_or(*reserved).min(*reserved);
@@ -126,7 +126,7 @@ impl SlotAllocator {
         positions.map(|at| BlockSlot { unit, at: at as u8 }).collect()
     }
 
-    /// Like `allocate`, but returns `None` if all free slots are reserved.
+    /// Allocates a 4 KiB slot for a snapshot layer's block; `None` if all free slots are reserved.
     pub(crate) fn allocate_unreserved(&mut self) -> Option<BlockSlot> {
         if self.unreserved() > 0 { self.allocate() } else { None }
     }
@@ -180,7 +180,7 @@ impl SlotAllocator {
         self.emptying.len()
     }
 
-    /// Whether a unit is being emptied by compaction.
+    /// Whether compaction is moving the blocks out of this unit (1 MiB extent) in order to free it.
     pub(crate) fn is_compacting(&self, unit: UnitId) -> bool {
         self.emptying.contains_key(&unit)
     }

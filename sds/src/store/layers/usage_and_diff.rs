@@ -20,7 +20,7 @@ use crate::store::{Store, block_bitmap::BlockSet, in_memory_chunk::Stable, types
 pub struct ChunkStack<'a> {
     /// The id of the chunk stack, which is that of its base layer (layer 0) chunk.
     pub id: ChunkId,
-    /// The placement group that holds the chunk stack.
+    /// The placement group that holds this chunk with all its snapshot layers.
     pub pg: PgId,
     stable: &'a Stable,
 }
@@ -29,19 +29,19 @@ pub struct ChunkStack<'a> {
 #[derive(Clone, Debug)]
 pub struct VolumeAccumulator {
     view: View,
-    /// Whether the volume is a read-only snapshot.
+    /// Whether the volume whose space usage is being counted is a read-only snapshot.
     frozen: bool,
     deletion: Deletion,
-    /// The data blocks visible to the volume in the chunk stacks counted so far.
+    /// The data blocks visible to the volume in the chunks that usage accounting has scanned so far.
     pub blocks: u64,
-    /// The volume's share of the space of those chunk stacks.
+    /// The volume's share of the space of the chunks that usage accounting has scanned so far.
     pub space: VolumeCensus,
 }
 
 /// What [`Tree::retire_unused`] would do to the live snapshot layers if one volume were deleted.
 #[derive(Clone, Debug, Default)]
 struct Deletion {
-    /// The snapshot layer that no volume would reference after the deletion.
+    /// The snapshot layer that no volume would reference if this volume were deleted.
     dropped: Option<LayerId>,
     /// The two snapshot layers that would merge after the deletion, lower into upper, and the upper one's view.
     merged: Option<([LayerId; 2], View)>,
@@ -88,19 +88,19 @@ impl VolumeAccumulator {
 }
 
 impl Store {
-    /// Iterates over the chunk stacks starting at `from`, ordered by tree and offset.
+    /// Iterates from `from` over the chunk stacks (chunks with their snapshot layers), by tree and offset.
     pub fn stacks(&self, from: Bound<ChunkId>) -> impl Iterator<Item = ChunkStack<'_>> {
         let entries = self.chunks.range((from, Bound::Unbounded));
         entries.map(|(id, entry)| ChunkStack { id: *id, pg: entry.pg, stable: entry.visible() })
     }
 
-    /// Iterates over the chunk stacks of one tree, starting at `first`.
+    /// Iterates from `first` over the chunk stacks (chunks with their snapshot layers) of one snapshot tree.
     pub fn stacks_of_tree(&self, first: ChunkId) -> impl Iterator<Item = ChunkStack<'_>> {
         let tree: VtreeId = first.vtree;
         self.stacks(Bound::Included(first)).take_while(move |stack| stack.id.vtree == tree)
     }
 
-    /// Returns the chunk stack `id`, if the store has it.
+    /// Returns the chunk `id` with all its snapshot layers, if the store has it.
     pub fn stack(&self, id: ChunkId) -> Option<ChunkStack<'_>> {
         self.stacks(Bound::Included(id)).next().filter(|stack| stack.id == id)
     }
@@ -119,7 +119,7 @@ impl ChunkStack<'_> {
         self.blocks() + self.unwritten_blocks()
     }
 
-    /// Returns the layers present in this chunk stack, in ascending order.
+    /// Returns the snapshot layers present in this chunk, in ascending order.
     pub fn layers(&self) -> impl Iterator<Item = LayerId> {
         let base = (!self.stable.written.is_empty()).then_some(LayerId(0));
         base.into_iter().chain(self.stable.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number))
@@ -165,7 +165,7 @@ impl ChunkStack<'_> {
         self.blocks() - total(&in_use)
     }
 
-    /// Returns the first block at or after `from` that has data in `view`.
+    /// Returns the chunk's first block at or after `from` that has data for a volume with this `view`.
     pub fn first_data(&self, view: &View, from: u16) -> Option<u16> {
         let bitmaps = self.bitmaps();
         let data = self.visible(&bitmaps, view).filter(|seen| !seen.is_empty());

@@ -33,11 +33,11 @@ pub struct LayerSums {
     /// The live snapshot layer that the digest describes. A layer that the snapshot tree does not know yet keeps its
     /// own number.
     pub layer: LayerId,
-    /// Bitmap of the blocks with data.
+    /// Bitmap of the chunk's blocks that have data in this snapshot layer.
     pub written: [u64; BLOCK_WORDS],
-    /// Bitmap of the zero markers that hide data of lower layers.
+    /// Bitmap of the blocks that this snapshot layer marks as zeroed, hiding the data of lower layers.
     pub zeroed: [u64; BLOCK_WORDS],
-    /// CRC32C of the written blocks.
+    /// CRC32C of each block that has data in this snapshot layer of the chunk.
     pub sums: Vec<u32>,
 }
 
@@ -240,7 +240,7 @@ impl Store {
         sums
     }
 
-    /// Lists a chunk stack's layers in ascending order, including pending changes.
+    /// Lists a chunk's snapshot layers in ascending order, including changes that are not durable yet.
     pub fn layers_of(&self, stack: ChunkId) -> Vec<LayerId> {
         let Some(entry) = self.chunks.get(&stack) else { return Vec::new() };
         let all = entry.with_pending();
@@ -321,7 +321,7 @@ impl Store {
         Ok(fresh)
     }
 
-    /// Frees the slots that were allocated for a change which was then refused.
+    /// Frees the 4 KiB slots that were allocated for a write to a snapshot layer which was then refused.
     pub(in crate::store) fn free_slots(&mut self, slots: Vec<BlockSlot>) {
         for slot in slots {
             if self.packed.deallocate(slot.unit, &slot.as_set()) {

@@ -13,16 +13,16 @@ use super::error::MetaError;
 #[cfg(test)]
 pub use super::testing::memory_meta_store::MemoryMeta;
 
-/// A metadata table. Each device has its own key space in it.
+/// A table of the server's metadata database. Each device has its own key space in it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Table {
-    /// One row for each device: its store generation and journal tail.
+    /// The metadata table with one row for each device: its store generation and journal tail.
     Devices,
-    /// One row for each placement group.
+    /// The metadata table with one row for each placement group on a device.
     Pgs,
-    /// One row for each chunk.
+    /// The metadata table with one row for each chunk on a device.
     Chunks,
-    /// One row for each placement group: its newest configuration (S19).
+    /// The metadata table with each placement group's newest configuration, for rebuilding lost MDMs (S19).
     Configs,
     /// One progress record for each device (see `journal::rollback_detection`), and one row for each volume tree with
     /// layers (L13).
@@ -33,7 +33,7 @@ impl Table {
     /// All tables of the metadata database.
     pub const ALL: [Self; 5] = [Self::Devices, Self::Pgs, Self::Chunks, Self::Configs, Self::Notes];
 
-    /// Returns the name of the table's column family.
+    /// Returns the name of the metadata table's RocksDB column family.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Devices => "devices",

@@ -30,7 +30,7 @@ pub struct PersistedConfig {
     pub primary: Option<DeviceId>,
     /// The replicas that have every acknowledged write.
     pub in_sync: Vec<Member>,
-    /// The devices assigned to hold replicas.
+    /// The devices assigned to hold the PG's replicas.
     pub replicas: Vec<DeviceId>,
     /// The PG's volatility id, which changes when unflushed writes may have been lost. Sent with write
     /// acknowledgements, so that clients notice (S14).
@@ -42,7 +42,7 @@ pub struct PersistedConfig {
 wire_fields!(PersistedConfig { generation, epoch, primary, in_sync, replicas, volatility, served });
 
 impl PersistedConfig {
-    /// Returns the sort key: a newer configuration has a greater key.
+    /// Returns the sort key of a persisted PG configuration: a newer one has a greater key.
     pub const fn order(&self) -> (ClusterGeneration, Epoch) {
         (self.generation, self.epoch)
     }

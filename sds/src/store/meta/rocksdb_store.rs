@@ -18,14 +18,14 @@ use rocksdb::{DB, DBRecoveryMode, IteratorMode, Options, WriteBatch, WriteOption
 use super::{Batch, Committed, MetaStore, Rows, Table};
 use crate::store::error::MetaError;
 
-/// Capacity of the commit queue. Each device runs only one checkpoint at a time.
+/// Capacity of the metadata database's commit queue. Each device runs only one checkpoint at a time.
 const QUEUE_BATCHES: usize = 256;
 /// Size of RocksDB's write buffer. Each checkpoint rewrites the same rows, so a small one is enough.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
 
 type Job = (DeviceUuid, Batch, Committed);
 
-/// The RocksDB implementation of `MetaStore`.
+/// The server's local metadata database: the RocksDB implementation of `MetaStore`.
 pub struct LocalDb {
     db: Arc<DB>,
     /// The queue to the thread that commits metadata batches; `None` only during `drop`.
@@ -75,7 +75,7 @@ impl LocalDb {
         Ok(Arc::new(Self { db, queue: Some(queue), thread: Some(thread) }))
     }
 
-    /// The database, for the owner of another column family.
+    /// Returns the server's RocksDB handle, for code that keeps its own column family in it.
     pub const fn db(&self) -> &Arc<DB> {
         &self.db
     }

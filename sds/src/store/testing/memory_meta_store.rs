@@ -12,7 +12,7 @@ use crate::store::{
     meta::{Batch, Committed, MetaStore, Rows, Table},
 };
 
-/// A `MetaStore` in memory, with optional manual commits.
+/// An in-memory metadata database for tests, which can control when its batches commit.
 #[derive(Default)]
 pub struct MemoryMeta {
     state: Mutex<State>,
@@ -26,7 +26,7 @@ struct State {
 }
 
 impl MemoryMeta {
-    /// Creates an empty store.
+    /// Creates an empty in-memory metadata database for tests.
     pub fn new() -> Arc<Self> {
         Arc::default()
     }

@@ -40,7 +40,7 @@ fn recording_device() -> (Arc<RecordingDevice>, Store) {
 fn a_checkpoint_has_one_slice_at_the_device_and_larger_ones_as_the_ring_fills() {
     let (device, mut store) = recording_device();
     let mut sequence = 0;
-    // Three fill levels of the 24 MiB journal.
+    // Measure the checkpoint's write batches at three fill levels of the 24 MiB journal.
     let blocks = [12_400, 13_000, 15_000].map(|used_kib| {
         while store.stats().journal_used_bytes < used_kib << 10 {
             sequence += 1;

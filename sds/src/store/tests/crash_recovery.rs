@@ -70,7 +70,7 @@ pub(super) struct World {
     pub(super) checkpoints: u64,
     /// The pool's PG count, which grows in occasional PG splits.
     pg_count: u32,
-    /// Power is to fail in the middle of a PG split.
+    /// The crash simulation is to cut the power in the middle of a PG split.
     crash_in_split: bool,
     splits: u64,
 }
@@ -142,7 +142,7 @@ impl World {
         }
     }
 
-    /// Performs one random action of the simulated workload.
+    /// Performs one random action of the crash simulation's workload on the store.
     pub(super) fn act(&mut self) {
         match self.random.random_range(0..100) {
             0..35 if self.store.stats().pending_changes < 40 => self.change(),

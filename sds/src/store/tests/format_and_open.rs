@@ -80,7 +80,7 @@ fn a_newer_format_is_refused() {
     assert!(matches!(error, OpenError::NewerFormat { found: 99, known: 2 }), "{error}");
 }
 
-/// A device that has registered and holds a block.
+/// Creates a test device that has registered and holds one block, and its metadata database.
 fn in_use() -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
     let (device, meta) = formatted(4);
     let (mut store, _) = open(&device, &meta).unwrap();

@@ -20,12 +20,12 @@ const ACTIONS: usize = 160;
 /// Fewer workload actions with snapshot layers, because several volumes are read after each simulated power cut.
 const LAYERED_ACTIONS: usize = 30;
 
-/// A simulated store and its model.
+/// A simulated store under power-loss testing, with a model of what it must recover.
 pub(super) trait CrashModel {
-    /// Performs one random action of the simulated workload.
+    /// Performs one random action of the power-loss test's workload on the store.
     fn act(&mut self);
     fn disks(&self) -> (&Arc<MemoryDevice>, &Arc<MemoryMeta>);
-    /// Opens what a power cut left and compares it with the model.
+    /// Opens the store from the state that a simulated power cut left, and compares it with the model.
     fn open(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>);
 }
 

@@ -16,7 +16,7 @@ const NAME: &str = "sds_local.db";
 
 type Logs = BTreeMap<String, usize>;
 
-/// The write-ahead logs and how long they are.
+/// Returns the RocksDB write-ahead log files of the metadata database, and their lengths.
 fn logs(database: &Path) -> Logs {
     let files = fs::read_dir(database).unwrap().map(Result::unwrap);
     let logs = files.filter(|file| file.path().extension().is_some_and(|extension| extension == "log"));

@@ -34,7 +34,7 @@ struct Volume {
     frozen: bool,
 }
 
-/// Model of a chunk stack: its state and what was written to each layer.
+/// The test model of a chunk with snapshot layers: its state and what was written to each layer.
 #[derive(Clone)]
 struct Image {
     state: ChunkState,
@@ -74,7 +74,7 @@ pub(super) struct World {
     durability_bug: Option<DurabilityBug>,
     refused: u64,
     merged: u64,
-    /// Cursor of the compaction sweep.
+    /// The chunk that the simulated store's compaction pass has reached.
     compacted: Option<ChunkId>,
 }
 
@@ -176,7 +176,7 @@ impl World {
                 self.tree.shrink(head, ByteOffset(blocks * u64::from(BLOCK_SIZE))).unwrap();
                 self.volumes[which].head = head;
             }
-            // Always keep one writable volume.
+            // The simulation deletes a volume only if another writable one remains.
             _ if self.volumes.iter().any(|other| !other.frozen && other.head != head) => {
                 self.volumes.swap_remove(which);
             }

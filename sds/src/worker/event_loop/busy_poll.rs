@@ -10,7 +10,7 @@ use pflex_common::{busy_poll::Yields, monotonic_and_log_time::MonotonicTime};
 
 /// The busy polling state of a data thread.
 pub(crate) struct BusyPoll {
-    /// How long to poll after an event; zero disables polling.
+    /// How long the event loop busy-polls after an IO event before it sleeps; zero disables polling.
     period: Duration,
     /// An IO event has occurred since the event loop was last idle.
     has_event: bool,
@@ -23,7 +23,7 @@ impl BusyPoll {
         Self { period, has_event: false, polling_since: None, yields: Yields::default() }
     }
 
-    /// Records an IO event, which restarts the polling period.
+    /// Records an IO event, which restarts the event loop's busy polling period.
     pub(crate) const fn note_event(&mut self) {
         self.has_event = true;
     }

@@ -21,7 +21,7 @@ use crate::{
 };
 
 impl Worker {
-    /// Passes one effect of a replication core to the component that executes it.
+    /// Passes one action that a PG's state machine requested to the store, the network or another component.
     pub(crate) fn execute(&mut self, pg: PgId, effect: Effect<Payload>) {
         match effect {
             Effect::Apply { ticket, write, view, watermark } => {
@@ -136,7 +136,7 @@ impl Worker {
                     drop(reports.send(Report::Propose { device, proposal }).await);
                 });
             }
-            // Configurations arrive only through the map watch, so there is nothing to fetch.
+            // PG configurations arrive only with cluster map updates from the MDM, so there is nothing to fetch.
             Effect::FetchConfig { pg, at_least } => {
                 tracing::debug!(%pg, epoch = %at_least, "waiting for a newer PG configuration from the MDM")
             }

@@ -9,7 +9,7 @@ use pflex_common::busy_poll::Yields;
 /// Maximum number of loop iterations that a batch waits, so that a flood of reads cannot delay it indefinitely.
 const MAX_ITERATIONS: u8 = 8;
 
-/// The state of a journal batch's wait for further changes.
+/// Tracks how long a journal commit is delayed so that further changes can join its batch.
 #[derive(Default)]
 pub(crate) struct GroupCommit {
     iterations: u8,

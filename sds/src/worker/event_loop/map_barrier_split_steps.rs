@@ -172,7 +172,7 @@ impl Worker {
         for (request, admitted) in self.requests.take_held() {
             let (_, requests, mut cx) = self.client_io();
             if requests.resubmit(&mut cx, request, admitted) {
-                // Whether the next write needs a reservation depends on what this one allocated.
+                // Apply this write now: whether the next one must reserve space depends on what this one allocates.
                 self.run_cores();
             }
         }
@@ -242,7 +242,7 @@ impl Worker {
         }
     }
 
-    /// Splits the store, then continues with the map that brought the larger PG count.
+    /// Splits the PGs in the store, then applies the cluster map that raised the PG count.
     async fn execute_split(&mut self, into: PoolPgCount) {
         let plan = SplitPlan::new(&self.env, &self.store, &self.configs, into);
         match plan.split_store(&mut self.store).await {

@@ -68,7 +68,7 @@ use crate::{
 use busy_poll::BusyPoll;
 use group_commit::GroupCommit;
 
-/// Maximum number of frames processed before the loop checks its other sources.
+/// Maximum number of network frames that the event loop processes before it checks its other sources.
 const MAX_BATCH: usize = 64;
 /// Interval between scans for stale replicas, and other housekeeping.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
@@ -180,7 +180,7 @@ impl Worker {
         }
     }
 
-    /// Runs the event loop until told to stop.
+    /// Runs one device's event loop until it is told to stop.
     pub(super) async fn run(mut self) {
         let mut tick = tokio::time::interval(limits::TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -248,7 +248,7 @@ impl Worker {
             tracing::error!(device = %self.env.own.device, error = %poison, "the device was not closed cleanly");
         }
         if let Some(done) = done {
-            // The caller may have stopped waiting.
+            // Whoever asked the data thread to stop may no longer be waiting for the confirmation.
             let _ = done.send(());
         }
     }
@@ -386,7 +386,7 @@ impl Worker {
         self.env.counters.confirmed.store(confirmed.0, Ordering::Release);
     }
 
-    /// Passes all queued events to the replication cores and executes their effects.
+    /// Passes all queued events to the PGs' replication state machines and executes the resulting actions.
     pub(super) fn run_cores(&mut self) {
         let mut effects: Vec<Effect<Payload>> = Vec::new();
         while let Some((pg, demand)) = self.pgs.handle_next(|| self.env.time(), &mut effects) {
@@ -428,7 +428,7 @@ impl Worker {
         );
     }
 
-    /// Borrows the components of client IO.
+    /// Borrows the parts of the data thread that are needed to handle client requests.
     pub(super) fn client_io(&mut self) -> (&mut ClientIo, &mut Requests, RequestContext<'_>) {
         let Self { clients, requests, env, resync, store, pgs, connections, heads, moves, .. } = self;
         (clients, requests, RequestContext { env, resync, store, pgs, connections, heads, moves })

@@ -38,7 +38,7 @@ use crate::{
 
 /// How long a stale replica is kept. If the PG returns to this device meanwhile, the resync reuses the data.
 pub(crate) const GRACE: Duration = Duration::from_secs(60);
-/// The grace period for a replica that predates a restore from backup.
+/// How long a stale replica is kept before deletion if it predates a restore of the MDM from backup.
 const GRACE_AFTER_RESTORE: Duration = Duration::from_secs(24 * 3600);
 /// With less than 1/16 of the device's units free, stale replicas are deleted even if their PG is degraded.
 const CRITICAL_FREE_DIVISOR: u32 = 16;
@@ -49,16 +49,16 @@ const LOW_FREE_DIVISOR: u32 = 4;
 /// How urgently the space of stale replicas is needed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum SpacePressure {
-    /// There is enough free space.
+    /// The device has enough free space, so stale replicas need not be deleted early.
     None,
-    /// Stale replicas of fully redundant PGs are deleted without a grace period.
+    /// Space is low, so stale replicas of fully redundant PGs are deleted without a grace period.
     Low,
-    /// Stale replicas of degraded PGs, which an operator might still want, are deleted too.
+    /// Space is critical, so even stale replicas of degraded PGs, which an operator might want, are deleted.
     Critical,
 }
 
 impl SpacePressure {
-    /// Computes the urgency from a device's total, free and spare units.
+    /// Computes how urgently stale replicas must be deleted, from a device's total, free and spare space.
     const fn from_units(total: u32, free: u32, spare: u32) -> Self {
         if free < total / CRITICAL_FREE_DIVISOR {
             Self::Critical
@@ -73,7 +73,7 @@ impl SpacePressure {
 /// How far the removal of a stale replica has progressed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum RemovalStage {
-    /// The PG is placed elsewhere; the grace period is running.
+    /// The PG is placed on other devices; the stale replica here is kept until its grace period ends.
     GracePeriod { since: MonotonicTime },
     /// The PG's persisted configuration is being deleted; the replica's data is still complete.
     DeletingRow,
@@ -81,7 +81,7 @@ enum RemovalStage {
     DeletingData,
 }
 
-/// The result of deleting a PG's configuration row.
+/// The result of deleting a stale replica's persisted PG configuration.
 pub(crate) type RowDeleted = (PgId, Result<(), MetaError>);
 
 /// Tracks the removal of this device's stale replicas.
@@ -186,7 +186,7 @@ impl StaleReplicaGc {
         }
     }
 
-    /// Returns a PG whose data may be deleted now.
+    /// Returns a PG whose stale replica on this device may have its data deleted now.
     fn next_to_purge(&self, map: &ClusterMap) -> Option<PgId> {
         // Never destroy a replica that the map lists as in sync, even without a row. It does not serve, and will be
         // removed from the set.
@@ -196,7 +196,7 @@ impl StaleReplicaGc {
         if self.is_map_trusted(map) { dropping.find(|pg| !in_sync(pg)) } else { None }
     }
 
-    /// Records that the replica is completely deleted.
+    /// Records that this device's stale replica of `pg` is completely deleted.
     fn mark_purged(&mut self, pg: PgId) {
         self.stages.remove(&pg);
     }
@@ -253,7 +253,7 @@ impl StaleReplicaGc {
             );
             configs.remove_row(pg);
             let forgotten = self.row_deleted.clone();
-            // The receiver is gone if the event loop has ended.
+            // Sending the deletion's result fails only if the device's event loop has ended.
             store.delete_config(pg, Box::new(move |result| drop(forgotten.send((pg, result)))));
         }
     }
@@ -342,7 +342,7 @@ mod tests {
         BTreeMap::from([(test_pg(), ClusterGeneration(generation))])
     }
 
-    /// Returns whether the replica is removed after this map has been current for `seconds`.
+    /// Returns whether the test's stale replica is deleted after this map has been current for `seconds`.
     fn is_removed(map: &ClusterMap, generation: u64, seconds: u64, pressure: SpacePressure) -> bool {
         let mut stale_replicas = new_gc();
         stale_replicas.select_due(at(0), map, &held(generation), pressure);

@@ -12,23 +12,22 @@ use crate::{
     replication::{Extent, RequestId},
 };
 
-/// The kind of a client request.
+/// Whether a pending client request is a read, a write, a FLUSH or a query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RequestKind {
-    /// Reads data.
     Read,
     /// Asks which blocks have data. The replication core treats it as a read of the same range, under the same rules
     /// (S5, S6).
     Allocation,
     /// Asks which blocks differ from this snapshot. The replication core treats it as a read too.
     Changes(VolumeId),
-    /// Writes, trims or zeroes a range.
+    /// A client request that writes, trims or zeroes a range.
     Write,
-    /// Makes acknowledged writes durable, in a writeback pool.
+    /// A client request to make its acknowledged writes durable, in a writeback pool.
     Flush,
 }
 
-/// An admitted request that has not been answered yet.
+/// A client request that the device has accepted and not answered yet.
 #[derive(Clone, Debug)]
 pub(crate) struct PendingRequest {
     pub(crate) connection: ConnectionId,
@@ -50,7 +49,7 @@ pub(crate) struct PendingRequest {
     pub(crate) span: RequestSpan,
 }
 
-/// The table of pending requests.
+/// The client requests that this device has accepted and not answered yet.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRequests {
     open: HashMap<RequestId, PendingRequest>,
@@ -73,7 +72,7 @@ impl PendingRequests {
         self.last
     }
 
-    /// Allocates a new request id without registering a request, for internal use.
+    /// Allocates an id for an internal operation, without registering a pending client request.
     pub(crate) const fn next_id(&mut self) -> RequestId {
         self.last.0 += 1;
         self.last
@@ -120,7 +119,7 @@ impl PendingRequests {
         self.open.keys().copied()
     }
 
-    /// Returns the requests that match the predicate `predicate`, with their PGs.
+    /// Returns the unanswered client requests that match `predicate`, with their PGs.
     pub(crate) fn matching(&self, predicate: impl Fn(&PendingRequest) -> bool) -> Vec<(RequestId, PgId)> {
         self.open.iter().filter(|(_, request)| predicate(request)).map(|(id, request)| (*id, request.pg)).collect()
     }

@@ -1,4 +1,4 @@
-//! Reads the store for the replication cores, and turns the results into their events.
+//! Reads the store for the PGs' replication state machines, and turns the results into their input events.
 
 use std::sync::Arc;
 
@@ -40,9 +40,9 @@ pub(crate) type ReadCompletions = mpsc::UnboundedSender<ReadCompletion>;
 pub(crate) enum ReadCompletion {
     /// A store read has completed, with its data or its error.
     Data { pg: PgId, purpose: ReadPurpose, result: Result<ReadData, ReadError> },
-    /// A finished read whose result is ready as an event for the replication core.
+    /// A finished disk read whose result is ready as an event for the PG's replication state machine.
     Event { pg: PgId, found: Event<Payload> },
-    /// One layer of a chunk stack has been searched for unreadable blocks.
+    /// One snapshot layer of a chunk has been searched for unreadable blocks.
     LayerSearched(Box<BadBlockSearch>),
     /// A scrub's read of a whole chunk failed, so each block must be read separately.
     ChunkUnreadable { pg: PgId, round: Round, chunk: ChunkId },
@@ -65,7 +65,7 @@ pub(crate) struct RangeRead {
     pub(crate) extent: Extent,
 }
 
-/// Executes the effects that read stored data. Borrowed for one effect or one completion.
+/// Executes the store reads that the PGs' state machines request. Borrowed for one read or one completion.
 pub(crate) struct DiskReader<'a> {
     pub(crate) env: &'a Env,
     pub(crate) completions: &'a ReadCompletions,
@@ -161,7 +161,7 @@ impl DiskReader<'_> {
             None => {
                 let fetched = self.completions.clone();
                 tokio::task::spawn_local(async move {
-                    // The receiver is gone if the event loop has ended.
+                    // Sending the disk read's result fails only if the device's event loop has ended.
                     drop(fetched.send(ReadCompletion::Data { pg, purpose, result: read.await }));
                 });
             }
@@ -185,7 +185,7 @@ impl DiskReader<'_> {
             }
             let blocks = blocks.into_iter().map(LayerBlock::in_base_layer).collect();
             let found = Event::UnreadableFound { round, chunk, version, blocks };
-            // The receiver is gone if the event loop has ended.
+            // Sending the disk read's result fails only if the device's event loop has ended.
             drop(fetched.send(ReadCompletion::Event { pg, found }));
         });
     }
@@ -204,7 +204,7 @@ impl DiskReader<'_> {
                 }
                 Err(_) => ReadCompletion::ChunkUnreadable { pg, round, chunk },
             };
-            // The receiver is gone if the event loop has ended.
+            // Sending the disk read's result fails only if the device's event loop has ended.
             drop(fetched.send(fetched_now));
         });
     }
@@ -224,7 +224,7 @@ impl DiskReader<'_> {
             }
             let verified = VerifiedChunk { version, sums, bad };
             let found = Event::Verified { round, chunk, verified };
-            // The receiver is gone if the event loop has ended.
+            // Sending the disk read's result fails only if the device's event loop has ended.
             drop(fetched.send(ReadCompletion::Event { pg, found }));
         });
     }

@@ -40,7 +40,7 @@ impl From<&'static str> for ChangeError {
     }
 }
 
-/// Executes the effects that change stored data. Borrowed for one effect.
+/// Executes the store changes that the PGs' state machines request. Borrowed for one change.
 pub(crate) struct StoreWriter<'a> {
     pub(crate) env: &'a Env,
     pub(crate) merger: &'a LayerMerger,
@@ -50,7 +50,7 @@ pub(crate) struct StoreWriter<'a> {
 }
 
 impl StoreWriter<'_> {
-    /// Applies an ordered write.
+    /// Applies to the local store a client write that the primary has ordered.
     pub(crate) fn apply(
         &mut self,
         pg: PgId,
@@ -94,7 +94,7 @@ impl StoreWriter<'_> {
         }
     }
 
-    /// Replaces a chunk's content and operation ids with the primary's.
+    /// Replaces a secondary's chunk, and its records for detecting resent writes, with the primary's.
     pub(crate) fn fix_chunk(
         &mut self,
         pg: PgId,
@@ -129,7 +129,7 @@ impl StoreWriter<'_> {
         }
     }
 
-    /// Writes the blocks of a resync.
+    /// Writes to the local store the blocks that the primary sent for a resync.
     pub(crate) fn write_blocks(&mut self, pg: PgId, ticket: EffectTicket, chunk: ChunkId, delta: ChunkDelta<Payload>) {
         if delta.tree.is_some() {
             return match delta_to_changes(self.store, chunk, delta) {
@@ -143,7 +143,7 @@ impl StoreWriter<'_> {
         }
     }
 
-    /// Replaces the PG's operation ids with the primary's.
+    /// Replaces the PG's stored records for detecting resent writes with the primary's.
     pub(crate) fn replace_operations(
         &mut self,
         pg: PgId,
@@ -201,7 +201,7 @@ impl StoreWriter<'_> {
                 repaired = u64::from(extent.length / BLOCK_SIZE);
                 Ok(asked)
             }
-            // The chunk's volume is being deleted.
+            // The store refuses the change because the chunk's volume is being deleted, which is not a failure.
             Err(store::ApplyError::WrongState { .. }) => Ok(last),
             Err(error) => Err(error),
         });

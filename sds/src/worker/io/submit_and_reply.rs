@@ -61,7 +61,7 @@ pub(crate) struct Requests {
     pending: PendingRequests,
     gate: BarrierGate,
     token_usage: TokenUsage,
-    /// An injected bug that the simulator must detect.
+    /// Injected bug for the simulator: writes that are not yet ordered are not recalled when a snapshot is taken.
     #[cfg(test)]
     pub(crate) skips_recall: bool,
 }
@@ -83,7 +83,7 @@ impl Requests {
         self.pending.add(request)
     }
 
-    /// Allocates a request id without registering a request.
+    /// Allocates an id for an internal operation, without registering a pending client request.
     pub(crate) const fn next_id(&mut self) -> RequestId {
         self.pending.next_id()
     }
@@ -253,7 +253,7 @@ impl Requests {
         self.pending.drain(cx.env.map.revision, waiting);
     }
 
-    /// Refuses a pending request that has not reached a replication core.
+    /// Refuses a client request that has not been passed to its PG's replication state machine.
     fn reject(&mut self, cx: &mut RequestContext<'_>, request: RequestId, code: RefusalCode, why: String) {
         let Some(pending) = self.pending.remove(request) else { return };
         pending.span.end(cx.env.own.device, &pending, || Some(why.clone()));

@@ -20,7 +20,7 @@ pub(crate) struct TokenUsage {
 }
 
 impl TokenUsage {
-    /// Records a refused IO token.
+    /// Records that a client's IO token (volume access credential) was refused, for the next report to the MDM.
     pub(crate) fn record_bad_token(&mut self, source: Option<Source>, fault: TokenFault) {
         self.bad_tokens.record(source, fault);
     }

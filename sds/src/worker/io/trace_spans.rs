@@ -61,12 +61,12 @@ impl JournalSpans {
         Some(ActiveSpan::child_of(request, Kind::Internal))
     }
 
-    /// Tracks the span of a write that was submitted to the store.
+    /// Keeps the tracing span of a write submitted to the store, until the write is durable.
     pub(crate) fn push(&mut self, ticket: EffectTicket, span: Option<ActiveSpan>) {
         self.in_flight.extend(span.map(|span| (ticket, span)));
     }
 
-    /// Ends the spans of all writes up to `through`, which are durable.
+    /// Ends the tracing spans of the writes up to `through`, which the journal has made durable.
     pub(crate) fn durable(&mut self, through: EffectTicket, device: DeviceId, pg: PgId) {
         while let Some((_, span)) = self.in_flight.pop_front_if(|(ticket, _)| *ticket <= through) {
             end_journal(span, None, device, pg);

@@ -114,7 +114,7 @@ mod tests {
             needs_activation: false,
         };
         worker.pgs.push(PG, Event::Config { config, joiners: Vec::new() });
-        // Long after any lease of an earlier incarnation has expired.
+        // Advance the test's clock until any read lease from before the device was opened has expired.
         let (now, mut effects) = (worker.env.time().plus(Duration::from_secs(60)), Vec::new());
         while let Some((pg, _)) = worker.pgs.handle_next(|| now, &mut effects) {
             effects.drain(..).for_each(|effect| worker.execute(pg, effect));

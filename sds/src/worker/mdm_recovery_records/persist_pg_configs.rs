@@ -42,13 +42,13 @@ pub(crate) struct ConfigUpdate {
 pub(crate) struct PersistedConfigs {
     /// The newest configuration of each PG that was seen in this incarnation or persisted by an earlier one.
     known: HashMap<PgId, PersistedConfig>,
-    /// The PGs whose configuration row is on disk or being written.
+    /// The PGs whose configuration is persisted on this device or is being written.
     rows: HashSet<PgId>,
     trees: PersistedTrees,
     staged: StagedConfigs,
     /// PG configuration updates that wait for their metadata commit, oldest first.
     uncommitted: VecDeque<ConfigUpdate>,
-    /// One message for each entry of `uncommitted`.
+    /// Reports the result of each metadata commit of PG configurations, one message per entry of `uncommitted`.
     done: mpsc::UnboundedSender<Result<(), MetaError>>,
 }
 
@@ -127,7 +127,7 @@ impl PersistedConfigs {
         }
         self.uncommitted.push_back(ConfigUpdate { events, map });
         let done = self.done.clone();
-        // The receiver is gone if the event loop has ended.
+        // Sending the commit's result fails only if the device's event loop has ended.
         store.persist_configs_and_trees(&to_persist, &trees, Box::new(move |result| drop(done.send(result))));
         None
     }
@@ -146,7 +146,7 @@ impl PersistedConfigs {
         }
     }
 
-    /// Returns configuration rows for the new child PGs, copied from their parents.
+    /// Returns the configurations to persist for the new PGs of a split, copied from their parent PGs.
     pub(crate) fn child_rows(&self, into: PoolPgCount, from: u32) -> Vec<(PgId, PersistedConfig)> {
         let parents = self.rows().filter_map(|(pg, _)| Some((pg, self.known(pg)?)));
         let children = parents.flat_map(|(pg, known)| into.children(pg, from).map(move |child| (child, known.clone())));

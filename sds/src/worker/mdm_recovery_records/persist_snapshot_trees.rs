@@ -95,7 +95,7 @@ impl PersistedTrees {
     }
 }
 
-/// Returns whether `record` is newer than `kept` and differs in content.
+/// Returns whether the snapshot layer tree `record` is newer than the persisted one, `kept`, and differs from it.
 fn supersedes(record: &KnownTree, kept: &KnownTree) -> bool {
     let layers = |record: &KnownTree| record.tree.as_ref().and_then(|tree| Tree::try_from(tree).ok());
     revision(record) > revision(kept) && (record.volumes != kept.volumes || layers(record) != layers(kept))

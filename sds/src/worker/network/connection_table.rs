@@ -37,7 +37,7 @@ pub(crate) enum RemoteEnd {
     MoveTarget(DeviceId),
 }
 
-/// An open connection.
+/// An open connection between this device and a client or another device.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) remote: RemoteEnd,
@@ -46,7 +46,7 @@ pub(crate) struct Connection {
     pub(crate) outgoing: Outgoing,
     /// Frames were queued on this connection since its sender task was last woken.
     dirty: bool,
-    /// The negotiated protocol version.
+    /// The wire protocol version negotiated in this connection's handshake.
     pub(crate) version: u16,
     /// The snapshot layer trees last sent and received on this connection, cached so that each is sent only once.
     pub(crate) trees: LastTrees,
@@ -54,7 +54,7 @@ pub(crate) struct Connection {
     _redial_guard: Option<DropGuard>,
 }
 
-/// The table of open connections.
+/// One device's open connections to clients and to other devices.
 #[derive(Debug)]
 pub(crate) struct Connections {
     open: HashMap<ConnectionId, Connection>,
@@ -62,12 +62,12 @@ pub(crate) struct Connections {
     dirty: Vec<ConnectionId>,
     client_inbox: mpsc::Sender<Incoming>,
     peer_inbox: mpsc::Sender<Incoming>,
-    /// In the simulator frames go here, not to sockets.
+    /// In the simulator, outgoing frames are collected here instead of being written to sockets.
     #[cfg(test)]
     pub(crate) tap: Option<Vec<crate::worker::testing::snapshot_sim::SentFrame>>,
 }
 
-/// The receive queues that all connections feed.
+/// The queues through which all of a device's connections pass received frames to its event loop.
 #[derive(Debug)]
 pub(crate) struct Inboxes {
     pub(crate) clients: mpsc::Receiver<Incoming>,
@@ -90,7 +90,7 @@ impl Connections {
         (connections, Inboxes { clients, peers })
     }
 
-    /// Starts the tasks of a connection that uses protocol `version`.
+    /// Starts the reader and sender tasks of a new connection that uses wire protocol `version`.
     pub(crate) fn open(
         &mut self,
         (remote, version): (RemoteEnd, u16),
@@ -129,7 +129,7 @@ impl Connections {
         self.open.get(&id)
     }
 
-    /// Ends the tasks of a connection, if it is open.
+    /// Closes a connection, if it is open, and returns who was at its other end.
     pub(crate) fn close(&mut self, id: ConnectionId) -> Option<RemoteEnd> {
         let connection = self.open.remove(&id)?;
         connection.outgoing.close();
@@ -155,7 +155,7 @@ impl Connections {
         self.push_traced(id, (kind, request_id), None, message, payload);
     }
 
-    /// Queues the refusal of a request.
+    /// Queues an error reply to a request on the connection that it came from.
     pub(crate) fn refuse(&mut self, id: ConnectionId, request_id: u64, code: RefusalCode, why: String) {
         self.push(id, FrameKind::Refusal, request_id, &Refusal { code, config: None, why }, Bytes::new());
     }

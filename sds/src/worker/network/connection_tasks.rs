@@ -34,7 +34,7 @@ pub(crate) fn copied_if_small(payload: &Bytes) -> Bytes {
 /// A message from a connection's reader task to the event loop.
 #[derive(Debug)]
 pub(crate) enum Incoming {
-    /// A frame.
+    /// A protocol frame was received on this connection.
     Frame(ConnectionId, Frame),
     /// The connection ended, with the error if there was one.
     Closed(ConnectionId, Option<FramesError>),
@@ -57,7 +57,7 @@ struct Shared {
 }
 
 impl Outgoing {
-    /// Queues a frame; it goes out when the loop calls [`Self::flush`].
+    /// Queues a frame for sending on the connection; it goes out when the event loop calls [`Self::flush`].
     pub(crate) fn push(
         &self,
         (kind, request_id, trace): (FrameKind, u64, Option<TraceBytes>),

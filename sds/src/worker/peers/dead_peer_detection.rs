@@ -30,16 +30,16 @@ use crate::{
 /// Interval between probes of a peer that closed its connections. A process that exits cleanly closes its listener
 /// last.
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
-/// Capacity of the queue that tells the event loop which peers refused a probe.
+/// Capacity of the queue that tells the event loop which peers refused a connection probe, and so are dead.
 const MAX_REFUSED: usize = 64;
 
 /// Probes peer devices that closed their connections, to find out whether their process has terminated.
 #[derive(Debug)]
 pub(crate) struct DeadPeerDetector {
     refusals: mpsc::Sender<Member>,
-    /// Peers being probed; dropping the guard cancels the probe.
+    /// Peers that are being probed to learn whether their process is dead; dropping the guard cancels the probe.
     probes: HashMap<DeviceId, (Member, DropGuard)>,
-    /// Peers that refuse new connections.
+    /// Peers whose address refused a new connection, which is evidence that their process has ended.
     refused: HashMap<DeviceId, Member>,
 }
 
@@ -49,7 +49,7 @@ impl DeadPeerDetector {
         (Self { refusals, probes: HashMap::new(), refused: HashMap::new() }, receiver)
     }
 
-    /// Clears any suspicion of a device because it has connected again.
+    /// Stops suspecting that a peer device is dead, because it has connected again.
     pub(crate) fn clear_suspicion(&mut self, member: Member) {
         self.probes.remove(&member.device);
         self.refused.remove(&member.device);
@@ -61,7 +61,7 @@ impl DeadPeerDetector {
         let trying = stop.clone().run_until_cancelled_owned(async move {
             // Stop probing after this timeout: by then the peer's read leases have expired anyway.
             if let Ok(()) = tokio::time::timeout(LEASE_GRANTED, until_refused(&at)).await {
-                // The receiver is gone if the device is closing.
+                // Reporting the peer that refused the probe fails only if this device is closing.
                 let _ = found.send(member).await;
             }
         });

@@ -31,7 +31,7 @@ pub(crate) struct LeaseRenewal {
 pub(crate) enum Recipients {
     /// For a routine renewal: peers that have answered, or whose request is older than [`limits::LEASE_UNANSWERED`].
     Responsive,
-    /// All peers.
+    /// Request read leases from all peers, even those that have not answered the last request.
     All,
 }
 

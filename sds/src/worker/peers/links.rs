@@ -39,14 +39,14 @@ use crate::{
     },
 };
 
-/// Delay between connection attempts.
+/// Delay between attempts to connect to a peer device.
 const REDIAL_DELAY: Duration = Duration::from_millis(50);
 /// A peer that accepts the connection but does not answer the `Hello` within this time counts as unreachable.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Capacity of the queue of newly established links that wait for the event loop.
 const MAX_LINK_EVENTS: usize = 64;
 
-/// An outgoing connection whose handshake has completed.
+/// An outgoing connection to a peer device whose handshake has completed.
 #[derive(Debug)]
 pub(crate) struct LinkUp {
     member: Member,
@@ -80,7 +80,7 @@ pub(crate) struct Links {
     targets: HashMap<DeviceId, ConnectionId>,
     replication: HashMap<DeviceId, (Member, ConnectionId)>,
     leases: HashMap<DeviceId, (Member, ConnectionId)>,
-    /// In the simulator, messages to other replicas go here.
+    /// In the simulator, messages to other replicas are collected here instead of being sent.
     #[cfg(test)]
     pub(crate) tap: Option<Vec<Message<Payload>>>,
 }
@@ -198,7 +198,7 @@ impl Links {
     }
 }
 
-/// A frame body that is already encoded.
+/// The body of a frame for a peer device, already encoded.
 struct Encoded(Vec<u8>);
 
 impl Wire for Encoded {
@@ -223,7 +223,7 @@ struct Dialer {
 }
 
 impl Dialer {
-    /// Dials, and redials after every disconnect, until cancelled.
+    /// Connects to a peer device, and reconnects after every disconnect, until cancelled.
     async fn run(self) {
         loop {
             match tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handshake()).await {
@@ -317,7 +317,7 @@ impl Links {
 
     pub(crate) fn on_link(&mut self, cx: &mut LinkContext<'_>, link: LinkUp) {
         if let Err(why) = self.check_peer(cx.env, link.member) {
-            // Dropping the link makes the dialer try again.
+            // Dropping the rejected connection to the peer makes the task that dialed it try again.
             return tracing::debug!(peer = %link.member, why, "link to a peer server rejected");
         }
         let remote = match link.kind {
@@ -371,7 +371,7 @@ impl Links {
         }
     }
 
-    /// Removes the link that used a closed connection.
+    /// Forgets the link to a peer device when its connection has closed.
     pub(crate) fn on_closed(&mut self, env: &Env, pgs: &mut PgTable, id: ConnectionId, remote: RemoteEnd) {
         match remote {
             RemoteEnd::Sdc { .. } | RemoteEnd::MoveSource => {}
@@ -415,7 +415,7 @@ impl Links {
         let mut body = Vec::with_capacity(256);
         let plain;
         let message = match message.body {
-            // An older peer cannot grant a reservation from its spare space.
+            // A peer with an older protocol version cannot reserve a chunk from the spare space kept for rebuilds.
             Body::Reserve { round, chunk, spare: true } if connection.version < wire::SPARE_SINCE => {
                 plain = Message { body: Body::Reserve { round, chunk, spare: false }, ..*message };
                 &plain
@@ -504,7 +504,7 @@ fn withdraw_join_proposals(env: &Env, pgs: &PgTable, joiner: Member) {
     let resyncs = |replica: &LocalReplica| replica.core.status().joining.is_some_and(|(member, _)| member == joiner);
     if pgs.replicas().any(resyncs) {
         let (reports, device) = (env.reports.clone(), env.own.device);
-        // Queue the withdrawal behind the join proposals that it cancels.
+        // Queue the withdrawal behind the proposals to add a resynced replica that it cancels.
         tokio::task::spawn_local(
             async move { drop(reports.send(Report::JoinerDisconnected { device, joiner }).await) },
         );
@@ -556,7 +556,7 @@ mod tests {
             .unwrap()
     }
 
-    /// Connects as `peer`. Returns the link if it was accepted.
+    /// Connects to the device under test as `peer`. Returns the connection if it was accepted.
     async fn connect(device: &DeviceHandle, peer: Member) -> Option<FrameReader<TcpStream>> {
         let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let ours = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();

@@ -95,7 +95,7 @@ impl ConfigStager<'_> {
         self.configs.stage(pg, Event::Config { config, joiners }, persists.then_some(new));
     }
 
-    /// Returns the part of a configuration that is persisted before it takes effect.
+    /// Returns the part of a PG's configuration that the device persists before it takes effect.
     fn persisted_part(&self, config: &PgConfig) -> PersistedConfig {
         PersistedConfig {
             generation: self.env.map.generation,
@@ -189,7 +189,7 @@ mod tests {
         device.send(map(10)).await;
         device.send(reconfigured(4, 9)).await;
         device.send(reconfigured(5, 6)).await;
-        // This map lags, and must not roll the configuration back.
+        // This cluster map is outdated, and must not roll the PG's configuration back.
         device.send(map(11)).await;
         let activates = async {
             loop {

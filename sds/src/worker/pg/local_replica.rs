@@ -15,10 +15,10 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct LocalReplica {
     pub(crate) core: Pg<Payload>,
-    /// The configuration last passed to the replication core.
+    /// The PG configuration last passed to this replica's replication state machine.
     pub(crate) config: Option<Arc<PgConfig>>,
     pub(crate) joiners: Vec<pflex_proto::ids::Member>,
-    /// In-flight store changes, each with the replication core's ticket.
+    /// The replica's in-flight store changes, each with the store's serial number and the state machine's.
     pub(crate) tickets: VecDeque<(store::Ticket, EffectTicket)>,
     pub(crate) last_submitted: store::Ticket,
     pub(crate) durable: store::Ticket,

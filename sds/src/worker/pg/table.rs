@@ -1,4 +1,4 @@
-//! The PG replicas of this device, and the queue of events for their replication cores.
+//! The PG replicas of this device, and the queue of events for their replication state machines.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -23,7 +23,7 @@ use crate::{
 pub(crate) struct PgTable {
     own: Member,
     replicas: HashMap<PgId, LocalReplica>,
-    /// What the store holds of each PG that has no replication core yet.
+    /// What the store recovered of each PG whose replication state machine has not been created yet.
     recovered: HashMap<PgId, PgReport>,
     leases: Leases,
     /// The snapshot layer trees, as last passed to the PGs' state machines.
@@ -79,7 +79,7 @@ impl PgTable {
         &self.trees
     }
 
-    /// Passes new layer trees to all replication cores, including those created later.
+    /// Passes new snapshot layer trees to every PG's state machine, including those created later.
     pub(crate) fn set_trees(&mut self, trees: Arc<Trees>) {
         self.broadcast(|| Event::Trees(Arc::clone(&trees)));
         self.trees = trees;
@@ -118,7 +118,7 @@ impl PgTable {
         self.events.push_back((pg, event));
     }
 
-    /// Queues an event ahead of all others.
+    /// Queues an event for a PG's replication state machine, ahead of all other queued events.
     pub(crate) fn push_front(&mut self, pg: PgId, event: Event<Payload>) {
         self.events.push_front((pg, event));
     }
@@ -127,7 +127,7 @@ impl PgTable {
         self.events.extend(events);
     }
 
-    /// Queues an event for every replication core.
+    /// Queues an event for the replication state machine of every PG on this device.
     pub(crate) fn broadcast(&mut self, event: impl Fn() -> Event<Payload>) {
         let events = self.replicas.keys().map(|pg| (*pg, event()));
         self.events.extend(events);
@@ -187,12 +187,12 @@ impl PgTable {
         }
     }
 
-    /// Makes a replication core that is created later for this PG start empty.
+    /// Forgets what the store recovered of this PG, so that a replica created later starts empty.
     pub(crate) fn discard_recovered(&mut self, pg: PgId) {
         self.recovered.remove(&pg);
     }
 
-    /// Returns the PGs that have data in the store but no replication core yet.
+    /// Returns the PGs that have data in the store but no replication state machine yet.
     pub(crate) fn recovered_ids(&self) -> impl Iterator<Item = &PgId> {
         self.recovered.keys()
     }

@@ -120,7 +120,7 @@ pub(crate) fn answer_data_query(
     drop(leader.try_send(LayersReport { report: Some(Report::Data(DataAnswer { id, device_id, data_at_byte })) }));
 }
 
-/// Returns the first byte of data at or after `from`, in the PGs whose primary is here.
+/// Returns a volume's first byte of data at or after `from`, in the PGs whose primary is this device.
 fn first_data(env: &Env, store: &Store, heads: &HeadLayers, volume: &VolumeInfo, from: u64) -> Option<u64> {
     let map = heads.map();
     let head = volume.layers.head;

@@ -16,17 +16,17 @@ use crate::{
 
 /// Memory limit for queued requests: what a fast device receives during the longest snapshot pause.
 const MAX_BYTES: usize = 64 << 20;
-/// Memory charged for each request in addition to its data.
+/// Memory charged, in addition to its data, for each request that is queued while IO is paused for a snapshot.
 const OVERHEAD_BYTES: usize = 1 << 10;
 /// An admitted read or write for which the volume's writable snapshot layer (head) is not decided yet.
 #[derive(Debug)]
 pub(crate) struct AdmittedRequest {
     pub(crate) io: IoHeader,
-    /// The write; `None` for a read.
+    /// The client write that waits for its volume's writable snapshot layer to be decided; `None` for a read.
     pub(crate) write: Option<ClientWrite<Payload>>,
 }
 
-/// The queue of requests held at the snapshot gate, oldest first.
+/// The client requests that wait while IO is paused for a snapshot, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct BarrierGate {
     waiting: BTreeMap<RequestId, AdmittedRequest>,
@@ -49,12 +49,12 @@ impl BarrierGate {
         self.waiting.contains_key(&request)
     }
 
-    /// Removes a request from the queue. Returns whether it was queued.
+    /// Removes a request from those that wait for a snapshot's IO pause to end. Returns whether it was queued.
     pub(crate) fn remove(&mut self, request: RequestId) -> bool {
         self.waiting.remove(&request).inspect(|admitted| self.bytes -= admitted.bytes()).is_some()
     }
 
-    /// Queues a request. Returns `false` if the queue is full.
+    /// Queues a client request while IO is paused for a snapshot. Returns `false` if the queue is full.
     pub(crate) fn hold(&mut self, request: RequestId, admitted: AdmittedRequest) -> bool {
         let fits = self.bytes + admitted.bytes() <= MAX_BYTES;
         if fits {
@@ -64,7 +64,7 @@ impl BarrierGate {
         fits
     }
 
-    /// Empties the queue.
+    /// Removes and returns all client requests that were queued while IO was paused for a snapshot.
     pub(crate) fn take_all(&mut self) -> BTreeMap<RequestId, AdmittedRequest> {
         std::mem::take(self).waiting
     }

@@ -26,7 +26,7 @@ use crate::{
 
 /// Approximate number of chunk stacks merged per tick. Each costs one small journal record, as in a purge.
 const MERGED_PER_TICK: usize = 64;
-/// Chunk stacks scanned per tick for merging or compaction: 1 TiB a minute.
+/// Chunks scanned per tick for snapshot layers to merge or compact: 1 TiB a minute.
 const SCANNED_PER_TICK: usize = 1024;
 
 /// The state of the background merging of deleted snapshots' layers, and of compacting the freed space.

@@ -29,7 +29,7 @@ use crate::replication::{Head, Time};
 /// stall applications.
 pub(crate) const GATE_TIMEOUT: Duration = Duration::from_millis(40);
 
-/// Identifies one attempt of a snapshot barrier.
+/// Identifies one attempt to pause a volume's IO on all primaries for a snapshot (a snapshot barrier).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct BarrierAttempt {
     pub(crate) barrier: u64,
@@ -48,11 +48,11 @@ enum GateState {
     Expired,
 }
 
-/// The head layers and snapshot gates of the volumes on this device.
+/// The writable snapshot layer of each volume on this device, and whether its IO is paused for a snapshot.
 #[derive(Debug, Default)]
 pub(crate) struct HeadLayers {
     map: Arc<ClusterMap>,
-    /// The running barrier attempt of each volume that has one.
+    /// The running attempt to pause IO for a snapshot, for each volume that has one.
     running_barriers: BTreeMap<VolumeId, BarrierAttempt>,
     gates: BTreeMap<BarrierAttempt, GateState>,
     /// The snapshot layers that each volume reads through, cached until its layer tree or writable layer changes.
@@ -217,7 +217,7 @@ pub(crate) mod tests {
         IoHeader { session, session_sequence: 1, volume, pg, epoch: Epoch(1), chunk, offset: 0, length: 4096 }
     }
 
-    /// Returns `HeadLayers` with `volume` as volume 1, in a tree of layers 0 and 1.
+    /// Returns a test's layer state in which `volume` is volume 1 and has snapshot layers 0 and 1.
     fn heads(volume: pb::Volume) -> HeadLayers {
         let mut tree = Tree::new();
         tree.add_layer(LayerId(0)).unwrap();
@@ -235,7 +235,7 @@ pub(crate) mod tests {
         heads(pb::Volume { head_layer_id: Some(1), cut: Some(barrier), ..Default::default() })
     }
 
-    /// Returns the layers used by a read and by a write; `None` if the request waits.
+    /// Returns the snapshot layers that a read and a write of chunk `index` use; `None` if the request must wait.
     fn layers(heads: &mut HeadLayers, index: u64) -> [Option<u32>; 2] {
         [false, true].map(|writes| heads.resolve_head(&io(index), writes).map(|head| head.layer.0))
     }

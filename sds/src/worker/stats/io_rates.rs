@@ -5,18 +5,18 @@ use std::collections::VecDeque;
 use pflex_common::monotonic_and_log_time::MonotonicTime;
 use pflex_proto::pb::DeviceRates;
 
-/// Number of samples kept.
+/// The number of samples of a device's IO counters, taken once a second, that rates are averaged over.
 const MAX_SAMPLES: usize = 11;
 
-/// One sample of the counters.
+/// One sample of a device's IO counters, from which its IO rates are computed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RateSample {
     pub(crate) at: MonotonicTime,
-    /// Reads, bytes read, writes, bytes written, resync bytes sent.
+    /// A device's counters in one sample: reads, bytes read, writes, bytes written, resync bytes sent.
     pub(crate) counts: [u64; 5],
 }
 
-/// The most recent samples of one device.
+/// The most recent samples of one device's IO counters, from which its IO rates are computed.
 #[derive(Debug, Default)]
 pub(crate) struct Rates {
     samples: VecDeque<RateSample>,
@@ -30,7 +30,7 @@ impl Rates {
         self.samples.push_back(sample);
     }
 
-    /// Returns the average rates; all zero until there are two samples.
+    /// Returns a device's average IO rates; all zero until its counters have been sampled twice.
     pub(crate) fn get(&self) -> DeviceRates {
         let (Some(first), Some(last)) = (self.samples.front(), self.samples.back()) else {
             return DeviceRates::default();

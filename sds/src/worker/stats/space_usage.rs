@@ -31,7 +31,7 @@ const WORK_PER_TICK: usize = 1024;
 const PAUSE_TICKS: usize = 20;
 const VOLUMES_PER_PAUSE_TICK: usize = 50;
 
-/// The usage accounting state of one device.
+/// The state of the background scan that computes how much space each volume uses on this device.
 #[derive(Debug, Default)]
 pub(crate) struct UsageAccounting {
     running: Option<UsageScan>,
@@ -43,13 +43,13 @@ pub(crate) struct UsageAccounting {
 #[derive(Debug)]
 struct UsageScan {
     map: Arc<ClusterMap>,
-    /// The device's pool.
+    /// The storage pool of the device whose space usage is being scanned.
     pool: Option<PoolId>,
     primary_pgs: HashSet<PgId>,
     next: Bound<ChunkId>,
     /// The volumes of each snapshot layer tree whose space usage has not been scanned yet.
     volumes: HashMap<VtreeId, Vec<VolumeId>>,
-    /// The tree being scanned; its volumes, oldest first; and an accumulator for each.
+    /// The snapshot tree whose space usage is being scanned; its volumes, oldest first; and a total for each.
     tree: Option<VtreeId>,
     tree_volumes: Vec<VolumeId>,
     accumulators: Vec<VolumeAccumulator>,
@@ -150,7 +150,7 @@ impl UsageScan {
             found.blocks += stack.blocks();
             found.snapshot_blocks += stack.add_usage(&tree.layers, &mut self.accumulators);
         }
-        // About 32 (layer, volume) pairs cost as much as one single-layer chunk stack.
+        // In the usage scan, about 32 (snapshot layer, volume) pairs cost as much as one chunk without snapshots.
         1 + usize::from(is_primary) * stack.layers().count() * self.accumulators.len() / 32
     }
 

@@ -18,17 +18,17 @@ use crate::{
 /// The cluster id that the test disks are formatted with.
 pub(crate) const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
 
-/// Returns a formatted 16-unit disk of SDS 1, with its metadata.
+/// Returns an in-memory test disk of 16 allocation units, formatted for SDS 1, with its metadata.
 pub(crate) fn disk() -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
     disk_of(1)
 }
 
-/// Returns a formatted 16-unit disk of SDS `n`.
+/// Returns an in-memory test disk of 16 allocation units, formatted for SDS `n`.
 pub(super) fn disk_of(n: u8) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
     disk_with(n, 16)
 }
 
-/// Returns a formatted disk of SDS `n` with `units` units.
+/// Returns an in-memory test disk of `units` allocation units, formatted for SDS `n`.
 pub(super) fn disk_with(n: u8, units: u32) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
     let cluster = CLUSTER;
     let geometry = Geometry { units, ..Geometry::for_size(1 << 30, 0).unwrap() };
@@ -56,7 +56,7 @@ pub(super) fn config(device: Arc<dyn Device>, meta: &Arc<MemoryMeta>) -> (Worker
     config_of(1, device, meta)
 }
 
-/// Like `config`, for device `n` of SDS `n`.
+/// Opens the store on a test disk and returns the data thread configuration for device `n` of SDS `n`.
 pub(super) fn config_of(
     n: u8,
     device: Arc<dyn Device>,

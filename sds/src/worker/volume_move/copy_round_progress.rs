@@ -23,7 +23,7 @@ use crate::replication::{RequestId, Time};
 /// From this round of a volume move on, clients may write at most half as much as is copied, so that each round is
 /// shorter than the last.
 const FIRST_THROTTLED_ROUND: u32 = 3;
-/// Initial delay before a failed step is retried. It doubles with each failure.
+/// Initial delay before a volume move retries a failed copy step. It doubles with each failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_DOUBLINGS: u32 = 6;
 /// Consecutive failures of a copy step after which the volume move is reported as stuck; a failover causes fewer.
@@ -39,15 +39,15 @@ pub(super) struct MoveRound {
     pub(super) part: Tree,
     pub(super) pg_count: u32,
     pub(super) done: BTreeSet<PgId>,
-    /// The PGs whose chunk stacks are being listed and copied.
+    /// The PGs whose chunks this round of the volume move is listing and copying.
     pub(super) pgs: BTreeSet<PgId>,
-    /// The chunk at which the listing of chunks to copy continues; `None` if it is complete.
+    /// The chunk at which a volume move continues listing the chunks to copy; `None` once it has listed all.
     pub(super) next: Option<ChunkId>,
     pub(super) jobs: BTreeMap<ChunkId, CopyJob>,
     copied_bytes: u64,
     /// `copied_bytes` as of the last tick, so that the MDM leader is not notified of every block run copied.
     reported_bytes: u64,
-    /// Bytes that clients may write before they are throttled.
+    /// Bytes that clients may write to the volume being moved before they are throttled.
     credit_bytes: i64,
 }
 
@@ -56,7 +56,7 @@ pub(super) struct MoveRound {
 pub(super) struct CopyJob {
     pub(super) pg: PgId,
     pub(super) steps: VecDeque<CopyStep>,
-    /// The in-flight copy requests of the chunk's current step.
+    /// The in-flight requests of the volume move's current step in copying this chunk.
     pub(super) in_flight: BTreeSet<RequestId>,
     pub(super) not_before: Time,
     has_failed: bool,
@@ -66,7 +66,7 @@ pub(super) struct CopyJob {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum CopyStep {
-    /// Copies one layer of the chunk stack.
+    /// A step of a volume move that copies one snapshot layer of a chunk.
     Layer(LayerId),
     /// Transfers the id of an executed write to the moved volume, so that a resend is still detected (L17). Such ids
     /// travel only with writes, so this rewrites one block of the volume's last closed layer with the content that the
@@ -144,7 +144,7 @@ impl MoveRound {
 
     pub(super) fn tick(&mut self) {
         self.reported_bytes = self.copied_bytes;
-        // However slow the copying is, one write passes per tick.
+        // However slowly the volume move copies, one throttled client write passes per tick.
         self.credit_bytes = self.credit_bytes.max(1);
     }
 

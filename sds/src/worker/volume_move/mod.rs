@@ -36,11 +36,11 @@ pub(super) struct MoveContext<'a> {
     pub(super) pgs: &'a mut PgTable,
     pub(super) links: &'a mut Links,
     pub(super) connections: &'a mut Connections,
-    /// Allocates the request ids of reads.
+    /// Allocates the request ids for a volume move's reads of the source volume.
     pub(super) requests: &'a mut Requests,
 }
 
-/// The volume moves that involve this device.
+/// The moves of volumes between pools in which this device sends or receives data.
 #[derive(Debug, Default)]
 pub(super) struct VolumeMoves {
     /// The volume moves out of this device's pool, by the volume tree that they copy from.
@@ -54,7 +54,7 @@ pub(super) struct VolumeMoves {
 }
 
 impl VolumeMoves {
-    /// Returns whether the event loop should run again without waiting.
+    /// Returns whether a volume move can copy more, so that the event loop should run again without waiting.
     pub(super) const fn has_work(&self) -> bool {
         self.has_work
     }
@@ -121,7 +121,7 @@ impl VolumeMoves {
         if !std::mem::take(&mut self.has_work) {
             return false;
         }
-        // Chunk stacks change their PG during a PG split, so wait; the round restarts afterwards.
+        // Chunks change their PG in a PG split, so volume moves wait; their copy round restarts afterwards.
         let trees = self.outgoing.keys().filter(|_| !split.is_pending());
         for tree in trees.copied().collect::<Vec<_>>() {
             self.copy_more(cx, tree);

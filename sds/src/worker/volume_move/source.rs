@@ -36,13 +36,13 @@ use crate::{
     },
 };
 
-/// Maximum number of chunk stacks in flight per move.
+/// Maximum number of chunks that one volume move copies at a time.
 const MAX_JOBS: usize = 64;
 /// No copy step starts while all volume moves together have this many bytes or pieces in flight. Applications share the
 /// disks and links, and a PG accepts 256 concurrent writes, which one step can use up if data and zeros alternate.
 const MAX_BYTES: u32 = 4 << 20;
 const MAX_PIECES: usize = 64;
-/// Chunk stacks listed per loop iteration.
+/// The number of chunks that a volume move lists for copying per event loop iteration.
 const LISTED_PER_ITERATION: usize = 2048;
 /// Timeout after which a volume move resends blocks that the target has not acknowledged.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -120,7 +120,7 @@ impl VolumeMoves {
                 cx.pgs.push(job.pg, Event::Read(read));
             }
             if job.in_flight.is_empty() {
-                // Everything that the layer had in this chunk stack is hidden or was trimmed.
+                // The volume move has nothing to copy from this snapshot layer: its blocks are hidden or were trimmed.
                 job.steps.pop_front();
                 self.has_work = true;
             }
@@ -264,7 +264,7 @@ fn pieces_of(store: &Store, part: &Tree, stack: ChunkId, step: CopyStep) -> Vec<
 }
 
 impl CopyStep {
-    /// Returns the snapshot layer that this copy step writes at the target.
+    /// Returns the snapshot layer that this step of a volume move writes in the target pool.
     const fn layer(self) -> LayerId {
         let (Self::Layer(layer) | Self::TransferOperation(_, layer)) = self;
         layer

@@ -64,7 +64,7 @@ pub(in crate::worker) fn on_copy(
             Ok(checked) => checked,
             Err((code, why)) => return cx.connections.refuse(connection, frame_request_id, code, why.to_owned()),
         };
-    // The target tree's id serves as a pseudo volume id; no real volume has that number.
+    // A volume move's writes use the target tree's id as a pseudo volume id; no real volume has that number.
     let (sdc, volume) = (ClientKey::MOVE, VolumeId(copy.chunk.vtree.0));
     let extent = Extent { offset: copy.offset, length: copy.length };
     let request = requests.add(PendingRequest {

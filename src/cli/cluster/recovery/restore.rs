@@ -26,7 +26,7 @@ use crate::{
     output::{Document, Record},
 };
 
-/// Creates the store of the MDM configured in `config` from `backup`.
+/// Creates the Raft store of the MDM configured in `config` from the metadata backup file `backup`.
 pub(crate) async fn restore(env: &CommandEnv, backup: &Path, config: &Path, args: ConfirmArgs) -> Result<(), Failure> {
     let what = format!("restore {}", backup.display());
     let file = MdmFile::load(config)?;
@@ -130,7 +130,7 @@ pub(crate) async fn end_recovery(env: &CommandEnv, without: Vec<String>, args: C
     let end = async |session: &Session| mdm_write!(session, what, ClusterClient.end_recovery(request));
     let Some(reply) = run_confirmed(&session, args, &action, &names, end).await? else { return Ok(()) };
     eprintln!("recovery has ended; placement groups can serve IO again");
-    // The recovery has ended even if the status cannot be read.
+    // The recovery after an MDM restore has ended by now, even if the cluster status cannot be read.
     let reasons = crate::cli::cluster::fetch_status(&session, Freshness::Linearizable)
         .await
         .map(|status| status.reasons)

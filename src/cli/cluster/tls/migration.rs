@@ -27,7 +27,7 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Every running process reports its TLS mode within this time, even to a newly elected MDM leader.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(8);
-/// A message names at most this many processes and counts the rest.
+/// A message about the TLS migration names at most this many processes and counts the rest.
 const MAX_NAMES: usize = 5;
 
 /// The progress of a cluster's TLS migration.
@@ -85,7 +85,7 @@ impl TlsMigration {
         Ok(())
     }
 
-    /// Drives the migration until every process requires TLS.
+    /// Drives a plain-text cluster's migration to TLS until every process requires TLS.
     pub(crate) async fn enable_tls(&mut self, env: &CommandEnv) -> Result<(), Failure> {
         let ca = self.ensure_ca().await?;
         let is_plain_mdm = |row: &EncryptionRow| row.kind() == ComponentKind::Mdm && tls_mode(row).is_none();
@@ -111,7 +111,7 @@ impl TlsMigration {
         Ok(())
     }
 
-    /// Drives the migration backwards until every process uses plain text.
+    /// Rolls back the cluster's TLS migration until every process uses plain text.
     pub(crate) async fn roll_back(&mut self, env: &CommandEnv, dry_run: bool) -> Result<(), Failure> {
         if dry_run {
             eprintln!("traffic between hosts would return to plain text");

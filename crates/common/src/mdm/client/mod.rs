@@ -43,17 +43,17 @@ use crate::{
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
-/// The overall and per-attempt timeouts of a call.
+/// The overall and per-attempt timeouts of a call to the MDMs.
 #[derive(Clone, Copy, Debug)]
 pub struct CallTimeouts {
-    /// The timeout for the whole call, including retries.
+    /// The timeout for the whole call to the MDMs, including retries.
     pub deadline: Duration,
     /// The timeout for one attempt: a hung MDM leader must not use up the whole deadline.
     pub attempt: Duration,
 }
 
 impl CallTimeouts {
-    /// Creates timeouts with this overall deadline and 1.5 s per attempt.
+    /// Creates timeouts for an MDM call, with this overall deadline and 1.5 s per attempt.
     pub const fn within(deadline: Duration) -> Self {
         Self { deadline, attempt: Duration::from_millis(1_500) }
     }
@@ -88,7 +88,7 @@ struct Shared {
 struct State {
     /// The addresses of the MDMs; empty only if none were configured.
     members: Vec<Endpoint>,
-    /// The Raft log index of this list of MDMs; 0 for the configured list.
+    /// The Raft log index at which the known list of MDMs was current; 0 for the configured list.
     members_as_of: u64,
     cluster: Option<ClusterId>,
     /// The newest cluster generation seen, which each restore from backup raises; 0 if none.
@@ -126,7 +126,7 @@ enum CallKind {
     Write,
 }
 
-/// Maximum number of times that a read's per-attempt timeout is doubled.
+/// Maximum number of times that the per-attempt timeout of a read from the MDM is doubled.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 6;
 
 /// One attempt at a request, type-erased so that the retry loops are compiled once rather than per request type. The
@@ -135,7 +135,7 @@ type AttemptFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Status>> + Send 
 type Attempt<'a> = dyn Fn(Connection) -> AttemptFuture<'a> + Sync + 'a;
 type WriteAttempt<'a> = dyn Fn(Connection, RequestId) -> AttemptFuture<'a> + Sync + 'a;
 
-/// Holds the reply of a successful attempt.
+/// Holds the MDM's reply once an attempt of a retried call has succeeded.
 struct ReplySlot<T>(Mutex<Option<T>>);
 
 impl<T> Default for ReplySlot<T> {
@@ -153,7 +153,7 @@ impl<T: Send> ReplySlot<T> {
         })
     }
 
-    /// Returns the reply; an attempt must have succeeded.
+    /// Returns the MDM's reply; an attempt of the call must have succeeded.
     fn take(self) -> T {
         let answer = self.0.into_inner().expect("no code panics while it holds this lock");
         answer.expect("a successful attempt stores its reply")
@@ -178,7 +178,7 @@ impl MdmClient {
         Self::build(name.into(), members, Some(members_file), tls.clone())
     }
 
-    /// Returns the TLS context of this client's connections.
+    /// Returns the TLS context of this client's connections to the MDMs.
     pub fn tls(&self) -> &TlsContext {
         &self.shared.tls
     }
@@ -186,7 +186,7 @@ impl MdmClient {
     fn build(name: String, configured: Vec<Endpoint>, members_file: Option<PathBuf>, tls: TlsContext) -> Self {
         let remembered = members_file.as_deref().map(load_members).unwrap_or_default();
         let members = if remembered.is_empty() { configured.clone() } else { union(remembered, &configured) };
-        // Start at a random member to spread watchers across the MDMs.
+        // Start at a random MDM, to spread the watchers of the cluster map across the MDMs.
         let next_index = rand::rng().random_range(0..members.len().max(1));
         let state = Mutex::new(State { members, next_index, ..State::default() });
         let session = tokio::sync::Mutex::default();
@@ -233,7 +233,7 @@ impl MdmClient {
         *self.shared.session.lock().await = None;
     }
 
-    /// Sets the cluster id sent with later calls.
+    /// Sets the cluster id that is sent with later calls to the MDMs.
     pub fn set_cluster(&self, cluster: ClusterId) {
         self.state().cluster = Some(cluster);
         self.shared.history.set_cluster(cluster);
@@ -250,13 +250,13 @@ impl MdmClient {
         self.shared.history.persist().await;
     }
 
-    /// Raises the cluster generation sent with later calls; an older one is ignored (S19).
+    /// Sets the cluster generation sent with MDM calls, which each restore from backup raises; ignores an older one.
     pub fn set_generation(&self, generation: ClusterGeneration) {
         let mut state = self.state();
         state.generation = state.generation.max(generation);
     }
 
-    /// Returns the newest cluster generation seen, or 0 if none.
+    /// Returns the newest cluster generation seen, which each restore from backup raises; 0 if none.
     pub fn generation(&self) -> ClusterGeneration {
         self.state().generation
     }
@@ -481,13 +481,13 @@ impl MdmClient {
         }
         match last {
             Some(last) if ambiguous => Err(MdmError::Unknown { waited, last }),
-            // The leader was reachable but overloaded.
+            // The call timed out although the MDM leader was reachable: it was overloaded.
             Some(last) if grpc_error_status::reason(&last) == Some(Reason::Overloaded) => Err(MdmError::Refused(last)),
             last => Err(MdmError::NoLeader { members: self.member_list(), waited, last }),
         }
     }
 
-    /// Handles an overload reply: keeps the cached leader only if it is `endpoint`.
+    /// Handles an MDM's overload reply: keeps the cached MDM leader only if it is `endpoint`.
     fn handle_overload(&self, endpoint: &Endpoint) {
         let mut state = self.state();
         if state.leader.as_ref() != Some(endpoint) {
@@ -511,7 +511,7 @@ impl MdmClient {
     }
 }
 
-/// Loads the list of MDMs that an earlier run saved.
+/// Loads the MDM addresses that this process saved before its last restart.
 fn load_members(members_file: &Path) -> Vec<Endpoint> {
     let bytes = durable_file::read_if_exists(members_file).ok().flatten().unwrap_or_default();
     String::from_utf8_lossy(&bytes).lines().filter_map(|line| line.parse().ok()).collect()

@@ -17,7 +17,7 @@ use tokio::{sync::watch, time::Instant};
 const LOOKUP_WAIT: Duration = Duration::from_millis(100);
 /// The outcome of a DNS lookup is reused for this long: a peer that is down is dialed twenty times a second.
 const CACHE_TTL: Duration = Duration::from_secs(1);
-/// How often [`Resolver::prefetch`] repeats a lookup that succeeded, and one that failed.
+/// How often [`Resolver::prefetch`] repeats a DNS lookup that succeeded, and one that failed.
 const PREFETCH_INTERVAL: Duration = Duration::from_secs(600);
 const PREFETCH_RETRY: Duration = Duration::from_secs(10);
 /// The size of the DNS cache: far more names than a cluster has hosts. Beyond it the name that was looked up longest
@@ -159,7 +159,7 @@ mod tests {
         vec![SocketAddr::from(([127, 0, 0, last], 0))]
     }
 
-    /// Lets the cached outcome expire, runs one lookup to its end, and resolves.
+    /// Lets the cached DNS result expire, waits for a fresh lookup to finish, and resolves the name.
     async fn resolve_after_lookup(
         resolver: &Resolver,
         answers: &Answers,

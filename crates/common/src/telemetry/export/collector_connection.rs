@@ -12,28 +12,18 @@ use crate::telemetry::env_settings::Collector;
 /// The system CA bundle on Debian, then on Red Hat.
 const SYSTEM_CA_BUNDLES: [&str; 2] = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
 
-/// A configuration error that makes connecting to the collector impossible.
+/// A configuration error that makes connecting to the OpenTelemetry collector impossible.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ChannelError {
-    /// The endpoint is not a valid URL, or its TLS certificates are invalid.
+    /// The OpenTelemetry collector's endpoint is not a valid URL, or its TLS certificates are invalid.
     #[error("invalid collector endpoint {endpoint}: {source}")]
-    Endpoint {
-        /// The endpoint as configured.
-        endpoint: String,
-        /// The underlying error.
-        source: tonic::transport::Error,
-    },
-    /// A certificate or key file cannot be read.
+    Endpoint { endpoint: String, source: tonic::transport::Error },
+    /// A certificate or key file for TLS with the OpenTelemetry collector cannot be read.
     #[error("cannot read {}: {source}", path.display())]
-    File {
-        /// The file's path.
-        path: PathBuf,
-        /// The underlying error.
-        source: std::io::Error,
-    },
+    File { path: PathBuf, source: std::io::Error },
 }
 
-/// Returns a channel that connects on first use and reconnects after each failure.
+/// Returns a gRPC channel to the OpenTelemetry collector that connects on first use and after each failure.
 pub(super) fn connect_lazily(collector: &Collector) -> Result<Channel, ChannelError> {
     let refused = |source| ChannelError::Endpoint { endpoint: collector.endpoint.clone(), source };
     let endpoint = Endpoint::from_shared(collector.endpoint.clone()).map_err(refused)?;
@@ -63,7 +53,7 @@ fn read(path: &Path) -> Result<Vec<u8>, ChannelError> {
     pem.map_err(|source| ChannelError::File { path: path.to_owned(), source })
 }
 
-/// Returns the headers to send with each message, omitting any that gRPC cannot carry.
+/// Returns the headers to send with each message to the collector, omitting any that gRPC cannot carry.
 pub(super) fn headers(collector: &Collector) -> MetadataMap {
     let mut headers = MetadataMap::new();
     for (name, value) in &collector.headers {

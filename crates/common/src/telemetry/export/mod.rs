@@ -45,7 +45,7 @@ use super::{
 /// A log record from the `tracing` bridge, with its instrumentation scope.
 pub(super) type Record = (SdkLogRecord, InstrumentationScope);
 
-/// The exporter's own metrics.
+/// The metrics that the telemetry exporter keeps about its own deliveries.
 pub(super) static TABLE: Table = delivery_counters::TABLE;
 
 /// The telemetry signals (traces, metrics, logs) to export, each with its OTLP collector.
@@ -67,7 +67,7 @@ impl Exports {
         }
     }
 
-    /// Starts the exporter thread.
+    /// Starts the thread that exports telemetry to the OpenTelemetry collectors.
     pub(super) fn start(self) -> io::Result<Exporter> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let stop = CancellationToken::new();
@@ -86,7 +86,7 @@ impl Exports {
     }
 }
 
-/// A handle to the exporter thread.
+/// A handle to the thread that exports telemetry to the OpenTelemetry collectors.
 #[derive(Debug)]
 pub(super) struct Exporter {
     stop: CancellationToken,
@@ -153,7 +153,7 @@ async fn send_metrics(exports: Option<(Collector, Duration)>, stop: &Cancellatio
     while !ending {
         ending = tokio::select! {
             () = tokio::time::sleep(every) => false,
-            // Export once more, to include what was measured since the last export.
+            // At shutdown, export metrics once more, to include what was measured since the last export.
             () = stop.cancelled() => true,
         };
         let snapshot = REGISTRY.snapshot().bounded(env_settings::every_volume());

@@ -17,7 +17,7 @@ use tracing::{
     span,
 };
 
-/// The `tracing` target of the SDK exporters' events.
+/// The `tracing` target of the events that the OpenTelemetry SDK's exporters log.
 const EXPORTERS: &str = "opentelemetry-otlp";
 
 /// How many spans, log records or data points of a message the OTLP collector rejected, and why.
@@ -28,7 +28,7 @@ pub(super) struct Rejected {
 }
 
 impl Rejected {
-    /// Converts the fields of a collector's reply.
+    /// Records how many telemetry items an OpenTelemetry collector rejected, and why.
     pub(super) fn new(items: i64, why: String) -> Self {
         Self { items: items.try_into().unwrap_or(0), why }
     }
@@ -63,7 +63,7 @@ impl Listener {
         Self { captured, dispatch }
     }
 
-    /// Runs an export and returns the rejections that it logged.
+    /// Runs a telemetry export and returns the collector's rejections that it logged.
     pub(super) async fn capture(&self, sending: impl Future<Output = OTelSdkResult>) -> Result<Rejected, OTelSdkError> {
         sending.with_subscriber(self.dispatch.clone()).await?;
         Ok(std::mem::take(&mut *self.captured.lock().unwrap_or_else(PoisonError::into_inner)))

@@ -17,10 +17,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::telemetry::{env_settings::Batching, metrics::Counter};
 
-/// A bounded queue that is drained in batches.
+/// A bounded queue of spans or log records that the telemetry exporter drains in batches.
 pub(in crate::telemetry) struct Queue<T> {
     sender: SyncSender<T>,
-    /// The receiving end of the queue. Only the exporter thread locks it.
+    /// The receiving end of the telemetry queue. Only the exporter thread locks it.
     receiver: Mutex<Receiver<T>>,
     waiting: AtomicUsize,
     full_batch: Notify,
@@ -29,16 +29,16 @@ pub(in crate::telemetry) struct Queue<T> {
 }
 
 impl<T> Queue<T> {
-    /// Creates a queue. `dropped` counts the items that did not fit.
+    /// Creates a telemetry export queue. `dropped` counts the spans or log records that did not fit.
     pub(super) fn new(batching: Batching, dropped: Counter) -> Self {
         let (sender, receiver) = sync_channel(batching.queue);
         let (waiting, full_batch) = (AtomicUsize::new(0), Notify::new());
         Self { sender, receiver: Mutex::new(receiver), waiting, full_batch, batching, dropped }
     }
 
-    /// Enqueues an item, or drops it if the queue is full.
+    /// Queues a span or log record for export, or drops it if the queue is full.
     pub(in crate::telemetry) fn put(&self, item: T) {
-        // Count before sending, so that the exporter's decrement cannot underflow.
+        // Count the item before queuing it, so that the telemetry exporter's decrement cannot underflow.
         let before = self.waiting.fetch_add(1, Relaxed);
         if self.sender.try_send(item).is_err() {
             self.waiting.fetch_sub(1, Relaxed);
@@ -48,13 +48,13 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Returns the number of dropped items.
+    /// Returns the number of spans or log records dropped because the export queue was full.
     #[cfg(test)]
     pub(super) fn dropped(&self) -> u64 {
         self.dropped.get()
     }
 
-    /// Returns the number of queued items.
+    /// Returns the number of spans or log records that wait for export.
     #[cfg(test)]
     pub(super) fn waiting(&self) -> usize {
         // A batch that is being taken is still counted although its slots are free again, so wait for the lock.

@@ -53,7 +53,7 @@ fn span(name: &'static str) -> SpanData {
     FinishedSpan { context, parent, name: name.into(), kind: Kind::Server, began, took, failure, attributes }.into()
 }
 
-/// A collector that stores every request.
+/// A mock OpenTelemetry collector that stores every request.
 #[derive(Clone, Default)]
 struct RecordingCollector(Arc<Received>);
 
@@ -64,7 +64,7 @@ struct Received {
     metrics: Mutex<Vec<ExportMetricsServiceRequest>>,
 }
 
-/// Stores a request if it has the configured authorization header.
+/// Stores an export request in the mock collector if it has the configured authorization header.
 fn store_request<T, R: Default>(stored: &Mutex<Vec<T>>, request: Request<T>) -> Result<Response<R>, Status> {
     let header = request.metadata().get("authorization").and_then(|value| value.to_str().ok());
     if header != Some("Bearer x") {
@@ -161,7 +161,7 @@ async fn all_three_signals_arrive_with_resource_attributes() {
     assert!(TABLE.instruments.iter().all(|instrument| named(instrument.name)));
 }
 
-/// A collector that accepts every message but rejects one item in it.
+/// A mock OpenTelemetry collector that accepts every message but rejects one item in it.
 #[derive(Clone)]
 struct RejectingCollector;
 
@@ -218,7 +218,7 @@ async fn rejected_items_are_counted_as_lost() {
     let exports =
         Exports::new(&settings(&[("OTEL_EXPORTER_OTLP_ENDPOINT", &endpoint), ("OTEL_METRIC_EXPORT_INTERVAL", "50")]));
 
-    // Other tests lose spans, too, and all are counted together.
+    // The counter of lost trace spans is process-wide, and other tests add to it too.
     let (collector, _) = exports.spans.clone().unwrap();
     let channel = collector_connection::connect_lazily(&collector).unwrap();
     let spans = SpanExporter::builder().with_tonic().with_channel(channel).build().unwrap();
@@ -247,7 +247,7 @@ async fn rejected_items_are_counted_as_lost() {
     drop(exporter);
 }
 
-/// A collector that answers after a delay, and optionally with an error.
+/// A mock OpenTelemetry collector that answers after a delay, and optionally with an error.
 #[derive(Clone, Copy)]
 struct FaultyCollector {
     after: Duration,
@@ -353,7 +353,7 @@ async fn a_missing_collector_never_blocks_recording() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hung_collector_never_blocks_recording() {
-    // The kernel accepts the connections, but nothing reads from them.
+    // Simulate a hung collector: the kernel accepts the connections, but nothing reads from them.
     assert_recording_never_blocks(Some(TcpListener::bind("127.0.0.1:0").await.unwrap()), None).await;
 }
 

@@ -6,21 +6,21 @@ use tonic::codegen::http::StatusCode;
 use super::PageResponse;
 use crate::telemetry::otel_resource;
 
-/// The result of a health request.
+/// A process's answer to a `/health` request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Health {
-    /// The checks, all of which must pass.
+    /// The process's health checks, all of which must pass for it to be healthy.
     pub checks: Vec<Check>,
 }
 
-/// One health check.
+/// One of the checks that a process reports on its `/health` page.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Check {
-    /// What is checked, in a word or two.
+    /// What the health check covers, in a word or two.
     pub name: &'static str,
-    /// Whether the check passes.
+    /// Whether the health check passes.
     pub well: bool,
-    /// The problem, or the current state if the check passes.
+    /// The problem that the health check found, or the current state if it passes.
     pub says: String,
 }
 
@@ -33,14 +33,14 @@ struct Body<'a> {
 }
 
 impl Health {
-    /// Adds a check.
+    /// Adds a check and its outcome to the process's health report.
     #[must_use]
     pub fn check(mut self, name: &'static str, well: bool, says: impl Into<String>) -> Self {
         self.checks.push(Check { name, well, says: says.into() });
         self
     }
 
-    /// Returns whether all checks pass.
+    /// Returns whether all of the process's health checks pass.
     pub fn is_healthy(&self) -> bool {
         self.checks.iter().all(|check| check.well)
     }

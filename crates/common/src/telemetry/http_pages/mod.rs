@@ -48,19 +48,19 @@ impl fmt::Debug for Pages {
     }
 }
 
-/// An HTTP response.
+/// The HTTP response to a `/health` or `/metrics` request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PageResponse {
-    /// The status code.
+    /// The HTTP status code of the `/health` or `/metrics` response.
     pub status: StatusCode,
-    /// The `Content-Type` of the body.
+    /// The `Content-Type` of the `/health` or `/metrics` response.
     pub content_type: &'static str,
-    /// The complete body.
+    /// The complete body of the `/health` or `/metrics` response.
     pub body: String,
 }
 
 impl Pages {
-    /// Creates the pages. `health` is called for each health request and must not block.
+    /// Creates the `/health` and `/metrics` pages. `health` is called for each health request and must not block.
     pub fn new(health: impl Fn() -> Health + Send + Sync + 'static) -> Self {
         Self { health: Arc::new(health), slots: Arc::new(Semaphore::new(MAX_CONCURRENT_SCRAPES)) }
     }
@@ -80,7 +80,7 @@ impl Pages {
         let Ok(_place) = self.slots.try_acquire() else {
             return plain(StatusCode::SERVICE_UNAVAILABLE, "too many concurrent requests");
         };
-        // Rendering many series takes a while, and must not block the port's other requests.
+        // Rendering many metric series takes a while, and must not block the port's other requests.
         match tokio::task::spawn_blocking(move || metrics(format)).await {
             Ok(body) => PageResponse { status: StatusCode::OK, content_type: format.content_type(), body },
             Err(error) => plain(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),

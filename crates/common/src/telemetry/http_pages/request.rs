@@ -1,20 +1,20 @@
-//! Parses the head of an HTTP/1 request. Pure.
+//! Parses the head of an HTTP/1 request for `/health` or `/metrics`. Does no IO.
 
 use crate::telemetry::metrics::openmetrics::Format;
 
-/// Maximum size of a request head. Proxies and browsers send 1 to 2 KB.
+/// Maximum size of an HTTP request's first line and headers. Proxies and browsers send 1 to 2 KB.
 const MAX_HEAD_BYTES: usize = 8 << 10;
-/// Maximum number of headers.
+/// Maximum number of headers in a `/health` or `/metrics` request.
 const MAX_HEADERS: usize = 64;
 
-/// A page that can be requested.
+/// The monitoring page that an HTTP request asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Page {
     Metrics,
     Health,
 }
 
-/// A request that can be answered.
+/// A valid HTTP request for one of the monitoring pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Request {
     pub(super) page: Page,
@@ -22,7 +22,7 @@ pub(super) struct Request {
     pub(super) format: Format,
 }
 
-/// Why a request is rejected.
+/// Why an HTTP request for a monitoring page is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum HttpRejection {
     Malformed,
@@ -31,7 +31,7 @@ pub(super) enum HttpRejection {
     NotGet,
 }
 
-/// Parses a request head. Returns `None` if it is still incomplete.
+/// Parses an HTTP request's first line and headers. Returns `None` if they are still incomplete.
 pub(super) fn parse(head: &[u8]) -> Result<Option<Request>, HttpRejection> {
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut request = httparse::Request::new(&mut headers);

@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 use super::{FilterError, Reporter, filter, report_filter_change, set_filter};
 use crate::{certificate::ProcessRole, net::Peer};
 
-/// Implements the [`Process`] service for this process.
+/// Implements the [`Process`] gRPC service, which reads and changes this process's log filter.
 #[derive(Clone, Debug)]
 pub struct ThisProcess(Reporter);
 

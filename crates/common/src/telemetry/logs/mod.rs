@@ -36,15 +36,15 @@ static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 /// Why the log filter cannot be read or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum FilterError {
-    /// The filter does not parse.
+    /// The requested log filter does not parse.
     #[error("invalid log filter `{filter}`: {why}; write one like `debug` or `info,pflex_sds=debug`")]
     Invalid {
-        /// The filter as given.
+        /// The invalid log filter, as the user gave it.
         filter: String,
-        /// The parse error.
+        /// Why the log filter does not parse.
         why: String,
     },
-    /// This process uses a logger that pflex did not install.
+    /// The log filter is out of reach, because this process uses a logger that pflex did not install.
     #[error("the log filter of this process cannot be changed at run time")]
     Fixed,
 }

@@ -17,11 +17,11 @@ crate::instruments! {
     SUPPRESSED: Counter = "pflex.log.suppressed", "{line}", ["code.file.path", "code.line.number"];
 }
 
-/// Maximum number of lines per call site in one [`WINDOW`].
+/// Maximum number of log lines per call site in one [`WINDOW`].
 const MAX_LINES: u64 = 100;
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// The `tracing` layer that suppresses the excess lines.
+/// The `tracing` layer that suppresses log lines beyond their call site's rate limit.
 #[derive(Debug, Default)]
 pub(super) struct RateLimit(Mutex<Sites>);
 
@@ -55,7 +55,7 @@ impl<S: Subscriber> Layer<S> for RateLimit {
         let (allowed, suppressed) = {
             let mut sites = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             let now = Instant::now();
-            // Collect the expired windows first, because this call site's may be among them.
+            // Collect the expired log rate-limit windows first, because this call site's may be among them.
             let mut suppressed = sites.take_suppressed(now);
             let (allowed, before) = sites.admit(site, now);
             suppressed.extend(before.map(|lines| (site, lines)));

@@ -34,7 +34,7 @@ pub struct Reporter {
 }
 
 impl Reporter {
-    /// Creates a reporter. Without `mdms` it reports nothing.
+    /// Creates a reporter of this process's log filter changes. Without `mdms` it reports nothing.
     pub fn new(kind: ComponentKind, name: String, mdms: Vec<Endpoint>, tls: &TlsContext) -> Self {
         Self { kind, name, mdms, tls: tls.clone() }
     }

@@ -14,11 +14,11 @@ use std::{
 use super::{Data, Kind};
 use crate::telemetry::histogram;
 
-/// The atomics of one series. Their layout depends on the handle type.
+/// The atomics that hold one metric series. Their layout depends on the kind of metric.
 pub type Cells = Arc<[AtomicU64]>;
 
 const NANOSECONDS: f64 = 1e9;
-/// Bucket bounds from 50 us (an IO served from cache) to 10 s (the request timeout).
+/// Latency histogram bucket bounds, from 50 us (an IO served from cache) to 10 s (the request timeout).
 const TIMES_NS: [u64; 17] = [
     50_000,
     100_000,
@@ -38,7 +38,7 @@ const TIMES_NS: [u64; 17] = [
     5_000_000_000,
     10_000_000_000,
 ];
-/// The same bounds in seconds, as literals so that each prints exactly as written.
+/// The latency histogram's bucket bounds in seconds, as literals so that each prints exactly as written.
 const TIMES: [f64; TIMES_NS.len()] =
     [0.00005, 0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0];
 /// Histogram bucket bounds in powers of four, which suit both item counts and byte sizes.
@@ -60,37 +60,37 @@ const SIZES: [f64; 13] = [
 
 /// The interface through which the metrics registry creates and reads one type of handle, such as a counter.
 pub trait Measure: Sized {
-    /// The kind of metric.
+    /// The kind of metric that this handle type records: counter, gauge or histogram.
     const KIND: Kind;
-    /// The number of atomics per series.
+    /// The number of atomics that hold one series of this kind of metric.
     const CELLS: usize;
     /// The type of value that an [`Observer`](super::Observer) callback supplies for this kind of metric.
     type Reading;
 
-    /// Creates a handle on `cells`, which has [`CELLS`](Self::CELLS) elements.
+    /// Creates a handle that records a metric series into `cells`, which has [`CELLS`](Self::CELLS) elements.
     fn on(cells: Cells) -> Self;
-    /// Reads the series' value from its atomics.
+    /// Reads a metric series' value from its atomics.
     fn read(cells: &[AtomicU64]) -> Data;
-    /// Converts an observer's reading to a series value.
+    /// Converts what a metric's observer callback reported to the value of a series.
     fn reading(reading: Self::Reading) -> Data;
 }
 
-/// A monotonic count of events.
+/// A metric that counts events and only increases.
 #[derive(Clone, Debug)]
 pub struct Counter(Cells);
 
 impl Counter {
-    /// Adds one.
+    /// Adds one to this counter metric.
     pub fn increment(&self) {
         self.add(1);
     }
 
-    /// Adds `more`.
+    /// Adds `more` to this counter metric.
     pub fn add(&self, more: u64) {
         self.0[0].fetch_add(more, Relaxed);
     }
 
-    /// Returns the current count.
+    /// Returns the current value of this counter metric.
     pub fn get(&self) -> u64 {
         self.0[0].load(Relaxed)
     }
@@ -119,7 +119,7 @@ impl Measure for Counter {
 pub struct TimeCounter(Cells);
 
 impl TimeCounter {
-    /// Adds `more` to the total.
+    /// Adds `more` to this metric's total time.
     pub fn add(&self, more: Duration) {
         self.0[0].fetch_add(nanoseconds(more), Relaxed);
     }
@@ -148,7 +148,7 @@ impl Measure for TimeCounter {
 pub struct UpDownCounter(Cells);
 
 impl UpDownCounter {
-    /// Adds `change`, which may be negative.
+    /// Adds `change`, which may be negative, to this up-down counter metric.
     pub fn add(&self, change: i64) {
         // Two's complement: adding a negative number modulo 2^64 subtracts.
         self.0[0].fetch_add(change.cast_unsigned(), Relaxed);
@@ -178,7 +178,7 @@ impl Measure for UpDownCounter {
 pub struct Gauge(Cells);
 
 impl Gauge {
-    /// Sets the value.
+    /// Sets the value of this gauge metric.
     pub fn set(&self, value: f64) {
         self.0[0].store(value.to_bits(), Relaxed);
     }
@@ -207,14 +207,14 @@ impl Measure for Gauge {
 pub struct Durations(Cells);
 
 impl Durations {
-    /// Records one duration.
+    /// Records one duration in this latency histogram metric.
     pub fn record(&self, took: Duration) {
         let took = nanoseconds(took);
         self.0[TIMES_NS.partition_point(|bound| *bound < took)].fetch_add(1, Relaxed);
         self.0[TIMES_NS.len() + 1].fetch_add(took, Relaxed);
     }
 
-    /// Returns the number of recorded durations.
+    /// Returns the number of durations recorded in this latency histogram metric.
     pub fn count(&self) -> u64 {
         self.0[..=TIMES_NS.len()].iter().map(|count| count.load(Relaxed)).sum()
     }
@@ -222,7 +222,7 @@ impl Durations {
 
 impl Measure for Durations {
     const KIND: Kind = Kind::Histogram;
-    /// A count for each bucket, and the sum.
+    /// A latency histogram has one atomic counter for each bucket, and one for the sum.
     const CELLS: usize = TIMES_NS.len() + 2;
     type Reading = histogram::Snapshot;
 
@@ -253,7 +253,7 @@ impl Measure for Durations {
 pub struct Sizes(Cells);
 
 impl Sizes {
-    /// Records one size.
+    /// Records one size or count in this histogram metric.
     pub fn record(&self, size: u64) {
         self.0[SIZES.partition_point(|bound| *bound < size as f64)].fetch_add(1, Relaxed);
         self.0[SIZES.len() + 1].fetch_add(size, Relaxed);
@@ -263,7 +263,7 @@ impl Sizes {
 impl Measure for Sizes {
     const KIND: Kind = Kind::Histogram;
     const CELLS: usize = SIZES.len() + 2;
-    /// Sizes cannot be observed, only recorded: no other code keeps their distribution.
+    /// A size histogram cannot be read from an observer callback: no other code keeps the distribution.
     type Reading = std::convert::Infallible;
 
     fn on(cells: Cells) -> Self {

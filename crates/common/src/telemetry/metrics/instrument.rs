@@ -8,21 +8,21 @@ use super::{Labels, Measure, REGISTRY};
 /// The attribute that identifies a volume. Per-volume series are summed when there are too many of them.
 pub const VOLUME: &str = "pflex.volume.id";
 
-/// The kind of an instrument, as in OpenTelemetry.
+/// The kind of a metric instrument, as in OpenTelemetry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// A value that only increases.
+    /// A metric whose value only increases.
     Counter,
-    /// A value that rises and falls, and can be summed over several series.
+    /// A metric whose value rises and falls, and can be summed over several series.
     UpDownCounter,
-    /// A current value.
+    /// A metric that reports a current value, which cannot be summed over series.
     Gauge,
-    /// A distribution of values over buckets.
+    /// A metric that reports a distribution of values over buckets.
     Histogram,
 }
 
 impl Kind {
-    /// Returns whether the kind is monotonic, so that a decrease means a reset.
+    /// Returns whether this kind of metric only increases, so that a decrease means a reset.
     pub(super) const fn is_monotonic(self) -> bool {
         match self {
             Self::Counter | Self::Histogram => true,
@@ -42,28 +42,28 @@ impl fmt::Display for Kind {
     }
 }
 
-/// The static description of an instrument.
+/// The static description of a metric: name, unit, kind, help text and attributes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Definition {
     /// The name, by the OpenTelemetry semantic conventions: lower case, from the general to the specific.
     pub name: &'static str,
-    /// A base unit (`s`, `By`), the thing counted (`{request}`), or `1` for a ratio.
+    /// The metric's unit: a base unit (`s`, `By`), the thing counted (`{request}`), or `1` for a ratio.
     pub unit: &'static str,
-    /// The kind of metric.
+    /// Whether the metric is a counter, an up-down counter, a gauge or a histogram.
     pub kind: Kind,
-    /// The help text, for authors of dashboards.
+    /// The metric's help text, for authors of dashboards.
     pub description: &'static str,
-    /// The names of the attributes that distinguish the instrument's series.
+    /// The names of the attributes (labels) that distinguish the metric's series.
     pub attributes: &'static [&'static str],
 }
 
 impl Definition {
-    /// Returns the index of the [`VOLUME`] attribute, if the instrument has it.
+    /// Returns the position of the [`VOLUME`] label among the metric's attributes, if it has one.
     pub(super) fn volume(&self) -> Option<usize> {
         self.attributes.iter().position(|name| *name == VOLUME)
     }
 
-    /// Returns `labels` without the volume; `None` if the instrument has no volume attribute.
+    /// Returns a metric series' `labels` without the volume; `None` if the metric has no volume attribute.
     pub(super) fn without_volume(&self, labels: &Labels) -> Option<Labels> {
         let volume = self.volume()?;
         Some(labels.iter().enumerate().filter(|(index, _)| *index != volume).map(|(_, value)| value.clone()).collect())
@@ -89,7 +89,7 @@ impl<T: Measure, const N: usize> Instrument<T, N> {
         Self { definition, recorded_by: PhantomData }
     }
 
-    /// Returns the instrument's definition.
+    /// Returns the metric's static description: name, unit, kind, help text and attributes.
     pub const fn definition(&self) -> &Definition {
         &self.definition
     }
@@ -112,9 +112,9 @@ impl<T: Measure, const N: usize> Instrument<T, N> {
 /// The metrics that one component exports.
 #[derive(Clone, Copy, Debug)]
 pub struct Table {
-    /// The component's name, such as `mdm`, `sds`, `sdc` or `every process`.
+    /// The component that exports these metrics, such as `mdm`, `sds`, `sdc` or `every process`.
     pub component: &'static str,
-    /// The instruments, in declaration order.
+    /// The definitions of the component's metrics, in declaration order.
     pub instruments: &'static [&'static Definition],
 }
 

@@ -15,7 +15,7 @@ pub struct Readings<'a> {
 }
 
 impl Readings<'_> {
-    /// Adds one value, as a series of its own alongside the recorded ones.
+    /// Reports one metric value from an observer callback, as a series of its own alongside the recorded ones.
     pub fn put<T: Measure, const N: usize>(
         &mut self,
         instrument: &'static Instrument<T, N>,
@@ -34,7 +34,7 @@ impl fmt::Debug for Readings<'_> {
     }
 }
 
-/// A guard that keeps an observer's callback registered until it is dropped.
+/// A guard that keeps a callback that supplies metric values registered until it is dropped.
 #[derive(Debug)]
 #[must_use = "dropping the guard unregisters the observer"]
 pub struct Observer(pub(super) ObserverId);

@@ -7,7 +7,7 @@ use std::fmt::{self, Write as _};
 
 use super::{Data, Family, Kind, Labels, Snapshot};
 
-/// The exposition format.
+/// The text format in which `/metrics` is served.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
     /// <https://github.com/prometheus/OpenMetrics/blob/main/specification/OpenMetrics.md>, version 1.0.0.
@@ -17,12 +17,12 @@ pub enum Format {
 }
 
 impl Format {
-    /// Returns the format that an `Accept` header asks for.
+    /// Returns the `/metrics` text format that an HTTP `Accept` header asks for.
     pub fn from_accept_header(accept: &str) -> Self {
         if accept.contains("application/openmetrics-text") { Self::OpenMetrics } else { Self::Text }
     }
 
-    /// Returns the `Content-Type` of the response.
+    /// Returns the `Content-Type` of a `/metrics` response in this format.
     pub const fn content_type(self) -> &'static str {
         match self {
             Self::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
@@ -77,7 +77,7 @@ fn write_family(text: &mut String, family: &Family, format: Format) -> fmt::Resu
         Kind::UpDownCounter | Kind::Gauge => ("gauge", ""),
         Kind::Histogram => ("histogram", ""),
     };
-    // In the older format a counter's family name includes `_total`.
+    // In the older Prometheus text format, a counter's family name includes `_total`.
     let family_name = if format == Format::Text { format!("{name}{total}") } else { name.clone() };
     writeln!(text, "# TYPE {family_name} {kind}")?;
     if let Some(unit) = ["seconds", "bytes", "ratio"].iter().find(|unit| name.ends_with(*unit))

@@ -1,4 +1,4 @@
-//! Converts a snapshot to OTLP messages, with cumulative sums and histograms.
+//! Converts a snapshot of the metrics to OTLP messages, with cumulative sums and histograms.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -18,7 +18,7 @@ type Series<'a> = (&'a Labels, &'a Point);
 /// Maximum data points per message. A histogram point is about 300 bytes, and collectors accept 4 MiB.
 const MAX_POINTS: usize = 4_000;
 
-/// Returns all series in as many messages as needed, each with its number of data points.
+/// Returns all metric series in as many OTLP messages as needed, each with its number of data points.
 pub fn messages(snapshot: &Snapshot, resource: &[(String, String)]) -> Vec<(usize, ResourceMetrics)> {
     let mut messages = Vec::new();
     let mut metrics = Vec::new();

@@ -22,7 +22,7 @@ use super::{
     snapshot::{Labels, Point, Snapshot, insert},
 };
 
-/// The global registry of this process.
+/// The registry of all metrics of this process.
 pub static REGISTRY: Registry = Registry::new();
 
 /// Maximum number of series per instrument that [`Registry::shared`] creates, because attribute values may come from
@@ -41,7 +41,7 @@ pub struct Registry {
     shared: RwLock<BTreeMap<&'static str, HashMap<Labels, Cells>>>,
 }
 
-/// Identifies a registered observer.
+/// Identifies a registered callback that supplies metric values.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct ObserverId(u64);
 
@@ -64,7 +64,7 @@ struct Series {
 }
 
 impl Registry {
-    /// Creates an empty registry.
+    /// Creates a registry without any metrics.
     #[expect(clippy::new_without_default, reason = "only the global registry and tests create one")]
     pub const fn new() -> Self {
         let inner = Inner { series: Vec::new(), gc_at: FIRST_GC_AT, observers: BTreeMap::new(), next_observer: 0 };
@@ -114,14 +114,14 @@ impl Registry {
         id
     }
 
-    /// Unregisters an observer.
+    /// Unregisters a callback that supplies metric values.
     pub(super) fn unregister(&self, observer: ObserverId) {
-        // Drop the callback outside the lock: its captures may own handles and observers.
+        // Drop the callback outside the metrics registry's lock: its captures may own metric handles and observers.
         let gone = self.inner().observers.remove(&observer);
         drop(gone);
     }
 
-    /// Reads the current values of all series.
+    /// Reads the current values of all metric series.
     pub fn snapshot(&self) -> Snapshot {
         let mut removed = self.removed_volumes.lock().unwrap_or_else(PoisonError::into_inner);
         let (series, observers) = {

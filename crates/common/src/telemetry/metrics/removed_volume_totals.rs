@@ -20,7 +20,6 @@ pub(super) struct RemovedVolumes {
 }
 
 impl RemovedVolumes {
-    /// Creates an empty tracker.
     pub(super) const fn new() -> Self {
         Self { seen: BTreeMap::new(), sums: BTreeMap::new() }
     }

@@ -2,20 +2,20 @@
 
 use std::ops::AddAssign;
 
-/// The value of a series at one moment.
+/// The value of a metric series at one moment.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Data {
     /// The value of an integer counter or up-down counter.
     Integer(i64),
     /// The value of a gauge, or of a counter of seconds.
     Float(f64),
-    /// The value of a histogram.
+    /// The value of a histogram metric: its buckets and sum.
     Buckets {
-        /// The inclusive upper bounds of all buckets but the last, in the instrument's unit.
+        /// The inclusive upper bounds of all histogram buckets but the last, in the metric's unit.
         bounds: &'static [f64],
-        /// The count of each bucket, not cumulative. Has one more element than `bounds`.
+        /// The count of each histogram bucket, not cumulative. Has one more element than `bounds`.
         counts: Vec<u64>,
-        /// The sum of all recorded values.
+        /// The sum of all values recorded in the histogram metric.
         sum: f64,
     },
 }
@@ -43,7 +43,7 @@ impl Data {
     }
 }
 
-/// Merges two series. Both belong to the same instrument, so they have the same variant.
+/// Merges two series of the same metric, which therefore have the same variant.
 impl AddAssign for Data {
     fn add_assign(&mut self, other: Self) {
         match (self, other) {

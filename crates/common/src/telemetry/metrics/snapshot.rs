@@ -14,9 +14,9 @@ use super::{Data, Definition, Kind, VOLUME};
 /// The attribute values of a metric series, in the order of its instrument's definition.
 pub type Labels = Box<[Box<str>]>;
 
-/// Maximum number of volumes that get their own series, unless `every_volume` is set.
+/// Maximum number of volumes that get their own metric series, unless `every_volume` is set.
 const MAX_VOLUMES: usize = 1_000;
-/// Hard limit on the exported series of one instrument.
+/// Hard limit on the exported series of one metric.
 const MAX_SERIES: usize = 100_000;
 
 /// The values of all metric series at one moment.
@@ -30,32 +30,32 @@ pub struct Snapshot {
 /// All series of one metric.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Family {
-    /// The instrument's definition.
+    /// The metric's static description: name, unit, kind, help text and attributes.
     pub definition: &'static Definition,
-    /// The series, by their attribute values.
+    /// The metric's series, by their attribute values.
     pub points: BTreeMap<Labels, Point>,
-    /// The retained counts of removed volumes, without the attribute [`VOLUME`].
+    /// What removed volumes had counted in this metric, kept without the attribute [`VOLUME`].
     pub(super) removed_volumes: BTreeMap<Labels, Point>,
-    /// Whether the attribute [`VOLUME`] was dropped because there are too many volumes.
+    /// Whether the metric's attribute [`VOLUME`] was dropped because there are too many volumes.
     without_volumes: bool,
 }
 
-/// The value of one series.
+/// The start time and current value of one metric series.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Point {
-    /// The start time of the series.
+    /// When the metric series began to accumulate its value.
     pub began: SystemTime,
-    /// The current value.
+    /// The current value of the metric series.
     pub data: Data,
 }
 
 impl Snapshot {
-    /// Returns the families, sorted by name.
+    /// Returns each metric with all its series, sorted by metric name.
     pub fn families(&self) -> Values<'_, &'static str, Family> {
         self.families.values()
     }
 
-    /// Returns the value of the series with this name and these attribute values.
+    /// Returns the value of the metric series with this name and these attribute values.
     pub fn value(&self, name: &str, labels: &[&str]) -> Option<&Data> {
         let labels = labels.iter().map(|label| Box::from(*label)).collect::<Labels>();
         Some(&self.families.get(name)?.points.get(&labels)?.data)
@@ -77,7 +77,7 @@ impl Snapshot {
 }
 
 impl Family {
-    /// Returns a series' attributes as (name, value) pairs.
+    /// Returns a metric series' attributes as (name, value) pairs.
     pub fn attributes<'a>(&'a self, labels: &'a Labels) -> impl Iterator<Item = (&'a str, &'a str)> {
         let names = self.definition.attributes.iter().filter(|name| !(self.without_volumes && **name == VOLUME));
         names.copied().zip(labels.iter().map(AsRef::as_ref))

@@ -16,7 +16,7 @@ use crate::telemetry::trace::{ActiveSpan, Context, Kind};
 pub struct InstrumentedChannel<S>(S);
 
 impl<S> InstrumentedChannel<S> {
-    /// Wraps `channel`.
+    /// Wraps a gRPC channel so that its outgoing calls are measured and traced.
     pub const fn new(channel: S) -> Self {
         Self(channel)
     }

@@ -26,7 +26,7 @@ crate::instruments! {
     CALLED: Durations = "rpc.client.call.duration", "s", ["rpc.system.name", "rpc.method", "rpc.response.status_code"];
 }
 
-/// The method name that the semantic conventions prescribe for unknown methods.
+/// The method name that OpenTelemetry's semantic conventions prescribe for unknown gRPC methods.
 const UNKNOWN_METHOD: &str = "_OTHER";
 
 fn duration_series(
@@ -63,7 +63,7 @@ fn attributes(method: &str, code: Code) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// Returns the status code's name in the semantic conventions.
+/// Returns a gRPC status code's name in OpenTelemetry's semantic conventions.
 const fn name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",

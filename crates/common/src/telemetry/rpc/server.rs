@@ -35,7 +35,7 @@ impl<S> Layer<S> for ServerLayer {
     }
 }
 
-/// A service wrapped by `ServerLayer`.
+/// A gRPC service whose incoming calls are measured and traced; see `ServerLayer`.
 #[derive(Clone, Debug)]
 pub struct InstrumentedService<S>(S, Option<Duration>);
 
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
     use crate::telemetry::metrics::{Data, REGISTRY};
 
-    /// A service that never responds.
+    /// A mock gRPC service that never responds.
     struct HangingService;
 
     impl Service<http::Request<()>> for HangingService {

@@ -24,13 +24,13 @@ pub struct Context {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TraceId(u128);
 
-/// The error for text that is not a valid `traceparent`.
+/// The error for text that is not a valid W3C `traceparent` header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("invalid `traceparent`")]
 pub struct ParseContextError;
 
 impl Context {
-    /// The name of the HTTP header and of the gRPC metadata key.
+    /// The name of the HTTP header and gRPC metadata key that carry a trace context.
     pub const HEADER: &str = "traceparent";
 
     /// Returns the root span of a new trace, sampled at the configured ratio.
@@ -39,7 +39,7 @@ impl Context {
         Self { trace, span: new_span(), sampled: span::samples(trace, None) }
     }
 
-    /// Returns an unsampled context with the given ids.
+    /// Returns an unsampled trace context with the given trace and span ids.
     pub fn from_ids(trace: u128, span: u64) -> Self {
         Self { trace: trace.max(1), span: span.max(1), sampled: false }
     }
@@ -52,29 +52,29 @@ impl Context {
         })
     }
 
-    /// Returns the context of a new child span.
+    /// Returns the trace context of a new child of this span.
     #[must_use]
     pub fn child(self) -> Self {
         Self { span: new_span(), ..self }
     }
 
-    /// Returns this context marked as sampled.
+    /// Returns this trace context marked as sampled, so that its spans are exported.
     #[must_use]
     pub const fn with_sampling(self) -> Self {
         Self { sampled: true, ..self }
     }
 
-    /// Returns the trace id.
+    /// Returns the id of the distributed trace that this span belongs to.
     pub const fn trace(self) -> TraceId {
         TraceId(self.trace)
     }
 
-    /// Returns the span id.
+    /// Returns the id of this span within its distributed trace.
     pub const fn span(self) -> u64 {
         self.span
     }
 
-    /// Returns whether the trace is sampled.
+    /// Returns whether the distributed trace is sampled, so that its spans are exported.
     pub const fn is_sampled(self) -> bool {
         self.sampled
     }
@@ -96,7 +96,7 @@ impl Context {
         (trace != 0 && span != 0).then_some(Self { trace, span, sampled: flags[0] & 1 == 1 })
     }
 
-    /// Returns the current task's context.
+    /// Returns the trace context of the current async task, if it has one.
     pub fn current() -> Option<Self> {
         CURRENT.try_with(|context| *context).ok().flatten()
     }
@@ -106,12 +106,12 @@ impl Context {
         Self::scope_optional(Some(self), work)
     }
 
-    /// Like `scope`, for an optional context.
+    /// Runs `work` with `context` as its current trace context, or without one if that is `None`.
     pub fn scope_optional<F: Future>(context: Option<Self>, work: F) -> impl Future<Output = F::Output> + use<F> {
         CURRENT.scope(context, work)
     }
 
-    /// Runs synchronous `work` with this as the current context.
+    /// Runs synchronous `work` with this as the current trace context.
     pub fn sync_scope<T>(self, work: impl FnOnce() -> T) -> T {
         CURRENT.sync_scope(Some(self), work)
     }
@@ -121,7 +121,7 @@ fn new_span() -> u64 {
     rand::rng().random::<u64>().max(1)
 }
 
-/// Formats the context as a `traceparent` value.
+/// Formats the trace context as the value of a W3C `traceparent` header.
 impl fmt::Display for Context {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "00-{:032x}-{:016x}-{:02x}", self.trace, self.span, u8::from(self.sampled))

@@ -8,7 +8,7 @@ const RATIO: f64 = 0.01;
 pub struct Sampler {
     /// The fraction of traces that is sampled.
     ratio: f64,
-    /// Whether the parent's sampling decision takes precedence.
+    /// Whether the parent span's sampling decision takes precedence over the sampling ratio.
     follows_parent: bool,
 }
 

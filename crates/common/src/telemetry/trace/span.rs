@@ -22,11 +22,11 @@ static SINK: OnceLock<Sink> = OnceLock::new();
 pub(in crate::telemetry) struct Sink {
     pub(in crate::telemetry) spans: Arc<Queue<SpanData>>,
     pub(in crate::telemetry) sampler: Sampler,
-    /// Spans that took at least this long are always exported.
+    /// Trace spans that took at least this long are exported even if they were not sampled.
     pub(in crate::telemetry) slow: Duration,
 }
 
-/// Enables span export. A second call has no effect.
+/// Enables the export of trace spans. A second call has no effect.
 pub(in crate::telemetry) fn install(sink: Sink) {
     drop(SINK.set(sink));
 }
@@ -37,7 +37,7 @@ pub(super) fn samples(trace: u128, parent: Option<bool>) -> bool {
     SINK.get().map_or(parent == Some(true), |sink| sink.sampler.samples(trace, parent))
 }
 
-/// Returns whether this process exports spans.
+/// Returns whether this process exports trace spans.
 pub fn is_enabled() -> bool {
     SINK.get().is_some()
 }
@@ -48,35 +48,35 @@ pub fn should_export(context: Context, took: Duration, failed: bool) -> bool {
     SINK.get().is_some_and(|sink| context.is_sampled() || failed || took >= sink.slow)
 }
 
-/// Which side of a call a span is.
+/// Whether a trace span covers the server side of a call, the client side, or local work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// The span serves a request.
+    /// The trace span covers serving an incoming request.
     Server,
-    /// The span waits for the response to an outgoing request.
+    /// The trace span covers waiting for the response to an outgoing request.
     Client,
-    /// The span is local work.
+    /// The trace span covers work within this process.
     Internal,
 }
 
-/// A span whose times are known.
+/// A trace span that has ended, with its start time and duration.
 #[derive(Clone, Debug)]
 pub struct FinishedSpan {
-    /// The span's own context.
+    /// The finished span's own trace and span ids.
     pub context: Context,
     /// The parent span; `None` for the root of a trace.
     pub parent: Option<Context>,
     /// The span's operation, from a small set of names. What it operates on belongs in an attribute.
     pub name: Cow<'static, str>,
-    /// The span's kind.
+    /// Whether the trace span covers the server side of a call, the client side, or local work.
     pub kind: Kind,
-    /// The start time.
+    /// When the traced operation started.
     pub began: Instant,
-    /// The duration.
+    /// How long the traced operation took.
     pub took: Duration,
-    /// The error message, if the operation failed.
+    /// The error message, if the traced operation failed.
     pub failure: Option<String>,
-    /// Further attributes, as (name, value) pairs.
+    /// Further attributes of the trace span, as (name, value) pairs.
     pub attributes: Vec<(&'static str, String)>,
 }
 
@@ -89,7 +89,7 @@ pub fn export_span(span: FinishedSpan) {
     }
 }
 
-/// A span that has not ended.
+/// A trace span that has started and not yet ended.
 #[derive(Clone, Copy, Debug)]
 pub struct ActiveSpan {
     context: Context,
@@ -99,12 +99,12 @@ pub struct ActiveSpan {
 }
 
 impl ActiveSpan {
-    /// Starts a server span for a request that carried the context `parent`, if any.
+    /// Starts the trace span of an incoming request that carried the trace context `parent`, if any.
     pub fn server(parent: Option<Context>) -> Self {
         Self::server_since(parent, Instant::now())
     }
 
-    /// Like `server`, for a request that arrived at `at`.
+    /// Starts the trace span of an incoming request, backdated to its arrival at `at`.
     pub fn server_since(parent: Option<Context>, at: Instant) -> Self {
         Self { context: Context::for_request(parent), parent, kind: Kind::Server, at }
     }
@@ -124,12 +124,12 @@ impl ActiveSpan {
         Self { context, parent: None, kind: Kind::Internal, at: Instant::now() }
     }
 
-    /// Returns the span's context, for propagation.
+    /// Returns the span's trace context, to pass on to child spans and outgoing requests.
     pub const fn context(&self) -> Context {
         self.context
     }
 
-    /// Returns the time since the span started.
+    /// Returns the time since the trace span started.
     pub fn elapsed(&self) -> Duration {
         self.at.elapsed()
     }
@@ -145,7 +145,7 @@ impl ActiveSpan {
         self.end_after(took, failure, describe);
     }
 
-    /// Like `end`, with a duration that the caller has measured.
+    /// Ends the trace span like `end`, with a duration that the caller has measured.
     pub fn end_after<N: Into<Cow<'static, str>>>(
         self,
         took: Duration,

@@ -31,7 +31,7 @@ pub(super) const LOG: &str = "log";
 /// after up to a minute.
 const JOB_TIMEOUTS: u32 = 10;
 
-/// The leader's view of the cluster at one moment.
+/// The leader's view of the cluster at one moment, as input to stall detection.
 #[derive(Debug, Default)]
 pub(super) struct Sample {
     /// How long a cluster map or Raft log may lag, or an IO may wait, before that is reported as a stall.
@@ -48,7 +48,7 @@ pub(super) struct Sample {
     pub(super) jobs: BTreeMap<JobKey, JobSample>,
 }
 
-/// The stall timers of one leader term.
+/// The timers with which the leader detects stalled jobs and components during one term.
 #[derive(Debug, Default)]
 pub(super) struct Detector {
     maps: LagTimers<Component>,
@@ -132,7 +132,7 @@ fn waiting_io(state: &State, client: Component, waiting: &[pb::WaitingIo], timeo
     if overdue.is_empty() {
         return None;
     }
-    // IO that waits for an unreachable server is reported with that server.
+    // Skip client IO that waits for an unreachable server: the warning about that server covers it.
     let unreached = state.unreachable_servers().filter(|(sdc, _)| sdc.id.get() == client.id);
     let explained: BTreeSet<VolumeId> = unreached.flat_map(|(_, server)| server.volumes.iter().copied()).collect();
     overdue.retain(|io| !explained.contains(&VolumeId(io.volume_id)));

@@ -16,11 +16,11 @@ use crate::{
 /// Identifies a background job from one stall detection sample to the next.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum JobKey {
-    /// A rebuild, drain or rebalance.
+    /// A background job that copies a pool's replicas: a rebuild, drain or rebalance.
     Replicas(PoolId, JobId),
     Scrub(PoolId),
     VolumeMove(VtreeId),
-    /// A snapshot, clone, restore or shrink.
+    /// An operation that runs through a snapshot barrier: a snapshot, clone, restore or shrink.
     Barrier(BarrierId),
 }
 
@@ -28,7 +28,7 @@ pub(super) enum JobKey {
 #[derive(Clone, Debug)]
 pub(super) struct JobSample {
     pub(super) counters: Counters,
-    /// The pool or volume, as `noun name`.
+    /// The pool or volume that a background job works on, as its stall warning names it (`volume v1`).
     pub(super) object: String,
     pub(super) name: String,
     /// What the job waits for, or where the operator should look; shown in the stall warning.

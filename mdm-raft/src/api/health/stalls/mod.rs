@@ -26,7 +26,7 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Health reports older than this are ignored; failure detection reports the silent component.
 pub(crate) const REPORT_VALID: Duration = Duration::from_secs(25);
-/// The `pflex why` states that mean healthy.
+/// The object states in `pflex why` explanations that mean healthy.
 const HEALTHY_STATES: [&str; 3] = ["ok", "alive", "ACTIVE"];
 
 /// Runs stall detection until this MDM shuts down.

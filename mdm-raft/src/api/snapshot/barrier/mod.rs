@@ -87,7 +87,7 @@ impl CutsService for Api {
         let api = self.clone();
         tokio::spawn(async move {
             if let Err(why) = api.serve_stream((sds, process), term, reports).await {
-                // If the queue is full, the server just sees the stream end.
+                // If the queue of snapshot barrier orders is full, the server sees its stream end without the error.
                 drop(orders.try_send(Err(why)));
             }
             api.server_streams().lock_state().streams.retain(|_, stream| !stream.same_channel(&orders));

@@ -16,7 +16,7 @@ use tonic::Status;
 
 use crate::api::{Api, error};
 
-/// The timeout for all answers together. Servers of release 0.3.0 never answer.
+/// How long a dry run of a volume shrink waits for all servers to answer. Those of release 0.3.0 never do.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Unanswered queries to primaries about data beyond a volume's new size, by id. Those that timed out are removed when
@@ -33,7 +33,7 @@ impl DataQueries {
 
     pub(super) fn receive(&mut self, answer: &DataAnswer) {
         if let Some(sender) = self.0.remove(&(answer.id, DeviceId(answer.device_id))) {
-            // Ignore a failed send: the request that waited for this answer may have timed out.
+            // Ignore a failed send: the volume shrink dry run that waited for this answer may have timed out.
             let _ = sender.send(answer.data_at_byte);
         }
     }

@@ -1,4 +1,4 @@
-//! The task that runs the snapshot schedules while this member leads.
+//! The task that runs the snapshot schedules while this MDM is the leader.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::{
 };
 
 const INTERVAL: Duration = Duration::from_millis(200);
-/// The maximum number of commands per schedule and poll. A whole run needs four.
+/// The maximum number of Raft commands per snapshot schedule and poll. One scheduled run needs four.
 const MAX_STEPS: usize = 8;
 
 /// Runs the snapshot schedules until this MDM shuts down.
@@ -46,7 +46,7 @@ async fn run_as_leader(api: &Api) {
     }
 }
 
-/// Polls each schedule once. Fails if a command has no known outcome.
+/// Polls each snapshot schedule once. Fails if the outcome of a Raft command is unknown.
 async fn poll_schedules(api: &Api, schedulers: &mut BTreeMap<PolicyId, Scheduler>) -> Result<(), Status> {
     let ids: Vec<PolicyId> = api.read_local(|state| state.all_policies().map(|policy| policy.id).collect());
     schedulers.retain(|id, _| ids.contains(id));

@@ -33,14 +33,14 @@ use crate::{
     },
 };
 
-/// The maximum number of names in a preview: far below the 4 MiB limit of gRPC clients.
+/// The most snapshots that the preview of a schedule change lists as deleted: far below gRPC's 4 MiB limit.
 const MAX_PREVIEWED: usize = 1_000;
 
 /// The state that the API services share with the task that runs snapshot schedules.
 #[derive(Debug, Default)]
 pub(crate) struct Schedules {
     lock: tokio::sync::Mutex<()>,
-    /// Empty unless this member is the leader. Lock order: the replicated state first.
+    /// Why each snapshot schedule is failing; empty on followers. Lock order: the replicated state first.
     failures: Mutex<BTreeMap<PolicyId, Failure>>,
 }
 
@@ -61,7 +61,7 @@ impl Api {
     ) -> Result<pb::Schedule, Status> {
         let (set, clocks) = (set_policy(&request)?, self.clocks());
         let _exclusive = self.schedules().lock().await;
-        // The state machine rejects an invalid request, so that a retry gets the same answer.
+        // Leave an invalid snapshot schedule to the state machine to reject, so a retry gets the same answer.
         let prepare = |state: &State| match policy_before_and_after(state, &set) {
             Ok((Some(old), new)) => prepare_change(state, old, &new, clocks),
             Ok((None, _)) | Err(_) => Ok(None),

@@ -33,7 +33,7 @@ use crate::{
     },
 };
 
-/// The prefix of the label; the client's id follows.
+/// The prefix of the volume label that marks a mapping as temporary; the client's id follows.
 const LABEL: &str = "temporary-mapping.sdc-";
 /// Leaders of this command version and later remove the label that marks a mapping as temporary when an operator maps
 /// the volume.
@@ -42,7 +42,7 @@ const TICK: Duration = Duration::from_secs(1);
 
 type Reply<T> = Result<Response<T>, Status>;
 
-/// The leader's state of temporary mappings.
+/// The leader's state of temporary volume-to-client mappings.
 #[derive(Default)]
 pub(crate) struct TemporaryMappings {
     holders: Mutex<Holders>,
@@ -207,7 +207,7 @@ impl Api {
             return Ok(());
         }
         match self.set_label(key, String::new()).await {
-            // The volume was deleted meanwhile, and its labels with it.
+            // The volume was deleted meanwhile, and with it the label that marked its mapping as temporary.
             Err(not_found) if grpc_error_status::reason(&not_found) == Some(Reason::NotFound) => Ok(()),
             removed => removed,
         }

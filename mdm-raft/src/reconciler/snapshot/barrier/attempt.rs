@@ -18,9 +18,9 @@ use crate::state::{
 /// Identifies one attempt at a snapshot barrier. Orders and replies carry it, so that attempts cannot be confused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct AttemptId {
-    /// The snapshot barrier that is being attempted.
+    /// The snapshot barrier (the pause of writes for a consistent snapshot) that is being attempted.
     pub barrier: BarrierId,
-    /// The attempt's number, starting at 1.
+    /// The number of this attempt at a snapshot barrier, starting at 1.
     pub attempt: u32,
 }
 
@@ -42,7 +42,7 @@ pub enum Order {
 pub enum AttemptInput {
     /// The server has applied the cluster map that announces the snapshot barrier.
     Prepared(SdsId),
-    /// The primary has paused writes for the snapshot barrier (closed its gate).
+    /// The PG primary has paused writes for the snapshot barrier.
     Closed(Member),
     /// The primary has resumed writes. The flag says whether they stayed paused until the leader's order; they also
     /// resume on a timeout.
@@ -50,7 +50,7 @@ pub enum AttemptInput {
     /// All writes that the primary had sequenced before it paused for the snapshot barrier are durable on every in-sync
     /// replica (L7).
     Settled(Member),
-    /// The current step timed out.
+    /// The current phase of the snapshot barrier attempt timed out.
     TimedOut,
 }
 
@@ -59,7 +59,7 @@ pub enum AttemptInput {
 pub enum AttemptResult {
     /// All primaries had writes paused at the same moment, and all writes before that are durable.
     Succeeded,
-    /// The attempt failed for this reason and must have no effect.
+    /// The snapshot barrier attempt failed for this reason and must have no effect.
     Failed(String),
 }
 
@@ -82,7 +82,7 @@ pub struct BarrierAttempt {
     step: Step,
     servers: BTreeSet<SdsId>,
     primaries: BTreeSet<Member>,
-    /// The primaries that have not answered the latest order.
+    /// The PG primaries that have not answered the latest order of the snapshot barrier attempt.
     unanswered: BTreeSet<Member>,
     unprepared: BTreeSet<SdsId>,
     unsettled: BTreeSet<Member>,
@@ -116,12 +116,12 @@ impl BarrierAttempt {
         }
     }
 
-    /// Returns the attempt's id.
+    /// Returns the id of this snapshot barrier attempt.
     pub const fn id(&self) -> AttemptId {
         self.id
     }
 
-    /// Returns the current phase.
+    /// Returns the current phase of the snapshot barrier attempt.
     pub const fn step(&self) -> Step {
         self.step
     }
@@ -176,7 +176,7 @@ impl BarrierAttempt {
         self.orders()
     }
 
-    /// Returns the result, or `None` while the attempt is running.
+    /// Returns how the snapshot barrier attempt ended, or `None` while it is running.
     pub fn result(&self) -> Option<AttemptResult> {
         if let Some(why) = &self.failed {
             return Some(AttemptResult::Failed(why.clone()));

@@ -34,12 +34,12 @@ const CLOSE_TIMEOUT_MS: u64 = 200;
 /// ends the attempt sooner: after 3 s it is declared down and its PGs fail over.
 const STEP_TIMEOUT_MS: u64 = 10_000;
 
-/// The actions that result from one poll.
+/// What the leader must do after one poll of the unfinished snapshot barriers.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Actions {
-    /// Orders to send to servers.
+    /// The orders to send to servers to advance snapshot barrier attempts.
     pub orders: Vec<(AttemptId, Order)>,
-    /// Commands to propose.
+    /// The Raft commands to propose after a poll of the unfinished snapshot barriers.
     pub commands: Vec<Body>,
 }
 
@@ -145,7 +145,7 @@ impl BarrierProgress {
         }
     }
 
-    /// Applies timeouts and failures since the last poll.
+    /// Applies to a running snapshot barrier attempt the timeouts and failures since the last poll.
     fn advance(self, barrier: &Barrier, now: LogTime) -> Self {
         let Self::Running(mut running_attempt, step, since) = self else { return self };
         let since = if running_attempt.step() == step { since } else { now };

@@ -34,7 +34,7 @@ const LEVELS: &str = "pflex.levels.";
 /// Enough for over 200 entries, where a schedule keeps 125 runs at most. Beyond it the oldest are forgotten.
 const MAX_LEVEL_LABELS: usize = 10;
 
-/// The run history of one schedule. Times are schedule time.
+/// The run history of one snapshot schedule. Times are on the schedule's clock, which counts outages.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RunHistory {
     /// The wall-clock time at which the snapshot schedule's own clock read zero; `None` until a leader has seen the
@@ -69,23 +69,23 @@ impl RunHistory {
         history
     }
 
-    /// Whether a run of this number is recorded, without parsing the whole history.
+    /// Whether the snapshot schedule has recorded run `number`, without parsing its whole history.
     pub fn has_run(state: &State, policy: &Policy, number: u64) -> bool {
         let prefix = format!("{number}:");
         let levels = stored_labels(state, policy).filter(|(key, _)| key.starts_with(LEVELS));
         levels.flat_map(|(_, value)| value.split(' ')).any(|entry| entry.starts_with(&prefix))
     }
 
-    /// The recorded retention level of a volume's snapshot.
+    /// The retention level (such as hourly or daily) recorded for a volume's snapshot from scheduled run `number`.
     pub fn level(&self, number: u64, volume: VolumeId) -> Option<usize> {
         self.levels.get(&(number, Some(volume))).or_else(|| self.levels.get(&(number, None))).copied()
     }
 
-    /// The command that stores the history; `None` if it is stored already.
+    /// The Raft command that stores a snapshot schedule's run history; `None` if it is stored already.
     pub fn save(&self, state: &State, policy: &Policy) -> Option<Body> {
         let mut labels = self.labels();
         for (key, value) in stored_labels(state, policy) {
-            // An empty value removes a label.
+            // The run history is stored in labels of the snapshot schedule; an empty value removes a label.
             if labels.entry(key.clone()).or_default().as_str() == value {
                 labels.remove(key);
             }
@@ -94,12 +94,12 @@ impl RunHistory {
         (!labels.is_empty()).then_some(Body::SetLabels(proto::SetLabels { kind, name, labels }))
     }
 
-    /// Whether [`save`](Self::save) stores the retention level of every run.
+    /// Whether the retention levels of all runs fit into the snapshot schedule's labels ([`save`](Self::save)).
     pub fn fits(&self) -> bool {
         self.level_labels().len() <= MAX_LEVEL_LABELS
     }
 
-    /// Encodes the runs' retention levels as label values, newest first.
+    /// Encodes the retention levels of a snapshot schedule's runs as label values, newest first.
     fn level_labels(&self) -> Vec<String> {
         let mut chunks: Vec<String> = Vec::new();
         for ((number, volume), level) in self.levels.iter().rev() {
@@ -124,7 +124,7 @@ impl RunHistory {
     }
 }
 
-/// Whether a label belongs to a run history. Users neither see nor change those.
+/// Whether a label stores a snapshot schedule's run history. Users neither see nor change such labels.
 pub fn is_reserved(kind: EntityKind, key: &str) -> bool {
     kind == EntityKind::Schedule && ([ORIGIN, SINCE, DUE, DONE].contains(&key) || key.starts_with(LEVELS))
 }

@@ -14,25 +14,25 @@ use crate::state::{
     model::{Barrier, BarrierPurpose, Minute, Policy, Tick, Volume},
 };
 
-/// A snapshot of a schedule.
+/// A volume snapshot that a snapshot schedule took.
 #[derive(Clone, Copy, Debug)]
 pub struct ScheduledSnapshot<'a> {
-    /// The snapshot's row in the volume table.
+    /// The scheduled snapshot's row in the metadata's volume table.
     pub snapshot: &'a Volume,
-    /// The N in the snapshot's name, `SCHEDULE.N`.
+    /// The number of the scheduled run that took the snapshot: the N in its name, `SCHEDULE.N`.
     pub number: u64,
     /// The retention level (such as hourly or daily) that the snapshot was taken at.
     pub level: usize,
 }
 
-/// The schedule that a snapshot belongs to, and its number there.
+/// Returns the snapshot schedule that took a snapshot, and the number of the run that took it.
 pub fn owner<'a>(state: &'a State, snapshot: &Volume) -> Option<(&'a Policy, u64)> {
     let (name, number) = split_name(snapshot)?;
     let policy = state.policy_by_name(name)?;
     was_taken_by(policy, snapshot, number, || RunHistory::has_run(state, policy, number)).then_some((policy, number))
 }
 
-/// A snapshot with its number and level, if it belongs to this schedule.
+/// Returns a snapshot with its run number and retention level, if this snapshot schedule took it.
 pub fn scheduled_snapshot<'a>(
     policy: &Policy,
     history: &RunHistory,
@@ -110,7 +110,7 @@ pub fn barrier_deletes_too_much(state: &State, barrier: &Barrier) -> bool {
     volumes.any(|volume| tick_deletes_too_much(state, policy, &history, tick.minute, volume))
 }
 
-/// The tick of the schedule whose barrier is open.
+/// The due minute of the snapshot schedule's run whose snapshot barrier is still in progress, if any.
 pub fn open_tick(state: &State, policy: &Policy) -> Option<Minute> {
     state.all_barriers().find_map(|barrier| match barrier.purpose {
         BarrierPurpose::Tick(Tick { policy: id, minute }) if id == policy.id => Some(minute),

@@ -33,7 +33,7 @@ const GROUP_WAIT_MS: u64 = 10_000;
 /// The delay between two barriers of one run, and after a rejected command. A volume cannot be resized or deleted
 /// during a barrier.
 const RETRY_MS: u64 = 10_000;
-/// The delay between two checks of a stuck run, each of which scans all volumes.
+/// The delay between two checks of a snapshot schedule's stuck run, each of which scans all volumes.
 const RECHECK_MS: u64 = 1_000;
 /// The maximum number of snapshots in one `DeleteSnapshots`, far below the size limit of a command.
 const MAX_DELETED: usize = 512;
@@ -41,16 +41,16 @@ const MAX_DELETED: usize = 512;
 /// get the level of their run.
 const MAX_OWN_LEVELS: usize = 48;
 
-/// Why a schedule is missing snapshots.
+/// Why a snapshot schedule has not taken snapshots that are due.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
-    /// A sentence with cause and remedy.
+    /// Why scheduled snapshots are missing and what to do about it, as a sentence for the operator.
     pub why: String,
-    /// The volumes that lack their snapshot.
+    /// The names of the volumes whose scheduled snapshot is missing.
     pub volumes: Vec<String>,
 }
 
-/// The state of one schedule during one leader term. Times are log time.
+/// The state of one snapshot schedule during one leader term. Times are log time (the cluster clock).
 #[derive(Debug, Default)]
 pub struct Scheduler {
     /// The due minute of the `RunTick` command (one run of the snapshot schedule) whose outcome is awaited.
@@ -58,7 +58,7 @@ pub struct Scheduler {
     /// Volumes that already got their snapshot in the schedule's current run. A snapshot that a user deletes or renames
     /// is not taken again.
     taken: BTreeSet<VolumeId>,
-    /// Since when some volume has lacked a snapshot that is due.
+    /// Since when some volume of the snapshot schedule has lacked a snapshot that is due.
     late_since_ms: Option<u64>,
     next_barrier_ms: u64,
     next_step_ms: u64,
@@ -70,7 +70,7 @@ pub struct Scheduler {
     is_event_owed: bool,
 }
 
-/// The inputs of one step.
+/// The inputs from which the leader decides a snapshot schedule's next Raft command.
 struct StepContext<'a> {
     state: &'a State,
     policy: &'a Policy,
@@ -123,18 +123,18 @@ impl Scheduler {
         }
     }
 
-    /// Records that the last command was rejected, and delays the next step.
+    /// Records that the snapshot schedule's last Raft command was rejected, and delays its next step.
     pub fn handle_rejection(&mut self, why: &str, clocks: Clocks) {
         self.next_step_ms = clocks.log.get() + RETRY_MS;
         self.fail(Failure { why: format!("{FAILURE_PREFIX}{why}"), volumes: Vec::new() });
     }
 
-    /// Why snapshots that are due are missing, if they are.
+    /// Returns why the snapshot schedule has not taken snapshots that are due, if it has not.
     pub const fn failure(&self) -> Option<&Failure> {
         self.failure.as_ref()
     }
 
-    /// Whether a volume lacks a snapshot that is due.
+    /// Whether a volume of the snapshot schedule lacks a snapshot that is due.
     pub const fn is_late(&self) -> bool {
         self.late_since_ms.is_some()
     }
@@ -174,7 +174,7 @@ impl Scheduler {
         history.save(state, policy)
     }
 
-    /// Continues run `number`. A tick that has become due since replaces it.
+    /// Continues the snapshot schedule's unfinished run `number`. A run that has become due since replaces it.
     fn resume(&mut self, context: &StepContext<'_>, number: u64, newer: Option<Slot>) -> Option<Body> {
         let StepContext { state, policy, ref history, clocks, .. } = *context;
         let volumes: Vec<&Volume> = state.volumes_on_policy(policy.id).collect();

@@ -8,24 +8,23 @@ use pflex_proto::ids::LogTime;
 
 use crate::state::model::{Calendar, Policy};
 
-/// Milliseconds of a minute.
 pub(super) const MINUTE_MS: u64 = 60_000;
 /// Intervals stay on log time until the wall clock is further ahead, so a clock correction or a quick restart moves no
 /// tick.
 const TOLERANCE_MS: u64 = 30_000;
-/// Minutes of a day.
+/// The length of a day in minutes.
 const DAY: i64 = 24 * 60;
-/// 1970-01-05 in minutes since 1970. Local minutes count from this Monday.
+/// Monday 1970-01-05 in minutes since 1970, from which snapshot calendars count local minutes.
 const FIRST_MONDAY: i64 = 4 * DAY;
 /// More minutes than any change of daylight saving time shifts the clock.
 const MAX_SHIFT: i64 = 180;
 
-/// The leader's two clocks.
+/// The leader's cluster clock and wall clock, from which snapshot schedules compute their due times.
 #[derive(Clone, Copy, Debug)]
 pub struct Clocks {
     /// Log time, the cluster clock that advances with the Raft log and stops during an outage.
     pub log: LogTime,
-    /// Milliseconds since 1970.
+    /// The leader's wall-clock time, in milliseconds since 1970.
     pub wall_ms: u64,
 }
 
@@ -65,7 +64,7 @@ impl Timetable {
         if self.local.is_some() || by_wall > clocks.log.get() + TOLERANCE_MS { by_wall } else { clocks.log.get() }
     }
 
-    /// The schedule's latest due time (tick) at or before `time_ms`.
+    /// The snapshot schedule's latest due time at or before `time_ms`.
     pub(super) fn latest(&self, time_ms: u64) -> Slot {
         let Some(ticks) = self.local_ticks(time_ms, -1) else {
             let index = time_ms / self.period_ms();
@@ -75,7 +74,7 @@ impl Timetable {
         Slot { at_ms: at_ms.try_into().unwrap_or(0), index }
     }
 
-    /// The schedule's first due time (tick) after `time_ms`.
+    /// The snapshot schedule's first due time after `time_ms`.
     pub(super) fn next(&self, time_ms: u64) -> u64 {
         let Some(ticks) = self.local_ticks(time_ms, 1) else {
             return (time_ms / self.period_ms() + 1) * self.period_ms();

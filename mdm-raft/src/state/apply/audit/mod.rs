@@ -144,7 +144,7 @@ impl State {
             | Body::NoteRefusals(_)
             | Body::RetryCut(_)
             | Body::NoteLayerSupport(_)
-            // This command records its audit event itself.
+            // `ReportCatalog` (a server's upload of its stored cluster map) records its audit event itself.
             | Body::ReportCatalog(_)
             // These obsolete commands are always rejected, so they have no audit event.
             | Body::CreateSnapshot(_)

@@ -23,13 +23,11 @@ impl State {
         phrases.join(", ")
     }
 
-    /// Names a device in a sentence.
     pub(in crate::state) fn device_phrase(&self, id: DeviceId) -> String {
         let server = self.device(id).map(|device| format!(" on {}", self.server_phrase(device.sds)));
         format!("device {id}{}", server.unwrap_or_default())
     }
 
-    /// Names a server in a sentence.
     pub(in crate::state) fn server_phrase(&self, id: SdsId) -> String {
         self.sds(id).map_or_else(|| format!("server #{id}"), |sds| format!("server {}", sds.name))
     }

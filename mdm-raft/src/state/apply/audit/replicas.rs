@@ -140,7 +140,7 @@ impl State {
         what
     }
 
-    /// Describes the replica moves that the command started.
+    /// Describes, for the audit event, the replica moves that the command being applied started.
     pub(in crate::state::apply) fn describe_started_moves(&self, why: &str) -> String {
         let begun = self.pgs.changes().filter_map(|(.., now)| Some((now?.leaving?, now?.move_target()?)));
         let begun: Vec<(DeviceId, DeviceId)> = begun.collect();
@@ -154,7 +154,7 @@ impl State {
         format!("started moving {} for {why}: from {} to {}", counted_replicas(copies), list(from), list(to))
     }
 
-    /// Describes which devices received primary roles, and why.
+    /// Describes, for the audit event, which devices became PG primaries, and why.
     pub(in crate::state::apply) fn describe_primary_transfers(&self, into_reach: bool) -> String {
         let primaries: Vec<DeviceId> = self.pgs.changes().filter_map(|(.., now)| now?.config.primary).collect();
         let moved =

@@ -326,7 +326,7 @@ impl State {
         self.join_tokens.values().find(|token| token.console() == Some(name)).map(|token| token.id)
     }
 
-    /// Returns the first name such as `sds1` that is neither a current nor a former name.
+    /// Returns a name such as `sds1` for a joining process: the first that no component has or reserves.
     fn free_name(&self, part: ProcessRole) -> String {
         let is_free = |name: &String| match part {
             ProcessRole::Sds => self.sds_by_name(name).is_none() && self.sds_formerly(name).is_none(),

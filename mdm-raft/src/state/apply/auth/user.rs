@@ -86,7 +86,7 @@ impl State {
         self.user_by_name(name).map(|user| user.id).ok_or_else(|| validate::not_found("user", name))
     }
 
-    /// Turns mandatory authentication on or off.
+    /// Sets whether callers of the client API must authenticate.
     pub(in crate::state::apply) fn set_authentication_required(&mut self, close: &proto::CloseAccess) -> Effect {
         let Some(cluster) = self.cluster().cloned() else {
             return Err(CommandRejection::new(ErrorCode::NotBootstrapped, "cluster", "it is not bootstrapped yet"));

@@ -50,7 +50,7 @@ impl State {
         outcome
     }
 
-    /// Returns the stored outcome of a request, or `None` if the request is new.
+    /// Returns the stored outcome of a retried API request, or `None` if the request is new.
     fn first_outcome(
         &mut self,
         context: Context,
@@ -177,7 +177,7 @@ impl State {
 /// Returns a checksum of the command body, which distinguishes a retry from a reused sequence number.
 fn fingerprint(command: &Command) -> u32 {
     let mut body = command.body.clone();
-    // Password hashes are salted, so they differ between retries.
+    // A command's retry fingerprint omits password hashes: they are salted, so they differ between retries.
     match &mut body {
         Some(Body::CreateUser(create)) => create.password_hash.clear(),
         Some(Body::ChangeUser(change)) => change.password_hash.clear(),

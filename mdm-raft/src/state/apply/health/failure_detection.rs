@@ -29,7 +29,6 @@ use crate::{
 pub(crate) use proto::sds_verdict::Verdict;
 
 impl Verdict {
-    /// Returns the SDS that the verdict is about.
     pub(crate) const fn sds(&self) -> SdsId {
         match self {
             Self::Lost(lost) => SdsId(lost.sds_id),
@@ -77,7 +76,7 @@ impl State {
         if audit_events.len() < 2 {
             return audit_events.pop();
         }
-        // List failures first, because operators look for those.
+        // List server failures before recoveries in the audit event, because operators look for those.
         audit_events.sort_by_key(|audit_event| std::cmp::Reverse(audit_event.severity));
         let kind = audit_events[0].kind;
         Some(AuditEvent::merged(kind, audit_events))
@@ -95,7 +94,7 @@ impl State {
         } else {
             self.describe_device_readmission_delays(lost)
         };
-        // Planned downtime is not a warning.
+        // A server that announced its shutdown is down as planned, so its audit event is no warning.
         let (planned, severity) = match lost.announced {
             _ if self.is_in_maintenance(SdsId(lost.sds_id)) => ("in maintenance: ", Severity::Info),
             true => ("", Severity::Info),

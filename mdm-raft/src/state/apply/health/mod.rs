@@ -51,7 +51,7 @@ impl State {
         AuditEvent::new("component.status", object, format!("is {status}: {}", set.why)).with_severity(severity)
     }
 
-    /// Records all status transitions from one health scan.
+    /// Records the components' status changes (active, stale, down) from one health scan of the MDM leader.
     pub(super) fn set_statuses(&mut self, context: Context, command: &proto::SetStatuses) -> Effect {
         if command.entries.len() > MAX_BATCH {
             return Err(validate::limit("components", MAX_BATCH, "health transitions in one command"));
@@ -111,7 +111,7 @@ impl State {
         self.record_transition(context, component, (status, why), planned);
     }
 
-    /// Records a planned shutdown, which does not count as a failure.
+    /// Records a component's planned shutdown, which does not count as a failure.
     pub(super) fn record_planned_stop(&mut self, context: Context, component: Component, why: String) {
         self.record_transition(context, component, (Status::Down, why), true);
     }

@@ -34,15 +34,14 @@ pub(super) type PrimaryCounts = BTreeMap<DeviceId, u32>;
 /// A device that was reopened with its data intact, or whose process has ended.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Restart {
-    /// The previously registered incarnation.
+    /// The incarnation that the device had registered before its restart.
     pub(super) before: Incarnation,
-    /// The new incarnation; equal to `before` if the device has not been reopened yet.
+    /// The device's incarnation after its restart; equal to `before` if it has not been reopened yet.
     pub(super) now: Incarnation,
-    /// The device lost its unflushed writes.
+    /// The device lost its unflushed writes in the restart.
     pub(super) lost_unflushed: bool,
 }
 
-/// Restarts by device.
 pub(super) type Restarts = BTreeMap<DeviceId, Restart>;
 
 impl State {
@@ -303,7 +302,7 @@ impl State {
         }
     }
 
-    /// Places a pool that has no PGs yet.
+    /// Assigns a pool's placement groups (PGs) to devices, if it has no PGs yet.
     pub(super) fn place_if_unplaced(&mut self, id: PoolId) {
         if self.pgs_of(id).next().is_none() {
             self.place_pool(id);

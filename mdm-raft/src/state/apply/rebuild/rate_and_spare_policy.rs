@@ -41,7 +41,7 @@ impl State {
     }
 }
 
-/// Describes a policy change for the audit event.
+/// Describes a change of a pool's resync rate limits or spare space, for the audit event.
 pub(crate) fn describe_change(set: &proto::SetRebuildPolicy) -> String {
     let mut words = Vec::new();
     words.extend(set.paused.map(|paused| if paused { "paused".to_owned() } else { "resumed".to_owned() }));

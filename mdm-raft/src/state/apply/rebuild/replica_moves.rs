@@ -291,7 +291,6 @@ impl State {
         }
     }
 
-    /// Returns the fault domain of a device.
     pub(in crate::state) fn fault_domain_of(&self, device: &Device) -> FaultDomain {
         self.sds.get(device.sds).map_or(FaultDomain::Sds(device.sds), crate::state::model::Sds::fault_domain)
     }

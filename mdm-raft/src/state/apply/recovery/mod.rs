@@ -42,7 +42,7 @@ struct StorePgCount {
 }
 
 impl StorePgCount {
-    /// Returns the PG count for `pool`, or 0 if the device did not report one.
+    /// Returns the PG count that the device's store uses for `pool`, or 0 if the device did not report one.
     fn for_pool(self, pool: PoolId) -> u32 {
         if pool == self.pool { self.pg_count } else { 0 }
     }
@@ -113,7 +113,7 @@ impl State {
                 self.pg_reports.put(PgReports { pg, base: None, by: BTreeMap::new() });
             }
             self.pg_reports.update(pg, |reports| {
-                // A retry from the same device reports the same configuration or a newer one.
+                // After a restore, a device that retries its report sends the same PG configuration or a newer one.
                 let newer = reports.by.get(&device).is_none_or(|before| before.order() <= known.order());
                 if newer {
                     reports.by.insert(device, known);
@@ -195,7 +195,7 @@ impl State {
     ) -> Vec<(PgId, KnownConfig)> {
         let mut all = Vec::with_capacity(groups.len());
         for (pg, known) in groups {
-            // A store without split support uses the pool's initial PG count.
+            // A device's store without PG split support uses the pool's initial PG count.
             let store_count = match store_count.for_pool(pg.pool) {
                 0 => self.pools.get(pg.pool).map_or(0, |pool| pool.first_pg_count),
                 count => count,
@@ -502,7 +502,7 @@ impl State {
         self.pg_reports.update(id, |reports| reports.base = Some(chosen));
     }
 
-    /// Keeps the previous primary if it is alive and in sync.
+    /// After a restore from backup, keeps a PG's previous primary if it is alive and in sync.
     fn keep_primary_if_alive(&mut self, id: PgId, primary: Option<DeviceId>) {
         let Some(pg) = self.pgs.get(id) else { return };
         let member = primary.and_then(|device| pg.config.member(device));

@@ -89,7 +89,7 @@ impl State {
             groups.iter().filter_map(|pg| Some((*pg, self.choice_for(*pg)?.newest))).collect();
         self.claim_devices(pool, &newest.values().flat_map(|known| &known.replicas).copied().collect());
         let spare = self.in_distinct_fault_domains(pool.id, self.devices_in(pool.id).into_iter());
-        // A PG with a move in progress reports one extra replica.
+        // Infer the pool's replica count from the smallest report: a PG with a replica move has one extra.
         let reported = newest.values().map(|known| known.replicas.len()).min().unwrap_or(0);
         let copies = reported.min(spare.len()).min(MAX_COPIES as usize);
         if copies == 0 {

@@ -75,11 +75,11 @@ impl StagedTrees {
 pub(crate) struct StagedBarrier {
     purpose: BarrierPurpose,
     request: BarrierRequest,
-    /// Snapshots are called NAME, not VOLUME@NAME.
+    /// The snapshot barrier's snapshots are called NAME, not VOLUME@NAME.
     plain_names: bool,
     staged_trees: StagedTrees,
     volumes: Vec<BarrierVolume>,
-    /// The new head layers, in the order of `volumes`.
+    /// The layers that the volumes write after the snapshot barrier, in the order of `volumes`.
     heads: Vec<LayerId>,
     names: BTreeSet<String>,
 }

@@ -57,7 +57,7 @@ impl State {
         created(self.add_clone(context, &snapshot, name)?.get(), false)
     }
 
-    /// The caller has checked the name, and that the snapshot is read-only.
+    /// Adds a clone of a snapshot. The caller has checked the clone's name, and that the snapshot is read-only.
     pub(in crate::state::apply) fn add_clone(
         &mut self,
         context: Context,
@@ -326,7 +326,7 @@ pub(crate) fn protection(context: Context, object: &str, for_ms: u64) -> Result<
     Ok(Protection { until, until_wall_ms: context.wall_time_ms.saturating_add(for_ms) })
 }
 
-/// Builds and validates `VOLUME@NAME`.
+/// Builds and validates a snapshot's full name, `VOLUME@NAME`.
 fn snapshot_name(volume: &str, name: &str) -> Result<String, CommandRejection> {
     let full_name = format!("{volume}@{}", validate::name("snapshot", name)?);
     if full_name.len() > MAX_SNAPSHOT_NAME_BYTES { Err(name_too_long(&full_name)) } else { Ok(full_name) }

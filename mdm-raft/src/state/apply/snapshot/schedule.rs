@@ -35,9 +35,9 @@ const MAX_EVERY_MINUTES: u32 = 366 * 24 * 60;
 /// Why a volume cannot have a scheduled snapshot now.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotObstacle {
-    /// The cause and the remedy, as a sentence for operators.
+    /// Why the volume cannot have a scheduled snapshot, and the remedy, as a sentence for operators.
     pub why: String,
-    /// Whether the obstacle persists until an operator acts.
+    /// Whether the volume's scheduled snapshots stay blocked until an operator acts.
     pub is_persistent: bool,
 }
 
@@ -147,7 +147,7 @@ impl State {
         AuditEvent::new("schedule.set", format!("schedule {}", set.name), what)
     }
 
-    /// Deletes a schedule. Its snapshots remain as ordinary snapshots.
+    /// Deletes a snapshot schedule. Its snapshots remain as ordinary snapshots.
     pub(in crate::state::apply) fn delete_policy(&mut self, delete: &proto::DeletePolicy) -> Effect {
         let id = self.named_policy(&delete.name)?.id;
         let assigned: Vec<VolumeId> = self.volumes_on_policy(id).map(|volume| volume.id).collect();
@@ -160,7 +160,7 @@ impl State {
         AuditEvent::new("schedule.delete", format!("schedule {}", delete.name), "deleted; its snapshots stay")
     }
 
-    /// Assigns a volume to a schedule, or unassigns it if the schedule name is empty.
+    /// Assigns a volume to a snapshot schedule, or unassigns it if the schedule name is empty.
     pub(in crate::state::apply) fn assign_policy(&mut self, follow: &proto::FollowPolicy) -> Effect {
         let volume = self.named_volume(&follow.volume)?;
         let (id, frozen, object) = (volume.id, volume.frozen, format!("volume {}", volume.name));
@@ -210,7 +210,7 @@ impl State {
         self.check_barriers_allowed()?;
         let mut staged = StagedBarrier::new(BarrierPurpose::Tick(Tick { policy: id, minute }));
         for volume in self.volumes_on_policy(id) {
-            // Ignore the error: the volume is skipped, and the event names it.
+            // A volume whose scheduled snapshot cannot be taken is skipped, and the audit event names it.
             drop(staged.add(self, volume, &format!("{}.{}", policy.name, minute.0)));
         }
         let has_space = staged.check_volume_limits(self).is_ok();
@@ -270,7 +270,7 @@ impl State {
         taken.sort_by_key(|(minute, _)| std::cmp::Reverse(*minute));
         let mut surplus = Vec::new();
         for (level, keep) in policy.keep.iter().enumerate() {
-            // The new snapshot is not in `taken` yet, but counts towards its level.
+            // The new scheduled snapshot is not in `taken` yet, but counts towards its retention level.
             let keep = *keep as usize - usize::from(policy.level(tick) == level);
             let older = taken.iter().filter(|(minute, _)| policy.level(*minute) == level).skip(keep);
             surplus.extend(older.map(|(_, snapshot)| *snapshot));

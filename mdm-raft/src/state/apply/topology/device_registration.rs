@@ -29,21 +29,20 @@ pub(crate) struct OpenedDevice {
     incarnation: Incarnation,
     capacity: ByteCount,
     path: String,
-    /// The device lost the data of its earlier incarnations (S13).
+    /// The registering device is empty: it lost the data that it had before this restart (S13).
     pub(crate) empty: bool,
     /// The id from the superblock, for a device added after the backup that the cluster was restored from (S19).
     superblock_id: Option<DeviceId>,
-    /// The pool that the device belongs to or will join.
+    /// The pool that the registering device belongs to or will join.
     pool: Option<PoolId>,
 }
 
 impl OpenedDevice {
-    /// Returns the device id, or `None` for a new device.
+    /// Returns the registering device's id, or `None` if it is new to the cluster.
     pub(crate) const fn known(&self) -> Option<DeviceId> {
         self.known
     }
 
-    /// Returns the device's pool, if any.
     pub(crate) const fn pool(&self) -> Option<PoolId> {
         self.pool
     }

@@ -282,7 +282,7 @@ impl State {
                 return Err(in_use("sds", name, what));
             }
         }
-        // All remaining devices are drained and empty.
+        // The remaining devices of the server being removed are all drained and empty.
         devices.into_iter().for_each(|device| drop(self.devices.remove(device)));
         self.sds.remove(id);
         self.remove_component_rows(Component { kind: Kind::Sds, id: id.get() });

@@ -173,7 +173,7 @@ impl State {
             sds.registration = Some(registration);
             sds.alive = alive;
             sds.proven_dead = false;
-            // The process uses its new name, so the former name is released.
+            // The renamed server has registered under its new name, so its former name is released.
             if sds.name == name {
                 sds.former_name = None;
             }

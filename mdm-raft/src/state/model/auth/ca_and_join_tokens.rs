@@ -15,13 +15,13 @@ pub struct CaGeneration(pub u32);
 /// A CA that the cluster's processes trust.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TrustedCa {
-    /// The CA's generation.
+    /// The generation of this cluster CA; each CA rotation starts a new one.
     pub generation: CaGeneration,
-    /// The root certificate, as PEM.
+    /// The cluster CA's root certificate, as PEM.
     pub certificate: String,
     /// The CA's certificate cross-signed by its predecessor, as PEM, for peers that trust only the predecessor.
     pub cross_signed: String,
-    /// Creation time by wall clock, for display.
+    /// When the CA was created, by wall clock, for display.
     pub created_at_ms: u64,
     /// Log time at which this CA began signing.
     pub since: LogTime,
@@ -30,7 +30,7 @@ pub struct TrustedCa {
 /// A CA's private key. It has its own table because backups exclude it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct CaKey {
-    /// The CA's generation.
+    /// The generation of the cluster CA that this private key belongs to.
     pub generation: CaGeneration,
     /// The CA's private key in PKCS #8 format; never printed (I7).
     pub key: Vec<u8>,
@@ -57,7 +57,7 @@ pub struct JoinTokenId(pub u64);
 pub struct JoinToken {
     /// The join token's id.
     pub id: JoinTokenId,
-    /// Hash of the secret that the process must present.
+    /// Hash of the join token's secret, which a joining process must present.
     pub hash: TokenHash,
     /// The only component type that may join with this join token.
     pub part: ProcessRole,
@@ -69,7 +69,7 @@ pub struct JoinToken {
     pub fault_set: String,
     /// When the join token expires.
     pub until: LogTime,
-    /// Creation time by wall clock, for display.
+    /// When the join token was created, by wall clock, for display.
     pub created_at_ms: u64,
     /// The process that used the join token. A used token is kept until it expires, so that this process can retry and
     /// any other gets a precise error.
@@ -87,8 +87,8 @@ impl JoinToken {
 /// The process that used a join token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JoinUse {
-    /// The process's public key.
+    /// The public key of the process that used the join token.
     pub public_key: Vec<u8>,
-    /// The component id that the process received.
+    /// The component id that the process received when it joined the cluster with the token.
     pub id: u64,
 }

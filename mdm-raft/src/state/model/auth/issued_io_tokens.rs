@@ -42,13 +42,13 @@ impl TokenChain {
 /// The usage of an IO token, as reported by SDSs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TokenUse {
-    /// Reads served.
+    /// Number of reads that servers served with the IO token.
     pub reads: u64,
-    /// Writes served.
+    /// Number of writes that servers served with the IO token.
     pub writes: u64,
-    /// Bytes read.
+    /// Bytes read with the IO token.
     pub read_bytes: ByteCount,
-    /// Bytes written.
+    /// Bytes written with the IO token.
     pub written_bytes: ByteCount,
 }
 
@@ -65,7 +65,7 @@ pub struct IoToken {
     pub process: ProcessId,
     /// The volume that the IO token grants access to.
     pub volume: VolumeId,
-    /// The access mode.
+    /// Whether the IO token allows only reads, or writes too.
     pub access: Access,
     /// Start of the byte range that the IO token covers.
     pub from: ByteOffset,

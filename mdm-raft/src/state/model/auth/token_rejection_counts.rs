@@ -7,9 +7,9 @@ use pflex_proto::ids::{LogTime, SdcId, SdsId};
 /// The sender of rejected IO tokens. The SDC id is unauthenticated: it comes from the client's handshake.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RejectionSource {
-    /// The SDC id claimed in the handshake.
+    /// The client (SDC) id that the sender of rejected IO tokens claimed in its handshake.
     pub sdc: SdcId,
-    /// The peer address.
+    /// The IP address from which the rejected IO tokens came.
     pub address: IpAddr,
 }
 
@@ -56,12 +56,12 @@ impl RejectionCounts {
         self.forged > 0 || self.replayed > 0 || self.foreign > 0
     }
 
-    /// Returns the sum of both counts.
+    /// Adds two sets of counts of rejected IO tokens, reason by reason.
     pub fn plus(self, more: Self) -> Self {
         self.combine(more, u64::saturating_add)
     }
 
-    /// Returns the increase since `before`.
+    /// Returns how much the counts of rejected IO tokens grew since `before`.
     pub fn since(self, before: Self) -> Self {
         self.combine(before, u64::saturating_sub)
     }
@@ -81,11 +81,11 @@ impl RejectionCounts {
 /// The rejected IO tokens of one sender.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RejectedTokens {
-    /// The sender.
+    /// The client id and address that sent the rejected IO tokens.
     pub source: RejectionSource,
     /// The sender's total counts of rejected IO tokens, by reason.
     pub refused: RejectionCounts,
-    /// The counts already reported in audit events.
+    /// The sender's counts of rejected IO tokens that audit events have already reported.
     pub reported: RejectionCounts,
     /// Time of the last audit event; `None` only while the source's first command is being applied.
     pub reported_at: Option<LogTime>,

@@ -13,13 +13,13 @@ pub struct UserId(pub u64);
 pub struct User {
     /// The user's id.
     pub id: UserId,
-    /// The unique login name.
+    /// The user's unique login name.
     pub name: String,
     /// What the user may do.
     pub role: Role,
     /// The account is disabled: the user can authenticate with neither password nor API key.
     pub disabled: bool,
-    /// Creation time by wall clock, for display.
+    /// When the user account was created, by wall clock, for display.
     pub created_at_ms: u64,
     /// Time of the last login by wall clock, for display; 0 if never.
     pub last_login_at_ms: u64,
@@ -51,33 +51,33 @@ pub struct CredentialId(pub u64);
 /// The stored record against which a bearer token is verified.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Credential {
-    /// The credential's id.
+    /// The id of this login session, API key or login code.
     pub id: CredentialId,
-    /// The authenticated user; `None` for the owner of an MDM's host, who needs no account.
+    /// The credential's user; `None` for the owner of an MDM's host, who needs no account.
     pub user: Option<UserId>,
     /// Hash of the bearer token that callers send.
     pub hash: TokenHash,
     /// When the bearer token expires; `None` if it is valid until deleted.
     pub until: Option<LogTime>,
-    /// Creation time by wall clock, for display.
+    /// When the credential was created, by wall clock, for display.
     pub created_at_ms: u64,
-    /// The type of credential.
+    /// Whether the credential is a login session, an API key or a one-time login code.
     pub kind: CredentialKind,
 }
 
-/// The type of a credential.
+/// The type of a credential for the management API.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CredentialKind {
-    /// A login session.
+    /// The credential is a user's login session.
     Login {
-        /// Hash of the refresh token.
+        /// Hash of the login session's refresh token.
         refresh: TokenHash,
         /// When the login began.
         begun: LogTime,
         /// When the login session expires unless it is refreshed.
         until: LogTime,
     },
-    /// An API key.
+    /// The credential is a named API key.
     Key {
         /// The API key's unique name.
         name: String,
@@ -89,7 +89,7 @@ pub enum CredentialKind {
 }
 
 impl Credential {
-    /// Returns whether the credential has expired permanently.
+    /// Returns whether the login session, API key or login code has expired permanently.
     pub fn is_expired(&self, now: LogTime) -> bool {
         match &self.kind {
             CredentialKind::Login { until, .. } => *until <= now,

@@ -8,15 +8,15 @@ use crate::{command::Outcome, state::model::UserId};
 /// An API client's exactly-once session, in which a retried command gets its first outcome.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Session {
-    /// The exactly-once session's id.
+    /// The id of the API client's exactly-once session, in which retried commands are not executed again.
     pub client: ClientId,
-    /// The client's name, for display.
+    /// The name of the API client that opened the exactly-once session, for display.
     pub name: String,
-    /// Log time of the session's last command.
+    /// Log time of the last command in the API client's exactly-once session.
     pub last_seen: LogTime,
     /// The client has acknowledged the outcomes of all lower sequence numbers, so those have been dropped.
     pub low_water: ClientSequence,
-    /// Total [`StoredOutcome::weight`] of the stored outcomes.
+    /// Total [`StoredOutcome::weight`] of the outcomes that the exactly-once session keeps for retries.
     pub stored_weight: u32,
     /// The user who opened the session and alone may use it; `None` if the caller was not logged in.
     pub user: Option<UserId>,
@@ -27,11 +27,11 @@ pub struct Session {
 pub struct StoredOutcome {
     /// The exactly-once session that the request belongs to.
     pub client: ClientId,
-    /// The request's sequence number in its session.
+    /// The API request's sequence number in its exactly-once session.
     pub sequence: ClientSequence,
     /// CRC32C of the command's body: a reused sequence number with another body is the client's mistake, not a retry.
     pub fingerprint: u32,
-    /// The outcome returned to every retry.
+    /// The outcome of the API request's first execution, which is returned to every retry.
     pub outcome: Outcome,
 }
 

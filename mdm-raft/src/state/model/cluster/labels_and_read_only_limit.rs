@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 
 use pflex_proto::pb::EntityKind;
 
-/// An object of any kind.
+/// Identifies a cluster object of any kind, such as a volume or a pool.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Entity {
-    /// The object's kind.
+    /// The kind of cluster object, such as volume or pool.
     pub kind: EntityKind,
-    /// The object's id within its kind.
+    /// The id of the cluster object (such as a volume or a pool) within its kind.
     pub id: u64,
 }
 
-/// The properties of one object. An object with no label and no access limit has no row.
+/// The labels and access limit of one cluster object. An object with neither has no row.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Properties {
     /// The object that these labels and this access limit belong to.
     pub of: Entity,
-    /// User-defined labels. Values are never empty.
+    /// The user-defined labels of a cluster object, such as a volume. Values are never empty.
     pub labels: BTreeMap<String, String>,
     /// The volume can be mapped read-only and in no other way.
     pub read_only: bool,

@@ -64,7 +64,7 @@ impl Cluster {
 /// directory would forget its Raft votes (S18).
 pub type MdmStores = BTreeMap<MdmId, StoreUuid>;
 
-/// The last id allocated in each id space. Ids are never reused.
+/// The last id that the MDM allocated for each kind of object. Ids are never reused.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[allow(missing_docs, reason = "each field is the space its type names")]
 pub struct Counters {
@@ -85,9 +85,9 @@ pub struct Counters {
 /// The Raft log position of the last command applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Position {
-    /// The command's Raft log index.
+    /// The Raft log index of the last command applied.
     pub revision: Revision,
-    /// The command's log time.
+    /// The log time of the last command applied.
     pub log_time: LogTime,
     /// The leadership history is complete: since it began, every command was applied by a build that maintains it.
     pub keeps_lineage: bool,
@@ -99,9 +99,9 @@ pub struct Position {
 /// The last time the mass-failure guard kept a leader from declaring more than half of the SDSs down (S23).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EvictionHold {
-    /// Id of the MDM that was the leader.
+    /// Id of the MDM that was the leader when the mass-failure guard kept it from declaring most servers down.
     pub by: u64,
-    /// Log time at which the mass-failure guard triggered.
+    /// Log time at which the mass-failure guard kept the leader from declaring most servers down.
     pub at: LogTime,
 }
 
@@ -144,15 +144,15 @@ impl fmt::Debug for Secret {
 /// A generation of the cluster secret that signs IO tokens.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SecretRow {
-    /// The generation's key id.
+    /// The id of this generation of the cluster secret that signs IO tokens.
     pub key: KeyId,
-    /// The key material.
+    /// The key material of this generation of the cluster secret that signs IO tokens.
     pub secret: Secret,
     /// When the last IO token signed with this secret expires; `None` until the secret is retired.
     pub last_expiry: Option<LogTime>,
 }
 
-/// The type of a component.
+/// The type of a cluster component: MDM, server, client or web console.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[allow(missing_docs, reason = "the names of the four processes")]
 pub enum Kind {
@@ -176,40 +176,40 @@ impl fmt::Display for Kind {
 /// Identifies a component. Ids are counted per kind, except that MDMs and consoles share one counter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Component {
-    /// The component's type.
+    /// Whether the component is an MDM, a server, a client or a web console.
     pub kind: Kind,
-    /// The id within that type.
+    /// The component's id among those of its type (MDM, server, client or web console).
     pub id: u32,
 }
 
 /// A registered MDM or web console. These are discovered through the registry and are not in the cluster map.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Node {
-    /// The component's kind and id.
+    /// The kind and id of the registered MDM or web console.
     pub component: Component,
-    /// The name, unique per kind.
+    /// The name of the registered MDM or web console, unique per kind.
     pub name: String,
-    /// The latest registration.
+    /// What the MDM or web console registered at its latest start.
     pub registration: Registration,
 }
 
 /// Information about a component's host, as reported at registration. For display only.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeMetadata {
-    /// The component.
+    /// The cluster component whose host this information describes.
     pub component: Component,
-    /// The host name.
+    /// The name of the component's host, as reported at registration.
     pub host_name: String,
-    /// The operating system.
+    /// The operating system of the component's host.
     pub os: String,
-    /// The kernel version.
+    /// The kernel version of the component's host.
     pub kernel: String,
-    /// The CPU architecture.
+    /// The CPU architecture of the component's host.
     pub architecture: String,
-    /// Boot time by the host's own wall clock.
+    /// When the component's host booted, by its own wall clock.
     pub booted_at_ms: u64,
-    /// Processors that the process may use.
+    /// Number of processors that the component's process may use on its host.
     pub cores: u32,
-    /// Total memory.
+    /// Total memory of the component's host.
     pub memory_bytes: u64,
 }

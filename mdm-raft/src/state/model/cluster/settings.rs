@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// Declares each setting with its key, default, bounds and description.
+/// Declares each cluster setting with its key, default, bounds and description.
 macro_rules! settings {
     ($($setting:ident = $key:literal, $default:literal, $least:literal..=$most:literal, $what:literal;)*) => {
         /// A cluster setting.
@@ -12,7 +12,7 @@ macro_rules! settings {
         }
 
         impl Setting {
-            /// All settings.
+            /// All cluster settings.
             pub const ALL: &'static [Self] = &[$(Self::$setting),*];
 
             /// Returns the setting's key, which ends with the unit. Keys are stored, so they must never be renamed.
@@ -20,17 +20,17 @@ macro_rules! settings {
                 match self { $(Self::$setting => $key,)* }
             }
 
-            /// Returns the default value.
+            /// Returns the cluster setting's default value.
             pub const fn default(self) -> u64 {
                 match self { $(Self::$setting => $default,)* }
             }
 
-            /// Returns the minimum and maximum value.
+            /// Returns the cluster setting's minimum and maximum value.
             pub const fn bounds(self) -> (u64, u64) {
                 match self { $(Self::$setting => ($least, $most),)* }
             }
 
-            /// Returns the description shown to operators.
+            /// Returns the cluster setting's description, as shown to operators.
             pub const fn what(self) -> &'static str {
                 match self { $(Self::$setting => $what,)* }
             }
@@ -81,19 +81,19 @@ settings! {
         "maximum number of concurrent replica moves from or to one device";
 }
 
-/// The settings that differ from their defaults.
+/// The cluster settings that differ from their defaults.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Settings(BTreeMap<&'static str, u64>);
 
 impl Setting {
-    /// Looks up a setting by its key.
+    /// Looks up a cluster setting by its key.
     pub fn from_key(key: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|setting| setting.key() == key)
     }
 }
 
 impl Settings {
-    /// Returns a setting's effective value.
+    /// Returns a cluster setting's effective value: the operator's override, or else the default.
     pub fn get(&self, setting: Setting) -> u64 {
         self.0.get(setting.key()).copied().unwrap_or_else(|| setting.default())
     }
@@ -107,7 +107,7 @@ impl Settings {
         }
     }
 
-    /// Returns the overridden settings as key and value.
+    /// Returns the cluster settings that an operator overrode, as key and value.
     pub fn overrides(&self) -> impl Iterator<Item = (&'static str, u64)> {
         self.0.iter().map(|(key, value)| (*key, *value))
     }

@@ -12,9 +12,9 @@ use super::Component;
 
 /// Maximum number of failures remembered per component or device. The counters saturate here.
 pub const MAX_FAILURES_KEPT: usize = 128;
-/// The windows of the failure counters: a minute, an hour, a day.
+/// The windows over which a component's or device's failures are counted: a minute, an hour, a day.
 pub const FAILURE_WINDOWS_MS: [u64; 3] = [60_000, 3_600_000, 86_400_000];
-/// Number of failures per hour that cause no readmission delay.
+/// Number of failures per hour that a server or device may have before its readmission is delayed.
 const FAILURES_WITHOUT_DELAY: u32 = 3;
 /// Readmission delay for the first failure beyond `FAILURES_WITHOUT_DELAY`. Each further failure doubles it.
 const FIRST_DELAY_MS: u64 = 1_000;
@@ -22,16 +22,16 @@ const FIRST_DELAY_MS: u64 = 1_000;
 /// A component's status according to its heartbeats. Only transitions are logged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Status {
-    /// Heartbeats are arriving.
+    /// The component's heartbeats are arriving.
     Active,
-    /// A heartbeat is overdue.
+    /// The component's heartbeat is overdue.
     Stale,
     /// Heartbeats have timed out, or the component was declared down.
     Down,
 }
 
 impl Status {
-    /// Returns the word for sentences. `Display` gives the value of the API.
+    /// Returns the component status as a word for sentences. `Display` gives the value of the API.
     pub const fn label(self) -> &'static str {
         match self {
             Self::Active => "active",
@@ -54,15 +54,15 @@ impl fmt::Display for Status {
 /// The last status transition of a component.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Health {
-    /// The component.
+    /// The cluster component whose health this record describes.
     pub component: Component,
-    /// The current status.
+    /// The component's current status: active, stale or down.
     pub status: Status,
-    /// Log time of the last status transition.
+    /// Log time at which the component last became active, stale or down.
     pub since: LogTime,
-    /// Human-readable reason for the last status transition.
+    /// Human-readable reason why the component last became active, stale or down.
     pub why: String,
-    /// Revision of the last status transition; 0 in rows written before this field existed.
+    /// Revision of the component's last status change; 0 in rows written before this field existed.
     pub revision: Revision,
     /// Recent times at which the component went stale or down.
     pub failures: FailureHistory,
@@ -75,11 +75,11 @@ pub struct Health {
 /// A server that a client cannot reach.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnreachableServer {
-    /// The unreachable server.
+    /// The server that the client reports it cannot reach.
     pub sds: SdsId,
     /// When the client's IO to this server began to stall.
     pub since: LogTime,
-    /// The error that the client's attempts fail with.
+    /// The error with which the client's attempts to reach the server fail.
     pub why: String,
     /// Volumes with IO waiting for this server; empty once their primaries have moved elsewhere.
     pub volumes: Vec<VolumeId>,
@@ -115,7 +115,7 @@ impl From<Vec<LogTime>> for FailureHistory {
 }
 
 impl FailureHistory {
-    /// Returns the failure times, oldest first.
+    /// Returns the times of the component's or device's recent failures, oldest first.
     pub fn times(&self) -> &[LogTime] {
         &self.0
     }
@@ -128,7 +128,7 @@ impl FailureHistory {
         self.0.drain(..over);
     }
 
-    /// Returns the number of failures in the minute, hour and day before `now`.
+    /// Returns how often the component or device failed in the minute, hour and day before `now`.
     pub fn counts(&self, now: LogTime) -> [u32; 3] {
         FAILURE_WINDOWS_MS
             .map(|window| self.0.iter().filter(|at| now.get().saturating_sub(at.get()) <= window).count() as u32)

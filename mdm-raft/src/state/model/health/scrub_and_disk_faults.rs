@@ -7,26 +7,26 @@ use crate::state::model::Moment;
 /// The latest scrub of a pool. A scrub reads every chunk on every replica and compares the replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PoolScrub {
-    /// The scrub's sequence number.
+    /// The scrub's sequence number among the scrubs of its pool.
     pub pass: u64,
     /// When the scrub was requested.
     pub started: Moment,
-    /// When the last device finished; `None` while the scrub runs.
+    /// When the last device finished the pool's scrub; `None` while the scrub runs.
     pub ended: Option<Moment>,
-    /// The results; all zero while the scrub runs.
+    /// What the pool's scrub found; all zero while it runs.
     pub found: ScrubFindings,
 }
 
 /// What a scrub found.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ScrubFindings {
-    /// Chunks that were compared.
+    /// Number of chunks whose replicas the scrub compared.
     pub chunks: u64,
-    /// Blocks that some replica could not read.
+    /// Number of blocks that the scrub could not read on some replica.
     pub bad_blocks: u64,
-    /// Replicas that differed although their checksums were valid (I4).
+    /// Number of replicas that the scrub found to differ although their checksums were valid (I4).
     pub mismatches: u64,
-    /// Chunks with data that no replica can read.
+    /// Number of chunks in which the scrub found data that no replica can read.
     pub unreadable_chunks: u64,
 }
 
@@ -40,17 +40,17 @@ impl PoolScrub {
 /// The recorded fault counters of one device incarnation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DeviceFaults {
-    /// The incarnation that counted these faults.
+    /// The device's incarnation (one run between restarts) that counted these disk faults.
     pub incarnation: Incarnation,
-    /// Unreadable blocks that were repaired from another replica.
+    /// The device's unreadable blocks that were repaired from another replica.
     pub repaired_blocks: u64,
-    /// Reads of blocks that no replica could read.
+    /// The device's count of reads of blocks that no replica could read.
     pub unreadable_blocks: u64,
     /// Blocks that this device's scrubs found unreadable on any replica.
     pub scrub_bad_blocks: u64,
     /// Replicas that this device's scrubs found to differ despite valid checksums (I4).
     pub scrub_mismatches: u64,
-    /// When these counters were recorded.
+    /// When the MDM recorded the device's disk fault counters.
     pub recorded_at: LogTime,
 }
 
@@ -69,12 +69,12 @@ impl DeviceFaults {
         }
     }
 
-    /// Returns whether any counter is non-zero.
+    /// Returns whether any of the device's disk fault counters is non-zero.
     pub const fn any(&self) -> bool {
         self.repaired_blocks + self.unreadable_blocks + self.scrub_bad_blocks + self.scrub_mismatches > 0
     }
 
-    /// Returns whether data was lost or replicas diverged.
+    /// Returns whether the device's disk faults mean that data was lost or replicas diverged.
     pub const fn is_critical(&self) -> bool {
         self.unreadable_blocks + self.scrub_mismatches > 0
     }

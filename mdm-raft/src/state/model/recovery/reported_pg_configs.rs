@@ -11,13 +11,13 @@ pub struct KnownConfig {
     pub generation: ClusterGeneration,
     /// The PG's epoch within that cluster generation.
     pub epoch: Epoch,
-    /// The primary, if any.
+    /// The PG's primary in this configuration from before the restore from backup, if any.
     pub primary: Option<DeviceId>,
-    /// The replicas that had every acknowledged write.
+    /// The PG's replicas that had every acknowledged write in this configuration from before the restore.
     pub in_sync: Vec<Member>,
-    /// The devices assigned to hold replicas.
+    /// The devices assigned to hold the PG's replicas in this configuration from before the restore.
     pub replicas: Vec<DeviceId>,
-    /// The volatility id sent with write acknowledgements (S14).
+    /// The PG's id in write acknowledgements that changes when unflushed writes are lost (S14).
     pub volatility: VolatilityId,
     /// The reporting device was the primary and may have served IO in this configuration. Informational only: recovery
     /// relies on devices persisting a configuration before they act on it.
@@ -30,7 +30,7 @@ impl KnownConfig {
         (self.generation, self.epoch)
     }
 
-    /// Returns whether `device` is in the in-sync set.
+    /// Returns whether `device` is in sync in this PG configuration from before the restore from backup.
     pub fn has_in_sync(&self, device: DeviceId) -> bool {
         self.in_sync.iter().any(|member| member.device == device)
     }
@@ -39,10 +39,10 @@ impl KnownConfig {
 /// All configurations of one PG that are known after a restore: the backup's and those that devices reported.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PgReports {
-    /// The PG, which the restored state may not contain.
+    /// The PG that devices reported after a restore from backup. The restored state may not contain it.
     pub pg: PgId,
     /// The configuration from the backup. After the recovery: the chosen one, kept while the PG waits for a replica.
     pub base: Option<KnownConfig>,
-    /// The report of each device that holds or held a replica.
+    /// The PG configuration that each device with a current or former replica reported after the restore.
     pub by: BTreeMap<DeviceId, KnownConfig>,
 }

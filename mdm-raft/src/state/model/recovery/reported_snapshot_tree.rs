@@ -6,8 +6,8 @@ use crate::state::model::{Volume, VolumeTree};
 /// merged or wrote layers knows about them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReportedTree {
-    /// The volume tree as of its last change.
+    /// The newest version of the volume tree that a device reported after a restore from backup.
     pub tree: VolumeTree,
-    /// All volumes of the volume tree as of its last change.
+    /// All volumes of the volume tree, as a device reported them after a restore from backup.
     pub volumes: Vec<Volume>,
 }

@@ -15,14 +15,14 @@ pub struct CatalogRecovery {
 /// A part of the catalog (stored cluster map) that a server is uploading after a restore. One upload runs at a time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CatalogPart {
-    /// Index of the part, from 0.
+    /// Index, from 0, of this part of the stored cluster map that a server uploads after a restore.
     pub index: u32,
-    /// The server process that uploads the catalog.
+    /// The server process that uploads its stored cluster map after a restore.
     pub process: ProcessId,
-    /// The revision of the cluster map that is being uploaded.
+    /// The revision of the stored cluster map that the server is uploading after a restore.
     pub revision: Revision,
-    /// When the part arrived.
+    /// When this part of the server's stored cluster map arrived at the MDM.
     pub at: LogTime,
-    /// A piece of an encoded `pflex.v1.ClusterMap`.
+    /// A piece of the encoded `pflex.v1.ClusterMap` that a server uploads after a restore.
     pub bytes: Vec<u8>,
 }

@@ -20,7 +20,7 @@ impl fmt::Display for PolicyId {
 pub struct Minute(pub u64);
 
 impl Minute {
-    /// Returns the minute that contains `now`.
+    /// Returns the minute of log time that contains `now`, the unit in which snapshots are scheduled.
     pub const fn containing(now: pflex_proto::ids::LogTime) -> Self {
         Self(now.get() / 60_000)
     }
@@ -29,27 +29,27 @@ impl Minute {
 /// A snapshot schedule, which periodically snapshots the volumes assigned to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Policy {
-    /// The schedule's id.
+    /// The snapshot schedule's id.
     pub id: PolicyId,
-    /// The unique name, from which its snapshots' names are derived.
+    /// The snapshot schedule's unique name, from which its snapshots' names are derived.
     pub name: String,
-    /// The interval between runs.
+    /// The interval between the snapshot schedule's runs.
     pub every_minutes: u32,
     /// The number of snapshots kept per retention level. Runs are at level 0, except that every `keep[n]`-th run of
     /// level n belongs to level n + 1.
     pub keep: Vec<u32>,
     /// The minute of the schedule's last run. It is replicated, so that no run repeats after a leader change.
     pub last: Minute,
-    /// Aligns the schedule's runs with local time.
+    /// Aligns the snapshot schedule's runs with local time.
     pub calendar: Option<Calendar>,
 }
 
 /// The scheduled run that took a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Tick {
-    /// The schedule.
+    /// The snapshot schedule whose run took the snapshot.
     pub policy: PolicyId,
-    /// The minute at which the run was due.
+    /// The minute of log time at which the snapshot schedule's run was due.
     pub minute: Minute,
 }
 
@@ -61,7 +61,7 @@ impl Policy {
         (newest > self.last).then_some(newest)
     }
 
-    /// Returns the retention level of the run at `minute`.
+    /// Returns the retention level (such as hourly or daily) of the snapshot scheduled at `minute`.
     pub fn level(&self, minute: Minute) -> usize {
         let (tick, mut period) = (minute.0 / u64::from(self.every_minutes), 1_u64);
         let periods = self.keep.iter().map(|keep| {

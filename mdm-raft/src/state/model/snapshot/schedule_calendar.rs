@@ -3,7 +3,7 @@
 //! The state holds only the zone's name. The leader looks it up (`reconciler::snapshot::schedules`), so applying a
 //! command never depends on a host's time zone database.
 
-/// Minutes of a day.
+/// Number of minutes in a day.
 const DAY: u32 = 24 * 60;
 const WEEKDAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 const EVERY_DAY: u8 = 0x7f;
@@ -17,7 +17,7 @@ pub struct Calendar {
     pub at_minute: u32,
     /// The weekdays on which the schedule runs, as a bit mask. Bit 0 is Monday. At least one is set.
     pub weekdays: u8,
-    /// The schedule's time zone, as an IANA name.
+    /// The snapshot schedule's time zone, as an IANA name.
     pub time_zone: String,
 }
 
@@ -56,17 +56,17 @@ impl Calendar {
         Ok(())
     }
 
-    /// Whether some days of the week are left out.
+    /// Whether the snapshot schedule skips some days of the week.
     pub const fn has_weekdays(&self) -> bool {
         self.weekdays != EVERY_DAY
     }
 
-    /// The time of day as `HH:MM`.
+    /// Returns the time of day of the snapshot schedule as `HH:MM`.
     pub fn at(&self) -> String {
         format!("{:02}:{:02}", self.at_minute / 60, self.at_minute % 60)
     }
 
-    /// The weekdays as `mon,thu`; empty for every day.
+    /// Returns the weekdays on which the snapshot schedule runs, as `mon,thu`; empty for every day.
     pub fn on(&self) -> String {
         let chosen = (0..7).filter(|day| self.has_weekdays() && self.weekdays & (1 << day) != 0);
         chosen.map(|day| &WEEKDAYS[day][..3]).collect::<Vec<_>>().join(",")

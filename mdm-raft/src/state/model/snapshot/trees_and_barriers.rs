@@ -25,13 +25,13 @@ impl fmt::Display for BarrierId {
 /// A volume tree that has or once had more than one layer. It exists as long as any of its volumes does.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VolumeTree {
-    /// The volume tree's id.
+    /// The id of the volume tree (a volume with its snapshots and clones).
     pub id: VtreeId,
     /// The pool that holds all volumes of the tree.
     pub pool: PoolId,
     /// Revision of the volume tree's last change. Of two reports of a tree, the newer one wins (L13).
     pub changed: Revision,
-    /// The layers and their parent relationships.
+    /// The volume tree's copy-on-write layers and their parent relationships.
     pub layers: Tree,
     /// The volume move out of this volume tree, if any. Only one runs at a time.
     pub moving: Option<Move>,
@@ -50,22 +50,22 @@ impl VolumeTree {
 /// What a snapshot barrier does with the layers that it closes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BarrierPurpose {
-    /// Creates snapshots, which are read-only by default.
+    /// The snapshot barrier creates snapshots, which are read-only by default.
     Snapshots,
-    /// Creates clones, which are writable at once.
+    /// The snapshot barrier creates clones, which are writable at once.
     Clones,
     /// Creates scheduled snapshots, which their schedule deletes as newer ones are taken.
     Tick(Tick),
     /// Rolls the volume back to a snapshot and keeps a safety snapshot. IO to the volume is paused meanwhile (L15).
     Restore {
-        /// The snapshot to roll back to.
+        /// The snapshot to roll the volume back to.
         snapshot: VolumeId,
     },
     /// Shrinks the volume, hiding all data beyond the new size (S16). Creates no volume.
     Shrink {
-        /// The new size.
+        /// The size to shrink the volume to.
         size: ByteCount,
-        /// Shrink even if there is data beyond the new size.
+        /// Shrink the volume even if it has data beyond the new size.
         discard_data: bool,
     },
     /// Closes the layers that the next round of a volume move copies (L16).
@@ -99,7 +99,7 @@ pub struct BarrierRequest {
     /// The API request whose stored outcome becomes the barrier's result (S17), so that any MDM leader answers a retry
     /// identically.
     pub by: Option<(ClientId, ClientSequence)>,
-    /// The snapshots are writable.
+    /// The snapshots that the snapshot barrier creates are writable.
     pub writable: bool,
     /// How long the snapshots are protected from deletion; 0 for no protection.
     pub protect_for_ms: u64,
@@ -108,11 +108,11 @@ pub struct BarrierRequest {
 /// An open snapshot barrier: its volumes switch to new layers at a single point in time (L3).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Barrier {
-    /// The barrier's id.
+    /// The snapshot barrier's id.
     pub id: BarrierId,
-    /// What the barrier is for.
+    /// What the snapshot barrier is for: snapshots, clones, a rollback, a shrink or a volume move.
     pub purpose: BarrierPurpose,
-    /// The requester and the snapshot options.
+    /// The API request that opened the snapshot barrier, and the options for its snapshots.
     pub request: BarrierRequest,
     /// The snapshot barrier's current attempt, counted from 1.
     pub attempt: u32,
@@ -130,19 +130,19 @@ pub struct Barrier {
 /// A volume in a snapshot barrier. Its new layer for this attempt is `Volume::head`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BarrierVolume {
-    /// The volume's id.
+    /// The id of a volume that switches to a new layer at the snapshot barrier.
     pub volume: VolumeId,
     /// The volume's previous head layer, which this snapshot barrier attempt closes. The barrier pins it, so it is not
     /// merged.
     pub from: LayerId,
-    /// Name of the snapshot or clone to create; empty if none is created.
+    /// Name of the snapshot or clone that the barrier creates of this volume; empty if it creates none.
     pub name: String,
 }
 
 /// A volume's open snapshot barrier, as published in the cluster map.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpenBarrier {
-    /// The barrier's id.
+    /// The id of the volume's open snapshot barrier.
     pub id: BarrierId,
     /// The snapshot barrier's current attempt.
     pub attempt: u32,
@@ -151,7 +151,7 @@ pub struct OpenBarrier {
     /// The snapshot barrier attempt can no longer succeed. Servers switch to the new head layer without waiting for the
     /// leader.
     pub void: bool,
-    /// What the barrier is for.
+    /// What the volume's open snapshot barrier is for: snapshots, clones, a rollback, a shrink or a move.
     pub purpose: BarrierPurpose,
 }
 

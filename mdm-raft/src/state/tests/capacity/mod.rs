@@ -37,7 +37,7 @@ fn move_refusal(cluster: &mut Cluster, volume: &str, pool: &str) -> String {
     refusal(cluster, Operation::Move { volume, pool, copied: &BTreeMap::new() })
 }
 
-/// What servers of release 0.3.0 would have reported.
+/// Reduces device space reports to what servers of release 0.3.0 would have sent.
 fn as_of_older_servers(mut device_reports: DeviceReports) -> DeviceReports {
     for count in device_reports.counts.values_mut().map(Arc::make_mut) {
         (count.pool_pg_count, count.other_blocks) = (0, 0);

@@ -27,13 +27,13 @@ const BLOCK: u64 = BLOCK_SIZE as u64;
 /// Bugs injected into the devices' space reports, to show that the checks find them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Bug {
-    /// Each device reports the average of its server's devices.
+    /// Injected bug: each device reports the average space of its server's devices.
     MixesPools,
-    /// Stale replicas are reported as in-sync ones.
+    /// Injected bug: devices report the space of stale replicas as that of in-sync ones.
     HidesStaleReplicas,
-    /// Volumes report their written blocks as allocated.
+    /// Injected bug: volumes report their written blocks as their allocated space.
     CountsWrittenBlocks,
-    /// The spare space is reported as free.
+    /// Injected bug: devices report their spare space as free.
     ForgetsSpare,
 }
 

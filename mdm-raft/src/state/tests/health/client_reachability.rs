@@ -58,7 +58,7 @@ fn a_client_that_does_not_reach_a_server_is_named_with_volume_server_and_time() 
     assert_eq!(world.state.unreachable_servers().count(), 1, "the status lists the server");
     assert_eq!(world.reloaded(), world.state);
 
-    // The server's primary roles have moved, and IO continues.
+    // The unreachable server's primary roles have moved, so none of the client's volumes waits for it.
     world.ok(unreachable_report(1, &[2], &[]));
     assert_eq!(recorded_events(&world).len(), 1, "no new event");
     assert_eq!(world.state.why("volume v")[0].state, "ok");

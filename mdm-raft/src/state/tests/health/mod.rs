@@ -241,7 +241,7 @@ fn a_second_server_with_the_same_name_does_not_replace_a_live_one() {
     again.devices.push(opened(61, 1));
     world.ok(Body::RegisterComponent(again));
 
-    // The server died and the other one replaces it.
+    // The server died, so the other process that registers under its name replaces it.
     world.ok(lost(1, 51));
     world.ok(Body::RegisterComponent(other));
     assert!(world.state.sds_by_name("s1").unwrap().alive);

@@ -165,7 +165,7 @@ struct Model {
     writes: u64,
     /// Number of times that a replica outside the in-sync set was chosen as primary.
     chosen: u64,
-    /// Injected bug: primaries serve before their configuration is activated.
+    /// Injected bug: primaries serve IO before the MDM has activated their PG configuration.
     answers_early: bool,
 }
 

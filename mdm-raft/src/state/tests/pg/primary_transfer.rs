@@ -37,7 +37,7 @@ fn run_planner(world: &mut World, planner_state: &mut BalancerState) -> usize {
     all_accepted(world, plans)
 }
 
-/// Runs the planner once a second for `seconds`, and returns the number of transfers.
+/// Runs the primary balancer once a second for `seconds`, and returns the number of primary transfers.
 pub(crate) fn watch(world: &mut World, planner_state: &mut BalancerState, seconds: u64) -> usize {
     (0..seconds)
         .map(|_| {

@@ -30,7 +30,7 @@ use crate::{
     },
 };
 
-/// Three SDSs and a volume.
+/// Builds a test cluster with three servers and a volume.
 fn three() -> World {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
@@ -199,7 +199,7 @@ fn a_process_without_split_support_blocks_the_split_and_is_named() {
     world.ok(register_sdc("idle", 6));
     world.ok(map("v", "idle"));
 
-    // Nor can their devices be assigned to the pool.
+    // Devices of a build without PG split support cannot be assigned to the split pool either.
     world.ok(create_pool("q", 1, 8));
     world.ok(create_sds("s4"));
     let Body::RegisterComponent(mut fourth) = without_split_support(register_sds(4, 4, 1)) else { unreachable!() };
@@ -222,7 +222,7 @@ fn a_frozen_pg_blocks_the_split_and_one_without_a_primary_does_not() {
     world.ok(split_pgs(16));
     assert_children_of(&world, &before);
 
-    // Each child PG recovers or is promoted independently.
+    // After a split, each child PG recovers or is promoted independently.
     let other = pg + 8;
     world.ok(freeze(other, 2));
     world.ok(promote(&world, other, 2));
@@ -248,7 +248,7 @@ fn a_replica_move_continues_in_both_children() {
         assert_eq!((pg.leaving, pg.move_target()), (moving.leaving, moving.move_target()));
         assert_eq!(world.state.joiners(pg).map(|device| device.id).collect::<Vec<_>>(), [DeviceId(4)]);
     }
-    // A proposal for the parent PG has a stale epoch.
+    // After the split, a proposal for the parent PG has a stale epoch.
     let leader = moving.config.primary.unwrap().get();
     let mut in_sync: Vec<_> = moving.config.in_sync.iter().map(|m| (m.device.get(), m.incarnation.get())).collect();
     in_sync.push((4, 1));

@@ -187,7 +187,7 @@ fn in_a_sync_pool_a_restarted_replica_stays_in_sync() {
     assert_eq!(present(&world, pg).0, [(1, 2), (2, 1)]);
 }
 
-/// Like `two`, with a third server and without automatic activation (S11).
+/// Builds a writeback test cluster of three servers, whose PG configurations tests activate by hand (S11).
 fn unactivated() -> (World, u32) {
     let mut world = World { manual_activation: true, ..World::with_policy(3, proto::WritePolicy::Writeback) };
     world.ok(create_volume("v", GIB));

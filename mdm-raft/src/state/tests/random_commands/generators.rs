@@ -160,7 +160,7 @@ fn random_rebuild_move(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
     Some(move_replicas(vec![step]))
 }
 
-/// Returns the moves that a leader would plan after all servers have been up for an hour.
+/// Returns the replica moves that an MDM leader would plan after all servers have been up for an hour.
 fn planned_move(world: &World) -> Option<Body> {
     let later = LogTime(world.now + 3_600_000);
     let mut planner_state = BalancerState::default();

@@ -55,14 +55,14 @@ const STEPS: usize = 250;
 struct GeneratorState {
     /// Process and incarnation of each SDS's last start.
     starts: BTreeMap<u8, (u8, u64)>,
-    /// The session's client id and next sequence number.
+    /// The client id and next sequence number of the random test's exactly-once session.
     client: Option<(u64, u64)>,
-    /// The last request in the session, for a retry.
+    /// The last request in the random test's exactly-once session, kept to retry it.
     last: Option<(Request, Body, crate::command::Outcome)>,
     processes: u8,
     /// Injected bug: the session table drops an outcome before the retry.
     forgets: bool,
-    /// Generate snapshot commands too.
+    /// The random command generator also generates snapshot commands.
     snapshots: bool,
 }
 
@@ -99,7 +99,7 @@ fn moving(world: &World) -> BTreeMap<PgId, DeviceId> {
     world.state.all_pgs().filter_map(|pg| Some((pg.id, pg.move_target()?))).collect()
 }
 
-/// Returns whether a move to `to` has completed.
+/// Returns whether the PG's replica move to device `to` has completed.
 fn arrived(world: &World, id: PgId, to: &DeviceId) -> bool {
     world.state.pg(id).is_some_and(|pg| pg.leaving.is_none() && pg.config.member(*to).is_some())
 }
@@ -130,7 +130,7 @@ fn a_session_table_that_drops_outcomes_is_detected() {
     }
 }
 
-/// Returns whether every unexpired token can still be verified (S21).
+/// Returns whether the signing secret of every unexpired IO token is still available (S21).
 fn tokens_verify(world: &World) -> bool {
     let live = world.state.tokens.values().filter(|token| token.expires.get() >= world.now);
     live.into_iter().all(|token| world.state.secret(token.key).is_some())
@@ -187,7 +187,7 @@ fn any_command_sequence_keeps_the_invariants_and_reloads_at_any_point() {
                     world.reloaded() == world.state,
                     "seed {seed}, step {step}: the rows load to a different state"
                 );
-                // Continue from the reloaded state.
+                // Continue the random test from the state that a restarted MDM would load.
                 world.state = world.reloaded();
             }
 

@@ -24,7 +24,6 @@ fn three() -> World {
     world
 }
 
-/// The newest rebuild of the pool.
 fn newest(world: &World) -> Job {
     world.state.jobs_of(POOL).next_back().expect("the pool has a job").clone()
 }

@@ -86,7 +86,7 @@ fn a_move_to_a_full_device_is_cancelled_and_starts_a_backoff() {
     assert_eq!((began(&mut world, 595), replicas_on(&world, 4)), (0, 0), "rebalance.auto would have filled it");
     assert!(began(&mut world, 60) > 0 && replicas_on(&world, 4) > 0, "there may be room by now");
 
-    // Still no space, so the backoff doubles. A capacity change resets it.
+    // The device still has no space for a replica, so its backoff doubles. A capacity change resets it.
     let moving: Vec<(PgId, u32)> = resyncable(&world).into_iter().map(|id| (id, 4)).collect();
     assert_eq!(report(&mut world, &moving), moving.len());
     assert_eq!((backoff_ms(&world, 4), replicas_on(&world, 4)), (Some(2 * PAUSE_MS), 0));

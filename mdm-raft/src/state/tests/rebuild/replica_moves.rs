@@ -120,7 +120,7 @@ fn a_move_is_cancelled_if_its_target_fails_and_continues_if_its_source_does() {
     assert_eq!((after.config.primary, &after.config.in_sync), (before.config.primary, &before.config.in_sync));
     assert!(world.state.jobs_of(POOL).all(|job| job.is_finished()));
 
-    // A restart of the move's target is no failure: it joins in its new incarnation.
+    // A restart of a replica move's target is no failure: it joins the PG in its new incarnation.
     let (mut world, before) = move_in_flight();
     world.ok(register_sds(4, 44, 2));
     assert_eq!(now(&world, &before).leaving, Some(DeviceId(1)));

@@ -102,7 +102,7 @@ fn invalid_moves_are_rejected_individually() {
     refused(&mut world, move_replicas(vec![step(&pg, 3, 3)]), "is down");
     refused(&mut world, move_replicas(vec![step(&pg, 3, 77)]), "there is no device 77");
 
-    // A valid move among invalid ones, all for the same PG.
+    // A valid replica move among invalid ones, all for the same PG.
     let moves = vec![step(&pg, 3, other), step(&pg, 3, 4), step(&pg, 3, third)];
     let accepted: Vec<bool> = results(&mut world, move_replicas(moves)).iter().map(|result| result.accepted).collect();
     assert_eq!(accepted, [false, true, false]);
@@ -426,16 +426,16 @@ fn random_clusters_heal_by_themselves_and_only_what_is_lost_moves() {
     assert!(moves > 0 || pflex_proto::test_seed::seed_from_env().is_some(), "nothing ever moved");
 }
 
-/// Apply rejects the moves that a buggy planner would make.
+/// The state machine rejects the replica moves that a buggy planner would make.
 #[test]
 fn faulty_plans_are_detected() {
     type Bug = fn(&World, &Pg, &mut proto::CopyMove);
     let bugs: [(Bug, &str); 3] = [
-        // A move into the fault domain of a remaining replica.
+        // A faulty plan: a replica move into the fault domain of a remaining replica.
         (|_, pg, step| step.to_device_id = pg.config.in_sync[0].device.get(), "shares a fault domain"),
-        // A move of an in-sync replica.
+        // A faulty plan: a rebuild that moves an in-sync replica.
         (|_, pg, step| step.from_device_id = pg.config.in_sync[0].device.get(), "is in sync"),
-        // A move planned at a stale epoch.
+        // A faulty plan: a replica move planned at a stale PG epoch.
         (|_, _, step| step.expected_epoch -= 1, "the epoch is"),
     ];
     let mut world = with_extra_sds(3);

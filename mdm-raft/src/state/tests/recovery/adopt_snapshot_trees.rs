@@ -50,7 +50,7 @@ fn persisted_trees(state: &State) -> Vec<Vec<u8>> {
     state.all_trees().map(|row| tree(row).encode_to_vec()).collect()
 }
 
-/// Both servers report the given trees and register.
+/// After the restore from backup, both servers report the given volume trees and register.
 fn returned(restored: &mut World, before: &World, trees: [Vec<Vec<u8>>; 2]) {
     for (n, trees) in (1_u8..).zip(trees) {
         let Body::ReportGroups(pg_report) = report(restored, &before.state, n, 100 + n, 2) else { unreachable!() };
@@ -74,7 +74,7 @@ fn shows(world: &World, name: &str, layer: LayerId) -> bool {
     world.state.tree(volume.vtree).unwrap().layers.view(volume.head).sees(layer, ByteOffset(0))
 }
 
-/// Backs up `v` with snapshot `a`, then takes `b`, deletes `a` and clones `b`.
+/// Backs up the MDM with volume `v` and snapshot `a`, then takes snapshot `b`, deletes `a` and clones `b`.
 fn backup_then_changes() -> (World, Vec<StoredRow>) {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));

@@ -34,7 +34,7 @@ struct Replica {
     proposed: Option<DeviceId>,
 }
 
-/// One placement group, starting from its first configuration.
+/// A simulated placement group, for testing which replicas a restore from backup considers in sync.
 struct Model {
     now: KnownConfig,
     replicas: BTreeMap<DeviceId, Replica>,
@@ -134,7 +134,7 @@ impl Model {
         let writes = primary.writes.clone();
         self.replicas.get_mut(&joiner).expect("the device is in the model").writes = writes;
         self.replicas.get_mut(&device).expect("the device is in the model").proposed = Some(joiner);
-        // The proposal may be lost, or its epoch may be stale.
+        // The primary's proposal to add the resynced replica may be lost, or its epoch may be stale.
         if known.epoch == self.now.epoch && rng.random_bool(0.7) {
             let in_sync = known.in_sync.iter().copied().chain([self.member(joiner)]).collect();
             self.commit(in_sync, Some(device));
@@ -262,7 +262,7 @@ fn every_chosen_replica_has_all_acknowledged_writes() {
     }
 }
 
-/// The model must reject each of these plausible but wrong rules.
+/// The simulation must catch each plausible but wrong rule for choosing in-sync replicas after a restore.
 #[test]
 fn wrong_rules_are_detected() {
     let as_the_backup_says: Rule = |reports, reported| {

@@ -40,7 +40,7 @@ fn as_older_builds_write(world: &World) -> State {
     const POSITION: &[u8] = b"position";
     let mut store = world.store.clone();
     let rows = |key: &[u8]| (Table::Config, key.to_vec());
-    // Format 1; field 1 is the revision, field 2 the log time.
+    // The stored Raft position row in format 1: field 1 is the revision, field 2 the log time.
     store.insert(rows(POSITION), vec![1, 0x08, 200, 1, 0x10, 0xe8, 0x07]);
     let rows = store.into_iter().map(|((table, key), value)| (table, key.into(), value.into()));
     State::load(rows).unwrap()

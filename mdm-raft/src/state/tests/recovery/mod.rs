@@ -23,7 +23,7 @@ use crate::{
 /// leaves.
 struct Scenario {
     before: World,
-    /// Rows as of the backup.
+    /// The rows of the MDM state when the test took its backup.
     backup: Vec<StoredRow>,
     pg: u32,
 }
@@ -153,7 +153,7 @@ fn a_pg_whose_only_replica_is_lost_stays_unavailable_and_says_so() {
     let event = world.state.event(world.state.revision()).unwrap();
     assert!(event.what.contains("without s1") && event.severity == crate::state::model::Severity::Critical);
 
-    // SDS 1 returns after all, and must report before it can serve.
+    // SDS 1 returns after all, and must report its PGs to the restored MDM before it can serve.
     assert_eq!(world.refused(register_sds(1, 21, 2)), ErrorCode::ReportFirst);
     comes_back(&mut world, &before.state, 1);
     assert_eq!(world.pg(pg).config.primary, Some(DeviceId(1)));
@@ -358,7 +358,7 @@ fn report_of(world: &World) -> proto::ReportGroups {
     report
 }
 
-/// `State::check` must reject a primary during a recovery.
+/// `State::check` must reject a PG with a primary during the recovery after a restore from backup.
 #[test]
 fn no_pg_is_served_during_a_recovery() {
     let Scenario { before, backup, pg } = two_left_after_the_backup();

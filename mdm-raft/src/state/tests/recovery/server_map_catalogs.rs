@@ -33,7 +33,7 @@ fn catalog(state: &State) -> pb::ClusterMap {
     full_map(state, state.revision())
 }
 
-/// The commands with which server `n` uploads a catalog in three parts.
+/// The commands with which server `n` uploads its stored cluster map (catalog) in three parts.
 fn parts(world: &World, n: u8, catalog: &pb::ClusterMap) -> Vec<Body> {
     let bytes = catalog.encode_to_vec();
     let part = |(index, bytes): (u32, &[u8])| {
@@ -330,7 +330,7 @@ fn the_operator_ends_the_wait_for_a_server_that_stays_lost() {
     world.ok(end(&["s1"]));
     registrations.into_iter().for_each(|registration| drop(world.ok(registration)));
     assert_same(&world, &before);
-    // The pool is in service, so the last server neither waits nor changes it.
+    // The restored pool is in service, so the last server to return neither waits nor changes it.
     returns(&mut world, [1], &backup);
     assert_same(&world, &before);
 }

@@ -140,7 +140,7 @@ fn a_primary_change_voids_the_attempt_and_a_joiner_does_not() {
 #[test]
 fn a_primary_restart_a_pg_split_and_a_primary_transfer_void_the_attempt() {
     let plants: [fn(&mut World); 3] = [
-        // A restarted primary keeps its role but has not paused writes.
+        // A restarted primary keeps its role but has not paused writes for the snapshot barrier.
         |world| drop(world.ok(register_sds(1, 9, 2))),
         |world| drop(world.ok(split_pgs(16))),
         |world| {
@@ -214,7 +214,7 @@ fn snapshots_need_layer_support_on_every_server() {
     world.ok(register_sds(2, 8, 3));
     take_snapshots(&mut world, &[("v", "a")]);
     assert_eq!(world.refused(older(2, 9, 4)), ErrorCode::Precondition, "it would overwrite the snapshot");
-    // A new server without layer support is rejected too.
+    // A new server whose build lacks support for snapshot layers is rejected too.
     world.ok(create_sds("s3"));
     let Body::RegisterComponent(mut start) = older(3, 3, 1) else { unreachable!() };
     start.devices = vec![opened(3, 1)];

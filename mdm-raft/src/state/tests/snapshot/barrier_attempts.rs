@@ -119,7 +119,7 @@ fn a_pg_without_a_primary_is_named() {
     assert!(why.contains(" is unavailable (no primary)") && why.contains("placement group 1."), "{why}");
 }
 
-/// Runs the leader's barrier scans and applies the resulting commands.
+/// A test MDM leader that scans the open snapshot barriers and applies the resulting commands.
 struct Leader {
     barriers: BarrierCoordinator,
     since: Revision,

@@ -81,7 +81,7 @@ fn each_level_keeps_its_newest_snapshots() {
         assert_eq!(minutes(&world, volume), [8, 9, 10, 11, 12]);
     }
     assert!(world.state.volume_by_name("v@p.12").is_some_and(|snapshot| snapshot.frozen));
-    // A mapped snapshot is not deleted yet.
+    // The schedule does not delete a snapshot while it is mapped to a client.
     world.ok(create_sdc("c"));
     let Body::MapVolume(named) = map("v@p.8", "c") else { unreachable!() };
     world.ok(Body::MapVolume(proto::MapVolume { access: proto::Access::ReadOnly.into(), ..named }));

@@ -21,11 +21,11 @@ const MINUTE: u64 = 60_000;
 /// 2024-03-29T00:00Z, two days before Europe's clocks go forward.
 const START_MS: u64 = 1_711_670_400_000;
 
-/// Volumes `v` and `w` on schedule `s`, with a leader.
+/// A test cluster with volumes `v` and `w` on snapshot schedule `s`, and an MDM leader.
 struct Cluster {
     world: World,
     scheduler: Scheduler,
-    /// The wall clock minus log time.
+    /// The test cluster's wall clock minus its log time.
     skew_ms: u64,
     /// Whether the servers complete snapshot barriers.
     barriers_end: bool,

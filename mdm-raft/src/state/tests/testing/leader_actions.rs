@@ -29,7 +29,7 @@ pub(crate) fn step(pg: &Pg, from: u32, to: u32) -> proto::CopyMove {
     }
 }
 
-/// Applies a command and returns the result of each move.
+/// Applies a command and returns the result of each replica move in it.
 pub(crate) fn results(world: &mut World, body: Body) -> Vec<proto::ProposalResult> {
     let Answer::Reconfigured(answer) = world.ok(body) else { panic!("unexpected answer") };
     answer.results

@@ -13,7 +13,7 @@ pub(crate) const GIB: u64 = 1 << 30;
 /// The default test pool.
 pub(crate) const POOL: PoolId = PoolId(1);
 
-/// The state, and the rows that a store would hold after writing every change.
+/// A test's MDM state, and the rows that a store would hold after writing every change.
 #[derive(Default)]
 pub(crate) struct World {
     pub(crate) state: State,
@@ -46,7 +46,7 @@ impl World {
         Self::with_policy(n, proto::WritePolicy::Sync)
     }
 
-    /// Like `with_sds`, with the given write policy.
+    /// Builds a test cluster of `n` servers whose pool has the given write policy.
     pub(crate) fn with_policy(n: u8, policy: proto::WritePolicy) -> Self {
         let mut world = Self::new();
         world.ok(Body::CreateDomain(proto::CreateDomain { name: "d".into(), if_not_exists: false }));
@@ -164,7 +164,7 @@ impl World {
     }
 }
 
-/// The error of an outcome.
+/// Returns the error code of a command's outcome, or `None` if it succeeded.
 pub(crate) fn code(outcome: &Outcome) -> Option<ErrorCode> {
     outcome.error().map(|error| error.code())
 }
@@ -248,7 +248,7 @@ pub(crate) fn returned(n: u8, process: u8, incarnation: u64) -> Body {
     })
 }
 
-/// Combines single-verdict commands into one batch.
+/// Combines commands that each declare one server down or back into one batch.
 pub(crate) fn batch_verdicts(bodies: impl IntoIterator<Item = Body>) -> Body {
     let verdict = |body| match body {
         Body::SdsLost(lost) => proto::sds_verdict::Verdict::Lost(lost),

@@ -35,7 +35,7 @@ pub(crate) fn start_without(n: u8, process: u8) -> Body {
     Body::RegisterComponent(bare)
 }
 
-/// SDS `n` registers with `device` after all.
+/// SDS `n` registers with `device`, which it had refused to use before.
 fn start_with(n: u8, process: u8, device: proto::OpenedDevice) -> Body {
     let Body::RegisterComponent(mut start) = register_sds(n, process, 1) else { unreachable!() };
     start.devices = vec![device];

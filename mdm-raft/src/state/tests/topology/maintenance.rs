@@ -64,7 +64,7 @@ fn primaries_move_away_in_one_epoch_and_replicas_stay_in_sync() {
     let [why] = world.state.why("sds s1").try_into().unwrap();
     assert!(why.state == "in maintenance" && why.causes[1].what.starts_with("it is in maintenance: "), "{why:?}");
 
-    // Repeating the command changes nothing.
+    // Entering maintenance a second time changes nothing.
     let since = world.state.sds(SdsId(1)).unwrap().maintenance;
     world.now += 5_000;
     world.ok(enter("s1"));
@@ -94,7 +94,7 @@ fn a_server_with_the_last_serving_replica_cannot_enter() {
     assert!(refusal.contains(&format!("{} would have no", between.join(", "))), "{refusal}, expected {between:?}");
     assert!(before.all_pgs().eq(world.state.all_pgs()), "a refusal changes nothing");
 
-    // Also rejected while another replica is out of sync, even if its server is up.
+    // Maintenance is also rejected while another replica is out of sync, even if its server is up.
     world.ok(exit("s1"));
     world.ok(lost(3, 3));
     assert_eq!(world.refused(enter("s1")), ErrorCode::Precondition);
@@ -103,7 +103,7 @@ fn a_server_with_the_last_serving_replica_cannot_enter() {
     complete_all_resyncs(&mut world);
     world.ok(enter("s1"));
 
-    // A repeated command checks the current state, in which the other replicas are down.
+    // A repeated request for maintenance checks the current state, in which the other replicas are down.
     world.ok(lost(2, 2));
     assert_eq!(world.refused(enter("s1")), ErrorCode::Precondition);
     assert!(world.state.is_in_maintenance(SdsId(1)), "it stays as it was");
@@ -161,7 +161,7 @@ fn a_stop_in_maintenance_moves_nothing_and_is_no_warning() {
     let pg = world.state.all_pgs().find(|pg| pg.replicas.contains(&DeviceId(1))).unwrap().clone();
     assert_eq!(world.state.rebuild_outlook(&pg, DeviceId(1), &replica_targets), Some(RebuildOutlook::Maintenance));
 
-    // Repeated restarts do not count as flapping.
+    // Repeated restarts of a server in maintenance do not count as flapping.
     let component = Component { kind: Kind::Sds, id: 1 };
     for incarnation in 2..8 {
         world.ok(register_sds(1, incarnation, incarnation.into()));

@@ -150,13 +150,13 @@ fn a_renamed_server_answers_to_its_old_name_until_it_registers_under_the_new_one
     assert_eq!(world.refused(rename(proto::Object::Sds, "s2", "s1")), ErrorCode::AlreadyExists);
     world.ok(create_sds("alpha"));
 
-    // The server restarts with its old name in the configuration file.
+    // The renamed server restarts with its old name in the configuration file.
     world.ok(register_sds(1, 11, 2));
     assert_eq!(world.state.sds_by_name("beta").unwrap().registration.as_ref().unwrap().count, 2);
     assert!(world.state.events_after(0.into()).next_back().unwrap().object == "sds beta");
     assert_eq!(world.refused(create_sds("s1")), ErrorCode::AlreadyExists);
 
-    // The server restarts with its new name.
+    // The renamed server restarts with its new name.
     world.ok(registering_as("beta", 1, 12, 3));
     assert_eq!(world.state.sds_by_name("beta").unwrap().id, id);
     assert_eq!(world.refused(register_sds(1, 13, 4)), ErrorCode::NotFound);

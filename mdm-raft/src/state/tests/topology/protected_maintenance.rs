@@ -57,7 +57,7 @@ fn all_replicas_move_away_before_maintenance_and_return_afterwards() {
         let held = replicas_on(&world, 1);
         let job = world.state.open_job(POOL, JobKind::Drain).unwrap();
         assert_eq!(job.pgs_left as usize, held);
-        // Repeating the command changes nothing.
+        // Requesting protected maintenance a second time changes nothing.
         let since = world.state.sds(SdsId(1)).unwrap().protected;
         world.now += 1_000;
         world.ok(protect("s1"));
@@ -74,7 +74,7 @@ fn all_replicas_move_away_before_maintenance_and_return_afterwards() {
         assert_eq!(entered.count(), 1, "it is entered once");
         assert!(world.reloaded() == world.state);
 
-        // The server stops and returns without triggering a rebuild.
+        // The server in protected maintenance stops and returns without triggering a rebuild.
         world.ok(lost(1, 1));
         assert!(world.state.all_jobs().all(|job| job.kind != JobKind::Rebuild), "nothing is missing");
         world.ok(register_sds(1, 11, 2));
@@ -232,7 +232,7 @@ fn a_permanent_drain_is_independent_of_protected_maintenance() {
     assert_eq!((replicas_on(&world, 1), world.state.is_draining(DeviceId(1))), (0, true));
     world.ok(cancel("s1"));
 
-    // The reverse order, with the permanent drain cancelled midway.
+    // A permanent drain first, then protected maintenance, with the drain cancelled midway.
     settle(&mut world, &mut planner_state);
     world.ok(drain("s1"));
     world.ok(protect("s1"));

@@ -44,7 +44,7 @@ fn moving(world: &World) -> Option<&Move> {
     world.state.all_moves().next().map(|(_, moving)| moving)
 }
 
-/// Commits the snapshot barrier of a round, on its second attempt.
+/// Commits the snapshot barrier of a volume move's copy round, on its second attempt.
 fn end_barrier(world: &mut World) {
     let barrier = world.state.all_barriers().next().unwrap().id.0;
     world.ok(retry(barrier, 1));

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 
 use super::{POOL, Shared, refusal};
 
-/// A reply frame.
+/// A reply frame that the fake SDS sends to the client.
 struct Answer {
     kind: FrameKind,
     request_id: u64,
@@ -45,7 +45,7 @@ struct Session {
     sequence: u64,
 }
 
-/// Serves a connection until the client closes it or an injected fault breaks it.
+/// Serves a connection to a fake SDS until the client closes it or an injected fault breaks it.
 pub(super) async fn serve(stream: TcpStream, device: DeviceId, shared: Arc<Mutex<Shared>>) {
     // Disable Nagle's algorithm, as a real SDS does: small replies would otherwise wait 40 ms each.
     stream.set_nodelay(true).unwrap();
@@ -79,7 +79,7 @@ pub(super) async fn serve(stream: TcpStream, device: DeviceId, shared: Arc<Mutex
     }
 }
 
-/// Handles one frame. Returns whether the connection stays open.
+/// Handles one frame that a client sent to the fake SDS. Returns whether the connection stays open.
 fn request(
     frame: &Frame,
     device: DeviceId,

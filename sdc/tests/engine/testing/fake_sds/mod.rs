@@ -27,34 +27,34 @@ use rand_chacha::ChaCha8Rng;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-/// The initial PG count of the only pool.
+/// The initial PG count of the fake cluster's only pool.
 pub(crate) const PG_COUNT: u32 = 4;
 pub(crate) const POOL: PoolId = PoolId(1);
 
-/// The faults to inject. Numbers are probabilities per thousand requests.
+/// The faults that the fake SDSs inject. Numbers are probabilities per thousand requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Faults {
-    /// The connection breaks before the request is executed.
+    /// Per thousand requests, how often the fake SDS breaks the connection before executing one.
     pub(crate) break_before: u32,
-    /// The connection breaks after the request is executed.
+    /// Per thousand requests, how often the fake SDS breaks the connection after executing one.
     pub(crate) break_after: u32,
-    /// The request is delayed by up to 40 ms, then executed unless it was fenced.
+    /// Per thousand requests, how often the fake SDS delays one by up to 40 ms, then executes it unless fenced.
     pub(crate) hold: u32,
-    /// Like `hold`, but the request is never answered.
+    /// Per thousand requests, how often the fake SDS delays one, executes it unless fenced, and never answers.
     pub(crate) mute: u32,
-    /// The request is refused with a transient error.
+    /// Per thousand requests, how often the fake SDS refuses one with a transient error.
     pub(crate) refuse: u32,
-    /// The write is refused because the pool is full.
+    /// Per thousand writes, how often the fake SDS refuses one as if the pool were full.
     pub(crate) full: u32,
     /// The request may or may not be executed, and the reply says that the outcome is unknown.
     pub(crate) unknown: u32,
     /// Token renewals of open sessions are refused, as by a device that has not yet heard from the token's issuer.
     pub(crate) refuse_renewals: bool,
-    /// A read's payload is corrupted in transit.
+    /// Per thousand reads, how often the fake SDS corrupts the payload that it returns.
     pub(crate) damage: u32,
-    /// PLANTED BUG: delayed requests are executed even if they were fenced.
+    /// PLANTED BUG: the fake SDS executes delayed requests even if they were fenced.
     pub(crate) ignore_fencing: bool,
-    /// PLANTED BUG: retried writes are not deduplicated by operation id.
+    /// PLANTED BUG: the fake SDS does not deduplicate retried writes by operation id.
     pub(crate) ignore_operation_ids: bool,
 }
 
@@ -63,11 +63,11 @@ pub(crate) struct Shared {
     pub(crate) chunks: HashMap<ChunkId, Vec<u8>>,
     pub(crate) configs: HashMap<PgId, PgConfig>,
     pub(crate) pg_count: u32,
-    /// The result of each write by operation id, for deduplication (S7).
+    /// The result of each write by operation id, with which the fake SDSs deduplicate retries.
     done: BTreeMap<OperationId, Version>,
-    /// All executed writes, to detect double execution.
+    /// All writes that the fake SDSs executed, to detect double execution.
     executed: HashSet<OperationId>,
-    /// Operations that were executed twice.
+    /// The writes that the fake SDSs executed twice, which deduplication should prevent.
     pub(crate) twice: Vec<OperationId>,
     /// The highest operation id below which the client has declared all writes finished. No later write may have a
     /// lower id.
@@ -75,23 +75,23 @@ pub(crate) struct Shared {
     pub(crate) below_low_water: Vec<OperationId>,
     generations: HashMap<(DeviceId, VolumeId), Generation>,
     pub(crate) secret: Secret,
-    /// IO tokens below this id have expired.
+    /// The fake SDSs treat IO tokens below this id as expired.
     pub(crate) oldest_token: TokenId,
-    /// IO tokens below this id are read-only.
+    /// The fake SDSs treat IO tokens below this id as read-only.
     pub(crate) writes_since: TokenId,
     pub(crate) faults: Faults,
-    /// Larger writes are refused because the pool is full.
+    /// The fake SDSs refuse larger writes as if the pool were full.
     pub(crate) max_write_bytes: u32,
     pub(crate) requests: u64,
-    /// The newest data protocol version that the devices support.
+    /// The newest data protocol version that the fake SDSs support.
     pub(crate) protocol_version: u16,
-    /// The number of answered queries for all-zero chunks.
+    /// The number of queries for all-zero chunks that the fake SDSs have answered.
     pub(crate) zeros_queries: u64,
-    /// Every executed write: its kind, its length, and whether it was FUA.
+    /// Every write that the fake SDSs executed: its kind, its length, and whether it was FUA.
     pub(crate) writes: Vec<(WriteKind, u32, bool)>,
     pub(crate) sessions: u64,
     pub(crate) renewals_refused: u64,
-    /// Every completed FLUSH: its PG and write cache id.
+    /// Every FLUSH that the fake SDSs completed: its PG and write cache id.
     pub(crate) flushes: Vec<(PgId, VolatilityId)>,
     sequence: u64,
     random: ChaCha8Rng,
@@ -105,7 +105,7 @@ pub(crate) struct FakeCluster {
 }
 
 impl FakeCluster {
-    /// Starts devices 1 to `count`, with device 1 as the primary of all PGs.
+    /// Starts a fake cluster of devices 1 to `count`, with device 1 as the primary of all PGs.
     pub(crate) async fn start(count: u32, seed: u64) -> Self {
         let config = |index| PgConfig {
             pg: PgId { pool: POOL, index: PgIndex(index) },
@@ -160,7 +160,7 @@ impl FakeCluster {
         self.shared.lock().unwrap()
     }
 
-    /// Starts a device, on its old port if it had one.
+    /// Starts a fake SDS for a device, on its old port if it had one.
     pub(crate) async fn start_device(&mut self, device: DeviceId) {
         let port = self.devices.get(&device).map_or(0, |(endpoint, _)| endpoint.port());
         let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
@@ -175,7 +175,7 @@ impl FakeCluster {
         self.devices.insert(device, (endpoint, vec![accepting]));
     }
 
-    /// Kills a device, closing its listener and all its connections at once.
+    /// Kills a device's fake SDS, closing its listener and all its connections at once.
     pub(crate) async fn kill_device(&mut self, device: DeviceId) {
         let (_, tasks) = self.devices.get_mut(&device).unwrap();
         for task in tasks.drain(..) {
@@ -184,7 +184,7 @@ impl FakeCluster {
         }
     }
 
-    /// Simulates a restart of all replicas of all PGs, which loses unflushed writes (S14).
+    /// Simulates a restart of all replicas of all PGs, which loses the unflushed writes of a writeback pool.
     pub(crate) fn lose_unflushed_writes(&self) {
         for config in self.shared().configs.values_mut() {
             config.epoch = config.epoch.next();
@@ -200,7 +200,7 @@ impl FakeCluster {
         }
     }
 
-    /// Splits each PG in two (S25), without notifying the client.
+    /// Splits each PG of the fake cluster in two, without notifying the client.
     pub(crate) fn split_pgs(&self) {
         let mut shared = self.shared();
         let count = shared.pg_count;
@@ -221,19 +221,18 @@ impl FakeCluster {
         }
     }
 
-    /// Returns the devices' addresses.
     pub(crate) fn endpoints(&self) -> Vec<(DeviceId, (SdsId, Endpoint))> {
         self.devices.iter().map(|(device, (endpoint, _))| (*device, (SdsId(device.get()), endpoint.clone()))).collect()
     }
 
-    /// Publishes the current configurations and addresses to the client's routing table.
+    /// Publishes the fake cluster's PG primaries, epochs and device addresses to the client's routing table.
     pub(crate) fn publish(&self) {
         self.routes.replace(self.shared().configs.values(), self.endpoints());
     }
 }
 
 impl Shared {
-    /// Returns a token that covers the whole volume and never expires, and its key.
+    /// Returns an IO token that covers the whole volume and never expires, and its key.
     pub(crate) fn token(
         &self,
         (cluster, sdc, process): (ClusterId, SdcId, ProcessId),

@@ -29,7 +29,7 @@ use tokio::sync::watch;
 
 pub(in crate::daemon) use self::upload::offer;
 
-/// Magic and format version at the start of the catalog file.
+/// Magic and format version at the start of the catalog file, the server's durable copy of the cluster map.
 const HEADER: &[u8] = b"pflex catalog 1\n";
 /// The catalog file is rewritten when its appended updates are larger than both the full cluster map and this.
 const MIN_UPDATE_BYTES: usize = 1 << 20;
@@ -38,7 +38,7 @@ fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("catalog")
 }
 
-/// Returns the newest cluster map in the catalog file; `None` if there is no file.
+/// Returns the newest cluster map that the server has persisted in its catalog file; `None` without a file.
 fn read(path: &Path) -> io::Result<Option<ClusterMap>> {
     let Some(content) = durable_file::read_if_exists(path).map_err(io::Error::other)? else { return Ok(None) };
     let damaged = || {
@@ -63,7 +63,7 @@ pub(crate) struct CatalogWriter {
     sds: SdsId,
     /// The cluster generation and map revision at which this server registered. An older map comes from a lagging MDM.
     registered: (ClusterGeneration, Revision),
-    /// The catalog file, open for appending; `None` if the next write must replace the file.
+    /// The file of persisted cluster maps, open for appending; `None` if the next write must replace it.
     open: Option<OpenCatalog>,
 }
 
@@ -71,7 +71,7 @@ struct OpenCatalog {
     file: File,
     /// The cluster map that the catalog file currently holds.
     map: Arc<ClusterMap>,
-    /// Bytes that may still be appended before the catalog file is rewritten.
+    /// Bytes that may still be appended before the file of persisted cluster maps is rewritten.
     budget: usize,
 }
 
@@ -140,7 +140,7 @@ impl CatalogWriter {
     }
 }
 
-/// Whether two maps differ in more than liveness, addresses and placement groups.
+/// Whether two cluster maps differ in more than liveness, addresses and placement groups.
 fn differs(now: &ClusterMap, before: &ClusterMap) -> bool {
     fn any<K: TableKey, V: Clone + PartialEq>(now: &Table<K, V>, before: &Table<K, V>) -> bool {
         !now.changed_since(before).is_empty()

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::replication::{ClientKey, Extent};
 
-/// The kind of operation.
+/// The kind of IO that a simulated client issues.
 #[derive(Clone, Debug)]
 pub(super) enum Action {
     Read,
@@ -19,7 +19,7 @@ pub(super) enum Action {
     Flush(VolatilityId, BTreeMap<ChunkId, Version>),
 }
 
-/// One operation from its call to its return.
+/// A simulated client's IO operation that has been issued and has not returned yet.
 #[derive(Clone, Debug)]
 pub(super) struct Pending {
     pub(super) pg: PgId,
@@ -31,7 +31,7 @@ pub(super) struct Pending {
     pub(super) action: Action,
     pub(super) called: Moment,
     pub(super) tries: u64,
-    /// The write must be durable when it is acknowledged.
+    /// The simulated client's write must be durable when it is acknowledged.
     pub(super) fua: bool,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct Pending {
 pub(super) struct Dirty {
     pub(super) volatility: VolatilityId,
     pub(super) chunks: BTreeMap<ChunkId, Version>,
-    /// The acknowledged blocks and their values.
+    /// The blocks and values of a simulated client's writes that are acknowledged but not flushed.
     pub(super) values: Vec<(Register, u64)>,
 }
 

@@ -30,13 +30,13 @@ use crate::replication::{
 pub(super) const MS: u64 = 1_000_000;
 const NODES: u32 = 3;
 
-/// An event for one node. `SimEvent::ToNode` addresses it to one incarnation.
+/// A simulation event for one device. `SimEvent::ToNode` addresses it to one incarnation.
 #[derive(Clone, Debug)]
 pub(super) enum Item {
     Tick,
     Pg(PgId, Event<Data>),
     Map(PgId, PgUpdate),
-    /// A store read that is evaluated on delivery instead of when it was issued.
+    /// A simulated store read that sees the state at its completion, not at the time it was issued.
     Sample(PgId, Effect<Data>),
     Flush(PgId, crate::replication::EffectTicket),
     Message(Message<Data>),
@@ -45,10 +45,10 @@ pub(super) enum Item {
     LeaseRequest(LeaseRequest),
     LeaseGrant(LeaseGrant),
     RenewLeases,
-    /// Delivers the snapshot layer trees of this map revision.
+    /// Delivers the snapshot layer trees of this cluster map revision to a simulated device.
     Trees(usize),
     MayMerge(Arc<MergePermit>),
-    /// This incarnation of another device is proven dead.
+    /// Tells a simulated device that this incarnation of another device is proven dead.
     Ended(DeviceId, Incarnation),
     Request(SimRequest),
 }
@@ -78,7 +78,7 @@ pub(super) struct World {
     pub(super) rng: Rng,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
     pub(super) events: HashMap<u64, SimEvent>,
-    /// The event counter, which is also the logical clock of the history.
+    /// The simulator's event counter, which is also the logical clock of the linearizability history.
     pub(super) next: u64,
     pub(super) nodes: BTreeMap<DeviceId, Node>,
     waiting: BTreeMap<DeviceId, VecDeque<(Incarnation, Item)>>,
@@ -88,7 +88,7 @@ pub(super) struct World {
     pub(super) clients: Vec<Client>,
     pub(super) history: History,
     pub(super) oracle: Oracle,
-    /// Maps a node's request to its client, pending operation and chunk.
+    /// Maps a request at a simulated device to its client, pending operation and chunk.
     pub(super) requests: HashMap<(DeviceId, RequestId), (usize, u64, ChunkId)>,
     pub(super) next_value: u64,
     /// The generator for media errors; separate, so that they do not change other random draws.
@@ -100,24 +100,24 @@ pub(super) struct World {
     /// The MDM's rebalancing state, in simulations where replicas move.
     pub(super) rebalancer: Option<Rebalancer>,
     pub(super) made: Vec<(DeviceId, PgId)>,
-    /// Set in simulations where clients zero chunks.
+    /// The state of the zeroing workload, in simulations where clients zero chunks.
     pub(super) zeros: Option<Zeros>,
     /// The volume with its snapshots and clones, in simulations that have them.
     pub(super) volumes: Option<Volumes>,
-    /// The chunks that must still be scrubbed, and how many times.
+    /// The chunks that the simulation must still scrub, and how many times.
     pub(super) to_scrub: BTreeMap<(PgId, ChunkId), u32>,
-    /// The chunks whose replicas were made to differ on purpose.
+    /// The chunks whose replicas the simulation made differ on purpose, for a scrub to find.
     pub(super) falsified: BTreeSet<ChunkId>,
-    /// Whether the phase with load and faults is running.
+    /// Whether the simulation is in its phase of client load and injected faults.
     pub(super) faulty: bool,
-    /// Disables random faults, leaving the load and explicitly injected faults.
+    /// Disables the simulator's random faults, leaving the client load and explicitly injected faults.
     pub(super) no_faults: bool,
     pub(super) sent_configs: BTreeMap<(DeviceId, PgId), (Epoch, Vec<Member>, bool)>,
     pub(super) watch_ends: BTreeMap<DeviceId, u64>,
     /// `PFLEX_SIM_TRACE`: print every event and effect.
     trace: bool,
     pub(super) finished_operations: u64,
-    /// How often all replicas of a PG lost their memory (S14).
+    /// How often, in this simulation, all replicas of a PG lost their unflushed writes at once (S14).
     pub(super) memory_losses: u64,
 }
 
@@ -206,8 +206,6 @@ impl World {
         world
     }
 
-    // ---- time
-
     pub(super) fn at(&mut self, when: u64, event: SimEvent) {
         self.next += 1;
         self.queue.push(Reverse((when, self.next)));
@@ -218,7 +216,7 @@ impl World {
         self.at(self.now + delay, event);
     }
 
-    /// Runs until `until`, or until `done`.
+    /// Runs the simulation until the time `until`, or until `done` returns true.
     pub(super) fn run(&mut self, until: u64, done: impl Fn(&Self) -> bool) -> Result<bool, String> {
         while !done(self) {
             let Some(Reverse((when, id))) = self.queue.pop() else { return Ok(false) };
@@ -243,7 +241,7 @@ impl World {
                     self.arrive(device, incarnation, item)?;
                 }
             }
-            // Targeted crashes that come due after the fault phase are dropped.
+            // Scheduled device crashes that come due after the simulation's fault injection phase are dropped.
             SimEvent::Crash(device, back_after) if self.faulty => self.crash(device, back_after),
             SimEvent::Crash(..) => {}
             SimEvent::Restart(device) => self.restart(device),
@@ -262,8 +260,6 @@ impl World {
         }
         self.memory_lost()
     }
-
-    // ---- nodes
 
     pub(super) fn node_after(&mut self, delay: u64, device: DeviceId, item: Item) {
         let incarnation = self.nodes[&device].incarnation;
@@ -293,7 +289,7 @@ impl World {
                 self.merge_some(device);
                 for pg in self.nodes[&device].pgs.keys().copied().collect::<Vec<_>>() {
                     super::faults::media_errors::scrub_sometimes(self, device, pg)?;
-                    // Derived from the time, so that retry jitter does not consume random numbers.
+                    // Derived from the simulated time, so that retry jitter does not consume random numbers.
                     let jitter = (self.now / MS % 65_521) as u16;
                     self.step(device, pg, Event::Tick { jitter })?;
                     if self.nodes[&device].pgs[&pg].resync_demand().wants_permit {
@@ -329,7 +325,7 @@ impl World {
                 node.pgs.insert(message.pg, core);
                 self.step(device, message.pg, Event::Message(message))?;
             }
-            // For a PG that this node does not have.
+            // A message for a PG of which this simulated device has no replica.
             Item::Message(message) if !self.nodes[&device].pgs.contains_key(&message.pg) => {}
             Item::Message(message) => self.step(device, message.pg, Event::Message(message))?,
             Item::Connected(peer, life) => {
@@ -512,7 +508,7 @@ impl World {
             Effect::Propose(proposal) => {
                 let delay = self.mdm_delay(device) + if self.rng.percent(10) { 1500 * MS } else { 0 };
                 let incarnation = self.nodes[&device].incarnation;
-                // The proposal is already in flight, so the targeted fault must not delay it.
+                // The primary's proposal is already on its way to the MDM, so the injected partition must not delay it.
                 super::faults::partition_on_proposal(self, device, &proposal);
                 self.after(delay, SimEvent::Propose(device, incarnation, proposal));
             }
@@ -525,8 +521,6 @@ impl World {
         }
         Ok(None)
     }
-
-    // ---- faults
 
     pub(super) fn next_fault_after(&mut self, delay: u64) {
         self.after(delay, SimEvent::Fault);

@@ -1,4 +1,4 @@
-//! The invariants that must hold at every step of every run.
+//! The replication invariants that must hold at every step of every simulation run.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::replication::{ClientKey, Outcome, PgRejection, RoleName};
 
-/// The state needed to check the invariants.
+/// What the simulator records in order to check the replication invariants.
 pub(super) struct Oracle {
     layout: PgLayout,
     /// The content first seen for each chunk version; every replica with that version must match it (S4).
@@ -22,7 +22,7 @@ pub(super) struct Oracle {
     executed: HashMap<(ClientKey, OperationId), Version>,
     /// The highest committed write sequence that a serving primary of each PG had (S1).
     committed: HashMap<PgId, Sequence>,
-    /// Faults have ended, so every in-sync replica is reachable.
+    /// The simulator has stopped injecting faults, so every in-sync replica is reachable.
     pub(super) faults_ended: bool,
 }
 
@@ -45,7 +45,7 @@ impl Oracle {
             let known = self.contents.entry((id, version)).or_insert_with(|| chunk.clone());
             let same = match tree {
                 None => known.blocks == chunk.blocks,
-                // Replicas may have merged layers differently and at different times (L11).
+                // Replicas may have merged snapshot layers differently and at different times (L11).
                 Some(tree) => known.live_layers(tree, id.index) == chunk.live_layers(tree, id.index),
             };
             if !same {
@@ -67,7 +67,7 @@ impl Oracle {
         let in_sync = nodes[&device].pgs[&pg].config().map(|config| config.in_sync.clone()).unwrap_or_default();
         let others: Vec<_> = in_sync.iter().filter(|member| member.device != device).collect();
         let store = |device: DeviceId| nodes[&device].store_with(chunk, self.layout);
-        // Match the block in any layer.
+        // Match the unreadable block in any snapshot layer of its chunk.
         let is_same_block = |(of, at): &(ChunkId, usize), block| stack_of(*of) == chunk && *at == block;
         let bad = |device: DeviceId, block| {
             store(device).is_some_and(|store| store.applied.bad.iter().any(|at| is_same_block(at, block)))
@@ -119,7 +119,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks a reply as it is sent to a client.
+    /// Checks a simulated primary's reply to a client against the replication invariants.
     pub(super) fn check_reply(
         &mut self,
         now: u64,
@@ -216,7 +216,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks that a replica with a configuration row has none of its chunks deleted (S19).
+    /// Checks that no chunk is deleted from a replica whose PG configuration is still persisted (S19).
     pub(super) fn check_no_partial_replicas(&self, node: &Node) -> Result<(), String> {
         let is_partial = |store: &&super::store::PgStore| store.row && store.dropped > 0;
         match node.stores.iter().find(|(_, store)| is_partial(store)) {

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 
 use pflex_proto::ids::{ChunkId, Version};
 
-/// A block of a volume.
+/// One block of a volume, which the linearizability check treats as a register.
 pub(super) type Register = (ChunkId, usize);
 
-/// A logical timestamp, unique to each call and return.
+/// A logical timestamp in the linearizability history, unique to each operation's call and return.
 pub(super) type Moment = u64;
 
 #[derive(Clone, Copy)]
@@ -22,7 +22,7 @@ struct Zone {
     earliest_read_end: Moment,
     acked: bool,
     read: bool,
-    /// The version with which the write was acknowledged.
+    /// The chunk version with which the primary acknowledged this write to the simulated client.
     version: Option<Version>,
     /// A FLUSH or FUA guaranteed that this value, or a later one, survives (S14).
     flushed: bool,
@@ -44,7 +44,7 @@ impl Zone {
     }
 }
 
-/// The observed writes and reads of every block.
+/// The simulated clients' writes and reads of every block, for the linearizability check.
 #[derive(Default)]
 pub(super) struct History {
     zones: BTreeMap<Register, BTreeMap<u64, Zone>>,
@@ -63,7 +63,7 @@ impl History {
         zone.earliest_end = zone.earliest_end.min(at);
     }
 
-    /// Records the version with which a write was acknowledged.
+    /// Records in the linearizability history the chunk version with which a write was acknowledged.
     pub(super) fn write_versioned(&mut self, register: Register, value: u64, version: Version) {
         if let Some(zone) = self.zones.entry(register).or_default().get_mut(&value) {
             zone.version = Some(version);
@@ -74,7 +74,7 @@ impl History {
         self.zones.get(&register)?.get(&value)?.version
     }
 
-    /// Records that this value, or a later one, must survive any loss of memory (S14).
+    /// Records that a block's value was flushed: it, or a later one, must survive any crash (S14).
     pub(super) fn flushed(&mut self, register: Register, value: u64) {
         if let Some(zone) = self.zones.entry(register).or_default().get_mut(&value) {
             zone.flushed = true;
@@ -104,7 +104,7 @@ impl History {
         }
     }
 
-    /// Records a read. Every block initially holds zero.
+    /// Records a client's read in the linearizability history. Every block initially holds zero.
     pub(super) fn read(
         &mut self,
         register: Register,

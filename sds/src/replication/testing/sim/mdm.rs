@@ -26,7 +26,7 @@ struct Placement {
     lost_memory: BTreeSet<DeviceId>,
 }
 
-/// The devices assigned to hold a PG's replicas.
+/// The devices that the simulated MDM has assigned to hold a PG's replicas.
 #[derive(Clone, PartialEq, Eq)]
 struct Targets {
     /// The PG's devices. During a replica move there is one extra, the last, which receives the replica.
@@ -48,7 +48,7 @@ impl Restart {
     }
 }
 
-/// The model MDM's state.
+/// The simulator's model of the MDM, which decides the PGs' configurations.
 #[derive(Default)]
 pub(super) struct Mdm {
     pgs: BTreeMap<PgId, Placement>,
@@ -60,7 +60,7 @@ pub(super) struct Mdm {
     injected: InjectedBug,
     /// PGs whose replicas all lost their unflushed writes, not yet recorded in the linearizability history.
     pub(super) forgotten: Vec<PgId>,
-    /// The number of completed replica moves.
+    /// The number of replica moves between devices that the simulated MDM has completed.
     pub(super) moves_done: u64,
     /// The number of replicas removed because they restarted from older files (S26).
     pub(super) excluded: u64,
@@ -189,7 +189,7 @@ impl Mdm {
         self.alive(member.device) == Some(member)
     }
 
-    /// Live replicas that are not in sync.
+    /// Returns a PG's running replicas that are out of sync and so need a resync.
     pub(super) fn joiners(&self, pg: PgId) -> Vec<Member> {
         let placement = &self.pgs[&pg];
         let alive = placement.targets.replicas.iter().filter_map(|device| self.alive(*device));
@@ -411,7 +411,7 @@ impl Mdm {
         self.complete(pg).iter().any(|member| member.device == device)
     }
 
-    /// Returns the replicas that have every acknowledged write.
+    /// Returns a PG's replicas that have every acknowledged write, according to the simulated MDM.
     pub(super) fn complete(&self, pg: PgId) -> &[Member] {
         self.pgs[&pg].complete()
     }
@@ -438,7 +438,7 @@ impl Mdm {
         if placement.targets == targets && config.in_sync == in_sync && config.primary == primary {
             return;
         }
-        // S14: change the volatility id if no member carries its memory into the new epoch.
+        // If no replica keeps its unflushed writes into the new epoch, a new volatility id makes FLUSH fail (S14).
         let kept = |member: &Member| config.in_sync.contains(member) && !lost_memory.contains(&member.device);
         if !in_sync.iter().any(kept) && !keeps_id {
             config.volatility = config.volatility.next();

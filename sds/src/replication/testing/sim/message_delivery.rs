@@ -107,11 +107,11 @@ impl World {
         }
     }
 
-    /// Sends the current configuration, which may be stale by the time it arrives.
+    /// Sends a PG's configuration from the simulated MDM to a device. It may be stale by the time it arrives.
     pub(super) fn send_config(&mut self, device: DeviceId, incarnation: Incarnation, pg: PgId) {
         let (config, joiners) = (self.mdm.config(pg).clone(), self.mdm.joiners(pg));
         let delay = self.mdm_delay(device) + if self.rng.percent(10) { self.rng.below(1000 * MS) } else { 0 };
-        // Each device has one watch stream, so updates arrive in order.
+        // Each device has one watch stream from the MDM, so cluster map updates arrive in order.
         let arrives = self.watch_ends.entry(device).or_default();
         *arrives = (*arrives).max(self.now + delay);
         let when = *arrives;

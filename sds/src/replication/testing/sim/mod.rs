@@ -26,14 +26,14 @@ use cluster_and_event_queue::{MS, World};
 use faults::{disk_rollback::run_with_disk_rollback, frozen_device::run_with_a_frozen_device};
 use invariants::Oracle;
 
-/// Seeds of an ordinary test run: under a minute unoptimised.
+/// The number of random seeds simulated by default: under a minute in an unoptimised build.
 const DEFAULT_RUNS: u64 = 150;
-/// Duration of the phase with load and faults.
+/// How long each simulation runs with client load and injected faults.
 const FAULT_PHASE: u64 = 25_000 * MS;
-/// Deadline for full recovery after the faults end.
+/// How long the simulated cluster may take to recover fully after the injected faults end.
 const RECOVERY: u64 = 60_000 * MS;
 
-/// Runs one seed. Returns the number of completed operations and of simulation events.
+/// Runs the simulation for one random seed. Returns the number of completed operations and of events.
 fn run(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     run_in(World::new(seed, bug, false), seed).map(|world| (world.finished_operations, world.next))
 }
@@ -139,11 +139,11 @@ fn run_with_a_forced_promotion(seed: u64, bug: Option<Bug>) -> Result<(u64, u64)
         let mut stores = world.nodes[&first].stores.values();
         stores.any(|store| store.durable.chunks.values().any(|chunk| chunk.version.is_none()))
     };
-    // In half of the runs, crash the others in the middle of copying a chunk.
+    // In half of the simulations, crash the other replicas while a resync is copying a chunk.
     let until = world.now + 3_000 * MS;
     if seed.is_multiple_of(2) {
         world.run(until, half_copied)?;
-        // The joiner would still finish writing the chunk, so in half of these runs crash it too.
+        // The resyncing replica would still finish writing the chunk, so in half of these runs crash it too.
         if seed.is_multiple_of(4) {
             let written = world.now + 1_000 * MS;
             world.run(written, |world| half_durable(world))?;
@@ -194,7 +194,7 @@ fn settle(world: &mut World, when: &str) -> Result<(), String> {
 /// Runs one seed, optionally with an injected bug. Returns two counters, or the violation found.
 type Run = fn(u64, Option<Bug>) -> Result<(u64, u64), String>;
 
-/// Totals over several seeds.
+/// Statistics summed over the simulation runs of several seeds.
 struct Totals {
     runs: u64,
     counters: (u64, u64),
@@ -292,7 +292,7 @@ fn runs_are_deterministic() {
 
 /// Asserts that one of `seeds` seeds from `first` exposes `bug`. `first` saves minutes for rarely exposed bugs.
 fn assert_detects(bug: Bug, first: u64, seeds: u64, run: Run) {
-    // A run that merely hangs has not shown that data was in danger.
+    // A simulation that merely hangs has not shown that the injected bug endangers data.
     let unsafe_run = |seed| run(seed, Some(bug)).err().filter(|broken| !broken.starts_with("not recovered"));
     let found = (first..first + seeds).find_map(|seed| Some((seed, unsafe_run(seed)?)));
     let (seed, broken) = found.unwrap_or_else(|| panic!("{bug:?} was not detected in {seeds} seeds"));

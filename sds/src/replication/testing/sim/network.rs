@@ -6,7 +6,7 @@ use pflex_proto::ids::DeviceId;
 
 use super::{cluster_and_event_queue::MS, rng::Rng};
 
-/// Two devices, the lower one first.
+/// The two devices at the ends of a simulated network link, the lower id first.
 pub(super) type Pair = (DeviceId, DeviceId);
 
 #[derive(Default)]
@@ -14,13 +14,13 @@ struct Link {
     up: bool,
     /// Earliest reconnect: both ends must first notice that the previous connection broke.
     not_before: u64,
-    /// The link is blocked: no message arrives before this time.
+    /// The simulated link is partitioned: no message arrives before this time.
     blocked_until: u64,
-    /// The in-flight messages of each sender, as (event id, arrival time).
+    /// The messages in flight on a simulated link, per sender, as (event id, arrival time).
     in_flight: HashMap<DeviceId, Vec<(u64, u64)>>,
 }
 
-/// The links between all pairs of devices.
+/// The simulated network links between all pairs of devices.
 #[derive(Default)]
 pub(super) struct Network {
     links: HashMap<Pair, Link>,
@@ -72,7 +72,7 @@ impl Network {
         self.links.entry(pair).or_default().not_before = when;
     }
 
-    /// Drops this pair's packets until `until`. Connections stay open and deliver afterwards.
+    /// Partitions two simulated devices until `until`. Their connections stay open and deliver afterwards.
     pub(super) fn block(&mut self, pair: Pair, until: u64) {
         self.links.entry(pair).or_default().blocked_until = until;
     }
@@ -83,7 +83,7 @@ impl Network {
         }
     }
 
-    /// Returns the delay of a lease message; `None` if it is lost.
+    /// Returns the simulated network delay of a read lease message; `None` if it is lost.
     pub(super) fn datagram(&mut self, now: u64, ends: Pair, rng: &mut Rng) -> Option<u64> {
         let blocked = self.links.entry(pair(ends.0, ends.1)).or_default().blocked_until > now;
         let delay = if rng.percent(5) { rng.below(2500 * MS) } else { rng.between(MS / 50, 3 * MS) };

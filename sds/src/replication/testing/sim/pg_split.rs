@@ -14,7 +14,7 @@ use super::{
 };
 use crate::replication::EffectTicket;
 
-/// The initial number of PGs, and whether they have split.
+/// The simulated pool's initial number of PGs, and whether they have split.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PgLayout {
     pub(super) initial: u32,
@@ -22,7 +22,6 @@ pub(super) struct PgLayout {
 }
 
 impl PgLayout {
-    /// Returns the PG of a chunk.
     pub(super) fn pg_of(&self, chunk: ChunkId) -> PgId {
         let (whole, number) = (chunk.index.0 / (CHUNKS_PER_PG + 1), chunk.index.0 % (CHUNKS_PER_PG + 1));
         let pg = PgId { pool: pflex_proto::ids::PoolId(1), index: PgIndex(whole as u32) };
@@ -61,7 +60,7 @@ impl World {
         }
     }
 
-    /// Performs the split on one device.
+    /// Splits the PGs of one simulated device.
     pub(super) fn split_on(&mut self, device: DeviceId) -> Result<(), String> {
         let layout = PgLayout { is_split: true, ..self.layout };
         for pg in self.nodes[&device].pgs.keys().copied().collect::<Vec<_>>() {
@@ -110,7 +109,7 @@ impl Node {
         self.stores.get(&if self.is_split { pg } else { layout.parent(pg) })
     }
 
-    /// Returns the store that holds `chunk`.
+    /// Returns the simulated device's per-PG store that holds `chunk`, before or after the PG split.
     pub(super) fn store_with(&self, chunk: ChunkId, layout: PgLayout) -> Option<&PgStore> {
         self.stores.get(&PgLayout { is_split: self.is_split, ..layout }.pg_of(chunk))
     }

@@ -16,13 +16,13 @@ use crate::replication::{CoreConfig, Event, Pg, RoleName, testing::injected_bugs
 /// How long a replica must be unassigned before it is deleted. In production this is a minute.
 const GRACE_NS: u64 = 400 * MS;
 
-/// A device's knowledge of a PG's placement.
+/// What a simulated device knows about where a PG's replicas are placed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Assignment {
     epoch: Epoch,
-    /// This device is assigned a replica, or is in the in-sync set.
+    /// This device is assigned a replica of the PG, or is in the PG's in-sync set.
     is_assigned: bool,
-    /// This device's replica is the source of a move.
+    /// This device's replica of the PG is being moved to another device.
     is_move_source: bool,
     /// All replicas are in sync and the PG has a primary.
     is_healthy: bool,
@@ -46,17 +46,17 @@ pub(super) struct PgUpdate {
     pub(super) replicas: Vec<DeviceId>,
     pub(super) leaving: Option<DeviceId>,
     pub(super) trusted: bool,
-    /// The map is from after the PG split.
+    /// The simulated cluster map update is from after the PG split.
     pub(super) is_split: bool,
     /// The revision of the snapshot layer trees in this cluster map update.
     pub(super) trees: usize,
 }
 
-/// The state of the MDM's rebalancing.
+/// The state of the simulated MDM's moves of replicas between devices.
 pub(super) struct Rebalancer {
     rng: Rng,
     draining: Option<(DeviceId, u64)>,
-    /// The number of stale replicas fully deleted.
+    /// The number of stale replicas that the simulated devices have fully deleted.
     pub(super) dropped: u64,
 }
 
@@ -67,7 +67,7 @@ impl Rebalancer {
 }
 
 impl World {
-    /// Starts random drains and moves. Called in each MDM round of the fault phase.
+    /// Starts random device drains and replica moves. The simulated MDM calls it while faults are injected.
     pub(super) fn plan_moves(&mut self) {
         let (now, faulty) = (self.now, self.faulty);
         let devices: Vec<DeviceId> = self.nodes.keys().copied().collect();
@@ -180,7 +180,7 @@ impl World {
             let (Some(store), Some(core)) = (node.stores.get_mut(&pg), node.pgs.get(&pg)) else { continue };
             let stage = node.stale_replicas.get(&pg).copied();
             let next = match stage {
-                // Never delete by an outdated map: the replica might be in the in-sync set.
+                // Never delete a replica based on an outdated cluster map: it might be in the in-sync set.
                 Some(GcStage::DeletingChunks) if !assignment.trusted => stage,
                 Some(GcStage::DeletingChunks) if !store.drop_some() => stage,
                 Some(GcStage::DeletingChunks) => {
@@ -222,7 +222,7 @@ impl World {
         Ok(())
     }
 
-    /// Finishes deleting a replica and fetches the configuration that was withheld meanwhile.
+    /// Finishes deleting a stale replica and fetches the PG configuration that was withheld meanwhile.
     fn dropped(&mut self, device: DeviceId, pg: PgId) -> Result<(), String> {
         if let Some(rebalancer) = &mut self.rebalancer {
             rebalancer.dropped += 1;

@@ -1,6 +1,6 @@
 //! SplitMix64 (Steele et al., 2014), so that a seed gives the same run on every machine and with any crate versions.
 
-/// A seeded random number generator.
+/// The simulator's seeded random number generator, which makes its runs reproducible.
 pub(super) struct Rng(u64);
 
 impl Rng {

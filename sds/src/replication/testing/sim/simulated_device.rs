@@ -15,7 +15,7 @@ use super::{
 };
 use crate::replication::{CoreConfig, Effect, Event, Leases, Pg, Time, testing::injected_bugs::InjectedBug};
 
-/// A simulated device.
+/// A storage device in the replication simulator, with its PG replicas and their stores.
 pub(super) struct Node {
     pub(super) device: DeviceId,
     pub(super) incarnation: Incarnation,
@@ -23,13 +23,13 @@ pub(super) struct Node {
     pub(super) pgs: BTreeMap<PgId, Pg<Data>>,
     pub(super) stores: BTreeMap<PgId, PgStore>,
     pub(super) leases: Leases,
-    /// When each PG's last flush completes; flushes complete in order.
+    /// When each PG's last simulated disk flush completes; flushes complete in order.
     pub(super) flush_ends: HashMap<PgId, u64>,
     pub(super) paused_until: u64,
     pub(super) slow_until: u64,
-    /// No message to or from the MDM gets through before this.
+    /// The simulated device is partitioned from the MDM until this time.
     pub(super) mdm_blocked_until: u64,
-    /// The peers that this incarnation believes are connected.
+    /// The peers that the simulated device believes it is connected to.
     pub(super) connected: Vec<Member>,
     /// This incarnation's knowledge of PG placement; `stale_replicas` has the replicas being garbage collected.
     pub(super) assignments: BTreeMap<PgId, Assignment>,
@@ -40,22 +40,22 @@ pub(super) struct Node {
     pub(super) is_split: bool,
     /// PGs whose replica was reverted to an older disk image, with the epoch. Checks ignore it until a later epoch.
     pub(super) rolled_back_in: BTreeMap<PgId, Epoch>,
-    /// The next store change fails for want of space.
+    /// The simulated device's next store change fails for lack of space.
     pub(super) full: bool,
     /// The revision of the newest snapshot layer trees that this device has persisted; `may_merge` says by which
     /// revision it may merge layers.
     pub(super) trees: usize,
     pub(super) may_merge: Arc<MergePermit>,
-    /// When the watermarks were last persisted.
+    /// When the simulated device last persisted the committed sequence numbers of its idle PGs.
     last_idle_flush: u64,
-    /// The clock's speed in parts per thousand; it starts at `offset`.
+    /// The speed of the simulated device's drifting clock in parts per thousand; the clock starts at `offset`.
     rate: u64,
     offset: u64,
 }
 
 impl Node {
     pub(super) fn new(device: DeviceId, rng: &mut Rng) -> Self {
-        // Any two rates are within 10 % of one another, which is what leases allow for.
+        // Any two simulated clocks run within 10 % of one another, which is the drift that read leases allow for.
         let (rate, offset) = (rng.between(955, 1045), rng.below(1 << 40));
         let mut node = Self {
             device,
@@ -101,7 +101,7 @@ impl Node {
         Time(self.offset + now / 1000 * self.rate)
     }
 
-    /// Starts a new incarnation from the disk's contents (S2).
+    /// Restarts the simulated device as a new incarnation, from its disk's contents (S2).
     pub(super) fn open(&mut self, now: u64, injected: InjectedBug) {
         self.incarnation = self.incarnation.next();
         self.up = true;
@@ -111,7 +111,7 @@ impl Node {
         self.flush_ends.clear();
         self.connected.clear();
         self.assignments.clear();
-        // Data without a configuration row is a partly deleted replica.
+        // Data without a persisted PG configuration is a partly deleted replica.
         let partial = self.stores.iter().filter(|(_, store)| store.is_partly_deleted());
         self.stale_replicas = partial.map(|(pg, _)| (*pg, GcStage::DeletingChunks)).collect();
         self.leases = Leases::new(self.member(), self.clock(now));

@@ -23,24 +23,24 @@ use super::{
 };
 use crate::replication::{Effect, Event, Head, Trees, testing::injected_bugs::Bug};
 
-/// The bit position of the volume number within a block's value.
+/// The bit position at which a simulated block's value encodes the number of the volume that wrote it.
 const VOLUME: u32 = 42;
 const SNAPSHOTS: usize = 3;
 const CLONES: usize = 2;
 
-/// The simulated volume tree, with its own random generator.
+/// The simulated volume with its snapshots and clones, and a random generator of their own.
 pub(super) struct Volumes {
     rng: Rng,
     /// The snapshot layer trees at each cluster map revision.
     trees: Vec<Arc<Trees>>,
     tree: Tree,
-    /// The volumes by number; the original is 0.
+    /// The simulated volume, snapshots and clones by number; the original volume is 0.
     all: BTreeMap<u32, Volume>,
     last: u32,
     permission: Arc<MergePermit>,
     /// The revision of the newest snapshot layer tree that was sent to each device.
     sent: BTreeMap<DeviceId, usize>,
-    /// The number of snapshots and clones taken, and of chunk stacks merged.
+    /// How many snapshots and clones the simulation took, and in how many chunks it merged layers.
     pub(super) counts: (u64, u64),
 }
 
@@ -86,7 +86,7 @@ impl Volumes {
 }
 
 impl World {
-    /// Creates a simulation with layers. Every third seed uses a writeback pool.
+    /// Creates a simulation with snapshots and clones. Every third seed uses a writeback pool.
     pub(super) fn with_layers(seed: u64, bug: Option<Bug>) -> Self {
         let mut world = Self::new(seed, bug, seed.is_multiple_of(3));
         let tree = Tree::new();
@@ -117,7 +117,7 @@ impl World {
         self.volumes.as_ref().map(Volumes::tree)
     }
 
-    /// Gives a newly opened device's replicas the trees persisted on it (L13).
+    /// Gives a restarted simulated device's replicas the snapshot layer trees persisted on it (L13).
     pub(super) fn give_trees(&mut self, device: DeviceId) {
         let (now, Some(volumes)) = (self.now, &self.volumes) else { return };
         let node = self.nodes.get_mut(&device).expect("known node");
@@ -128,7 +128,7 @@ impl World {
         }
     }
 
-    /// Picks the volume for the next operation, and returns whether it is read-only.
+    /// Picks the volume or snapshot for a simulated client's next IO, and returns whether it is read-only.
     pub(super) fn pick_volume(&mut self) -> (u32, bool) {
         let Some(volumes) = &mut self.volumes else { return (0, false) };
         let number = if volumes.rng.percent(50) { volumes.pick(|_| true).unwrap_or(0) } else { 0 };
@@ -190,7 +190,7 @@ impl World {
     }
 
     fn take_snapshot(&mut self) -> Result<(), String> {
-        // An unresponsive node would make the snapshot barrier fail.
+        // An unresponsive simulated node could not pause its writes, so the snapshot would fail.
         if self.nodes.values().any(|node| node.up && self.now < node.paused_until) {
             return Ok(());
         }
@@ -204,7 +204,7 @@ impl World {
         volumes.all.insert(0, Volume { head: next, frozen: false, taken_at: None });
         volumes.counts.0 += 1;
         volumes.settle();
-        // Crash a primary while writes to two layers are in flight.
+        // Crash a primary while writes from before and after the snapshot are in flight.
         if volumes.rng.percent(40) {
             let pgs = self.mdm.pgs();
             let pg = *volumes.rng.pick(&pgs);
@@ -226,7 +226,7 @@ impl World {
         self.volumes.as_mut().is_some_and(|volumes| volumes.rng.percent(40))
     }
 
-    /// Cancels all writes that are not yet ordered (L6).
+    /// Cancels the writes that have no sequence number yet, so that none lands in a finished snapshot (L6).
     fn cancel_unordered(&mut self) -> Result<(), String> {
         let mut open: Vec<_> =
             self.requests.iter().map(|((device, request), (.., chunk))| (*device, *request, *chunk)).collect();
@@ -274,8 +274,6 @@ impl World {
         self.history.read((body.chunk, block), value, barrier_at, barrier_at)
     }
 
-    // ---- snapshot layer trees
-
     /// Sends the devices the snapshot layer trees and the permissions to merge by them. Called on each MDM step.
     pub(super) fn send_trees(&mut self) {
         let Some(volumes) = &mut self.volumes else { return };
@@ -318,7 +316,7 @@ impl World {
         }
     }
 
-    /// Delivers a tree revision to a device. Must precede the configurations of the same map.
+    /// Delivers snapshot layer trees to a simulated device. Must precede the PG configurations of the same map.
     pub(super) fn deliver_trees(&mut self, device: DeviceId, revision: usize) -> Result<(), String> {
         let Some(volumes) = &self.volumes else { return Ok(()) };
         let trees = Arc::clone(&volumes.trees[revision]);

@@ -14,7 +14,7 @@ use crate::replication::{
 
 pub(super) const CHUNKS_PER_PG: u64 = 3;
 
-/// A client request in transit.
+/// A simulated client's request on its way to a PG's primary.
 #[derive(Clone, Debug)]
 pub(super) struct SimRequest {
     client: usize,
@@ -119,7 +119,7 @@ impl World {
         Ok(())
     }
 
-    /// Reads every block there is, to see what survived.
+    /// Reads every block in the simulation, to check which writes survived the faults.
     pub(super) fn read_everything(&mut self) {
         for pg in self.parent_pgs() {
             for index in 0..CHUNKS_PER_PG {
@@ -143,7 +143,7 @@ impl World {
             self.next += 1;
             let (request, client) = (RequestId(self.next), 0);
             let operation = self.clients[client].next_operation();
-            // No client waits for this reply.
+            // No simulated client waits for the reply to this verification read.
             self.requests.insert((device, request), (client, u64::MAX, chunk));
             let write = ClientWrite {
                 request,
@@ -341,7 +341,7 @@ impl World {
             }
             (Outcome::Flushed { .. }, Action::Flush(_, covered)) => {
                 if let Some(dirty) = self.clients[client].dirty.get_mut(&body.pg) {
-                    // Writes acknowledged after the FLUSH was issued stay dirty.
+                    // Writes acknowledged after the client issued its FLUSH still count as unflushed.
                     let is_covered = |of: &ChunkId, version| {
                         let stack = ChunkId { layer: LayerId(0), ..*of };
                         covered.get(&stack).is_some_and(|to| version <= *to)

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::replication::{ChunkEntry, testing::injected_bugs::Bug};
 
-/// Zeroing state, with its own random generator so that other simulations are unaffected.
+/// The state of the chunk-zeroing workload, with its own random generator so other simulations are unaffected.
 pub(super) struct Zeros {
     rng: Rng,
     /// How many chunks were reported as zeros, and how many of those had been written before.
@@ -27,7 +27,7 @@ impl World {
         world
     }
 
-    /// Returns whether the next write zeroes its chunk.
+    /// Decides whether a simulated client's next write zeroes its whole chunk.
     pub(super) fn zeroes(&mut self) -> bool {
         self.zeros.as_mut().is_some_and(|zeros| zeros.rng.percent(40))
     }

@@ -38,7 +38,7 @@ const MAX_RESERVATIONS: usize = 2 * limits::MAX_QUEUED + limits::MAX_IN_FLIGHT;
 /// most 4 MiB.
 const MAX_OPERATIONS: usize = 64 << 10;
 
-/// Precedes the tag of a message that names layers.
+/// The byte that precedes the type tag of a replication message that refers to snapshot layers.
 const LAYERED: u8 = 32;
 
 /// Encodes a replication message's body, and gathers its data for the frame's payload.
@@ -318,7 +318,7 @@ impl Decoder<'_> {
         if count > limit {
             return Err(CodecError::TooLong { count, limit });
         }
-        // Do not preallocate: the count is untrusted.
+        // Do not preallocate the decoded list: its length comes from the network and is untrusted.
         (0..count).map(|_| decode(self)).collect()
     }
 
@@ -365,7 +365,7 @@ impl Decoder<'_> {
     }
 }
 
-/// Returns the data pieces of a message.
+/// Returns the block data in a replication message, which travels as the frame's payload.
 pub(crate) fn payloads(message: &Message<Payload>) -> Vec<&Payload> {
     match &message.body {
         Body::Write { write: OrderedWrite { kind: WriteKind::Data(payload), .. }, .. } => vec![payload],
@@ -377,7 +377,7 @@ pub(crate) fn payloads(message: &Message<Payload>) -> Vec<&Payload> {
     }
 }
 
-/// A message on a lease link.
+/// A read lease request or grant, sent on the connection that two devices keep for leases.
 #[derive(Debug)]
 pub(crate) enum LeaseMessage {
     Request(LeaseRequest),

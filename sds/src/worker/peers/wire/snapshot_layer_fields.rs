@@ -13,7 +13,7 @@ use crate::{
     replication::{BlockRun, Body, ChunkDelta, LayerBlock, LayerSums, LiveLayer, RunContent, Sums},
 };
 
-/// The first protocol version that supports layers.
+/// The first wire protocol version whose replication messages can refer to snapshot layers.
 pub(in crate::worker) const LAYERS_SINCE: u16 = 4;
 
 /// Maximum number of layers compared per chunk stack. 1,024 volumes could have more, but the message would be too long
@@ -123,7 +123,7 @@ impl Encoder<'_> {
 }
 
 impl Decoder<'_> {
-    /// Reads the layer prefix, if there is one, and returns the message's tag.
+    /// Decodes a replication message's snapshot layer prefix, if it has one, and returns its type tag.
     pub(super) fn tag(&mut self) -> Result<u8, CodecError> {
         let tag = self.get::<u8>()?;
         if tag != LAYERED {

@@ -110,7 +110,7 @@ fn bodies() -> Vec<Body<Payload>> {
     ]
 }
 
-/// Returns message bodies that name layers.
+/// Returns sample replication messages that refer to snapshot layers, for the encoding tests.
 fn layered_bodies() -> Vec<Body<Payload>> {
     let (round, chunk) = (Round(5), ChunkId::default());
     let mut tree = Tree::new();

@@ -26,7 +26,7 @@ use crate::{
     },
 };
 
-/// Maximum number of data blocks in one delta: 1 MiB, as for a chunk without layers.
+/// Maximum data blocks in one message to a replica that differs: 1 MiB, as for a chunk without snapshot layers.
 const MAX_DELTA_BLOCKS: u16 = BLOCKS_PER_CHUNK as u16;
 
 /// A run of blocks in one layer where another replica differs, and what the local layer holds there.
@@ -57,11 +57,11 @@ pub(crate) struct BadBlockSearch {
     /// Reading the current layer's whole range failed, so the layer is being read block by block.
     by_block: bool,
     version: Option<Version>,
-    /// The checksums to return for a scrub; `None` for a repair.
+    /// The chunk's checksums, returned if the search for unreadable blocks is for a scrub; `None` for a repair.
     sums: Option<Sums>,
 }
 
-/// Returns the local checksums of a chunk stack, by live layer if `tree` is given.
+/// Returns a chunk's local block checksums, for each snapshot layer in use if `tree` is given.
 pub(crate) fn checksums(store: &Store, stack: ChunkId, tree: Option<Arc<Tree>>) -> Sums {
     match tree {
         None => Sums::Plain(store.checksums(stack).map(|sums| sums.blocks).unwrap_or_default()),
@@ -93,7 +93,7 @@ impl DiskReader<'_> {
             let runs = read_runs(parts).await;
             let delta = runs.map(|runs| ChunkDelta { version, tree: Some(tree), runs, more });
             let found = Event::DeltaRead { round, chunk, delta };
-            // The receiver is gone if the event loop has ended.
+            // Sending the disk read's result fails only if the device's event loop has ended.
             drop(fetched.send(ReadCompletion::Event { pg, found }));
         });
     }
@@ -175,7 +175,7 @@ pub(crate) fn changed_blocks(
     store.stack(stack).map(|stack| stack.differences(view, &base)).unwrap_or_default()
 }
 
-/// Reads a live layer's data for another replica.
+/// Reads blocks of one snapshot layer of a chunk, to send them to another replica.
 pub(crate) fn read_layer(store: &mut Store, live_layer: &LiveLayer, chunk: ChunkId, range: BlockRange) -> Read {
     match &live_layer.tree {
         None => store.read(chunk, range),
@@ -250,7 +250,7 @@ pub(crate) fn delta_to_changes(store: &Store, stack: ChunkId, delta: ChunkDelta<
     Some(changes)
 }
 
-/// Awaits the reads and builds the runs of a delta. Returns `None` if any read fails.
+/// Awaits the reads of the blocks in which another replica differs. Returns `None` if any read fails.
 async fn read_runs(parts: Vec<(DifferingRun, Option<Read>)>) -> Option<Vec<BlockRun<Payload>>> {
     let mut runs = Vec::with_capacity(parts.len());
     for (DifferingRun { layer, blocks, content: says }, read) in parts {
@@ -267,7 +267,7 @@ async fn read_runs(parts: Vec<(DifferingRun, Option<Read>)>) -> Option<Vec<Block
     Some(runs)
 }
 
-/// Returns the state of each block in a layer, with the checksum for data blocks.
+/// Returns whether each block of a snapshot layer is data, zeros or absent, with the checksum for data.
 fn block_contents(sums: Option<&LayerSums>) -> Vec<(BlockContent, u32)> {
     let has = |words: &[u64], block: usize| words[block / 64] >> (block % 64) & 1 == 1;
     let Some(LayerSums { written, zeroed, sums, .. }) = sums else {

@@ -15,7 +15,7 @@ use crate::{
 
 const PG: PgId = PgId { pool: pflex_proto::ids::PoolId(1), index: pflex_proto::ids::PgIndex(0) };
 
-/// A replica without its event loop.
+/// A test replica with a real store but no event loop.
 struct TestReplica {
     worker: Worker,
     device: Arc<MemoryDevice>,
@@ -48,7 +48,7 @@ impl TestReplica {
         EffectTicket(self.ticket)
     }
 
-    /// Executes an effect and waits until all changes are durable.
+    /// Executes a store change on the test replica and waits until all changes are durable.
     async fn change(&mut self, effect: impl FnOnce(EffectTicket) -> Effect<Payload>) {
         let ticket = self.next_ticket();
         self.worker.execute(PG, effect(ticket));
@@ -60,7 +60,7 @@ impl TestReplica {
         self.worker.pgs.events_mut().clear();
     }
 
-    /// Writes a block, or zeros.
+    /// Fills one block of a snapshot layer on the test replica with a byte, or zeroes it.
     async fn write(&mut self, layer: LayerId, block: u16, fill: Option<u8>) {
         let write = OrderedWrite {
             version: version(self.ticket + 1),
@@ -77,7 +77,7 @@ impl TestReplica {
         self.change(|ticket| Effect::Apply { ticket, write, view: None, watermark: Sequence(0) }).await;
     }
 
-    /// Executes an effect and returns the resulting event for the replication core.
+    /// Executes a store read on the test replica and returns the resulting event for the PG's state machine.
     async fn execute(&mut self, effect: Effect<Payload>) -> Event<Payload> {
         self.worker.pgs.events_mut().clear();
         self.worker.execute(PG, effect);
@@ -106,7 +106,7 @@ impl TestReplica {
         self.change(|ticket| Effect::ClearFailure { ticket }).await;
     }
 
-    /// Returns the first byte of each of blocks 0 to 3, as seen by a volume with this head.
+    /// Returns the first byte of each of blocks 0 to 3, as read by a volume whose writable layer is `head`.
     async fn first_bytes(&mut self, tree: &Tree, head: LayerId) -> [u8; 4] {
         let range = BlockRange::new(0, 4).unwrap();
         let read = self.worker.store.read_through(&tree.view(head), stack(), range).await.unwrap();
@@ -175,7 +175,7 @@ async fn a_delta_is_applied_by_the_tree_that_it_was_made_with() {
         assert_eq!(other.worker.store.layers_of(stack()), [LayerId(0), head]);
         let delta = primary.delta_for(other, &without).await;
         assert_eq!(delta.runs, [], "no difference under the newer tree");
-        // A delta from a deposed primary that has the older tree.
+        // The differing blocks come from a former primary that still has the older snapshot layer tree.
         let delta = primary.delta_for(other, &with).await;
         other.fix(delta).await;
         assert_eq!(other.first_bytes(&without, head).await, [1, 2, 3, 0]);
@@ -203,7 +203,7 @@ async fn a_stack_merged_between_its_checksums_and_a_delta_loses_a_block() {
                 replica.write(snapshot, 1, Some(2)).await;
             }
             let [primary, other] = &mut replicas;
-            // `other` has a write that the new primary lacks.
+            // The other replica has a write that the new primary lacks.
             other.write(head, 1, Some(9)).await;
             let delta = primary.delta_for(other, &with).await;
             if merges {

@@ -53,23 +53,23 @@ const BLOCK: usize = BLOCK_SIZE as usize;
 /// Number of simulated power losses per run.
 const POWER_LOSSES: usize = 80;
 
-/// An injected fault that the checks must detect.
+/// A fault injected on purpose, which the power loss test's checks must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum InjectedFault {
-    /// The second disk falsely reports data as durable.
+    /// Injected fault: the second replica's disk falsely reports data as durable.
     Lie(DurabilityBug),
-    /// One write reaches the second replica with altered bytes.
+    /// Injected fault: one write reaches the second replica with altered bytes.
     Altered,
-    /// The application treats a writeback acknowledgement as durable.
+    /// Injected fault: the application treats a writeback acknowledgement as durable, without a FLUSH.
     NoFlush,
 }
 
-/// The scenario of a run.
+/// The pool mode and workload of one run of the power loss test.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Scenario {
     Sync,
     Writeback,
-    /// Snapshots and clones, in a `sync` pool.
+    /// The power loss test takes snapshots and clones, in a `sync` pool.
     Layers,
 }
 
@@ -82,7 +82,7 @@ fn pg(index: u64) -> PgId {
     PgId { pool: PoolId(1), index: PgIndex((index % 2) as u32) }
 }
 
-/// A write that fills its blocks with one tag; tag 0 is zeros.
+/// A write of the power loss test, which fills its blocks with one identifying tag; tag 0 is zeros.
 struct Write {
     request: RequestId,
     layer: LayerId,
@@ -95,7 +95,7 @@ struct Write {
     must_survive: bool,
 }
 
-/// Two replicas, the links between them, and the history of writes.
+/// The two replicas of the power loss test, the links between them, and the history of writes.
 struct Pair {
     random: ChaCha8Rng,
     replicas: [TestReplica; 2],
@@ -104,7 +104,7 @@ struct Pair {
     trees: [wire::LastTrees; 2],
     now: Time,
     epoch: Epoch,
-    /// The replica that starts as primary of the first PG.
+    /// Which of the test's two replicas starts as primary of the first PG.
     first: usize,
     /// PGs whose primary handed its role to the other replica, because that one has more writes (S26).
     handed_over: [bool; 2],
@@ -174,7 +174,7 @@ impl Pair {
         VolatilityId(self.epoch.0)
     }
 
-    /// Delivers the current epoch's configuration to both replicas.
+    /// Delivers the current epoch's PG configuration to both replicas of the test.
     fn configure(&mut self) {
         let members = [self.replicas[0].own(), self.replicas[1].own()];
         for (replica, peer) in [(0, members[1]), (1, members[0])] {
@@ -193,7 +193,7 @@ impl Pair {
         }
     }
 
-    /// Runs until both PGs are serving.
+    /// Runs the test's two replicas until both PGs serve client IO.
     async fn serve(&mut self) {
         self.configure();
         let mut given = self.handed_over;
@@ -259,7 +259,7 @@ impl Pair {
         some
     }
 
-    /// Sends a message through the wire encoding.
+    /// Sends a message between the test's two replicas, encoding and decoding it as on the network.
     fn send(&mut self, mut message: Message<Payload>) {
         let to = usize::from(message.to == self.replicas[1].own());
         if self.fault == Some(InjectedFault::Altered)
@@ -317,10 +317,10 @@ impl Pair {
         self.pump(primary);
     }
 
-    /// Runs until nothing is in flight.
+    /// Runs the test's two replicas until no request, message or disk operation is in flight.
     async fn run_until_idle(&mut self) {
         loop {
-            // Disk reads run as tasks.
+            // Yield, so that the async tasks that perform the replicas' disk reads can run.
             tokio::task::yield_now().await;
             let mut moved = false;
             for at in [0, 1] {
@@ -377,7 +377,7 @@ impl Pair {
 
     fn random_write(&mut self) {
         let count = match self.random.random_range(0..10) {
-            // Keep writes small: every layer takes its own space for them.
+            // Keep writes small in tests with snapshots: every snapshot layer takes its own disk space for them.
             _ if self.volumes.is_some() => self.random.random_range(1..20),
             0 => self.random.random_range(16..=64),
             1 => BLOCKS_PER_CHUNK as u16,
@@ -389,7 +389,7 @@ impl Pair {
         self.write(index, BlockRange::new(first, count).expect("inside"), tag);
     }
 
-    /// Performs one random action.
+    /// Performs one random step of the power loss test's workload.
     async fn random_action(&mut self) {
         self.now.0 += 1000;
         let at = self.random.random_range(0..2);
@@ -413,7 +413,7 @@ impl Pair {
         self.replicas.iter().map(|replica| replica.device.boundary() + replica.meta.queued() as u64).sum()
     }
 
-    /// Returns the pair as it would restart after a power loss now. `self` keeps running.
+    /// Returns both replicas as they would restart after a power loss now. `self` keeps running.
     fn after_power_loss(&mut self) -> Self {
         let style = self.random.random_range(0..5);
         let mut random = ChaCha8Rng::seed_from_u64(self.random.random());
@@ -463,7 +463,7 @@ impl Pair {
             }
             let writes = self.history.get_mut(&id).expect("a chunk of the test");
             let required = writes.iter().rposition(|write| write.must_survive).map_or(0, |last| last + 1);
-            // All volumes must reflect the same prefix of the write order.
+            // After the power loss, all volumes and snapshots must reflect the same prefix of the write order.
             let mut layers = Layers::default();
             writes[..required].iter().for_each(|write| layers.put(write));
             let surviving = (required..=writes.len()).find(|count| {

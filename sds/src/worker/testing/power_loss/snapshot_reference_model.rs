@@ -22,7 +22,7 @@ use crate::{
     worker::event_loop::Worker,
 };
 
-/// Maximum number of volumes; more would fill the disks.
+/// Maximum number of volumes, snapshots and clones in the power loss test; more would fill its disks.
 const MAX_VOLUMES: usize = 4;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -31,14 +31,14 @@ struct Volume {
     frozen: bool,
 }
 
-/// A layer tree and the volumes in it.
+/// The power loss test's volume, snapshots and clones, with their tree of snapshot layers.
 #[derive(Clone)]
 pub(super) struct Volumes {
     pub(super) tree: Tree,
     all: Vec<Volume>,
 }
 
-/// The tag written to each block of a chunk stack, by layer; tag 0 is zeros.
+/// The expected content (write tag) of each block of a chunk, by snapshot layer; tag 0 is zeros.
 #[derive(Default)]
 pub(super) struct Layers(BTreeMap<LayerId, Vec<Option<u32>>>);
 
@@ -56,7 +56,7 @@ impl Volumes {
             1 if self.all.len() < MAX_VOLUMES && frozen => {
                 self.all.push(Volume { head: self.tree.add_layer(head).expect("the tree is not full"), frozen: false });
             }
-            // At least one writable volume must remain.
+            // The test deletes a volume only if another writable one remains.
             2 if self.all.iter().any(|other| !other.frozen && other.head != head) => {
                 self.all.swap_remove(which);
             }
@@ -142,7 +142,7 @@ impl Pair {
     /// snapshot. The merge is not durable on return, so the next power losses hit it.
     pub(super) async fn force_merge(&mut self) {
         let Some(volumes) = &mut self.volumes else { return };
-        // Writes pick a random writable volume, so keep only one.
+        // The test's writes pick a random writable volume, so keep only one.
         let head = volumes.random_head(&mut self.random);
         volumes.all.retain(|volume| volume.frozen || volume.head == head);
         volumes.settle();

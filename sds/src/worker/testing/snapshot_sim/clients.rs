@@ -34,10 +34,10 @@ use crate::{
     },
 };
 
-/// The modelled blocks ("cells"): the first two blocks of each of three chunks.
+/// The number of blocks ("cells") modelled per simulated volume: the first two of each of three chunks.
 pub(super) const CELLS: usize = 6;
 pub(super) const SIZE: u64 = 3 * CHUNK_SIZE as u64;
-/// The connection id that all clients share.
+/// The connection id that all simulated clients share.
 pub(super) const CLIENT: ConnectionId = ConnectionId(u64::MAX);
 const SDC: SdcId = SdcId(1);
 
@@ -60,12 +60,12 @@ struct Operation {
     volume: VolumeId,
     cell: usize,
     writes: bool,
-    /// The value written; for a read, the block's value when the read was issued.
+    /// The value that a simulated client writes; for a read, the block's value when the read was issued.
     value: u64,
     issued: u64,
-    /// The write has already been applied to the model.
+    /// The simulated client's write has already been applied to the model of the volume's expected content.
     has_run: bool,
-    /// The node that is processing the operation; `None` if it has yet to be sent.
+    /// The simulated node that is processing the client's operation; `None` if it has yet to be sent.
     at: Option<usize>,
 }
 
@@ -155,7 +155,7 @@ impl Clients {
                 }
             }
             self.history(volume, cell).push(Written { value: new[cell], ..Written::default() });
-            // An in-flight read may return either content.
+            // A read that is in flight while its block changes may return either content, so it is not checked.
             self.operations.retain(|_, it| (it.volume, it.cell) != (volume, cell) || it.writes);
         }
         Ok(())
@@ -192,7 +192,7 @@ impl World {
         }
     }
 
-    /// Sends some of the unsent operations, each routed by a map that may be stale.
+    /// Sends some of the simulated clients' unsent IO, each routed by a cluster map that may be stale.
     pub(super) fn send_io(&mut self) {
         let low_water = OperationId(self.clients.operations.keys().next().copied().unwrap_or(0));
         for (id, operation) in self.clients.operations.iter_mut().filter(|(_, operation)| operation.at.is_none()) {
@@ -248,7 +248,7 @@ impl World {
         self.leader.trees.get(&volume.tree).cloned().unwrap_or_default().view(volume.head)
     }
 
-    /// Returns a cell's chunk stack and block, and the nodes that store it.
+    /// Returns the chunk and block of a modelled volume block (cell), and the simulated nodes that store it.
     fn locate(&self, volume: Volume, cell: usize) -> (ChunkId, BlockRange, [usize; 2]) {
         let (index, offset) = locate(ByteOffset(offset_of(cell)));
         let pg_index = pg_of(volume.tree, index, self.leader.pgs.len() as u32);

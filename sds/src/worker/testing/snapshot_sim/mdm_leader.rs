@@ -30,11 +30,11 @@ pub(super) struct Volume {
     pub(super) tree: VtreeId,
     pub(super) head: LayerId,
     pub(super) size: u64,
-    /// The origin volume, if this is a frozen snapshot.
+    /// The volume from which this read-only snapshot was taken; `None` for a writable volume.
     pub(super) origin: Option<VolumeId>,
 }
 
-/// A PG: its epoch, and its nodes with the primary first.
+/// A simulated PG: its epoch, and its two nodes with the primary first.
 pub(super) type PgModel = (u64, [usize; 2]);
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -133,7 +133,7 @@ impl Leader {
         self.barrier = Some(Barrier { purpose, since, from, void: false, failed: false, primaries, step, answers });
     }
 
-    /// Releases the layers that no volume, barrier or move uses.
+    /// Releases the snapshot layers that no volume, snapshot attempt or volume move uses any more.
     fn settle(&mut self) {
         self.trees.retain(|id, tree| {
             let mut had = BTreeSet::new();
@@ -147,7 +147,7 @@ impl Leader {
         });
     }
 
-    /// Publishes the next cluster map.
+    /// Publishes the simulated MDM leader's next cluster map.
     pub(super) fn publish(&mut self, nodes: &Nodes, bug: Option<Bug>) {
         self.settle();
         let revision = self.map.revision.0 + 1;

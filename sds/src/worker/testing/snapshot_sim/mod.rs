@@ -26,12 +26,12 @@ use self::{
 use crate::io_authorization::ConnectionId;
 
 const STEPS: u64 = 4_000;
-/// Fault-free steps within which all work must finish.
+/// The simulation steps, after fault injection stops, within which all work must finish.
 const CALM_STEPS: u64 = 20_000;
 /// Seeds are not exactly reproducible, so a test that needs some event tries seeds until it occurs, up to this many.
 const MAX_SEEDS: u64 = 1_000;
 
-/// A frame that a worker would have sent.
+/// A network frame that a data thread would have sent, captured by the simulator instead.
 #[derive(Clone, Debug)]
 pub(crate) struct SentFrame {
     pub(crate) connection: ConnectionId,
@@ -41,26 +41,26 @@ pub(crate) struct SentFrame {
     pub(crate) payload: Bytes,
 }
 
-/// An injected bug that disables one rule.
+/// A deliberate violation of one snapshot rule, which the simulator must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Bug {
     /// L1: each device resumes IO right after pausing it for a snapshot, without waiting for the others.
     NoGate,
-    /// L2: a device whose cluster map lacks the snapshot attempt counts as having paused IO.
+    /// Injected bug: a device whose cluster map lacks the snapshot attempt counts as having paused IO (L2).
     NoPrepare,
-    /// L3: a snapshot's IO pause that timed out counts as having lasted.
+    /// Injected bug: a snapshot's IO pause that timed out counts as having lasted (L3).
     ExpiredGateCounts,
-    /// L4: a snapshot attempt continues although a PG's primary has changed.
+    /// Injected bug: a snapshot attempt continues although a PG's primary has changed (L4).
     NeverVoid,
-    /// L5: after a change of a primary, devices write the old layer again.
+    /// Injected bug: after a change of primary, devices write to the volume's old snapshot layer again (L5).
     HeadMovesBack,
     /// L6: writes that are not yet ordered when a snapshot is taken still go into the snapshot's layer.
     NoRecall,
-    /// L7: a snapshot completes before its writes are durable on the secondaries.
+    /// Injected bug: a snapshot completes before its writes are durable on the secondaries (L7).
     NoSettle,
-    /// L15: IO goes on during a restore or a shrink.
+    /// Injected bug: IO goes on while a volume is restored from a snapshot or shrunk (L15).
     NoHold,
-    /// L16: a move's round ends as soon as one device has copied its part.
+    /// Injected bug: a volume move's copy round ends as soon as one device has copied its part (L16).
     RoundEndsEarly,
     /// L17: a volume move does not transfer the ids of executed writes, so a resent write runs twice.
     OperationsNotMoved,
@@ -82,7 +82,7 @@ impl Focus {
     }
 }
 
-/// The result of a check by a client or of the stores; the error describes the violation.
+/// The result of a simulator check of client IO or stored data; the error describes the violation.
 type CheckResult = Result<(), String>;
 
 struct World {
@@ -93,7 +93,7 @@ struct World {
     nodes: Nodes,
     leader: Leader,
     clients: Clients,
-    /// The node that is currently scheduled only rarely.
+    /// The node that the simulator currently schedules only rarely, to make it slow.
     slow: Option<usize>,
 }
 
@@ -171,7 +171,7 @@ impl World {
     }
 }
 
-/// Runs one seed. Returns the names of the commands that the leader finished.
+/// Runs the simulation for one seed. Returns the names of the commands that the MDM leader finished.
 fn run(seed: u64, bug: Option<Bug>) -> Result<Vec<&'static str>, String> {
     println!("PFLEX_SEED={seed}");
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();

@@ -234,7 +234,7 @@ impl World {
     }
 }
 
-/// Delivers a frame of a volume move.
+/// Delivers a frame of a move of a volume between pools to a simulated node.
 fn deliver(worker: &mut Worker, frame: &SentFrame, bug: Option<Bug>) {
     if frame.kind == FrameKind::Copy {
         let mut copy = CopyRequest::from_bytes(&frame.body).unwrap();

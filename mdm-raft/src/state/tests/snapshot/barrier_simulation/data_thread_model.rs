@@ -13,7 +13,7 @@ use crate::{
     state::{State, model::OpenBarrier},
 };
 
-/// Microseconds after which a closed write gate opens by itself.
+/// Microseconds after which a simulated server ends a snapshot barrier's write pause by itself.
 const GATE_TIMEOUT_US: u64 = 40_000;
 
 /// The part of the cluster map that describes placement groups (PGs) and volumes.
@@ -87,11 +87,11 @@ pub(super) enum Message {
         pg: PgId,
         epoch: Epoch,
     },
-    /// The write gate timed out.
+    /// The write pause of this snapshot barrier attempt timed out.
     Expired(AttemptId),
 }
 
-/// A thread's pending output.
+/// The pending output of a simulated server's data thread.
 #[derive(Default)]
 pub(super) struct Out {
     pub(super) messages: Vec<(DeviceId, Message)>,
@@ -104,7 +104,7 @@ pub(super) struct Out {
 struct PrimaryPg {
     epoch: Epoch,
     others: Vec<DeviceId>,
-    /// Secondaries that are not reconciled yet.
+    /// The PG's secondaries that the new primary has not yet made identical to its own replica.
     opening: BTreeSet<DeviceId>,
     /// Writes in flight, each with its client and the secondaries that have not acknowledged it.
     pending: BTreeMap<usize, (usize, BTreeSet<DeviceId>)>,
@@ -121,7 +121,7 @@ pub(super) struct Thread {
     device: DeviceId,
     no_gate: bool,
     map: Option<Rc<Map>>,
-    /// The replica contents. They and `newest` survive a restart.
+    /// The simulated device's replica contents. They and `newest` survive a restart.
     replicas: BTreeMap<PgId, Replica>,
     newest: BTreeMap<PgId, Epoch>,
     heads: BTreeMap<VolumeId, LayerId>,
@@ -131,7 +131,7 @@ pub(super) struct Thread {
     last_closed: Option<AttemptId>,
     held: Vec<Message>,
     prepares: Vec<(AttemptId, Revision)>,
-    /// Writes that must reach every replica before the attempt is reported as settled.
+    /// Writes that must reach every replica before the snapshot barrier attempt is reported as settled.
     settling: Option<Settling>,
     pub(super) out: Out,
 }
@@ -160,14 +160,14 @@ impl Thread {
         self.replicas.get(&pg)?.get(&write).copied()
     }
 
-    /// Restarts the thread in a new incarnation, with the map that names that incarnation.
+    /// Restarts the simulated data thread in a new incarnation, with the cluster map that names it.
     pub(super) fn restart(&mut self, map: Rc<Map>) {
         let (replicas, newest) = (std::mem::take(&mut self.replicas), std::mem::take(&mut self.newest));
         *self = Self { replicas, newest, ..Self::new(self.device, self.no_gate) };
         self.apply_map(map);
     }
 
-    /// Applies a map, unless it is not newer than the current one.
+    /// Applies a cluster map to the simulated data thread, unless it is not newer than the current one.
     pub(super) fn apply_map(&mut self, map: Rc<Map>) {
         if self.map.as_ref().is_some_and(|mine| mine.revision >= map.revision) {
             return;
@@ -304,7 +304,7 @@ impl Thread {
     fn write(&mut self, client: usize, write: usize, volume: VolumeId, pg: PgId) {
         let serves = self.primary_pgs.get(&pg).is_some_and(|primary_pg| primary_pg.opening.is_empty());
         if !serves {
-            // The client will retry.
+            // Drop the write; the simulated client will retry it.
             return;
         }
         if !self.no_gate && self.gate.as_ref().is_some_and(|(_, volumes)| volumes.contains(&volume)) {

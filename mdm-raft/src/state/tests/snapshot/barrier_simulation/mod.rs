@@ -30,15 +30,15 @@ use rand_chacha::ChaCha8Rng;
 const SERVERS: u8 = 3;
 const CLIENTS: usize = 4;
 const MS: u64 = 1_000;
-/// New writes and snapshots stop at this time. Those in flight may finish.
+/// The simulation starts no writes or snapshots after this time. Those in flight may finish.
 const UNTIL: u64 = 900 * MS;
 const END: u64 = 3_000 * MS;
 
-/// Injected bugs, each disabling one rule.
+/// Bugs injected into the simulation, each disabling one rule of the snapshot barrier protocol.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum InjectedBug {
     Nothing,
-    /// Injected bug (L1): writes are not paused, and enter the new layer at once.
+    /// Injected bug (L1): a snapshot barrier does not pause writes, which enter the new layer at once.
     NoGate,
     /// Injected bug (L2): servers take part in a snapshot barrier with an outdated map.
     OldMaps,
@@ -48,7 +48,7 @@ enum InjectedBug {
     AnyPrimary,
 }
 
-/// A write to a unique block.
+/// A simulated client's write, to a block that no other write touches.
 struct Write {
     volume: VolumeId,
     pg: PgId,
@@ -57,11 +57,11 @@ struct Write {
 }
 
 enum Event {
-    /// A device applies a new map.
+    /// A simulated device applies a new cluster map.
     Map(DeviceId, Rc<Map>),
-    /// A message from the leader.
+    /// The MDM leader's message about a snapshot barrier attempt.
     Order(AttemptId, Order),
-    /// A message to the current leader.
+    /// A message about a snapshot barrier attempt to the current MDM leader.
     Answer(AttemptId, AttemptInput),
     /// A client sends its write, and retries until it is acknowledged.
     Send(usize, usize),
@@ -76,7 +76,7 @@ struct Simulation {
     random: ChaCha8Rng,
     injected: InjectedBug,
     now: u64,
-    /// Pending events, ordered by time and sequence number.
+    /// The simulation's pending events, ordered by time and sequence number.
     events: BTreeMap<(u64, u64), Event>,
     happened: u64,
     world: World,
@@ -85,7 +85,7 @@ struct Simulation {
     barriers: BarrierCoordinator,
     leader_since: Revision,
     writes: Vec<Write>,
-    /// When each barrier was requested, and when it committed.
+    /// When each snapshot barrier was requested, and when it committed.
     taken: BTreeMap<BarrierId, (u64, Option<u64>)>,
     process: u8,
 }
@@ -305,7 +305,7 @@ impl Simulation {
                 let map = Rc::clone(&self.newest);
                 self.at(device, |thread| thread.restart(map));
             }
-            // Primary roles move.
+            // Injected fault: PG primary roles move while the snapshot is being taken.
             _ => {
                 let pgs: Vec<_> = self.world.state.all_pgs().cloned().collect();
                 let moves = (0..3).filter_map(|_| {

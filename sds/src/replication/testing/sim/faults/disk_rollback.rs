@@ -24,9 +24,9 @@ use crate::replication::{
     },
 };
 
-/// The number of disk reverts in one run.
+/// How many times one simulation run reverts a device's disk to an older image.
 const ROLLBACKS: u32 = 4;
-/// A wait long enough for every fault and request of the fault phase to end.
+/// Simulated time long enough for every injected fault and client request to end.
 const QUIET: u64 = 5_000 * MS;
 
 /// Runs one seed. Returns the number of reverted replicas that lost writes, and of replicas removed for that.
@@ -47,7 +47,7 @@ pub(crate) fn run_with_disk_rollback(seed: u64, bug: Option<Bug>) -> Result<(u64
             world.flush_everything();
             settle(&mut world, "after the flush")?;
         }
-        // Half of the time, revert right after the last reply, before any watermark is persisted.
+        // Half of the time, revert the disk right after the last reply, before the commit point is persisted.
         let quiet = world.now + if world.rng.percent(50) { QUIET } else { 0 };
         world.run(quiet, |_| false)?;
         // Power fails on this host or on all; in the latter case all restart before the MDM declares any lost.
@@ -93,7 +93,7 @@ impl World {
             && cores.all(|(pg, core)| in_sync(core.status().role) && core.epoch() == Some(self.mdm.config(*pg).epoch))
     }
 
-    /// Returns an image of the device's durable state.
+    /// Returns an image of a simulated device's disk, to which the test can later revert it.
     fn disk(&self, device: DeviceId) -> BTreeMap<PgId, Image> {
         let mut disk: BTreeMap<PgId, Image> =
             self.nodes[&device].stores.iter().map(|(pg, store)| (*pg, store.durable.clone())).collect();
@@ -114,7 +114,7 @@ impl World {
         older
     }
 
-    /// Restarts the load and the faults.
+    /// Restarts the simulation's client load and fault injection.
     fn begin_fault_phase(&mut self) {
         self.faulty = true;
         for client in 0..self.clients.len() {

@@ -12,9 +12,9 @@ use crate::replication::testing::{
 
 /// By this time the device is declared lost, its leases have expired, and new primaries have taken over.
 const TAKEN_OVER: u64 = 10_000 * MS;
-/// How long the device stays frozen after the takeover.
+/// How long the simulated device stays unresponsive after the other replicas have taken over.
 const WATCHED: u64 = 15_000 * MS;
-/// Maximum request latency after the takeover. Allows for lost and resent messages.
+/// Maximum request latency once other replicas have taken over from a hung device. Allows for resent messages.
 const MAX_LATENCY: u64 = 3_000 * MS;
 
 /// Returns the operations completed during the freeze, and the device's resyncs in progress when it froze.
@@ -27,7 +27,7 @@ pub(crate) fn run_with_a_frozen_device(seed: u64, bug: Option<Bug>) -> Result<(u
     let devices: Vec<_> = world.nodes.keys().copied().collect();
     let device = *moments.pick(&devices);
     if !seed.is_multiple_of(3) {
-        // The device first has an outage, so that it freezes while rejoining.
+        // The simulated device first has an outage, so that it hangs while rejoining its PGs.
         world.pause(device, moments.between(3_500, 9_000) * MS);
         let back = world.nodes[&device].paused_until;
         world.run(back, |_| false)?;

@@ -33,7 +33,7 @@ pub(crate) fn corrupt_before_message(world: &mut World, sender: DeviceId, pg: Pg
     }
 }
 
-/// Corrupts many blocks, each on one replica. Used after the fault phase.
+/// Makes many simulated blocks unreadable, each on one replica. Used after the random faults have ended.
 pub(crate) fn corrupt_many(world: &mut World) {
     for pg in world.mdm.pgs() {
         let replicas = world.mdm.replicas(pg).to_vec();
@@ -74,7 +74,7 @@ fn corrupt(world: &mut World, device: DeviceId, pg: PgId, chunk: ChunkId, block:
     }
 }
 
-/// Like `corrupt` for a chunk stack with layers: corrupts the block in one of them.
+/// Makes a simulated block unreadable in one of its chunk's snapshot layers.
 fn corrupt_layer(world: &mut World, device: DeviceId, pg: PgId, chunk: ChunkId, block: usize, tree: &Tree) {
     let Some(store) = world.nodes[&device].stores.get(&pg) else { return };
     let layers = store.layers_with(chunk, tree, block);
@@ -167,7 +167,7 @@ pub(crate) fn scrub_everything(world: &mut World) {
 pub(crate) fn check_no_bad_blocks(world: &World) -> Result<(), String> {
     for (device, node) in &world.nodes {
         for (pg, store) in &node.stores {
-            // Bad blocks in unreferenced layers do not matter.
+            // Unreadable blocks do not matter in snapshot layers that nothing references.
             let is_missed =
                 |tree: &Tree| store.applied.chunks.keys().any(|chunk| !store.bad_layers(*chunk, tree).is_empty());
             if world.tree().map_or(!store.applied.bad.is_empty(), |tree| is_missed(&tree)) {
@@ -181,7 +181,7 @@ pub(crate) fn check_no_bad_blocks(world: &World) -> Result<(), String> {
 /// Checks that no primary has a bad block after everything was read.
 pub(crate) fn check_primaries_readable(world: &World) -> Result<(), String> {
     if world.volumes.is_some() {
-        // A block of a shared layer may be visible to no volume, and is then never read.
+        // A block of a shared snapshot layer may be visible to no volume, and is then never read or repaired.
         return Ok(());
     }
     for pg in world.mdm.pgs() {

@@ -1,4 +1,4 @@
-//! Fault injection.
+//! Injects random faults, such as crashes and network partitions, into the simulated cluster.
 
 pub(super) mod disk_rollback;
 pub(super) mod frozen_device;
@@ -121,7 +121,7 @@ fn random_duration(rng: &mut Rng, low_ms: u64, high_ms: u64) -> u64 {
     rng.between(low_ms, ceiling) * MS
 }
 
-/// Ends all faults. Crashed nodes restart as scheduled.
+/// Ends all faults injected into the simulation. Crashed nodes restart as scheduled.
 pub(super) fn heal(world: &mut World) {
     world.faulty = false;
     world.network.heal();
@@ -135,7 +135,6 @@ pub(super) fn heal(world: &mut World) {
 }
 
 impl World {
-    /// Returns whether random faults are enabled.
     fn injects_faults(&self) -> bool {
         self.faulty && !self.no_faults
     }

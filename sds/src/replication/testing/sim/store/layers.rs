@@ -11,7 +11,7 @@ use pflex_proto::layer_tree::{LayerResolution, Merge, Tree, View};
 use super::{BLOCK, BLOCKS, Chunk, Data, Image, PgStore};
 use crate::replication::{BlockRun, ChunkDelta, Extent, LayerBlock, LayerSums, LiveLayer, RunContent, Sums};
 
-/// The blocks of each layer. Layers without any value are omitted.
+/// A simulated chunk's block values in each snapshot layer. Layers without any value are omitted.
 pub(crate) type Layers = BTreeMap<LayerId, [Option<u64>; BLOCKS]>;
 
 fn merge(layers: &mut Layers, step: Merge) {
@@ -55,7 +55,7 @@ impl Chunk {
         }
     }
 
-    /// Returns the blocks that a volume with this view reads.
+    /// Returns a simulated chunk's blocks as read by a volume through the snapshot layers in `view`.
     pub(crate) fn visible(&self, view: &View, index: ChunkIndex) -> [u64; BLOCKS] {
         let mut seen = [0; BLOCKS];
         for (layer, blocks) in self.all() {
@@ -74,7 +74,7 @@ impl Chunk {
         all.into_iter().filter_map(|(layer, blocks)| Some((live_layer_of(tree, layer)?, blocks))).collect()
     }
 
-    /// Performs all merges that `tree` allows. Returns whether anything changed.
+    /// Merges a simulated chunk's snapshot layers as far as `tree` allows. Returns whether anything changed.
     pub(crate) fn merge(&mut self, tree: &Tree, index: ChunkIndex) -> bool {
         let before = self.all();
         let mut all = before.clone();
@@ -91,7 +91,7 @@ impl Chunk {
     }
 }
 
-/// Returns the chunk stack that `chunk` belongs to.
+/// Returns the id that all snapshot layers of `chunk` share (its chunk stack).
 pub(crate) const fn stack_of(chunk: ChunkId) -> ChunkId {
     ChunkId { layer: LayerId(0), ..chunk }
 }
@@ -170,7 +170,7 @@ impl Image {
 }
 
 impl PgStore {
-    /// Returns the unreadable blocks of the live layers.
+    /// Returns a simulated chunk's unreadable blocks in the snapshot layers still in use.
     pub(crate) fn bad_layers(&self, chunk: ChunkId, tree: &Tree) -> Vec<LayerBlock> {
         let live = self.live_layers(chunk, tree);
         let bad = self.applied.bad_blocks(chunk).into_iter().filter_map(|(layer, block, value)| {
@@ -188,7 +188,7 @@ impl PgStore {
         self.applied.bad_blocks(chunk).iter().any(is_seen)
     }
 
-    /// Corrupts a block of a live layer.
+    /// Makes a simulated block unreadable in a snapshot layer that is still in use.
     pub(crate) fn corrupt_layer(&mut self, chunk: ChunkId, tree: &Tree, at: LayerBlock) {
         let block = usize::from(at.block);
         let value = self.live_layers(chunk, tree).get(&at.layer).and_then(|blocks| blocks[block]);
@@ -199,7 +199,7 @@ impl PgStore {
         }
     }
 
-    /// Returns the live layers that have `block`.
+    /// Returns the snapshot layers still in use in which a simulated chunk has `block`.
     pub(crate) fn layers_with(&self, chunk: ChunkId, tree: &Tree, block: usize) -> Vec<LayerId> {
         self.live_layers(chunk, tree)
             .into_iter()
@@ -268,7 +268,7 @@ impl PgStore {
         Some(ChunkDelta { version, tree: Some(std::sync::Arc::clone(tree)), runs, more })
     }
 
-    /// Reads blocks of one live layer; `None` if any is absent or bad.
+    /// Reads blocks of one snapshot layer from the simulated store; `None` if any is absent or unreadable.
     pub(crate) fn read_layer(&self, chunk: ChunkId, of: &LiveLayer, extent: Extent) -> Option<Data> {
         let tree = of.tree.as_ref().expect("a chunk stack with layers");
         let blocks = self.live_layers(chunk, tree).remove(&of.layer)?;
@@ -280,7 +280,7 @@ impl PgStore {
     }
 }
 
-/// Returns a chunk's checksums, per live layer if there is a tree.
+/// Returns a simulated chunk's block checksums, per snapshot layer in use if there is a layer tree.
 pub(crate) fn sums(store: &PgStore, chunk: ChunkId, tree: Option<std::sync::Arc<Tree>>) -> Sums {
     match tree {
         None => Sums::Plain(store.sums(chunk)),

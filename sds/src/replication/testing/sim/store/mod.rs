@@ -16,12 +16,12 @@ use crate::replication::{
 };
 use layers::{Layers, blocks_of, stack_of};
 
-/// Blocks of a model chunk.
+/// The number of blocks in a chunk of the simulated store.
 pub(super) const BLOCKS: usize = 4;
-/// Bytes of a block.
+/// The size in bytes of a block of the simulated store.
 pub(super) const BLOCK: u32 = 4096;
 
-/// A payload: one value per block.
+/// The data of a simulated read or write: one number stands for each block's content.
 pub(super) type Data = Vec<u64>;
 
 /// A simulated block value with this bit set reads as zeros.
@@ -37,11 +37,11 @@ pub(super) struct Chunk {
     /// The chunk's version; `None` while it is only partly resynced.
     pub(super) version: Option<Version>,
     pub(super) blocks: [u64; BLOCKS],
-    /// The layers above 0, in simulations with layers.
+    /// A simulated chunk's snapshot layers above the base layer, in simulations with snapshots.
     pub(super) above: Layers,
 }
 
-/// The contents of a store, either as applied or as durable.
+/// The contents of a simulated store, either as applied in memory or as durable on disk.
 #[derive(Clone, Default)]
 pub(super) struct Image {
     pub(super) chunks: BTreeMap<ChunkId, Chunk>,
@@ -49,26 +49,26 @@ pub(super) struct Image {
     pub(super) watermark: Sequence,
     watermark_volatility: VolatilityId,
     pub(super) floor: Sequence,
-    /// Blocks that cannot be read; their checksums are known.
+    /// The simulated store's unreadable blocks; their stored checksums are still known.
     pub(super) bad: BTreeSet<(ChunkId, usize)>,
 }
 
-/// The model store of one replica.
+/// The simulator's in-memory model of one PG replica's store.
 #[derive(Default)]
 pub(super) struct PgStore {
     pub(super) applied: Image,
     pub(super) durable: Image,
     queue: VecDeque<(EffectTicket, Effect<Data>, VolatilityId)>,
-    /// Chunks with a space reservation.
+    /// The new chunks for which the simulated store has reserved space.
     pub(super) reserved: BTreeSet<ChunkId>,
-    /// Reserved block slots; `taken` are those released for the next write.
+    /// The blocks that the simulated store has reserved space for; `taken` are those released for the next write.
     pub(super) reserved_slots: u32,
     pub(super) taken: u32,
     /// The ticket of the first store change that failed; neither it nor later ones are executed.
     pub(super) failed: Option<EffectTicket>,
     /// The PG's configuration row is on disk. Without it, the data is a partly deleted replica (S19).
     pub(super) row: bool,
-    /// The number of chunks deleted so far by garbage collection.
+    /// The number of a stale replica's chunks that garbage collection has deleted from the simulated store.
     pub(super) dropped: usize,
 }
 
@@ -130,7 +130,7 @@ impl Image {
             };
             chunk.put(write.layer, first + block, Some(value));
         }
-        // An unsynced chunk stays unsynced: one write does not validate its other blocks.
+        // A partly resynced chunk stays without a version: one write does not validate its other blocks.
         if chunk.version.is_some() {
             chunk.version = Some(write.version);
         }
@@ -175,7 +175,7 @@ impl Image {
     }
 }
 
-/// Returns the chunk that an effect changes; `None` if it applies to the whole PG.
+/// Returns the chunk that a store operation changes; `None` if it applies to the whole PG.
 pub(super) fn affected_chunk(effect: &Effect<Data>) -> Option<ChunkId> {
     match effect {
         Effect::Apply { write, .. } => Some(write.chunk),
@@ -204,7 +204,7 @@ impl PgStore {
         {
             return false;
         }
-        // Changes accepted before the failure still reach the disk.
+        // Changes that the simulated store accepted before it failed one still reach the disk.
         if let Effect::ClearFailure { .. } = effect {
             self.failed = None;
             return false;
@@ -235,7 +235,7 @@ impl PgStore {
         [&mut self.applied, &mut self.durable].map(|image| image.merge(chunk, tree))[0]
     }
 
-    /// Persists the watermark if no changes are pending.
+    /// Persists the PG's committed sequence number in the simulated store if no changes are pending.
     pub(super) fn flush_if_idle(&mut self) {
         if self.queue.is_empty() {
             self.durable.raise_watermark(self.applied.watermark, self.applied.watermark_volatility);
@@ -280,7 +280,7 @@ impl PgStore {
                 Some(chunk) if rng.percent(30) => {
                     lost.push(chunk);
                     all = false;
-                    // Block writes into an unsynced chunk need not be atomic.
+                    // Block writes into a partly resynced chunk need not be atomic, so a crash may tear them.
                     if let Effect::WriteBlocks { ticket, chunk, mut delta } = effect
                         && rng.percent(50)
                     {
@@ -299,7 +299,7 @@ impl PgStore {
         self.failed = None;
     }
 
-    /// Reads an extent; `None` if any of its blocks is bad.
+    /// Reads a range of a chunk from the simulated store; `None` if any of its blocks is unreadable.
     pub(super) fn read(&self, chunk: ChunkId, view: Option<&View>, extent: Extent) -> Option<Data> {
         let (blocks, is_readable) = match (view, self.applied.chunks.get(&chunk)) {
             (Some(view), Some(copy)) => {
@@ -322,7 +322,7 @@ impl PgStore {
         self.applied.chunks.get(&chunk)?.version
     }
 
-    /// Returns whether no pending change affects the chunk.
+    /// Returns whether the simulated store has no change to this chunk waiting to become durable.
     pub(super) fn is_idle(&self, chunk: ChunkId) -> bool {
         !self.queue.iter().any(|(_, effect, _)| affected_chunk(effect).is_none_or(|of| of == chunk))
     }
@@ -333,14 +333,14 @@ impl PgStore {
         written && self.is_idle(chunk) && self.version(chunk).is_some()
     }
 
-    /// Changes a block's data so that its checksum is still valid.
+    /// Silently alters a simulated block's data, keeping its checksum valid, so that the replicas differ.
     pub(super) fn falsify(&mut self, chunk: ChunkId, block: usize) {
         for image in [&mut self.applied, &mut self.durable] {
             image.chunks.get_mut(&chunk).expect("the chunk exists").blocks[block] ^= 1 << 40 | 1;
         }
     }
 
-    /// Returns whether this is a partly deleted replica: data without a configuration row.
+    /// Returns whether this is a partly deleted replica: data without a persisted PG configuration.
     pub(super) fn is_partly_deleted(&self) -> bool {
         !self.row && (self.dropped > 0 || !self.applied.chunks.is_empty())
     }
@@ -360,7 +360,7 @@ impl PgStore {
         true
     }
 
-    /// Makes a block unreadable.
+    /// Makes a block of the simulated store unreadable, as a media error would.
     pub(super) fn corrupt(&mut self, chunk: ChunkId, block: usize) {
         self.applied.bad.insert((chunk, block));
         self.durable.bad.insert((chunk, block));
@@ -384,7 +384,7 @@ impl PgStore {
         }
     }
 
-    /// Returns the delta against the checksums `theirs`; `None` if the chunk has a bad block.
+    /// Returns the blocks that differ from another replica's checksums; `None` if the chunk has an unreadable one.
     pub(super) fn delta(&self, chunk: ChunkId, theirs: &[u32]) -> Option<ChunkDelta<Data>> {
         if !self.unreadable(chunk, Extent::CHUNK).is_empty() {
             return None;
