@@ -373,12 +373,12 @@ fn start_webhook() -> (SocketAddr, JoinHandle<String>) {
 
 /// Clones `db`, then snapshots, restores and deletes the clone. Ends on the page of `db`, which has a snapshot by then.
 fn check_snapshot_forms(browser: &Browser, url: &str) {
-    let submit = |volume: &str, action: &str, field: &str, text: &str, request_text: &str| {
+    let submit = |volume: &str, action: &str, field: &str, text: &str, expected_text: &str| {
         browser.open(&format!("{url}/volumes/{volume}"));
         browser.click(&format!("#do-volumes-{action} summary"));
         browser.fill(&format!("volumes-{action}"), field, text);
         browser.click(&format!("#do-volumes-{action} button"));
-        browser.wait_for(request_text);
+        browser.wait_for(expected_text);
     };
     submit("db", "snapshot", "name", "monday", "Snapshot db@monday was taken.");
     submit("db", "restore", "again", "db", "it is mapped read-write");

@@ -85,6 +85,7 @@ status=0; "$pflex" volume list 2>said || status=$?
 echo "correct horse" | "$pflex" login alice --password-stdin
 "$pflex" volume list -o name
 kill -9 %4
+wait %4 2>/dev/null || true # until it has exited, the killed server holds its ports
 "$pflex" sds --config sds1.toml 2>>sds1.log &
 until "$pflex" device list -o json | grep -q '"incarnation": 2' && "$pflex" status --check >/dev/null; do sleep 0.2; done
 echo "secured and well"

@@ -139,9 +139,9 @@ impl StartupWaiter<'_> {
         loop {
             self.children.check(self.layout)?;
             let request = ClusterStatusRequest { stale: false };
-            let checked =
+            let result =
                 mdm_read!(session, "read the cluster status", Freshness::Linearizable, ClusterClient.status(request));
-            match checked {
+            match result {
                 Ok(status) => match good(&status) {
                     Ok(()) => return Ok(status),
                     Err(what) => missing = (Exit::TimedOut, what),
@@ -198,8 +198,8 @@ impl StartupWaiter<'_> {
         loop {
             self.children.check(self.layout)?;
             let request = ListRequest { stale: false, name: String::new() };
-            let checked = mdm_read!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request));
-            let missing = match checked {
+            let result = mdm_read!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request));
+            let missing = match result {
                 Ok(reply) => {
                     match check_all_serving(&reply.sds, servers).and_then(|()| check_incarnations(&reply.sds, opened)) {
                         Ok(()) => return Ok(()),
@@ -388,7 +388,7 @@ mod tests {
     #[test]
     fn faults_of_other_hosts_are_not_waited_for() {
         let own = ["sds1".to_owned(), "sdc1".to_owned()];
-        let checked = |reasons: &[(&str, &str)], undersized_pools: &[&str]| {
+        let check = |reasons: &[(&str, &str)], undersized_pools: &[&str]| {
             let reason = |(object, severity): &(&str, &str)| pflex_proto::pb::Reason {
                 object: (*object).into(),
                 severity: (*severity).into(),
@@ -398,12 +398,12 @@ mod tests {
             let status = ClusterStatus { health: "degraded".into(), reasons, ..ClusterStatus::default() };
             check_own_health(&status, &own, &undersized_pools.iter().map(|pool| (*pool).to_owned()).collect())
         };
-        assert_eq!(checked(&[("sds sds9", "warning"), ("pool a", "warning")], &[]), Ok(()), "somebody else's server");
-        assert_eq!(checked(&[("device 3 of sds sds9", "warning"), ("sdc c9", "warning")], &[]), Ok(()));
-        assert_eq!(checked(&[("pool empty", "warning"), ("pool a", "info")], &["empty"]), Ok(()), "without devices");
-        assert!(checked(&[("pool a", "warning")], &["empty"]).is_err(), "a resync is waited for");
-        assert!(checked(&[("sdc c9", "warning"), ("pool a", "warning")], &[]).is_err());
-        assert!(checked(&[("sds sds9", "warning"), ("device 1 of sds sds1", "warning")], &[]).is_err());
+        assert_eq!(check(&[("sds sds9", "warning"), ("pool a", "warning")], &[]), Ok(()), "somebody else's server");
+        assert_eq!(check(&[("device 3 of sds sds9", "warning"), ("sdc c9", "warning")], &[]), Ok(()));
+        assert_eq!(check(&[("pool empty", "warning"), ("pool a", "info")], &["empty"]), Ok(()), "without devices");
+        assert!(check(&[("pool a", "warning")], &["empty"]).is_err(), "a resync is waited for");
+        assert!(check(&[("sdc c9", "warning"), ("pool a", "warning")], &[]).is_err());
+        assert!(check(&[("sds sds9", "warning"), ("device 1 of sds sds1", "warning")], &[]).is_err());
     }
 
     #[test]

@@ -188,11 +188,11 @@ mod tests {
 
     #[test]
     fn a_one_way_fault_breaks_only_that_direction() {
-        let fault =
+        let links =
             |direction| NetworkFault { direction, ..NetworkFault::from(Peers::One(sds(1))) }.links(&[sds(0)], &ALL);
-        assert_eq!(text(&fault(Direction::Out)), "sds1>sds2");
-        assert_eq!(text(&fault(Direction::In)), "sds2>sds1");
-        assert_eq!(text(&fault(Direction::Both)), "sds1>sds2 sds2>sds1");
+        assert_eq!(text(&links(Direction::Out)), "sds1>sds2");
+        assert_eq!(text(&links(Direction::In)), "sds2>sds1");
+        assert_eq!(text(&links(Direction::Both)), "sds1>sds2 sds2>sds1");
     }
 
     #[test]
@@ -233,7 +233,7 @@ mod tests {
                 assert_eq!(links.iter().filter(|link| link.to == one).count(), ALL.len() - 3, "step {step}, {one}");
             }
         }
-        let fault = text(&NetworkFault::from(Peers::NoNeighbour { step: 1 }).links(&ALL, &ALL));
-        assert!(!fault.contains("mdm1>mdm2") && !fault.contains("sdc1>mdm1") && fault.contains("mdm1>mdm3"), "{fault}");
+        let links = text(&NetworkFault::from(Peers::NoNeighbour { step: 1 }).links(&ALL, &ALL));
+        assert!(!links.contains("mdm1>mdm2") && !links.contains("sdc1>mdm1") && links.contains("mdm1>mdm3"), "{links}");
     }
 }

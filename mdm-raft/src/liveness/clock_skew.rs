@@ -81,12 +81,12 @@ mod tests {
 
     #[test]
     fn a_skew_warning_clears_after_three_reports_with_hysteresis() {
-        let (ahead, is_correct) = (Some(Some(9_000)), Some(None));
-        assert_eq!(skew_changes(&[9_000, 10, 10, 10, 10]), [ahead, None, None, is_correct, None]);
+        let (ahead, cleared) = (Some(Some(9_000)), Some(None));
+        assert_eq!(skew_changes(&[9_000, 10, 10, 10, 10]), [ahead, None, None, cleared, None]);
         assert_eq!(skew_changes(&[9_000, 1_600, 1_900, 1_501, 1_500, 1_500]), [ahead, None, None, None, None, None]);
         assert_eq!(
             skew_changes(&[9_000, 0, 0, -9_000, -9_000, -9_000]),
-            [ahead, None, None, is_correct, None, Some(Some(-9_000))]
+            [ahead, None, None, cleared, None, Some(Some(-9_000))]
         );
     }
 

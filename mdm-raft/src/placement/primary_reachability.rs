@@ -146,7 +146,7 @@ mod tests {
         let mut replica_sets: Vec<ReplicaSet> =
             (0..12_u32).map(|n| (0..3).map(|replica| DeviceId((n + replica) % 4 + 1)).collect()).collect();
         converge(&mut replica_sets, &unreachable_counts(&[(2, 1), (3, 1), (4, 1)]));
-        let primary_counts = replica_sets.iter().filter(|replicas| replicas[0] == DeviceId(1)).count();
-        assert_eq!(primary_counts, 6, "out of its nine replicas");
+        let primary_count = replica_sets.iter().filter(|replicas| replicas[0] == DeviceId(1)).count();
+        assert_eq!(primary_count, 6, "out of its nine replicas");
     }
 }

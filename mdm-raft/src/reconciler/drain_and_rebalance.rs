@@ -233,9 +233,9 @@ fn resync_counts(state: &State, pool: PoolId) -> BTreeMap<DeviceId, u32> {
 }
 
 /// Returns the drain and rebalance commands to propose now. Planning runs on a blocking thread.
-pub(super) async fn commands(pg_index: &RaftGroup, balancer: &mut BalancerState) -> Vec<Body> {
-    let now = pg_index.log_time();
-    let moving = pg_index.read_stale(|state| MoveInputs::all(state, balancer, now)).1;
+pub(super) async fn commands(group: &RaftGroup, balancer: &mut BalancerState) -> Vec<Body> {
+    let now = group.log_time();
+    let moving = group.read_stale(|state| MoveInputs::all(state, balancer, now)).1;
     if moving.is_empty() {
         return Vec::new();
     }

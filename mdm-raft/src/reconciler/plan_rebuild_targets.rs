@@ -168,18 +168,18 @@ pub(super) fn move_command(
 
 /// Returns the rebuild commands to propose now. Planning thousands of PGs is slow, so it runs on a blocking thread and
 /// does not delay failure detection.
-pub(super) async fn commands(pg_index: &RaftGroup) -> Vec<Body> {
-    let now = pg_index.log_time();
-    plan(pg_index.read_stale(|state| RebuildInputs::all(state, now)).1).await
+pub(super) async fn commands(group: &RaftGroup) -> Vec<Body> {
+    let now = group.log_time();
+    plan(group.read_stale(|state| RebuildInputs::all(state, now)).1).await
 }
 
 /// Returns the commands that give new devices to resyncing replicas whose device is out of space.
-pub(super) async fn out_of_space_commands(pg_index: &RaftGroup, refused: NoSpaceReplicas) -> Vec<Body> {
+pub(super) async fn out_of_space_commands(group: &RaftGroup, refused: NoSpaceReplicas) -> Vec<Body> {
     if refused.is_empty() {
         return Vec::new();
     }
-    let now = pg_index.log_time();
-    plan(pg_index.read_stale(|state| RebuildInputs::out_of_space(state, &refused, now)).1).await
+    let now = group.log_time();
+    plan(group.read_stale(|state| RebuildInputs::out_of_space(state, &refused, now)).1).await
 }
 
 async fn plan(unplaced: Vec<RebuildInputs>) -> Vec<Body> {

@@ -440,11 +440,11 @@ mod tests {
             vec![reason("sds s1", "warning"), reason("device 3", "critical"), reason("mdm 1", "info")];
         assert_eq!(found(&poll), [(Rule::Server, Severity::Warning), (Rule::Reason, Severity::Critical)]);
         poll.status.reasons.push(reason("sds s1", "warning"));
-        let existing = findings(&poll, |_, _| false);
+        let all_findings = findings(&poll, |_, _| false);
         assert!(
-            existing[0].text.ends_with("The cluster also reports: x; x"),
+            all_findings[0].text.ends_with("The cluster also reports: x; x"),
             "a second reason is not lost: {}",
-            existing[0].text
+            all_findings[0].text
         );
         poll.servers[0].sds.as_mut().unwrap().maintenance_since_ms = Some(1);
         assert_eq!(found(&poll), [(Rule::Reason, Severity::Critical)], "what was announced is no alert");

@@ -69,8 +69,8 @@ async fn work(client: Arc<Client>, worker: u64, mut random: ChaCha8Rng) -> usize
             |version: u64| (worker * 1000 + round * 10 + version).to_le_bytes().repeat((2 * BLOCK / 8) as usize);
         if random.random() {
             // Abandon the write by dropping it after a random delay.
-            let timeouts = Duration::from_micros(random.random_range(0..5_000));
-            let _ = tokio::time::timeout(timeouts, client.write(offset, value(1))).await;
+            let timeout = Duration::from_micros(random.random_range(0..5_000));
+            let _ = tokio::time::timeout(timeout, client.write(offset, value(1))).await;
         }
         client.write(offset, value(2)).await.unwrap();
         for _ in 0..random.random_range(1..4) {

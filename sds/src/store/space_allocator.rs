@@ -414,11 +414,11 @@ mod tests {
     #[test]
     fn unbacked_reservations_are_cancelled_when_the_file_system_is_full() {
         let mut space = UnitAllocator::new(100, true, std::iter::empty()).unwrap();
-        let pg_entry = |index| PgId { index: pflex_proto::ids::PgIndex(index), ..PgId::default() };
-        (0..20).for_each(|index| assert!(space.reserve(pg_entry(index % 3), id(index.into()), 0)));
+        let pg = |index| PgId { index: pflex_proto::ids::PgIndex(index), ..PgId::default() };
+        (0..20).for_each(|index| assert!(space.reserve(pg(index % 3), id(index.into()), 0)));
         assert!(preallocate(&mut space, 4), "news");
         assert_eq!((space.reserved(), space.available()), (4, 0));
-        let taken = (0..20).filter(|index| space.allocate(pg_entry(index % 3), id(u64::from(*index))).is_some());
+        let taken = (0..20).filter(|index| space.allocate(pg(index % 3), id(u64::from(*index))).is_some());
         assert_eq!(taken.count(), 4, "only reservations with preallocated units remain");
         assert!(space.used_unbacked.is_empty());
         assert_eq!((space.reserved(), space.reserved.len()), (0, 0));

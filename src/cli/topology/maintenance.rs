@@ -96,9 +96,9 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Resu
             while let Some(missing) = if wait { not_ready_reason(session, &what, &name).await? } else { None } {
                 if Instant::now() >= deadline {
                     let limit = format_duration(env.options.timeout.unwrap_or(WAIT_TIMEOUT));
-                    let why = format!("{what}: maintenance has ended, but after {limit} {missing}");
-                    return Err(Failure::new(Exit::TimedOut, why)
-                        .remedy("see `pflex why sds NAME`, or give a longer --timeout"));
+                    let why = format!("{what}: maintenance has ended, but {missing} after {limit}");
+                    let remedy = format!("see `pflex why sds {name}`, or give a longer --timeout");
+                    return Err(Failure::new(Exit::TimedOut, why).remedy(remedy));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

@@ -309,7 +309,7 @@ impl Api {
     /// Returns the highest command version that each other MDM supports, or `None` for one that does not answer.
     async fn member_versions(&self) -> Vec<(MdmId, Option<u32>)> {
         let group = self.group().status();
-        let query = group.members.iter().filter(|(id, _)| **id != group.id).map(|(id, node)| async {
+        let queries = group.members.iter().filter(|(id, _)| **id != group.id).map(|(id, node)| async {
             let identify = async {
                 let endpoint: Endpoint = node.api_address.parse().ok()?;
                 let mut client = ClusterClient::new(
@@ -321,7 +321,7 @@ impl Api {
             };
             (*id, identify.await)
         });
-        futures::future::join_all(query).await
+        futures::future::join_all(queries).await
     }
 
     /// Checks that the MDM at the requested address is the existing member with that id (S18). A member that is

@@ -74,7 +74,7 @@ impl Api {
         if let Some(direction) = direction {
             migration.request(direction, all.iter().map(|(_, process)| process), now);
         }
-        let report: Vec<_> =
+        let reports: Vec<_> =
             all.iter().map(|(name, process)| (name, process, migration.latest_report(process, now))).collect();
         let is_lagging =
             |report: super::migration_state::StageReport| !report.is_pinned && report.lowest < Some(TlsMode::Require);
@@ -82,13 +82,13 @@ impl Api {
         // that do not poll.
         let needed = has_remote_processes
             && (!self.group().tls().is_required()
-                || report.iter().filter_map(|(_, _, report)| *report).any(is_lagging));
+                || reports.iter().filter_map(|(_, _, report)| *report).any(is_lagging));
         // A process may already have taken a TLS migration step that it was sent, so a rollback to plain text reports
         // the higher stage.
         let stage = |report: super::migration_state::StageReport| {
             if direction == Some(Direction::Off) { report.highest } else { report.lowest }
         };
-        let rows = report.into_iter().map(|(name, process, report)| pb::EncryptionRow {
+        let rows = reports.into_iter().map(|(name, process, report)| pb::EncryptionRow {
             kind: kind(process).into(),
             name: name.clone(),
             encryption: TlsMode::to_message(report.and_then(stage)).into(),

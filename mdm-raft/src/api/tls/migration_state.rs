@@ -116,12 +116,12 @@ impl TlsMigration {
     /// Sets the next target TLS stage, one step beyond the slowest of `all`. A process that does not poll, or whose
     /// configuration fixes its stage, blocks the others.
     pub(crate) fn request<'a>(&mut self, direction: Direction, all: impl Iterator<Item = &'a Process>, now: Instant) {
-        let report: Option<Vec<StageReport>> = all.map(|process| self.latest_report(process, now)).collect();
-        let target = report.and_then(|report| match direction {
+        let reports: Option<Vec<StageReport>> = all.map(|process| self.latest_report(process, now)).collect();
+        let target = reports.and_then(|reports| match direction {
             Direction::On => {
-                report.iter().map(|report| report.lowest).min().map(|lowest| TargetStage::Up(next_stage(lowest)))
+                reports.iter().map(|report| report.lowest).min().map(|lowest| TargetStage::Up(next_stage(lowest)))
             }
-            Direction::Off => report
+            Direction::Off => reports
                 .iter()
                 .map(|report| report.highest)
                 .max()

@@ -191,9 +191,9 @@ impl SnapshotHandle {
         let mut path = self.0.path.lock().unwrap_or_else(PoisonError::into_inner);
         if !self.0.is_persistent.load(Ordering::Relaxed) {
             let index = self.last_log().map_or(0, |id| id.index);
-            let persistent = root.join(format!("{COMPLETE_PREFIX}{index:020}-{}", uuid::Uuid::new_v4().simple()));
-            durable_fs::rename_dir(&path, &persistent).map_err(StoreError::io("rename", path.clone()))?;
-            *path = persistent;
+            let complete_path = root.join(format!("{COMPLETE_PREFIX}{index:020}-{}", uuid::Uuid::new_v4().simple()));
+            durable_fs::rename_dir(&path, &complete_path).map_err(StoreError::io("rename", path.clone()))?;
+            *path = complete_path;
             self.0.is_persistent.store(true, Ordering::Relaxed);
         }
         Ok(())

@@ -234,7 +234,7 @@ impl State {
                 "pg {id} awaits an unnecessary activation of its epoch"
             );
             if pool.frozen.contains_key(&id.index) {
-                hold!(config.primary.is_none(), "pg {id} is frozen and has a primary");
+                hold!(config.primary.is_none(), "pg {id} has a primary during a forced promotion");
             }
             let serves =
                 |pg: &Pg, member: &Member| self.is_alive(member) && !pg.lost_unflushed.contains(&member.device);

@@ -68,10 +68,10 @@ impl State {
         hold!(self.without_unreferenced_layers(tree) == tree.layers, "volume tree {id} has unreferenced layers");
         if let Some(moving) = &tree.moving {
             let is_here = |volume: &VolumeId| self.volumes.get(*volume).is_some_and(|volume| volume.vtree == id);
-            let incarnations = |layer: &LayerId| tree.layers.resolve(*layer) == LayerResolution::Live(*layer);
+            let is_live = |layer: &LayerId| tree.layers.resolve(*layer) == LayerResolution::Live(*layer);
             hold!(moving.volumes.iter().all(is_here), "volume tree {id} moves a volume that it does not have");
             hold!(
-                moving.closed.union(&moving.copying).all(incarnations),
+                moving.closed.union(&moving.copying).all(is_live),
                 "volume tree {id} released a layer that is being copied"
             );
             hold!(self.pools.contains(moving.to_pool), "volume tree {id} moves volumes to a pool that is gone");

@@ -97,10 +97,10 @@ impl State {
         let volumes = self.volumes.changes().filter(|(_, before, now)| before.map(had) != now.map(had));
         let volumes = volumes.flat_map(|(_, before, now)| [before, now]).flatten().map(|volume| volume.vtree);
         let barriers = self.barriers.changes().flat_map(|(_, before, now)| [before, now]).flatten();
-        let barrier =
+        let barrier_volumes =
             barriers.flat_map(|barrier: &Barrier| &barrier.volumes).filter_map(|one| self.volumes.get(one.volume));
         let trees = self.trees.changes().map(|(id, ..)| id);
-        let hit: BTreeSet<VtreeId> = volumes.chain(barrier.map(|volume| volume.vtree)).chain(trees).collect();
+        let hit: BTreeSet<VtreeId> = volumes.chain(barrier_volumes.map(|volume| volume.vtree)).chain(trees).collect();
         for id in hit {
             let Some(tree) = self.trees.get(id) else { continue };
             if self.volumes_of_tree(id).next().is_none() {

@@ -26,18 +26,18 @@ fn a_down_server_explains_its_devices_pgs_pools_volumes_and_the_cluster() {
     assert_eq!(explain(&world, "pool p").state, "ok");
 
     world.ok(lost(1, 1));
-    let verdict = world.last_revision.get();
+    let down_revision = world.last_revision.get();
     let sds = explain(&world, "sds s1");
-    assert_eq!((sds.state.as_str(), cause_revision(&sds, "server s1 is down")), ("lost", verdict));
-    assert_eq!(cause_revision(&explain(&world, "device 1"), "is down"), verdict);
+    assert_eq!((sds.state.as_str(), cause_revision(&sds, "server s1 is down")), ("lost", down_revision));
+    assert_eq!(cause_revision(&explain(&world, "device 1"), "is down"), down_revision);
     let degraded = world.state.all_pgs().find(|pg| pg.config.in_sync.len() == 1).expect("some PGs lost a replica").id;
     let pg = explain(&world, &format!("pg {degraded}"));
-    assert_eq!((pg.state.as_str(), cause_revision(&pg, "server s1")), ("degraded", verdict));
+    assert_eq!((pg.state.as_str(), cause_revision(&pg, "server s1")), ("degraded", down_revision));
     cause_revision(&pg, "out of sync: it lacks writes");
     for words in ["pool p", "volume v", "cluster"] {
         assert_eq!(explain(&world, words).state, "degraded", "{words}");
     }
-    assert_eq!(cause_revision(&explain(&world, "volume v"), "last changed at revision"), verdict);
+    assert_eq!(cause_revision(&explain(&world, "volume v"), "last changed at revision"), down_revision);
 
     world.ok(lost(2, 2));
     assert_eq!(explain(&world, "v").state, "unavailable", "a bare name is enough");

@@ -88,7 +88,7 @@ async fn servers_leave_a_deposed_leader_before_the_new_one_declares_them_down() 
         name: "lost".into(),
         ..Default::default()
     };
-    let query = Instant::now();
+    let asked_at = Instant::now();
     assert_eq!(reason(send_heartbeat(connection()).await), Some(Reason::NotLeader));
     let reported = LivenessClient::new(connection()).report(report).await;
     assert_eq!(reason(reported.map(drop)), Some(Reason::NotLeader));
@@ -96,7 +96,7 @@ async fn servers_leave_a_deposed_leader_before_the_new_one_declares_them_down() 
     assert_eq!(reason(created.map(drop)), Some(Reason::NotLeader));
     let listed = AdminClient::new(connection()).list_domains(ListRequest::default()).await;
     assert_eq!(reason(listed.map(drop)), Some(Reason::NotLeader));
-    assert!(query.elapsed() < Duration::from_secs(2), "it waited for a quorum: {:?}", query.elapsed());
+    assert!(asked_at.elapsed() < Duration::from_secs(2), "it waited for a quorum: {:?}", asked_at.elapsed());
     fault_injector.heal();
     cluster.stop().await;
 }

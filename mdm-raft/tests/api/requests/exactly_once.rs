@@ -65,8 +65,8 @@ impl Client {
     /// Sends a volume rename to a random MDM, sometimes without waiting for the reply.
     async fn send(&mut self, message: RenameRequest) -> Result<Volume, Status> {
         let mut member = self.members.choose(&mut self.rng).unwrap().clone();
-        let timeouts = Duration::from_millis(self.rng.random_range(1..400));
-        match tokio::time::timeout(timeouts, member.rename_volume(message)).await {
+        let timeout = Duration::from_millis(self.rng.random_range(1..400));
+        match tokio::time::timeout(timeout, member.rename_volume(message)).await {
             Ok(answer) => answer.map(tonic::Response::into_inner),
             Err(_) => Err(Status::cancelled("given up")),
         }

@@ -167,7 +167,7 @@ impl Volume {
     pub(super) async fn flush(self: &Arc<Self>, session: &CancellationToken) -> Result<(), IoError> {
         // Read the dirty PGs before checking the session: `handle_lost_writes` cancels the session first and then
         // clears them.
-        let dirty_pg = lock(&self.unflushed.dirty).all();
+        let dirty_pgs = lock(&self.unflushed.dirty).all();
         if session.is_cancelled() {
             return Err(IoError::Failed(
                 "unflushed writes may have been lost; reconnect to the export (NBD) and check its file system"
@@ -181,7 +181,7 @@ impl Volume {
                 "cannot tell which writes were unflushed before the client restarted: {why}"
             )));
         }
-        let flushes = stream::iter(dirty_pg)
+        let flushes = stream::iter(dirty_pgs)
             .map(|(pg, dirty_pg)| self.flush_pg(pg, dirty_pg))
             .buffer_unordered(MAX_CONCURRENT_PARTS);
         flushes.try_for_each(|()| future::ready(Ok(()))).await?;

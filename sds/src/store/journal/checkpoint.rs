@@ -372,9 +372,9 @@ impl ActiveRound {
         if !layers.overlay.is_empty() {
             self.slots.push((id, layers.overlay.iter().map(|(slot, dirty)| (*slot, dirty.record)).collect()));
         }
-        let paused: usize = layers.all.iter().map(|layer| layer.mappings().len()).sum();
+        let mapping_count: usize = layers.all.iter().map(|layer| layer.mappings().len()).sum();
         layers.overlay.len() * BLOCK_SIZE as usize
-            + paused * size_of::<BlockMapping>()
+            + mapping_count * size_of::<BlockMapping>()
             + layers.all.len() * size_of::<Layer>()
     }
 }

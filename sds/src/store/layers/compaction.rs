@@ -83,9 +83,9 @@ impl Store {
             last = Some(*id);
             let layers = entry.stable.layers.iter().flat_map(|layers| &layers.all);
             scanned += layers.clone().map(|layer| layer.mappings().len()).sum::<usize>();
-            let mapping = layers.flat_map(|layer| layer.mappings().iter().map(|mapping| (layer.number, *mapping)));
+            let mappings = layers.flat_map(|layer| layer.mappings().iter().map(|mapping| (layer.number, *mapping)));
             moving.extend(
-                mapping
+                mappings
                     .filter(|(_, mapping)| self.packed.is_compacting(mapping.unit))
                     .map(|(layer, mapping)| (*id, layer, mapping)),
             );

@@ -339,8 +339,8 @@ impl Requests {
 
     fn record_completion(&mut self, env: &Env, pending: &PendingRequest) {
         let Some(authorization) = &pending.authorization else { return };
-        let moves = matches!(pending.kind, RequestKind::Read | RequestKind::Write);
-        let bytes = if moves { u64::from(pending.extent.length) } else { 0 };
+        let transfers_data = matches!(pending.kind, RequestKind::Read | RequestKind::Write);
+        let bytes = if transfers_data { u64::from(pending.extent.length) } else { 0 };
         let counters = &env.counters;
         let (operations, moved, latency) = if pending.kind == RequestKind::Write {
             (&counters.writes, &counters.written_bytes, &counters.write_latency)

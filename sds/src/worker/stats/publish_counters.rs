@@ -59,10 +59,10 @@ pub(crate) fn publish(
     if joins == 0 {
         resync.reset_estimate();
     }
-    let first_stall = first_stall
+    let resync_error = first_stall
         .map(|(pg, why)| describe_resync_error(pg, why, stalled_pgs - 1))
         .or_else(|| deleted_volumes.unknown_volumes_warning());
-    env.counters.set_resync_error(first_stall);
+    env.counters.set_resync_error(resync_error);
     env.counters.set_blocked_resyncs(blocked_resyncs);
     let stats = store.stats();
     let unit = u64::from(pflex_proto::block_and_chunk_sizes::CHUNK_SIZE);
@@ -99,8 +99,8 @@ pub(crate) fn publish(
 }
 
 /// Formats for the operator why a resync is stuck, and how many other PGs have a problem too.
-fn describe_resync_error(pg: PgId, first_stall: ResyncStall, others: usize) -> String {
-    let mut message = match first_stall {
+fn describe_resync_error(pg: PgId, stall: ResyncStall, others: usize) -> String {
+    let mut message = match stall {
         ResyncStall::Unreadable { chunk } => {
             format!("resync of placement group {pg} is stuck: chunk {chunk} is unreadable")
         }

@@ -34,8 +34,8 @@ impl State {
                 self.pools.update(room.pool_id.into(), |pool| pool.fullness = filling);
             }
         }
-        for replica_targets in &report.places {
-            let (id, problem) = (replica_targets.pool_id.into(), PlacementProblem::from_code(replica_targets.no_place));
+        for placement in &report.places {
+            let (id, problem) = (placement.pool_id.into(), PlacementProblem::from_code(placement.no_place));
             if self.pools.get(id).is_some_and(|pool| pool.placement_problem != problem) {
                 self.pools.update(id, |pool| pool.placement_problem = problem);
             }
@@ -45,14 +45,11 @@ impl State {
 
     /// Builds the audit event, with one part for each change of a pool's fullness level or placement problem.
     pub(in crate::state::apply) fn pool_fullness_event(&self, report: &proto::JudgeRoom) -> Option<AuditEvent> {
-        let replica_targets = |(_, before, now): (_, Option<&Pool>, Option<&Pool>)| {
+        let placement_event = |(_, before, now): (_, Option<&Pool>, Option<&Pool>)| {
             let (before, pool) = (before.and_then(|pool| pool.placement_problem), now?);
             let object = format!("pool {}", pool.name);
-            let copies = report
-                .places
-                .iter()
-                .find(|replica_targets| replica_targets.pool_id == pool.id.get())
-                .map_or(0, |row| row.copies);
+            let copies =
+                report.places.iter().find(|placement| placement.pool_id == pool.id.get()).map_or(0, |row| row.copies);
             let audit_event = match pool.placement_problem {
                 None => AuditEvent::new(PLACEMENT_KIND, object, "no replicas are missing any more"),
                 Some(problem) => {
@@ -83,7 +80,7 @@ impl State {
                 .then(|| AuditEvent::new(FULLNESS_KIND, object, what).with_severity(severity))
         };
         let mut audit_events: Vec<AuditEvent> = self.pools.changes().filter_map(audit_event).collect();
-        audit_events.extend(self.pools.changes().filter_map(replica_targets));
+        audit_events.extend(self.pools.changes().filter_map(placement_event));
         let kind = audit_events.first()?.kind;
         if audit_events.len() > 1 { Some(AuditEvent::merged(kind, audit_events)) } else { audit_events.pop() }
     }

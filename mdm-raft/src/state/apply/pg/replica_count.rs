@@ -34,14 +34,14 @@ impl State {
         }
         self.check_not_recovering(&object)?;
         let pool = Pool { copies: set.copies, ..before.clone() };
-        let replica_targets = self
+        let assignments = self
             .assign_replicas(&pool)
             .map_err(|what| CommandRejection::new(ErrorCode::Precondition, &object, what))?;
         if pool.copies > before.copies {
             self.check_overcommit(&object, &pool, 0.into(), 0.into())?;
         }
         self.pools.put(pool);
-        for (pg, replicas) in replica_targets {
+        for (pg, replicas) in assignments {
             let Some(mut config) = self.pgs.get(pg).map(|pg| pg.config.clone()) else { continue };
             config.in_sync.retain(|member| replicas.contains(&member.device));
             self.open_epoch_with_assignment(pg, replicas.into(), config.in_sync, config.primary);
@@ -72,7 +72,7 @@ impl State {
                      {domains}; add a server first"
             )
         };
-        let mut replica_targets = Vec::new();
+        let mut assignments = Vec::new();
         for pg in self.pgs_of(pool.id) {
             if pg.config.primary.is_none() || !pg.is_activated() {
                 return Err(format!("placement group {} is not serving IO; try again when it is active", pg.id));
@@ -94,9 +94,9 @@ impl State {
                 load.entry(device).and_modify(|copies| *copies -= 1);
                 replicas.retain(|other| *other != device);
             }
-            replica_targets.push((pg.id, replicas));
+            assignments.push((pg.id, replicas));
         }
-        Ok(replica_targets)
+        Ok(assignments)
     }
 
     /// Returns the least loaded device that shares no fault domain with `replicas` (I5).

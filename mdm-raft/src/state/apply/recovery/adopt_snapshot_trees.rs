@@ -202,8 +202,8 @@ pub(crate) fn decode_reported_volume(tree: &VolumeTree, raw: pb::Volume) -> Resu
         && raw.name.split('@').all(|part| validate::name("volume", part).is_ok());
     let size =
         raw.size_bytes > 0 && raw.size_bytes.is_multiple_of(pflex_proto::block_and_chunk_sizes::BLOCK_SIZE.into());
-    let incarnations = tree.layers.resolve(head) == LayerResolution::Live(head);
-    if !named || !size || !incarnations || raw.vtree_id != tree.id.get() || raw.pool_id != tree.pool.get() {
+    let is_live = tree.layers.resolve(head) == LayerResolution::Live(head);
+    if !named || !size || !is_live || raw.vtree_id != tree.id.get() || raw.pool_id != tree.pool.get() {
         return Err(format!("volume {id} is invalid: {} bytes in snapshot layer {head}", raw.size_bytes));
     }
     let token_mode = validate::token_mode(raw.token_mode).map_err(|_| format!("volume {id} has no IO token mode"))?;

@@ -213,9 +213,9 @@ impl State {
             // A volume whose scheduled snapshot cannot be taken is skipped, and the audit event names it.
             drop(staged.add(self, volume, &format!("{}.{}", policy.name, minute.0)));
         }
-        let has_space = staged.check_volume_limits(self).is_ok();
+        let is_within_limits = staged.check_volume_limits(self).is_ok();
         self.policies.update(id, |policy| policy.last = minute);
-        if staged.is_empty() || !has_space {
+        if staged.is_empty() || !is_within_limits {
             return done(id.0);
         }
         let barrier = self.commit_staged_barrier(context, staged);

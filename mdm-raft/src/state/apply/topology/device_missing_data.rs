@@ -94,8 +94,8 @@ impl State {
         let (id, before, now) = self.devices.changes().next()?;
         let refused = now?.refused.as_ref()?;
         let was = before.and_then(|device| device.refused.as_ref());
-        let is_reinitialized = refused.reinit_allowed && !was.is_some_and(|refused| refused.reinit_allowed);
-        Some(match is_reinitialized {
+        let is_reinit_newly_allowed = refused.reinit_allowed && !was.is_some_and(|refused| refused.reinit_allowed);
+        Some(match is_reinit_newly_allowed {
             true if refused.discard_approved => AuditEvent::new(
                 "device.emptied",
                 self.device_label(id),

@@ -135,10 +135,10 @@ impl State {
         // Decide from the state before any change: which device has the last replica must not depend on the order
         // below.
         let in_service = |id| self.devices.get(id).is_some_and(|device| device.alive);
-        let readmission =
+        let must_wait =
             |id| !admit || (!in_service(id) && self.device_readmission_time(id, context.log_time).is_some());
-        let readmission: BTreeSet<DeviceId> =
-            opened.iter().filter_map(|device| device.known).filter(|id| readmission(*id)).collect();
+        let awaiting_readmission: BTreeSet<DeviceId> =
+            opened.iter().filter_map(|device| device.known).filter(|id| must_wait(*id)).collect();
         let mut touched: BTreeSet<DeviceId> = self.devices_of(sds).map(|device| device.id).collect();
         for device in &touched {
             self.devices.update(*device, |device| device.set_in_service(false, context.log_time));
@@ -176,7 +176,7 @@ impl State {
                             // which would now look like a rollback (S26).
                             known.journal_groups = 0;
                         }
-                        known.set_in_service(!readmission.contains(&id), context.log_time);
+                        known.set_in_service(!awaiting_readmission.contains(&id), context.log_time);
                     });
                     id
                 }

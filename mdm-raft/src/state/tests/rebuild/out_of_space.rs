@@ -125,9 +125,9 @@ fn a_replica_on_a_full_device_gets_another_target_or_one_event() {
     assert!(why.contains("recently ran out of space, and no other eligible device has any"), "{why}");
     let waits = world.state.rebuild_waits_for(pg.id.pool, LogTime(world.now));
     assert!(waits.iter().any(|wait| wait.contains("recently ran out of space")), "{waits:?}");
-    let replica_targets = placement_changes(&world.state, LogTime(world.now));
-    assert_eq!((replica_targets[0].no_place, replica_targets[0].copies), (PlacementProblem::NoSpace as u32, 1));
-    world.ok(Body::JudgeRoom(proto::JudgeRoom { pools: vec![], places: replica_targets }));
+    let placements = placement_changes(&world.state, LogTime(world.now));
+    assert_eq!((placements[0].no_place, placements[0].copies), (PlacementProblem::NoSpace as u32, 1));
+    world.ok(Body::JudgeRoom(proto::JudgeRoom { pools: vec![], places: placements }));
     assert!(last_event_text(&world).ends_with("add devices or servers, delete volumes, or run fstrim on the clients"));
     assert!(placement_changes(&world.state, LogTime(world.now + 2 * PAUSE_MS)).is_empty(), "a retry creates no event");
     complete_resync(&mut world, pg.id);
@@ -204,16 +204,13 @@ fn random_clusters_with_full_devices_converge() {
         assert!(quiet < 60, "seed {seed}: the moves do not converge: {activity:?}");
         assert!(world.reloaded() == world.state);
         let stuck: Vec<PgId> = resyncable(&world);
-        let assignment: BTreeSet<DeviceId> = stuck
+        let joiners: BTreeSet<DeviceId> = stuck
             .iter()
             .flat_map(|id| {
                 let pg = now(&world, *id);
                 world.state.joiners(&pg).map(|device| device.id).collect::<Vec<_>>()
             })
             .collect();
-        assert!(
-            assignment.is_subset(&full),
-            "seed {seed}: {assignment:?} could be resynced, and only {full:?} are full"
-        );
+        assert!(joiners.is_subset(&full), "seed {seed}: {joiners:?} could be resynced, and only {full:?} are full");
     }
 }

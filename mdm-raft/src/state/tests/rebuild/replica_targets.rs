@@ -400,12 +400,12 @@ fn random_clusters_heal_by_themselves_and_only_what_is_lost_moves() {
         }
         // Without further faults, the cluster heals as far as possible within a few scans.
         world.now += DELAY_MS;
-        let planner_state = (0..10).take_while(|_| {
+        let polls = (0..10).take_while(|_| {
             let moved = run_planner(&mut world);
             complete_all_resyncs(&mut world);
             moved > 0
         });
-        assert!(planner_state.count() < 10, "seed {seed}: the moves do not converge");
+        assert!(polls.count() < 10, "seed {seed}: the moves do not converge");
         assert_eq!(unfinished(&world), [], "seed {seed}: PGs that could be rebuilt are degraded");
         assert!(world.reloaded() == world.state, "seed {seed}");
 

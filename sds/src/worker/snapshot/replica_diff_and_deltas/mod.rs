@@ -214,11 +214,11 @@ pub(crate) fn find_stored_block(
 }
 
 fn layer_sums(store: &Store, stack: ChunkId, tree: &Tree) -> Vec<LayerSums> {
-    let live_layer = |sums: crate::store::LayerSums| {
+    let convert_sums = |sums: crate::store::LayerSums| {
         let crate::store::LayerSums { layer, written, zeroed, sums } = sums;
         LayerSums { layer, written, zeroed, sums }
     };
-    store.sums(stack, tree).into_iter().map(live_layer).collect()
+    store.sums(stack, tree).into_iter().map(convert_sums).collect()
 }
 
 /// Converts a delta into store changes, using the tree that the delta was made with (L11): a block marked `Absent` is
@@ -274,12 +274,12 @@ fn block_contents(sums: Option<&LayerSums>) -> Vec<(BlockContent, u32)> {
         return vec![(BlockContent::Absent, 0); usize::from(BlockRange::WHOLE.count())];
     };
     let mut sums = sums.iter().copied();
-    let live_layer = |block: usize| match (has(written, block), has(zeroed, block)) {
+    let block_state = |block: usize| match (has(written, block), has(zeroed, block)) {
         (true, _) => (BlockContent::Data, sums.next().unwrap_or_default()),
         (false, true) => (BlockContent::Zeros, 0),
         (false, false) => (BlockContent::Absent, 0),
     };
-    (0..usize::from(BlockRange::WHOLE.count())).map(live_layer).collect()
+    (0..usize::from(BlockRange::WHOLE.count())).map(block_state).collect()
 }
 
 /// Returns the runs in which two replicas differ, lowest layer first, each with its state in `own`.
