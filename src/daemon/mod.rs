@@ -77,7 +77,7 @@ pub(crate) struct SdcArgs {
     join: JoinArgs,
 }
 
-/// `pflex mdm --config ...`
+/// The arguments of `pflex mdm`.
 #[derive(clap::Args, Debug)]
 #[command(
     arg_required_else_help = true,
@@ -92,7 +92,7 @@ pub(crate) struct MdmArgs {
     join: JoinArgs,
 }
 
-/// `pflex mgmt --config ...`
+/// The arguments of `pflex mgmt`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Example:\n  pflex mgmt --config /etc/pflex/mgmt.toml")]
 pub(crate) struct MgmtArgs {

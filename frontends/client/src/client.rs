@@ -67,7 +67,7 @@ impl Client {
     /// When it is not mapped, or its key is missing.
     pub fn open<T: Send>(&self, name: &str) -> Result<Volume<T>, Error> {
         if name.is_empty() {
-            return Err(Error::invalid("the volume name is empty"));
+            return Err(Error::invalid("the application passed an empty volume name to libpflex"));
         }
         let shared = &self.control.shared;
         shared.check_running()?;
@@ -191,5 +191,5 @@ fn run_control(
         daemon::run_embedded(sdc, context, embedding, shutdown).await
     });
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-    outcome.map_or_else(Error::from, |()| Error::new(libc::ESHUTDOWN, "the client was shut down"))
+    outcome.map_or_else(Error::from, |()| Error::new(libc::ESHUTDOWN, "this libpflex client was shut down"))
 }

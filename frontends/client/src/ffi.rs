@@ -201,7 +201,9 @@ unsafe extern "C" fn pflex_submit(
 ) -> c_int {
     on_volume(volume, |volume| {
         check_flags(flags, SUBMIT_MORE)?;
-        let requests = match usize::try_from(count).map_err(|_| Error::invalid("the request count is negative"))? {
+        let requests = match usize::try_from(count)
+            .map_err(|_| Error::invalid("the application passed a negative request count to pflex_submit"))?
+        {
             0 => &[],
             // SAFETY: not null, and `count` requests by the contract.
             count => unsafe { slice::from_raw_parts(required(requests, "requests")?.as_ptr(), count) },
@@ -286,7 +288,9 @@ impl RawRequest {
                     ZeroOptions { durability, keep_provisioned: self.flags & NO_HOLE != 0, only_if_fast: false };
                 (Request::WriteZeroes(range, options), FUA | NO_HOLE)
             }
-            other => return Err(Error::invalid(format!("unknown operation {other} in an IO request"))),
+            other => {
+                return Err(Error::invalid(format!("the application passed unknown opcode {other} to pflex_submit")));
+            }
         };
         check_flags(self.flags, allowed_flags).map(|()| request)
     }
@@ -328,13 +332,15 @@ fn required<T>(pointer: *const T, name: &str) -> Result<NonNull<T>, Error> {
 }
 
 fn null(name: &str) -> Error {
-    Error::invalid(format!("{name} is NULL"))
+    Error::invalid(format!("the application passed NULL to libpflex as `{name}`"))
 }
 
 fn check_flags(flags: u32, allowed: u32) -> Result<(), Error> {
     match flags & !allowed {
         0 => Ok(()),
-        unknown => Err(Error::invalid(format!("flags {unknown:#x} are not valid for this call"))),
+        unknown => Err(Error::invalid(format!(
+            "the application passed flags {unknown:#x}, which this operation does not take"
+        ))),
     }
 }
 

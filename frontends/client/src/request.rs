@@ -83,7 +83,9 @@ impl Request {
 
 pub(crate) fn check_length(length: u64) -> Result<usize, Error> {
     if length > MAX_LENGTH {
-        return Err(Error::invalid(format!("a read or write is limited to {MAX_LENGTH} bytes, got {length}")));
+        return Err(Error::invalid(format!(
+            "a read or write is limited to {MAX_LENGTH} bytes; the application passed {length}"
+        )));
     }
     Ok(length as usize)
 }

@@ -70,7 +70,7 @@ impl State {
     pub(super) fn check_properties(&self) -> Result<(), String> {
         for row in self.properties.values() {
             if self.entity_name(row.of).is_none() {
-                return Err(format!("properties remain for the deleted object {:?}", row.of));
+                return Err(format!("properties remain for the deleted object: {:?} {}", row.of.kind, row.of.id));
             }
             if row.read_only && self.mappings_of(row.of.id.into()).any(|mapping| mapping.access == Access::ReadWrite) {
                 return Err(format!("volume {} is mapped beyond its access limit", row.of.id));

@@ -26,7 +26,8 @@ use crate::{
 };
 
 const FRESH: Freshness = Freshness::Linearizable;
-/// A client needs up to a second to reload its key file, and another one to report its keys to the MDM.
+/// A client needs up to a second to reload its key file, and another one to report its keys to the MDM. This holds
+/// only up to 1,000 clients; with more, they report less often (up to every 10 s).
 const REPORT_DELAY: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

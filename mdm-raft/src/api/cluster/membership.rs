@@ -63,7 +63,7 @@ impl Api {
         voters.insert(id);
         if voters.len() > MAX_VOTERS {
             return Err(precondition_error(format!(
-                "cannot add MDM {id}: a cluster has at most {MAX_VOTERS} voting MDMs; remove one first"
+                "a cluster has at most {MAX_VOTERS} voting MDMs; remove one first"
             )));
         }
         if let Some(waiting) = self.catch_up_learner(&group, &request).await? {
@@ -98,10 +98,10 @@ impl Api {
         let mut remaining = voters(&group);
         remaining.remove(&id);
         if remaining.is_empty() {
-            return Err(precondition_error(format!("cannot remove MDM {id}: it is the only one; add another first")));
+            return Err(precondition_error(format!("MDM {id} is the only one; add another first")));
         }
         if !request.force {
-            check_majority_reachable(&group, &remaining, &format!("cannot remove MDM {id}")).await?;
+            check_majority_reachable(&group, &remaining).await?;
         }
         if id == group.id {
             return Err(self.step_down(&group, &remaining).await);
@@ -153,7 +153,7 @@ impl Api {
         }
         if target != voters(&group) {
             // Read the Raft status again: `group` may be from before the new MDM was added.
-            check_majority_reachable(&self.group().status(), &target, &format!("cannot replace MDM {old}")).await?;
+            check_majority_reachable(&self.group().status(), &target).await?;
             self.change_voters(target).await?;
             self.record_members(&group, None, Some(old), format!("MDM {id} replaced MDM {old}")).await?;
         } else {
@@ -199,13 +199,11 @@ impl Api {
                     "MDM {other} is still being added; repeat its `pflex cluster add-node` to finish, or remove it \
                      first"
                 );
-                return Err(precondition_error(format!("cannot add MDM {id}: {what}")));
+                return Err(precondition_error(what));
             }
             let node = self.identify_node(request).await?;
             if let Some((other, _)) = group.members.iter().find(|(_, member)| shares_address_or_store(member, &node)) {
-                return Err(precondition_error(format!(
-                    "cannot add MDM {id}: MDM {other} has the same address or store"
-                )));
+                return Err(precondition_error(format!("MDM {other} has the same address or store as MDM {id}")));
             }
             let what = format!("MDM {id} is being added at {}", node.api_address);
             self.record_members(group, Some((id, node.store)), None, what).await?;
@@ -235,37 +233,29 @@ impl Api {
                 Ok(identity) => identity.into_inner(),
                 Err(error) => {
                     let what = format!("no MDM responds at {endpoint} ({})", error.message());
-                    let what = format!(
-                        "cannot add MDM {id}: {what}; start it with `pflex mdm --config FILE` and a `join` section"
-                    );
+                    let what = format!("{what}; start it with `pflex mdm --config FILE` and a `join` section");
                     return Err(precondition_error(what));
                 }
             };
         if identity.cluster_id != self.cluster().as_bytes() {
-            let what = format!("cannot add MDM {id}: the MDM at {endpoint} belongs to another cluster");
+            let what = format!("the MDM at {endpoint} belongs to another cluster");
             return Err(grpc_error_status::status(Reason::WrongCluster, what));
         }
         if identity.id != id.get() {
-            return Err(precondition_error(format!(
-                "cannot add MDM {id}: the MDM at {endpoint} is MDM {}",
-                identity.id
-            )));
+            return Err(precondition_error(format!("the MDM at {endpoint} is MDM {}, not MDM {id}", identity.id)));
         }
         let store = StoreUuid::from_slice(&identity.store).map_err(|why| {
-            grpc_error_status::status(
-                Reason::Internal,
-                format!("cannot add MDM {id}: it sent an invalid store uuid: {why}"),
-            )
+            grpc_error_status::status(Reason::Internal, format!("MDM {id} sent an invalid store uuid: {why}"))
         })?;
         let advertised = identity.addresses.unwrap_or_default().raft;
         let raft_address = if request.raft_address.is_empty() { advertised } else { request.raft_address.clone() };
         let advertised = [&endpoint.to_string(), &raft_address].map(|address| address.parse::<Endpoint>());
         if let Some(wildcard) = advertised.iter().flatten().find(|endpoint| endpoint.is_wildcard()) {
-            let what = format!("cannot add MDM {id}: {wildcard} is a wildcard address");
+            let what = format!("{wildcard} is a wildcard address");
             return Err(precondition_error(format!("{what}; use an address that the other MDMs can reach")));
         }
         if !accepts_connection(&raft_address).await {
-            let what = format!("cannot add MDM {id}: the leader cannot reach its Raft port at {raft_address}");
+            let what = format!("the leader cannot reach MDM {id} on its Raft port at {raft_address}");
             return Err(precondition_error(format!("{what}; check the address and the firewall")));
         }
         Ok(MdmNode { raft_address, api_address: endpoint.to_string(), store })
@@ -418,7 +408,7 @@ fn new_id(id: u64) -> Result<MdmId, Status> {
 }
 
 /// Refuses a Raft membership change after which no majority of the voters would be reachable.
-async fn check_majority_reachable(group: &GroupStatus, voters: &BTreeSet<MdmId>, what: &str) -> Result<(), Status> {
+async fn check_majority_reachable(group: &GroupStatus, voters: &BTreeSet<MdmId>) -> Result<(), Status> {
     let listening = probe_members(group.members.iter().filter(|(id, _)| voters.contains(id)), group.id).await;
     let up = listening.values().filter(|up| **up).count();
     if up > voters.len() / 2 {
@@ -426,7 +416,7 @@ async fn check_majority_reachable(group: &GroupStatus, voters: &BTreeSet<MdmId>,
     }
     let down: Vec<String> = listening.iter().filter(|(_, up)| !**up).map(|(id, _)| format!("MDM {id}")).collect();
     let why = format!("only {up} of the {} remaining MDMs are reachable, which is not a quorum", voters.len());
-    Err(precondition_error(format!("{what}: {why}; restart or replace {} first", down.join(", "))))
+    Err(precondition_error(format!("{why}; restart or replace {} first", down.join(", "))))
 }
 
 /// Probes whether each MDM's Raft port accepts a connection. `own` counts as reachable.

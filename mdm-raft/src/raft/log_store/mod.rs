@@ -1,8 +1,8 @@
 //! The Raft log on `raft.db`: entries, vote, committed and purged, with group commit.
 //!
 //! openraft's core task writes to RocksDB's write-ahead log in order and without syncing, so an entry is readable when
-//! `append` returns. One thread (`flusher`) then syncs the write-ahead log for all waiting writes. The sync in progress
-//! is the batching window; there is no timer.
+//! `append` returns. The group commit thread then syncs the write-ahead log for all waiting writes. The sync in
+//! progress is the batching window; there is no timer.
 //!
 //! Column family `log`: index as u64 big-endian -> `Entry`. Column family `meta`: `header`, `vote`, `committed`,
 //! `purged`. All values are checksummed records (`record_codec::seal`).

@@ -43,8 +43,9 @@ fn options(create: bool) -> Options {
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     // In a recycled write-ahead log file, old records follow the tail and could be taken for new ones.
     options.set_recycle_log_file_num(0);
-    // Writes only go to memory; the flusher thread passes them to the kernel and syncs. Writes run on the Raft thread,
-    // and a write system call can wait 100 ms or more for the file system's journal commit of an unrelated fsync.
+    // Writes only go to memory; the group commit thread passes them to the kernel and syncs. Writes run on the Raft
+    // thread, and a write system call can wait 100 ms or more for the file system's journal commit of an unrelated
+    // fsync.
     options.set_manual_wal_flush(true);
     // Only the group commit thread syncs the Raft log; RocksDB's background syncs would compete with it.
     options.set_wal_bytes_per_sync(0);

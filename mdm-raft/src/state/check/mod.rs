@@ -91,9 +91,13 @@ impl State {
         let names: BTreeSet<&str> = self.users.values().map(|user| user.name.as_str()).collect();
         hold!(names.len() == self.users.len(), "{} users share {} names", self.users.len(), names.len());
         let orphan = self.passwords.keys().find(|user| !self.users.contains(*user));
-        hold!(orphan.is_none(), "a password remains for the deleted user {orphan:?}");
+        hold!(orphan.is_none(), "a password remains for the deleted user {}", orphan.map_or(0, |user| user.0));
         let orphan = self.credentials.values().find(|one| one.user.is_some_and(|user| !self.users.contains(user)));
-        hold!(orphan.is_none(), "a credential remains for a deleted user: {orphan:?}");
+        hold!(
+            orphan.is_none(),
+            "a credential remains for the deleted user {}",
+            orphan.and_then(|one| one.user).map_or(0, |user| user.0)
+        );
         hold!(self.credentials.len() <= MAX_CREDENTIALS, "too many credentials: {}", self.credentials.len());
         hold!(self.join_tokens.len() <= MAX_JOIN_TOKENS, "too many join tokens: {}", self.join_tokens.len());
         hold!(self.authorities.len() <= MAX_TRUSTED_CAS, "too many trusted CAs: {}", self.authorities.len());
@@ -363,7 +367,8 @@ impl State {
         }
         hold!(
             kept.values().all(|count| *count <= MAX_REGISTRATIONS_KEPT),
-            "too much registration history is kept: {kept:?}"
+            "too much registration history is kept: {} entries for one component",
+            kept.values().max().copied().unwrap_or_default()
         );
         hold!(self.heartbeats.len() <= MAX_HEARTBEAT_SAMPLES, "too many heartbeat samples: {}", self.heartbeats.len());
         hold!(self.metrics.len() <= MAX_METRIC_SAMPLES, "too many metric samples: {}", self.metrics.len());
@@ -424,8 +429,8 @@ impl State {
         let unreported = self.bad_tokens.values().find(|row| row.reported_at.is_none());
         hold!(
             unreported.is_none(),
-            "the rejected IO tokens of {:?} were never reported",
-            unreported.map(|row| row.source)
+            "the rejected IO tokens from {} were never reported",
+            unreported.map(|row| format!("client {} at {}", row.source.sdc.0, row.source.address)).unwrap_or_default()
         );
         Ok(())
     }

@@ -175,7 +175,12 @@ impl State {
                 let (was, is) = (before.view(head), now.layers.view(volume.head));
                 let sees = |layer: &&LayerId| was.sees(**layer, ByteOffset(0)) != is.sees(**layer, ByteOffset(0));
                 let other = known.iter().find(sees);
-                hold!(other.is_none(), "volume {} changed its view of snapshot layer {other:?}", volume.name);
+                hold!(
+                    other.is_none(),
+                    "volume {} changed its view of snapshot layer {}",
+                    volume.name,
+                    other.map(|layer| layer.to_string()).unwrap_or_default()
+                );
             }
         }
         for (id, before, now) in self.volumes.changes() {

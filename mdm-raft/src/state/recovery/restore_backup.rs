@@ -39,7 +39,7 @@ pub enum RestoreError {
     #[error("{0}: {source}", source = .0.source)]
     Load(#[from] LoadError),
     /// The backup's state contradicts itself.
-    #[error("its contents are inconsistent, so it cannot be restored: {0}")]
+    #[error("its contents are inconsistent, so it cannot be restored: {0}; restore another backup")]
     Inconsistent(String),
     /// The backup has no bootstrap record.
     #[error("it is from a cluster that was never bootstrapped, so there is nothing to restore")]

@@ -81,8 +81,7 @@ impl State {
             return tree;
         }
         let mut layers = Tree::new();
-        // Only a restore from backup advances the barrier id counter this far, so the quotient is the number of
-        // restores.
+        // Only a restore advances the barrier id counter this far, so the quotient is the number of restores.
         let restores = u32::try_from(self.counters().barrier.0 / Self::RESTORE_SKIP).unwrap_or(u32::MAX);
         skip_runs(&mut layers, RUNS_SKIPPED.saturating_mul(restores));
         VolumeTree { id: volume.vtree, pool: volume.pool, changed: Revision(0), layers, moving: None }

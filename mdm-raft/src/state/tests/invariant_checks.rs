@@ -141,7 +141,10 @@ fn check_finds_bad_pgs() {
         "which has none",
     );
     assert_detected(|s| s.pgs.update(PG, |pg| pg.replicas.push(DeviceId(3))), "replicas");
-    assert_detected(|s| s.totals.moving.entry(POOL).or_default().extend([(DeviceId(1), 1)]), "not an open rebalance");
+    assert_detected(
+        |s| s.totals.moving.entry(POOL).or_default().extend([(DeviceId(1), 1)]),
+        "to move and no rebalance",
+    );
     // The invariant check must detect a replica move that ignores the in-sync set.
     assert_detected(
         |s| {

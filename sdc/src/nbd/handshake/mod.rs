@@ -181,7 +181,12 @@ impl Handshake {
                 }
             },
             option::STRUCTURED_REPLY if data.is_empty() && self.mode == Mode::Extended => {
-                refuse(output, kind, rep::ERR_EXT_HEADER_REQD, "extended headers are already negotiated");
+                refuse(
+                    output,
+                    kind,
+                    rep::ERR_EXT_HEADER_REQD,
+                    "NBD option STRUCTURED_REPLY refused: extended headers are already negotiated",
+                );
                 None
             }
             option::STRUCTURED_REPLY | option::EXTENDED_HEADERS if data.is_empty() => {
@@ -196,7 +201,12 @@ impl Handshake {
                 }
                 // LIST_META_CONTEXT is allowed without structured replies: it is harmless, and other servers allow it.
                 if self.mode == Mode::Simple && kind == option::SET_META_CONTEXT {
-                    refuse(output, kind, rep::ERR_INVALID, "negotiate structured replies or extended headers first");
+                    refuse(
+                        output,
+                        kind,
+                        rep::ERR_INVALID,
+                        "NBD option SET_META_CONTEXT refused: negotiate structured replies or extended headers first",
+                    );
                     return None;
                 }
                 let request = meta_context::parse(kind, data);
@@ -206,11 +216,11 @@ impl Handshake {
                 request.map(Event::Meta)
             }
             option::LIST | option::STRUCTURED_REPLY | option::EXTENDED_HEADERS | option::STARTTLS => {
-                refuse(output, kind, rep::ERR_INVALID, "this NBD option takes no data");
+                refuse(output, kind, rep::ERR_INVALID, &format!("NBD option {kind} refused: it takes no data"));
                 None
             }
             unknown => {
-                refuse(output, unknown, rep::ERR_UNSUP, "unknown NBD option");
+                refuse(output, unknown, rep::ERR_UNSUP, &format!("unknown NBD option {unknown}"));
                 None
             }
         }
@@ -254,7 +264,7 @@ impl Handshake {
         }
         let (Some(option), Some(length)) = (peek_u32(input, 8), peek_u32(input, 12)) else { return Ok(None) };
         if length > MAXIMUM_OPTION_LENGTH {
-            refuse(output, option, rep::ERR_TOO_BIG, "the NBD option is too long");
+            refuse(output, option, rep::ERR_TOO_BIG, &format!("NBD option {option} refused: it is too long"));
             if length > MAXIMUM_SKIPPED_OPTION || option == option::EXPORT_NAME {
                 return Err(Violation::OptionLength { option, length });
             }

@@ -236,8 +236,9 @@ fn an_option_that_is_too_long_is_skipped_and_the_next_one_is_parsed() {
     let mut dialogue = Conversation::begin();
     let long = option_bytes(option::GO, &vec![b'x'; MAXIMUM_OPTION_LENGTH as usize + 1]);
     let (_, answer) = dialogue.send(&[&long[..], &option_bytes(option::LIST, &[])].concat()).unwrap();
-    assert_eq!(kinds(&replies(option::GO, &answer[..20 + 22])), [rep::ERR_TOO_BIG]);
-    assert_eq!(kinds(&replies(option::LIST, &answer[20 + 22..])), [rep::SERVER, rep::ACK]);
+    let first_end = 20 + u32::from_be_bytes(answer[16..20].try_into().unwrap()) as usize;
+    assert_eq!(kinds(&replies(option::GO, &answer[..first_end])), [rep::ERR_TOO_BIG]);
+    assert_eq!(kinds(&replies(option::LIST, &answer[first_end..])), [rep::SERVER, rep::ACK]);
     // An oversized option is also skipped when it arrives in pieces. An oversized EXPORT_NAME has no error reply.
     dialogue.send(&long[..1000]).unwrap();
     dialogue.send(&long[1000..]).unwrap();
