@@ -203,7 +203,9 @@ impl Model {
 
     fn restart(&mut self, n: u8, empty: bool) {
         let (process, incarnation) = self.incarnations[&n];
-        let (process, incarnation) = (process + 10, incarnation + 1);
+        // Test process ids are one byte and must not repeat, which limits the restarts of one server.
+        let Some(process) = process.checked_add(10) else { return };
+        let incarnation = incarnation + 1;
         self.incarnations.insert(n, (process, incarnation));
         let Body::RegisterComponent(mut restart) = register_sds(n, process, incarnation) else { unreachable!() };
         restart.devices = vec![proto::OpenedDevice { empty, ..opened(n, incarnation) }];
@@ -284,7 +286,7 @@ fn run_random_history(seed: u64, answers_early: bool) -> (u64, u64) {
 #[test]
 fn no_primary_lacks_an_acknowledged_write() {
     let (mut writes, mut chosen, mut runs) = (0, 0, 0);
-    for seed in Seeds::half_fixed(30) {
+    for seed in Seeds::half_fixed(30).and(&[17_798_190_030_820_661_914]) {
         let (more, fallen_back) = run_random_history(seed, false);
         (writes, chosen, runs) = (writes + more, chosen + fallen_back, runs + 1);
     }
