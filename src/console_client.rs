@@ -12,7 +12,7 @@ use pflex_proto::auth::bearer::Bearer;
 use serde_json::Value;
 
 use crate::{
-    cluster_context::{self, ContextFile},
+    contexts_and_cluster_selection::{self, ContextFile},
     error::{Exit, Failure},
     local,
     mdm_and_context_flags::Target,
@@ -77,7 +77,7 @@ fn explicit_address(
 }
 
 fn discover_address(mdm: &[Endpoint]) -> Result<String, Failure> {
-    let file = cluster_context::path().and_then(|path| ContextFile::load(&path)).unwrap_or_default();
+    let file = contexts_and_cluster_selection::path().and_then(|path| ContextFile::load(&path)).unwrap_or_default();
     let configured = file.console_of(mdm).map(ToOwned::to_owned);
     configured.or_else(|| local::console_of(mdm).map(|endpoint| format!("http://{endpoint}"))).ok_or_else(|| {
         let remedy = format!("give --console https://HOST, set {CONSOLE_VARIABLE}, or add `console` to the context");

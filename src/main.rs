@@ -1,20 +1,19 @@
 //! The `pflex` binary: the daemons, a whole cluster on one host, and the command line.
 //!
 //! Reading order: [`cli`] (the commands), [`global_options`] and [`mdm_and_context_flags`] (shared flags),
-//! [`cluster_context`] and [`mdm_client`] (choosing and calling a cluster), [`daemon_probe`] (calling a server or
-//! client directly), [`console_client`] (calling the console), [`output`] and [`error`] (results), [`local`] (`up` and
-//! `down`), [`daemon`] (`mdm`, `sds`, `sdc`, `mgmt`).
+//! [`contexts_and_cluster_selection`] and [`mdm_client`] (choosing and calling a cluster), [`sds_sdc_liveness_probe`]
+//! (calling a server or client directly), [`console_client`] (calling the console), [`output`] and [`error`] (results),
+//! [`local`] (`up` and `down`), [`daemon`] (`mdm`, `sds`, `sdc`, `mgmt`).
 
 // Declared first, because its `eprintln!` macro is visible only to the modules below.
 #[macro_use]
 mod escaped_stderr;
 
 mod cli;
-mod cluster_context;
 mod confirm;
 mod console_client;
+mod contexts_and_cluster_selection;
 mod daemon;
-mod daemon_probe;
 mod error;
 mod global_options;
 mod local;
@@ -23,9 +22,10 @@ mod mdm_and_context_flags;
 mod mdm_client;
 mod output;
 mod password;
+mod read_text_file;
 mod saved_logins;
+mod sds_sdc_liveness_probe;
 mod setup;
-mod text_file_errors;
 mod trace_context;
 mod units;
 

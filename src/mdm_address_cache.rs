@@ -11,7 +11,7 @@ use pflex_common::{durable_file, net::Endpoint};
 use pflex_proto::ids::ClusterId;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster_context;
+use crate::contexts_and_cluster_selection;
 
 /// The command line caches the MDM addresses of at most this many clusters; the least recently updated is dropped.
 const MAX_CLUSTERS: usize = 64;
@@ -58,7 +58,7 @@ impl MdmCache {
 }
 
 fn path() -> Option<PathBuf> {
-    Some(cluster_context::path().ok()?.with_file_name("members.toml"))
+    Some(contexts_and_cluster_selection::path().ok()?.with_file_name("members.toml"))
 }
 
 fn load() -> MdmCache {

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use pflex_common::{net::TlsContext, tls_pem_files::CA_CERTIFICATE};
 
 use crate::{
-    cluster_context::{self, ClusterFlags, ContextFile},
+    contexts_and_cluster_selection::{self, ClusterFlags, ContextFile},
     error::{Exit, Failure},
     mdm_address_cache::{self, Members},
 };
@@ -54,7 +54,7 @@ impl Target {
         if let Some((source, dir)) = self.tls_dir() {
             tls.trust_ca(&dir).map_err(|error| Failure::new(Exit::Usage, format!("{source}: {error}")).cause(error))?;
         }
-        let named = cluster_context::resolve(&self.flags(), variable, load)?;
+        let named = contexts_and_cluster_selection::resolve(&self.flags(), variable, load)?;
         // Add cached MDM addresses only if a context selected the cluster; an explicit MDM list is used as given.
         let by_name =
             self.mdm.is_some() || (self.context.is_none() && variable("PFLEX_MDM").is_some_and(|it| !it.is_empty()));
@@ -71,12 +71,12 @@ impl Target {
     /// Returns the directory with the cluster's CA certificate, and where it was configured, for error messages.
     fn tls_dir(&self) -> Option<(&'static str, PathBuf)> {
         let named = variable(TLS_VARIABLE).filter(|dir| !dir.is_empty()).map(|dir| (TLS_VARIABLE, PathBuf::from(dir)));
-        named.or_else(|| Some(("context file", cluster_context::ca_dir(&self.flags(), variable, load)?)))
+        named.or_else(|| Some(("context file", contexts_and_cluster_selection::ca_dir(&self.flags(), variable, load)?)))
     }
 
     /// Returns a hint that names the current context and its alternatives, if there are any.
     pub(crate) fn context_hint(&self) -> Option<String> {
-        cluster_context::current_context_hint(&self.flags(), variable, load)
+        contexts_and_cluster_selection::current_context_hint(&self.flags(), variable, load)
     }
 
     fn flags(&self) -> ClusterFlags {
@@ -89,5 +89,5 @@ fn variable(name: &str) -> Option<String> {
 }
 
 fn load() -> Result<ContextFile, Failure> {
-    ContextFile::load(&cluster_context::path()?)
+    ContextFile::load(&contexts_and_cluster_selection::path()?)
 }

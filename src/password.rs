@@ -10,7 +10,7 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use crate::{
     error::{Exit, Failure},
-    text_file_errors::decode,
+    read_text_file::decode,
 };
 
 /// Maximum length of a password line, in case a disk is redirected to stdin by mistake.

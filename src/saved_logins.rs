@@ -23,7 +23,7 @@ use pflex_proto::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cluster_context,
+    contexts_and_cluster_selection,
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read},
 };
@@ -76,7 +76,7 @@ impl Login {
 /// Returns the bearer token for these MDMs, renewed if needed; `None` without a key or login.
 pub(crate) async fn token(mdm: &MdmClient, timeouts: CallTimeouts) -> Result<Option<Bearer>, Failure> {
     if let Some(key) = env::var(TOKEN_VARIABLE).ok().filter(|key| !key.is_empty()) {
-        let key = crate::text_file_errors::secret(&key)?
+        let key = crate::read_text_file::secret(&key)?
             .parse()
             .map_err(|error| Failure::new(Exit::Usage, format!("{TOKEN_VARIABLE}: {error}")))?;
         return Ok(Some(key));
@@ -199,7 +199,7 @@ pub(crate) fn forget_stale(mdm: &[Endpoint]) {
 }
 
 fn path() -> Result<PathBuf, Failure> {
-    cluster_context::path().map(|path| path.with_file_name("logins.toml"))
+    contexts_and_cluster_selection::path().map(|path| path.with_file_name("logins.toml"))
 }
 
 fn load() -> Result<LoginsFile, Failure> {

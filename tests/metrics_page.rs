@@ -10,7 +10,7 @@ use pflex_common::telemetry::{
 
 /// Returns the metric definitions common to all processes, then those of each component.
 fn tables() -> Vec<Table> {
-    let components = [pflex_mdm::metrics::TABLE, pflex_sds::metrics::TABLE, pflex_sdc::metrics::TABLE];
+    let components = [pflex_mdm::metrics::TABLE, pflex_sds::publish_device_metrics::TABLE, pflex_sdc::metrics::TABLE];
     telemetry::tables().into_iter().chain(components).collect()
 }
 

@@ -13,12 +13,12 @@ use kit::{
 };
 use pflex_proto::{
     auth::io_token::{Plan, Rights, Secret, SessionKey, Token, TokenMode},
-    block_and_chunk_sizes::pg_of,
     data::{IoHeader, OpenSession, ReadRequest, RefusalCode, WithToken},
     ids::{
         ByteOffset, ChunkId, ChunkIndex, DeviceId, Epoch, Generation, Incarnation, KeyId, LayerId, LogTime,
         OperationId, PgId, PoolId, ProcessId, SdcId, SessionId, TokenId, VolumeEpoch, VolumeId, VtreeId,
     },
+    sizes_and_chunk_to_pg::pg_of,
 };
 
 const VOLUME: &str = "single";

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use pflex_common::{
     durable_file::{self, DurableError},
-    host_info,
+    host_and_process_info,
     net::{Endpoint, Https},
     tls_pem_files::{self, ClientCertificates, SERVER_CERTIFICATE, SERVER_KEY, TlsError},
 };
@@ -35,7 +35,7 @@ pub enum HttpsError {
 /// Loads the console's HTTPS configuration from `dir`, first generating a self-signed certificate if there is none.
 pub(crate) fn config(dir: &Path, listen: &Endpoint) -> Result<Https, HttpsError> {
     if !dir.join(SERVER_CERTIFICATE).exists() {
-        let (own, listen) = (host_info::name(), listen.wildcard_to_loopback());
+        let (own, listen) = (host_and_process_info::name(), listen.wildcard_to_loopback());
         let names = LOOPBACK_NAMES.into_iter().chain([own.as_str(), listen.host().trim_matches(['[', ']'])]);
         let names = names.filter(|name| name.is_ascii() && !name.is_empty()).map(str::to_owned);
         let generated = rcgen::generate_simple_self_signed(names.collect::<Vec<_>>())?;

@@ -4,8 +4,8 @@
 //! The console reaches the cluster only by gRPC. Its SQLite file holds user state (sessions, acknowledgements) and
 //! history (alerts, samples).
 //!
-//! Reading order: [`config`], [`daemon`]; without I/O [`formatting`], [`metric_history`], [`alert`]; then [`store`],
-//! [`cluster`] (polling, and MDM calls on behalf of a user), [`http_client`], [`notify`], [`login`],
+//! Reading order: [`config`], [`daemon`]; without I/O [`formatting`], [`metric_downsampling`], [`alert`]; then
+//! [`store`], [`cluster`] (polling, and MDM calls on behalf of a user), [`http_client`], [`notify`], [`login`],
 //! [`https_certificate`], [`web`], [`powerflex_api`]. [`api_client`] is the client of the console's HTTP API.
 
 mod alert;
@@ -17,7 +17,7 @@ mod formatting;
 mod http_client;
 mod https_certificate;
 mod login;
-mod metric_history;
+mod metric_downsampling;
 mod notify;
 mod powerflex_api;
 mod proxy_from_env;

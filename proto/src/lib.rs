@@ -1,11 +1,10 @@
 //! The contract between all processes: ids, sizes, frames, tokens, protobuf types. Nothing here does I/O.
 //!
-//! Reading order: [`ids`], [`block_and_chunk_sizes`], [`mdm_history_position`], [`pg_config`], [`rebuild_policy`],
+//! Reading order: [`ids`], [`sizes_and_chunk_to_pg`], [`mdm_history_position`], [`pg_config`], [`rebuild_policy`],
 //! [`codec`], [`frame`], [`data`], [`auth::io_token`], [`layer_tree`], [`grpc_error_status`], [`dry_run_path_prefix`],
 //! [`auth::bearer`], [`auth::join_token`], [`id_in_place_of_name`], [`auth::roles`], [`pb`].
 
 pub mod auth;
-pub mod block_and_chunk_sizes;
 pub mod codec;
 pub mod data;
 pub mod dry_run_path_prefix;
@@ -18,5 +17,6 @@ pub mod mdm_history_position;
 pub mod pb;
 pub mod pg_config;
 pub mod rebuild_policy;
+pub mod sizes_and_chunk_to_pg;
 #[cfg(any(test, feature = "testing"))]
 pub mod test_seed;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pflex_proto::block_and_chunk_sizes::BLOCK_SIZE;
+use pflex_proto::sizes_and_chunk_to_pg::BLOCK_SIZE;
 
 /// Data of a chunk and, if it is whole blocks, the CRC32C of each 4 KiB block.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -9,7 +9,7 @@ use crate::{
     error::{Exit, Failure},
     global_options::Options,
     output::{self, Document, Format, Record},
-    text_file_errors,
+    read_text_file,
 };
 
 #[derive(Subcommand, Debug)]
@@ -36,7 +36,7 @@ pub(super) fn run(verb: Verb, options: &Options) -> Result<Exit, Failure> {
     let Verb::Check { files, role, strict } = verb;
     let (mut exit, mut lines, mut rows) = (Exit::Done, String::new(), Vec::new());
     for path in &files {
-        let (role, problems) = check(path, &text_file_errors::read("configuration", path)?, role);
+        let (role, problems) = check(path, &read_text_file::read("configuration", path)?, role);
         let file = path.display().to_string();
         for problem in &problems {
             let severity = if problem.is_warning { "warning" } else { "error" };

@@ -29,7 +29,7 @@ use uuid::Uuid;
 
 use super::{Certificates, DaemonArgs, set_certificate_dir};
 use crate::{
-    cluster_context::parse_members,
+    contexts_and_cluster_selection::parse_members,
     error::{Exit, Failure},
     units::parse_size,
 };
@@ -106,7 +106,7 @@ pub(super) fn join_if_needed(
             let why = "a storage server needs at least one device to join";
             return Err(Failure::new(Exit::Usage, why).remedy("give --device PATH"));
         }
-        let invitation = crate::text_file_errors::secret(invitation)?.parse::<JoinTarget>();
+        let invitation = crate::read_text_file::secret(invitation)?.parse::<JoinTarget>();
         let invitation = invitation.map_err(|why| Failure::new(Exit::Usage, format!("--join: {why}")))?;
         let joining = Enrollment { part, dir: &dir, target: &invitation };
         let (reply, certificates) = joining.join(join.address.as_deref())?;

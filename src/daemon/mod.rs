@@ -4,11 +4,11 @@
 //! flags, the pid file, logging, signals and the exit status.
 
 pub(crate) mod config_check;
-mod config_overrides;
 mod exit_status;
 mod join_with_token;
 mod legacy_config_keys;
 mod list_config_keys;
+mod load_config_with_overrides;
 mod pid_file;
 mod roles_and_package_paths;
 mod systemd_notify;
@@ -27,10 +27,10 @@ use crate::{
     error::{Exit, Failure},
     mdm_and_context_flags::Target,
 };
-pub(crate) use config_overrides::{PID_FILE, Settings, set_certificate_dir};
 use exit_status::fatal_error;
 use join_with_token::{DeviceArgs, JoinArgs};
 pub(crate) use join_with_token::{MDM_API_PORT, MDM_RAFT_PORT, make_private};
+pub(crate) use load_config_with_overrides::{PID_FILE, Settings, set_certificate_dir};
 pub(crate) use pflex_credentials::{Certificates, RENEWAL_DUE};
 use pflex_mdm::{
     daemon::{DaemonError, MdmConfig, MdmConfigFile},

@@ -16,7 +16,7 @@ use super::{
     cluster_file::{self, ClusterFile},
 };
 use crate::{
-    cluster_context::{self, ContextFile, LOCAL},
+    contexts_and_cluster_selection::{self, ContextFile, LOCAL},
     error::Failure,
 };
 
@@ -79,7 +79,7 @@ pub(crate) fn directory_of(mdm: &[Endpoint]) -> Option<PathBuf> {
 
 /// Lists the clusters that `pflex up` created, found through the context file or in its default directory.
 fn local_clusters() -> impl Iterator<Item = (PathBuf, ClusterFile)> {
-    let file = cluster_context::path().and_then(|path| ContextFile::load(&path)).unwrap_or_default();
+    let file = contexts_and_cluster_selection::path().and_then(|path| ContextFile::load(&path)).unwrap_or_default();
     let named = file.names(|name, _| Path::new(name).is_absolute());
     let dirs: Vec<_> = named.into_iter().map(PathBuf::from).chain(cluster_dir(None).ok()).collect();
     dirs.into_iter().filter_map(|dir| Some((dir.clone(), ClusterFile::load(&dir).ok()??)))
@@ -108,7 +108,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        cluster_context::parse_members,
+        contexts_and_cluster_selection::parse_members,
         local::{names_dirs_ports::Counts, startup_plan::Plan},
     };
 

@@ -17,8 +17,8 @@ use super::{
     names_dirs_ports::{Kind, Layout, Process},
 };
 use crate::{
-    cluster_context::{self, ContextFile},
     confirm::{ConfirmArgs, confirm_local},
+    contexts_and_cluster_selection::{self, ContextFile},
     error::{Exit, Failure},
     global_options::Options,
     units::format_duration,
@@ -114,7 +114,7 @@ fn wipe(layout: &Layout, cluster_file: &ClusterFile, processes: &[Process]) -> R
     let path = layout.dir().join(cluster_file::FILE);
     fs::remove_file(&path).map_err(|error| Failure::io(format!("remove {}", path.display()), error))?;
     // Removing the cluster from the user's context file is best effort: its data is already gone.
-    if let Ok(path) = cluster_context::path()
+    if let Ok(path) = contexts_and_cluster_selection::path()
         && path.exists()
     {
         let default = cluster_dir(None).ok();

@@ -1,7 +1,7 @@
 //! `pflex up` and `pflex down`: a whole cluster on this host, each daemon a process of its own.
 //!
 //! Reading order: [`startup_plan`] (desired state), [`names_dirs_ports`] and [`cluster_file`] (paths, ports and
-//! persisted state), [`up`] with [`generate_configs`], [`child_processes`], [`create_initial_objects`] and
+//! persisted state), [`up`] with [`generate_configs`], [`child_processes`], [`provision_and_await_health`] and
 //! [`context_names`], then [`down`].
 //!
 //! A cluster lives in one directory. Nothing outside it is written but its context in the user's context file.
@@ -9,12 +9,12 @@
 mod child_processes;
 mod cluster_file;
 mod context_names;
-mod create_initial_objects;
 mod dir_lock;
 mod down;
 mod generate_configs;
 mod names_dirs_ports;
 mod port_check;
+mod provision_and_await_health;
 mod start_console;
 mod startup_plan;
 mod up;
@@ -25,7 +25,7 @@ pub(crate) use context_names::{console_of, directory_of, directory_warning};
 pub(crate) use down::{DownArgs, down};
 pub(crate) use up::{UpArgs, up};
 
-use crate::{cluster_context::xdg_dir, error::Failure};
+use crate::{contexts_and_cluster_selection::xdg_dir, error::Failure};
 
 /// Returns `--dir` or `~/.local/share/pflex/local`, made absolute because daemons have another working directory.
 fn cluster_dir(flag: Option<PathBuf>) -> Result<PathBuf, Failure> {

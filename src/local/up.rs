@@ -20,15 +20,16 @@ use super::{
     cluster_dir,
     cluster_file::ClusterFile,
     context_names::{self, ContextSwitch},
-    create_initial_objects::{self, StartupWaiter},
     dir_lock::DirLock,
     down, generate_configs,
     names_dirs_ports::{Counts, DirectoryNumbering, Kind, Layout, Process},
-    port_check, start_console,
+    port_check,
+    provision_and_await_health::{self, StartupWaiter},
+    start_console,
     startup_plan::{Plan, UpFlags, parse_device_size, plan},
 };
 use crate::{
-    cluster_context::{self, ContextFile},
+    contexts_and_cluster_selection::{self, ContextFile},
     daemon,
     error::{Exit, Failure},
     global_options::Options,
@@ -249,21 +250,22 @@ impl Up {
         let whole = self.mdms_without_store.is_empty();
         let session = self.session.clone();
         let counts = self.plan.counts;
-        let quorum = |status: &ClusterStatus| if whole { create_initial_objects::check_quorum(status) } else { Ok(()) };
+        let quorum =
+            |status: &ClusterStatus| if whole { provision_and_await_health::check_quorum(status) } else { Ok(()) };
         self.waiter(deadline).until(&session, quorum).await?;
         self.has_quorum = true;
         if complete {
             self.skip_removed(&session).await?;
         } else {
-            create_initial_objects::create_domain(&session).await?;
+            provision_and_await_health::create_domain(&session).await?;
         }
         // Register the new servers and clients: all of them in a new cluster, or those that `--sds` and `--sdc` add.
         let new = |process: &Process| !complete || !self.cluster_file.is_created(*process);
         for process in self.to_start.iter().filter(|process| new(process)) {
             match process.kind {
                 Kind::Mdm | Kind::Mgmt => {}
-                Kind::Sds => create_initial_objects::create_sds(&session, process.name()).await?,
-                Kind::Sdc => create_initial_objects::create_sdc(&session, process.name()).await?,
+                Kind::Sds => provision_and_await_health::create_sds(&session, process.name()).await?,
+                Kind::Sdc => provision_and_await_health::create_sdc(&session, process.name()).await?,
             }
         }
         let new: Vec<_> =
@@ -281,30 +283,30 @@ impl Up {
         let opened = self.waiter(deadline).until_answering(&started, &tls).await?;
         self.waiter(deadline).until_serving(&session, &servers, &opened).await?;
         if !complete {
-            create_initial_objects::create_pool(&session, counts.sds).await?;
-            create_initial_objects::create_volume(&session, clients.first().cloned()).await?;
-            create_initial_objects::require_authentication(&session).await?;
+            provision_and_await_health::create_pool(&session, counts.sds).await?;
+            provision_and_await_health::create_volume(&session, clients.first().cloned()).await?;
+            provision_and_await_health::require_authentication(&session).await?;
         }
         let undersized_pools =
-            if complete { create_initial_objects::unrecoverable_pools(&session).await? } else { BTreeSet::new() };
+            if complete { provision_and_await_health::unrecoverable_pools(&session).await? } else { BTreeSet::new() };
         let own = [servers, clients.clone()].concat();
         let check_ready = |status: &ClusterStatus| {
-            create_initial_objects::check_all_active(status, &clients)?;
+            provision_and_await_health::check_all_active(status, &clients)?;
             match (whole, complete) {
                 (false, _) => Ok(()),
-                (true, false) => create_initial_objects::check_healthy(status),
+                (true, false) => provision_and_await_health::check_healthy(status),
                 // An existing cluster may have faults that `pflex up` cannot fix, so it need not be fully healthy.
-                (true, true) => create_initial_objects::check_own_health(status, &own, &undersized_pools),
+                (true, true) => provision_and_await_health::check_own_health(status, &own, &undersized_pools),
             }
         };
         let status = self.waiter(deadline).until(&session, check_ready).await?;
-        if whole && let Err(why) = create_initial_objects::check_healthy(&status) {
+        if whole && let Err(why) = provision_and_await_health::check_healthy(&status) {
             eprintln!("warning: all processes of this directory are running, but the cluster is {why}");
         }
         if !complete {
             if counts.sdc > 0 {
                 let address = self.nbd_address();
-                self.waiter(deadline).until_open(address, create_initial_objects::VOLUME).await?;
+                self.waiter(deadline).until_open(address, provision_and_await_health::VOLUME).await?;
             }
             self.cluster_file.complete = true;
             self.cluster_file.save(self.layout.dir())?;
@@ -315,7 +317,7 @@ impl Up {
     /// Marks servers and clients that were removed from the cluster as never to be started, even if the name is added
     /// again: the cluster does not know their devices, and wiping those is the operator's decision.
     async fn skip_removed(&mut self, session: &Session) -> Result<(), Failure> {
-        let existing = create_initial_objects::existing_components(session).await?;
+        let existing = provision_and_await_health::existing_components(session).await?;
         for process in self.layout.processes(self.plan.counts) {
             let known = process.kind == Kind::Mdm || existing.contains(&process.name());
             if known || !self.cluster_file.is_created(process) || self.cluster_file.is_removed(process) {
@@ -413,7 +415,7 @@ impl Up {
     fn write_context(&self) -> Option<String> {
         let members = self.layout.mdm_members(self.plan.counts.mdm);
         let default = cluster_dir(None).ok();
-        let entered = cluster_context::path().and_then(|path| {
+        let entered = contexts_and_cluster_selection::path().and_then(|path| {
             ContextFile::update(&path, |file| {
                 context_names::make_current(file, default.as_deref(), self.layout.dir(), &members)
             })
@@ -452,7 +454,7 @@ impl Up {
         let members: Vec<_> =
             status.members.iter().map(|member| format!("mdm {} at {}", member.id, address(member.id))).collect();
         let counts = self.plan.counts;
-        let uri = (counts.sdc > 0).then(|| self.layout.nbd_uri(create_initial_objects::VOLUME));
+        let uri = (counts.sdc > 0).then(|| self.layout.nbd_uri(provision_and_await_health::VOLUME));
         let record = Record::new(self.cluster_file.cluster_id)
             .column("cluster_id", "CLUSTER", self.cluster_file.cluster_id.to_string())
             .column("dir", "DIRECTORY", self.layout.dir().display().to_string())
@@ -468,7 +470,11 @@ impl Up {
             .column(
                 "volume",
                 "VOLUME",
-                format!("{} ({})", create_initial_objects::VOLUME, format_size(create_initial_objects::VOLUME_BYTES)),
+                format!(
+                    "{} ({})",
+                    provision_and_await_health::VOLUME,
+                    format_size(provision_and_await_health::VOLUME_BYTES)
+                ),
             )
             .column("nbd_uri", "NBD", uri)
             .column("console", "CONSOLE", console)

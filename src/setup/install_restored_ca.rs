@@ -5,11 +5,11 @@ use std::{fs, io, path::Path};
 
 use pflex_common::tls_pem_files::{self, CA_CERTIFICATE};
 
-use super::{Account, systemd_unit::systemctl};
+use super::{Account, systemd_start_and_helpers::systemctl};
 use crate::{
     daemon::{RENEWAL_DUE, Role, Settings},
     error::{Exit, Failure},
-    text_file_errors,
+    read_text_file,
 };
 
 /// Installs the CA certificate and restarts the daemons. MDMs are skipped: the restored one has the CA, and those from
@@ -17,9 +17,9 @@ use crate::{
 pub(super) fn install(file: &Path) -> Result<(), Failure> {
     let account = Account::find()?;
     let ca_pem = if file == Path::new("-") {
-        text_file_errors::secret("-")? + "\n"
+        read_text_file::secret("-")? + "\n"
     } else {
-        text_file_errors::read("certificate", file)?
+        read_text_file::read("certificate", file)?
     };
     if !is_certificate(&ca_pem).map_err(|error| Failure::io("check the CA certificate", error))? {
         return Err(Failure::new(

@@ -5,7 +5,7 @@
 
 mod install_restored_ca;
 mod service_account;
-mod systemd_unit;
+mod systemd_start_and_helpers;
 
 use std::{
     fs,
@@ -18,11 +18,11 @@ use clap::Subcommand;
 use pflex_common::net::Endpoint;
 
 use crate::{
-    cluster_context::{self, ContextFile},
+    contexts_and_cluster_selection::{self, ContextFile},
     daemon::{Role, Settings, config_check::unreachable_name},
     error::{Exit, Failure},
     global_options::Options,
-    text_file_errors,
+    read_text_file,
     units::{parse_host, parse_size},
 };
 use service_account::Account;
@@ -92,8 +92,8 @@ pub(crate) struct Join {
 pub(crate) fn run(verb: Verb, options: &Options) -> Result<(), Failure> {
     let (role, join, more) = match verb {
         Verb::Trust { file } => return install_restored_ca::install(&file),
-        Verb::GrantDisks => return systemd_unit::grant_disks(),
-        Verb::Mounts { role } => return systemd_unit::print_mounts(role),
+        Verb::GrantDisks => return systemd_start_and_helpers::grant_disks(),
+        Verb::Mounts { role } => return systemd_start_and_helpers::print_mounts(role),
         Verb::Init { address } => {
             let words = ["cluster", "init", "--for-service", &address_flag(&address)?].map(ToOwned::to_owned);
             return set_up(Role::Mdm, &words, None, options);
@@ -108,7 +108,7 @@ pub(crate) fn run(verb: Verb, options: &Options) -> Result<(), Failure> {
     };
     let mut words = vec![role.to_string(), "--no-start".to_owned()];
     words.extend(join.address.as_deref().map(address_flag).transpose()?.into_iter().chain(more));
-    set_up(role, &words, Some(&text_file_errors::secret(&join.join)?), options)
+    set_up(role, &words, Some(&read_text_file::secret(&join.join)?), options)
 }
 
 /// Validates the host address before the single-use join token is spent, and returns it as a daemon flag.
@@ -157,7 +157,7 @@ fn set_up(role: Role, words: &[String], token: Option<&str>, options: &Options) 
     if let Err(failure) = add_context(role, &settings) {
         eprintln!("cannot add the cluster to root's context file: {failure}");
     }
-    systemd_unit::start(role, &settings, options.timeout.unwrap_or(STARTUP_TIMEOUT))?;
+    systemd_start_and_helpers::start(role, &settings, options.timeout.unwrap_or(STARTUP_TIMEOUT))?;
     eprintln!("{} is running and starts at boot; its configuration is {}", role.unit(), config.display());
     Ok(())
 }
@@ -191,9 +191,9 @@ fn add_context(role: Role, settings: &Settings) -> Result<(), Failure> {
     let mut mdm = settings.mdms();
     let own = settings.listener("api").map(|(_, api)| api).filter(|api| !api.is_wildcard() && !mdm.contains(api));
     mdm.extend(own);
-    if let Some(before) =
-        ContextFile::update(&cluster_context::path()?, |file| file.set_secured(CONTEXT, mdm, tls.into()))?
-    {
+    if let Some(before) = ContextFile::update(&contexts_and_cluster_selection::path()?, |file| {
+        file.set_secured(CONTEXT, mdm, tls.into())
+    })? {
         eprintln!("commands now go to this cluster; use `--context {before}` for the previous one");
     }
     Ok(())

@@ -6,7 +6,7 @@
 mod clients_of_two_clusters;
 #[path = "../kit/mod.rs"]
 mod kit;
-mod ublk;
+mod ublk_with_fake_kernel;
 
 use std::{
     fs,

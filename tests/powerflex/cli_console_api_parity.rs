@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use crate::{
-    client::{Gateway, PASSWORD, ok, refused},
+    cluster_and_client_fixture::{Gateway, PASSWORD, ok, refused},
     kit::{
         io::{disk, expect_block},
         stderr,

@@ -3,14 +3,14 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod cli_console_api_parity;
-mod client;
+mod cluster_and_client_fixture;
 #[path = "../kit/mod.rs"]
 mod kit;
 mod schedules;
 
 use std::thread;
 
-use client::{Gateway, PASSWORD, basic, ok, refused, start_console, text};
+use cluster_and_client_fixture::{Gateway, PASSWORD, basic, ok, refused, start_console, text};
 use kit::io::{MIB, TIMEOUT, block, disk, eventually, expect_block, number};
 use pflex_jepsen::nbd::NbdClient;
 use rustix::process::Signal;

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::{
     SMALL,
-    client::{Gateway, ok, text},
+    cluster_and_client_fixture::{Gateway, ok, text},
 };
 
 fn post(api: &Gateway, token: &str, action: &str, body: Value) -> Value {

@@ -1,7 +1,7 @@
 //! Infrastructure shared by all processes, so that components behave alike without depending on each other.
 //!
 //! Reading order:
-//! - Process: [`monotonic_and_log_time`], [`readiness_signal`], [`shutdown`], [`host_info`], [`busy_poll`],
+//! - Process: [`monotonic_and_log_time`], [`readiness_signal`], [`shutdown`], [`host_and_process_info`], [`busy_poll`],
 //!   [`telemetry`].
 //! - Disk: [`durable_file`], [`rocksdb_wal_checks`] (RocksDB recovery after a power loss).
 //! - Network: [`net`] (all sockets), [`frame_io`] (data-plane framing).
@@ -15,7 +15,7 @@ pub mod certificate;
 pub mod display;
 pub mod durable_file;
 pub mod frame_io;
-pub mod host_info;
+pub mod host_and_process_info;
 pub mod input;
 pub mod map;
 pub mod mdm;

@@ -8,8 +8,8 @@
 
 mod admin_cli_runner;
 pub mod default_ports;
+mod find_free_port_offset;
 mod multi_host_setup;
-mod port_offset;
 pub mod process_signals;
 
 use std::{
@@ -139,8 +139,8 @@ impl Cluster {
             return bootstrapped.map(|()| cluster);
         }
         for attempt in 0..MAX_PORT_ATTEMPTS {
-            cluster.port_offset = port_offset::offset(cluster.spec.seed, attempt);
-            if !port_offset::are_free(&cluster.processes(), cluster.port_offset) {
+            cluster.port_offset = find_free_port_offset::offset(cluster.spec.seed, attempt);
+            if !find_free_port_offset::are_free(&cluster.processes(), cluster.port_offset) {
                 continue;
             }
             match cluster.up() {
@@ -194,7 +194,7 @@ impl Cluster {
         let map = |index| {
             self.expect("volume map", &[name, &Process { role: Role::Sdc, index }.to_string()])?;
             Ok(match self.network {
-                None => Address::Tcp(port_offset::nbd(self.port_offset, index)),
+                None => Address::Tcp(find_free_port_offset::nbd(self.port_offset, index)),
                 Some(_) => Address::Unix(self.nbd_socket(index)),
             })
         };

@@ -5,15 +5,15 @@
 //! checker that relies on event order has no false positives. The order is that of the list; timestamps do not affect
 //! it.
 
+mod io_stall_duration;
 mod recorder;
-mod stall;
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use io_stall_duration::{Stall, stall};
 pub use recorder::{Recorder, load};
-pub use stall::{Stall, stall};
 
 /// Identifies a read or write in a Jepsen history. Assigned in invocation order, and unique within the history.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    network_fault::{Link, NetworkFault},
+    links_to_break::{Link, NetworkFault},
     schedule::{Edge, Fault, Round, Target},
 };
 use crate::{

@@ -5,7 +5,7 @@ use std::fmt;
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 
-use super::network_fault::{Direction, NetworkFault, Peers, Side};
+use super::links_to_break::{Direction, NetworkFault, Peers, Side};
 use crate::{
     cluster::{Process, Role, default_ports},
     network::PacketAction,

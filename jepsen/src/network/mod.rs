@@ -8,7 +8,7 @@
 //! A [`namespace_cleanup`] process removes a [`Network`] however its creator exits.
 
 mod namespace_cleanup;
-mod rules;
+mod nftables_rules;
 
 use std::{
     ffi::OsStr,
@@ -18,7 +18,7 @@ use std::{
 };
 
 use namespace_cleanup::{Guard, Run};
-pub use rules::{Host, PacketAction, Rule};
+pub use nftables_rules::{Host, PacketAction, Rule};
 
 /// The host name of the network namespace that routes between the test network's hosts.
 const ROUTER: &str = "router";
@@ -98,7 +98,7 @@ impl Network {
     /// Sets up addresses and routes. Each host has one veth link to the router, which uses one address for all of them.
     fn join_hosts(&self) -> Result<(), NetworkError> {
         let router = self.run.namespace(ROUTER);
-        let gateway = rules::GATEWAY;
+        let gateway = nftables_rules::GATEWAY;
         let mut links = format!("link set lo up\naddr add {gateway}/32 dev lo\n");
         for (host, name) in self.hosts() {
             let (address, namespace) = (host.address(), self.run.namespace(name));
@@ -114,7 +114,7 @@ impl Network {
             let own = format!(
                 "link set lo up\nlink set eth0 up\naddr add {address}/32 dev eth0\n\
                  route add {gateway}/32 dev eth0\nroute add {} via {gateway}\n",
-                rules::NETWORK
+                nftables_rules::NETWORK
             );
             run_with_input(tool("ip").args(["-n", &self.run.namespace(name), "-batch", "-"]), &own)?;
         }
@@ -130,7 +130,7 @@ impl Network {
     /// # Errors
     /// If the kernel rejects the rules; the previous rules then stay in effect.
     pub fn set_rules(&self, rules: &[Rule]) -> Result<(), NetworkError> {
-        run_with_input(self.inside(ROUTER, "nft").args(["-f", "-"]), &rules::table(rules))
+        run_with_input(self.inside(ROUTER, "nft").args(["-f", "-"]), &nftables_rules::table(rules))
     }
 
     /// Returns a command that runs `program` on `host`. `nsenter` execs the program, so the child's pid is the

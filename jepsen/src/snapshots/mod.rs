@@ -1,11 +1,11 @@
 //! The snapshot workload: chains of dependent writes run across two volumes and all SDCs, while group snapshots are
 //! taken, read and deleted.
 //!
-//! Each new snapshot is checked for crash consistency (`consistency`). It is read again before its deletion and must be
-//! unchanged, although neighbouring snapshots have been deleted and merged. A failed command must create either all
-//! snapshots of the group or none.
+//! Each new snapshot is checked for crash consistency (`crash_consistency_check`). It is read again before its deletion
+//! and must be unchanged, although neighbouring snapshots have been deleted and merged. A failed command must create
+//! either all snapshots of the group or none.
 
-mod consistency;
+mod crash_consistency_check;
 mod dependent_writes;
 
 use std::{
@@ -167,7 +167,7 @@ impl Snapshotter {
         let cells = self.read(&names)?;
         for (chain, cells) in cells.iter().enumerate() {
             let allowed = before[chain]..=after[chain];
-            consistency::check(cells, &allowed)
+            crash_consistency_check::check(cells, &allowed)
                 .map_err(|broken| format!("{both}, chain {chain}: {broken}; it has {cells:?}"))?;
         }
         Ok(Some(Group { names, cells }))

@@ -18,10 +18,10 @@ use tokio::{sync::Semaphore, time::Instant};
 use tonic::{Status, service::Interceptor};
 
 use super::{
-    auth::{denied_requests::DeniedRequests, login_throttle::LoginThrottle},
+    auth::{denied_request_audit::DeniedRequests, login_throttle::LoginThrottle},
     auth_deadline_middleware, dry_run, error,
     map_watch::MapFeed,
-    recovery::{forced_promotion_wait::Freezes, rollback_detection::RollbackDetector},
+    recovery::{forced_promotion_safety_check::Freezes, rollback_detection::RollbackDetector},
     snapshot::{barrier::ServerStreams, schedules::Schedules},
     state_to_protobuf::SoftState,
     tls::migration_state::TlsMigration,

@@ -6,7 +6,7 @@ use tonic::{Request, Response, Status};
 use super::{Api, auth::access_control::Caller, error};
 use crate::{
     command::{Answer, Body, proto},
-    state::object_limits::SESSION_IDLE_MS,
+    state::object_limit_constants::SESSION_IDLE_MS,
 };
 
 #[tonic::async_trait]

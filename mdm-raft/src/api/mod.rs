@@ -11,6 +11,7 @@ mod auth;
 mod auth_deadline_middleware;
 mod cluster;
 pub(crate) mod context;
+mod device_and_maintenance_service;
 mod dry_run;
 mod error;
 mod exactly_once_sessions;
@@ -18,12 +19,11 @@ mod health;
 mod map_watch;
 mod pagination;
 mod pg_reconfiguration;
-mod rebuild_and_snapshot_lists;
+mod rebuild_rpcs_and_snapshot_list;
 mod recovery;
 mod snapshot;
 pub(crate) mod state_to_protobuf;
 mod tls;
-mod topology;
 mod volume;
 
 use auth_deadline_middleware::RequestMiddleware;
@@ -69,7 +69,7 @@ pub(crate) async fn password_hash(password: String) -> Result<String, tonic::Sta
 pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error> {
     let unlisted = roles::unlisted_methods();
     assert!(unlisted.is_empty(), "`pflex_proto::auth::roles` does not say who may call {unlisted:?}");
-    tokio::spawn(auth::denied_requests::flush_periodically(api.clone(), api.shutdown().clone()));
+    tokio::spawn(auth::denied_request_audit::flush_periodically(api.clone(), api.shutdown().clone()));
     tokio::spawn(snapshot::barrier::run(api.clone()));
     tokio::spawn(snapshot::schedules::run(api.clone()));
     tokio::spawn(health::stalls::run(api.clone()));

@@ -4,7 +4,7 @@
 //! They are protobuf messages because they are persisted and read by later versions. Only `state::apply` defines their
 //! meaning. API services create commands with a client session, and the leader creates its own without one.
 
-mod id_in_name_fields;
+mod resolve_id_references;
 pub mod version_by_release;
 
 use std::fmt;
@@ -12,8 +12,8 @@ use std::fmt;
 use pflex_proto::ids::{ClientId, ClientSequence, Revision};
 
 pub use crate::pb::pflex::mdm::log::v1 as proto;
-pub use id_in_name_fields::PROPERTIES_VERSION;
 pub use proto::{Command, ErrorCode, Outcome, command::Body, outcome::Result as Answer};
+pub use resolve_id_references::PROPERTIES_VERSION;
 
 /// The newest version of the Raft command set that this MDM binary can apply.
 pub const COMMAND_VERSION: u32 = 9;

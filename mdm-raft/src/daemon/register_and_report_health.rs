@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use pflex_common::{
-    host_info,
+    host_and_process_info,
     mdm::{CallTimeouts, MdmClient},
     monotonic_and_log_time::wall_ms,
     net::Endpoint,
@@ -46,7 +46,7 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
         process_id: process_id.clone(),
         addresses: Some(announcement.addresses),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        host: Some(host_info::info()),
+        host: Some(host_and_process_info::info()),
         cluster_id: announcement.cluster.as_bytes().to_vec(),
         ..RegisterRequest::default()
     };
@@ -74,8 +74,12 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
             wait_for_membership(&group, &client).await;
             let disk = disk_shortage(&group).await;
             let sent = client.read(timeouts, |connection| {
-                let report =
-                    HealthReport { metrics: host_info::process_metrics(), wall_ms: wall_ms(), disk, ..report.clone() };
+                let report = HealthReport {
+                    metrics: host_and_process_info::process_metrics(),
+                    wall_ms: wall_ms(),
+                    disk,
+                    ..report.clone()
+                };
                 async move { LivenessClient::new(connection).report(report).await }
             });
             if let Err(error) = sent.await {

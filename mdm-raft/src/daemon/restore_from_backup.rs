@@ -22,7 +22,7 @@ use crate::{
     state::{
         RestoreError as StateError, RestoredState, State,
         model::{CaGeneration, TrustedCa},
-        object_limits::MAX_TRUSTED_CAS,
+        object_limit_constants::MAX_TRUSTED_CAS,
     },
 };
 

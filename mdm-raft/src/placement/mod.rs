@@ -6,7 +6,7 @@
 //! more than the minimum; the same input gives the same output.
 //!
 //! Reading order: `place` (initial placement), `device_replica_quota` (each device's share), `rebalance` (moves from an
-//! existing placement), `rebalance_plan` (those moves with statistics), `rebuild_targets` (targets for lost replicas
+//! existing placement), `rebalance_preview` (those moves with statistics), `rebuild_targets` (targets for lost replicas
 //! only), `primary_balance` (choice of primaries), `primary_reachability` (moving primaries off devices that clients
 //! cannot reach).
 
@@ -14,7 +14,7 @@ mod device_replica_quota;
 mod primary_balance;
 mod primary_reachability;
 mod rebalance;
-mod rebalance_plan;
+mod rebalance_preview;
 mod rebuild_targets;
 #[cfg(test)]
 mod rebuild_targets_tests;
@@ -28,7 +28,7 @@ use pflex_proto::ids::{ByteCount, DeviceId, FaultSetId, PoolId, SdsId};
 pub use primary_balance::balance_primaries;
 pub use primary_reachability::{UnreachableCount, UnreachableCounts, reachable_primaries};
 pub use rebalance::{Move, rebalance};
-pub use rebalance_plan::{Plan, plan};
+pub use rebalance_preview::{Plan, plan};
 pub use rebuild_targets::{DisplacedReplica, choose_targets};
 
 /// Servers that fail together. No two replicas of a PG are in the same fault domain.

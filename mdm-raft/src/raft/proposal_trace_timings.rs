@@ -11,7 +11,7 @@ use std::{
 };
 
 use pflex_common::telemetry::{
-    histogram::Histogram,
+    latency_histogram::Histogram,
     trace::{ActiveSpan, Context, FinishedSpan, Kind, export_span, should_export},
 };
 use pflex_proto::ids::MdmId;

@@ -18,7 +18,7 @@ use crate::{
     state::{
         State,
         model::{Device, JobKind, Pg, Pool, Setting},
-        object_limits::MAX_MOVES,
+        object_limit_constants::MAX_MOVES,
     },
 };
 

@@ -17,11 +17,11 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::time::MissedTickBehavior;
 
 use super::{
-    drain_and_rebalance,
-    failure_detection::{describe_verdicts, log_results, verdict_commands},
-    finish_maintenance_entry, plan_rebuild_targets, pool_fullness, primary_balance, record_health_reports,
-    renew_history_marker::MarkRenewal,
-    scrub_and_disk_faults, unreachable_servers,
+    batch_failure_verdicts::{describe_verdicts, log_results, verdict_commands},
+    drain_and_rebalance, finish_maintenance_entry, fullness_and_placement_alerts, plan_rebuild_targets,
+    primary_balance, record_health_reports,
+    renew_leadership_mark::MarkRenewal,
+    run_scrubs_log_disk_faults, track_client_reachability,
 };
 use crate::{
     command::{Body, Command, proto},
@@ -115,14 +115,14 @@ impl Reconciler {
                 let health = [
                     record_health_reports::transitions(&self.group, &self.reports),
                     record_health_reports::clock_skew_command(&self.group, &self.reports),
-                    unreachable_servers::transitions(&self.group, &self.reports),
-                    pool_fullness::transitions(&self.group, &self.liveness.device_reports()),
+                    track_client_reachability::transitions(&self.group, &self.reports),
+                    fullness_and_placement_alerts::transitions(&self.group, &self.liveness.device_reports()),
                     record_health_reports::sample(&self.group, &self.reports, &self.liveness),
                 ];
                 self.propose_all(health.into_iter().flatten().collect()).await;
                 self.propose_all(self.next_rotation_step().into_iter().collect()).await;
                 let disks = self.liveness.faults();
-                let scrubs = self.group.read_stale(|state| scrub_and_disk_faults::commands(state, now, &disks)).1;
+                let scrubs = self.group.read_stale(|state| run_scrubs_log_disk_faults::commands(state, now, &disks)).1;
                 self.propose_all(scrubs).await;
             }
             if tick % DISK_TICKS == 0 {

@@ -20,7 +20,7 @@ use crate::{
     liveness::NoSpaceReplicas,
     placement::{self, Candidate, DisplacedReplica, FaultDomain, ReplicaSet},
     raft::RaftGroup,
-    state::{RebuildOutlook, ReplicaTargets, State, object_limits::MAX_MOVES},
+    state::{RebuildOutlook, ReplicaTargets, State, object_limit_constants::MAX_MOVES},
 };
 
 /// How often the leader looks for replicas that must be rebuilt on another device.

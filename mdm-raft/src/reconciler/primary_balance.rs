@@ -3,14 +3,14 @@
 //! Each poll plans from the state, plus how long this leader has seen each device up. A device gets primaries only
 //! after a waiting time that grows with its server's failures in the last hour. An imbalance of one is tolerated and
 //! plans converge, so primaries never oscillate. Moving primaries off servers that clients cannot reach takes priority
-//! (`unreachable_servers`). Each move pauses its placement group (PG) while leases are handed back, so only a few move
-//! at a time.
+//! (`track_client_reachability`). Each move pauses its placement group (PG) while leases are handed back, so only a few
+//! move at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{DeviceId, Incarnation, LogTime, Member, PoolId, Revision};
 
-use super::{drain_and_rebalance::PoolShape, unreachable_servers::Reachability};
+use super::{drain_and_rebalance::PoolShape, track_client_reachability::Reachability};
 use crate::{
     command::{Body, proto},
     placement::{self, ReplicaSet, UnreachableCounts},

@@ -14,7 +14,7 @@ use crate::{
     state::{
         State,
         model::{Component, Kind, Setting, Status},
-        object_limits::{MAX_BATCH, MAX_METRICS_PER_SAMPLE},
+        object_limit_constants::{MAX_BATCH, MAX_METRICS_PER_SAMPLE},
     },
 };
 

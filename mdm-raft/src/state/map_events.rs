@@ -7,7 +7,7 @@ use pflex_proto::ids::{DeviceId, DomainId, PoolId, Revision, SdcId, SdsId, Volum
 use super::{
     State,
     model::{Device, Domain, Mapping, OpenBarrier, Pg, Pool, Sdc, Sds, Volume, VolumeTree},
-    rows::cluster::ConfigRow,
+    rows::identity_secrets_and_nodes::ConfigRow,
 };
 
 /// One change of the cluster map, as sent to watchers.

@@ -2,8 +2,8 @@
 //!
 //! Reading order: `model` (domain types), `table` and `rows` (storage format), `tracked_table` (a table that records
 //! its changes), `apply` (commands), `check` (invariants), `query`, `why` and `map_events` (read access),
-//! `object_limits`, and `recovery` (restoring from a backup, and the leadership history). `auth`, `capacity`, `rebuild`
-//! and `snapshot` have the queries and derived state of their features.
+//! `object_limit_constants`, and `recovery` (restoring from a backup, and the leadership history). `auth`, `capacity`,
+//! `rebuild` and `snapshot` have the queries and derived state of their features.
 //!
 //! Invariants:
 //!
@@ -15,11 +15,10 @@ mod apply;
 mod auth;
 mod capacity;
 mod check;
-pub mod db_tables;
 mod map_events;
 pub mod model;
 mod name_index;
-pub mod object_limits;
+pub mod object_limit_constants;
 mod object_lookup;
 mod pg_activation;
 mod pool_totals;
@@ -28,6 +27,7 @@ mod rebuild;
 pub mod recovery;
 pub mod rows;
 mod snapshot;
+pub mod table_names_and_row_changes;
 #[cfg(test)]
 mod tests;
 mod tracked_table;
@@ -38,20 +38,20 @@ use pflex_proto::ids::{LogTime, Revision};
 
 pub use apply::SnapshotObstacle;
 pub use auth::{
-    bearer_token::{AuthenticatedCaller, BearerRejection},
+    authenticate_bearer_token::{AuthenticatedCaller, BearerRejection},
     join_token_and_ca_queries::{JoinApplicant, JoinRejection},
 };
 pub use capacity::{
     Allocation, DeviceReports, DeviceSpace, DoesNotFit, Operation, PoolHeadroom, PoolSpace, VolumeUsage,
 };
-pub use db_tables::{RowChange, Table};
 pub use map_events::{MapChange, MapEvent, ObjectRef};
 pub use query::{PgState, PoolUsage};
 pub use rebuild::{
-    moves_in_progress::DrainBlocker,
-    replica_targets::{MoveSuspension, RebuildOutlook, ReplicaTargets},
+    lost_replica_replacement::{MoveSuspension, RebuildOutlook, ReplicaTargets},
+    move_and_drain_queries::DrainBlocker,
 };
 pub use recovery::restore_backup::{RestoreError, RestoredState};
+pub use table_names_and_row_changes::{RowChange, Table};
 pub use tracked_table::Tracked;
 pub use why::{Cause, Explanation};
 
@@ -66,8 +66,8 @@ use self::{
     pool_totals::PoolTotals,
     rows::{
         RowError,
-        cluster::{ConfigKey, ConfigRow},
-        snapshot::SnapshotsRowKind,
+        identity_secrets_and_nodes::{ConfigKey, ConfigRow},
+        trees_barriers_schedules::SnapshotsRowKind,
     },
 };
 use crate::command::Outcome;

@@ -13,7 +13,7 @@ use super::{
         ClusterMetrics, Component, Device, Domain, Event, FaultSet, Health, HeartbeatLog, IoToken, Kind, Mapping, Node,
         NodeMetadata, Pg, Pool, Registration, RejectedTokens, Sdc, Sds, Secret, TokenChain, Volume,
     },
-    object_limits::OVERCOMMIT_RATIO,
+    object_limit_constants::OVERCOMMIT_RATIO,
 };
 use crate::placement::Candidate;
 

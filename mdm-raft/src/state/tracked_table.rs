@@ -7,8 +7,8 @@ use std::{
 };
 
 use super::{
-    db_tables::{RowChange, Table},
     rows::{Row, RowError},
+    table_names_and_row_changes::{RowChange, Table},
 };
 
 /// The rows of one table of the MDM state, ordered by key, with the current command's changes tracked.

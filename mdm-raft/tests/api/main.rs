@@ -5,7 +5,7 @@
 
 mod auth;
 mod health;
-mod layer_support_upgrade_gate;
+mod layer_support_needs_all_mdms;
 mod maintenance;
 mod map_watch;
 mod membership;
@@ -15,4 +15,4 @@ mod recovery;
 mod registration;
 mod requests;
 mod testing;
-mod topology;
+mod topology_and_rebalance_plan;

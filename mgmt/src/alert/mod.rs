@@ -1,10 +1,11 @@
-//! Alerts: fault detection ([`rules`]) and alert lifecycle ([`tracker`]). Pure: polls and times are arguments.
+//! Alerts: fault detection ([`rules`]) and alert lifecycle ([`raise_acknowledge_resolve`]). Pure: polls and times are
+//! arguments.
 
+mod raise_acknowledge_resolve;
 mod rules;
-mod tracker;
 
+pub(crate) use raise_acknowledge_resolve::{AlertChange, AlertTracker};
 pub(crate) use rules::{Rule, findings};
-pub(crate) use tracker::{AlertChange, AlertTracker};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Severity {

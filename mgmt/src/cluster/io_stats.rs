@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use pflex_common::{net::TlsContext, telemetry::histogram::Snapshot};
+use pflex_common::{net::TlsContext, telemetry::latency_histogram::Snapshot};
 use pflex_proto::pb::{Latency, SdcRow, SdcStats, SdcStatsRequest, sdc_management_client::SdcManagementClient};
 
 use super::query_management_ports::{ManagementPorts, QueryResults};

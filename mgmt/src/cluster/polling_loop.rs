@@ -33,7 +33,7 @@ use super::{
 use crate::{
     alert::{Alert, AlertChange, AlertTracker, Finding, Rule, Severity, findings},
     formatting,
-    metric_history::{Metric, TIERS},
+    metric_downsampling::{Metric, TIERS},
     store::Store,
 };
 

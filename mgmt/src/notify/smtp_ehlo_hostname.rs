@@ -14,7 +14,7 @@ use super::DELIVERY_TIMEOUT;
 /// server.
 pub(super) async fn default_name(server: &str, port: u16) -> ClientId {
     let hosts = tokio::fs::read_to_string("/etc/hosts").await.unwrap_or_default();
-    match qualified_name(&pflex_common::host_info::name(), &hosts) {
+    match qualified_name(&pflex_common::host_and_process_info::name(), &hosts) {
         Some(name) => ClientId::Domain(name),
         None => address_literal(server, port).await,
     }

@@ -23,7 +23,7 @@ use tokio::sync::OwnedRwLockReadGuard;
 
 use super::{
     Error, Result,
-    request_context::{CALL_TIMEOUTS, RequestContext},
+    context_and_mdm_queries::{CALL_TIMEOUTS, RequestContext},
     signed_login_token::{LIFETIME_MS, LoggedOut, Serial, Token},
 };
 use crate::{

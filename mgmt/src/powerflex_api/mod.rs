@@ -2,7 +2,7 @@
 //! (`docs/powerflex.md`).
 //!
 //! Reading order: without I/O [`error`], [`object_id`], [`base64_names`], [`params`], [`route`] and
-//! [`signed_login_token`]; then [`login_cache`], [`request_context`] (one request of one user), [`read`] and
+//! [`signed_login_token`]; then [`login_cache`], [`context_and_mdm_queries`] (one request of one user), [`read`] and
 //! [`change`].
 //!
 //! Invariants:
@@ -14,13 +14,13 @@
 
 mod base64_names;
 mod change;
+mod context_and_mdm_queries;
 mod error;
 mod login_cache;
 mod object_id;
 mod params;
 mod pending_unmaps;
 mod read;
-mod request_context;
 mod route;
 mod signed_login_token;
 

@@ -19,8 +19,8 @@ use tokio::{
 
 use super::{
     Error, Result,
+    context_and_mdm_queries::CALL_TIMEOUTS,
     object_id::{Id, Kind},
-    request_context::CALL_TIMEOUTS,
 };
 use crate::cluster::{Caller, mdm_read};
 

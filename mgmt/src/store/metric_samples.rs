@@ -3,7 +3,7 @@
 use rusqlite::{Connection, params};
 
 use super::{Store, StoreError, signed, unsigned};
-use crate::metric_history::{Metric, Point, TIERS, Tier, downsample};
+use crate::metric_downsampling::{Metric, Point, TIERS, Tier, downsample};
 
 impl Store {
     /// Stores new metric samples, downsamples completed intervals into the coarser tiers, and deletes expired samples.

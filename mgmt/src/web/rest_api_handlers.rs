@@ -21,7 +21,7 @@ use super::{
     action::{ACTIONS, ActionError, ActionParams},
     lists::{List, table},
     page::{
-        lists_and_forms::{action_error_status, mdm_error_status},
+        lists_and_form_submission::{action_error_status, mdm_error_status},
         why::Object,
     },
     unknown_field_warnings,
@@ -30,7 +30,7 @@ use crate::{
     cluster::{VolumeIo, explain, mdm_read},
     formatting,
     login::Viewer,
-    metric_history::{Metric, tier_for},
+    metric_downsampling::{Metric, tier_for},
 };
 
 const CSRF_HEADER: &str = "x-csrf-token";
@@ -142,7 +142,7 @@ pub(super) async fn samples(
     let (tier, now_s) = (tier_for(range_s), formatting::now_ms() / 1_000);
     match app.store.points(tier, metric, now_s.saturating_sub(range_s)).await {
         Ok(points) => {
-            let point = |point: &crate::metric_history::Point| json!({"at": formatting::time(point.at_s * 1_000), "mean": point.mean, "most": point.peak});
+            let point = |point: &crate::metric_downsampling::Point| json!({"at": formatting::time(point.at_s * 1_000), "mean": point.mean, "most": point.peak});
             Json(json!({"span_s": tier.span_s, "points": points.iter().map(point).collect::<Vec<_>>()})).into_response()
         }
         Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),

@@ -9,13 +9,13 @@ mod diff_and_copy_requests;
 
 pub use self::diff_and_copy_requests::{CHANGES_SINCE, ChangesRequest, CopyRequest, ExecutedWrite};
 use crate::{
-    block_and_chunk_sizes::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE},
     codec::{CodecError, Reader, Wire},
     ids::{
         ChunkId, ClusterId, DeviceId, Epoch, Generation, Incarnation, LogTime, Member, OperationId, PgId, ProcessId,
         SdcId, SessionId, Version, VolatilityId, VolumeId,
     },
     pg_config::PgConfig,
+    sizes_and_chunk_to_pg::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE},
     wire_enum, wire_fields,
 };
 

@@ -86,8 +86,8 @@ impl Tree {
 mod tests {
     use super::*;
     use crate::{
-        block_and_chunk_sizes::BLOCK_SIZE,
         ids::{ByteOffset, ChunkIndex},
+        sizes_and_chunk_to_pg::BLOCK_SIZE,
     };
 
     /// Builds a tree with a snapshot, a clone, a shrunk volume and a retired layer.

@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 
 pub use self::volume_move_state::Move;
 use crate::{
-    block_and_chunk_sizes::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE},
     ids::{ByteOffset, ChunkIndex, LayerId},
+    sizes_and_chunk_to_pg::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE},
 };
 
 /// A snapshot tree's layer numbers are allocated in runs of this size. A volume takes consecutive numbers from its run,

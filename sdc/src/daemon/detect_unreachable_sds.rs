@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{info, warn};
 
-use crate::engine::{Engine, stalled_devices::StalledDevice};
+use crate::engine::{Engine, io_stall_reports::StalledDevice};
 
 /// Interval between the SDC's checks for IO that is stalled on an unreachable server.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use pflex_common::net::Incoming;
 use pflex_common::shutdown::Shutdown;
-use pflex_common::telemetry::histogram::{Histogram, Snapshot};
 use pflex_common::telemetry::http_pages::{Health as HealthChecks, Pages};
+use pflex_common::telemetry::latency_histogram::{Histogram, Snapshot};
 use pflex_common::telemetry::logs;
 use pflex_common::telemetry::metrics::{Observer, observe};
 use pflex_common::telemetry::rpc::ServerLayer;

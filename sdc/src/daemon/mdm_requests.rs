@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use pflex_common::host_info;
+use pflex_common::host_and_process_info;
 use pflex_common::map;
 use pflex_common::mdm::{CallTimeouts, MdmClient, MdmError};
 use pflex_common::monotonic_and_log_time::{MonotonicTime, wall_ms};
@@ -150,7 +150,7 @@ fn register_request(config: &SdcConfig, state: &State, process: ProcessId, addre
         cluster_id: Vec::new(),
         cluster_generation: 0,
         introduce: false,
-        host: Some(host_info::info()),
+        host: Some(host_and_process_info::info()),
         registrations_seen: state.registrations(),
         follows_doubling: true,
         follows_layers: true,
@@ -419,5 +419,5 @@ fn metrics(volumes: &MappedVolumes) -> Vec<Metric> {
         metric("pflex.sdc.retries", retries),
         metric("pflex.sdc.errors", errors),
     ];
-    own.into_iter().chain(host_info::process_metrics()).collect()
+    own.into_iter().chain(host_and_process_info::process_metrics()).collect()
 }

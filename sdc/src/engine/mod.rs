@@ -1,14 +1,14 @@
 //! The IO engine: exposes the cluster's volumes as [block devices](crate::block::BlockBackend).
 //!
 //! A request is split by chunk ([`split_into_chunks`]). Overlapping writes are serialised and given operation ids
-//! ([`overlapping_write_order`]). Each part is sent to the primary of its placement group ([`pg_routing_table`]) over
+//! ([`write_order_and_op_ids`]). Each part is sent to the primary of its placement group ([`pg_routing_table`]) over
 //! the single connection to that device ([`link`]), in a session opened with a token ([`tokens`]). Failed attempts are
 //! retried until the IO deadline ([`retry_policy`], [`volume`]). Devices that stall IO are tracked for reporting
-//! ([`stalled_devices`]). A mapping's IOPS and bandwidth limits are applied before anything is sent
+//! ([`io_stall_reports`]). A mapping's IOPS and bandwidth limits are applied before anything is sent
 //! ([`qos_and_stats_backend`], [`throttle`]).
 //!
 //! Safety properties, and where they are enforced:
-//! - No write executes twice: each part keeps its operation id across retries (S7, `overlapping_write_order`).
+//! - No write executes twice: each part keeps its operation id across retries (S7, `write_order_and_op_ids`).
 //! - No old write lands after a newer one was acknowledged: overlapping writes of this process are serialised, and an
 //!   abandoned write keeps its range locked until a newer session or epoch has fenced it (S9,
 //!   `volume::write_lifecycle_and_fencing`).
@@ -16,17 +16,17 @@
 //!   (`volume`).
 
 pub mod in_flight_io_age;
+pub mod io_stall_reports;
 pub mod link;
-pub mod overlapping_write_order;
 pub mod persisted_unflushed_pgs;
 pub mod pg_routing_table;
 pub mod qos_and_stats_backend;
 pub mod retry_policy;
 pub mod split_into_chunks;
-pub mod stalled_devices;
 pub mod throttle;
 pub mod tokens;
 pub mod volume;
+pub mod write_order_and_op_ids;
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -107,10 +107,10 @@ pub struct Engine {
     timeouts: IoTimeouts,
     routes: Arc<Routes>,
     generations: Arc<Generations>,
-    operations: overlapping_write_order::OperationIds,
+    operations: write_order_and_op_ids::OperationIds,
     marks: UnflushedMarks,
     links: RwLock<HashMap<DeviceId, link::Link>>,
-    stalls: Arc<stalled_devices::IoStalls>,
+    stalls: Arc<io_stall_reports::IoStalls>,
     volumes: Mutex<HashMap<VolumeId, Arc<Volume>>>,
     runtime: tokio::runtime::Handle,
 }
@@ -124,7 +124,7 @@ impl Engine {
             timeouts,
             routes,
             generations: Arc::new(Generations::new(identity)),
-            operations: overlapping_write_order::OperationIds::new(identity.boot),
+            operations: write_order_and_op_ids::OperationIds::new(identity.boot),
             marks,
             links: RwLock::default(),
             stalls: Arc::default(),
@@ -215,7 +215,7 @@ impl Engine {
     }
 
     /// Returns the record of devices on which IO is stalled.
-    pub fn stalls(&self) -> &stalled_devices::IoStalls {
+    pub fn stalls(&self) -> &io_stall_reports::IoStalls {
         &self.stalls
     }
 

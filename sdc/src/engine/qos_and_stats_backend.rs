@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
-use pflex_common::telemetry::histogram::Histogram;
+use pflex_common::telemetry::latency_histogram::Histogram;
 use pflex_common::telemetry::trace::{self, ActiveSpan, Context};
 use pflex_proto::ids::{ByteCount, ByteOffset, VolumeId};
 use tokio_util::sync::CancellationToken;
@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     throttle::{
         Throttle,
-        token_bucket_queue::{Cost, Lane},
+        token_bucket_fair_queue::{Cost, Lane},
     },
     volume::{AdmissionControl, Volume, VolumeBackend},
 };

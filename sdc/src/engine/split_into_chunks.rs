@@ -1,7 +1,7 @@
 //! Splits byte ranges of a volume into parts of one chunk each.
 
-use pflex_proto::block_and_chunk_sizes::{BLOCK_SIZE, CHUNK_SIZE, locate, pg_of};
 use pflex_proto::ids::{ChunkId, LayerId, PgId, PoolId, VtreeId};
+use pflex_proto::sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE, locate, pg_of};
 
 use crate::block::ByteRange;
 

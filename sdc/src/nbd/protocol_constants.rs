@@ -147,7 +147,7 @@ pub enum Mode {
 }
 
 /// The smallest write that needs no read-modify-write: one checksum block.
-pub const PREFERRED_BLOCK_SIZE: u32 = pflex_proto::block_and_chunk_sizes::BLOCK_SIZE;
+pub const PREFERRED_BLOCK_SIZE: u32 = pflex_proto::sizes_and_chunk_to_pg::BLOCK_SIZE;
 /// The largest payload of a read or write: the size that the specification asks every server to accept.
 pub const MAXIMUM_PAYLOAD: u32 = 32 << 20;
 /// The longest option that is parsed: many times the longest name (4,096 bytes) plus a list of info requests.

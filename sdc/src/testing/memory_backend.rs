@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
-use pflex_proto::block_and_chunk_sizes::BLOCK_SIZE;
 use pflex_proto::ids::{ByteCount, ByteOffset};
+use pflex_proto::sizes_and_chunk_to_pg::BLOCK_SIZE;
 use tokio_util::sync::CancellationToken;
 
 use crate::block::{

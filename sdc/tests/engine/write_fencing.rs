@@ -1,8 +1,8 @@
 //! Fencing of abandoned writes: later overlapping writes wait until the abandoned one can no longer execute.
 
 use pflex_proto::{
-    block_and_chunk_sizes::{CHUNK_SIZE, pg_of},
     ids::ChunkIndex,
+    sizes_and_chunk_to_pg::{CHUNK_SIZE, pg_of},
 };
 
 use super::*;

@@ -5,9 +5,9 @@
 mod block_status;
 #[path = "testing/client.rs"]
 mod client;
-mod disconnects;
 mod docs_consistency;
 mod fuzz;
+mod handshake_and_disconnect;
 mod protocol_violations;
 mod reads;
 mod resource_limits;

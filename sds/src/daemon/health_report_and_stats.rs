@@ -4,10 +4,10 @@ use std::{sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use pflex_common::{
     display::format_duration,
-    host_info,
+    host_and_process_info,
     mdm::CallTimeouts,
     monotonic_and_log_time::{MonotonicTime, wall_ms},
-    telemetry::{histogram::Snapshot, http_pages::Health},
+    telemetry::{http_pages::Health, latency_histogram::Snapshot},
 };
 use pflex_proto::pb::{
     ComponentKind, DeviceStats, HealthReport, Latency, LatencyBucket, Metric, RefusedDevice, SdsStats, SdsStatsRequest,
@@ -71,7 +71,7 @@ fn metrics(server: &Server) -> Vec<Metric> {
         metric("pflex.sds.written.bytes", sum(|stats| stats.written_bytes)),
         metric("pflex.sds.tokens.refused", sum(|stats| stats.bad_tokens)),
     ];
-    own.into_iter().chain(host_info::process_metrics()).collect()
+    own.into_iter().chain(host_and_process_info::process_metrics()).collect()
 }
 
 fn stats(device: &DeviceHandle) -> DeviceStats {

@@ -26,16 +26,19 @@ use tracing::info;
 
 use super::{
     ExitReason, Reload, ReopenState, SdsConfig, SdsError, Server,
-    cluster_id_file::Identity,
+    cluster_id_and_generation::Identity,
     data_port,
-    devices::{self, hot_add, reopen_after_write_error, serving_and_refused_list, start_data_thread, watchdog},
+    devices::{
+        self, hot_add, hung_data_thread_watchdog, reopen_all_on_write_error, serving_and_refused_list,
+        start_data_thread,
+    },
     grpc_ports, health_report_and_stats, heartbeat, mdm_reports,
     recovery::map_catalog,
     registration::{self, Registration},
     snapshot_barrier_relay,
 };
 use crate::{
-    metrics,
+    publish_device_metrics,
     worker::{DeviceHandle, Report},
 };
 
@@ -101,7 +104,7 @@ pub(super) async fn serve(
         leader: Default::default(),
     });
 
-    let _published = metrics::publish(&server);
+    let _published = publish_device_metrics::publish(&server);
     // The cluster map watch outlives `shutdown`: a stopping server follows the map until other servers have taken over
     // its PGs.
     let until = Shutdown::new();
@@ -128,7 +131,7 @@ pub(super) async fn serve(
     let mut reopen_reason = None;
     let superseded = tokio::select! {
         () = shutdown.cancelled() => None,
-        why = reopen_after_write_error::wait_until_needed(&server, backoff) => {
+        why = reopen_all_on_write_error::wait_until_needed(&server, backoff) => {
             reopen_reason = Some(ExitReason::PgsStuck(why));
             None
         }
@@ -245,7 +248,7 @@ fn start_tasks(
     for device in server.devices().iter() {
         tasks.spawn(start_data_thread::feed_maps(Arc::clone(server), device.clone(), watcher.clone()));
     }
-    tasks.spawn(watchdog::run(Arc::clone(server)));
+    tasks.spawn(hung_data_thread_watchdog::run(Arc::clone(server)));
     tasks.spawn(health_report_and_stats::sample_rates(Arc::clone(server)));
     tasks.spawn(data_port::run(Arc::clone(server), data));
     tasks.spawn(heartbeat::run(Arc::clone(server)));

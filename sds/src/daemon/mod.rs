@@ -5,7 +5,7 @@
 //! S2) before it is registered. Its data thread starts with the id that the MDM assigned. If the MDMs are not up yet,
 //! the process waits for them.
 
-mod cluster_id_file;
+mod cluster_id_and_generation;
 mod config;
 mod data_port;
 mod devices;
@@ -174,7 +174,7 @@ struct ReopenState {
     entries: Vec<DeviceFile>,
     /// Devices to reinitialise as empty if they lack acknowledged data.
     to_reinitialize: BTreeSet<DeviceUuid>,
-    backoff: devices::reopen_after_write_error::ReopenBackoff,
+    backoff: devices::reopen_all_on_write_error::ReopenBackoff,
 }
 
 /// Runs an SDS until `shutdown`. Each `reload` request adds the devices that are new in the configuration.
@@ -196,7 +196,7 @@ pub fn run(
         let mut reopen_state = ReopenState {
             entries: config.devices.clone(),
             to_reinitialize: BTreeSet::new(),
-            backoff: devices::reopen_after_write_error::ReopenBackoff::default(),
+            backoff: devices::reopen_all_on_write_error::ReopenBackoff::default(),
         };
         loop {
             config.devices.clone_from(&reopen_state.entries);

@@ -9,19 +9,19 @@ use std::{
 };
 
 use pflex_common::{
-    host_info,
+    host_and_process_info,
     mdm::{MdmClient, MdmError},
     registration::{self, Registered, RegistrationError},
 };
 use pflex_proto::{
-    block_and_chunk_sizes::CHUNK_SIZE,
     ids::{ClusterGeneration, DeviceId, DeviceUuid, Incarnation, ProcessId, Revision, SdsId},
     pb::{self, ComponentKind, KnownDevice, RegisterRequest, RegisteredDevice},
+    sizes_and_chunk_to_pg::CHUNK_SIZE,
 };
 
 use super::{
     SdsConfig, SdsError,
-    cluster_id_file::Identity,
+    cluster_id_and_generation::Identity,
     devices::{MdmDeviceRecord, OpenContext, OpenDevice},
     recovery::{map_catalog, report_pg_configs::Reporter},
 };
@@ -239,7 +239,7 @@ impl Registration<'_> {
             addresses: Some(self.addresses.clone()),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             introduce: devices.is_none(),
-            host: Some(host_info::info()),
+            host: Some(host_and_process_info::info()),
             registrations_seen: 0,
             devices: devices.unwrap_or_default(),
             cluster_id: Vec::new(),

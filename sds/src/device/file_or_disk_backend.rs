@@ -7,7 +7,8 @@
 //!
 //! Durable writes use O_DIRECT and O_DSYNC where the file system supports them (50 us instead of 58 us for a buffered
 //! write and fdatasync, and no page cache used). Small data IO is buffered, so that recent data is served from memory;
-//! large IO mostly bypasses the cache (`direct_io`). Durable and buffered writes never touch the same bytes.
+//! large IO mostly bypasses the cache (`large_io_cache_bypass`). Durable and buffered writes never touch the same
+//! bytes.
 
 use std::{
     fs::{File, OpenOptions},
@@ -28,7 +29,7 @@ use rustix::{
 
 use super::{
     AlignedBuffer, Completion, Device, DeviceError, DiskLayout, Done, Op, Outcome, detect_thin_provisioning,
-    direct_io::DirectIo,
+    large_io_cache_bypass::DirectIo,
     raw_disk_claim::{ClaimedDisk, is_block_device},
     thread_pool::{IoThreadPool, Job},
     total_len,

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{monotonic_and_log_time::MonotonicTime, telemetry::histogram::Histogram};
+use pflex_common::{monotonic_and_log_time::MonotonicTime, telemetry::latency_histogram::Histogram};
 
 use super::{Completion, Device, DiskLayout, Op, OpKind};
 

@@ -11,9 +11,9 @@
 
 mod aligned_buffer;
 pub mod detect_thin_provisioning;
-mod direct_io;
 mod file_or_disk_backend;
-mod gpt_label;
+mod gpt_label_writer;
+mod large_io_cache_bypass;
 mod latency_metrics;
 pub mod raw_disk_claim;
 #[cfg(test)]
@@ -36,7 +36,7 @@ pub use self::testing::{
 pub use self::{
     aligned_buffer::AlignedBuffer,
     file_or_disk_backend::{FileConfig, FileDevice},
-    gpt_label::Label,
+    gpt_label_writer::Label,
     latency_metrics::{LatencyMeter, TimedDevice},
     raw_disk_claim::DiskLayout,
 };

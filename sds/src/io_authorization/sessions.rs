@@ -10,7 +10,7 @@ use pflex_proto::{
 
 use super::{
     rejection_counters::{AdmissionError, TokenFault},
-    replay_protection::UsedTokens,
+    single_use_tokens::UsedTokens,
     stale_session_fencing::{Generations, Superseded},
     token_permissions::{AuthContext, Authorization, IoIntent},
 };
@@ -210,7 +210,7 @@ mod tests {
 
     use super::*;
     use crate::io_authorization::{
-        revocation_delay_bound::LeaderTime,
+        mdm_timestamp_freshness::LeaderTime,
         token_permissions::tests::{map, token},
     };
 

@@ -3,14 +3,14 @@
 use pflex_common::map::{Access, ClusterMap, VolumeInfo};
 use pflex_proto::{
     auth::io_token::{IS_CHECKED, Rights, Token, TokenMode},
-    block_and_chunk_sizes::{CHUNK_SIZE, pg_of},
     data::{IoHeader, RefusalCode},
     ids::{ByteOffset, ClusterId, Member, OperationId, ProcessId, SdcId, VolumeId},
+    sizes_and_chunk_to_pg::{CHUNK_SIZE, pg_of},
 };
 
 use super::{
+    mdm_timestamp_freshness::LeaderTime,
     rejection_counters::{AdmissionError, TokenFault},
-    revocation_delay_bound::LeaderTime,
 };
 
 /// The inputs for authorising an IO request, other than its IO token.
@@ -45,7 +45,7 @@ impl Authorization {
     ///
     /// # Errors
     /// If the token is for another client, volume or cluster, is expired or revoked, is too far ahead of this server's
-    /// last MDM timestamp (see `revocation_delay_bound`), or is a per-IO token.
+    /// last MDM timestamp (see `mdm_timestamp_freshness`), or is a per-IO token.
     pub(crate) fn new(
         token: Token,
         cluster: ClusterId,

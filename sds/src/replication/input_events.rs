@@ -239,7 +239,7 @@ pub enum Event<D> {
     /// Lets the primary resync one more chunk, in response to [`super::ResyncDemand::wants_permit`]. Ignored if there
     /// is no resync.
     SyncPermit,
-    /// The timer tick that drives a replica's timeouts and retries; sent at least every `limits::TICK`.
+    /// The timer tick that drives a replica's timeouts and retries; sent at least every `limits_and_timeouts::TICK`.
     Tick {
         /// A random value, supplied with each timer tick, with which the replica jitters its retry delays.
         jitter: u16,

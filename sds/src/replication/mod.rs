@@ -15,7 +15,7 @@
 mod backoff;
 pub mod capacity;
 pub mod input_events;
-pub mod limits;
+pub mod limits_and_timeouts;
 pub mod message;
 pub mod output_effects;
 mod persist_before_send;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use pflex_proto::ids::{ChunkId, Epoch, Member, PgId, Sequence, Version};
 
 use super::{
-    capacity::block_reservations::ReservedBlocks,
+    capacity::snapshot_block_reservations::ReservedBlocks,
     input_events::Event,
     message::{Body, Message},
     output_effects::Effect,
@@ -32,8 +32,9 @@ use super::{
 /// The state machine of one PG replica.
 ///
 /// The driver must execute effects in order, deliver each connection's events in order, deliver `PeerDisconnected`
-/// before the next `PeerConnected`, pass on configurations as they arrive, and send a `Tick` every `limits::TICK`. If
-/// the only in-sync replica reports `status().failed`, no other can replace it, so the driver reopens the device.
+/// before the next `PeerConnected`, pass on configurations as they arrive, and send a `Tick` every
+/// `limits_and_timeouts::TICK`. If the only in-sync replica reports `status().failed`, no other can replace it, so the
+/// driver reopens the device.
 ///
 /// A `Pg` must live as long as its device is open: one recreated within the same incarnation would forget which
 /// primaries the device granted leases to.

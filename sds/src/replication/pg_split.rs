@@ -11,7 +11,7 @@ use std::sync::Arc;
 use pflex_proto::ids::{ChunkId, PgId};
 
 use super::{
-    capacity::block_reservations::ReservedBlocks,
+    capacity::snapshot_block_reservations::ReservedBlocks,
     output_effects::Effect,
     persist_before_send::SendGate,
     pg_replica::{Pg, Role, leave_role},

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use pflex_proto::ids::{ChunkId, Member, Sequence};
 
 use super::{
-    limits::LIST_PAGE,
+    limits_and_timeouts::LIST_PAGE,
     message::Body,
     output_effects::Effect,
     shared_role_state::{Cx, ReplicaState},

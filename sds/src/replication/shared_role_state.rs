@@ -5,7 +5,7 @@ use std::sync::Arc;
 use pflex_proto::ids::{Epoch, Member, PgId, Sequence, Version, VolatilityId};
 
 use super::{
-    capacity::block_reservations::ReservedBlocks,
+    capacity::snapshot_block_reservations::ReservedBlocks,
     message::{Body, Message},
     output_effects::Effect,
     persist_before_send::SendGate,

@@ -9,13 +9,13 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use pflex_proto::block_and_chunk_sizes::BLOCKS_PER_CHUNK;
 use pflex_proto::data::BLOCK_WORDS;
 use pflex_proto::ids::{ChunkId, LayerId, VtreeId};
 use pflex_proto::layer_tree::{LayerResolution, Tree, View};
+use pflex_proto::sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK;
 
 use super::{
-    capacity::block_reservations::ReservationId,
+    capacity::snapshot_block_reservations::ReservationId,
     primary::in_flight_writes::WriteWindow,
     shared_role_state::ReplicaState,
     testing::injected_bugs::Bug,
@@ -165,7 +165,7 @@ pub(super) const MAX_DIVERGENCE: u32 = BLOCKS_PER_CHUNK;
 
 /// Returns the number of blocks that `extent` touches.
 pub(super) const fn blocks(extent: Extent) -> u32 {
-    extent.whole_blocks().length / pflex_proto::block_and_chunk_sizes::BLOCK_SIZE
+    extent.whole_blocks().length / pflex_proto::sizes_and_chunk_to_pg::BLOCK_SIZE
 }
 
 impl<D: Clone> ReplicaState<D> {

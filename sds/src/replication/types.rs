@@ -2,15 +2,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pflex_proto::block_and_chunk_sizes::{BLOCK_SIZE, CHUNK_SIZE};
 use pflex_proto::frame::TraceBytes;
 use pflex_proto::ids::{
     ChunkId, DeviceId, Epoch, LayerId, Member, OperationId, PgId, SdcId, Sequence, Version, VolatilityId, VolumeId,
 };
 use pflex_proto::layer_tree::Tree;
+use pflex_proto::sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE};
 
 pub use super::{
-    capacity::block_reservations::ReservationId,
+    capacity::snapshot_block_reservations::ReservationId,
     snapshot_layer_types::{Head, LayerBlock, LayerSums, LiveLayer, RunContent, Sums, Trees},
 };
 
@@ -337,7 +337,7 @@ pub enum PgRejection {
         /// The PG epoch in which the primary lacks a read lease and so rejects the read.
         epoch: Epoch,
     },
-    /// The PG has too many requests in flight: a limit in `limits` has been reached.
+    /// The PG has too many requests in flight: a limit in `limits_and_timeouts` has been reached.
     #[error("the placement group has too many requests in flight")]
     Busy,
     /// The PG's table of executed operations, which detects resent writes, is full (S7).

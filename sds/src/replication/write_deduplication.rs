@@ -7,8 +7,10 @@ use std::collections::{BTreeMap, HashMap};
 
 use pflex_proto::ids::{ChunkId, OperationId, Version};
 
-use super::limits::{MAX_CLIENTS_PER_PG, MAX_OPERATIONS_PER_CLIENT, MAX_OPERATIONS_PER_PG};
-use super::types::{ClientKey, OperationEntry, OperationSnapshot, OrderedWrite};
+use super::{
+    limits_and_timeouts::{MAX_CLIENTS_PER_PG, MAX_OPERATIONS_PER_CLIENT, MAX_OPERATIONS_PER_PG},
+    types::{ClientKey, OperationEntry, OperationSnapshot, OrderedWrite},
+};
 
 /// The result of checking whether a client's write is a resend of one already executed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

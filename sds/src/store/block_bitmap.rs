@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use pflex_proto::block_and_chunk_sizes::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE};
+use pflex_proto::sizes_and_chunk_to_pg::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE};
 
 use super::types::BlockRange;
 

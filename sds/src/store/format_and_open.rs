@@ -22,12 +22,12 @@ use pflex_proto::{
 
 use super::{
     Geometry, MetaTable, Store, Superblock,
+    durable_and_pending_chunk::Chunk,
     error::OpenError,
-    in_memory_chunk::Chunk,
     journal::{
         checkpoint::{Checkpoint, device_row},
         replay::{Recovered, codec, inconsistent, pg_of_key},
-        ring_buffer::{Position, Ring},
+        ring_format_and_scan::{Position, Ring},
         rollback_detection::ProgressCounters,
     },
     layers::{BlockMapping, slot_allocator::SlotAllocator},

@@ -18,14 +18,14 @@
 //! A *unit* is a 1 MiB extent of the data area. A *chunk stack* is all layers of one MiB of a volume tree.
 //! PG stands for placement group.
 //!
-//! Reading order: `types`, `error`, `superblock`, `journal`, `in_memory_chunk`, `pg_op_ids_and_versions`,
+//! Reading order: `types`, `error`, `superblock`, `journal`, `durable_and_pending_chunk`, `pg_op_ids_and_versions`,
 //! `space_allocator`, `meta`, `format_and_open`, `mutations`, `write_pipeline`, `read`, `pg_split`; then `layers` for
 //! snapshots.
 
 mod block_bitmap;
+mod durable_and_pending_chunk;
 mod error;
 mod format_and_open;
-mod in_memory_chunk;
 mod journal;
 mod layers;
 mod meta;
@@ -48,13 +48,22 @@ use std::{
 };
 
 use pflex_proto::{
-    block_and_chunk_sizes::{BLOCK_SIZE, CHUNK_SIZE},
     ids::{ChunkId, PgId},
+    sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE},
 };
 use tokio::sync::mpsc;
 
 #[cfg(test)]
 pub use self::meta::MemoryMeta;
+use self::{
+    durable_and_pending_chunk::Chunk,
+    journal::ring_format_and_scan::{Position, Ring},
+    meta::Table as MetaTable,
+    pg_op_ids_and_versions::Pg,
+    pg_split::PoolSplits,
+    space_allocator::UnitAllocator,
+    write_pipeline::{Event, Pipeline},
+};
 pub use self::{
     error::{ApplyError, MetaError, OpenError, Poison, ReadError},
     format_and_open::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect},
@@ -67,15 +76,6 @@ pub use self::{
     read::Read,
     superblock::{Geometry, Superblock},
     types::*,
-};
-use self::{
-    in_memory_chunk::Chunk,
-    journal::ring_buffer::{Position, Ring},
-    meta::Table as MetaTable,
-    pg_op_ids_and_versions::Pg,
-    pg_split::PoolSplits,
-    space_allocator::UnitAllocator,
-    write_pipeline::{Event, Pipeline},
 };
 use crate::device::{Device, LatencyMeter};
 

@@ -8,11 +8,11 @@ use pflex_proto::ids::{ChunkId, OperationId, PgId, Sequence, Version, Volatility
 use super::{
     DirtyKey, DropProgress, Stats, Store,
     block_bitmap::BlockSet,
+    durable_and_pending_chunk::{Chunk, Pending, Stable},
     error::ApplyError,
-    in_memory_chunk::{Chunk, Pending, Stable},
     journal::{
         record::{Kind, MAX_OPERATIONS, Record},
-        ring_buffer::{HEADER_BYTES, MAX_GROUP_BYTES, Ring},
+        ring_format_and_scan::{HEADER_BYTES, MAX_GROUP_BYTES, Ring},
     },
     layers::write_and_merge::stack_of,
     types::{

@@ -14,9 +14,9 @@ use std::{
 };
 
 use pflex_proto::{
-    block_and_chunk_sizes::pg_of,
     codec::{CodecError, Reader, Wire},
     ids::{ChunkId, PgId, PgIndex, PoolId},
+    sizes_and_chunk_to_pg::pg_of,
     wire_fields,
 };
 use tokio::sync::oneshot;

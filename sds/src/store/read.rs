@@ -17,14 +17,14 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use pflex_proto::{block_and_chunk_sizes::BLOCK_SIZE, data::BLOCK_WORDS, ids::ChunkId};
+use pflex_proto::{data::BLOCK_WORDS, ids::ChunkId, sizes_and_chunk_to_pg::BLOCK_SIZE};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
     Store,
     block_bitmap::{BlockSet, zeros},
+    durable_and_pending_chunk::{BlockSource, assemble},
     error::{Poison, ReadError},
-    in_memory_chunk::{BlockSource, assemble},
     journal::record::UnitId,
     types::{BlockRange, Checksums, ChunkState, ReadData, zero_checksums},
     write_pipeline::Event,

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{ChunkId, PgId};
 
-use super::{in_memory_chunk::Freed, journal::record::UnitId};
+use super::{durable_and_pending_chunk::Freed, journal::record::UnitId};
 
 /// Free 1 MiB units to keep preallocated in the file system beyond the reserved ones. Exceeds the number of chunks
 /// created during one preallocation: the data thread takes 64 requests before it sees the completion.

@@ -10,9 +10,9 @@
 //! On a raw disk, copy 0 shares its block with the start of the disk's [`Label`], which the checksum covers too.
 
 use pflex_proto::{
-    block_and_chunk_sizes::CHUNK_SIZE,
     codec::{CodecError, Reader, Wire},
     ids::{ClusterId, DeviceId, DeviceUuid, Incarnation, SdsId},
+    sizes_and_chunk_to_pg::CHUNK_SIZE,
 };
 
 use super::error::OpenError;

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use pflex_proto::{
-    block_and_chunk_sizes::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
     ids::{ChunkId, LayerId, OperationId, PgId, SdcId, Sequence, Version, VolatilityId, VolumeId},
+    sizes_and_chunk_to_pg::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
 };
 
 use super::block_bitmap::zero_crc;

@@ -12,19 +12,19 @@ use std::{
 };
 
 use pflex_proto::{
-    block_and_chunk_sizes::BLOCK_SIZE,
     ids::{ChunkId, PgId},
+    sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 use tokio::sync::mpsc;
 
 use super::{
     DirtyKey, Stats, Store,
     block_bitmap::BlockSet,
+    durable_and_pending_chunk::Freed,
     error::{MetaError, Poison},
-    in_memory_chunk::Freed,
     journal::{
         record::{Kind, Record, UnitId},
-        ring_buffer::{self, HEADER_BYTES, Identity, MAX_GROUP_BYTES, Position, Ring},
+        ring_format_and_scan::{self, HEADER_BYTES, Identity, MAX_GROUP_BYTES, Position, Ring},
     },
     layers::compaction::Relocation,
     types::{Durable, Lane, Run, Ticket},
@@ -486,7 +486,7 @@ impl Store {
             incarnation: self.superblock.incarnation,
         };
         let records = (works.len() as u32, first_record);
-        ring_buffer::seal(&mut buffer, &identity, at, records, self.progress.committed());
+        ring_format_and_scan::seal(&mut buffer, &identity, at, records, self.progress.committed());
         self.pipeline.groups += 1;
         self.pipeline.last_group = works.len();
         self.pipeline.grouped += works.len() as u64;
@@ -566,7 +566,7 @@ impl Store {
                 let sender = self.sender.clone();
                 // A discard that fails costs nothing but space on a sparse file.
                 let done = move |_: Outcome| drop(sender.send(Event::Discarded(unit)));
-                let length = u64::from(pflex_proto::block_and_chunk_sizes::CHUNK_SIZE);
+                let length = u64::from(pflex_proto::sizes_and_chunk_to_pg::CHUNK_SIZE);
                 self.device.submit(Op::Discard { offset, length }, Box::new(done));
             } else {
                 self.space.deallocate(unit, false);
@@ -581,7 +581,7 @@ impl Store {
         let Some((first, count)) = self.space.next_preallocation() else { return };
         let geometry = &self.superblock.geometry;
         let offset = geometry.unit_offset(first.0);
-        let length = u64::from(count) * u64::from(pflex_proto::block_and_chunk_sizes::CHUNK_SIZE);
+        let length = u64::from(count) * u64::from(pflex_proto::sizes_and_chunk_to_pg::CHUNK_SIZE);
         let sender = self.sender.clone();
         let done = move |outcome: Outcome| drop(sender.send(Event::Preallocated(outcome.map(drop))));
         self.device.submit(Op::Allocate { offset, length }, Box::new(done));

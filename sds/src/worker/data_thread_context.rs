@@ -9,7 +9,7 @@ use pflex_common::{
 use pflex_proto::ids::{ClusterId, DeviceId, Member};
 use tokio::sync::mpsc;
 
-use super::{commands_and_reports::Report, device_handle::DeviceCounters};
+use super::{commands_and_reports::Report, device_handle_and_counters::DeviceCounters};
 use crate::{
     io_authorization::{AuthContext, LeaderTime},
     replication::Time,

@@ -23,7 +23,7 @@
 
 mod commands_and_reports;
 mod data_thread_context;
-mod device_handle;
+mod device_handle_and_counters;
 mod event_loop;
 mod gc;
 mod io;
@@ -42,7 +42,7 @@ pub(crate) mod testing;
 mod volume_move;
 
 pub(crate) use commands_and_reports::{Accepted, Command, Report};
-pub(crate) use device_handle::{DeviceCounters, DeviceHandle};
+pub(crate) use device_handle_and_counters::{DeviceCounters, DeviceHandle};
 pub(crate) use gc::stale_replicas::GRACE as STALE_REPLICA_GRACE;
 pub(crate) use scrub_scheduler::ScrubOrder;
 pub(crate) use spawn_thread::{WorkerConfig, spawn};

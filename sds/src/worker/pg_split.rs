@@ -207,9 +207,9 @@ mod tests {
     use futures::FutureExt as _;
     use pflex_common::map::ClusterMap;
     use pflex_proto::{
-        block_and_chunk_sizes::pg_of,
         ids::{DeviceId, Member, SdsId, Sequence, VolatilityId, *},
         pb,
+        sizes_and_chunk_to_pg::pg_of,
     };
 
     use super::*;

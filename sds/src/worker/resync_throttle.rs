@@ -16,9 +16,9 @@ use std::{
 };
 
 use pflex_proto::{
-    block_and_chunk_sizes::CHUNK_SIZE,
     ids::PgId,
     rebuild_policy::{RebuildMode, RebuildPolicy},
+    sizes_and_chunk_to_pg::CHUNK_SIZE,
 };
 
 use crate::{

@@ -12,8 +12,8 @@ use std::{
 };
 
 use pflex_proto::{
-    block_and_chunk_sizes::CHUNK_SIZE,
     ids::{ChunkId, PgId},
+    sizes_and_chunk_to_pg::CHUNK_SIZE,
 };
 
 use super::{data_thread_context::Env, pg::table::PgTable, pg_split::PgSplit};
@@ -209,7 +209,7 @@ impl ScrubScheduler {
         if let Some((pg, _)) = self.current.take() {
             self.done.insert(pg);
         }
-        let is_primary_here = |(pg, replica): (&PgId, &super::pg::local_replica::LocalReplica)| {
+        let is_primary_here = |(pg, replica): (&PgId, &super::pg::local_replica_state::LocalReplica)| {
             (replica.core.is_serving() && !self.done.contains(pg)).then_some(*pg)
         };
         if let Some(pg) = pgs.iter().filter_map(is_primary_here).min() {

@@ -15,7 +15,7 @@ use tokio::{
 
 use super::{
     commands_and_reports::Report,
-    device_handle::{DeviceCounters, DeviceHandle, MAX_COMMANDS},
+    device_handle_and_counters::{DeviceCounters, DeviceHandle, MAX_COMMANDS},
     event_loop::Worker,
 };
 use crate::store::{OpenReport, Store};

@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::CommandEnv;
 use crate::{
-    cluster_context::{self, ContextFile},
+    contexts_and_cluster_selection::{self, ContextFile},
     daemon::{Certificates, MDM_API_PORT, MDM_RAFT_PORT, make_private, set_certificate_dir},
     error::{Exit, Failure},
     mdm_address_cache,
@@ -137,8 +137,9 @@ pub(super) fn write_config(path: &Path, file: &MdmConfigFile) -> Result<(), Fail
 
 /// Saves the new cluster in this user's context file, as the default target of later commands.
 fn save_context(address: &str, api: Endpoint, tls: &Path) -> Result<(), Failure> {
-    let before =
-        ContextFile::update(&cluster_context::path()?, |file| file.set_secured(address, vec![api], tls.to_owned()))?;
+    let before = ContextFile::update(&contexts_and_cluster_selection::path()?, |file| {
+        file.set_secured(address, vec![api], tls.to_owned())
+    })?;
     if let Some(before) = before {
         eprintln!("the new cluster is now the current context; use `--context {before}` for the previous one");
     }

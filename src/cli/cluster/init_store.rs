@@ -10,7 +10,7 @@ use pflex_mdm::{
     raft::StoreError,
 };
 
-use super::{CommandEnv, mdm_config::MdmFile};
+use super::{CommandEnv, load_mdm_config::MdmFile};
 use crate::{
     error::{Exit, Failure},
     output::{Document, Record},

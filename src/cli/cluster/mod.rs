@@ -6,7 +6,7 @@ mod enable_auth_and_tls;
 mod init_secure_cluster;
 mod init_store;
 mod join_token;
-mod mdm_config;
+mod load_mdm_config;
 mod recovery;
 mod tls;
 mod upgrade_check;

@@ -10,7 +10,7 @@ use crate::{
     error::{Exit, Failure},
     output::{Document, Record},
     password::PasswordArgs,
-    text_file_errors,
+    read_text_file,
 };
 
 const LIST: &str = "list alerts";
@@ -191,7 +191,7 @@ pub(crate) async fn run(verb: Verb, console: Option<String>, env: &CommandEnv) -
         Verb::Test => send_test_notifications(&console).await,
         Verb::Webhook { url, format, off: _ } => {
             let given = url.unwrap_or_default();
-            let url = text_file_errors::secret(&given)?;
+            let url = read_text_file::secret(&given)?;
             if url.is_empty() && !given.trim().is_empty() {
                 return Err(Failure::new(
                     Exit::Usage,

@@ -20,11 +20,11 @@ use crate::{
         CommandEnv, Target, cluster,
         shared::{id_to_name_lookup, watch_and_stale_flags::ViewArgs},
     },
-    daemon_probe::{self, ProbeResult},
     error::{Exit, Failure},
     local,
     mdm_client::{Freshness, Session, mdm_read},
     output::{self, Document, Format, Record, Value},
+    sds_sdc_liveness_probe::{self, ProbeResult},
     units::format_size,
 };
 
@@ -96,7 +96,7 @@ async fn probe_servers(servers: &[Sds], tls: &TlsContext) -> Vec<Reason> {
         let object = format!("sds {}", server.name);
         let tls = tls.clone();
         Some(tokio::spawn(async move {
-            let why = match daemon_probe::server(endpoint.clone(), SERVER_TIMEOUT, &tls).await {
+            let why = match sds_sdc_liveness_probe::server(endpoint.clone(), SERVER_TIMEOUT, &tls).await {
                 ProbeResult::Refused => {
                     format!("connection refused at its management port {endpoint}; the MDM has not marked it down yet")
                 }
@@ -140,7 +140,7 @@ async fn client_stats(status: &ClusterStatus, tls: &TlsContext) -> Vec<ClientIo>
         let name = component.name.clone();
         let tls = tls.clone();
         Some(tokio::spawn(async move {
-            match daemon_probe::client(endpoint, STATS_TIMEOUT, &tls).await {
+            match sds_sdc_liveness_probe::client(endpoint, STATS_TIMEOUT, &tls).await {
                 ProbeResult::Serving(stats) => Some(ClientIo { name, stats }),
                 ProbeResult::Refused | ProbeResult::Unresponsive | ProbeResult::Unreachable => None,
             }

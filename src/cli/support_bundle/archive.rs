@@ -7,7 +7,7 @@ use std::{
 };
 
 use flate2::{Compression, write::GzEncoder};
-use pflex_common::{host_info, monotonic_and_log_time::wall_ms};
+use pflex_common::{host_and_process_info, monotonic_and_log_time::wall_ms};
 use tempfile::NamedTempFile;
 
 use super::redact;
@@ -51,7 +51,7 @@ impl Archive {
         header.set_mode(0o600);
         header.set_mtime(wall_ms() / 1_000);
         // The host name in the path lets bundles of several hosts be unpacked side by side.
-        let name = format!("pflex-support-{}/{name}", host_info::name());
+        let name = format!("pflex-support-{}/{name}", host_and_process_info::name());
         self.tar.append_data(&mut header, name, text.as_bytes()).map_err(|error| write_failure(&self.path, error))
     }
 

@@ -6,11 +6,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pflex_common::{host_info, monotonic_and_log_time::wall_ms};
+use pflex_common::{host_and_process_info, monotonic_and_log_time::wall_ms};
 use tokio::process::Command;
 
 use super::{Archive, Args, CommandEnv, Part, output_of, redact};
-use crate::{daemon::Role, error::Failure, local, text_file_errors, units::format_time};
+use crate::{daemon::Role, error::Failure, local, read_text_file, units::format_time};
 
 /// Only the tail of each daemon's log file is collected: days of normal operation, yet small enough to send.
 const MAX_LOG_BYTES: u64 = 16 << 20;
@@ -27,7 +27,7 @@ pub(super) async fn collect(archive: &mut Archive, args: &Args, env: &CommandEnv
         "pflex {}\ncollected {}\n{:#?}\n",
         env!("CARGO_PKG_VERSION"),
         format_time(wall_ms()),
-        host_info::info()
+        host_and_process_info::info()
     );
     archive.add("host/version.txt", Ok(about.into()))?;
     for (name, program, arguments) in PROGRAMS {
@@ -66,7 +66,7 @@ fn archive_path(folder: &str, path: &Path) -> String {
 }
 
 fn read_redacted_config(path: &Path) -> Part {
-    let text = text_file_errors::read("configuration", path).map_err(|failure| failure.to_string())?;
+    let text = read_text_file::read("configuration", path).map_err(|failure| failure.to_string())?;
     let table =
         text.parse().map_err(|_| "not valid TOML, so its secrets cannot be redacted; see `pflex config check`")?;
     Ok(redact::configuration(table).into())

@@ -11,10 +11,10 @@ use crate::{
             watch_and_stale_flags::ViewArgs,
         },
     },
-    daemon_probe,
     error::Failure,
     mdm_client::{Session, mdm_read},
     output::{Document, Record, Value},
+    sds_sdc_liveness_probe,
     units::format_size,
 };
 
@@ -37,7 +37,9 @@ pub(crate) async fn show(
 async fn server_records(row: &SdsRow, tls: &TlsContext) -> Vec<Record> {
     let Some(sds) = &row.sds else { return Vec::new() };
     let who = format!("server {}", sds.name);
-    let Some(stats) = daemon_probe::for_table(&who, sds.addresses.as_ref(), tls, daemon_probe::server).await else {
+    let Some(stats) =
+        sds_sdc_liveness_probe::for_table(&who, sds.addresses.as_ref(), tls, sds_sdc_liveness_probe::server).await
+    else {
         return Vec::new();
     };
     for device in &stats.refused {
@@ -82,7 +84,7 @@ fn record(sds: &str, device: &DeviceStats) -> Record {
 pub(crate) fn quantile(latencies: &[Latency], operation: &str, part: f64) -> Option<u64> {
     let found = latencies.iter().find(|latency| latency.of == operation)?;
     let buckets = found.buckets.iter().map(|bucket| (bucket.most_us, bucket.count)).collect();
-    pflex_common::telemetry::histogram::Snapshot { sum_us: found.sum_us, buckets }.quantile_us(part)
+    pflex_common::telemetry::latency_histogram::Snapshot { sum_us: found.sum_us, buckets }.quantile_us(part)
 }
 
 #[cfg(test)]

@@ -14,10 +14,10 @@ use crate::{
             watch_and_stale_flags::ViewArgs,
         },
     },
-    daemon_probe::{self, ProbeResult},
     error::Failure,
     mdm_client::{Freshness, Session, mdm_read},
     output::{Document, Record, Value},
+    sds_sdc_liveness_probe::{self, ProbeResult},
     units::format_size,
 };
 
@@ -45,7 +45,8 @@ pub(crate) async fn connections(session: &Session, volume: &str, sdc: &str) -> O
     let reply = mdm_read!(session, "find the client", Freshness::Stale, AdminClient.list_sdcs(request)).ok()?;
     let component = reply.sdcs.into_iter().next()?.component?;
     let endpoint = component.addresses?.management.parse().ok()?;
-    let ProbeResult::Serving(stats) = daemon_probe::client(endpoint, PROBE_TIMEOUT, session.tls()).await else {
+    let ProbeResult::Serving(stats) = sds_sdc_liveness_probe::client(endpoint, PROBE_TIMEOUT, session.tls()).await
+    else {
         return None;
     };
     let id = pflex_proto::id_in_place_of_name::id_of(volume);
@@ -55,7 +56,9 @@ pub(crate) async fn connections(session: &Session, volume: &str, sdc: &str) -> O
 async fn client_records(row: &SdcRow, tls: &TlsContext) -> Vec<Record> {
     let Some(sdc) = &row.sdc else { return Vec::new() };
     let who = format!("client {}", sdc.name);
-    let Some(stats) = daemon_probe::for_table(&who, sdc.addresses.as_ref(), tls, daemon_probe::client).await else {
+    let Some(stats) =
+        sds_sdc_liveness_probe::for_table(&who, sdc.addresses.as_ref(), tls, sds_sdc_liveness_probe::client).await
+    else {
         return Vec::new();
     };
     if stats.resumed {

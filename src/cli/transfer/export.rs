@@ -11,11 +11,11 @@ use tokio::io::{AsyncWrite, BufWriter};
 
 use super::{
     Progress,
+    connect_to_sdc_nbd::{Client, ClientArgs},
     export_format::{self, Header, MAX_RECORD, Origin, Writer},
     find_base_snapshot,
     nbd_client::{BATCH, Disk},
     read_only_snapshot,
-    sdc_connection::{Client, ClientArgs},
 };
 use crate::{
     cli::help::name_completion::NameKind,

@@ -16,7 +16,7 @@
 
 use std::io;
 
-use pflex_proto::block_and_chunk_sizes::BLOCK_SIZE;
+use pflex_proto::sizes_and_chunk_to_pg::BLOCK_SIZE;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};

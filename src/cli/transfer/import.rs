@@ -22,11 +22,11 @@ use pflex_proto::{
 use super::{
     FRESH, Progress,
     abandoned_import_cleanup::{self, PREFIX, TARGET_LABEL},
+    connect_to_sdc_nbd::{Client, ClientArgs},
     export::origin,
     export_format::{Header, Origin},
     import_input_files::{self, ExportFile},
     nbd_client::{BATCH, Disk},
-    sdc_connection::{Client, ClientArgs},
 };
 use crate::{
     cli::{help::name_completion::NameKind, snapshot, volume::new_key},

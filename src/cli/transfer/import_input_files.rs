@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pflex_mdm::state::object_limits::MAX_SNAPSHOTS_PER_VOLUME;
+use pflex_mdm::state::object_limit_constants::MAX_SNAPSHOTS_PER_VOLUME;
 use tokio::io::{AsyncRead, BufReader};
 
 use super::export_format::{Header, MAX_RECORD, Reader, UnknownFormat};

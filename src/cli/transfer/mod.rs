@@ -5,12 +5,12 @@
 
 mod abandoned_import_cleanup;
 mod cleanup_on_signal;
+mod connect_to_sdc_nbd;
 pub(super) mod export;
 mod export_format;
 pub(super) mod import;
 mod import_input_files;
 pub(crate) mod nbd_client;
-mod sdc_connection;
 pub(super) mod snapshot_diff;
 mod temporary_mapping;
 

@@ -3,10 +3,11 @@
 use std::{io, ops::Range};
 
 use super::{
-    Progress, find_base_snapshot,
+    Progress,
+    connect_to_sdc_nbd::{Client, ClientArgs},
+    find_base_snapshot,
     nbd_client::Disk,
     read_only_snapshot,
-    sdc_connection::{Client, ClientArgs},
 };
 use crate::{
     cli::{CommandEnv, help::name_completion::NameKind},

@@ -4,9 +4,9 @@
 use std::collections::HashMap;
 
 use pflex_proto::{
-    block_and_chunk_sizes::{CHUNK_SIZE, pg_of},
     ids::{ChunkIndex, VtreeId},
     pb::{ListPgsRequest, ListRequest, Pg, Pool, Volume, admin_client::AdminClient},
+    sizes_and_chunk_to_pg::{CHUNK_SIZE, pg_of},
 };
 
 use super::{CommandEnv, find};

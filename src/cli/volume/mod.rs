@@ -4,7 +4,7 @@ mod chunk_placement;
 mod map_and_access_limit;
 mod move_and_flatten;
 mod output_record;
-mod risky_config_warnings;
+mod overcommit_and_sharing_warnings;
 mod rotate_key;
 pub(super) mod space_usage_columns;
 mod unmap;
@@ -256,7 +256,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let volume = mdm_write!(session, &what, AdminClient.create_volume(request))?;
             check_size(&what, &volume, size)?;
             keys.map_or(Ok(()), |keys| check_key(&what, &volume, &keys))?;
-            risky_config_warnings::warn_if_overcommitted(&session, &volume).await;
+            overcommit_and_sharing_warnings::warn_if_overcommitted(&session, &volume).await;
             print(env, &session, &volume).await
         }
         Verb::Clone { source, name } => {
@@ -264,7 +264,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 (snapshot::with_barrier_timeout(env, &session), format!("clone {source} as volume {name}"));
             let request = CloneVolumeRequest { request: None, source, name };
             let volume = mdm_write!(session, &what, SnapshotsClient.clone_volume(request))?;
-            risky_config_warnings::warn_if_overcommitted(&session, &volume).await;
+            overcommit_and_sharing_warnings::warn_if_overcommitted(&session, &volume).await;
             print(env, &session, &volume).await
         }
         Verb::Move(args) => move_and_flatten::move_volume(env, &session, args).await,
@@ -320,7 +320,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             if wait {
                 wait_until_mapped::wait(&session, &what, &volume, &sdc).await?;
             }
-            risky_config_warnings::warn_shared(&volume);
+            overcommit_and_sharing_warnings::warn_shared(&volume);
             print(env, &session, &volume).await
         }
         Verb::AccessLimit { volume, limit } => map_and_access_limit::limit(env, &session, volume, limit).await,
@@ -387,7 +387,7 @@ async fn resize(
     };
     let Some(volume) = volume else { return Ok(()) };
     if size > before {
-        risky_config_warnings::warn_if_overcommitted(session, &volume).await;
+        overcommit_and_sharing_warnings::warn_if_overcommitted(session, &volume).await;
     }
     print(env, session, &volume).await
 }

@@ -15,9 +15,9 @@ use crate::{
         shared::id_to_name_lookup::{expect_one, list_named},
         transfer::nbd_client,
     },
-    daemon_probe::{self, ProbeResult},
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read},
+    sds_sdc_liveness_probe::{self, ProbeResult},
     units::format_duration,
 };
 
@@ -66,7 +66,7 @@ async fn not_served_reason(
     let is_private = nbd.parse::<Endpoint>().is_ok_and(|nbd| nbd.is_local());
     let is_only_way = |management: &Endpoint| nbd.is_empty() || (is_private && !management.is_local());
     if let Some(endpoint) = management.parse::<Endpoint>().ok().filter(is_only_way) {
-        return Ok(match daemon_probe::client(endpoint, PROBE_TIMEOUT, session.tls()).await {
+        return Ok(match sds_sdc_liveness_probe::client(endpoint, PROBE_TIMEOUT, session.tls()).await {
             ProbeResult::Serving(stats) => match stats.volumes.iter().find(|served| served.volume_id == volume.id) {
                 Some(served) if served.key_error.is_empty() => None,
                 Some(served) => return Err(locked(&served.key_error)),

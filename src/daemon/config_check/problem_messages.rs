@@ -9,7 +9,7 @@ use serde_path_to_error::Segment;
 use toml::{Table, Value};
 
 use super::KeyLines;
-use crate::{daemon::config_overrides::COMMON_KEYS, error::one_line};
+use crate::{daemon::load_config_with_overrides::COMMON_KEYS, error::one_line};
 
 /// Maximum problems reported for one configuration file; a file with more is probably the wrong file.
 const MAX_PROBLEMS: usize = 20;

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use pflex_proto::{
-    block_and_chunk_sizes::pg_of,
     ids::{
         ChunkIndex, ClusterGeneration, ClusterId, DeviceId, DomainId, PgId, PgIndex, PoolId, Revision, SdcId, SdsId,
         VolumeId, VtreeId,
     },
     pb,
     pg_config::{MalformedMessage, PgConfig},
+    sizes_and_chunk_to_pg::pg_of,
 };
 
 use super::{DeviceInfo, PoolInfo, SdcInfo, SdsInfo, Table, TableKey, TreeInfo, VolumeInfo, id_ranges};

@@ -4,13 +4,13 @@ mod client_cached_subset;
 mod cluster_map;
 mod cow_table;
 pub mod id_ranges;
-mod pool_sds_device_info;
+mod object_types;
 mod snapshot_trees;
 mod to_protobuf;
 mod watcher;
 
 pub use cluster_map::ClusterMap;
 pub use cow_table::{Table, TableKey};
-pub use pool_sds_device_info::{Access, DeviceInfo, Limits, Mapping, PoolInfo, SdcInfo, SdsInfo, VolumeInfo};
+pub use object_types::{Access, DeviceInfo, Limits, Mapping, PoolInfo, SdcInfo, SdsInfo, VolumeInfo};
 pub use snapshot_trees::{TreeInfo, VolumeLayers};
 pub use watcher::{Watcher, watch, watch_from};

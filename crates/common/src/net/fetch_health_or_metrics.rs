@@ -9,9 +9,9 @@ use tokio_rustls::TlsConnector;
 use tokio_util::either::Either;
 
 use super::{
-    certificate_verifier::ExpectedPeer,
     endpoint::{Endpoint, server_name},
     tls_context::TlsContext,
+    trust_store_and_verifiers::ExpectedPeer,
 };
 
 /// The response size limit, enough for the metrics of a process with thousands of volumes.

@@ -21,10 +21,10 @@ use tonic::{
 
 use super::{
     certificate_problem::ObservedConnector,
-    certificate_verifier::ExpectedPeer,
     endpoint::{CONNECT_TIMEOUT, Endpoint, server_name},
     plaintext_shutoff::{PlaintextStream, Traffic},
     tls_context::TlsContext,
+    trust_store_and_verifiers::ExpectedPeer,
 };
 
 /// HTTP/2 pings find a peer that vanished without a FIN.

@@ -6,9 +6,7 @@
 //! gRPC channels and [`data_connection`] are built on it.
 
 mod accept;
-mod advertised_address;
 mod certificate_problem;
-mod certificate_verifier;
 mod connection_slots;
 pub mod data_connection;
 mod endpoint;
@@ -16,21 +14,23 @@ mod fetch_health_or_metrics;
 mod grpc_channel;
 mod integrity_cipher_suite;
 mod listen;
+mod listen_and_advertised_address;
 mod peer_address_and_uid;
 mod plaintext_shutoff;
 #[cfg(test)]
 mod tests;
 pub mod tls_context;
+mod trust_store_and_verifiers;
 
 pub use accept::{AcceptedConnection, ConnectionLimits, Https, Incoming};
-pub use advertised_address::{Port, PortConfig, resolve_ports};
 pub use certificate_problem::CertificateProblem;
-pub use certificate_verifier::ExpectedPeer;
 pub use connection_slots::{ConnectionSlot, ConnectionSlots};
 pub use endpoint::{ConnectError, Endpoint, ParseEndpointError, connect_data, server_name, set_data_socket_options};
 pub use fetch_health_or_metrics::fetch_page;
 pub use grpc_channel::connect_lazy;
 pub use listen::{ListenError, incoming, incoming_with_limits, listen};
+pub use listen_and_advertised_address::{Port, PortConfig, resolve_ports};
 pub use peer_address_and_uid::Peer;
 pub use plaintext_shutoff::PlaintextStream;
 pub use tls_context::TlsContext;
+pub use trust_store_and_verifiers::ExpectedPeer;

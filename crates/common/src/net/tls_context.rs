@@ -7,8 +7,8 @@
 //! Connections within a host need no TLS: the kernel identifies their owner ([`Peer`]), and they cannot be
 //! overheard.
 //!
-//! [`certificate_verifier`](super::certificate_verifier) verifies peers. The certificate and the CAs can both be
-//! replaced at run time.
+//! [`trust_store_and_verifiers`](super::trust_store_and_verifiers) verifies peers. The certificate and the CAs can both
+//! be replaced at run time.
 
 use std::{
     fmt,
@@ -25,10 +25,10 @@ use tokio_rustls::TlsAcceptor;
 
 use super::{
     certificate_problem::{CertificateProblem, ProblemLog},
-    certificate_verifier::{ExpectedPeer, TrustStore},
     endpoint::Endpoint,
     peer_address_and_uid::Peer,
     plaintext_shutoff::{PlaintextStream, Registration, Registry, Traffic},
+    trust_store_and_verifiers::{ExpectedPeer, TrustStore},
 };
 use crate::{
     certificate::{LeafCertificate, ProcessIdentity, ProcessRole},

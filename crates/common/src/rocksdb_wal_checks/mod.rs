@@ -11,7 +11,7 @@
 
 mod find_torn_tail;
 mod synced_position;
-mod truncation_dry_run;
+mod truncated_trial_copy;
 
 use std::{
     fs::File,
@@ -26,7 +26,7 @@ use rustix::{
     io::Errno,
 };
 pub use synced_position::SyncMark;
-use truncation_dry_run::TrialCopy;
+use truncated_trial_copy::TrialCopy;
 
 /// Why the check of a RocksDB database's write-ahead log failed, so that it cannot be opened.
 #[derive(Debug, thiserror::Error)]

@@ -6,8 +6,8 @@
 
 mod env_settings;
 mod export;
-pub mod histogram;
 pub mod http_pages;
+pub mod latency_histogram;
 pub mod logs;
 pub mod metrics;
 mod otel_resource;

@@ -4,7 +4,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use crate::host_info;
+use crate::host_and_process_info;
 
 /// The OpenTelemetry resource attribute for the process's name in its cluster, such as `sds1`.
 pub const INSTANCE: &str = "service.instance.id";
@@ -43,7 +43,7 @@ pub(super) fn attributes() -> Attributes {
 pub(super) fn init(service: &str) {
     set_attribute(SERVICE, service);
     set_attribute(VERSION, env!("CARGO_PKG_VERSION"));
-    let node = host_info::name();
+    let node = host_and_process_info::name();
     if !node.is_empty() {
         set_attribute(NODE, node);
     }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::metrics::{Observer, Readings, observe};
-use crate::host_info;
+use crate::host_and_process_info;
 
 crate::instruments! {
     /// Resource usage of the process.
@@ -39,7 +39,7 @@ fn read(readings: &mut Readings<'_>, started: Instant) {
     let seconds = u64::try_from(used.tv_sec).unwrap_or_default();
     readings.put(&CPU_TIME, [], Duration::new(seconds, u32::try_from(used.tv_nsec).unwrap_or_default()));
     let to_i64 = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-    let host_info::Usage { memory_bytes, threads } = host_info::usage();
+    let host_and_process_info::Usage { memory_bytes, threads } = host_and_process_info::usage();
     readings.put(&MEMORY, [], to_i64(memory_bytes));
     readings.put(&THREADS, [], to_i64(threads));
     if let Ok(files) = fs::read_dir("/proc/self/fd") {

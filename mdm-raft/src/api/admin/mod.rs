@@ -1,12 +1,12 @@
 //! The `Admin` service for operators. Each change is one Raft command. Names are resolved when the command is applied,
 //! so a lookup cannot race with another change.
 
-mod labels_and_access_limits;
+mod labels_access_conditional_map;
 mod list_objects;
 mod pool_replica_count;
 mod token_revocation_wait;
-mod usage_and_fit_check;
-mod volumes;
+mod volume_space_and_fit_guard;
+mod volumes_and_mappings;
 
 use pflex_proto::pb::{self, RequestId, admin_server::Admin};
 use tonic::{Request, Response, Status};

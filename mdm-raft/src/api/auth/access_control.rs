@@ -22,9 +22,9 @@ use tonic::{
     codegen::http::{Extensions, HeaderMap},
 };
 
-use super::users::is_past;
+use super::users_logins_api_keys::is_past;
 use crate::{
-    api::{Api, tls::join_and_renew::removed_message},
+    api::{Api, tls::join_and_certificate_service::removed_message},
     state::{
         AuthenticatedCaller, BearerRejection, State,
         model::{CredentialId, TokenHash, UserId},

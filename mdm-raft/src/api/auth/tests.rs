@@ -366,7 +366,8 @@ async fn keys_expire_while_the_cluster_is_off() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logins_and_login_codes_expire_while_the_cluster_is_off() {
     let cluster = Secured::start().await;
-    let (access, refresh) = (bearer::with_lifetime([1; 32], crate::state::object_limits::ACCESS_TOKEN_MS), [2; 32]);
+    let (access, refresh) =
+        (bearer::with_lifetime([1; 32], crate::state::object_limit_constants::ACCESS_TOKEN_MS), [2; 32]);
     for (off_hours, continues) in [(11, true), (13, false)] {
         let (access_hash, refresh_hash) = (bearer::hash(&access).to_vec(), bearer::hash(&refresh).to_vec());
         let open = proto::OpenLogin { access_hash, refresh_hash, from: "test".into(), ..Default::default() };

@@ -12,7 +12,7 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::sds_address_check::RegistrationOrigin;
+use super::sds_loopback_address_check::RegistrationOrigin;
 use crate::{
     api::{Api, error, state_to_protobuf},
     command::{Answer, Body, proto},

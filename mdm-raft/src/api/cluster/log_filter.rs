@@ -30,7 +30,7 @@ use crate::{
         Api,
         auth::access_control::{Caller, CallerIdentity},
         error,
-        tls::join_and_renew::process_role,
+        tls::join_and_certificate_service::process_role,
     },
     command::{Body, proto},
 };

@@ -3,5 +3,5 @@
 pub(super) mod component_registry;
 pub(super) mod log_filter;
 pub(super) mod membership;
-pub(super) mod sds_address_check;
+pub(super) mod sds_loopback_address_check;
 pub(super) mod status_and_admin_service;

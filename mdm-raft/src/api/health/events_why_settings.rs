@@ -16,7 +16,7 @@ use crate::{
     state::{
         State,
         model::{Event, Setting, Severity},
-        object_limits as max,
+        object_limit_constants as max,
     },
 };
 

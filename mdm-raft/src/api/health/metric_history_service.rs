@@ -11,7 +11,7 @@ use crate::{
     state::{
         State,
         model::{ClusterMetrics, Component, Kind},
-        object_limits::MAX_METRIC_SAMPLES,
+        object_limit_constants::MAX_METRIC_SAMPLES,
     },
 };
 

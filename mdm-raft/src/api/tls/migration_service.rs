@@ -17,7 +17,7 @@ use pflex_proto::{
 use tonic::{Request, Status};
 
 use super::{
-    join_and_renew::process_role,
+    join_and_certificate_service::process_role,
     migration_state::{Direction, Process},
 };
 use crate::{
@@ -188,7 +188,7 @@ impl Api {
 
 const fn kind(process: &Process) -> ComponentKind {
     match process {
-        Process::Member(part, _) => super::join_and_renew::component_kind(*part),
+        Process::Member(part, _) => super::join_and_certificate_service::component_kind(*part),
         Process::Console(_) => ComponentKind::Mgmt,
     }
 }

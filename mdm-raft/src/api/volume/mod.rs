@@ -1,5 +1,5 @@
 //! Volume moves between pools, encryption key status and temporary mappings.
 
-pub(super) mod encryption_key_status;
+pub(super) mod client_keys_and_rewrap;
 pub(super) mod temporary_mappings;
 pub(super) mod volume_move;

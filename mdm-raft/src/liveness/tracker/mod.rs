@@ -10,7 +10,7 @@ use pflex_proto::ids::{DeviceId, Incarnation, KeyId, ProcessId, Revision, SdsId}
 
 use super::{
     StreamId,
-    device_io_progress::{DeviceEntry, DeviceHeartbeat, NoSpaceReplicas, ReportedScrub, Resync},
+    device_heartbeat_state::{DeviceEntry, DeviceHeartbeat, NoSpaceReplicas, ReportedScrub, Resync},
     mass_failure_guard::{GuardDecision, MassFailure, MassFailureGuard},
     slow_disks::DiskLatency,
 };

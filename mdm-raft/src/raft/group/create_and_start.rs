@@ -24,7 +24,7 @@ use crate::raft::{
     DiskSpace, SpaceLevel, durable_fs,
     log_store::LogStore,
     network::{
-        PeerFactory, PeerService, quorum_contact::QuorumContact, removal_notice::RemovalNotice,
+        PeerFactory, PeerService, own_removal_tracker::RemovalNotice, quorum_contact::QuorumContact,
         stale_disk_vote_guard::RollbackCheck,
     },
     state_store::StateStore,

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::check_quorum::QuorumState;
 use crate::{
     raft::{
-        network::{PeerFactory, removal_notice::RemovalNotice, stale_disk_vote_guard::RollbackCheck},
+        network::{PeerFactory, own_removal_tracker::RemovalNotice, stale_disk_vote_guard::RollbackCheck},
         openraft_types::TypeConfig,
         state_store::{SharedState, StateStore},
     },

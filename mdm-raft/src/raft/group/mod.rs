@@ -47,7 +47,9 @@ pub use propose::{MAX_PROPOSALS, ProposeError};
 
 use super::{
     log_store::{SyncCount, SyncCounter},
-    network::{quorum_contact::QuorumContact, removal_notice::RemovalNotice, stale_disk_vote_guard::RollbackCheck},
+    network::{
+        own_removal_tracker::RemovalNotice, quorum_contact::QuorumContact, stale_disk_vote_guard::RollbackCheck,
+    },
     openraft_types::{MdmNode, TypeConfig, log_id},
     proposal_trace_timings::{StageLatencies, StageTimings},
     snapshot::SnapshotStore,

@@ -20,7 +20,7 @@ mod openraft_writer;
 mod reader;
 mod reclaim_purged_space;
 mod rewrite_addresses;
-mod synced_position;
+mod sync_and_record_position;
 
 use std::{
     path::{Path, PathBuf},
@@ -118,7 +118,7 @@ impl LogStore {
         open::check_header(&db, &path, dir, identity)?;
         let cached = open::read_all(&db, &path)?;
         let mark = SyncMark::open(&path, db.latest_sequence_number())?;
-        let sync = wrap(Box::new(synced_position::RocksSync { db: db.clone(), mark }));
+        let sync = wrap(Box::new(sync_and_record_position::RocksSync { db: db.clone(), mark }));
         let flusher = Flusher::start(sync, fatal.clone())?;
         Ok(Self(Arc::new(Inner {
             reclaimer: reclaim_purged_space::Reclaimer::default(),

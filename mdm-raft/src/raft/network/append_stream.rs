@@ -269,7 +269,7 @@ mod tests {
     use crate::{
         pb::pflex::mdm::raft::v1::raft_peer_server::{RaftPeer, RaftPeerServer},
         raft::{
-            network::{PeerFactory, removal_notice::RemovalNotice},
+            network::{PeerFactory, own_removal_tracker::RemovalNotice},
             openraft_types::{LeaderId, MdmNode, Vote, log_id},
             tests::harness::{entry, identity},
         },

@@ -24,7 +24,7 @@ use tonic::{Code, Response, Status, transport::Channel};
 
 use super::{
     APPEND_DEADLINE, CONNECT_DEADLINE, MESSAGE_BYTES, SNAPSHOT_PART_BYTES, append_stream,
-    fault_injection::FaultInjector, removal_notice::RemovalNotice,
+    fault_injection::FaultInjector, own_removal_tracker::RemovalNotice,
 };
 use crate::{
     pb::pflex::mdm::raft::v1::{self as pb, raft_peer_client::RaftPeerClient},

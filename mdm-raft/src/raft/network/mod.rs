@@ -8,8 +8,8 @@
 mod append_stream;
 mod client;
 pub mod fault_injection;
+pub(in crate::raft) mod own_removal_tracker;
 pub(in crate::raft) mod quorum_contact;
-pub(in crate::raft) mod removal_notice;
 mod server;
 pub(in crate::raft) mod stale_disk_vote_guard;
 

@@ -22,8 +22,8 @@ use pflex_proto::ids::MdmId;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    MESSAGE_BYTES, SERVE_DEADLINE, SNAPSHOT_IDLE, fault_injection::FaultInjector, quorum_contact::QuorumContact,
-    removal_notice::RemovalNotice, stale_disk_vote_guard::RollbackCheck,
+    MESSAGE_BYTES, SERVE_DEADLINE, SNAPSHOT_IDLE, fault_injection::FaultInjector, own_removal_tracker::RemovalNotice,
+    quorum_contact::QuorumContact, stale_disk_vote_guard::RollbackCheck,
 };
 use crate::{
     pb::pflex::mdm::raft::v1::{

@@ -10,8 +10,8 @@
 //! snapshots/             see `snapshot`
 //! ```
 
+mod current_directory_pointer;
 mod database;
-mod directory;
 mod rewrite_addresses;
 mod shared_read_access;
 mod state_machine;
@@ -50,11 +50,11 @@ impl StateStore {
     /// # Errors
     /// When the directory cannot be written.
     pub fn create(dir: &Path, identity: StoreIdentity) -> Result<(), StoreError> {
-        directory::clear(dir)?;
+        current_directory_pointer::clear(dir)?;
         SnapshotStore::create(dir)?;
-        let path = dir.join(directory::FIRST);
+        let path = dir.join(current_directory_pointer::FIRST);
         drop(StateDatabase::create(&path, identity.cluster)?);
-        directory::set_current(dir, directory::FIRST)
+        current_directory_pointer::set_current(dir, current_directory_pointer::FIRST)
     }
 
     /// Like [`create`](Self::create), but initialised with `state`. Returns the open database.
@@ -65,7 +65,7 @@ impl StateStore {
         position: &AppliedPosition,
     ) -> Result<StateDatabase, StoreError> {
         Self::create(dir, identity)?;
-        let database = StateDatabase::open(&dir.join(directory::FIRST), identity.cluster)?.0;
+        let database = StateDatabase::open(&dir.join(current_directory_pointer::FIRST), identity.cluster)?.0;
         database.write_state(state, position)?;
         Ok(database)
     }
@@ -75,8 +75,8 @@ impl StateStore {
     /// # Errors
     /// When it is damaged, of another cluster, of a newer format, or in use.
     pub fn open(dir: &Path, identity: StoreIdentity, fatal: FatalHook) -> Result<Self, StoreError> {
-        let name = directory::current(dir)?;
-        directory::remove_others(dir, &name)?;
+        let name = current_directory_pointer::current(dir)?;
+        current_directory_pointer::remove_others(dir, &name)?;
         let snapshots = Arc::new(SnapshotStore::open(dir, identity.cluster)?);
         let (database, position, state) = StateDatabase::open(&dir.join(name), identity.cluster)?;
         let database = Arc::new(database);

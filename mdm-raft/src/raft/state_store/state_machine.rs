@@ -16,7 +16,7 @@ use openraft::{
 };
 use pflex_proto::ids::Revision;
 
-use super::{AppliedPosition, Committed, StateDatabase, StateStore, directory};
+use super::{AppliedPosition, Committed, StateDatabase, StateStore, current_directory_pointer};
 use crate::{
     raft::{
         DiskSpace, durable_fs,
@@ -160,7 +160,7 @@ impl StateStore {
         };
         self.snapshots.adopt(handle)?;
         step(1)?;
-        let name = directory::next(&self.database.name());
+        let name = current_directory_pointer::next(&self.database.name());
         let path = self.dir.join(&name);
         stage(handle, &path)?;
         step(2)?;
@@ -173,7 +173,7 @@ impl StateStore {
             return Err(StoreError::Damaged { path, what });
         }
         step(3)?;
-        directory::set_current(&self.dir, &name)?;
+        current_directory_pointer::set_current(&self.dir, &name)?;
         step(4)?;
         let database = Arc::new(database);
         let old = std::mem::replace(&mut self.database, database.clone());

@@ -18,7 +18,7 @@ pub use self::snapshot::schedule::SnapshotObstacle;
 use super::{
     Applied, MapEvent, State, each_table,
     model::{Counters, Moment, Position, TokenChain},
-    rows::cluster::ConfigRow,
+    rows::identity_secrets_and_nodes::ConfigRow,
 };
 use crate::command::{
     Answer, Body, COMMAND_VERSION, Command, ErrorCode, Outcome, proto, version_by_release::LAST_UNRECORDED_VERSION,

@@ -9,7 +9,7 @@ use crate::{
     state::{
         State,
         model::{Access, Addresses, Domain, FaultSet, Kind, Pool, Sdc, Sds, TokenMode, Volume, WritePolicy},
-        object_limits::{MAX_NAME_BYTES, MAX_TEXT_BYTES},
+        object_limit_constants::{MAX_NAME_BYTES, MAX_TEXT_BYTES},
     },
 };
 

@@ -9,7 +9,7 @@ use pflex_proto::ids::{LogTime, MdmId, SdcId, SdsId};
 use crate::state::{
     State,
     model::{CaKey, JoinToken, JoinTokenId, Kind, TokenHash, TrustedCa},
-    rows::cluster::{ConfigKey, ConfigRow},
+    rows::identity_secrets_and_nodes::{ConfigKey, ConfigRow},
 };
 
 /// Why a join token was rejected. The messages are for the operator who entered the token.

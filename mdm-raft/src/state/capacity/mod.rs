@@ -3,12 +3,12 @@
 //! Pure: the inputs are the replicated state and the [`DeviceReports`] that devices report to the leader. Only the
 //! leader has those, so applying a command never uses this module. All figures are bytes of one copy.
 //!
-//! Reading order: `pool` (CAPACITY, USED, LEFT), `writable_estimate` (when the first device fills up), `fullness`
-//! (warning levels), `volumes` (who takes the space), `data_fit_check` (whether the data still fits after an
-//! operation).
+//! Reading order: `pool` (CAPACITY, USED, LEFT), `writable_estimate` (when the first device fills up),
+//! `fullness_warnings` (warning levels), `volumes` (who takes the space), `data_fit_check` (whether the data still fits
+//! after an operation).
 
 mod data_fit_check;
-pub(super) mod fullness;
+pub(super) mod fullness_warnings;
 mod pool;
 mod volumes;
 mod writable_estimate;
@@ -16,9 +16,9 @@ mod writable_estimate;
 use std::{collections::BTreeMap, sync::Arc};
 
 use pflex_proto::{
-    block_and_chunk_sizes::BLOCK_SIZE,
     ids::{ByteCount, DeviceId},
     pb::DeviceCensus,
+    sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 
 pub use self::{

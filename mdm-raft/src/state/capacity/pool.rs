@@ -11,9 +11,9 @@ use std::{
 };
 
 use pflex_proto::{
-    block_and_chunk_sizes::CHUNK_SIZE,
     ids::{ByteCount, DeviceId},
     pb::DeviceCensus,
+    sizes_and_chunk_to_pg::CHUNK_SIZE,
 };
 
 use super::{

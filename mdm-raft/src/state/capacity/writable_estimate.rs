@@ -5,7 +5,7 @@
 //! 200 MiB, by 0.1 % with 200 GiB. The estimate is the amount at which the probabilities of being full add up to one
 //! half.
 
-use pflex_proto::block_and_chunk_sizes::CHUNK_SIZE;
+use pflex_proto::sizes_and_chunk_to_pg::CHUNK_SIZE;
 
 use super::scaled;
 

@@ -11,7 +11,7 @@ use crate::{
     placement::FaultDomain,
     state::{
         model::{Component, Kind, MAX_FAILURES_KEPT, Pg, WritePolicy},
-        object_limits::{
+        object_limit_constants::{
             MAX_CREDENTIALS, MAX_HEARTBEAT_SAMPLES, MAX_JOIN_TOKENS, MAX_METRIC_SAMPLES, MAX_OUTCOMES_PER_SESSION,
             MAX_PGS_PER_POOL, MAX_REGISTRATIONS_KEPT, MAX_REJECTION_SOURCES, MAX_TRUSTED_CAS,
         },
@@ -437,7 +437,8 @@ impl State {
 
     /// Returns whether the current command changed anything other than exactly-once sessions and the Raft log position.
     pub(super) fn has_effects(&self) -> bool {
-        let config = self.config.changes().any(|(key, ..)| key != super::rows::cluster::ConfigKey::Position);
+        let config =
+            self.config.changes().any(|(key, ..)| key != super::rows::identity_secrets_and_nodes::ConfigKey::Position);
         config
             || self.secrets.changes().next().is_some()
             || self.domains.changes().next().is_some()

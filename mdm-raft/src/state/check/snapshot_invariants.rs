@@ -10,8 +10,8 @@ use pflex_proto::{
 use crate::state::{
     State,
     model::{BarrierPurpose, Registration, Volume, VolumeTree},
-    object_limits::{MAX_BARRIERS, MAX_SNAPSHOTS_PER_VOLUME, MAX_TREE_VOLUMES},
-    rows::cluster::ConfigRow,
+    object_limit_constants::{MAX_BARRIERS, MAX_SNAPSHOTS_PER_VOLUME, MAX_TREE_VOLUMES},
+    rows::identity_secrets_and_nodes::ConfigRow,
 };
 
 impl State {

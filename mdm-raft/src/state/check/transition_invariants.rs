@@ -11,7 +11,10 @@ impl State {
             return Ok(());
         }
         // The end of a recovery chooses new in-sync sets (S19), and a pool without volumes has no data to lose.
-        let chosen = self.config.changes().any(|(key, ..)| key == crate::state::rows::cluster::ConfigKey::Cluster);
+        let chosen = self
+            .config
+            .changes()
+            .any(|(key, ..)| key == crate::state::rows::identity_secrets_and_nodes::ConfigKey::Cluster);
         // The return of servers that were declared lost also chooses new in-sync sets, for PGs that have had no primary
         // since the restore.
         let had_base = self.pg_reports.changes().filter(|(_, before, _)| before.is_some_and(|it| it.base.is_some()));

@@ -32,10 +32,10 @@ pub use health::{
 pub use pg::{Pg, ServingSet};
 pub use rebuild_job::{Job, JobId, JobKind, JobState, Moment};
 pub use recovery::{
+    catalog_adoption_progress::{CatalogPart, CatalogRecovery},
     leadership_history::{HistoryMatch, Leadership, Lineage},
     reported_pg_configs::{KnownConfig, PgReports},
     reported_snapshot_tree::ReportedTree,
-    server_map_catalog::{CatalogPart, CatalogRecovery},
 };
 pub use snapshot::{
     schedule::{Minute, Policy, PolicyId, Tick},

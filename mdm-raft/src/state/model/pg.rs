@@ -42,7 +42,7 @@ pub struct Pg {
     /// The PG's configuration results from the forced promotion of an out-of-sync replica (S12).
     pub forced: bool,
     /// The source of a replica move. It leaves once the target, the last of `replicas`, is in sync
-    /// (`state::rebuild::moves_in_progress`).
+    /// (`state::rebuild::move_and_drain_queries`).
     pub leaving: Option<DeviceId>,
     /// The replicas that have every acknowledged write until this configuration is activated, which its primary
     /// requests before it serves; a superset of the in-sync set. Empty if the configuration is activated or needs no

@@ -14,8 +14,8 @@ use super::missing_replicas::MissingReplicas;
 use crate::state::{
     MoveSuspension, RebuildOutlook, State,
     model::{Device, EventPart, Job, JobId, JobKind, JobState, Moment, Pg},
-    object_limits::{MAX_JOB_REASON_BYTES, MAX_JOBS_KEPT},
-    rows::cluster::ConfigRow,
+    object_limit_constants::{MAX_JOB_REASON_BYTES, MAX_JOBS_KEPT},
+    rows::identity_secrets_and_nodes::ConfigRow,
 };
 
 /// Maximum number of items listed individually in an audit event.

@@ -15,7 +15,7 @@ use pflex_proto::{
 use crate::state::{
     State,
     model::{Cluster, HistoryMatch, Leadership, Lineage, Position},
-    rows::cluster::ConfigRow,
+    rows::identity_secrets_and_nodes::ConfigRow,
 };
 
 /// Raft leaderships retained: six weeks' worth at one per hour. Earlier log positions cannot be verified.

@@ -18,7 +18,7 @@ use crate::{
             CatalogRecovery, Cluster, Counters, Event, Kind, KnownConfig, MdmStores, Moment, PgReports, Position,
             Secret, SecretRow, Severity, TrustedCa, VolumeData,
         },
-        rows::cluster::{ConfigKey, ConfigRow},
+        rows::identity_secrets_and_nodes::{ConfigKey, ConfigRow},
     },
 };
 

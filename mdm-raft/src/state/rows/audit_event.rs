@@ -8,8 +8,8 @@ use super::{
     proto,
 };
 use crate::state::{
-    db_tables::Table,
     model::{Event, EventPart, Severity},
+    table_names_and_row_changes::Table,
 };
 
 impl Row for Event {

@@ -9,8 +9,8 @@ use super::{
     proto,
 };
 use crate::state::{
-    db_tables::Table,
     model::{CaGeneration, CaKey, JoinToken, JoinTokenId, JoinUse, TokenHash, TrustedCa},
+    table_names_and_row_changes::Table,
 };
 
 impl Row for TrustedCa {

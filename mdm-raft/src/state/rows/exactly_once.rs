@@ -11,8 +11,8 @@ use super::{
 use crate::{
     command::Outcome,
     state::{
-        db_tables::Table,
         model::{Session, StoredOutcome, UserId},
+        table_names_and_row_changes::Table,
     },
 };
 

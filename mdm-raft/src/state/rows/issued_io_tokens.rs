@@ -9,16 +9,16 @@ use pflex_proto::{
 };
 
 use super::{
-    Row, RowError,
-    cluster::link,
-    decode_value, encode_value, invalid_field,
+    Row, RowError, decode_value, encode_value,
+    identity_secrets_and_nodes::link,
+    invalid_field,
     key_encoding::{KeyWriter, one_u64},
     proto,
     volume::{access_code, access_of, mode_code, mode_of},
 };
 use crate::state::{
-    db_tables::Table,
     model::{IoToken, TokenUse},
+    table_names_and_row_changes::Table,
 };
 
 impl Row for IoToken {

@@ -11,8 +11,8 @@ use super::{
     proto,
 };
 use crate::state::{
-    db_tables::Table,
     model::{Entity, Properties},
+    table_names_and_row_changes::Table,
 };
 
 const PREFIX: u8 = 0;

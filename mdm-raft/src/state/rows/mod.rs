@@ -5,24 +5,24 @@
 
 mod audit_event;
 mod ca_and_join_tokens;
-pub mod cluster;
 mod exactly_once;
-mod health;
+pub mod identity_secrets_and_nodes;
 mod issued_io_tokens;
 mod key_encoding;
 pub mod labels_and_read_only_limit;
+mod node_health_and_metrics;
 mod pg;
-mod pg_reports;
 mod rebuild_job;
-pub mod snapshot;
+mod reported_pg_configs;
 mod token_rejection_counts;
 mod topology;
+pub mod trees_barriers_schedules;
 mod user;
 mod volume;
 
 use prost::Message;
 
-use super::db_tables::Table;
+use super::table_names_and_row_changes::Table;
 pub(crate) use crate::pb::pflex::mdm::rows::v1 as proto;
 
 /// The format byte of every row that this version writes.

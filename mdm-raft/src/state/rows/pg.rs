@@ -8,8 +8,8 @@ use super::{
     optional, proto,
 };
 use crate::state::{
-    db_tables::Table,
     model::{Pg, ServingSet},
+    table_names_and_row_changes::Table,
 };
 
 pub(super) fn member_row(member: &Member) -> proto::Member {

@@ -8,8 +8,8 @@ use super::{
     proto,
 };
 use crate::state::{
-    db_tables::Table,
     model::{Job, JobId, JobKind, JobState, Moment},
+    table_names_and_row_changes::Table,
 };
 
 pub(super) fn moment_row(moment: Moment) -> proto::Moment {

@@ -10,8 +10,8 @@ use super::{
     proto,
 };
 use crate::state::{
-    db_tables::Table,
     model::{RejectedTokens, RejectionCounts, RejectionSource},
+    table_names_and_row_changes::Table,
 };
 
 /// Converts an address to IPv6, so that all keys have the same length and form.

@@ -9,19 +9,18 @@ use pflex_proto::{
 };
 
 use super::{
-    Row, RowError, decode_value, encode_value,
-    health::{failures, failures_message},
-    invalid_field,
+    Row, RowError, decode_value, encode_value, invalid_field,
     key_encoding::{KeyWriter, one_u32},
+    node_health_and_metrics::{failures, failures_message},
     optional, proto,
     rebuild_job::{moment, moment_row},
 };
 use crate::state::{
-    db_tables::Table,
     model::{
         Addresses, Device, DeviceFaults, DeviceRefusal, Domain, FaultSet, Freeze, Fullness, FullnessWarning,
         OutOfSpaceBackoff, PlacementProblem, Pool, PoolScrub, Registration, ScrubFindings, Sdc, Sds, WritePolicy,
     },
+    table_names_and_row_changes::Table,
 };
 
 /// The parts of `Row` that are the same for every table keyed by one 32-bit id.

@@ -8,8 +8,8 @@ use super::{
     proto,
 };
 use crate::state::{
-    db_tables::Table,
     model::{Credential, CredentialId, CredentialKind, Password, TokenHash, User, UserId},
+    table_names_and_row_changes::Table,
 };
 
 fn role(code: u32) -> Result<Role, RowError> {

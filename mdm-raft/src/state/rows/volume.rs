@@ -6,11 +6,11 @@ use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
     key_encoding::{KeyReader, KeyWriter, one_u64},
     proto,
-    snapshot::{tick_of, tick_row},
+    trees_barriers_schedules::{tick_of, tick_row},
 };
 use crate::state::{
-    db_tables::Table,
     model::{Access, BarrierId, Mapping, PolicyId, Protection, TokenMode, Volume, VolumeData},
+    table_names_and_row_changes::Table,
 };
 
 pub(super) const fn mode_code(mode: TokenMode) -> u32 {

@@ -20,7 +20,7 @@ use crate::{
             BarrierId, Job, JobId, JobState, Link, Moment, Pg, PolicyId, Pool, RejectedTokens, RejectionCounts,
             RejectionSource, Volume, VolumeTree, WritePolicy,
         },
-        object_limits::MAX_REJECTION_SOURCES,
+        object_limit_constants::MAX_REJECTION_SOURCES,
     },
 };
 

@@ -13,6 +13,6 @@ mod snapshot;
 mod testing;
 mod topology;
 mod volume;
-mod why;
+mod why_command_explanations;
 
 use testing::state_machine_fixture::{World, code};

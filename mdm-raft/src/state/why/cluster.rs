@@ -3,7 +3,7 @@
 use pflex_proto::ids::Revision;
 
 use super::{Cause, Explanation, MAX_LISTED_PGS, cause, cause_at};
-use crate::state::{State, capacity::fullness::capacity_causes};
+use crate::state::{State, capacity::fullness_warnings::capacity_causes};
 
 impl State {
     pub(super) fn why_cluster(&self) -> Explanation {

@@ -10,7 +10,7 @@ use crate::{
     placement,
     state::{
         PgState, State,
-        capacity::fullness::capacity_causes,
+        capacity::fullness_warnings::capacity_causes,
         model::{JobKind, Pg, Pool},
     },
 };

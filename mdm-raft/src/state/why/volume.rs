@@ -5,7 +5,7 @@ use pflex_proto::ids::LogTime;
 use super::{Cause, Explanation, cause};
 use crate::state::{
     State,
-    capacity::fullness::capacity_causes,
+    capacity::fullness_warnings::capacity_causes,
     model::{Volume, VolumeData},
 };
 

@@ -2,5 +2,5 @@
 
 pub(super) mod secret_rotation;
 pub(super) mod token_expiry_after_outage;
-pub(super) mod token_revocation;
+pub(super) mod unmap_waits_for_servers;
 pub(super) mod users;

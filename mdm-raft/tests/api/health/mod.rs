@@ -1,6 +1,6 @@
 //! Failure detection, health reports, diagnostics and metrics.
 
-pub(super) mod events_why_settings;
+pub(super) mod events_why_and_mass_failure;
 pub(super) mod failure_detection;
 pub(super) mod health_reports;
 pub(super) mod metrics;

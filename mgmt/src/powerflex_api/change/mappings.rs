@@ -12,10 +12,10 @@ use crate::{
     cluster::{Caller, mdm_write},
     powerflex_api::{
         Error, Result,
+        context_and_mdm_queries::RequestContext,
         error::Code,
         object_id::{Id, Kind},
         params::{Params, missing},
-        request_context::RequestContext,
     },
 };
 

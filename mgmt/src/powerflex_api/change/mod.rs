@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 
 use super::{
     Error, Result, base64_names,
+    context_and_mdm_queries::RequestContext,
     object_id::{Id, Kind},
     params::{Params, missing},
-    request_context::RequestContext,
     route::Change,
 };
 

@@ -8,9 +8,9 @@ use crate::{
     cluster::{mdm_read, mdm_write},
     powerflex_api::{
         Error, Result,
+        context_and_mdm_queries::{RequestContext, label},
         object_id::{Id, Kind},
         params::Params,
-        request_context::{RequestContext, label},
     },
 };
 

@@ -14,10 +14,10 @@ use crate::{
     formatting,
     powerflex_api::{
         Error, Result, base64_names,
+        context_and_mdm_queries::{RequestContext, label},
         error::Code,
         object_id::{Id, Kind},
         params::Params,
-        request_context::{RequestContext, label},
     },
 };
 

@@ -14,9 +14,9 @@ use crate::{
     cluster::{mdm_read, mdm_write},
     powerflex_api::{
         Error, Result, base64_names,
+        context_and_mdm_queries::{RequestContext, label},
         object_id::{Id, Kind},
         params::{Params, missing},
-        request_context::{RequestContext, label},
     },
 };
 

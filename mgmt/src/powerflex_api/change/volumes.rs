@@ -9,9 +9,9 @@ use crate::{
     formatting,
     powerflex_api::{
         Error, Result,
+        context_and_mdm_queries::RequestContext,
         object_id::{Id, Kind},
         params::{Params, missing},
-        request_context::RequestContext,
     },
 };
 

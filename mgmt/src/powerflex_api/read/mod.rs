@@ -1,12 +1,12 @@
-//! The PowerFlex gateway's read-only requests. Objects are built in [`system_and_mdms`], [`topology`] and [`volumes`];
-//! lookups and relationships work on their JSON, so they agree with the lists. [`object_relationships`] defines the
-//! relationships, and [`statistics`] computes capacity and IO rates.
+//! The PowerFlex gateway's read-only requests. Objects are built in [`system_and_mdms`], [`topology`] and
+//! [`volumes_and_snapshot_policies`]; lookups and relationships work on their JSON, so they agree with the lists.
+//! [`object_relationships`] defines the relationships, and [`statistics`] computes capacity and IO rates.
 
 mod object_relationships;
 mod statistics;
 mod system_and_mdms;
 mod topology;
-mod volumes;
+mod volumes_and_snapshot_policies;
 
 use std::collections::HashSet;
 
@@ -16,9 +16,9 @@ use serde_json::{Value, json};
 
 use super::{
     Error, Result, base64_names,
+    context_and_mdm_queries::RequestContext,
     object_id::{Id, Kind},
     params::Params,
-    request_context::RequestContext,
     route::Query,
 };
 

@@ -15,9 +15,9 @@ use crate::{
     cluster::{Rate, Traffic},
     powerflex_api::{
         Error, Result,
+        context_and_mdm_queries::RequestContext,
         object_id::{Id, Kind},
         params::Params,
-        request_context::RequestContext,
     },
 };
 

@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use crate::powerflex_api::{
     Result,
     base64_names::to_api_name,
+    context_and_mdm_queries::{Properties, RequestContext, label},
     object_id::{Id, Kind},
-    request_context::{Properties, RequestContext, label},
 };
 
 impl RequestContext {

@@ -3,17 +3,17 @@
 
 mod definitions;
 mod execute;
-mod form;
 mod mappings;
 mod notification_channels;
 mod params;
+mod render_forms;
 mod risk_warnings;
 mod schedules;
 mod snapshots;
 mod users_and_keys;
 
 pub(crate) use definitions::{ACTIONS, Action, Field, FieldKind, FormLocation};
-pub(crate) use form::forms;
 pub(crate) use notification_channels::{FormValues, form_values};
 pub(crate) use params::{ActionError, ActionParams};
+pub(crate) use render_forms::forms;
 pub(crate) use risk_warnings::{risk, run};

@@ -1,12 +1,12 @@
 //! The console's HTML pages and their sections.
 
 pub(crate) mod layout;
-pub(super) mod lists_and_forms;
+pub(super) mod lists_and_form_submission;
 pub(super) mod mappings_section;
 pub(super) mod object_detail;
 pub(super) mod overview;
+pub(super) mod overview_io_charts;
 pub(super) mod snapshots_section;
 pub(super) mod svg_chart;
 pub(super) mod topology_diagram;
-pub(super) mod trend_charts;
 pub(super) mod why;

@@ -13,7 +13,7 @@ use pflex_proto::pb::{ListEventsRequest, insight_client::InsightClient};
 
 use super::{
     layout::{self, Page},
-    lists_and_forms::mdm_error_page,
+    lists_and_form_submission::mdm_error_page,
     mappings_section,
     overview::event_list,
     snapshots_section,

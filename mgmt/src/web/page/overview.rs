@@ -13,16 +13,15 @@ use serde::Deserialize;
 
 use super::{
     layout::{self, Page},
-    topology_diagram,
-    trend_charts::{charts, points},
-    why,
+    overview_io_charts::{charts, points},
+    topology_diagram, why,
 };
 use crate::{
     alert::{Alert, Rule},
     cluster::{ClusterPoll, ClusterView},
     formatting,
     login::Viewer,
-    metric_history::{Metric, Point, seconds_until_full},
+    metric_downsampling::{Metric, Point, seconds_until_full},
     web::{
         App,
         lists::{

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use maud::{Markup, html};
 
-use crate::metric_history::Point;
+use crate::metric_downsampling::Point;
 
 const WIDTH: f64 = 600.0;
 const HEIGHT: f64 = 120.0;

@@ -16,7 +16,7 @@ use pflex_proto::ids::{ClusterId, DeviceId, Epoch, OperationId, ProcessId, SdcId
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    Generations, IoTimeouts, pg_routing_table::Routes, split_into_chunks::Part, stalled_devices::IoStalls,
+    Generations, IoTimeouts, io_stall_reports::IoStalls, pg_routing_table::Routes, split_into_chunks::Part,
     tokens::VolumeAuth,
 };
 

@@ -28,7 +28,7 @@ use super::{
     state_machine::{ConnectionFault, LinkState, has_moved},
 };
 use crate::{
-    engine::{pg_routing_table::Routes, stalled_devices::IoStalls},
+    engine::{io_stall_reports::IoStalls, pg_routing_table::Routes},
     socket_read_and_writev::poll_fill,
 };
 

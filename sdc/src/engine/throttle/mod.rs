@@ -1,11 +1,11 @@
 //! Throttles the requests of a mapping to its IOPS and bandwidth limits.
 //!
-//! Scheduling decisions are in [`token_bucket_queue`], which reads no clock; this module adds the lock, the timer and
-//! the waiting. Without limits a request costs one atomic read. Volumes share no state here, so one never delays
+//! Scheduling decisions are in [`token_bucket_fair_queue`], which reads no clock; this module adds the lock, the timer
+//! and the waiting. Without limits a request costs one atomic read. Volumes share no state here, so one never delays
 //! another; the connections of a volume get equal shares of its limits. The queue is bounded by each connection's
 //! in-flight limit.
 
-pub mod token_bucket_queue;
+pub mod token_bucket_fair_queue;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ use pflex_common::map::Limits;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use self::token_bucket_queue::{Cost, Lane, Queue, QueuePosition};
+use self::token_bucket_fair_queue::{Cost, Lane, Queue, QueuePosition};
 
 /// The IOPS and bandwidth limiter of one mapped volume.
 #[derive(Debug)]

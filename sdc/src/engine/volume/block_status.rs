@@ -5,8 +5,8 @@
 //! share one deadline, as the parts of a read do.
 
 use futures::{StreamExt, pin_mut, stream};
-use pflex_proto::block_and_chunk_sizes::BLOCK_SIZE;
 use pflex_proto::data::AllocationReply;
+use pflex_proto::sizes_and_chunk_to_pg::BLOCK_SIZE;
 use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 

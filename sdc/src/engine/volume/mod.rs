@@ -8,9 +8,9 @@
 //! spans blocks or chunks is not atomic. Overlapping writes of this process are serialised as a whole, but another
 //! client may see one part before another, as on any disk.
 
-mod backoff;
 mod block_status;
 mod changed_blocks;
+mod retry_backoff_and_deadline;
 mod skip_already_zero_chunks;
 mod write_lifecycle_and_fencing;
 mod writeback_flush;
@@ -22,22 +22,22 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future, stream};
 use pflex_proto::auth::io_token::Rights;
-use pflex_proto::block_and_chunk_sizes::CHUNK_SIZE;
 use pflex_proto::data::WriteKind;
 use pflex_proto::ids::{ByteCount, ByteOffset, DeviceId, Epoch, OperationId, PgId, VolumeId, VtreeId};
+use pflex_proto::sizes_and_chunk_to_pg::CHUNK_SIZE;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use self::{backoff::Backoff, writeback_flush::Unflushed};
+use self::{retry_backoff_and_deadline::Backoff, writeback_flush::Unflushed};
 use super::{
     Engine,
     in_flight_io_age::InFlight,
     link::{AttemptError, DeviceReply, Operation, Request},
-    overlapping_write_order::WriteTracker,
     persisted_unflushed_pgs::VolatilityIds,
     retry_policy::{RetryDecision, classify},
     split_into_chunks::{Layout, Part, split_at_block_boundaries, whole_blocks},
     tokens::{VolumeAuth, per_io_token_fetcher::Plan},
+    write_order_and_op_ids::WriteTracker,
 };
 use crate::block::{BlockBackend, ByteRange, Durability, Extent, IoError, Payload, Piece, ZeroOptions};
 

@@ -29,7 +29,10 @@ use super::{
     start_data_thread::{DataThreadSettings, feed_maps, track_map_revision},
 };
 use crate::{
-    daemon::{DeviceFile, SdsConfig, SdsError, Server, cluster_id_file::Identity, devices, registration::Registration},
+    daemon::{
+        DeviceFile, SdsConfig, SdsError, Server, cluster_id_and_generation::Identity, devices,
+        registration::Registration,
+    },
     store::{MetaStore, OpenError},
     worker::Report,
 };

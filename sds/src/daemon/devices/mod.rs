@@ -2,11 +2,11 @@
 //! serve. Devices that have lost acknowledged data are handled in `missing_data_wait_or_reset`.
 
 pub(super) mod hot_add;
+pub(super) mod hung_data_thread_watchdog;
 pub(super) mod missing_data_wait_or_reset;
-pub(super) mod reopen_after_write_error;
+pub(super) mod reopen_all_on_write_error;
 pub(super) mod serving_and_refused_list;
 pub(super) mod start_data_thread;
-pub(super) mod watchdog;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -10,7 +10,7 @@ use pflex_proto::ids::{ChunkId, Member};
 
 use crate::replication::{
     input_events::ClientWrite,
-    limits::MAX_QUEUED,
+    limits_and_timeouts::MAX_QUEUED,
     scrub::block_repair::RepairResult,
     types::{Extent, RequestId, ReservationId, WriteKind},
 };

@@ -8,7 +8,7 @@ use std::collections::{HashMap, VecDeque};
 use pflex_proto::ids::{ChunkId, LayerId, Sequence};
 
 use crate::replication::{
-    limits::MAX_IN_FLIGHT,
+    limits_and_timeouts::MAX_IN_FLIGHT,
     snapshot_layer_types::StackWrites,
     types::{EffectTicket, Extent, OrderedWrite, RequestId},
 };

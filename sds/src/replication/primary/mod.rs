@@ -16,7 +16,7 @@ pub(super) mod writeback_durability;
 use pflex_proto::ids::{ChunkId, Member};
 
 use super::{
-    capacity::{block_reservations::BlockReservations, chunk_reservations::ChunkReservations},
+    capacity::{chunk_reservations::ChunkReservations, snapshot_block_reservations::BlockReservations},
     message::Body,
     output_effects::Effect,
     rebuild::resync_source::Resync,
@@ -497,7 +497,7 @@ impl<D: Clone> Primary<D> {
     }
 
     fn timed_out_secondary(&self, base: &ReplicaState<D>, now: Time) -> Option<Member> {
-        use super::limits::{RECONNECT_GRACE, SECONDARY_TIMEOUT};
+        use super::limits_and_timeouts::{RECONNECT_GRACE, SECONDARY_TIMEOUT};
         if let Phase::Opening(reconcile) = &self.phase {
             return reconcile.timed_out(base, now);
         }

@@ -8,7 +8,7 @@ use pflex_proto::ids::Member;
 
 use crate::replication::{
     backoff::Backoff,
-    limits::{MAX_PROPOSAL_RETRY, PROPOSAL_RETRY, RESYNC_RETRY},
+    limits_and_timeouts::{MAX_PROPOSAL_RETRY, PROPOSAL_RETRY, RESYNC_RETRY},
     output_effects::Effect,
     shared_role_state::{Cx, ReplicaState},
     types::{Proposal, ProposalReason, ResyncStall, Time},

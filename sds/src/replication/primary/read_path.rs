@@ -12,7 +12,7 @@ use pflex_proto::layer_tree::View;
 use super::Primary;
 use crate::replication::{
     input_events::ClientRead,
-    limits::MAX_READS,
+    limits_and_timeouts::MAX_READS,
     output_effects::Effect,
     rebuild::resync_source::Resync,
     scrub::block_repair::{RepairResult, RepairSource, Requester},

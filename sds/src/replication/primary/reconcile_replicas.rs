@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use pflex_proto::ids::{ChunkId, Member, Sequence, Version};
 
 use crate::replication::{
-    limits::{RESTART_TIMEOUT, SECONDARY_TIMEOUT, SYNC_PARALLEL},
+    limits_and_timeouts::{RESTART_TIMEOUT, SECONDARY_TIMEOUT, SYNC_PARALLEL},
     message::Body,
     output_effects::Effect,
     shared_role_state::{Cx, ReplicaState},

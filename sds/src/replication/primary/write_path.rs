@@ -11,7 +11,7 @@ use super::{
 };
 use crate::replication::{
     input_events::{ClientFlush, ClientWrite},
-    limits::MAX_WAITERS,
+    limits_and_timeouts::MAX_WAITERS,
     message::Body,
     output_effects::Effect,
     rebuild::resync_source::Forward,

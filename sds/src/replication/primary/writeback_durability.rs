@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use pflex_proto::ids::{Sequence, Version};
 
 use crate::replication::{
-    limits::MAX_FLUSHES,
+    limits_and_timeouts::MAX_FLUSHES,
     types::{EffectTicket, RequestId},
 };
 

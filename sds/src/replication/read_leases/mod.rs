@@ -10,8 +10,10 @@ use std::collections::HashMap;
 
 use pflex_proto::ids::{DeviceId, Epoch, Incarnation, Member, PgId};
 
-use super::limits::{LEASE, LEASE_GRANTED};
-use super::types::Time;
+use super::{
+    limits_and_timeouts::{LEASE, LEASE_GRANTED},
+    types::Time,
+};
 
 /// One device's request to another for read leases on all PGs that the two share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -22,7 +22,7 @@ use pflex_proto::ids::{ChunkId, Member, Sequence, Version};
 use super::resync_target::list_lower_bound;
 use crate::replication::{
     backoff::Backoff,
-    limits::{JOINER_TIMEOUT, SYNC_PARALLEL},
+    limits_and_timeouts::{JOINER_TIMEOUT, SYNC_PARALLEL},
     message::Body,
     output_effects::Effect,
     primary::{

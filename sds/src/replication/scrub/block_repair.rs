@@ -17,7 +17,7 @@ use pflex_proto::layer_tree::Tree;
 
 use crate::replication::{
     input_events::ClientWrite,
-    limits::SECONDARY_TIMEOUT,
+    limits_and_timeouts::SECONDARY_TIMEOUT,
     message::Body,
     output_effects::Effect,
     primary::{Primary, chunk_locks::LockReason},

@@ -7,10 +7,10 @@
 //! **Invariant:** zeros in a layer count, in either form, exactly where they hide other data of a lower layer (L10).
 //! Everything else must match layer by layer.
 
-use pflex_proto::block_and_chunk_sizes::{BLOCK_SIZE, BLOCKS_PER_CHUNK};
 use pflex_proto::data::BLOCK_WORDS;
 use pflex_proto::ids::{ChunkIndex, LayerId};
 use pflex_proto::layer_tree::{LayerResolution, Tree};
+use pflex_proto::sizes_and_chunk_to_pg::{BLOCK_SIZE, BLOCKS_PER_CHUNK};
 
 use crate::replication::snapshot_layer_types::{LayerSums, Sums};
 

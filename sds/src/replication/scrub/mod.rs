@@ -21,7 +21,7 @@ use pflex_proto::ids::{ChunkId, Member, Version};
 use pflex_proto::layer_tree::Tree;
 
 use super::{
-    limits::{SCRUB_TIMEOUT, SECONDARY_TIMEOUT},
+    limits_and_timeouts::{SCRUB_TIMEOUT, SECONDARY_TIMEOUT},
     message::Body,
     output_effects::Effect,
     primary::{Primary, chunk_locks::LockReason},

@@ -19,18 +19,18 @@ use std::{
 };
 
 use bytes::Bytes;
-use pflex_proto::{block_and_chunk_sizes::BLOCK_SIZE, codec::Wire, ids::ChunkId};
+use pflex_proto::{codec::Wire, ids::ChunkId, sizes_and_chunk_to_pg::BLOCK_SIZE};
 
 use super::{
     record::UnitId,
-    ring_buffer::{MAX_GROUP_BYTES, Position},
+    ring_format_and_scan::{MAX_GROUP_BYTES, Position},
 };
 use crate::{
     device::{Op, Outcome},
     store::{
         DirtyKey, MetaTable, Store,
         block_bitmap::BlockSet,
-        in_memory_chunk::{self, Stable},
+        durable_and_pending_chunk::{self, Stable},
         layers::{BlockMapping, BlockSlot, Layer},
         meta::Batch,
         pg_op_ids_and_versions,
@@ -261,7 +261,7 @@ impl Store {
                 Some(DirtyKey::Chunk(id)) => {
                     let chunk = self.chunks.get(&id).filter(|chunk| chunk.stable.exists);
                     let row = chunk.map(|chunk| chunk.stable.encode_row(chunk.pg));
-                    active.rows.rows.push((MetaTable::Chunks, in_memory_chunk::row_key(id), row));
+                    active.rows.rows.push((MetaTable::Chunks, durable_and_pending_chunk::row_key(id), row));
                     if let Some(chunk) = chunk {
                         bytes += active.capture(id, &chunk.stable) + active.capture_layers(id, &chunk.stable);
                     }

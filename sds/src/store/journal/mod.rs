@@ -3,5 +3,5 @@
 pub(super) mod checkpoint;
 pub(super) mod record;
 pub(super) mod replay;
-pub(super) mod ring_buffer;
+pub(super) mod ring_format_and_scan;
 pub(super) mod rollback_detection;

@@ -12,10 +12,10 @@
 
 use bytes::Bytes;
 use pflex_proto::{
-    block_and_chunk_sizes::BLOCKS_PER_CHUNK,
     codec::{CodecError, Reader, Wire},
     ids::{ChunkId, LayerId, PgId, Sequence, Version, VolatilityId},
     layer_tree::Merge,
+    sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK,
 };
 
 use crate::store::{

@@ -9,15 +9,15 @@ use pflex_proto::{
 
 use super::{
     record::{Kind, Record, UnitId},
-    ring_buffer::{Identity, Position, Replay},
+    ring_format_and_scan::{Identity, Position, Replay},
     rollback_detection::ProgressRecord,
 };
 use crate::{
     device::Device,
     store::{
         DirtyIndex, DirtyKey, MetaTable, Superblock,
+        durable_and_pending_chunk::{self, Stable},
         error::OpenError,
-        in_memory_chunk::{self, Stable},
         meta::MetaStore,
         pg_op_ids_and_versions::{self, Operations},
         pg_split::PoolSplits,
@@ -158,7 +158,7 @@ fn chunk_of_key(key: &[u8]) -> Option<ChunkId> {
         layer: LayerId(u32::from_be_bytes(*layer)),
         index: ChunkIndex(u64::from_be_bytes(index)),
     };
-    debug_assert_eq!(in_memory_chunk::row_key(chunk), key);
+    debug_assert_eq!(durable_and_pending_chunk::row_key(chunk), key);
     Some(chunk)
 }
 

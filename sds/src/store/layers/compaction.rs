@@ -9,8 +9,8 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use pflex_proto::{
-    block_and_chunk_sizes::BLOCK_SIZE,
     ids::{ChunkId, LayerId},
+    sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 
 use super::{BlockMapping, BlockSlot, slot_allocator::UNIT_BLOCKS};

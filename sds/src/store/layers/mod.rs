@@ -24,7 +24,7 @@ use pflex_proto::{
 
 use super::{
     block_bitmap::BlockSet,
-    in_memory_chunk::{DirtyBlock, Freed, block_of},
+    durable_and_pending_chunk::{DirtyBlock, Freed, block_of},
     journal::record::{UnitId, UpperChanges},
 };
 

@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::BytesMut;
 use pflex_proto::{
-    block_and_chunk_sizes::BLOCK_SIZE,
     data::BLOCK_WORDS,
     ids::{ChunkId, LayerId, Version},
     layer_tree::View,
+    sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 use tokio::sync::oneshot;
 
@@ -21,8 +21,8 @@ use crate::{
     store::{
         Store,
         block_bitmap::BlockSet,
+        durable_and_pending_chunk::{BlockSource, Chunk, assemble},
         error::ReadError,
-        in_memory_chunk::{BlockSource, Chunk, assemble},
         read::Read,
         types::{BlockRange, ReadData},
     },

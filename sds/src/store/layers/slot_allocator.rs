@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use pflex_proto::{block_and_chunk_sizes::BLOCKS_PER_CHUNK, ids::PgId};
+use pflex_proto::{ids::PgId, sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK};
 
 use super::BlockSlot;
 use crate::store::{block_bitmap::BlockSet, journal::record::UnitId};

@@ -6,14 +6,14 @@
 use std::{collections::HashMap, ops::Bound};
 
 use pflex_proto::{
-    block_and_chunk_sizes::BLOCKS_PER_CHUNK,
     data::BLOCK_WORDS,
     ids::{ChunkId, LayerId, PgId, VtreeId},
     layer_tree::{LayerResolution, Tree, View},
     pb::VolumeCensus,
+    sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK,
 };
 
-use crate::store::{Store, block_bitmap::BlockSet, in_memory_chunk::Stable, types::BlockRange};
+use crate::store::{Store, block_bitmap::BlockSet, durable_and_pending_chunk::Stable, types::BlockRange};
 
 /// A chunk stack: all layers of one 1 MiB range of a snapshot tree.
 #[derive(Clone, Copy, Debug)]
@@ -251,7 +251,7 @@ impl ChunkStack<'_> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use pflex_proto::{block_and_chunk_sizes::BLOCK_SIZE, ids::ByteOffset};
+    use pflex_proto::{ids::ByteOffset, sizes_and_chunk_to_pg::BLOCK_SIZE};
     use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
     use super::*;

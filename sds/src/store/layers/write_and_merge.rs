@@ -16,8 +16,8 @@ use super::{BlockMapping, BlockSlot};
 use crate::store::{
     Store,
     block_bitmap::BlockSet,
+    durable_and_pending_chunk::{Chunk, Stable},
     error::ApplyError,
-    in_memory_chunk::{Chunk, Stable},
     journal::record::{Kind, LARGE_BLOCKS, Record, UpperChanges},
     types::{BlockRange, ChunkState, Fix, Lane, LayerRun, OrderedWrite, Run, Ticket},
 };

@@ -1,10 +1,10 @@
 //! The part of `sds_local.db` that a device store needs: five tables of rows, read whole at open, changed by atomic
 //! synced batches. RocksDB in daemons, a map in memory in crash tests.
 
+pub(super) mod persist_watermarks_when_idle;
 pub(super) mod pg_configs;
 mod rocksdb_store;
 pub(super) mod snapshot_trees;
-pub(super) mod watermarks;
 
 use pflex_proto::ids::DeviceUuid;
 

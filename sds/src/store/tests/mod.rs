@@ -1,13 +1,13 @@
 //! The store's tests: crash simulation, the ordinary cases by name, and refusals at open.
 
 mod basic_operations;
-mod checkpoint_pacing;
-mod crash_recovery;
-mod format_and_open;
-mod format_compatibility;
+mod checkpoint_and_cache_io;
+mod format_and_open_refusals;
 mod full_file_system;
+mod golden_disk_format;
 mod pg_split;
 mod power_loss_at_every_io;
+mod random_crash_simulation;
 mod rocksdb_power_loss;
 mod rollback_detection;
 mod snapshot_crash_simulation;
@@ -22,8 +22,8 @@ use std::{
 
 use bytes::Bytes;
 use pflex_proto::{
-    block_and_chunk_sizes::{BLOCK_SIZE, CHUNK_SIZE},
     ids::*,
+    sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE},
 };
 
 use super::*;

@@ -1,11 +1,11 @@
 //! PG split (S25) cases that the crash tests do not cover: several pools, child PGs that already exist, and the device
 //! row.
 
-use pflex_proto::{block_and_chunk_sizes::pg_of, codec::Reader};
+use pflex_proto::{codec::Reader, sizes_and_chunk_to_pg::pg_of};
 
 use super::*;
 use crate::store::{
-    journal::{checkpoint::device_row, ring_buffer::Position},
+    journal::{checkpoint::device_row, ring_format_and_scan::Position},
     pg_split::PoolSplits,
 };
 

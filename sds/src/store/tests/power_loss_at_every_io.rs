@@ -1,7 +1,8 @@
 //! Simulates a power loss at every IO boundary (submission, execution, completion), with several outcomes for unsynced
-//! data. Each resulting image is opened and compared with the model of `crash_recovery` or `snapshot_crash_simulation`.
+//! data. Each resulting image is opened and compared with the model of `random_crash_simulation` or
+//! `snapshot_crash_simulation`.
 //!
-//! `crash_recovery` picks one image and continues from it; this test checks all of them.
+//! `random_crash_simulation` picks one image and continues from it; this test checks all of them.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::{
     Bug, MemoryDevice, MemoryMeta,
-    crash_recovery::{World, assert_all_detected, seeds},
+    random_crash_simulation::{World, assert_all_detected, seeds},
     snapshot_crash_simulation,
 };
 use crate::device::{SECTORS, UnsyncedPage};
@@ -124,7 +125,8 @@ fn power_cut_at_every_boundary_loses_nothing_that_was_reported_durable() {
 
 #[test]
 fn power_cuts_detect_lying_disks_and_injected_bugs() {
-    // Premature reuse of a unit shows only while a checkpoint is in flight; `crash_recovery` targets that case.
+    // Premature reuse of a unit shows only while a checkpoint is in flight; `random_crash_simulation` targets that
+    // case.
     assert_all_detected(8, &[Bug::PersistVisibleOperations, Bug::OverwriteReferenced], |seed, disk_bug| {
         crash_everywhere(seed, World::new(seed, disk_bug), ACTIONS)
     });

@@ -8,7 +8,7 @@ use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use rocksdb::{WriteBatch, WriteOptions};
 
-use super::{crash_recovery::seeds, *};
+use super::{random_crash_simulation::seeds, *};
 use crate::store::meta::commit_blocking;
 
 const DEVICE: DeviceUuid = DeviceUuid::from_bytes([5; 16]);

@@ -14,8 +14,8 @@ use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
-    crash_recovery::{assert_all_detected, seeds},
     power_loss_at_every_io::CrashModel,
+    random_crash_simulation::{assert_all_detected, seeds},
     *,
 };
 use crate::device::{DurabilityBug, OpKind};

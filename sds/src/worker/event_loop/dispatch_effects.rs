@@ -14,7 +14,7 @@ use crate::{
         commands_and_reports::Report,
         io::{
             store_reads::{DiskReader, RangeRead},
-            store_writes::StoreWriter,
+            submit_replicated_changes::StoreWriter,
         },
         snapshot::replica_diff_and_deltas::checksums,
     },
@@ -168,8 +168,8 @@ mod tests {
     use std::sync::Arc;
 
     use pflex_proto::{
-        block_and_chunk_sizes::BLOCK_SIZE,
         ids::{ChunkId, Version},
+        sizes_and_chunk_to_pg::BLOCK_SIZE,
     };
 
     use super::*;

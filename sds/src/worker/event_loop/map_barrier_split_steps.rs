@@ -23,7 +23,7 @@ use crate::{
         mdm_recovery_records::persist_pg_configs::ConfigUpdate,
         pg::configs_from_cluster_map::{ConfigStager, may_apply_early, peer_addresses},
         pg_split::{PgCountComparison, SplitPlan, SplitStep, compare_pg_counts},
-        snapshot::writable_layer_choice::BarrierAttempt,
+        snapshot::write_layer_and_barrier_gate::BarrierAttempt,
         volume_move::MoveContext,
     },
 };

@@ -3,7 +3,7 @@
 
 pub(super) mod busy_poll;
 pub(super) mod dispatch_effects;
-pub(super) mod group_commit;
+pub(super) mod group_commit_wait;
 pub(super) mod map_barrier_split_steps;
 
 use std::{
@@ -25,17 +25,17 @@ use tokio::{
 use super::{
     commands_and_reports::Command,
     data_thread_context::Env,
-    device_handle::DeviceCounters,
+    device_handle_and_counters::DeviceCounters,
     gc::{
         select_deleted_volumes::{DeletedVolumeGc, GC_SCAN_INTERVAL},
         stale_replicas::{self, RowDeleted, StaleReplicaGc},
     },
     io::{
-        client_sessions::ClientIo,
+        client_request_admission::ClientIo,
+        in_flight_requests::{RequestContext, Requests},
         store_reads::{ReadCompletion, ReadCompletions},
-        submit_and_reply::{RequestContext, Requests},
     },
-    mdm_recovery_records::{persist_pg_configs::PersistedConfigs, persist_snapshot_trees::PersistedTrees},
+    mdm_recovery_records::{persist_pg_configs::PersistedConfigs, snapshot_trees_to_persist::PersistedTrees},
     network::{
         connection_table::{Connections, Inboxes, RemoteEnd},
         connection_tasks::Incoming,
@@ -43,8 +43,8 @@ use super::{
     },
     peers::{
         dead_peer_detection::{self, DeadPeerDetector},
+        dial_and_accept_links::{LinkContext, LinkUp, Links},
         lease_renewal::LeaseRenewal,
-        links::{LinkContext, LinkUp, Links},
     },
     pg::table::PgTable,
     pg_split::PgSplit,
@@ -53,7 +53,7 @@ use super::{
     snapshot::{
         barrier::{Barriers, answer_data_query},
         merge_layers::LayerMerger,
-        writable_layer_choice::HeadLayers,
+        write_layer_and_barrier_gate::HeadLayers,
     },
     spawn_thread::WorkerConfig,
     stats::space_usage::UsageAccounting,
@@ -62,11 +62,11 @@ use super::{
 use crate::{
     checksummed_payload::Payload,
     io_authorization::ConnectionId,
-    replication::{Effect, Event, Time, limits},
+    replication::{Effect, Event, Time, limits_and_timeouts},
     store::{self, MetaError, Store},
 };
 use busy_poll::BusyPoll;
-use group_commit::GroupCommit;
+use group_commit_wait::GroupCommit;
 
 /// Maximum number of network frames that the event loop processes before it checks its other sources.
 const MAX_BATCH: usize = 64;
@@ -182,7 +182,7 @@ impl Worker {
 
     /// Runs one device's event loop until it is told to stop.
     pub(super) async fn run(mut self) {
-        let mut tick = tokio::time::interval(limits::TICK);
+        let mut tick = tokio::time::interval(limits_and_timeouts::TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut peer_frames, mut client_frames) = (Vec::with_capacity(MAX_BATCH), Vec::with_capacity(MAX_BATCH));
         let mut fetched = Vec::with_capacity(MAX_BATCH);

@@ -5,7 +5,7 @@ use pflex_common::{map::ClusterMap, monotonic_and_log_time::MonotonicTime};
 use super::select_deleted_volumes::{self, DeletedVolumeGc, PURGE_BATCH};
 use crate::{
     store::Store,
-    worker::{data_thread_context::Env, io::client_sessions::ClientIo, pg::table::PgTable},
+    worker::{data_thread_context::Env, io::client_request_admission::ClientIo, pg::table::PgTable},
 };
 
 impl DeletedVolumeGc {

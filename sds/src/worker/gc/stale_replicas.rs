@@ -232,7 +232,7 @@ impl StaleReplicaGc {
         // deleted.
         let held = rows.into_iter().collect::<BTreeMap<_, _>>();
         let stats = store.stats();
-        let free_units = (stats.free_bytes(0) / u64::from(pflex_proto::block_and_chunk_sizes::CHUNK_SIZE)) as u32;
+        let free_units = (stats.free_bytes(0) / u64::from(pflex_proto::sizes_and_chunk_to_pg::CHUNK_SIZE)) as u32;
         let pressure =
             SpacePressure::from_units(stats.units_total, free_units, resync.device_spare_units(store) as u32);
         let map = &env.map;

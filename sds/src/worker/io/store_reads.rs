@@ -5,17 +5,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use pflex_proto::{
-    block_and_chunk_sizes::BLOCK_SIZE,
     codec::Wire as _,
     data::AllocationReply,
     ids::{ChunkId, PgId, Version},
     layer_tree::View,
+    sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 use tokio::sync::mpsc;
 
 use super::{
     pending_requests::RequestKind,
-    store_conversions::{differing_range, differing_runs, extract_extent},
+    store_conversions_and_diffs::{differing_range, differing_runs, extract_extent},
 };
 use crate::{
     checksummed_payload::Payload,
@@ -26,7 +26,7 @@ use crate::{
         pg::table::PgTable,
         snapshot::{
             replica_diff_and_deltas::{BadBlockSearch, can_supply, changed_blocks, read_layer},
-            writable_layer_choice::HeadLayers,
+            write_layer_and_barrier_gate::HeadLayers,
         },
     },
 };

@@ -4,16 +4,16 @@
 //! and follows the rules of a read, so it needs no ordering and may be duplicated or late.
 
 use pflex_proto::{
-    block_and_chunk_sizes::CHUNK_SIZE,
     data::{IoHeader, MAX_ZEROS_CHUNKS, RefusalCode, ZerosReply},
     ids::{ChunkId, ChunkIndex, LayerId},
+    sizes_and_chunk_to_pg::CHUNK_SIZE,
 };
 
 use crate::{
     io_authorization::{AdmissionError, Authorization, IoIntent},
     replication::ChunkEntry,
     store::Store,
-    worker::{data_thread_context::Env, pg::table::PgTable, snapshot::writable_layer_choice::HeadLayers},
+    worker::{data_thread_context::Env, pg::table::PgTable, snapshot::write_layer_and_barrier_gate::HeadLayers},
 };
 
 /// Returns which of the `chunks` chunks starting at `io.chunk` have their primary here and are zeros.

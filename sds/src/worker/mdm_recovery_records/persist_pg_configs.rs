@@ -14,7 +14,7 @@ use pflex_common::map::ClusterMap;
 use pflex_proto::ids::{ClusterGeneration, PgId};
 use tokio::sync::mpsc;
 
-use super::persist_snapshot_trees::PersistedTrees;
+use super::snapshot_trees_to_persist::PersistedTrees;
 use crate::{
     checksummed_payload::Payload,
     replication::Event,

@@ -10,7 +10,7 @@ use pflex_proto::{
 use super::connection_table::RemoteEnd;
 use crate::worker::{
     commands_and_reports::Accepted,
-    peers::links::{LinkContext, Links},
+    peers::dial_and_accept_links::{LinkContext, Links},
 };
 
 /// Answers a `Hello` and registers the connection, or refuses it if the cluster, protocol version or peer is wrong.

@@ -16,10 +16,10 @@ use pflex_proto::ids::{DeviceId, Incarnation, Member};
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::links::Links;
+use super::dial_and_accept_links::Links;
 use crate::{
     io_authorization::ConnectionId,
-    replication::{Event, limits::LEASE_GRANTED},
+    replication::{Event, limits_and_timeouts::LEASE_GRANTED},
     worker::{
         data_thread_context::Env,
         network::connection_table::{Connections, RemoteEnd},

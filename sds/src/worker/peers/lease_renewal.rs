@@ -6,10 +6,10 @@ use bytes::Bytes;
 use pflex_common::{frame_io::Frame, monotonic_and_log_time::MonotonicTime};
 use pflex_proto::{frame::FrameKind, ids::Member};
 
-use super::{links::Links, wire};
+use super::{dial_and_accept_links::Links, wire};
 use crate::{
     io_authorization::ConnectionId,
-    replication::limits,
+    replication::limits_and_timeouts,
     worker::{data_thread_context::Env, network::connection_table::Connections, pg::table::PgTable},
 };
 
@@ -29,7 +29,8 @@ pub(crate) struct LeaseRenewal {
 /// The peers that a round of lease requests goes to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Recipients {
-    /// For a routine renewal: peers that have answered, or whose request is older than [`limits::LEASE_UNANSWERED`].
+    /// For a routine renewal: peers that have answered, or whose request is older than
+    /// [`limits_and_timeouts::LEASE_UNANSWERED`].
     Responsive,
     /// Request read leases from all peers, even those that have not answered the last request.
     All,
@@ -43,7 +44,7 @@ impl LeaseRenewal {
 
     /// Schedules the periodic renewal of read leases when it is due.
     pub(crate) fn tick(&mut self, now: MonotonicTime) {
-        if now.since(self.last) >= limits::LEASE_RENEWAL {
+        if now.since(self.last) >= limits_and_timeouts::LEASE_RENEWAL {
             self.scheduled = self.scheduled.max(Some(Recipients::Responsive));
         }
     }
@@ -62,13 +63,14 @@ impl LeaseRenewal {
         let recipients = self.scheduled.take()?;
         self.last = now;
         // Forget lease requests that have been unanswered for so long that the peer is probably gone.
-        self.unanswered.retain(|_, since| now.since(*since) < 2 * limits::LEASE_UNANSWERED);
+        self.unanswered.retain(|_, since| now.since(*since) < 2 * limits_and_timeouts::LEASE_UNANSWERED);
         Some(recipients)
     }
 
     /// Returns whether to send peer `member` a lease request in this round, and if so records it as unanswered.
     pub(crate) fn should_request(&mut self, now: MonotonicTime, member: Member, recipients: Recipients) -> bool {
-        let waits = self.unanswered.get(&member).is_some_and(|since| now.since(*since) < limits::LEASE_UNANSWERED);
+        let waits =
+            self.unanswered.get(&member).is_some_and(|since| now.since(*since) < limits_and_timeouts::LEASE_UNANSWERED);
         if waits && recipients == Recipients::Responsive {
             return false;
         }

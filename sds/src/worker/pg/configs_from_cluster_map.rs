@@ -14,7 +14,8 @@ use crate::{
     store::PersistedConfig,
     worker::{
         data_thread_context::Env, gc::stale_replicas::StaleReplicaGc,
-        mdm_recovery_records::persist_pg_configs::PersistedConfigs, peers::links::Links, volume_move::VolumeMoves,
+        mdm_recovery_records::persist_pg_configs::PersistedConfigs, peers::dial_and_accept_links::Links,
+        volume_move::VolumeMoves,
     },
 };
 

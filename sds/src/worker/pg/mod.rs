@@ -1,5 +1,5 @@
 //! The placement groups that have a replica on this device.
 
 pub(super) mod configs_from_cluster_map;
-pub(super) mod local_replica;
+pub(super) mod local_replica_state;
 pub(super) mod table;

@@ -11,12 +11,12 @@ use pflex_proto::{
     pg_config::PgConfig,
 };
 
-use super::local_replica::LocalReplica;
+use super::local_replica_state::LocalReplica;
 use crate::{
     checksummed_payload::Payload,
     replication::{self, Effect, Event, Leases, Pg, Recovered, ResyncDemand, Time, Trees},
     store::{self, PgReport, PoolPgCount, Store},
-    worker::peers::links::Links,
+    worker::peers::dial_and_accept_links::Links,
 };
 
 /// The replication state machines ("cores") of all PGs on one device, with the state that they share.

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 
 use pflex_common::map::VolumeInfo;
 use pflex_proto::{
-    block_and_chunk_sizes::{BLOCK_SIZE, CHUNK_SIZE, locate},
     ids::{ByteOffset, ChunkId, LayerId, PgId, Sequence, VolumeId},
     layer_tree::Tree,
     pb::{CutAnswer, CutOrder, CutStep, DataAnswer, DataQuery, LayersReport, layers_report::Report},
+    sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE, locate},
 };
 use tokio::sync::mpsc;
 
-use super::writable_layer_choice::{BarrierAttempt, HeadLayers};
+use super::write_layer_and_barrier_gate::{BarrierAttempt, HeadLayers};
 use crate::{
     store::Store,
     worker::{data_thread_context::Env, pg::table::PgTable},

@@ -1,5 +1,5 @@
 //! The snapshot gate: queues the admitted reads and writes that must wait according to
-//! [`super::writable_layer_choice`].
+//! [`super::write_layer_and_barrier_gate`].
 //!
 //! A request is queued after admission, because a session's sequence numbers must increase, and before its layer and
 //! space reservation are decided. A queued request is pending like any other, so a newer session or a revocation
@@ -90,7 +90,7 @@ mod tests {
                 pending_requests::{PendingRequest, RequestKind},
                 trace_spans::RequestSpan,
             },
-            snapshot::{barrier_io_queue::AdmittedRequest, writable_layer_choice::tests::io},
+            snapshot::{barrier_io_queue::AdmittedRequest, write_layer_and_barrier_gate::tests::io},
             testing,
         },
     };

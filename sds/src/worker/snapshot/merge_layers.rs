@@ -14,12 +14,12 @@ use std::{
 use pflex_common::map::ClusterMap;
 use pflex_proto::ids::{ChunkId, ChunkIndex, DeviceId, LayerId, PgId, Revision, VtreeId};
 
-use super::writable_layer_choice::HeadLayers;
+use super::write_layer_and_barrier_gate::HeadLayers;
 use crate::{
     replication::RequestId,
     store::Store,
     worker::{
-        data_thread_context::Env, io::submit_and_reply::Requests, pg::table::PgTable, pg_split::PgSplit,
+        data_thread_context::Env, io::in_flight_requests::Requests, pg::table::PgTable, pg_split::PgSplit,
         resync_throttle::ResyncThrottle,
     },
 };

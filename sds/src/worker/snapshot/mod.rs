@@ -4,4 +4,4 @@ pub(super) mod barrier;
 pub(super) mod barrier_io_queue;
 pub(super) mod merge_layers;
 pub(super) mod replica_diff_and_deltas;
-pub(super) mod writable_layer_choice;
+pub(super) mod write_layer_and_barrier_gate;

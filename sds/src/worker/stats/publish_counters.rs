@@ -1,5 +1,5 @@
-//! Publishes the data thread's counters ([`crate::worker::device_handle::DeviceCounters`]) to the rest of the process
-//! every tick.
+//! Publishes the data thread's counters ([`crate::worker::device_handle_and_counters::DeviceCounters`]) to the rest of
+//! the process every tick.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -9,7 +9,7 @@ use crate::{
     replication::ResyncStall,
     store::Store,
     worker::{
-        data_thread_context::Env, gc::select_deleted_volumes::DeletedVolumeGc, io::submit_and_reply::Requests,
+        data_thread_context::Env, gc::select_deleted_volumes::DeletedVolumeGc, io::in_flight_requests::Requests,
         pg::table::PgTable, resync_throttle::ResyncThrottle,
     },
 };
@@ -65,7 +65,7 @@ pub(crate) fn publish(
     env.counters.set_resync_error(resync_error);
     env.counters.set_blocked_resyncs(blocked_resyncs);
     let stats = store.stats();
-    let unit = u64::from(pflex_proto::block_and_chunk_sizes::CHUNK_SIZE);
+    let unit = u64::from(pflex_proto::sizes_and_chunk_to_pg::CHUNK_SIZE);
     let counters = &env.counters;
     counters.stuck_pgs.store(stuck, Ordering::Relaxed);
     counters.pgs_primary.store(roles[0], Ordering::Relaxed);
@@ -76,7 +76,7 @@ pub(crate) fn publish(
     let free = (stats.units_available + stats.units_unbacked).min(stats.units_total);
     let used = u64::from(stats.units_total - free);
     // Blocks that merging snapshot layers has freed inside shared allocation units count as free space.
-    let unpacked = stats.blocks_packed * u64::from(pflex_proto::block_and_chunk_sizes::BLOCK_SIZE);
+    let unpacked = stats.blocks_packed * u64::from(pflex_proto::sizes_and_chunk_to_pg::BLOCK_SIZE);
     counters.used_bytes.store((used * unit).saturating_sub(unpacked), Ordering::Relaxed);
     let spare = resync.device_spare_units(store) as u64;
     counters.usable_bytes.store(u64::from(stats.units_total).saturating_sub(spare) * unit, Ordering::Relaxed);

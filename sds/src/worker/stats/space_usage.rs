@@ -11,16 +11,16 @@ use std::{
 
 use pflex_common::map::ClusterMap;
 use pflex_proto::{
-    block_and_chunk_sizes::pg_of,
     ids::{ChunkId, PgId, PoolId, Revision, VolumeId, VtreeId},
     pb::{DeviceCensus, VolumeCensus},
+    sizes_and_chunk_to_pg::pg_of,
 };
 
 use crate::{
     store::{ChunkStack, Store, VolumeAccumulator},
     worker::{
         data_thread_context::Env,
-        snapshot::{merge_layers::LayerMerger, writable_layer_choice::HeadLayers},
+        snapshot::{merge_layers::LayerMerger, write_layer_and_barrier_gate::HeadLayers},
     },
 };
 

@@ -11,11 +11,11 @@ use std::{
 
 use pflex_common::map::TreeInfo;
 use pflex_proto::{
-    block_and_chunk_sizes::BLOCK_SIZE,
     data::{ExecutedWrite, IoHeader},
     ids::{ChunkId, LayerId, PgId},
     layer_tree::{Move, Tree},
     pb::MoveProgress,
+    sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 
 use crate::replication::{RequestId, Time};
@@ -188,7 +188,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::worker::snapshot::writable_layer_choice::tests::io;
+    use crate::worker::snapshot::write_layer_and_barrier_gate::tests::io;
 
     #[test]
     fn a_late_round_lets_clients_write_half_of_what_it_copies_unless_it_is_stuck() {

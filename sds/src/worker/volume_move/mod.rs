@@ -23,8 +23,9 @@ use crate::{
     replication::RequestId,
     store::Store,
     worker::{
-        data_thread_context::Env, io::submit_and_reply::Requests, network::connection_table::Connections,
-        peers::links::Links, pg::table::PgTable, pg_split::PgSplit, snapshot::writable_layer_choice::HeadLayers,
+        data_thread_context::Env, io::in_flight_requests::Requests, network::connection_table::Connections,
+        peers::dial_and_accept_links::Links, pg::table::PgTable, pg_split::PgSplit,
+        snapshot::write_layer_and_barrier_gate::HeadLayers,
     },
 };
 

@@ -13,11 +13,11 @@ use std::{
 use bytes::Bytes;
 use pflex_common::frame_io::Frame;
 use pflex_proto::{
-    block_and_chunk_sizes::{BLOCK_SIZE, BLOCKS_PER_CHUNK, pg_of},
     data::{BLOCK_WORDS, CopyRequest, ExecutedWrite, Refusal, RefusalCode},
     frame::FrameKind,
     ids::{ChunkId, LayerId, OperationId, PgId, VtreeId},
     layer_tree::{LayerResolution, Tree, View},
+    sizes_and_chunk_to_pg::{BLOCK_SIZE, BLOCKS_PER_CHUNK, pg_of},
 };
 
 use super::copy_round_progress::{CopyStep, MoveRound, NO_SPACE};
@@ -27,11 +27,11 @@ use crate::{
     store::Store,
     worker::{
         data_thread_context::Env,
-        io::submit_and_reply::is_zeros,
+        io::in_flight_requests::is_zeros,
         network::{connection_table::Connections, connection_tasks::MAX_UNSENT_BYTES},
-        peers::links::Links,
+        peers::dial_and_accept_links::Links,
         pg::table::PgTable,
-        snapshot::writable_layer_choice::HeadLayers,
+        snapshot::write_layer_and_barrier_gate::HeadLayers,
         volume_move::{MoveContext, VolumeMoves},
     },
 };
@@ -205,7 +205,7 @@ impl VolumeMoves {
 
 /// Starts listing the chunks to copy in the PGs whose primary is here and that this round has not finished.
 fn begin_listing(env: &Env, heads: &HeadLayers, pgs: &PgTable, tree: VtreeId, round: &mut MoveRound) {
-    let is_primary = |replica: &crate::worker::pg::local_replica::LocalReplica| {
+    let is_primary = |replica: &crate::worker::pg::local_replica_state::LocalReplica| {
         replica.core.is_serving()
             && replica.config.as_ref().is_some_and(|newest| newest.primary == Some(env.own.device))
     };

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pflex_common::{frame_io::Frame, monotonic_and_log_time::MonotonicTime};
 use pflex_proto::{
-    block_and_chunk_sizes::pg_of,
     data::{CopyRequest, ExecutedWrite, RefusalCode},
     frame::FrameKind,
     ids::{ChunkId, LayerId, OperationId, PgId, VolumeId},
+    sizes_and_chunk_to_pg::pg_of,
 };
 
 use crate::{
@@ -22,8 +22,8 @@ use crate::{
     worker::{
         data_thread_context::Env,
         io::{
+            in_flight_requests::{RequestContext, Requests},
             pending_requests::{PendingRequest, RequestKind},
-            submit_and_reply::{RequestContext, Requests},
             trace_spans::RequestSpan,
         },
         network::connection_tasks::copied_if_small,

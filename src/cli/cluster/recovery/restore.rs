@@ -16,7 +16,7 @@ use pflex_proto::pb::{EndRecoveryRequest, cluster_client::ClusterClient};
 use super::backup::{record, verify};
 use crate::{
     cli::{
-        cluster::{CommandEnv, mdm_config::MdmFile},
+        cluster::{CommandEnv, load_mdm_config::MdmFile},
         volume::warn_without_data,
     },
     confirm::{ConfirmArgs, confirm_local, run_confirmed},

@@ -14,12 +14,12 @@ use crate::{
     cli::cluster::{
         CommandEnv,
         init_secure_cluster::{single_member_config, write_config},
-        mdm_config::MdmFile,
+        load_mdm_config::MdmFile,
     },
     confirm::{ConfirmArgs, confirm_local},
     daemon::make_private,
     error::{Exit, Failure},
-    text_file_errors,
+    read_text_file,
     units::parse_host,
 };
 
@@ -100,7 +100,7 @@ fn new_member_config(config: &Path, address: &str, dir: &Path, pem: &str) -> Res
 }
 
 fn read_certificates(path: &Path) -> Result<String, Failure> {
-    let pem = text_file_errors::read("certificate", path)?;
+    let pem = read_text_file::read("certificate", path)?;
     fingerprint(&pem).map(|_| pem).ok_or_else(|| missing_ca_error(&format!("{} holds no certificate", path.display())))
 }
 

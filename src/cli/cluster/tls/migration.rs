@@ -16,7 +16,7 @@ use pflex_proto::pb::{
 
 use crate::{
     cli::cluster::{CommandEnv, LONG_TIMEOUT, cluster_id, fetch_status},
-    cluster_context::{self, ContextFile},
+    contexts_and_cluster_selection::{self, ContextFile},
     daemon::make_private,
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read, mdm_write},
@@ -187,7 +187,7 @@ impl TlsMigration {
             cas = list_cas().await?.authorities;
         }
         let cluster = cluster_id(&fetch_status(session, Freshness::Linearizable).await?);
-        let dir = cluster_context::path()?.with_file_name("authorities").join(cluster);
+        let dir = contexts_and_cluster_selection::path()?.with_file_name("authorities").join(cluster);
         Ok(CaBundle { dir, pem: cas.into_iter().map(|ca| ca.certificate).collect() })
     }
 }
@@ -209,7 +209,7 @@ impl CaBundle {
             .trust_ca(&self.dir)
             .map_err(|error| Failure::new(Exit::Failed, error.to_string()).cause(error))?;
         let mdm = session.mdm().members();
-        ContextFile::update(&cluster_context::path()?, |file| file.set_ca_dir(&mdm, Some(&self.dir)))
+        ContextFile::update(&contexts_and_cluster_selection::path()?, |file| file.set_ca_dir(&mdm, Some(&self.dir)))
     }
 }
 
@@ -219,7 +219,7 @@ fn remove_trusted_ca(session: &Session) -> Result<(), Failure> {
     }
     session.tls().clear();
     let mdm = session.mdm().members();
-    ContextFile::update(&cluster_context::path()?, |file| file.set_ca_dir(&mdm, None))
+    ContextFile::update(&contexts_and_cluster_selection::path()?, |file| file.set_ca_dir(&mdm, None))
 }
 
 async fn request_migration(session: &Session, goal: EncryptionWish) -> Result<EncryptReply, Failure> {

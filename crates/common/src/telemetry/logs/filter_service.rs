@@ -9,7 +9,7 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{FilterError, Reporter, filter, report_filter_change, set_filter};
+use super::{FilterError, Reporter, filter, report_filter_change_to_mdm, set_filter};
 use crate::{certificate::ProcessRole, net::Peer};
 
 /// Implements the [`Process`] gRPC service, which reads and changes this process's log filter.
@@ -39,8 +39,12 @@ pub async fn answer(
         grpc_error_status::status(reason, error.to_string())
     };
     if let Some(new_filter) = new_filter {
-        report_filter_change::report(reporter, set_filter(&new_filter, &requested_by).map_err(refused)?, requested_by)
-            .await;
+        report_filter_change_to_mdm::report(
+            reporter,
+            set_filter(&new_filter, &requested_by).map_err(refused)?,
+            requested_by,
+        )
+        .await;
     }
     Ok(LogFilterReply { filter: filter().map_err(refused)? })
 }

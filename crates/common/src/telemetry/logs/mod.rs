@@ -4,10 +4,10 @@
 //! suppressed lines are counted ([`rate_limit`]).
 
 mod filter_service;
-mod format;
+mod line_with_trace_id;
 pub(super) mod otlp_bridge;
 mod rate_limit;
-mod report_filter_change;
+mod report_filter_change_to_mdm;
 
 use std::{io, sync::Arc, sync::OnceLock};
 
@@ -21,9 +21,9 @@ use super::{
     metrics::Table,
 };
 pub use filter_service::{ThisProcess, answer, service};
-use format::WithTrace;
+use line_with_trace_id::WithTrace;
 use rate_limit::RateLimit;
-pub use report_filter_change::Reporter;
+pub use report_filter_change_to_mdm::Reporter;
 
 /// The default log filter.
 const DEFAULT: &str = "info,openraft=warn";

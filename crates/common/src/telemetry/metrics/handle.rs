@@ -12,7 +12,7 @@ use std::{
 };
 
 use super::{Data, Kind};
-use crate::telemetry::histogram;
+use crate::telemetry::latency_histogram;
 
 /// The atomics that hold one metric series. Their layout depends on the kind of metric.
 pub type Cells = Arc<[AtomicU64]>;
@@ -224,7 +224,7 @@ impl Measure for Durations {
     const KIND: Kind = Kind::Histogram;
     /// A latency histogram has one atomic counter for each bucket, and one for the sum.
     const CELLS: usize = TIMES_NS.len() + 2;
-    type Reading = histogram::Snapshot;
+    type Reading = latency_histogram::Snapshot;
 
     fn on(cells: Cells) -> Self {
         Self(cells)
@@ -238,7 +238,7 @@ impl Measure for Durations {
 
     /// The source histogram has four buckets per power of two. A bucket that spans one of the bounds is assigned by its
     /// midpoint, so a value moves by at most an eighth.
-    fn reading(reading: histogram::Snapshot) -> Data {
+    fn reading(reading: latency_histogram::Snapshot) -> Data {
         let mut counts = vec![0; TIMES.len() + 1];
         for (most_us, count) in reading.buckets {
             let middle_ns = most_us.saturating_mul(1_000) / 9 * 8;

@@ -77,7 +77,7 @@ fn shared_series_stay_and_have_a_bound() {
 #[test]
 fn observers_run_at_each_snapshot_until_they_are_dropped() {
     let registry = Registry::new();
-    let counted = Arc::new(crate::telemetry::histogram::Histogram::default());
+    let counted = Arc::new(crate::telemetry::latency_histogram::Histogram::default());
     let observed = Arc::clone(&counted);
     let id = registry.observe(Box::new(move |readings| {
         readings.put(&CONNECTIONS, [], -2);

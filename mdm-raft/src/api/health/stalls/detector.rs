@@ -14,10 +14,10 @@ use pflex_proto::{
 
 use super::job_progress::{JobKey, JobSample};
 use crate::{
-    api::volume::encryption_key_status::locked_volumes,
+    api::volume::client_keys_and_rewrap::locked_volumes,
     liveness::{
         ProgressReport, Stall,
-        progress_timers::{IdleTimers, LagTimers},
+        lag_and_idle_timers::{IdleTimers, LagTimers},
     },
     state::{
         State,

@@ -6,7 +6,7 @@ use pflex_proto::ids::{PoolId, VtreeId};
 
 use crate::{
     api::Api,
-    liveness::progress_timers::Counters,
+    liveness::lag_and_idle_timers::Counters,
     state::{
         State,
         model::{BarrierId, JobId, JobKind, JobState},

@@ -15,7 +15,7 @@ use tokio::time::MissedTickBehavior;
 
 use self::detector::{Detector, Sample};
 use crate::{
-    api::{Api, volume::encryption_key_status},
+    api::{Api, volume::client_keys_and_rewrap},
     liveness::Stall,
     state::{
         State,
@@ -89,7 +89,7 @@ impl Api {
 
     fn findings(&self) -> Vec<Stall> {
         let sampled =
-            self.reports().stalls().into_iter().filter(|stall| stall.kind != encryption_key_status::FINDING_KIND);
+            self.reports().stalls().into_iter().filter(|stall| stall.kind != client_keys_and_rewrap::FINDING_KIND);
         sampled.chain(self.missing_keys()).chain(self.failing_schedules()).collect()
     }
 

@@ -5,14 +5,14 @@
 //! drive the same attempt.
 
 mod attempt;
-mod volume_move_rounds;
+mod volume_move_copy_rounds;
 
 use std::collections::BTreeMap;
 
 use pflex_proto::ids::{LogTime, Revision};
 
 pub use attempt::{AttemptId, AttemptInput, AttemptResult, BarrierAttempt, Order, Step};
-pub use volume_move_rounds::MoveRounds;
+pub use volume_move_copy_rounds::MoveRounds;
 
 use crate::{
     command::{Body, proto},
@@ -169,7 +169,7 @@ impl BarrierProgress {
     fn command(&self, barrier: &Barrier, now: LogTime) -> Option<Body> {
         let (cut_id, attempt) = (barrier.id.0, barrier.attempt);
         if barrier.purpose == (BarrierPurpose::Move { last: true })
-            && now.get().saturating_sub(barrier.begun.get()) > volume_move_rounds::MAX_HOLD_MS
+            && now.get().saturating_sub(barrier.begun.get()) > volume_move_copy_rounds::MAX_HOLD_MS
         {
             return Some(Body::AbandonCut(proto::AbandonCut {
                 cut_id,

@@ -21,7 +21,7 @@ use crate::{
     state::{
         State,
         model::{Entity, Policy},
-        object_limits::{MAX_LABEL_BYTES, MAX_LABELS},
+        object_limit_constants::{MAX_LABEL_BYTES, MAX_LABELS},
     },
 };
 

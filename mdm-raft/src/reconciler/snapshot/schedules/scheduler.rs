@@ -19,7 +19,7 @@ use crate::{
     state::{
         SnapshotObstacle, State,
         model::{Minute, Policy, Volume},
-        object_limits::MAX_SNAPSHOTS_PER_VOLUME,
+        object_limit_constants::MAX_SNAPSHOTS_PER_VOLUME,
     },
 };
 

@@ -4,8 +4,8 @@
 //! own hash-chained record, samples are a record themselves, and the others are routine.
 
 pub(super) mod object_names;
-mod recovery;
-mod replicas;
+mod post_restore_events;
+mod replica_change_descriptions;
 
 use pflex_proto::ids::ClientId;
 
@@ -15,7 +15,7 @@ use crate::{
     state::{
         PgState, State,
         model::{Event, EventPart, Severity},
-        object_limits::MAX_EVENTS,
+        object_limit_constants::MAX_EVENTS,
     },
 };
 use object_names::counted;

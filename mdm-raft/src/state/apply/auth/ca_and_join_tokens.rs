@@ -11,11 +11,11 @@ use crate::{
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, validate},
         auth::join_token_and_ca_queries::JoinApplicant,
         model::{CaGeneration, CaKey, JoinToken, JoinTokenId, JoinUse, TokenHash, TrustedCa},
-        object_limits::{
+        object_limit_constants::{
             CA_OVERLAP_MS, MAX_CROSS_SIGNED_BYTES, MAX_JOIN_TOKEN_MS, MAX_JOIN_TOKENS, MAX_MDM_IDS, MAX_TEXT_BYTES,
             MAX_TRUSTED_CAS,
         },
-        rows::cluster::ConfigRow,
+        rows::identity_secrets_and_nodes::ConfigRow,
     },
 };
 

@@ -10,8 +10,8 @@ use crate::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
         model::{Cluster, Secret, SecretRow},
-        object_limits::TOKEN_LIFETIME_MS,
-        rows::cluster::ConfigRow,
+        object_limit_constants::TOKEN_LIFETIME_MS,
+        rows::identity_secrets_and_nodes::ConfigRow,
         why::time_left,
     },
 };

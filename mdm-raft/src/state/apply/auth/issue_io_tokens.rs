@@ -3,10 +3,10 @@
 
 use pflex_proto::{
     auth::io_token::Plan,
-    block_and_chunk_sizes::{CHUNK_SIZE, pg_of},
     ids::{
         ByteCount, ByteOffset, ChunkIndex, DeviceId, LogTime, OperationId, PgId, ProcessId, SdcId, TokenId, VolumeId,
     },
+    sizes_and_chunk_to_pg::{CHUNK_SIZE, pg_of},
 };
 
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
         State,
         apply::{CommandRejection, Context, Effect, done, validate},
         model::{Access, IoToken, Link, Mapping, Pg, Registration, TokenMode, TokenUse, Volume},
-        object_limits::{MAX_BATCH, MAX_PER_IO_TOKENS, MAX_TOKENS, TOKEN_LIFETIME_MS, TOKEN_RETENTION_MS},
+        object_limit_constants::{MAX_BATCH, MAX_PER_IO_TOKENS, MAX_TOKENS, TOKEN_LIFETIME_MS, TOKEN_RETENTION_MS},
     },
 };
 

@@ -2,14 +2,14 @@
 
 use pflex_proto::ids::LogTime;
 
-use super::user;
+use super::users_and_auth_requirement;
 use crate::{
     command::{ErrorCode, proto},
     state::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, validate},
         model::{Credential, CredentialId, CredentialKind, TokenHash, UserId},
-        object_limits::{
+        object_limit_constants::{
             ACCESS_TOKEN_MS, LOGIN_CODE_MS, LOGIN_IDLE_MS, LOGIN_LIFETIME_MS, MAX_CREDENTIALS, MAX_LOGINS_PER_USER,
         },
     },
@@ -89,7 +89,8 @@ impl State {
     pub(in crate::state::apply) fn create_key(&mut self, context: Context, create: &proto::CreateKey) -> Effect {
         let name = validate::name("key", &create.name)?;
         let user = self.user_or_owner(create.user_id)?;
-        let (hash, role) = (hash(&create.hash)?, user::role(&format!("key {name}"), create.role())?);
+        let (hash, role) =
+            (hash(&create.hash)?, users_and_auth_requirement::role(&format!("key {name}"), create.role())?);
         if self.key_named(&name).is_some_and(|key| !key.is_expired(context.log_time)) {
             return Err(validate::exists("key", &name));
         }

@@ -5,4 +5,4 @@ pub(super) mod io_token_secret_rotation;
 pub(super) mod issue_io_tokens;
 pub(super) mod logins_and_api_keys;
 pub(super) mod token_rejection_counts;
-pub(super) mod user;
+pub(super) mod users_and_auth_requirement;

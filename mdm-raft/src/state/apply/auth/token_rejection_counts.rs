@@ -12,7 +12,9 @@ use crate::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
         model::{RejectedTokens, RejectionCounts, RejectionSource, Severity},
-        object_limits::{MAX_BATCH, MAX_REJECTION_SOURCES, REJECTION_EVENT_INTERVAL_MS, REJECTION_SOURCE_RETENTION_MS},
+        object_limit_constants::{
+            MAX_BATCH, MAX_REJECTION_SOURCES, REJECTION_EVENT_INTERVAL_MS, REJECTION_SOURCE_RETENTION_MS,
+        },
     },
 };
 

@@ -16,8 +16,8 @@ use crate::{
             validate,
         },
         model::{Cluster, Kind, Position, SecretRow},
-        object_limits::MAX_MDM_IDS,
-        rows::cluster::{ConfigKey, ConfigRow},
+        object_limit_constants::MAX_MDM_IDS,
+        rows::identity_secrets_and_nodes::{ConfigKey, ConfigRow},
     },
 };
 

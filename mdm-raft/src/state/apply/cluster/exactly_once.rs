@@ -11,7 +11,7 @@ use crate::{
         State,
         apply::{CommandRejection, Context, Effect, validate},
         model::{Session, StoredOutcome, UserId},
-        object_limits::{MAX_OUTCOMES_PER_SESSION, MAX_SESSIONS, SESSION_IDLE_MS},
+        object_limit_constants::{MAX_OUTCOMES_PER_SESSION, MAX_SESSIONS, SESSION_IDLE_MS},
     },
 };
 

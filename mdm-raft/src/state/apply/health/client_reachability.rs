@@ -10,7 +10,7 @@ use crate::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
         model::{Component, Health, Kind, Severity, UnreachableServer},
-        object_limits::{MAX_BATCH, MAX_UNREACHABLE, MAX_WAITING_VOLUMES},
+        object_limit_constants::{MAX_BATCH, MAX_UNREACHABLE, MAX_WAITING_VOLUMES},
     },
 };
 

@@ -21,7 +21,7 @@ use crate::{
             validate,
         },
         model::{Component, Kind, Severity, Status},
-        object_limits::MAX_VERDICTS,
+        object_limit_constants::MAX_VERDICTS,
         why::time_left,
     },
 };

@@ -6,7 +6,7 @@
 
 pub(super) mod client_reachability;
 pub(super) mod failure_detection;
-pub(super) mod pool_fullness;
+pub(super) mod fullness_and_placement_alerts;
 pub(super) mod scrub_and_disk_faults;
 
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ use crate::{
             ClusterMetrics, Component, Device, FailureHistory, Health, HeartbeatLog, Heartbeats, Kind, Pg, Setting,
             Severity, Status, describe_clock_skew,
         },
-        object_limits::{MAX_BATCH, MAX_HEARTBEAT_SAMPLES, MAX_METRIC_SAMPLES, MAX_METRICS_PER_SAMPLE},
+        object_limit_constants::{MAX_BATCH, MAX_HEARTBEAT_SAMPLES, MAX_METRIC_SAMPLES, MAX_METRICS_PER_SAMPLE},
     },
 };
 

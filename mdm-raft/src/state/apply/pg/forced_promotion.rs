@@ -3,9 +3,9 @@
 //!
 //! The old primary may still be running, partitioned together with some SDCs; as the only in-sync replica it needs no
 //! lease. So the PG is frozen first, which stops IO token issuance for its pool. The new epoch commits once all earlier
-//! tokens have expired, which the leader waits for (`api::recovery::forced_promotion_wait`), or once every old replica
-//! is proven dead by a newer incarnation of its device. If an in-sync replica returns in time, the freeze ends and no
-//! data is lost.
+//! tokens have expired, which the leader waits for (`api::recovery::forced_promotion_safety_check`), or once every old
+//! replica is proven dead by a newer incarnation of its device. If an in-sync replica returns in time, the freeze ends
+//! and no data is lost.
 
 use pflex_proto::ids::{DeviceId, PgId, PgIndex, PoolId, Revision};
 

@@ -7,7 +7,7 @@
 pub(super) mod forced_promotion;
 pub(super) mod primary_transfer;
 pub(super) mod replica_count;
-pub(super) mod rolled_back_replica;
+pub(super) mod rolled_back_replica_exclusion;
 pub(super) mod split;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +23,8 @@ use crate::{
     state::{
         State,
         model::{Pg, Registration, ServingSet, Severity, WritePolicy},
-        object_limits::MAX_BATCH,
-        rebuild::moves_in_progress::ReplicaAssignment,
+        object_limit_constants::MAX_BATCH,
+        rebuild::move_and_drain_queries::ReplicaAssignment,
     },
 };
 
@@ -58,7 +58,7 @@ impl State {
     ///   set (S11);
     /// - a live primary stays; otherwise the live in-sync replica with the fewest primary roles takes over;
     /// - a replica move is cancelled if its target is lost or the PG has no primary
-    ///   (`state::rebuild::moves_in_progress`);
+    ///   (`state::rebuild::move_and_drain_queries`);
     /// - after a restore (S19) no replica leaves and no PG is served until the operator ends the recovery.
     pub(super) fn reconfigure_for_liveness(&mut self, touched: &BTreeSet<DeviceId>, restarted: &Restarts) {
         let hit: Vec<PgId> = self

@@ -11,7 +11,7 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Effect, audit::AuditEvent, validate},
-        object_limits::MAX_MOVES,
+        object_limit_constants::MAX_MOVES,
     },
 };
 

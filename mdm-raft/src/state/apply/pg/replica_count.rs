@@ -15,7 +15,7 @@ use crate::{
         State,
         apply::{CommandRejection, Effect, audit::AuditEvent, done, validate},
         model::{Pg, Pool, Severity},
-        object_limits::MAX_COPIES,
+        object_limit_constants::MAX_COPIES,
     },
 };
 

@@ -23,7 +23,7 @@ use crate::{
         State,
         apply::{CommandRejection, Effect, audit::AuditEvent, done, validate},
         model::{Pg, PgReports, Pool, Registration},
-        object_limits::MAX_PGS_PER_POOL,
+        object_limit_constants::MAX_PGS_PER_POOL,
     },
 };
 

@@ -20,7 +20,7 @@ use crate::{
         State,
         apply::{CommandRejection, validate},
         model::{BarrierId, Minute, PolicyId, Protection, ReportedTree, Tick, Volume, VolumeData, VolumeTree},
-        object_limits::{MAX_SNAPSHOT_NAME_BYTES, MAX_TREE_VOLUMES, MAX_UNKNOWN_PGS},
+        object_limit_constants::{MAX_SNAPSHOT_NAME_BYTES, MAX_TREE_VOLUMES, MAX_UNKNOWN_PGS},
         snapshot::release_unused_layers::{add_top_layer, skip_after_restore},
     },
 };
@@ -201,7 +201,7 @@ pub(crate) fn decode_reported_volume(tree: &VolumeTree, raw: pb::Volume) -> Resu
     let named = raw.name.len() <= MAX_SNAPSHOT_NAME_BYTES
         && raw.name.split('@').all(|part| validate::name("volume", part).is_ok());
     let size =
-        raw.size_bytes > 0 && raw.size_bytes.is_multiple_of(pflex_proto::block_and_chunk_sizes::BLOCK_SIZE.into());
+        raw.size_bytes > 0 && raw.size_bytes.is_multiple_of(pflex_proto::sizes_and_chunk_to_pg::BLOCK_SIZE.into());
     let is_live = tree.layers.resolve(head) == LayerResolution::Live(head);
     if !named || !size || !is_live || raw.vtree_id != tree.id.get() || raw.pool_id != tree.pool.get() {
         return Err(format!("volume {id} is invalid: {} bytes in snapshot layer {head}", raw.size_bytes));

@@ -1,14 +1,13 @@
 //! Recovery after a restore from backup (S19): collects the placement group (PG) configurations that SDSs knew, and
 //! adopts them when the recovery ends.
 //!
-//! Until then no PG is served or placed. `state::recovery::choose_in_sync_replicas` explains which configuration is
-//! chosen and why that is safe.
+//! Until then no PG is served or placed. `choose_in_sync_replicas` explains which configuration is chosen, and why.
 
 pub(super) mod adopt_snapshot_trees;
 pub(super) mod catalog;
-pub(super) mod late_servers;
 pub(super) mod late_snapshot_trees;
 pub(super) mod pools_newer_than_backup;
+pub(super) mod wait_for_late_servers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,9 +27,11 @@ use crate::{
     state::{
         State,
         model::{Cluster, KnownConfig, Pg, PgReports, Sds, Volume, VolumeData},
-        object_limits::{MAX_COPIES, MAX_PGS_PER_POOL, MAX_REPORTED_PGS, MAX_REPORTED_VOLUMES, MAX_UNKNOWN_PGS},
+        object_limit_constants::{
+            MAX_COPIES, MAX_PGS_PER_POOL, MAX_REPORTED_PGS, MAX_REPORTED_VOLUMES, MAX_UNKNOWN_PGS,
+        },
         recovery::choose_in_sync_replicas::{ReplicaChoice, choose, devices_of, is_still_valid},
-        rows::cluster::ConfigRow,
+        rows::identity_secrets_and_nodes::ConfigRow,
     },
 };
 

@@ -17,7 +17,7 @@ use super::{in_sync_devices_first, invalidate_incarnation};
 use crate::state::{
     State,
     model::{KnownConfig, Pg, Pool, ServingSet, WritePolicy},
-    object_limits::{MAX_COPIES, MAX_POOLS},
+    object_limit_constants::{MAX_COPIES, MAX_POOLS},
 };
 
 impl State {

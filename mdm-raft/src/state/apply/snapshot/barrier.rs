@@ -23,7 +23,7 @@ use crate::{
             Barrier, BarrierId, BarrierPurpose, BarrierRequest, BarrierVolume, Pool, Registration, Severity, Volume,
             VolumeTree,
         },
-        object_limits::{MAX_BARRIER_VOLUMES, MAX_BARRIERS, MAX_SNAPSHOTS_PER_VOLUME},
+        object_limit_constants::{MAX_BARRIER_VOLUMES, MAX_BARRIERS, MAX_SNAPSHOTS_PER_VOLUME},
     },
 };
 

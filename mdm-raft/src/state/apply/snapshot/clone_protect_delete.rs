@@ -16,7 +16,7 @@ use crate::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, validate},
         model::{BarrierId, Protection, Volume},
-        object_limits::{MAX_PROTECTED_MS, MAX_SNAPSHOT_NAME_BYTES, MAX_TREE_VOLUMES, MAX_VOLUMES},
+        object_limit_constants::{MAX_PROTECTED_MS, MAX_SNAPSHOT_NAME_BYTES, MAX_TREE_VOLUMES, MAX_VOLUMES},
     },
 };
 

@@ -23,7 +23,7 @@ use crate::{
             validate,
         },
         model::{BarrierId, BarrierPurpose, Calendar, Minute, Policy, PolicyId, Severity, Tick, Volume},
-        object_limits::{MAX_BARRIER_VOLUMES, MAX_POLICIES, MAX_POLICY_LEVELS, MAX_SNAPSHOTS_PER_VOLUME},
+        object_limit_constants::{MAX_BARRIER_VOLUMES, MAX_POLICIES, MAX_POLICY_LEVELS, MAX_SNAPSHOTS_PER_VOLUME},
     },
 };
 

@@ -17,7 +17,7 @@ use crate::{
             validate::{self, invalid},
         },
         model::{Device, FailureHistory, Severity},
-        object_limits::MAX_DEVICES,
+        object_limit_constants::MAX_DEVICES,
     },
 };
 

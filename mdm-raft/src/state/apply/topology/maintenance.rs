@@ -3,8 +3,8 @@
 //! The safety condition is checked here, in log order, so no other command can intervene: every placement group (PG)
 //! with an in-sync replica on the SDS has another live in-sync replica on an SDS that is not in maintenance. The same
 //! command moves the SDS's primary roles away; the SDS returns its leases itself. During maintenance its replicas stay
-//! assigned however long it is down (`state::rebuild::replica_targets`), it receives no new replicas, and its outages
-//! do not count as flapping (S23).
+//! assigned however long it is down (`state::rebuild::lost_replica_replacement`), it receives no new replicas, and its
+//! outages do not count as flapping (S23).
 //!
 //! Protected maintenance keeps full redundancy. The devices are first drained temporarily (`drain_is_temporary`), so
 //! all replicas move elsewhere (`reconciler::drain_and_rebalance`). The SDS enters maintenance when it is empty, which

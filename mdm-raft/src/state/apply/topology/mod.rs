@@ -1,9 +1,9 @@
 //! Creating and deleting domains, pools, SDSs and SDCs. Deleting is refused while anything uses the object.
 
-pub(super) mod device_missing_data;
+pub(super) mod create_delete_fault_set;
 pub(super) mod device_registration;
-pub(super) mod fault_set;
 pub(super) mod maintenance;
+pub(super) mod refuse_or_reset_device;
 pub(super) mod registration;
 
 use pflex_proto::{
@@ -17,7 +17,7 @@ use crate::{
     state::{
         State,
         model::{Component, Domain, Kind, Pool, Sdc, Sds, Setting},
-        object_limits::{MAX_COPIES, MAX_DOMAINS, MAX_PGS_PER_POOL, MAX_POOLS, MAX_SDCS, MAX_SDS},
+        object_limit_constants::{MAX_COPIES, MAX_DOMAINS, MAX_PGS_PER_POOL, MAX_POOLS, MAX_SDCS, MAX_SDS},
     },
 };
 

@@ -16,7 +16,7 @@ use crate::{
             validate::{self, not_found},
         },
         model::{Component, HistoryRow, Kind, Node, NodeMetadata, Registration, Status},
-        object_limits::{MAX_DEVICES_PER_SDS, MAX_NODES, MAX_REGISTRATIONS, MAX_REGISTRATIONS_KEPT},
+        object_limit_constants::{MAX_DEVICES_PER_SDS, MAX_NODES, MAX_REGISTRATIONS, MAX_REGISTRATIONS_KEPT},
     },
 };
 

@@ -12,7 +12,7 @@ use crate::{
         State,
         apply::{Context, Effect, audit::AuditEvent, done, snapshot::barrier::merge_events, validate},
         model::Volume,
-        object_limits::{MAX_REWRAPPED_KEYS, MAX_WRAPPED_KEY_BYTES},
+        object_limit_constants::{MAX_REWRAPPED_KEYS, MAX_WRAPPED_KEY_BYTES},
     },
 };
 

@@ -5,8 +5,8 @@ pub(super) mod volume_move;
 
 use pflex_common::display::size::format_size;
 use pflex_proto::{
-    block_and_chunk_sizes::BLOCK_SIZE,
     ids::{ByteCount, LayerId, SdcId, VolumeEpoch, VolumeId, VtreeId},
+    sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 
 use super::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, pg::split, validate};
@@ -15,7 +15,7 @@ use crate::{
     state::{
         State,
         model::{Access, Mapping, Pool, Volume, VolumeData},
-        object_limits::{
+        object_limit_constants::{
             MAX_MAPPINGS_PER_VOLUME, MAX_VOLUME_BYTES, MAX_VOLUMES, MAX_WRAPPED_KEY_BYTES, OVERCOMMIT_RATIO,
             REVOKED_WITHIN_MS,
         },

@@ -8,7 +8,7 @@ use crate::{
     state::{
         JoinApplicant, JoinRejection, State, Table,
         model::{JoinTokenId, TokenHash},
-        object_limits::{CA_OVERLAP_MS, MAX_JOIN_TOKEN_MS, MAX_JOIN_TOKENS, MAX_TRUSTED_CAS},
+        object_limit_constants::{CA_OVERLAP_MS, MAX_JOIN_TOKEN_MS, MAX_JOIN_TOKENS, MAX_TRUSTED_CAS},
         tests::testing::state_machine_fixture::World,
     },
 };

@@ -5,7 +5,7 @@ use pflex_proto::ids::{KeyId, TokenId};
 use crate::{
     command::{Body, ErrorCode, proto},
     state::{
-        object_limits::TOKEN_LIFETIME_MS,
+        object_limit_constants::TOKEN_LIFETIME_MS,
         tests::testing::state_machine_fixture::{GIB, World, create_sdc, create_volume, map, register_sdc},
     },
 };

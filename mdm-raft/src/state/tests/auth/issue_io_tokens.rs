@@ -10,7 +10,7 @@ use crate::{
     state::{
         Table,
         model::{Access, IoToken},
-        object_limits::{TOKEN_LIFETIME_MS, TOKEN_RETENTION_MS},
+        object_limit_constants::{TOKEN_LIFETIME_MS, TOKEN_RETENTION_MS},
         rows::Row as _,
         tests::testing::state_machine_fixture::{
             GIB, World, create_sdc, create_sds, create_volume, map, register_sdc, register_sds, unmap,

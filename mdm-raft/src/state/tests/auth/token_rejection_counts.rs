@@ -6,7 +6,7 @@ use crate::{
     command::{Body, ErrorCode, proto},
     state::{
         model::{RejectionCounts, RejectionSource, Severity},
-        object_limits::{MAX_REJECTION_SOURCES, REJECTION_SOURCE_RETENTION_MS},
+        object_limit_constants::{MAX_REJECTION_SOURCES, REJECTION_SOURCE_RETENTION_MS},
         tests::testing::state_machine_fixture::{World, create_sdc},
     },
 };

@@ -7,7 +7,9 @@ use crate::{
     state::{
         BearerRejection,
         model::{CredentialId, Severity, TokenHash},
-        object_limits::{ACCESS_TOKEN_MS, LOGIN_CODE_MS, LOGIN_IDLE_MS, LOGIN_LIFETIME_MS, MAX_LOGINS_PER_USER},
+        object_limit_constants::{
+            ACCESS_TOKEN_MS, LOGIN_CODE_MS, LOGIN_IDLE_MS, LOGIN_LIFETIME_MS, MAX_LOGINS_PER_USER,
+        },
         tests::testing::state_machine_fixture::World,
     },
 };

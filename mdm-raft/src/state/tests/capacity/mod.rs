@@ -1,14 +1,14 @@
 //! The model of capacity: single cases here, and random clusters in `random`.
 
-pub(super) mod fullness;
+pub(super) mod fullness_warnings;
 mod random;
-mod simulated_cluster;
+mod simulated_cluster_fixture;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use pflex_proto::ids::{ByteCount, DeviceId};
 
-use self::simulated_cluster::{Cluster, MIB};
+use self::simulated_cluster_fixture::{Cluster, MIB};
 use super::{
     snapshot::{
         barrier::take_snapshots,

@@ -4,7 +4,7 @@ use pflex_proto::ids::{SdsId, VtreeId};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 
-use super::simulated_cluster::{Bug, Cluster, MIB, POOLS};
+use super::simulated_cluster_fixture::{Bug, Cluster, MIB, POOLS};
 use crate::{
     command::{Body, proto},
     reconciler::primary_balance::BalancerState,

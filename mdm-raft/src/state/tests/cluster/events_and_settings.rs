@@ -6,7 +6,7 @@ use crate::{
     command::{Body, ErrorCode, Request, proto},
     state::{
         model::{Event, Setting, Severity},
-        object_limits::MAX_EVENTS,
+        object_limit_constants::MAX_EVENTS,
         tests::testing::state_machine_fixture::{
             GIB, World, create_sdc, create_volume, lost, map, register_sds, returned,
         },

@@ -7,7 +7,7 @@ use prost::Message as _;
 use crate::{
     command::{Answer, Body, ErrorCode, Request, proto},
     state::{
-        object_limits::{MAX_OUTCOMES_PER_SESSION, SESSION_IDLE_MS},
+        object_limit_constants::{MAX_OUTCOMES_PER_SESSION, SESSION_IDLE_MS},
         tests::{
             World, code,
             testing::state_machine_fixture::{create_sdc, register_sdc},

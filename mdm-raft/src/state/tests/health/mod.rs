@@ -1,8 +1,8 @@
 //! Tests of component health: batched transitions, flapping, samples, host metadata, and two servers with one name.
 
+pub(super) mod batched_failure_verdicts;
 pub(super) mod client_reachability;
 pub(super) mod clock_skew;
-pub(super) mod failure_detection;
 pub(super) mod scrub_and_disk_faults;
 
 use pflex_proto::ids::{LogTime, Revision, SdsId};
@@ -14,7 +14,7 @@ use crate::{
     command::{Body, ErrorCode, proto},
     state::{
         model::{Component, Event, Kind, Severity, Status},
-        object_limits::{MAX_HEARTBEAT_SAMPLES, MAX_METRIC_SAMPLES, MAX_REGISTRATIONS_KEPT},
+        object_limit_constants::{MAX_HEARTBEAT_SAMPLES, MAX_METRIC_SAMPLES, MAX_REGISTRATIONS_KEPT},
     },
 };
 

@@ -7,7 +7,7 @@ use pflex_proto::ids::{DeviceId, Incarnation, LogTime, Revision};
 use crate::{
     command::{Body, ErrorCode, proto},
     liveness::ReportedScrub,
-    reconciler::scrub_and_disk_faults,
+    reconciler::run_scrubs_log_disk_faults,
     state::{
         model::{DeviceFaults, ScrubFindings, Severity},
         tests::testing::state_machine_fixture::{GIB, World, create_volume, lost},
@@ -59,8 +59,9 @@ fn last(world: &World) -> (Severity, String) {
 fn a_pool_is_scrubbed_when_it_is_due_and_once_at_a_time() {
     let mut world = with_two();
     let idle = disk_reports(0, [false; 2], 0);
-    let asks =
-        |world: &World, after: u64, disks: &Disks| scrub_and_disk_faults::commands(&world.state, LogTime(after), disks);
+    let asks = |world: &World, after: u64, disks: &Disks| {
+        run_scrubs_log_disk_faults::commands(&world.state, LogTime(after), disks)
+    };
     assert!(asks(&world, WEEK_MS - 1, &idle).is_empty());
     assert!(matches!(&asks(&world, WEEK_MS, &idle)[..], [Body::StartScrub(start)] if start.pool == NAME));
     world.ok(start());
@@ -125,7 +126,7 @@ fn disk_faults_are_reported_once_with_the_increase() {
 fn the_leader_records_increased_counters_once_a_minute() {
     let mut world = with_two();
     let notes = |world: &World, now: u64, repaired: u64| {
-        scrub_and_disk_faults::commands(&world.state, LogTime(now), &disk_reports(0, [false; 2], repaired))
+        run_scrubs_log_disk_faults::commands(&world.state, LogTime(now), &disk_reports(0, [false; 2], repaired))
             .into_iter()
             .filter(|body| matches!(body, Body::NoteDevice(_)))
             .collect::<Vec<_>>()

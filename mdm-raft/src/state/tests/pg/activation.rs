@@ -15,7 +15,7 @@ use crate::{
         tests::{
             rebuild::{
                 jobs::{complete_all_resyncs, complete_resync},
-                replica_targets::move_replicas,
+                lost_replica_replacement::move_replicas,
             },
             testing::state_machine_fixture::{
                 GIB, POOL, World, create_volume, lost, member, member_message, opened, register_sds, returned,

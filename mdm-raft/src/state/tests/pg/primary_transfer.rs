@@ -7,7 +7,7 @@ use crate::{
     reconciler::primary_balance::BalancerState,
     state::{
         model::{Event, Pg},
-        object_limits::MAX_MOVES,
+        object_limit_constants::MAX_MOVES,
         tests::{
             rebuild::jobs::complete_all_resyncs,
             testing::{

@@ -12,7 +12,7 @@ use crate::{
     state::{
         MapChange, PgState,
         model::{JobState, Pg, Pool, Setting},
-        object_limits::MAX_PGS_PER_POOL,
+        object_limit_constants::MAX_PGS_PER_POOL,
         tests::{
             rebuild::{
                 jobs::{complete_all_resyncs, complete_resync},

@@ -11,7 +11,7 @@ use crate::{
             testing::state_machine_fixture::{
                 GIB, World, create_volume, lost, member, member_message, register_sds, returned,
             },
-            topology::device_missing_data::{refuse, start_without},
+            topology::refuse_or_reset_device::{refuse, start_without},
         },
     },
 };

@@ -20,8 +20,8 @@ use super::{
     },
     pg::primary_transfer::transfer_primaries,
     rebuild::{
+        lost_replica_replacement::move_replicas,
         replica_moves::{cancel, drain, drain_device, move_live, rebalance},
-        replica_targets::move_replicas,
     },
     snapshot::{
         barrier::{abandon, begin, end, retry},
@@ -34,9 +34,9 @@ use super::{
     },
     topology::{
         assign, create_fault_set,
-        device_missing_data::refuse,
         maintenance::{enter, exit},
         protected_maintenance::protect,
+        refuse_or_reset_device::refuse,
         rename,
     },
 };

@@ -6,7 +6,7 @@ use crate::{
     command::{Body, proto},
     state::{
         model::{Job, JobId, JobState},
-        object_limits::MAX_JOBS_KEPT,
+        object_limit_constants::MAX_JOBS_KEPT,
         tests::{
             recovery::restored,
             testing::state_machine_fixture::{

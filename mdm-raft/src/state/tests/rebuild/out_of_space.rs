@@ -8,14 +8,15 @@ use rand::{RngExt as _, seq::IndexedRandom as _};
 
 use super::{
     jobs::{complete_resync, resyncable},
+    lost_replica_replacement::move_replicas,
     replica_moves::{drain, move_live},
-    replica_targets::move_replicas,
 };
 use crate::{
     command::{Body, proto},
     liveness::NoSpaceReplicas,
     reconciler::{
-        plan_rebuild_targets::RebuildInputs, pool_fullness::placement_changes, primary_balance::BalancerState,
+        fullness_and_placement_alerts::placement_changes, plan_rebuild_targets::RebuildInputs,
+        primary_balance::BalancerState,
     },
     state::{
         model::{OutOfSpaceBackoff, Pg, PlacementProblem, Setting},

@@ -15,7 +15,7 @@ use crate::{
     state::{
         PgState, RestoredState, State, StoredRow,
         model::{Cluster, Pg, VolumeData},
-        rows::cluster::ConfigRow,
+        rows::identity_secrets_and_nodes::ConfigRow,
     },
 };
 

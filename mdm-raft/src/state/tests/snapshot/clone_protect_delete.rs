@@ -7,8 +7,8 @@ use crate::{
     command::{Answer, Body, Command, ErrorCode, proto},
     state::{
         model::Volume,
-        object_limits::{MAX_SNAPSHOTS_PER_VOLUME, MAX_TREE_VOLUMES},
-        rows::cluster::ConfigRow,
+        object_limit_constants::{MAX_SNAPSHOTS_PER_VOLUME, MAX_TREE_VOLUMES},
+        rows::identity_secrets_and_nodes::ConfigRow,
         tests::{
             testing::state_machine_fixture::{GIB, World, create_sdc, create_volume, delete, map, unmap},
             topology::rename,

@@ -205,7 +205,7 @@ fn no_replica_is_placed_on_a_server_in_maintenance() {
         to_device_id,
     };
     let result = |world: &mut World| match world
-        .ok(crate::state::tests::rebuild::replica_targets::move_replicas(vec![step(4)]))
+        .ok(crate::state::tests::rebuild::lost_replica_replacement::move_replicas(vec![step(4)]))
     {
         crate::command::Answer::Reconfigured(answer) => answer.results[0].clone(),
         other => panic!("{other:?}"),

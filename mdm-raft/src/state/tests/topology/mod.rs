@@ -1,8 +1,8 @@
 //! Tests of fault sets, renames and the assignment of devices to pools.
 
-pub(super) mod device_missing_data;
 pub(super) mod maintenance;
 pub(super) mod protected_maintenance;
+pub(super) mod refuse_or_reset_device;
 pub(super) mod registration;
 
 use std::collections::BTreeSet;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use pflex_common::frame_io::{Frame, FrameQueue, FrameReader};
 use pflex_proto::auth::io_token::{self, SessionKey};
-use pflex_proto::block_and_chunk_sizes::pg_of;
 use pflex_proto::data::{
     AllocationReply, Checksums, FlushReply, FlushRequest, Hello, HelloReply, IoHeader, OpenSession, ReadReply,
     ReadRequest, Refusal, RefusalCode, SessionOpened, WriteKind, WriteRequest, ZerosReply, ZerosRequest,
@@ -16,6 +15,7 @@ use pflex_proto::frame::FrameKind;
 use pflex_proto::ids::{
     ChunkId, ChunkIndex, DeviceId, Generation, Incarnation, LogTime, PgId, SessionId, TokenId, VolumeId,
 };
+use pflex_proto::sizes_and_chunk_to_pg::pg_of;
 use rand::RngExt;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;

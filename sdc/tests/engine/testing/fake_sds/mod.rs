@@ -14,13 +14,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use pflex_common::net::{Endpoint, TlsContext};
 use pflex_proto::auth::io_token::{Rights, Secret, Token, TokenKey, TokenMode};
-use pflex_proto::block_and_chunk_sizes::{CHUNK_SIZE, pg_of};
 use pflex_proto::data::{IoHeader, Refusal, RefusalCode, WriteKind, WriteReply, WriteRequest};
 use pflex_proto::ids::{
     ByteOffset, ChunkId, ClusterId, DeviceId, Epoch, Generation, Incarnation, KeyId, LogTime, Member, OperationId,
     PgId, PgIndex, PoolId, ProcessId, SdcId, SdsId, TokenId, Version, VolatilityId, VolumeEpoch, VolumeId,
 };
 use pflex_proto::pg_config::PgConfig;
+use pflex_proto::sizes_and_chunk_to_pg::{CHUNK_SIZE, pg_of};
 use pflex_sdc::engine::Routes;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;

@@ -9,17 +9,17 @@ use pflex_proto::ids::{ChunkId, DeviceId, Epoch, Incarnation, Member, PgId, PgIn
 use super::{
     client::Client,
     invariants::Oracle,
+    issue_and_check_requests::SimRequest,
     linearizability::History,
     mdm::Mdm,
     network::{Network, Pair},
+    per_device_state::Node,
     pg_split::PgLayout,
     replica_moves::{PgUpdate, Rebalancer},
     rng::Rng,
-    simulated_device::Node,
+    skip_already_zero_chunks::Zeros,
     snapshots::{MergePermit, Volumes},
     store::{BLOCKS, Data},
-    workload::SimRequest,
-    write_zeroes::Zeros,
 };
 use crate::replication::{
     ChunkDelta, Effect, Event, LeaseGrant, LeaseRequest, Message, Outcome, Pg, Proposal, Recovered, RequestId,

@@ -7,8 +7,8 @@ use pflex_proto::layer_tree::Tree;
 
 use super::{
     client::{Action, Pending},
+    per_device_state::Node,
     pg_split::PgLayout,
-    simulated_device::Node,
     store::{BLOCKS, Chunk, Data, Image, layers::stack_of},
 };
 use crate::replication::{ClientKey, Outcome, PgRejection, RoleName};

@@ -7,10 +7,10 @@ use pflex_proto::ids::{ChunkId, DeviceId, PgId, PgIndex};
 
 use super::{
     cluster_and_event_queue::{MS, World},
+    issue_and_check_requests::CHUNKS_PER_PG,
+    per_device_state::Node,
     replica_moves::GcStage,
-    simulated_device::Node,
     store::{Image, PgStore},
-    workload::CHUNKS_PER_PG,
 };
 use crate::replication::EffectTicket;
 

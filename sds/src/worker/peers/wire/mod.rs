@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pflex_proto::{
-    block_and_chunk_sizes::BLOCKS_PER_CHUNK,
     codec::{CodecError, Reader, Wire},
     ids::{Epoch, LayerId, Member, OperationId, PgId},
     layer_tree::Tree,
+    sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK,
 };
 
 pub(in crate::worker) use self::snapshot_layer_fields::{LAYERS_SINCE, LastTrees, is_layered};
@@ -22,7 +22,7 @@ use crate::{
     checksummed_payload::Payload,
     replication::{
         Body, ChunkEntry, ClientKey, Extent, LeaseGrant, LeaseRequest, Message, OperationEntry, OperationSnapshot,
-        OrderedWrite, ReservationId, Round, Time, VerifiedChunk, WriteKind, limits,
+        OrderedWrite, ReservationId, Round, Time, VerifiedChunk, WriteKind, limits_and_timeouts,
     },
 };
 
@@ -32,7 +32,7 @@ mod snapshot_layer_fields;
 pub(crate) const SPARE_SINCE: u16 = 3;
 
 /// Maximum number of a PG's writes with a block reservation: those waiting for one, those held, and those in flight.
-const MAX_RESERVATIONS: usize = 2 * limits::MAX_QUEUED + limits::MAX_IN_FLIGHT;
+const MAX_RESERVATIONS: usize = 2 * limits_and_timeouts::MAX_QUEUED + limits_and_timeouts::MAX_IN_FLIGHT;
 
 /// Maximum operation records per message: each client of a PG may have as many as the core allows, and a body is at
 /// most 4 MiB.
@@ -231,7 +231,7 @@ impl Decoder<'_> {
             7 => Body::JoinStart { round: self.round()? },
             8 => {
                 let (round, highest, watermark, more) = (self.round()?, self.get()?, self.get()?, self.get()?);
-                let entries = self.list(limits::LIST_PAGE, |decoder| {
+                let entries = self.list(limits_and_timeouts::LIST_PAGE, |decoder| {
                     Ok(ChunkEntry { chunk: decoder.get()?, version: decoder.get()? })
                 })?;
                 Body::VersionList { round, highest, watermark, entries, more }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use pflex_proto::{block_and_chunk_sizes::BLOCKS_PER_CHUNK, codec::CodecError, data::BLOCK_WORDS, layer_tree::Tree};
+use pflex_proto::{codec::CodecError, data::BLOCK_WORDS, layer_tree::Tree, sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK};
 
 use super::{Decoder, Encoder, LAYERED};
 use crate::{

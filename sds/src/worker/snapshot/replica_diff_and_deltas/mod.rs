@@ -7,10 +7,10 @@
 use std::sync::Arc;
 
 use pflex_proto::{
-    block_and_chunk_sizes::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
     data::BLOCK_WORDS,
     ids::{ChunkId, LayerId, PgId, Version, VolumeId},
     layer_tree::{LayerResolution, Tree, View},
+    sizes_and_chunk_to_pg::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
 };
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
     store::{BlockRange, LayerRun, Read, Run, Store},
     worker::{
         io::store_reads::{DiskReader, ReadCompletion},
-        snapshot::writable_layer_choice::HeadLayers,
+        snapshot::write_layer_and_barrier_gate::HeadLayers,
     },
 };
 

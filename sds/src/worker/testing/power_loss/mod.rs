@@ -32,11 +32,11 @@ use crate::{
     },
 };
 use pflex_proto::{
-    block_and_chunk_sizes::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
     ids::{
         ChunkId, ChunkIndex, Epoch, LayerId, Member, OperationId, PgId, PgIndex, PoolId, Revision, SdcId, VolatilityId,
         VolumeId, VtreeId,
     },
+    sizes_and_chunk_to_pg::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
 };
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;

@@ -10,11 +10,11 @@ use futures::FutureExt as _;
 use pflex_common::monotonic_and_log_time::MonotonicTime;
 use pflex_proto::{
     auth::io_token::Token,
-    block_and_chunk_sizes::{BLOCK_SIZE, CHUNK_SIZE, locate, pg_of},
     data::IoHeader,
     frame::FrameKind,
     ids::{ByteOffset, ChunkId, LayerId, LogTime, OperationId, SdcId, SessionId, VolumeId},
     layer_tree::View,
+    sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE, locate, pg_of},
 };
 use rand::{RngExt, seq::IteratorRandom};
 

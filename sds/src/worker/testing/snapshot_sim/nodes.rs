@@ -29,7 +29,7 @@ use crate::{
         Report,
         event_loop::Worker,
         io::store_reads::ReadCompletion,
-        mdm_recovery_records::{persist_pg_configs::PersistedConfigs, persist_snapshot_trees::PersistedTrees},
+        mdm_recovery_records::{persist_pg_configs::PersistedConfigs, snapshot_trees_to_persist::PersistedTrees},
         testing,
         volume_move::target::on_copy,
     },

@@ -30,8 +30,8 @@ use crate::{
             validate,
         },
         model::{CatalogPart, CatalogRecovery, Cluster, Severity},
-        object_limits::MAX_CATALOG_PARTS,
-        rows::cluster::ConfigRow,
+        object_limit_constants::MAX_CATALOG_PARTS,
+        rows::identity_secrets_and_nodes::ConfigRow,
     },
 };
 

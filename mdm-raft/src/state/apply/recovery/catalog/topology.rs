@@ -27,7 +27,7 @@ use crate::state::{
         Component, Device, Domain, FailureHistory, FaultSet, Kind, KnownConfig, Pg, PgReports, Pool, Registration, Sdc,
         Sds, ServingSet, WritePolicy,
     },
-    object_limits::{MAX_COPIES, MAX_PGS_PER_POOL},
+    object_limit_constants::{MAX_COPIES, MAX_PGS_PER_POOL},
 };
 
 impl State {

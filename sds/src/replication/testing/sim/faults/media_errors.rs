@@ -8,7 +8,7 @@ use crate::replication::{
     Body, Event, LayerBlock, ScrubOutcome,
     testing::sim::{
         cluster_and_event_queue::World,
-        simulated_device::Node,
+        per_device_state::Node,
         store::{BLOCKS, Data},
     },
 };
