@@ -160,7 +160,8 @@ fn the_search_finds_every_encoding_across_read_boundaries() {
     assert!(!in_files(dir.path(), &encodings(&secret)), "a partial secret does not match");
 }
 
-/// The cluster's secret can sign any IO token, so a client gets only tokens, and keys derived from a single one (I7).
+/// The cluster's secret can sign any IO token, so a client gets only tokens, and keys derived from a single one
+/// (invariant I7).
 #[test]
 fn a_client_has_no_secret_in_its_memory_or_files() {
     let cluster = Cluster::start();

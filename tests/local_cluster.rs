@@ -122,7 +122,7 @@ fn a_cluster_is_created_used_crashed_restarted_and_wiped() {
     cluster.up(0);
 
     // Without the MDM, commands fail within their timeout. A lost MDM store is never recreated, because the MDM could
-    // vote twice (S18).
+    // vote twice (safety rule S18).
     cluster.kill("mdm1");
     cluster.expect(6, "volume create x --size 4KiB --timeout 1s");
     let (data, aside) = (cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/aside"));
@@ -224,7 +224,7 @@ fn all_pgs(rows: &serde_json::Value, wanted: impl Fn(&serde_json::Value) -> bool
 }
 
 /// A metadata backup lists a replica as in sync that fell behind later; a restore must not lose the later writes
-/// because of that (S19). Data is given up only by an explicit forced promotion (S12).
+/// because of that (safety rule S19). Data is given up only by an explicit forced promotion (S12).
 #[test]
 fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
     let cluster = Cluster::start();

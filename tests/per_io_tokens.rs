@@ -1,5 +1,5 @@
 //! A volume in per-io token mode, with real processes: each operation has its own token, and faults only pause IO, as
-//! in lease mode (S21).
+//! in lease mode (safety rule S21).
 
 mod kit;
 
@@ -166,7 +166,8 @@ fn epochs(cluster: &Cluster) -> Vec<u64> {
     pg_epochs.as_array().expect("a list").iter().map(|group| number(group, "epoch")).collect()
 }
 
-/// A server's restart invalidates all earlier single-use IO tokens, so it need not persist which were used (S21).
+/// A server's restart invalidates all earlier single-use IO tokens, so it need not persist which were used (safety rule
+/// S21).
 #[test]
 fn a_token_is_accepted_once_and_not_by_the_next_incarnation_of_its_device() {
     let cluster = Cluster::start_with("--mdm 3 --sds 3 --sdc 1");

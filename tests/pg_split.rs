@@ -1,5 +1,5 @@
-//! PG splits under IO (S25), once while a server is down. No operation fails, all data stays intact, and the returning
-//! server applies the split.
+//! PG splits under IO (safety rule S25), once while a server is down. No operation fails, all data stays intact, and
+//! the returning server applies the split.
 
 mod kit;
 

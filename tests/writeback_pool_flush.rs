@@ -1,4 +1,5 @@
-//! A writeback pool with real processes: FLUSH and FUA, and the error when every replica has lost its memory (S14).
+//! A writeback pool with real processes: FLUSH and FUA, and the error when every replica has lost its memory (safety
+//! rule S14).
 //!
 //! SIGKILL discards a process's memory but not the kernel's page cache, so this does not show that flushed data
 //! survives a power loss; the simulator (`sds/src/replication/testing/sim`) and the store's crash tests do. It checks

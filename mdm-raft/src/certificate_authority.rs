@@ -123,7 +123,7 @@ impl Signer {
         &self.cross_certificate
     }
 
-    /// Returns the CA's private key as PKCS #8. It may be stored only in the replicated state (I7).
+    /// Returns the CA's private key as PKCS #8. It may be stored only in the replicated state (invariant I7).
     pub fn key(&self) -> Vec<u8> {
         self.issuer.key().serialize_der()
     }

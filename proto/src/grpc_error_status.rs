@@ -25,10 +25,10 @@ const OLDEST_REVISION: &str = "pflex-oldest-revision";
 /// The metadata key for the caller's cluster id.
 pub const CLUSTER_ID: &str = "pflex-cluster-id";
 /// The metadata key for the newest cluster generation that the caller has seen. An MDM of an older one refuses the call
-/// (S19).
+/// (safety rule S19).
 pub const CLUSTER_GENERATION: &str = "pflex-cluster-generation";
 /// The metadata key for the caller's history position ([`crate::mdm_history_position::HistoryPosition`]). An MDM whose
-/// history lacks that position refuses the call (S18).
+/// history lacks that position refuses the call (safety rule S18).
 pub const HISTORY_POSITION: &str = "pflex-followed";
 /// The metadata key for the caller's name, sent with the history position so that a refusal can be attributed.
 pub const CALLER: &str = "pflex-caller";
@@ -66,14 +66,16 @@ reasons! {
     UnknownOutcome = "unknown-outcome" / Unavailable,
     /// The MDMs have no quorum, so nothing can be committed.
     NoQuorum = "no-quorum" / Unavailable,
-    /// The exactly-once session is unknown or expired; the outcome of its unanswered requests is unknown (S17).
+    /// The exactly-once session is unknown or expired; the outcome of its unanswered requests is unknown (safety rule
+    /// S17).
     SessionExpired = "session-expired" / FailedPrecondition,
-    /// The cluster was restored from a backup: the SDS must report its earlier state before it registers (S19).
+    /// The cluster was restored from a backup: the SDS must report its earlier state before it registers (safety rule
+    /// S19).
     ReportFirst = "report-first" / FailedPrecondition,
     /// The caller has seen a newer cluster generation than this MDM has, so the MDM predates a restore from backup
-    /// (S19).
+    /// (safety rule S19).
     OlderGeneration = "older-generation" / FailedPrecondition,
-    /// The caller has seen changes that this MDM's history lacks: the MDM's files were rolled back (S18).
+    /// The caller has seen changes that this MDM's history lacks: the MDM's files were rolled back (safety rule S18).
     OlderHistory = "older-history" / FailedPrecondition,
     /// The request's sequence number is below its exactly-once session's low-water mark; its outcome is forgotten.
     OutcomeForgotten = "outcome-forgotten" / FailedPrecondition,
@@ -103,7 +105,7 @@ reasons! {
     NotAllowed = "not-allowed" / PermissionDenied,
     /// The cluster map updates after the watcher's revision were compacted away; fetch the full state again.
     Compacted = "compacted" / OutOfRange,
-    /// This MDM has not yet applied the revision that the caller has seen; try another one (S18).
+    /// This MDM has not yet applied the revision that the caller has seen; try another one (safety rule S18).
     Behind = "behind" / Unavailable,
     /// This MDM was removed from the cluster; try another one.
     Removed = "removed" / Unavailable,

@@ -219,7 +219,7 @@ impl fmt::Display for Version {
     }
 }
 
-/// One incarnation of a replica: an element of a PG's in-sync set (S2).
+/// One incarnation of a replica: an element of a PG's in-sync set (safety rule S2).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Member {
     /// The device that holds this replica of a placement group.
@@ -237,8 +237,8 @@ impl fmt::Display for Member {
     }
 }
 
-/// Orders the IO sessions of one SDC for one volume (S9): by boot counter, then by counter. `process` distinguishes
-/// equal generations of different processes.
+/// Orders the IO sessions of one SDC for one volume (safety rule S9): by boot counter, then by counter. `process`
+/// distinguishes equal generations of different processes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Generation {
     /// Boot counter of the SDC, synced before its first IO.

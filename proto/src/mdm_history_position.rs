@@ -24,7 +24,7 @@ pub struct LeadershipMark(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HistoryPosition {
     /// The cluster generation, which each restore from backup raises. Revisions of different generations are not
-    /// comparable (S19).
+    /// comparable (safety rule S19).
     pub generation: ClusterGeneration,
     /// The newest metadata revision that the component has seen.
     pub revision: Revision,

@@ -6,7 +6,7 @@ tonic::include_proto!("pflex.v1");
 /// The encoded file descriptors, for the gRPC reflection service.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pflex.descriptors.bin"));
 
-// Implements `Debug` without the message's fields, so that secrets and token keys never reach a log (I7).
+// Implements `Debug` without the message's fields, so that secrets and token keys never reach a log (invariant I7).
 macro_rules! hidden_debug {
     ($($name:ident),*) => {$(
         impl std::fmt::Debug for $name {

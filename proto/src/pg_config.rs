@@ -15,17 +15,17 @@ pub struct PgConfig {
     pub epoch: Epoch,
     /// The device whose replica orders writes and serves reads; `None` while no in-sync replica is alive.
     pub primary: Option<DeviceId>,
-    /// The replicas that hold every acknowledged write, each with its incarnation (S2).
+    /// The replicas that hold every acknowledged write, each with its incarnation (safety rule S2).
     pub in_sync: Vec<Member>,
     /// The replica targets, in order of preference. A live target that is not in `in_sync` is resynced and joins.
     pub replicas: Vec<DeviceId>,
     /// Changes when a new PG epoch has no replica that kept its unflushed writes in memory, so that clients detect the
-    /// loss at their next flush (S14).
+    /// loss at their next flush (safety rule S14).
     pub volatility: VolatilityId,
-    /// An operator force-promoted the primary (S12): its partly resynced chunks are accepted as they are.
+    /// An operator force-promoted the primary (safety rule S12): its partly resynced chunks are accepted as they are.
     pub forced: bool,
     /// The primary must commit an activation before it serves IO: until then, replicas outside this configuration also
-    /// have every acknowledged write and may still be chosen instead (S11).
+    /// have every acknowledged write and may still be chosen instead (safety rule S11).
     pub to_activate: bool,
 }
 

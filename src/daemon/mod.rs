@@ -122,8 +122,8 @@ pub(crate) fn mdm(args: MdmArgs) -> Result<(), Failure> {
     serve(&settings, &tls, name, async |shutdown| pflex_mdm::daemon::run(config, tls.clone(), shutdown).await)
 }
 
-/// Creates the empty store of a new MDM. This happens only once per MDM id, or the MDM could vote twice (S18). A store
-/// left by an interrupted run is accepted: the daemon checks it against the configuration.
+/// Creates the empty store of a new MDM. This happens only once per MDM id, or the MDM could vote twice (safety rule
+/// S18). A store left by an interrupted run is accepted: the daemon checks it against the configuration.
 pub(crate) fn init_mdm(who: &str, file: MdmConfigFile) -> Result<(), Failure> {
     let config = MdmConfig::try_from(file)
         .map_err(|error| Failure::new(Exit::Usage, format!("configuration of {who}: {error}")))?;

@@ -17,7 +17,7 @@
 //! removed from the cluster.
 //!
 //! `made` lists the directories of the processes whose store was created. It never shrinks: a listed store that is
-//! missing was lost, and a lost MDM store is never recreated (S18).
+//! missing was lost, and a lost MDM store is never recreated (safety rule S18).
 //!
 //! Format 1 numbers directories from 0. A cluster keeps its original format and directories, so the build that created
 //! it can still run it. A build that knows only format 1 must reject format 2: it would not find the first MDM's store
@@ -61,8 +61,8 @@ pub(super) struct ClusterFile {
     /// The number of devices of each storage server in the local cluster.
     #[serde(default = "one")]
     pub(super) devices: u32,
-    /// The UUID of each MDM's store, in order, by which a replaced store is detected (S18). Recorded before any store
-    /// is created, so that all configurations agree.
+    /// The UUID of each MDM's store, in order, by which a replaced store is detected (safety rule S18). Recorded before
+    /// any store is created, so that all configurations agree.
     pub(super) stores: Vec<StoreUuid>,
     made: BTreeSet<String>,
     /// The directories of servers and clients that were removed from the cluster; `pflex up` no longer starts them.

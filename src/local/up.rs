@@ -154,7 +154,8 @@ struct Up {
     has_quorum: bool,
     /// The local cluster's stopped daemons that this `pflex up` can start.
     to_start: Vec<Process>,
-    /// MDMs whose store was lost. They are not started, because with an empty store they could vote twice (S18).
+    /// MDMs whose store was lost. They are not started, because with an empty store they could vote twice (safety rule
+    /// S18).
     mdms_without_store: Vec<Process>,
     children: Children,
     session: Session,
@@ -528,7 +529,8 @@ fn check_ports(layout: &Layout, process: Process) -> Result<(), Failure> {
     layout.ports(process).iter().try_for_each(|(plane, endpoint)| port_check::check_free(process, plane, endpoint))
 }
 
-/// Builds the error for MDMs whose store is missing: with a new store under its old id, an MDM could vote twice (S18).
+/// Builds the error for MDMs whose store is missing: with a new store under its old id, an MDM could vote twice (safety
+/// rule S18).
 fn lost_stores(layout: &Layout, lost: &[Process]) -> Failure {
     let names: Vec<_> = lost.iter().map(ToString::to_string).collect();
     let stores: Vec<_> = lost.iter().map(|process| layout.data_dir(*process).display().to_string()).collect();

@@ -3,9 +3,9 @@
 //! It neither starts nor kills processes: `scripts/bench/bench-mdm.sh` does, and calls this program for each figure.
 //! Every command prints one JSON object on one line.
 //!
-//! Reading order: `pflex_or_etcd_client` (the operations on either system), `load` (clients that each have one
-//! operation in flight), `latency`, `failover_gap` (the cost of a leader's death), `fill` (many objects), `fleet` (many
-//! servers and clients that send heartbeats and renew tokens).
+//! Reading order: `pflex_or_etcd_client` (the operations on either system), `closed_loop_load` (clients that each have
+//! one operation in flight), `latency`, `failover_gap` (the cost of a leader's death), `bulk_create` (many objects),
+//! `fleet` (many servers and clients that send heartbeats and renew tokens).
 
 mod bulk_create;
 mod closed_loop_load;

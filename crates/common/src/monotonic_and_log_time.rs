@@ -1,5 +1,5 @@
 //! Time values that are passed as arguments: monotonic time that includes suspend, and log time, the cluster-wide clock
-//! that the MDM leader advances and by which IO tokens expire (S20).
+//! that the MDM leader advances and by which IO tokens expire (safety rule S20).
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -60,8 +60,8 @@ pub fn wall_ms() -> u64 {
     u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Tracks the cluster's clock (log time) from the newest MDM leader's timestamps, and extrapolates between them (S20).
-/// Never runs backwards. Before the first timestamp the time is unknown and no IO is admitted.
+/// Tracks the cluster's clock (log time) from the newest MDM leader's timestamps, and extrapolates between them (safety
+/// rule S20). Never runs backwards. Before the first timestamp the time is unknown and no IO is admitted.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogTimeFollower {
     newest: Option<Stamp>,

@@ -25,7 +25,7 @@ pub enum PacketAction {
     /// Drop the packet silently, like a broken cable or a dropping firewall.
     Dropped,
     /// Reject the packet with ICMP "port unreachable". New connections are refused immediately, as by a dead process
-    /// (S8); established ones just go silent.
+    /// (safety rule S8); established ones just go silent.
     Refused,
     /// Reject the packet with a TCP reset. This is indistinguishable from a process that has exited.
     Reset,

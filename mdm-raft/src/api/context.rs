@@ -311,8 +311,8 @@ impl Api {
         if self.0.group.has_applied_term(self.require_leader()?) { Ok(()) } else { Err(self.not_leader()) }
     }
 
-    /// Returns the log time (the Raft log's clock) from which servers extrapolate to expire IO tokens (S20). It is
-    /// valid only on a leader in contact with a quorum, so leadership is checked after the clock is read.
+    /// Returns the log time (the Raft log's clock) from which servers extrapolate to expire IO tokens (safety rule
+    /// S20). It is valid only on a leader in contact with a quorum, so leadership is checked after the clock is read.
     pub(crate) fn leader_log_time(&self, term: u64) -> Result<LogTime, Status> {
         let now = self.log_time();
         if self.require_leader()? == term { Ok(now) } else { Err(self.not_leader()) }
@@ -343,7 +343,7 @@ impl Api {
     }
 
     /// Refuses a caller that has seen a newer cluster generation (the number that each restore from backup raises): an
-    /// MDM from before a restore must not undo that restore (S19).
+    /// MDM from before a restore must not undo that restore (safety rule S19).
     pub(crate) fn check_generation(&self, theirs: u64) -> Result<(), Status> {
         let ours = self.0.group.generation().get();
         if ours == 0 || theirs <= ours {

@@ -9,8 +9,8 @@
 //! of everything before it. Payloads are defined in `proto/backup.proto`.
 //!
 //! A backup holds rows rather than RocksDB files, so that pflex controls the format. It omits exactly-once sessions, so
-//! that no client gets an outcome from before the restore (S17). It also omits secrets, passwords and credentials: a
-//! restored cluster creates new ones, and a stolen backup can neither sign nor authenticate (S19, I7).
+//! that no client gets an outcome from before the restore (safety rule S17). It also omits secrets, passwords and
+//! credentials: a restored cluster creates new ones, and a stolen backup can neither sign nor authenticate (S19, I7).
 
 mod read;
 mod write;

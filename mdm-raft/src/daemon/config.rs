@@ -74,7 +74,7 @@ pub struct MemberFile {
     /// The advertised Raft address of one of the cluster's initial MDMs.
     pub raft: Endpoint,
     /// The uuid of the MDM's data directory, generated with the configuration before the directory exists. A recreated
-    /// directory gets another uuid, and so cannot vote under this id (S18).
+    /// directory gets another uuid, and so cannot vote under this id (safety rule S18).
     pub store: StoreUuid,
 }
 
@@ -110,8 +110,8 @@ pub struct MdmConfig {
     pub(super) listen_api: Endpoint,
     pub(super) listen_raft: Endpoint,
     pub(super) addresses: Addresses,
-    /// The uuid that this MDM's data directory must have, so that a recreated one cannot vote (S18). `None` for a
-    /// joining MDM, which creates its own.
+    /// The uuid that this MDM's data directory must have, so that a recreated one cannot vote (safety rule S18). `None`
+    /// for a joining MDM, which creates its own.
     pub(super) store: Option<StoreUuid>,
     /// The store uuid that the cluster expects from an MDM that joined with a join token.
     pub(super) expected_store: Option<StoreUuid>,

@@ -1,7 +1,7 @@
 //! The first start of a joining MDM: creates an empty store if the id is free.
 //!
 //! The store's uuid is random, so a directory that was lost and recreated is a different store and cannot vote under
-//! the old id (S18). Safety does not depend on the check here, which only gives the operator a clear error.
+//! the old id (safety rule S18). Safety does not depend on the check here, which only gives the operator a clear error.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! Detects wall clock skew between each component and the leader. Pure.
 //!
-//! Data safety never depends on a wall clock: log time follows the leader's monotonic clock (S17), and leases and
-//! timeouts are monotonic (S6). But logs and events show wall-clock times, so a large skew deserves a warning. Skew is
-//! measured from the timestamps in health reports. Network delay makes a clock appear behind, never ahead, so the
-//! fastest of the last [`SAMPLES`] reports is used.
+//! Data safety never depends on a wall clock: log time follows the leader's monotonic clock (safety rule S17), and
+//! leases and timeouts are monotonic (S6). But logs and events show wall-clock times, so a large skew deserves a
+//! warning. Skew is measured from the timestamps in health reports. Network delay makes a clock appear behind, never
+//! ahead, so the fastest of the last [`SAMPLES`] reports is used.
 
 use std::collections::VecDeque;
 

@@ -36,7 +36,7 @@ pub(crate) struct DeviceHeartbeat {
     pub(crate) faults: DeviceFaults,
     pub(crate) scrub: ReportedScrub,
     /// Number of record groups that the device has made durable in its journal. A lower number later reveals a
-    /// rolled-back disk (S26).
+    /// rolled-back disk (safety rule S26).
     pub(crate) journal_groups: u64,
     /// Replicas that this device, as primary, cannot resync because their devices are full.
     pub(crate) no_space: Vec<(PgId, DeviceId)>,

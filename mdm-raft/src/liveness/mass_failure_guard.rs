@@ -1,5 +1,5 @@
-//! The mass-failure guard (S23): a leader that loses most SDSs at once may itself be partitioned. Pure; time is an
-//! argument.
+//! The mass-failure guard (safety rule S23): a leader that loses most SDSs at once may itself be partitioned. Pure;
+//! time is an argument.
 //!
 //! Only heartbeat timeouts are held back. A refused connection is proof of death, and a device's own failure report is
 //! trusted.

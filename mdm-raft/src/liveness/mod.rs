@@ -1,4 +1,5 @@
-//! Failure detection on the leader, based on heartbeats (S23). This is soft state: a new leader starts from scratch.
+//! Failure detection on the leader, based on heartbeats (safety rule S23). This is soft state: a new leader starts from
+//! scratch.
 //!
 //! Reading order: `tracker` (pure: heartbeats and verdicts per SDS), `device_heartbeat_state` (the same per device),
 //! `mass_failure_guard` (S23), `heartbeat_tracker_handle` (the tracker behind its lock), `slow_disks` (slow disk

@@ -1,7 +1,8 @@
 //! Quotas: how many replicas each device should hold, in proportion to its capacity as far as fault domains allow.
 //!
-//! A fault domain holds at most one replica of a PG (I5). So an oversized domain saturates at one replica per PG, and
-//! the other domains share the rest (water-filling). Only integers are used, so every member computes the same result.
+//! A fault domain holds at most one replica of a PG (invariant I5). So an oversized domain saturates at one replica per
+//! PG, and the other domains share the rest (water-filling). Only integers are used, so every member computes the same
+//! result.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,9 @@
 //! Assigns the replicas of placement groups (PGs) to devices. Pure and deterministic, so every MDM computes the same
 //! result.
 //!
-//! Guarantees, each with a property test: no two replicas of a PG share a fault domain (I5); subject to that, replicas
-//! are proportional to capacity, to within one; primaries are spread evenly; adding or removing devices moves little
-//! more than the minimum; the same input gives the same output.
+//! Guarantees, each with a property test: no two replicas of a PG share a fault domain (invariant I5); subject to that,
+//! replicas are proportional to capacity, to within one; primaries are spread evenly; adding or removing devices moves
+//! little more than the minimum; the same input gives the same output.
 //!
 //! Reading order: `place` (initial placement), `device_replica_quota` (each device's share), `rebalance` (moves from an
 //! existing placement), `rebalance_preview` (those moves with statistics), `rebuild_targets` (targets for lost replicas

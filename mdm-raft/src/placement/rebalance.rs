@@ -103,7 +103,8 @@ impl<'a> Planner<'a> {
         over.filter(|(over, _)| *over > 0).max_by(|a, b| a.0.cmp(&b.0).then_with(|| b.1.cmp(&a.1))).map(|(_, d)| d)
     }
 
-    /// Whether the PG's replica may move from `from` to `to` without sharing a fault domain with another (I5).
+    /// Whether the PG's replica may move from `from` to `to` without sharing a fault domain with another (invariant
+    /// I5).
     fn may_move(&self, pg: usize, from: DeviceId, to: DeviceId) -> bool {
         let Some(domain) = self.domains.get(&to) else { return false };
         let copies = &self.replica_sets[pg];

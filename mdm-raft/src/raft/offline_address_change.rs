@@ -5,8 +5,8 @@
 //! membership is stored: in the log, the applied state and the snapshot.
 //!
 //! This is safe for the quorum: voter sets, ids, store uuids, terms, indexes and votes are unchanged. A wrong address
-//! can lose a vote but never gain one, because each request names its target store (S18). Each of the three is updated
-//! atomically, and after a crash between them the same command completes the change.
+//! can lose a vote but never gain one, because each request names its target store (safety rule S18). Each of the three
+//! is updated atomically, and after a crash between them the same command completes the change.
 
 use std::{collections::BTreeMap, path::Path};
 

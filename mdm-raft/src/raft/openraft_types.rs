@@ -19,7 +19,8 @@ pub struct MdmNode {
     pub raft_address: String,
     /// Where the MDM's client API listens, `host:port`.
     pub api_address: String,
-    /// The uuid of the only data directory that may act under this MDM's id, so that a recreated one cannot vote (S18).
+    /// The uuid of the only data directory that may act under this MDM's id, so that a recreated one cannot vote
+    /// (safety rule S18).
     pub store: StoreUuid,
 }
 
@@ -78,7 +79,7 @@ impl PartialEq for EncodedCommand {
 
 impl fmt::Debug for EncodedCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Print only the command: its `Debug` omits secrets (I7), which the raw bytes would reveal.
+        // Print only the command: its `Debug` omits secrets (invariant I7), which the raw bytes would reveal.
         self.command.fmt(f)
     }
 }

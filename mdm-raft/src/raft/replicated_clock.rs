@@ -1,4 +1,4 @@
-//! Log time: a millisecond clock that advances with the log and continues across leaders (S17, S20).
+//! Log time: a millisecond clock that advances with the log and continues across leaders (safety rules S17, S20).
 //!
 //! The leader stamps each command with the last entry's time plus the monotonic time elapsed since. The wall clock
 //! never affects it. Followers track the stamps, so that a new leader continues where the old one was. After an outage

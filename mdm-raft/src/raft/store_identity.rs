@@ -1,4 +1,5 @@
-//! The `STORE` file, which identifies a store directory and is checked before anything else is opened (S18).
+//! The `STORE` file, which identifies a store directory and is checked before anything else is opened (safety rule
+//! S18).
 //!
 //! ```text
 //! pflex-mdm-store

@@ -259,7 +259,8 @@ fn lock(probing: &Mutex<BTreeSet<SdsId>>) -> std::sync::MutexGuard<'_, BTreeSet<
     probing.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns whether the connection is refused. Any other result, especially a timeout, is no proof of death (S8).
+/// Returns whether the connection is refused. Any other result, especially a timeout, is no proof of death (safety rule
+/// S8).
 async fn is_connection_refused(address: &str) -> bool {
     let Ok(endpoint) = address.parse::<Endpoint>() else { return false };
     let answer = tokio::time::timeout(PROBE_TIMEOUT, endpoint.connect()).await;
@@ -295,7 +296,7 @@ fn registered_sds(state: &State, now: LogTime) -> Vec<RegisteredSds> {
         .collect()
 }
 
-/// Describes a command in one log line. Never prints the body, which may contain a secret (I7).
+/// Describes a command in one log line. Never prints the body, which may contain a secret (invariant I7).
 fn describe(body: &Body) -> String {
     match body {
         Body::BootstrapCluster(_) => "bootstrapping the cluster".to_owned(),

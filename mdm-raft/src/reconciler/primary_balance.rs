@@ -90,7 +90,8 @@ impl BalancerState {
             return Vec::new();
         }
         let mut commands = Vec::new();
-        // Moving a primary aborts a running snapshot barrier attempt (L4), so wait for a pause between attempts.
+        // Moving a primary aborts a running snapshot barrier attempt (layer rule L4), so wait for a pause between
+        // attempts.
         for pool in state.all_pools().filter(|pool| pool.used && pool.copies > 1 && !state.has_running_barrier(pool.id))
         {
             let changed = state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Leadership marks, which distinguish a leader's history from other histories that started from the same files (S18).
+//! Leadership marks, which distinguish a leader's history from other histories that started from the same files (safety
+//! rule S18).
 //!
 //! Each leadership starts with a new mark (`raft::group::propose`), and this module renews it hourly. That covers a VM
 //! that is resumed from a memory snapshot and continues as the same leader, and lets members upgraded in the meantime

@@ -1,7 +1,8 @@
 //! Logs which servers clients cannot reach, and tracks that for the choice of primaries.
 //!
-//! A client's report can at most move the primary role within the in-sync set (S23). A server that is reachable again
-//! stays penalized for a time that doubles with each outage, so that primaries do not follow a flapping link.
+//! A client's report can at most move the primary role within the in-sync set (safety rule S23). A server that is
+//! reachable again stays penalized for a time that doubles with each outage, so that primaries do not follow a flapping
+//! link.
 
 use std::collections::{BTreeMap, BTreeSet};
 

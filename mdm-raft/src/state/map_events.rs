@@ -40,10 +40,10 @@ pub enum MapChange {
     Volume(Volume, Vec<Mapping>, Option<OpenBarrier>),
     /// An object was removed from the cluster map. Removing a pool also removes its placement groups.
     Removed(ObjectRef),
-    /// The recovery after a restore from backup has ended (S19).
+    /// The recovery after a restore from backup has ended (safety rule S19).
     RecoveryEnded,
     /// After a restore, a server's stored cluster map was adopted. That changes which volume ids count as deleted,
-    /// which only a full map can convey (S19).
+    /// which only a full map can convey (safety rule S19).
     CatalogAdopted,
 }
 
@@ -82,8 +82,8 @@ impl State {
         table!(devices, Device);
         table!(sdcs, Sdc);
         table!(trees, Tree);
-        // Skip placement groups whose configuration was only activated (S11): clients do not need that, and the primary
-        // learns it from the answer to its request.
+        // Skip placement groups whose configuration was only activated (safety rule S11): clients do not need that, and
+        // the primary learns it from the answer to its request.
         let pgs = self.pgs.changes().filter(|(_, before, now)| {
             before
                 .zip(*now)

@@ -267,7 +267,7 @@ impl State {
         }
     }
 
-    /// Whether a restore from backup is not over yet (S19).
+    /// Whether a restore from backup is not over yet (safety rule S19).
     pub fn is_recovering(&self) -> bool {
         self.cluster().is_some_and(|cluster| cluster.recovering)
     }
@@ -280,8 +280,8 @@ impl State {
         }
     }
 
-    /// Returns the last time that the mass-failure guard kept an MDM leader from declaring most servers down (S23), if
-    /// ever.
+    /// Returns the last time that the mass-failure guard kept an MDM leader from declaring most servers down (safety
+    /// rule S23), if ever.
     pub fn eviction_hold(&self) -> Option<EvictionHold> {
         match self.config.get(ConfigKey::EvictionHold) {
             Some(ConfigRow::EvictionHold(hold)) => Some(*hold),
@@ -304,7 +304,7 @@ impl PartialEq for State {
     }
 }
 
-/// Prints row counts only: the tables are large and hold secrets (I7).
+/// Prints row counts only: the tables are large and hold secrets (invariant I7).
 impl std::fmt::Debug for State {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("State")

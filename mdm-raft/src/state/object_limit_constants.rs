@@ -1,4 +1,4 @@
-//! The limits that the state machine enforces (I10), mostly four times PowerFlex's documented limits.
+//! The limits that the state machine enforces (invariant I10), mostly four times PowerFlex's documented limits.
 //!
 //! They are part of the meaning of commands, so changing one requires a new `COMMAND_VERSION`.
 
@@ -76,7 +76,7 @@ pub const MAX_VERDICTS: usize = 512;
 /// the copies). Five is what PowerFlex allows at most; beyond it a pool can fill up faster than anyone can react.
 pub const OVERCOMMIT_RATIO: u64 = 5;
 
-/// PGs in one device report after a restore from backup (S19), at about 100 bytes each.
+/// PGs in one device report after a restore from backup (safety rule S19), at about 100 bytes each.
 pub const MAX_REPORTED_PGS: usize = 1_024;
 /// Volumes in one report of a device after a restore: three bytes each, as a rule.
 pub const MAX_REPORTED_VOLUMES: usize = 16_384;
@@ -88,18 +88,18 @@ pub const MAX_CATALOG_PARTS: usize = 512;
 
 /// Maximum number of open exactly-once sessions of API clients.
 pub const MAX_SESSIONS: usize = 65_536;
-/// Maximum number of command outcomes stored for a client's retries until it acknowledges them (S17); one of 4 KiB or
-/// more counts as several. Beyond it, requests are refused until the client acknowledges some.
+/// Maximum number of command outcomes stored for a client's retries until it acknowledges them (safety rule S17); one
+/// of 4 KiB or more counts as several. Beyond it, requests are refused until the client acknowledges some.
 pub const MAX_OUTCOMES_PER_SESSION: u32 = 1_024;
 /// An idle exactly-once session expires after this long: longer than any retry deadline, yet short enough that one CLI
 /// call per second keeps only a few thousand open.
 pub const SESSION_IDLE_MS: u64 = 3_600_000;
 
-/// The lifetime of an IO token (S21).
+/// The lifetime of an IO token (safety rule S21).
 pub const TOKEN_LIFETIME_MS: u64 = 60_000;
-/// The time after a revocation by which no earlier IO token is valid anywhere (S20). On an SDS without contact to an
-/// MDM the bound is 68.5 s of real time, as proven in the SDS's `revocation_delay_bound` module; the rest covers clock
-/// drift (34 ms at 500 ppm).
+/// The time after a revocation by which no earlier IO token is valid anywhere (safety rule S20). On an SDS without
+/// contact to an MDM the bound is 68.5 s of real time, as proven in the SDS's `mdm_timestamp_freshness` module; the
+/// rest covers clock drift (34 ms at 500 ppm).
 pub const REVOKED_WITHIN_MS: u64 = 68_500 + 1_500;
 /// How long an expired IO token stays in `io_tokens` for the audit.
 pub const TOKEN_RETENTION_MS: u64 = 600_000;

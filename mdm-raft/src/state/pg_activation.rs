@@ -58,7 +58,8 @@ impl Pg {
         self.holders = before;
         self.holders.retain(|holder| replicas.contains(&holder.device));
         for holder in &mut self.holders {
-            // A restarted replica keeps its durable writes, so it stays a fallback under its new incarnation (S2).
+            // A restarted replica keeps its durable writes, so it stays a fallback under its new incarnation (safety
+            // rule S2).
             if let Some(now) = in_sync.iter().find(|now| now.device == holder.device) {
                 holder.incarnation = holder.incarnation.max(now.incarnation);
             }
@@ -69,7 +70,7 @@ impl Pg {
     }
 
     /// Removes a replica that lacks committed writes from the PG's fallback replicas, so that it cannot become primary
-    /// (S26).
+    /// (safety rule S26).
     pub(super) fn remove_holder(&mut self, device: DeviceId) {
         if self.holders.is_empty() {
             return;
@@ -86,8 +87,8 @@ impl Pg {
         self.prune_lost_unflushed();
     }
 
-    /// Prunes the set of replicas that lost unflushed writes (S14). In-sync replicas of a served PG are the new
-    /// baseline, and incomplete replicas are irrelevant.
+    /// Prunes the set of replicas that lost unflushed writes (safety rule S14). In-sync replicas of a served PG are the
+    /// new baseline, and incomplete replicas are irrelevant.
     pub(super) fn prune_lost_unflushed(&mut self) {
         let mut lost_unflushed = std::mem::take(&mut self.lost_unflushed);
         lost_unflushed.retain(|device| match self.config.member(*device) {

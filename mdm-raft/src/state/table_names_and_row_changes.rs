@@ -28,7 +28,7 @@ tables! {
     Config = "config",
     /// Generations of the cluster secret that signs IO tokens.
     Secrets = "secrets",
-    /// Exactly-once sessions (S17).
+    /// Exactly-once sessions (safety rule S17).
     Sessions = "sessions",
     /// The outcomes of commands, stored for retries by session and sequence number.
     SessionOutcomes = "session_outcomes",
@@ -99,7 +99,7 @@ pub struct RowChange {
     pub value: Option<Vec<u8>>,
 }
 
-/// Omits the changed row's value, because rows hold secrets that must never be logged (I7).
+/// Omits the changed row's value, because rows hold secrets that must never be logged (invariant I7).
 impl std::fmt::Debug for RowChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RowChange")

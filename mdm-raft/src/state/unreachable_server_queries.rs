@@ -1,7 +1,7 @@
 //! Servers that are healthy but unreachable from some clients: status messages, and input for primary placement.
 //!
 //! Only the client can detect this, because the server still answers the leader and its peers. The report never takes a
-//! server out of service (S23): one client's bad network card is not a server fault.
+//! server out of service (safety rule S23): one client's bad network card is not a server fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 

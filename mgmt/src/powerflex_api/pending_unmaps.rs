@@ -1,8 +1,8 @@
 //! Tracks mappings whose revocation is in progress.
 //!
-//! A partitioned storage server may accept IO from an unmapped client for up to 70 s (S20). The PowerFlex API cannot
-//! express that, and its clients assume that an unlisted mapping is revoked. So the old mapping stays listed until the
-//! revocation completes, and a repeated call waits for the same revocation.
+//! A partitioned storage server may accept IO from an unmapped client for up to 70 s (safety rule S20). The PowerFlex
+//! API cannot express that, and its clients assume that an unlisted mapping is revoked. So the old mapping stays listed
+//! until the revocation completes, and a repeated call waits for the same revocation.
 
 use std::{
     collections::BTreeMap,

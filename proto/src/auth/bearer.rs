@@ -24,7 +24,7 @@ const LIFETIME_AT: usize = MARKER_AT + LIFETIME_MARKER.len();
 /// The longest bearer token lifetime that fits into six bytes: about 8,900 years.
 const MAX_LIFETIME_MS: u64 = (1 << 48) - 1;
 
-/// A bearer token, which authenticates API calls. `Debug` omits the secret, to keep it out of logs (I7).
+/// A bearer token, which authenticates API calls. `Debug` omits the secret, to keep it out of logs (invariant I7).
 #[derive(Clone, PartialEq, Eq)]
 pub struct Bearer {
     id: u64,

@@ -62,15 +62,16 @@ wire_enum!(TokenMode { Lease = 1, PerIo = 2 });
 
 /// Binds a per-io token to one operation on one incarnation of one device.
 ///
-/// A device remembers the tokens that it has seen, and its incarnation increases durably at each start (S2), so no
-/// token is used twice, even after a crash (S21). The operation id also makes a retried write execute only once (S7).
+/// A device remembers the tokens that it has seen, and its incarnation increases durably at each start (safety rule
+/// S2), so no token is used twice, even after a crash (S21). The operation id also makes a retried write execute only
+/// once (S7).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Plan {
     /// The only device that may execute the operation of this single-use IO token.
     pub device: DeviceId,
     /// The device's incarnation when the IO token was issued; the token is void in any other.
     pub incarnation: Incarnation,
-    /// The id of the write that this single-use IO token allows (S7); 0 for reads and queries.
+    /// The id of the write that this single-use IO token allows (safety rule S7); 0 for reads and queries.
     pub operation: OperationId,
 }
 wire_fields!(Plan { device, incarnation, operation });
@@ -96,7 +97,8 @@ pub struct Token {
     pub from: ByteOffset,
     /// End, exclusive, of the volume's byte range that the IO token gives access to.
     pub to: ByteOffset,
-    /// The volume's access epoch at issue. Revoking access raises the epoch, which voids this IO token (S20).
+    /// The volume's access epoch at issue. Revoking access raises the epoch, which voids this IO token (safety rule
+    /// S20).
     pub volume_epoch: VolumeEpoch,
     /// When the IO token was issued, in log time (the Raft log's clock).
     pub issued: LogTime,
@@ -159,7 +161,7 @@ pub enum TokenError {
     /// The IO token cannot be decoded.
     #[error("malformed IO token")]
     Malformed(#[from] CodecError),
-    /// The IO token is signed with a secret this side does not have: fetch the keys and try again (S21).
+    /// The IO token is signed with a secret this side does not have: fetch the keys and try again (safety rule S21).
     #[error("IO token is signed with unknown key {0}")]
     UnknownKey(KeyId),
     /// The IO token's signature does not match: it is forged, altered, or from another cluster.
@@ -167,7 +169,8 @@ pub enum TokenError {
     BadSignature,
 }
 
-/// One generation of the cluster's secret for signing IO tokens. Held by MDMs and SDSs only; never printed (I7).
+/// One generation of the cluster's secret for signing IO tokens. Held by MDMs and SDSs only; never printed (invariant
+/// I7).
 #[derive(Clone)]
 pub struct Secret {
     id: KeyId,
@@ -217,7 +220,8 @@ impl Secret {
 
 /// Verifies a signed token with the secret of its key id among `secrets`.
 ///
-/// Checks only the signature. The caller checks expiry, rights, range and epoch, at admission and at ordering (S20).
+/// Checks only the signature. The caller checks expiry, rights, range and epoch, at admission and at ordering (safety
+/// rule S20).
 ///
 /// # Errors
 /// See [`TokenError`].

@@ -42,7 +42,7 @@ impl FromStr for Fingerprint {
     }
 }
 
-/// A token that lets one process join the cluster. `Debug` omits the secret (I7).
+/// A token that lets one process join the cluster. `Debug` omits the secret (invariant I7).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JoinToken {
     /// The credential that the joining process presents.

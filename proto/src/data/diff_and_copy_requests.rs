@@ -20,8 +20,8 @@ pub struct ChangesRequest {
 }
 wire_fields!(ChangesRequest { io, since });
 
-/// Writes blocks of a closed (immutable) snapshot layer into the destination snapshot tree of a volume move (L16).
-/// Answered when they are durable.
+/// Writes blocks of a closed (immutable) snapshot layer into the destination snapshot tree of a volume move (layer rule
+/// L16). Answered when they are durable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CopyRequest {
     /// The placement group of the chunk that a volume move copies blocks into.
@@ -36,12 +36,12 @@ pub struct CopyRequest {
     pub length: u32,
     /// CRC32C of each block of the payload. Empty: the blocks are zeros, and there is no payload.
     pub checksums: Vec<u32>,
-    /// A client write that the destination PG must record as executed, to deduplicate retries (L17).
+    /// A client write that the destination PG must record as executed, to deduplicate retries (layer rule L17).
     pub executed: Option<ExecutedWrite>,
 }
 wire_fields!(CopyRequest { pg, epoch, chunk, offset, length, checksums, executed });
 
-/// A write that was executed in the source tree, and that its client may still retry (S7).
+/// A write that was executed in the source tree, and that its client may still retry (safety rule S7).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ExecutedWrite {
     /// The client that sent the write.

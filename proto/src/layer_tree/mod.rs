@@ -112,7 +112,8 @@ pub enum TreeError {
     NumbersExhausted,
 }
 
-/// One step in merging the retired layers of a replica's chunk stack. It does not change what any volume reads (L11).
+/// One step in merging the retired layers of a replica's chunk stack. It does not change what any volume reads (layer
+/// rule L11).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Merge {
     /// The snapshot layer that the merge removes.

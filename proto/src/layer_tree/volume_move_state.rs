@@ -1,7 +1,7 @@
 //! The state of a volume move into a new tree, as the MDM stores it and the cluster map publishes it to the servers.
 //!
-//! The new tree keeps the layer numbers of the old one. Only closed layers are copied (L16): they are immutable, so a
-//! block may safely be copied twice, late, or by a deposed primary.
+//! The new tree keeps the layer numbers of the old one. Only closed layers are copied (layer rule L16): they are
+//! immutable, so a block may safely be copied twice, late, or by a deposed primary.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ pub struct Move {
     /// The snapshot layers that the volume move's current round copies.
     pub copying: BTreeSet<LayerId>,
     /// Whether this is the volume move's final copy round: IO to the volumes is paused, and they switch trees when it
-    /// completes (L15).
+    /// completes (layer rule L15).
     pub last: bool,
 }
 

@@ -1,7 +1,7 @@
 //! The interface between the front end (NBD) and the back end (the cluster): a block device addressed by byte ranges.
 //!
 //! Before it calls a backend, the front end checks each request against the export's size and read-only flag. Ranges
-//! need not be block-aligned: the primary merges partial blocks (S15).
+//! need not be block-aligned: the primary merges partial blocks (safety rule S15).
 
 mod extents;
 mod sparse_read_result;
@@ -84,7 +84,8 @@ pub enum IoError {
     /// The IO failed because the volume was unmapped from this client.
     #[error("{0} is no longer mapped to this client")]
     Unmapped(String),
-    /// Acknowledged writes that were not flushed may be lost, because a writeback pool's replicas restarted (S14).
+    /// Acknowledged writes that were not flushed may be lost, because a writeback pool's replicas restarted (safety
+    /// rule S14).
     #[error("acknowledged writes that were not flushed may be lost: {0}")]
     UnflushedWritesLost(String),
     /// Any other failure: the IO deadline passed, access was revoked, or data is unreadable.
@@ -165,7 +166,7 @@ pub struct ExportSummary {
 }
 
 /// The smallest addressable unit of an unencrypted volume: one byte (docs/nbd.md says why not 512). The primary does
-/// the read-modify-write for partial blocks (S15), which two clients of one volume could not do safely.
+/// the read-modify-write for partial blocks (safety rule S15), which two clients of one volume could not do safely.
 pub const MINIMUM_BLOCK_SIZE: u32 = 1;
 
 /// The properties of an export (a volume or snapshot) that a client must know before it sends IO.

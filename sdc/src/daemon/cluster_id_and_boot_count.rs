@@ -1,8 +1,8 @@
 //! The SDC's persistent state: its cluster and its boot counter.
 //!
 //! `DATA_DIR/sdc.json`, replaced whole and synced. The boot counter is the high part of generations and operation
-//! ids (S7, S9): it is on disk before the first IO of a start, so that no start ever uses the numbers of an earlier
-//! one. A lock on `DATA_DIR/lock` keeps a second process away.
+//! ids (safety rules S7, S9): it is on disk before the first IO of a start, so that no start ever uses the numbers of
+//! an earlier one. A lock on `DATA_DIR/lock` keeps a second process away.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -19,7 +19,7 @@ const VERSION: u32 = 1;
 const MAX_BOOT: u64 = (1 << 24) - 1;
 /// Boot numbers reserved per registration. The MDM grants each registration to exactly one process, which uses the
 /// first number; the rest are for restarts in the same directory while no MDM answers. No two processes of one SDC
-/// therefore share a boot number (S7, S9).
+/// therefore share a boot number (safety rules S7, S9).
 const STARTS_PER_REGISTRATION: u64 = 16;
 
 /// Why the files of an SDC cannot be used.
@@ -75,7 +75,8 @@ struct StateFile {
     version: u32,
     cluster: Option<ClusterId>,
     boot: u64,
-    /// The newest cluster generation seen, which each restore from backup raises (S19); 0 if none, as in older files.
+    /// The newest cluster generation seen, which each restore from backup raises (safety rule S19); 0 if none, as in
+    /// older files.
     #[serde(default)]
     generation: ClusterGeneration,
 }
@@ -135,7 +136,7 @@ impl State {
     }
 
     /// Raises the boot counter to match the MDM's registration count. A client whose directory was recreated keeps its
-    /// id, and must not reuse session generations or operation ids (S7, S9).
+    /// id, and must not reuse session generations or operation ids (safety rules S7, S9).
     pub(super) fn raise_boot(&mut self, registrations: u64) -> Result<(), StateError> {
         let first = registrations.saturating_mul(STARTS_PER_REGISTRATION);
         if first >= MAX_BOOT {
@@ -171,7 +172,7 @@ impl State {
         self.stored.generation
     }
 
-    /// Persists `generation` if it is newer; older generations are never accepted again (S19).
+    /// Persists `generation` if it is newer; older generations are never accepted again (safety rule S19).
     pub(super) fn raise_generation(&mut self, generation: ClusterGeneration) -> Result<(), StateError> {
         if generation > self.stored.generation {
             self.stored.generation = generation;

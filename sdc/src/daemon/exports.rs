@@ -94,8 +94,8 @@ impl MappedVolumes {
     pub fn apply_map(&self, map: Option<&ClusterMap>) {
         let Some(map) = map else { return };
         let mut last_map = self.last_map.lock().unwrap_or_else(PoisonError::into_inner);
-        // MDMs restored from a backup lack newer volumes until the servers have reported them (S19). Keep the exports
-        // meanwhile; their IO waits.
+        // MDMs restored from a backup lack newer volumes until the servers have reported them (safety rule S19). Keep
+        // the exports meanwhile; their IO waits.
         let keeps_exports = map.recovering && !self.read().is_empty();
         let listed = if keeps_exports { &*last_map } else { map };
         let map = &ClusterMap { volumes: listed.volumes.clone(), pools: listed.pools.clone(), ..map.clone() };
@@ -125,8 +125,8 @@ impl MappedVolumes {
             if known.is_none() {
                 info!(volume = new.spec.name, size = new.info.size.0, read_only = new.info.read_only, "volume mapped");
             }
-            // A higher volume epoch revokes the IO token (S20), and an old token does not cover a new size or access
-            // mode. Request a new token before any IO is refused.
+            // A higher volume epoch revokes the IO token (safety rule S20), and an old token does not cover a new size
+            // or access mode. Request a new token before any IO is refused.
             let covers = |known: &MappedVolume| {
                 let (before, now) = (&known.info, &new.info);
                 known.epoch == new.epoch && (before.size, before.read_only) == (now.size, now.read_only)

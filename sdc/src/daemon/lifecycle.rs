@@ -162,7 +162,7 @@ pub(super) async fn serve(
         let _ = task.await;
     }
     // All writers have stopped, so flush. Writes that cannot be flushed now stay recorded on disk, and the first FLUSH
-    // after a restart covers them (S14).
+    // after a restart covers them (safety rule S14).
     let engine = Arc::clone(volumes.engine());
     let settled = data.runtime().spawn(async move { tokio::time::timeout(DRAIN_TIMEOUT, engine.flush_all()).await });
     let _ = settled.await;

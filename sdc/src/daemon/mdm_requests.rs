@@ -42,7 +42,7 @@ use crate::engine::{
     },
 };
 
-/// Timeout for one token request: far below the 45 s that tokens have left when it is made (S21).
+/// Timeout for one token request: far below the 45 s that tokens have left when it is made (safety rule S21).
 const TOKEN_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
 /// Interval between the SDC's health reports to the MDM.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -158,8 +158,8 @@ fn register_request(config: &SdcConfig, state: &State, process: ProcessId, addre
 }
 
 /// Re-registers at each new cluster generation, since a restored cluster issues tokens only to clients that have done
-/// so (S19). A process that started without the MDMs (`resumed`) registers immediately. Ends on `shutdown` or a
-/// permanent failure.
+/// so (safety rule S19). A process that started without the MDMs (`resumed`) registers immediately. Ends on `shutdown`
+/// or a permanent failure.
 pub(super) struct Reregistration {
     pub(super) client: MdmClient,
     pub(super) config: SdcConfig,
@@ -229,7 +229,7 @@ pub(super) struct LeaderTokens {
 
 impl LeaderTokens {
     /// Creates an IO token source that caches issued tokens, and signals `takeover` if another process of this SDC
-    /// supersedes this one (S9).
+    /// supersedes this one (safety rule S9).
     pub(super) const fn new(
         client: MdmClient,
         identity: Identity,

@@ -1,8 +1,8 @@
 //! The SDC process: registers with the MDM, follows the map, keeps tokens, and serves NBD.
 //!
 //! Block IO has a runtime of its own, so that nothing the control plane does delays it. Order at the start: the boot
-//! counter is raised and synced before anything else (S9), ports are taken before the cluster is asked for anything,
-//! and clients are served once the first map is there.
+//! counter is raised and synced before anything else (safety rule S9), ports are taken before the cluster is asked for
+//! anything, and clients are served once the first map is there.
 //!
 //! At shutdown, in-flight requests are drained and unflushed writes are flushed first. The map watch and token renewal
 //! run until then, because a primary may move or a token may expire. Every cause of shutdown (a signal, takeover by
@@ -84,7 +84,7 @@ pub enum SdcError {
         /// The MDM's reason for permanently refusing this client.
         why: String,
     },
-    /// Another process has registered as this SDC, and the MDM issues IO tokens only to that one (S9).
+    /// Another process has registered as this SDC, and the MDM issues IO tokens only to that one (safety rule S9).
     #[error("another process has registered as client {name}, so this one exits: {why}")]
     Superseded {
         /// The client name under which another process has registered, superseding this one.

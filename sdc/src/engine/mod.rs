@@ -8,7 +8,8 @@
 //! ([`qos_and_stats_backend`], [`throttle`]).
 //!
 //! Safety properties, and where they are enforced:
-//! - No write executes twice: each part keeps its operation id across retries (S7, `write_order_and_op_ids`).
+//! - No write executes twice: each part keeps its operation id across retries (safety rule S7,
+//!   `write_order_and_op_ids`).
 //! - No old write lands after a newer one was acknowledged: overlapping writes of this process are serialised, and an
 //!   abandoned write keeps its range locked until a newer session or epoch has fenced it (S9,
 //!   `volume::write_lifecycle_and_fencing`).
@@ -51,7 +52,7 @@ pub struct Identity {
     /// Identifies this run of the SDC process; a restart gets a new id.
     pub process: ProcessId,
     /// The SDC's boot counter, incremented and synced to disk before the first IO, so that no restart reuses session
-    /// generations or operation ids (S9).
+    /// generations or operation ids (safety rule S9).
     pub boot: u64,
 }
 
@@ -80,8 +81,8 @@ impl Default for IoTimeouts {
     }
 }
 
-/// Allocates the generation numbers of IO sessions: each new session gets a higher one, and so fences older ones (S9).
-/// All volumes share the counter, so generations also increase across an unmap and remap of a volume.
+/// Allocates the generation numbers of IO sessions: each new session gets a higher one, and so fences older ones
+/// (safety rule S9). All volumes share the counter, so generations also increase across an unmap and remap of a volume.
 #[derive(Debug)]
 pub struct Generations {
     process: ProcessId,

@@ -1,4 +1,5 @@
-//! Persists which placement groups may hold unflushed writes, so that FLUSH stays correct across an SDC restart (S14).
+//! Persists which placement groups may hold unflushed writes, so that FLUSH stays correct across an SDC restart (safety
+//! rule S14).
 //!
 //! An application survives a restart of the SDC (NBD clients reconnect), and its next FLUSH must cover the writes
 //! acknowledged before. So before the first write under a volatility id is acknowledged, the PG and the id (a *mark*)

@@ -19,7 +19,8 @@ pub struct Route {
     pub epoch: Epoch,
     /// The PG's primary, to which IO is sent; `None` while no in-sync replica is available.
     pub primary: Option<DeviceId>,
-    /// Identifies the PG's write cache in a writeback pool; changes when unflushed writes may have been lost (S14).
+    /// Identifies the PG's write cache in a writeback pool; changes when unflushed writes may have been lost (safety
+    /// rule S14).
     pub volatility: VolatilityId,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A write enters with its byte range and gets one id per part. It may run once no earlier write overlaps it, and
 //! leaves when no part of it can still execute. Ids increase in order of entry, so the first id of the oldest write is
-//! the low-water mark, below which the SDSs may drop their deduplication records (S7).
+//! the low-water mark, below which the SDSs may drop their deduplication records (safety rule S7).
 //!
 //! A write that is blocked by an earlier write or by a full pool is not in flight at any SDS. If it pinned the
 //! low-water mark for a minute, the SDSs' deduplication tables would overflow. So it releases its ids and takes new
@@ -20,7 +20,8 @@ use crate::block::ByteRange;
 /// Bits of an operation id below the boot counter: allows 2^40 write parts per process start.
 const COUNTER_BITS: u32 = 40;
 
-/// Allocates operation ids: the boot counter, then a counter shared by all volumes. Unique across restarts (S7).
+/// Allocates operation ids: the boot counter, then a counter shared by all volumes. Unique across restarts (safety rule
+/// S7).
 #[derive(Debug)]
 pub struct OperationIds {
     next: AtomicU64,

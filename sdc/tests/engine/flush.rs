@@ -1,4 +1,4 @@
-//! FLUSH of volumes in writeback pools (S14).
+//! FLUSH of volumes in writeback pools (safety rule S14).
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Zeroing ranges that are already zeros takes one query per device and no write (S13).
+//! Zeroing ranges that are already zeros takes one query per device and no write (safety rule S13).
 
 use pflex_proto::data::{WriteKind, ZEROS_SINCE};
 

@@ -1,5 +1,6 @@
 //! `identity.json`: the cluster that a data directory belongs to, and the newest cluster generation that the server has
-//! followed (S19). The file is replaced when either changes. Version 1: `{"version":1,"cluster":UUID,"generation":N}`.
+//! followed (safety rule S19). The file is replaced when either changes. Version 1:
+//! `{"version":1,"cluster":UUID,"generation":N}`.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! The heartbeat stream to the MDM leader: one heartbeat a second, answered with log time (S20, S23).
+//! The heartbeat stream to the MDM leader: one heartbeat a second, answered with log time (safety rules S20, S23).
 //!
 //! A link may fail in one direction. The leader would then take longer to declare this server down than a silent one,
 //! so heartbeats also report missing replies.
@@ -160,7 +160,7 @@ async fn run_stream(
             device.try_send(Command::Scrub(order));
         }
         // Also refetch the token keys if a data thread's full queue dropped them: the MDM signs with a new key only
-        // once all threads have it (S21).
+        // once all threads have it (safety rule S21).
         if (*keys != key_ids || server.newest_key() < newest_key_id) && fetch_keys(server).await {
             *keys = key_ids;
         }

@@ -270,7 +270,7 @@ async fn hand_over_pgs(server: &Server) {
     let left = async {
         let without = server.client.read(CallTimeouts::within(HANDOVER_TIMEOUT), call).await?.revision;
         // The PGs have been handed over once every data thread has confirmed the cluster map that excludes this server
-        // (S6).
+        // (safety rule S6).
         while !server.devices().is_empty() && server.confirmed_revision().0 < without {
             tokio::time::sleep(CONFIRM_POLL).await;
         }
@@ -307,7 +307,7 @@ impl StopReasons {
     ) -> Result<ExitReason, SdsError> {
         let Self { reopen_reason, superseded } = self;
         // Stop the data threads before closing the listeners: a refused connection is taken as proof that this server
-        // no longer serves IO, and starts failover (S8).
+        // no longer serves IO, and starts failover (safety rule S8).
         let reopens = (reopen_reason.is_some() || server.restored.is_cancelled()) && !shutdown.is_cancelled();
         let stopping = async {
             let devices = server.devices();

@@ -100,7 +100,7 @@ pub enum SdsError {
         /// The MDM's reason for refusing the server.
         why: String,
     },
-    /// Another process has registered as this SDS, so this one must stop (S2).
+    /// Another process has registered as this SDS, so this one must stop (safety rule S2).
     #[error("another process has registered as server {name}: {why}; this process exits")]
     Superseded {
         /// The name of this server, under which another process has now registered.

@@ -1,5 +1,5 @@
 //! Registers an SDS in two steps: first its identity, then the devices that it has opened. A restored cluster gets the
-//! catalog before the first step and the devices' PG configurations before the second (S19).
+//! catalog before the first step and the devices' PG configurations before the second (safety rule S19).
 
 use std::{
     collections::BTreeSet,
@@ -72,7 +72,7 @@ pub(super) struct Registration<'a> {
 impl Registration<'_> {
     /// Fetches the cluster id, this server's id and the last registered incarnation of its devices, before any device
     /// is opened. Registers nothing: the cluster keeps its records of this server's devices, so that a restart does not
-    /// evict their replicas (S2).
+    /// evict their replicas (safety rule S2).
     pub(super) async fn introduce(&self, identity: &mut Identity) -> Result<OpenContext, SdsError> {
         let introduced = self.introduction(identity).await;
         let Registered { cluster, reply } = introduced.map_err(|error| self.to_sds_error(error))?;

@@ -115,7 +115,7 @@ fn forward_order(server: &Server, order: Option<Order>, leader: &mpsc::Sender<La
 }
 
 /// Acknowledges a snapshot barrier's prepare step to the MDM leader, once all these devices enforce the cluster map
-/// revision that the order names (L2).
+/// revision that the order names (layer rule L2).
 async fn prepare(devices: Vec<DeviceHandle>, order: CutOrder, leader: mpsc::Sender<LayersReport>) {
     let CutOrder { cut_id, attempt, step, revision, .. } = order;
     for device in devices {

@@ -6,7 +6,7 @@
 //! issued after the jump would stay valid here longer by the length of the jump. A session therefore opens only if:
 //!
 //! - the newest timestamp is at most [`MAX_TIMESTAMP_AGE`] old. Tokens live 60 s, so during a quorum outage this
-//!   rejects no unexpired token issued before the outage (S21);
+//!   rejects no unexpired token issued before the outage (safety rule S21);
 //! - the token was issued at most [`MAX_TOKEN_LEAD`] after that timestamp. A later one shows that this server has lost
 //!   contact with a working leader.
 //!
@@ -37,7 +37,7 @@ use pflex_common::{
 use pflex_proto::{auth::io_token::Token, data::RefusalCode, ids::LogTime};
 
 /// No IO session opens if the last timestamp from an MDM leader is older than this, which is an IO token's lifetime:
-/// the server may have missed revocations (S21).
+/// the server may have missed revocations (safety rule S21).
 pub(crate) const MAX_TIMESTAMP_AGE: Duration = Duration::from_secs(60);
 /// How far an IO token's issue time may be ahead of this server's last timestamp from an MDM leader. Timestamps arrive
 /// every second; an election and a reconnect take up to 4 s.
@@ -61,7 +61,7 @@ pub(crate) struct LeaderTime {
 
 impl LeaderTime {
     /// Returns the newest timestamp from an MDM leader. `None` before the first since startup: token expiry cannot be
-    /// checked then, so no IO is admitted (S20).
+    /// checked then, so no IO is admitted (safety rule S20).
     pub(crate) fn latest(follower: &LogTimeFollower, now: MonotonicTime) -> Option<Self> {
         follower.newest().map(|(stamp, at)| Self { stamp, age: now.since(at) })
     }

@@ -4,8 +4,8 @@
 //! The table is therefore bounded: sources beyond [`MAX_SOURCES`] between two reports share one counter.
 //!
 //! Only rejections that no legitimate race can cause indicate an attack: a client returning from an outage may well
-//! present an expired or revoked token. An SDC superseded by its own restart is rejected by its generation (S9) and is
-//! not counted here.
+//! present an expired or revoked token. An SDC superseded by its own restart is rejected by its generation (safety rule
+//! S9) and is not counted here.
 
 use std::{collections::BTreeMap, net::IpAddr};
 

@@ -42,7 +42,7 @@ struct Session {
 pub(crate) struct OpenedSession {
     pub(crate) session: SessionId,
     /// Set if the new session fences older sessions of this client and volume. Their queued requests must be ordered or
-    /// discarded before the client is told that the session is open (S9).
+    /// discarded before the client is told that the session is open (safety rule S9).
     pub(crate) supersedes: Option<(SdcId, VolumeId)>,
 }
 
@@ -79,7 +79,8 @@ impl Sessions {
     /// Opens a session for the `sdc` and `process` named in the handshake. `nonce` must be fresh and random.
     ///
     /// # Errors
-    /// The reason for the rejection. An unknown signing key gives `NotReady`, because the keys are being fetched (S21).
+    /// The reason for the rejection. An unknown signing key gives `NotReady`, because the keys are being fetched
+    /// (safety rule S21).
     pub(crate) fn open(
         &mut self,
         connection: ConnectionId,
@@ -129,7 +130,7 @@ impl Sessions {
 
     /// Admits a request that is authentic, in sequence, of the newest generation, and allowed by its token.
     /// `verify_mac` verifies the request's MAC under the given key. `attached_token` is the per-IO token and operation
-    /// id, if any (S21). Returns the SDC and the authorisation used.
+    /// id, if any (safety rule S21). Returns the SDC and the authorisation used.
     ///
     /// # Errors
     /// The reason for the rejection.

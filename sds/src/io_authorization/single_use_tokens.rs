@@ -1,4 +1,4 @@
-//! Replay protection for per-IO tokens: the tokens used at this incarnation of the device (S21).
+//! Replay protection for per-IO tokens: the tokens used at this incarnation of the device (safety rule S21).
 //!
 //! A token names the device's incarnation, which increases durably at every start, so tokens forgotten in a restart are
 //! invalid anyway. Tokens are kept until they expire, which means a minute of operations. No SDC may hold more entries

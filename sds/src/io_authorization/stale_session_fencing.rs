@@ -1,5 +1,5 @@
 //! The newest session generation of each (client, volume) at this device. A newer generation fences the client's older
-//! sessions, so that their delayed requests cannot execute (S9).
+//! sessions, so that their delayed requests cannot execute (safety rule S9).
 //!
 //! Kept in memory only: after a restart of the SDS no request of an earlier connection can still be queued here, and
 //! the clients' operation ids (S7) catch what is resent.

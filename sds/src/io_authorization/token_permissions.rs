@@ -19,7 +19,7 @@ pub(crate) struct AuthContext<'a> {
     /// The newest cluster map, against which the IO request is authorized.
     pub(crate) map: &'a ClusterMap,
     /// The newest timestamp from an MDM leader. `None` before the first: token expiry cannot be checked then, so no IO
-    /// is admitted (S20).
+    /// is admitted (safety rule S20).
     pub(crate) leader_time: Option<LeaderTime>,
 }
 
@@ -61,7 +61,7 @@ impl Authorization {
         Self::validate(token, cluster, (sdc, process), volume, now)
     }
 
-    /// Validates a per-IO token that was presented in the session authorised by `session` (S21).
+    /// Validates a per-IO token that was presented in the session authorised by `session` (safety rule S21).
     ///
     /// # Errors
     /// As [`Self::new`], and if the token is for another operation, device or incarnation.
@@ -134,7 +134,8 @@ impl Authorization {
         &self.token
     }
 
-    /// Checks that the token is neither expired nor revoked by a higher volume epoch (S20). Returns its volume.
+    /// Checks that the token is neither expired nor revoked by a higher volume epoch (safety rule S20). Returns its
+    /// volume.
     ///
     /// # Errors
     /// If the token is expired or revoked, or this server cannot tell.
@@ -197,7 +198,8 @@ impl Authorization {
         Ok(self.check_scope(volume, io, intent, now)?)
     }
 
-    /// Returns whether a per-IO token matches this IO's range and direction (S21). Always true for session tokens.
+    /// Returns whether a per-IO token matches this IO's range and direction (safety rule S21). Always true for session
+    /// tokens.
     fn matches_io(&self, io: &IoHeader, intent: IoIntent) -> bool {
         let from = u128::from(io.chunk.index.0) * u128::from(CHUNK_SIZE) + u128::from(io.offset);
         let range = (from, from + u128::from(io.length));
@@ -232,7 +234,7 @@ impl Authorization {
                 Err((RefusalCode::BadRange, "a flush request must not have a byte range".into()))
             } else if io.pg.pool != volume.pool && volume.layers.is_plain() {
                 // A volume with snapshot layers may have moved to another pool, and its client may still need to flush
-                // its writes in the old one (S14).
+                // its writes in the old one (safety rule S14).
                 Err((
                     RefusalCode::BadRequest,
                     format!("placement group {} belongs to another pool than the volume", io.pg),
@@ -278,7 +280,7 @@ impl Authorization {
         }
         let here = now.map.pg_of(volume, io.chunk.index);
         if here != Some(io.pg) && may_map_to_pg(volume, io) {
-            // Either the client or this server does not know of a PG split yet (S25).
+            // Either the client or this server does not know of a PG split yet (safety rule S25).
             return Err((
                 RefusalCode::WrongEpoch,
                 format!("chunk {} is in another placement group after a PG split", io.chunk),

@@ -17,11 +17,11 @@ use super::types::{
 pub struct ClientWrite<D> {
     /// Identifies the client request, so that the reply can be routed to it.
     pub request: RequestId,
-    /// The PG epoch that the client knows; the request is rejected unless it is the replica's (S9).
+    /// The PG epoch that the client knows; the request is rejected unless it is the replica's (safety rule S9).
     pub epoch: Epoch,
     /// The client that issued the write.
     pub client: ClientKey,
-    /// The client's id for this write, the same on every resend, so that the write executes only once (S7).
+    /// The client's id for this write, the same on every resend, so that the write executes only once (safety rule S7).
     pub operation: OperationId,
     /// The client never resends operations below this id, so their deduplication records can be dropped.
     pub low_water: OperationId,
@@ -33,16 +33,16 @@ pub struct ClientWrite<D> {
     pub extent: Extent,
     /// Whether the client writes data or zeros.
     pub kind: WriteKind<D>,
-    /// The extent is not block-aligned, so the primary does a read-modify-write of the edge blocks (S15).
+    /// The extent is not block-aligned, so the primary does a read-modify-write of the edge blocks (safety rule S15).
     pub merge: bool,
     /// Space must be reserved before the write is ordered. In layer 0: the local store lacks the chunk, so every
-    /// secondary reserves one (S4). In a higher layer: some blocks may be new, so every replica, including the primary,
-    /// reserves block slots (L14).
+    /// secondary reserves one (safety rule S4). In a higher layer: some blocks may be new, so every replica, including
+    /// the primary, reserves block slots (L14).
     pub creates_chunk: bool,
     /// The reservation may use the spare space kept for rebuilds, because a file system in a full pool must write in
     /// order to delete anything.
     pub spare: bool,
-    /// Reply only when the write is durable on every in-sync replica, even in a writeback pool (S14).
+    /// Reply only when the write is durable on every in-sync replica, even in a writeback pool (safety rule S14).
     pub fua: bool,
     /// The request's distributed tracing context; see [`OrderedWrite::trace`](super::OrderedWrite::trace).
     pub trace: Option<TraceBytes>,
@@ -53,10 +53,10 @@ pub struct ClientWrite<D> {
 pub struct ClientFlush {
     /// Identifies the client request, so that the reply can be routed to it.
     pub request: RequestId,
-    /// The PG epoch that the client knows; the request is rejected unless it is the replica's (S9).
+    /// The PG epoch that the client knows; the request is rejected unless it is the replica's (safety rule S9).
     pub epoch: Epoch,
     /// The volatility id under which the client's writes were acknowledged. If the PG's id has changed since, unflushed
-    /// writes may be lost and the FLUSH fails (S14).
+    /// writes may be lost and the FLUSH fails (safety rule S14).
     pub volatility: VolatilityId,
 }
 
@@ -65,7 +65,7 @@ pub struct ClientFlush {
 pub struct ClientRead {
     /// Identifies the client request, so that the reply can be routed to it.
     pub request: RequestId,
-    /// The PG epoch that the client knows; the request is rejected unless it is the replica's (S9).
+    /// The PG epoch that the client knows; the request is rejected unless it is the replica's (safety rule S9).
     pub epoch: Epoch,
     /// The chunk stack (all snapshot layers of one chunk), identified by its layer 0 chunk.
     pub chunk: ChunkId,
@@ -87,7 +87,7 @@ pub enum Event<D> {
         joiners: Vec<Member>,
     },
     /// The layer trees from the cluster map. Must precede the `Config` events of the same map, because a new primary
-    /// compares replicas using these trees (L5, L11).
+    /// compares replicas using these trees (layer rules L5, L11).
     Trees(Arc<Trees>),
     /// A client's write request, for the PG's primary to order and replicate.
     Write(ClientWrite<D>),
@@ -95,8 +95,8 @@ pub enum Event<D> {
     Read(ClientRead),
     /// A client's request to make its acknowledged writes to this PG durable.
     Flush(ClientFlush),
-    /// Discards a write whose client session or IO token became invalid, unless it is already ordered (S9, S20). The
-    /// client gets `Cancelled`.
+    /// Discards a write whose client session or IO token became invalid, unless it is already ordered (safety rules S9,
+    /// S20). The client gets `Cancelled`.
     Cancel {
         /// The client write to discard because its session or IO token became invalid.
         request: RequestId,
@@ -109,8 +109,8 @@ pub enum Event<D> {
         merged: Option<(Extent, D)>,
     },
     /// Every store effect up to this ticket is applied in memory: reads see it, and only losing the process or the
-    /// device can undo it. Cumulative, and implied by `Durable`. Used only in writeback pools (S14), where the driver
-    /// delays it to throttle clients that write faster than the disk.
+    /// device can undo it. Cumulative, and implied by `Durable`. Used only in writeback pools (safety rule S14), where
+    /// the driver delays it to throttle clients that write faster than the disk.
     Applied {
         /// The serial number (ticket) of the last store change that is applied in memory.
         through: EffectTicket,
@@ -120,10 +120,10 @@ pub enum Event<D> {
         /// The serial number (ticket) of the last store change that is durable.
         through: EffectTicket,
     },
-    /// The store failed to execute this ticket, and executes no later one of this PG until `Effect::ClearFailure` (S4).
-    /// Neither this ticket nor a later one is ever reported durable. If the effect was not applied at all, this must be
-    /// the very next event: later store reads lack the effect, and the primary would otherwise resync a joiner from
-    /// them.
+    /// The store failed to execute this ticket, and executes no later one of this PG until `Effect::ClearFailure`
+    /// (safety rule S4). Neither this ticket nor a later one is ever reported durable. If the effect was not applied at
+    /// all, this must be the very next event: later store reads lack the effect, and the primary would otherwise resync
+    /// a joiner from them.
     StoreFailed {
         /// The serial number (ticket) of the first store change that failed.
         ticket: EffectTicket,
@@ -229,7 +229,7 @@ pub enum Event<D> {
         /// The PG epoch on which the configuration change that the MDM rejected was based.
         expected_epoch: Epoch,
     },
-    /// The MDM has recorded that this epoch is in use (its activation), so its primary may serve IO (S11).
+    /// The MDM has recorded that this epoch is in use (its activation), so its primary may serve IO (safety rule S11).
     Activated {
         /// The PG epoch that the MDM has recorded as in use, so that its primary may serve IO.
         epoch: Epoch,

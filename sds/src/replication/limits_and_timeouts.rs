@@ -39,7 +39,7 @@ pub const SYNC_PARALLEL: usize = 4;
 /// How often a replica's state machine gets the timer tick (`Event::Tick`) that drives its timeouts.
 pub const TICK: Duration = Duration::from_millis(50);
 
-/// Reply timeout after which the primary proposes to remove a secondary (S23). Writes stall until then.
+/// Reply timeout after which the primary proposes to remove a secondary (safety rule S23). Writes stall until then.
 pub const SECONDARY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reply timeout for secondaries when the primary has just restarted. Longer than the MDM's heartbeat timeout
@@ -49,7 +49,7 @@ pub const RESTART_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a secondary has to reconnect before the primary proposes to remove it.
 pub const RECONNECT_GRACE: Duration = Duration::from_millis(300);
 
-/// How long the primary waits for a resyncing replica's reply before it aborts the resync (S10).
+/// How long the primary waits for a resyncing replica's reply before it aborts the resync (safety rule S10).
 pub const JOINER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Initial delay before retrying an aborted resync, or a chunk that could not be copied.

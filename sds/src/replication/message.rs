@@ -1,7 +1,7 @@
 //! Messages between the replicas of a placement group. `worker::peers::wire` encodes them.
 //!
-//! Every message carries the epoch and the incarnations of sender and receiver (S2). A receiver in a newer epoch
-//! rejects the message; a receiver in an older epoch fetches the configuration before acting.
+//! Every message carries the epoch and the incarnations of sender and receiver (safety rule S2). A receiver in a newer
+//! epoch rejects the message; a receiver in an older epoch fetches the configuration before acting.
 
 use std::sync::Arc;
 
@@ -31,25 +31,26 @@ pub struct Message<D> {
 /// The payload of a message. Requests go from the primary to a secondary or joiner, and replies go back.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Body<D> {
-    /// The primary asks another replica to apply a write. `previous` lets the receiver detect a missed one (S4).
+    /// The primary asks another replica to apply a write. `previous` lets the receiver detect a missed one (safety rule
+    /// S4).
     Write {
         /// The attempt in which the receiver was reconciled or began its resync; older attempts are ignored.
         round: Round,
         /// The sequence number of the write sent before this one, so that the receiver can detect a gap.
         previous: Sequence,
-        /// The watermark: writes up to here are durable on every in-sync replica (S1).
+        /// The watermark: writes up to here are durable on every in-sync replica (safety rule S1).
         committed: Sequence,
         /// The client write that the primary has ordered and is replicating.
         write: OrderedWrite<D>,
     },
-    /// Reply: writes up to this sequence are durable, or in a writeback pool in memory (S14). Cumulative.
+    /// Reply: writes up to this sequence are durable, or in a writeback pool in memory (safety rule S14). Cumulative.
     WriteAck {
         /// The attempt in which the secondary was reconciled or began its resync; older attempts are ignored.
         round: Round,
         /// The replica acknowledges every write that the primary sent it up to this sequence number.
         through: Sequence,
     },
-    /// Reply, in writeback pools only: writes up to this sequence are durable (S14). Cumulative.
+    /// Reply, in writeback pools only: writes up to this sequence are durable (safety rule S14). Cumulative.
     Durable {
         /// The attempt in which the secondary was reconciled or began its resync; older attempts are ignored.
         round: Round,
@@ -63,7 +64,7 @@ pub enum Body<D> {
         /// The sequence number of the last write received before the gap.
         after: Sequence,
     },
-    /// A replica tells the primary that it cannot apply writes and must leave the in-sync set (S4).
+    /// A replica tells the primary that it cannot apply writes and must leave the in-sync set (safety rule S4).
     CannotApply,
     /// Request: advance the watermark of committed writes. Sent when there is no write to carry it.
     Committed {
@@ -73,12 +74,13 @@ pub enum Body<D> {
         through: Sequence,
     },
     /// Request that starts reconciliation in a new epoch: list the chunks written after your watermark, the only ones
-    /// in which in-sync replicas can differ (S1).
+    /// in which in-sync replicas can differ (safety rule S1).
     Collect {
         /// Identifies the primary's attempt to make the in-sync replicas identical at the start of an epoch.
         round: Round,
     },
-    /// Request that starts a resync: list the chunks above your watermark, or all if it is not valid (S10, S25).
+    /// Request that starts a resync: list the chunks above your watermark, or all if it is not valid (safety rules S10,
+    /// S25).
     JoinStart {
         /// Identifies the primary's attempt to resync an out-of-sync replica.
         round: Round,
@@ -114,7 +116,7 @@ pub enum Body<D> {
         /// The replica's block checksums of the chunk, for the primary to compare with its own.
         sums: Sums,
     },
-    /// Request to a secondary: apply this delta and replace the chunk's operation records (S1, S7).
+    /// Request to a secondary: apply this delta and replace the chunk's operation records (safety rules S1, S7).
     Fix {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
@@ -146,8 +148,8 @@ pub enum Body<D> {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
     },
-    /// Request to a joiner: mark the chunk unsynced, apply this delta, then set the version (S10). The chunk stays
-    /// unsynced if more parts follow.
+    /// Request to a joiner: mark the chunk unsynced, apply this delta, then set the version (safety rule S10). The
+    /// chunk stays unsynced if more parts follow.
     SyncChunk {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
@@ -179,7 +181,8 @@ pub enum Body<D> {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
     },
-    /// The primary asks a secondary to reserve space for a new chunk before its first write is ordered (S4).
+    /// The primary asks a secondary to reserve space for a new chunk before its first write is ordered (safety rule
+    /// S4).
     Reserve {
         /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
@@ -197,7 +200,7 @@ pub enum Body<D> {
         /// Whether the secondary reserved space for the new chunk.
         granted: bool,
     },
-    /// Reply to `SyncChunk`: the replica under resync has no space and left the chunk unchanged (S10).
+    /// Reply to `SyncChunk`: the replica under resync has no space and left the chunk unchanged (safety rule S10).
     ChunkRefused {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
@@ -208,7 +211,7 @@ pub enum Body<D> {
     NoSpace,
     /// Reply to a message from an older epoch or for another incarnation. The header carries the replier's epoch.
     Refused,
-    /// The primary asks a secondary for blocks that it cannot read itself, to repair them (S13).
+    /// The primary asks a secondary for blocks that it cannot read itself, to repair them (safety rule S13).
     FetchBlocks {
         /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
@@ -219,7 +222,8 @@ pub enum Body<D> {
         /// The block-aligned range of the chunk that the primary cannot read and asks a secondary for.
         extent: Extent,
     },
-    /// Reply to `FetchBlocks`. Also sent by the primary to repair blocks that a secondary cannot read (S13).
+    /// Reply to `FetchBlocks`. Also sent by the primary to repair blocks that a secondary cannot read (safety rule
+    /// S13).
     Blocks {
         /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
@@ -263,7 +267,7 @@ pub enum Body<D> {
         /// The chunk's version, stored checksums and unreadable blocks on the secondary.
         verified: VerifiedChunk,
     },
-    /// Request: reserve block slots in layers above 0 before the write that needs them is ordered (L14).
+    /// Request: reserve block slots in layers above 0 before the write that needs them is ordered (layer rule L14).
     ReserveBlocks {
         /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
@@ -290,6 +294,6 @@ pub enum Body<D> {
         /// The space reservations that the secondary must keep, because their writes are waiting or in flight.
         wanted: Vec<ReservationId>,
     },
-    /// From a former primary to the current one: the sender has stepped down and returns its leases (S6).
+    /// From a former primary to the current one: the sender has stepped down and returns its leases (safety rule S6).
     ReturnLeases,
 }

@@ -19,7 +19,7 @@ use super::types::{
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect<D> {
     /// Apply a write: data, chunk version and operation record in one atomic step. After a crash each chunk holds
-    /// exactly a prefix of its writes, with the operation records of exactly that prefix (S4, S7).
+    /// exactly a prefix of its writes, with the operation records of exactly that prefix (safety rules S4, S7).
     Apply {
         /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
@@ -28,12 +28,12 @@ pub enum Effect<D> {
         /// For zeroing a snapshot layer above 0: the layers that the volume sees, so that zero markers are stored only
         /// where they hide data. With `None`, they are always stored.
         view: Option<Arc<View>>,
-        /// The watermark, up to which in-sync replicas are identical (S1). A hint to persist with the write; the store
-        /// may do so later or never.
+        /// The watermark, up to which in-sync replicas are identical (safety rule S1). A hint to persist with the
+        /// write; the store may do so later or never.
         watermark: Sequence,
     },
     /// Make a secondary's chunk equal to the primary's. Writes the blocks and the version, and replaces the chunk's
-    /// operation records, in one crash-atomic step (S1, S7).
+    /// operation records, in one crash-atomic step (safety rules S1, S7).
     FixChunk {
         /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
@@ -45,7 +45,7 @@ pub enum Effect<D> {
         operations: Vec<OperationEntry>,
     },
     /// Mark a chunk unsynced on a replica under resync, creating it if missing. It is listed without a version until
-    /// `SetVersion`, so a partial copy never passes for a complete one (S10).
+    /// `SetVersion`, so a partial copy never passes for a complete one (safety rule S10).
     MarkUnsynced {
         /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
@@ -78,14 +78,14 @@ pub enum Effect<D> {
         /// The table of executed client operations, which detects resent writes, to replace the stored one.
         operations: OperationSnapshot,
         /// The new watermark: the write sequence up to which in-sync replicas are identical. Valid only for the current
-        /// configuration's volatility id (S25).
+        /// configuration's volatility id (safety rule S25).
         watermark: Sequence,
-        /// Write sequence numbers up to this one may have been assigned; after a restart, new ones start above it (S4,
-        /// S25).
+        /// Write sequence numbers up to this one may have been assigned; after a restart, new ones start above it
+        /// (safety rule S4, S25).
         last: Sequence,
     },
     /// Persist the watermark soon, best effort, when there is no write to carry it. This lets a replica that lost its
-    /// last writes be detected (S26).
+    /// last writes be detected (safety rule S26).
     NoteWatermark {
         /// The write sequence up to which all in-sync replicas are durable and identical.
         watermark: Sequence,
@@ -106,8 +106,8 @@ pub enum Effect<D> {
         /// The byte range that the client reads in the chunk.
         extent: Extent,
     },
-    /// Read the edge blocks of an unaligned write and merge its bytes in; answered by `Merged` (S15). The driver still
-    /// has the request's own bytes. Other writes to this chunk wait meanwhile.
+    /// Read the edge blocks of an unaligned write and merge its bytes in; answered by `Merged` (safety rule S15). The
+    /// driver still has the request's own bytes. Other writes to this chunk wait meanwhile.
     Merge {
         /// The unaligned client write that needs a read-modify-write.
         request: RequestId,
@@ -170,7 +170,7 @@ pub enum Effect<D> {
         extent: Extent,
     },
     /// Rewrite unreadable blocks. Succeeds without doing anything if the chunk's version has changed or the data does
-    /// not match the locally stored checksums (S13).
+    /// not match the locally stored checksums (safety rule S13).
     Repair {
         /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
@@ -208,7 +208,7 @@ pub enum Effect<D> {
         /// The byte range of the chunk that no in-sync replica can read.
         extent: Extent,
     },
-    /// Reserve space for a chunk until it is created or `ReleaseReservations`; answered by `Reserved` (S4).
+    /// Reserve space for a chunk until it is created or `ReleaseReservations`; answered by `Reserved` (safety rule S4).
     Reserve {
         /// The new chunk for which the local store is to reserve space.
         chunk: ChunkId,
@@ -222,7 +222,8 @@ pub enum Effect<D> {
     },
     /// Release all space that the local store reserved for chunks of this PG that were never created.
     ReleaseReservations,
-    /// Reserve local space for a write's blocks in a snapshot layer above 0 (L14); answered by `BlocksReserved`.
+    /// Reserve local space for a write's blocks in a snapshot layer above 0 (layer rule L14); answered by
+    /// `BlocksReserved`.
     ReserveBlocks {
         /// Identifies the space reservation that the local store is asked to make for one write.
         reservation: ReservationId,

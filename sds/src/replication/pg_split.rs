@@ -1,4 +1,4 @@
-//! PG split (S25): how one replica becomes two.
+//! PG split (safety rule S25): how one replica becomes two.
 //!
 //! The map announces the split together with a newer epoch for both PGs. The replica first leaves its role, as for any
 //! new epoch ([`Pg::pause`]). The driver then has the store partition its chunks. [`Pg::split_off`] creates the new

@@ -1,6 +1,6 @@
 //! The secondary role: an in-sync replica that applies the writes ordered by the primary.
 //!
-//! In each epoch it first takes part in reconciliation (S1), and accepts writes only after `Open`.
+//! In each epoch it first takes part in reconciliation (safety rule S1), and accepts writes only after `Open`.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ pub(super) struct Secondary {
     /// The primary's current reconciliation attempt. Messages of older ones are late arrivals from a broken connection.
     round: Round,
     opened: bool,
-    /// The sequence number of the last write received, to detect gaps (S4).
+    /// The sequence number of the last write received, to detect gaps (safety rule S4).
     received: Sequence,
     gap_reported: Option<Sequence>,
     reserved: bool,
@@ -69,7 +69,7 @@ impl Secondary {
     pub(super) fn reconnected<D: Clone>(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         self.gap_reported = None;
         self.repairing = None;
-        // `Durable` replies were lost while disconnected, and the primary may have nothing to resend (S14).
+        // `Durable` replies were lost while disconnected, and the primary may have nothing to resend (safety rule S14).
         if self.opened && base.is_writeback() {
             let (round, through) = (self.round, self.received);
             base.send_when_durable(cx, self.primary, Body::Durable { round, through });
@@ -210,7 +210,7 @@ impl Secondary {
             // A write that the primary resends after a reconnect only needs to be acknowledged again.
             return base.acknowledge(cx, self.primary, round, self.received);
         }
-        // A secondary never applies a write if it has missed the previous one (S4).
+        // A secondary never applies a write if it has missed the previous one (safety rule S4).
         if previous != self.received && !base.injected.is(Bug::AcceptGap) {
             if self.gap_reported != Some(self.received) {
                 self.gap_reported = Some(self.received);

@@ -44,17 +44,18 @@ pub(super) struct ReplicaState<D> {
     pub(super) operations: OperationTable,
     /// The highest write sequence number that this replica has applied or seen.
     pub(super) last: Sequence,
-    /// The watermark: in-sync replicas are identical up to this sequence (S1).
+    /// The watermark: in-sync replicas are identical up to this sequence (safety rule S1).
     pub(super) committed: Sequence,
-    /// The volatility id for which the watermark is valid (S25). The id changes when the PG continues without any
-    /// replica that had every write, notably after a forced promotion (S12); the watermark is then meaningless.
+    /// The volatility id for which the watermark is valid (safety rule S25). The id changes when the PG continues
+    /// without any replica that had every write, notably after a forced promotion (S12); the watermark is then
+    /// meaningless.
     pub(super) watermark_volatility: VolatilityId,
     /// The highest sequence that the store has persisted, or will persist before any later change. `last` may be higher
     /// if this replica only learned of a write that was rolled back.
     pub(super) floor: Sequence,
     /// The last ticket (serial number) given to a change sent to the store.
     pub(super) issued: EffectTicket,
-    /// Every store effect up to here is applied in memory; reported only in writeback pools (S14).
+    /// Every store effect up to here is applied in memory; reported only in writeback pools (safety rule S14).
     pub(super) applied: EffectTicket,
     /// The serial number (ticket) up to which this replica's store changes are durable.
     pub(super) durable: EffectTicket,
@@ -62,24 +63,26 @@ pub(super) struct ReplicaState<D> {
     pub(super) durable_gate: SendGate<D>,
     /// Messages to other replicas that wait until the store changes they confirm are applied in memory.
     pub(super) applied_gate: SendGate<D>,
-    /// Earlier primaries' read leases, which must end before this replica may serve as primary (S6).
+    /// Earlier primaries' read leases, which must end before this replica may serve as primary (safety rule S6).
     pub(super) lease_waits: LeaseWaits,
-    /// A store change failed, so this replica applies nothing until its next resync (S4).
+    /// A store change failed, so this replica applies nothing until its next resync (safety rule S4).
     pub(super) failed: bool,
     /// The store change that failed did so for lack of space.
     pub(super) no_space: bool,
     /// Since its device was opened, this replica has been reconciled or resynced with the rest of its PG.
     pub(super) caught_up: bool,
-    /// This replica counts as `failed` because it restarted from older files that lack committed writes (S26).
+    /// This replica counts as `failed` because it restarted from older files that lack committed writes (safety rule
+    /// S26).
     pub(super) behind: bool,
     /// The random number of the last timer tick, for retry jitter.
     pub(super) jitter: u16,
     pub(super) last_round: Round,
     /// The snapshot layer trees of the volumes that have layers above 0.
     pub(super) trees: Arc<Trees>,
-    /// The space that this replica has reserved for blocks in snapshot layers above 0 (L14).
+    /// The space that this replica has reserved for blocks in snapshot layers above 0 (layer rule L14).
     pub(super) reserved_blocks: ReservedBlocks,
-    /// The most blocks of one chunk, over all its snapshot layers, by which in-sync replicas may differ (L9).
+    /// The most blocks of one chunk, over all its snapshot layers, by which in-sync replicas may differ (layer rule
+    /// L9).
     pub(super) max_divergence: u32,
     pub(super) injected: InjectedBug,
 }
@@ -89,17 +92,18 @@ impl<D: Clone> ReplicaState<D> {
         self.config.as_ref().map_or(Epoch(0), |config| config.epoch)
     }
 
-    /// Returns whether the MDM has yet to record that this epoch is in use, which must precede serving IO (S11).
+    /// Returns whether the MDM has yet to record that this epoch is in use, which must precede serving IO (safety rule
+    /// S11).
     pub(super) fn needs_activation(&self) -> bool {
         !self.injected.is(Bug::AnswerUnactivated) && self.config.as_ref().is_some_and(|config| config.needs_activation)
     }
 
-    /// Returns whether writes are acknowledged once they are in memory on every in-sync replica (S14).
+    /// Returns whether writes are acknowledged once they are in memory on every in-sync replica (safety rule S14).
     pub(super) fn is_writeback(&self) -> bool {
         self.config.as_ref().is_some_and(|config| config.writeback)
     }
 
-    /// Returns whether `a` and `b` are the same incarnation of the same device (S2).
+    /// Returns whether `a` and `b` are the same incarnation of the same device (safety rule S2).
     pub(super) fn is_same(&self, a: Member, b: Member) -> bool {
         a == b || (self.injected.is(Bug::AcceptOldIncarnation) && a.device == b.device)
     }
@@ -135,7 +139,7 @@ impl<D: Clone> ReplicaState<D> {
 
     /// Replaces the operation table in memory and in the store, and persists the watermark and the highest sequence
     /// with it. A watermark above the sequences that replicas remember after a restart would hide their next writes
-    /// (S25).
+    /// (safety rule S25).
     pub(super) fn replace_operations(&mut self, cx: &mut Cx<'_, D>, operations: OperationSnapshot) {
         self.operations.replace(&operations);
         let (ticket, last) = (self.ticket(), self.last);
@@ -168,7 +172,7 @@ impl<D: Clone> ReplicaState<D> {
         self.send_ready(cx);
     }
 
-    /// Acknowledges writes once they are durable, or in a writeback pool once they are in memory (S14).
+    /// Acknowledges writes once they are durable, or in a writeback pool once they are in memory (safety rule S14).
     pub(super) fn acknowledge(&mut self, cx: &mut Cx<'_, D>, to: Member, round: Round, through: Sequence) {
         if !self.is_writeback() {
             return self.send_when_durable(cx, to, Body::WriteAck { round, through });
@@ -192,8 +196,8 @@ impl<D: Clone> ReplicaState<D> {
         }
     }
 
-    /// Notes a version received in a delta. No later write may reuse its sequence (S4), even if the epoch that sent it
-    /// never finishes reconciliation.
+    /// Notes a version received in a delta. No later write may reuse its sequence (safety rule S4), even if the epoch
+    /// that sent it never finishes reconciliation.
     pub(super) fn observe_version(&mut self, version: Option<Version>) {
         self.last = self.last.max(version.map(|version| version.sequence).unwrap_or_default());
     }
@@ -203,7 +207,7 @@ impl<D: Clone> ReplicaState<D> {
         self.operations.record(&write);
         self.last = self.last.max(write.version.sequence);
         self.floor = self.floor.max(write.version.sequence);
-        // Release the space reserved for this write, so that the write itself can use it (L14).
+        // Release the space reserved for this write, so that the write itself can use it (layer rule L14).
         if let Some(blocks) = write.reservation.and_then(|reservation| self.reserved_blocks.consume(reservation)) {
             cx.emit(Effect::ReleaseBlocks { blocks: Some(blocks) });
         }

@@ -33,7 +33,7 @@ pub struct Head {
     pub layer: LayerId,
     /// The snapshot layers that the volume reads through; `None` if there is only layer 0.
     pub view: Option<Arc<View>>,
-    /// The space reservation that all replicas hold for this write's blocks (L14).
+    /// The space reservation that all replicas hold for this write's blocks (layer rule L14).
     pub(super) reservation: Option<ReservationId>,
 }
 
@@ -153,14 +153,15 @@ impl StackWrites {
 
 impl<D> WriteWindow<D> {
     /// Returns whether ordering this write could make in-sync replicas differ by more than `limit` blocks (1 MiB) of
-    /// the chunk stack (L9). Writes to a single layer never can.
+    /// the chunk stack (layer rule L9). Writes to a single layer never can.
     pub(super) fn would_diverge(&self, stack: ChunkId, layer: LayerId, extent: Extent, limit: u32) -> bool {
         self.stack_writes(stack)
             .is_some_and(|there| there.layer != Some(layer) && there.blocks + blocks(extent) > limit)
     }
 }
 
-/// Maximum blocks by which replicas of a chunk stack may differ: what fits one message and one journal record (L9).
+/// Maximum blocks by which replicas of a chunk stack may differ: what fits one message and one journal record (layer
+/// rule L9).
 pub(super) const MAX_DIVERGENCE: u32 = BLOCKS_PER_CHUNK;
 
 /// Returns the number of blocks that `extent` touches.
@@ -184,7 +185,8 @@ impl<D: Clone> ReplicaState<D> {
         (tree.resolve(write.layer) == LayerResolution::Live(write.layer)).then(|| Arc::new(tree.view(write.layer)))
     }
 
-    /// Returns by how many blocks of a chunk stack replicas may differ (L9), unless the simulator disabled the limit.
+    /// Returns by how many blocks of a chunk stack replicas may differ (layer rule L9), unless the simulator disabled
+    /// the limit.
     pub(super) fn divergence_limit(&self) -> u32 {
         if self.injected.is(Bug::NoDivergenceLimit) { u32::MAX } else { self.max_divergence }
     }

@@ -56,26 +56,27 @@ pub struct CoreConfig {
     pub primary: Option<DeviceId>,
     /// The replicas that hold every acknowledged write.
     pub in_sync: Vec<Member>,
-    /// Changes when acknowledged but unflushed writes may have been lost; sent with each acknowledgement (S14).
+    /// Changes when acknowledged but unflushed writes may have been lost; sent with each acknowledgement (safety rule
+    /// S14).
     pub volatility: VolatilityId,
-    /// Whether a write is acknowledged once it is in memory, rather than durable, on all in-sync replicas (S14). Never
-    /// changes.
+    /// Whether a write is acknowledged once it is in memory, rather than durable, on all in-sync replicas (safety rule
+    /// S14). Never changes.
     pub writeback: bool,
-    /// An operator force-promoted the primary while it was out of sync (S12), so its data is authoritative.
+    /// An operator force-promoted the primary while it was out of sync (safety rule S12), so its data is authoritative.
     pub forced: bool,
-    /// The primary must not serve until the MDM has committed its activation (S11).
+    /// The primary must not serve until the MDM has committed its activation (safety rule S11).
     pub needs_activation: bool,
 }
 
 impl CoreConfig {
-    /// Returns the primary, with the incarnation that this epoch names (S2).
+    /// Returns the primary, with the incarnation that this epoch names (safety rule S2).
     pub fn primary_member(&self) -> Option<Member> {
         let device = self.primary?;
         self.in_sync.iter().copied().find(|member| member.device == device)
     }
 }
 
-/// The scope of operation ids, which are unique per (SDC, volume) (S7).
+/// The scope of operation ids, which are unique per (SDC, volume) (safety rule S7).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ClientKey {
     /// The client host (SDC) that issues the writes; with the volume, it scopes their operation ids.
@@ -85,7 +86,7 @@ pub struct ClientKey {
 }
 
 impl ClientKey {
-    /// Reserved client id for volume moves. Their writes are idempotent and always use operation 0 (L16).
+    /// Reserved client id for volume moves. Their writes are idempotent and always use operation 0 (layer rule L16).
     pub const MOVE: SdcId = SdcId(0);
 }
 
@@ -135,7 +136,7 @@ impl Extent {
 pub enum WriteKind<D> {
     /// The write stores these bytes, with their checksums.
     Data(D),
-    /// Zeros: TRIM and WRITE_ZEROES are ordered writes too (S13).
+    /// Zeros: TRIM and WRITE_ZEROES are ordered writes too (safety rule S13).
     Zeroes,
 }
 
@@ -144,7 +145,7 @@ pub enum WriteKind<D> {
 pub struct OrderedWrite<D> {
     /// The epoch and sequence number of the write; becomes the chunk's version.
     pub version: Version,
-    /// The chunk stack. All its layers share one order, version and set of operation ids (L8).
+    /// The chunk stack. All its layers share one order, version and set of operation ids (layer rule L8).
     pub chunk: ChunkId,
     /// The snapshot layer of the chunk that this replicated write goes to.
     pub layer: LayerId,
@@ -152,11 +153,11 @@ pub struct OrderedWrite<D> {
     pub extent: Extent,
     /// Whether this replicated write stores data or zeros.
     pub kind: WriteKind<D>,
-    /// The space reservation that every replica holds for this write (L14).
+    /// The space reservation that every replica holds for this write (layer rule L14).
     pub reservation: Option<ReservationId>,
-    /// The client that issued the write, which replicas record in order to detect resends (S7).
+    /// The client that issued the write, which replicas record in order to detect resends (safety rule S7).
     pub client: ClientKey,
-    /// The client's id for this write, the same on every resend, so that the write executes only once (S7).
+    /// The client's id for this write, the same on every resend, so that the write executes only once (safety rule S7).
     pub operation: OperationId,
     /// The client never resends operations below this id, so their records are dropped.
     pub low_water: OperationId,
@@ -164,7 +165,7 @@ pub struct OrderedWrite<D> {
     pub trace: Option<TraceBytes>,
 }
 
-/// Records which write executed an operation, to detect resends (S7).
+/// Records which write executed an operation, to detect resends (safety rule S7).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OperationEntry {
     /// The client whose executed write is recorded here, to detect resends.
@@ -195,7 +196,7 @@ pub struct Recovered {
     /// but is never too high.
     pub watermark: Sequence,
     /// The volatility id under which the watermark was persisted. That id changes when the PG may have lost writes,
-    /// which invalidates the watermark (S25).
+    /// which invalidates the watermark (safety rule S25).
     pub watermark_volatility: VolatilityId,
     /// The table of executed client operations, which detects resent writes.
     pub operations: OperationSnapshot,
@@ -206,7 +207,8 @@ pub struct Recovered {
 pub struct ChunkEntry {
     /// The chunk whose version a replica lists for comparison with another replica.
     pub chunk: ChunkId,
-    /// The chunk's version; `None` if it is partly resynced (*unsynced*), which matches no other replica (S10).
+    /// The chunk's version; `None` if it is partly resynced (*unsynced*), which matches no other replica (safety rule
+    /// S10).
     pub version: Option<Version>,
 }
 
@@ -241,7 +243,8 @@ pub struct ScrubFindings {
     pub bad_on_primary: usize,
     /// The number of blocks of the chunk that the scrub found unreadable on secondaries.
     pub bad_on_secondaries: usize,
-    /// Number of secondaries that differ from the primary. Critical, because in-sync replicas must be identical (I4).
+    /// Number of secondaries that differ from the primary. Critical, because in-sync replicas must be identical
+    /// (invariant I4).
     pub differing: usize,
 }
 
@@ -264,7 +267,7 @@ pub struct ChunkDelta<D> {
     /// The primary's version; `None` if the primary has no such chunk, so the receiver deletes its own.
     pub version: Option<Version>,
     /// The layer tree that the runs refer to; `None` if there is only layer 0. The delta is applied under the same
-    /// tree, so layers that the receiver has merged since are treated as they were at the comparison (L11).
+    /// tree, so layers that the receiver has merged since are treated as they were at the comparison (layer rule L11).
     pub tree: Option<Arc<Tree>>,
     /// The chunk's blocks in which another replica differs from the primary, in ascending order.
     pub runs: Vec<BlockRun<D>>,
@@ -290,19 +293,20 @@ pub struct Proposal {
 pub enum ProposalReason {
     /// A secondary timed out or disconnected, so the primary proposes to remove it from the in-sync set.
     SecondaryTimedOut(Member),
-    /// A secondary reported that it cannot apply an ordered write (S4).
+    /// A secondary reported that it cannot apply an ordered write (safety rule S4).
     SecondaryCannotApply(Member),
-    /// A replica has finished its resync, so the primary proposes to add it to the in-sync set (S3).
+    /// A replica has finished its resync, so the primary proposes to add it to the in-sync set (safety rule S3).
     JoinerSynced(Member),
-    /// The primary cannot apply an ordered write and steps down (S4).
+    /// The primary cannot apply an ordered write and steps down (safety rule S4).
     PrimaryCannotApply(Member),
-    /// The primary is ready to serve and asks the MDM to record that; the in-sync set stays the same (S11).
+    /// The primary is ready to serve and asks the MDM to record that; the in-sync set stays the same (safety rule S11).
     /// `Event::Activated` reports the commit.
     Activation,
-    /// The primary has just restarted, and this in-sync replica has newer writes and should be primary instead (S26).
+    /// The primary has just restarted, and this in-sync replica has newer writes and should be primary instead (safety
+    /// rule S26).
     HasNewerWrites(Member),
-    /// This replica restarted without committed writes (S26). It is removed even if it is the last one, and is not made
-    /// primary again.
+    /// This replica restarted without committed writes (safety rule S26). It is removed even if it is the last one, and
+    /// is not made primary again.
     LostWrites(Member),
 }
 
@@ -322,7 +326,7 @@ pub enum PgRejection {
         /// The PG epoch of the replica that rejects the request; lower than the client's if the replica is behind.
         epoch: Epoch,
     },
-    /// The primary of a new epoch is still reconciling or waiting for old leases (S1, S6).
+    /// The primary of a new epoch is still reconciling or waiting for old leases (safety rules S1, S6).
     #[error(
         "the primary is not serving epoch {epoch} yet: it is reconciling replicas or waiting for old read leases \
          to end"
@@ -331,7 +335,7 @@ pub enum PgRejection {
         /// The new PG epoch, which the primary is not ready to serve yet.
         epoch: Epoch,
     },
-    /// A read needs leases from all in-sync replicas, and one is missing or has expired (S5).
+    /// A read needs leases from all in-sync replicas, and one is missing or has expired (safety rule S5).
     #[error("the primary lacks a read lease from an in-sync replica in epoch {epoch}")]
     NoLease {
         /// The PG epoch in which the primary lacks a read lease and so rejects the read.
@@ -340,13 +344,13 @@ pub enum PgRejection {
     /// The PG has too many requests in flight: a limit in `limits_and_timeouts` has been reached.
     #[error("the placement group has too many requests in flight")]
     Busy,
-    /// The PG's table of executed operations, which detects resent writes, is full (S7).
+    /// The PG's table of executed operations, which detects resent writes, is full (safety rule S7).
     #[error(
         "the placement group's table for detecting resent writes is full (too many clients and volumes); delete \
          unused volumes"
     )]
     OperationsFull,
-    /// An in-sync replica has no space for the write (S4).
+    /// An in-sync replica has no space for the write (safety rule S4).
     #[error("device {device} has no space for another chunk")]
     NoSpace {
         /// The device whose lack of space made the primary reject the write.
@@ -368,7 +372,7 @@ pub enum PgRejection {
     /// The local read failed, but another in-sync replica may have the data (see `scrub::block_repair`).
     #[error("the data is unreadable on the primary; another replica may still have it")]
     Unrepaired,
-    /// A FLUSH named an old volatility id: unflushed writes acknowledged under that id may be lost (S14).
+    /// A FLUSH named an old volatility id: unflushed writes acknowledged under that id may be lost (safety rule S14).
     #[error(
         "unflushed writes may be lost: no replica kept them in memory (volatility id changed from {named} to \
          {present})"
@@ -379,10 +383,10 @@ pub enum PgRejection {
         /// The PG's current volatility id, which changed when unflushed writes may have been lost.
         present: VolatilityId,
     },
-    /// The write's client session or IO token became invalid before the write was ordered (S9, S20).
+    /// The write's client session or IO token became invalid before the write was ordered (safety rules S9, S20).
     #[error("the request was cancelled before it was executed")]
     Cancelled,
-    /// The request is rejected because this replica's store failed a change and it awaits replacement (S4).
+    /// The request is rejected because this replica's store failed a change and it awaits replacement (safety rule S4).
     #[error("this replica cannot apply writes and has left the placement group")]
     ReplicaFailed,
 }
@@ -392,12 +396,14 @@ pub enum PgRejection {
 pub enum Outcome<D> {
     /// The write is durable (in a writeback pool: in memory) on every in-sync replica. Resends get the same reply.
     Written {
-        /// The PG's volatility id. The client names it in its next FLUSH, which fails if it has changed (S14).
+        /// The PG's volatility id. The client names it in its next FLUSH, which fails if it has changed (safety rule
+        /// S14).
         volatility: VolatilityId,
         /// The chunk version that the acknowledged write got when it was first executed.
         version: Version,
     },
-    /// All writes that this PG acknowledged under this volatility id are durable on every in-sync replica (S14).
+    /// All writes that this PG acknowledged under this volatility id are durable on every in-sync replica (safety rule
+    /// S14).
     Flushed {
         /// The PG's volatility id, unchanged since the writes were acknowledged, so none of them was lost.
         volatility: VolatilityId,

@@ -1,4 +1,5 @@
-//! The operation table of one placement group (S7): which resendable operations were executed, and by which write.
+//! The operation table of one placement group (safety rule S7): which resendable operations were executed, and by which
+//! write.
 //!
 //! The store persists the table with the writes; this in-memory copy avoids disk reads. It is bounded: each write
 //! carries its client's low-water mark, and operations below the mark are forgotten and rejected from then on.

@@ -1,8 +1,8 @@
 //! A chunk in memory: its durable state (`stable`) and the changes on top that are not durable yet (`pending`).
 //!
 //! Reads see both. A checkpoint captures only the durable state, so it never overwrites referenced bytes with data that
-//! the journal could still lose (S13). The same code (`Stable::apply`) applies a record to `stable` after its journal
-//! write completes and during replay.
+//! the journal could still lose (safety rule S13). The same code (`Stable::apply`) applies a record to `stable` after
+//! its journal write completes and during replay.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -37,7 +37,7 @@ pub(super) struct Stable {
     /// Whether the chunk exists: false until its first journal record, and again after its removal.
     pub(super) exists: bool,
     pub(super) version: Version,
-    /// The chunk is being resynced and matches no version, regardless of `version` (S10).
+    /// The chunk is being resynced and matches no version, regardless of `version` (safety rule S10).
     pub(super) unsynced: bool,
     pub(super) unit: Option<UnitId>,
     /// The chunk's blocks that were written; the others read as zeros.

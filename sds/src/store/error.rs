@@ -184,13 +184,13 @@ impl From<WalError> for MetaError {
 /// Why a device's store refused a write or another change. The store is unchanged.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// The device has no free unit (1 MiB extent) for another chunk (S4).
+    /// The device has no free unit (1 MiB extent) for another chunk (safety rule S4).
     #[error("no space for another chunk on device {device}")]
     NoSpace {
         /// The device that has no space for the write.
         device: DeviceUuid,
     },
-    /// A write must have a higher version than the chunk (S4).
+    /// A write must have a higher version than the chunk (safety rule S4).
     #[error("the write's version {offered} is not newer than version {present} of chunk {chunk}")]
     StaleVersion {
         /// The chunk for which a write with an outdated version was refused.

@@ -2,7 +2,7 @@
 //!
 //! Opening checks, in order: superblock -> the incarnation that the MDM knows -> generation of `sds_local.db` -> rows
 //! -> journal replay, which must reach the recorded progress -> consistency. Only then is the incarnation raised and
-//! synced in both superblock copies (S2), and the store may be used.
+//! synced in both superblock copies (safety rule S2), and the store may be used.
 //!
 //! A check that shows acknowledged writes to be missing yields [`OpenError::Incomplete`]. The caller decides whether
 //! such a device is refused or reinitialised, because the store cannot know whether it holds the last replica of any
@@ -65,7 +65,7 @@ pub struct StoreConfig {
     /// stale.
     pub registered: Incarnation,
     /// The device's count of journal writes (group commits) as last reported to the MDM, or 0 if unknown. Files with
-    /// fewer are outdated (S26).
+    /// fewer are outdated (safety rule S26).
     pub journal_groups: u64,
     /// What to do if the device lacks acknowledged writes.
     pub if_incomplete: IfIncomplete,
@@ -84,26 +84,28 @@ impl StoreConfig {
 pub enum IfIncomplete {
     /// Refuse to open a device that lacks acknowledged writes, and leave it untouched.
     Refuse,
-    /// Reinitialise the device, discarding its data. The caller must know that none of it is needed (S13).
+    /// Reinitialise the device, discarding its data. The caller must know that none of it is needed (safety rule S13).
     Reinitialize,
-    /// Use the device as it is if it is consistent but stale. An operator has accepted the loss of later writes (S26).
+    /// Use the device as it is if it is consistent but stale. An operator has accepted the loss of later writes (safety
+    /// rule S26).
     AcceptStale,
 }
 
 /// The state that was recovered when a device was opened.
 #[derive(Clone, PartialEq, Debug)]
 pub struct OpenReport {
-    /// The device's superblock, with the incarnation that this open has raised (S2).
+    /// The device's superblock, with the incarnation that this open has raised (safety rule S2).
     pub superblock: Superblock,
-    /// The device lacked acknowledged writes and has been reinitialised, so it rejoins the cluster empty (S13).
+    /// The device lacked acknowledged writes and has been reinitialised, so it rejoins the cluster empty (safety rule
+    /// S13).
     pub reinitialized: bool,
     /// The number of journal groups (group commits) replayed at open.
     pub replayed_groups: u64,
     /// The stored state of every placement group on the device.
     pub pgs: Vec<PgReport>,
-    /// The newest configuration of each PG that this device acted in (S19).
+    /// The newest configuration of each PG that this device acted in (safety rule S19).
     pub configs: Vec<(PgId, PersistedConfig)>,
-    /// The newest persisted description of each volume tree that has snapshot layers (L13).
+    /// The newest persisted description of each volume tree that has snapshot layers (layer rule L13).
     pub trees: Vec<KnownTree>,
     /// The PG count by which this device assigns chunks to PGs, or `None` if not recorded yet.
     pub pg_count: Option<PoolPgCount>,

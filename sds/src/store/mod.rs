@@ -207,7 +207,7 @@ pub struct Stats {
     /// Changes journaled since the device was opened; divided by `journal_groups`, the group commit size.
     pub grouped_changes: u64,
     /// Journal groups made durable since the device was last empty, across restarts. The MDM records this count to
-    /// detect outdated device files (S26).
+    /// detect outdated device files (safety rule S26).
     pub durable_groups: u64,
 }
 

@@ -1,5 +1,5 @@
-//! The store's mutating operations. Each change is fully validated before it has any effect (S4), then made visible to
-//! later reads and listings, and handed to the pipeline that makes it durable.
+//! The store's mutating operations. Each change is fully validated before it has any effect (safety rule S4), then made
+//! visible to later reads and listings, and handed to the pipeline that makes it durable.
 
 use std::sync::Arc;
 
@@ -22,7 +22,8 @@ use super::{
 };
 
 impl Store {
-    /// Applies a write that the primary has ordered: data, chunk version and operation id in one atomic step (S4, S7).
+    /// Applies a write that the primary has ordered: data, chunk version and operation id in one atomic step (safety
+    /// rules S4, S7).
     ///
     /// # Errors
     /// The store is unchanged on error.
@@ -56,7 +57,8 @@ impl Store {
         self.submit(record, write.lane)
     }
 
-    /// Makes a chunk of an in-sync replica equal to the primary's, operation ids included, in one atomic step (S1, S7).
+    /// Makes a chunk of an in-sync replica equal to the primary's, operation ids included, in one atomic step (safety
+    /// rules S1, S7).
     ///
     /// # Errors
     /// The store is unchanged on error.
@@ -65,7 +67,7 @@ impl Store {
     }
 
     /// Marks a chunk of a joining replica as unsynced, creating it if missing. It matches no version until
-    /// [`Self::set_version`] (S10).
+    /// [`Self::set_version`] (safety rule S10).
     ///
     /// # Errors
     /// The store is unchanged on error.
@@ -100,8 +102,8 @@ impl Store {
         self.submit(record, Lane::Replication)
     }
 
-    /// Rewrites corrupt blocks with data that another replica had at `version` (S13). The chunk's version does not
-    /// change.
+    /// Rewrites corrupt blocks with data that another replica had at `version` (safety rule S13). The chunk's version
+    /// does not change.
     ///
     /// # Errors
     /// [`ApplyError::WrongState`] if the chunk is not at `version`. The store is unchanged on error.
@@ -115,8 +117,8 @@ impl Store {
         self.submit(record, Lane::Replication)
     }
 
-    /// Replaces a PG's table of executed operations, its commit watermark, which may decrease (S1), and the watermark's
-    /// volatility id (S14, S25). After recovery the PG's highest write sequence is at least `last`.
+    /// Replaces a PG's table of executed operations, its commit watermark, which may decrease (safety rule S1), and the
+    /// watermark's volatility id (S14, S25). After recovery the PG's highest write sequence is at least `last`.
     ///
     /// # Errors
     /// The store is unchanged on error.
@@ -224,7 +226,7 @@ impl Store {
         let chunks: Vec<_> = of_pg.map(|(chunk, _)| *chunk).collect();
         let mut last = None;
         for chunk in chunks {
-            // The chunk's operation ids are still needed to detect retries (S7).
+            // The chunk's operation ids are still needed to detect retries (safety rule S7).
             let operations =
                 self.operations(pg).entries.into_iter().filter(|operation| operation.chunk == chunk).collect();
             last = Some(self.fix_chunk(Fix { pg, chunk, version: None, runs: Vec::new(), operations })?);
@@ -247,9 +249,9 @@ impl Store {
         Ok(last)
     }
 
-    /// Reserves a unit for a chunk that has none (S4), leaving `keep` units free. Returns `false` if there is no space.
-    /// Idempotent. The reservation lasts until the chunk is written or [`Self::release_reservations`] is called, and is
-    /// not persisted. For layers above 0 use [`Self::reserve_blocks`].
+    /// Reserves a unit for a chunk that has none (safety rule S4), leaving `keep` units free. Returns `false` if there
+    /// is no space. Idempotent. The reservation lasts until the chunk is written or [`Self::release_reservations`] is
+    /// called, and is not persisted. For layers above 0 use [`Self::reserve_blocks`].
     pub fn reserve(&mut self, pg: PgId, chunk: ChunkId, keep: usize) -> bool {
         self.chunks.get(&chunk).is_some_and(|entry| entry.claimed) || self.space.reserve(pg, chunk, keep)
     }
@@ -298,7 +300,7 @@ impl Store {
         (state != ChunkState::Absent).then(|| ChunkEntry { chunk, version: state.version() })
     }
 
-    /// Returns the version and chunk of the write that executed an operation, if it is known (S7).
+    /// Returns the version and chunk of the write that executed an operation, if it is known (safety rule S7).
     pub fn find_operation(&self, pg: PgId, client: Client, id: OperationId) -> Option<(Version, ChunkId)> {
         self.pgs.get(&pg)?.visible.find(client, id)
     }
@@ -407,7 +409,7 @@ impl Store {
     }
 
     /// Allocates a unit (1 MiB extent) for a chunk that gets its first data, or records that the chunk releases its
-    /// unit (S4).
+    /// unit (safety rule S4).
     fn claim_unit(&mut self, record: &mut Record) -> Result<(), ApplyError> {
         let claimed = self.chunks.get(&record.chunk).is_some_and(|entry| entry.claimed);
         if record.has_data() && (!claimed || record.empties_chunk()) {

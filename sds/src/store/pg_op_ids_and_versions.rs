@@ -1,4 +1,4 @@
-//! A placement group's operation ids, watermark and version index (S1, S7, S25).
+//! A placement group's operation ids, watermark and version index (safety rules S1, S7, S25).
 //!
 //! Operation ids are kept in two tables: visible (all submitted changes) and durable (journaled changes). Only the
 //! durable table is persisted, because the id of a lost write must not be found after a restart.

@@ -1,4 +1,4 @@
-//! PG split: reassigns a device's chunks when a pool's PG count grows (S25).
+//! PG split: reassigns a device's chunks when a pool's PG count grows (safety rule S25).
 //!
 //! With `n` PGs a chunk belongs to PG `hash & (n - 1)`, so doubling splits PG `i` into `i` and `i + n`. Both inherit
 //! the parent's watermark, highest sequence and client low-water marks, and the operation ids of their own chunks.

@@ -1,4 +1,4 @@
-//! The unit allocator: free units, space reservations (S4), and quarantine.
+//! The unit allocator: free units, space reservations (safety rule S4), and quarantine.
 //!
 //! A released unit is not reusable at once, because a running checkpoint may still write to it and reads may still be
 //! in flight. It stays in quarantine until both have finished.

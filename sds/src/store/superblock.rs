@@ -109,14 +109,14 @@ pub struct Superblock {
     /// The id of the server that the device was formatted for.
     pub sds: SdsId,
     /// The store's generation, which changes when the device is reinitialised. Must match the device's row in
-    /// `sds_local.db` (S13).
+    /// `sds_local.db` (safety rule S13).
     pub generation: u64,
-    /// The device's incarnation, raised each time that it is opened (S2).
+    /// The device's incarnation, raised each time that it is opened (safety rule S2).
     pub incarnation: Incarnation,
     /// The device's on-disk layout: the sizes of its journal and its data area.
     pub geometry: Geometry,
-    /// The device was reinitialised (S13) and the MDM does not know yet. Persisted so that after a crash the device
-    /// does not appear to still hold the data of its PGs.
+    /// The device was reinitialised (safety rule S13) and the MDM does not know yet. Persisted so that after a crash
+    /// the device does not appear to still hold the data of its PGs.
     pub reinitialized: bool,
     /// The device may hold snapshot layers, which need the newer on-disk format. Never reset.
     pub layered: bool,

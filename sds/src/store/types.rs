@@ -21,7 +21,8 @@ pub struct Durable {
     pub through: Ticket,
 }
 
-/// The queue and journal reserve that a change uses (S24). When the client share is full, replication still has space.
+/// The queue and journal reserve that a change uses (safety rule S24). When the client share is full, replication still
+/// has space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lane {
     /// The journal queue for clients' writes that this device orders as the primary.
@@ -61,8 +62,8 @@ impl BlockRange {
         Self::new(first as u16, count as u16)
     }
 
-    /// Returns the smallest block range that covers these bytes, for read-modify-write (S15), or `None` if they exceed
-    /// the chunk.
+    /// Returns the smallest block range that covers these bytes, for read-modify-write (safety rule S15), or `None` if
+    /// they exceed the chunk.
     pub const fn covering(offset: u32, length: u32) -> Option<Self> {
         let Some(end) = offset.checked_add(length) else { return None };
         let start = offset - offset % BLOCK_SIZE;
@@ -107,7 +108,7 @@ pub struct Run {
 }
 
 impl Run {
-    /// Creates a change that zeroes contiguous blocks, for TRIM and WRITE_ZEROES (S13).
+    /// Creates a change that zeroes contiguous blocks, for TRIM and WRITE_ZEROES (safety rule S13).
     pub const fn zeros(blocks: BlockRange) -> Self {
         Self { blocks, data: None, checksums: Vec::new() }
     }
@@ -140,7 +141,7 @@ pub struct LayerRun {
     pub is_zero_marker: bool,
 }
 
-/// The scope of operation ids, which are unique per (SDC, volume) (S7).
+/// The scope of operation ids, which are unique per (SDC, volume) (safety rule S7).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Client {
     /// The client host that issues the writes, and within which their operation ids are unique per volume.
@@ -149,7 +150,7 @@ pub struct Client {
     pub volume: VolumeId,
 }
 
-/// Records which write executed a client operation, so that retries are detected (S7).
+/// Records which write executed a client operation, so that retries are detected (safety rule S7).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Operation {
     /// The client and volume of the executed write that is remembered to detect retries.
@@ -171,7 +172,7 @@ pub struct OperationSnapshot {
     pub low_waters: Vec<(Client, OperationId)>,
 }
 
-/// The client operation that caused a write (S7).
+/// The client operation that caused a write (safety rule S7).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Origin {
     /// The client that sent the write, and the volume that it addressed.
@@ -195,16 +196,17 @@ pub struct OrderedWrite {
     pub run: Run,
     /// The client operation that caused the write.
     pub origin: Origin,
-    /// The PG's commit watermark, persisted with the write: in-sync replicas are identical up to this sequence (S1).
+    /// The PG's commit watermark, persisted with the write: in-sync replicas are identical up to this sequence (safety
+    /// rule S1).
     pub watermark: Sequence,
     /// The PG's volatility id, which changes when unflushed writes may have been lost. Persisted with the write and its
-    /// watermark (S14).
+    /// watermark (safety rule S14).
     pub volatility: VolatilityId,
     /// Whether the write uses the client or the replication share of the journal.
     pub lane: Lane,
 }
 
-/// Makes a chunk of an in-sync replica equal to the primary's in one atomic step (S1).
+/// Makes a chunk of an in-sync replica equal to the primary's in one atomic step (safety rule S1).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fix {
     /// The placement group of the chunk that is being made equal to the primary's.
@@ -225,7 +227,7 @@ pub(super) enum ChunkState {
     /// The local replica does not have the chunk.
     #[default]
     Absent,
-    /// The chunk is being resynced and matches no version (S10).
+    /// The chunk is being resynced and matches no version (safety rule S10).
     Unsynced,
     /// The chunk is synced and has this version.
     At(Version),
@@ -246,7 +248,7 @@ impl ChunkState {
 pub struct ChunkEntry {
     /// The chunk whose version is listed for comparing replicas.
     pub chunk: ChunkId,
-    /// The chunk's version. `None` means *unsynced*, which matches no version (S10).
+    /// The chunk's version. `None` means *unsynced*, which matches no version (safety rule S10).
     pub version: Option<Version>,
 }
 
@@ -280,7 +282,7 @@ pub struct PgReport {
     pub watermark: Sequence,
     /// The PG's last persisted volatility id, which changes when unflushed writes may have been lost.
     pub volatility: VolatilityId,
-    /// The highest write version ever applied to this replica, so that none is assigned twice (S4).
+    /// The highest write version ever applied to this replica, so that none is assigned twice (safety rule S4).
     pub highest: Version,
     /// The PG's executed client operations, by which retries are detected.
     pub operations: OperationSnapshot,
@@ -290,8 +292,8 @@ pub struct PgReport {
     pub unsynced: u64,
 }
 
-/// Overlays `bytes` on `old` for read-modify-write (S15). Returns the new blocks and their checksums, or `None` if
-/// `bytes` does not fit.
+/// Overlays `bytes` on `old` for read-modify-write (safety rule S15). Returns the new blocks and their checksums, or
+/// `None` if `bytes` does not fit.
 pub fn patch_blocks(old: &[u8], offset: usize, bytes: &[u8]) -> Option<(Bytes, Vec<u32>)> {
     let mut new = old.to_vec();
     new.get_mut(offset..offset.checked_add(bytes.len())?)?.copy_from_slice(bytes);

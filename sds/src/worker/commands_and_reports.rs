@@ -33,7 +33,7 @@ pub(crate) enum Command {
     Accepted(Accepted),
     /// Gives the device's data thread a new cluster map.
     Map(Arc<ClusterMap>),
-    /// The cluster's clock (Raft log time) as reported by an MDM leader, by which IO tokens expire (S20).
+    /// The cluster's clock (Raft log time) as reported by an MDM leader, by which IO tokens expire (safety rule S20).
     LogTime { term: u64, log_time: LogTime, at: MonotonicTime },
     /// The secrets to verify clients' IO tokens with.
     Secrets(Vec<Secret>),
@@ -44,13 +44,14 @@ pub(crate) enum Command {
     /// The MDM leader's query for where a volume has data, and the channel for the answer.
     FindData(DataQuery, mpsc::Sender<LayersReport>),
     /// The revision of the snapshot layer trees that each device has applied, by device id. Layers are merged only by
-    /// trees that all have (L11).
+    /// trees that all have (layer rule L11).
     TreesInForce(Arc<HashMap<u32, u64>>),
     /// The MDM permanently rejected a PG configuration that this device proposed.
     ProposalRejected { pg: PgId, expected_epoch: Epoch },
     /// The MDM accepted this primary's proposal from epoch `proposed_in`; `config` is the result.
     Reconfigured { proposed_in: Epoch, config: PgConfig },
-    /// The MDM has recorded that this PG epoch is in use (its activation), so the primary may serve IO in it (S11).
+    /// The MDM has recorded that this PG epoch is in use (its activation), so the primary may serve IO in it (safety
+    /// rule S11).
     Activated { pg: PgId, epoch: Epoch },
     /// Blocks the thread until the sender of `until` sends or is dropped, to test hang detection.
     #[cfg(test)]
@@ -66,7 +67,8 @@ pub(crate) enum Report {
     Propose { device: DeviceId, proposal: Proposal },
     /// A replica that this device resyncs, or has resynced, disconnected: drop the join proposals still queued for it.
     JoinerDisconnected { device: DeviceId, joiner: Member },
-    /// A client's IO token named a signing key that this process does not have, so the keys must be fetched (S21).
+    /// A client's IO token named a signing key that this process does not have, so the keys must be fetched (safety
+    /// rule S21).
     UnknownKey,
     /// The IO tokens (clients' volume access credentials) used since the last report to the MDM.
     TokenUses(Vec<TokenUse>),

@@ -47,13 +47,14 @@ pub(crate) struct DeviceCounters {
     pub(crate) waiting: AtomicBool,
     /// Why the device's store failed. Never cleared once set.
     pub(crate) poison: OnceLock<String>,
-    /// PGs whose only in-sync replica is here and could not apply a write (S4).
+    /// PGs whose only in-sync replica is here and could not apply a write (safety rule S4).
     pub(crate) stuck_pgs: AtomicU32,
     /// The device has no space for another chunk.
     pub(crate) full: AtomicBool,
     /// The file system that holds the device is out of space.
     pub(crate) filesystem_full: AtomicBool,
-    /// The store is split into more PGs than the newest map has, so that map's configurations are ignored (S19, S25).
+    /// The store is split into more PGs than the newest map has, so that map's configurations are ignored (safety rules
+    /// S19, S25).
     pub(crate) ahead_of_map: AtomicBool,
     /// Why a resync from this device cannot complete. Updated on change, at most once per tick.
     resync_error: Mutex<Option<String>>,
@@ -79,7 +80,7 @@ pub(crate) struct DeviceCounters {
     /// Changes that wait for a checkpoint to free space in the journal.
     pub(crate) journal_blocked: AtomicU64,
     /// Journal batches made durable since the device was empty, across restarts. The MDM uses this position to detect a
-    /// disk that was reverted to an older state (S26).
+    /// disk that was reverted to an older state (safety rule S26).
     pub(crate) durable_batches: AtomicU64,
     pub(crate) pgs_primary: AtomicU32,
     pub(crate) pgs_secondary: AtomicU32,
@@ -88,7 +89,7 @@ pub(crate) struct DeviceCounters {
     pub(crate) resync_left_bytes: AtomicU64,
     /// Bytes sent to resyncing replicas since the device was opened.
     pub(crate) resync_sent_bytes: AtomicU64,
-    /// Unreadable blocks that were repaired from another replica (S13).
+    /// Unreadable blocks that were repaired from another replica (safety rule S13).
     pub(crate) repaired_blocks: AtomicU64,
     /// Unreadable blocks that no other replica could supply, counted on every attempt.
     pub(crate) unreadable_blocks: AtomicU64,
@@ -100,7 +101,8 @@ pub(crate) struct DeviceCounters {
     pub(crate) scrub_left_chunks: AtomicU64,
     /// Blocks that a scrub found unreadable on any replica, since the device was opened.
     pub(crate) scrub_bad_blocks: AtomicU64,
-    /// Replicas that a scrub found to differ from this primary although in sync (I4), since the device was opened.
+    /// Replicas that a scrub found to differ from this primary although in sync (invariant I4), since the device was
+    /// opened.
     pub(crate) scrub_mismatches: AtomicU64,
     /// Unreadable blocks and differing replicas that the current scrub pass has found.
     pub(crate) scrub_pass_bad_blocks: AtomicU64,
@@ -108,10 +110,10 @@ pub(crate) struct DeviceCounters {
     /// Chunks, in PGs whose primary is here, with a block known to be unreadable on every replica.
     pub(crate) unreadable_chunks: AtomicU64,
     /// The cluster map revision up to which revocations of access have taken effect here: requests that were admitted
-    /// earlier have been answered (S20).
+    /// earlier have been answered (safety rule S20).
     pub(crate) confirmed: AtomicU64,
     /// The newest cluster map revision whose snapshot layer trees and PG configurations are persisted here and known to
-    /// the PGs' state machines (L2).
+    /// the PGs' state machines (layer rule L2).
     pub(crate) in_force: watch::Sender<Revision>,
     /// Reports for the MDM leader, with the device id left unset: progress of trees and volume moves, and space usage
     /// per volume.

@@ -1,5 +1,5 @@
-//! PG split (S25): when the pool's PG count grows, the store reassigns its chunks before any newer configuration takes
-//! effect.
+//! PG split (safety rule S25): when the pool's PG count grows, the store reassigns its chunks before any newer
+//! configuration takes effect.
 //!
 //! One map brings the larger count and the next epoch of every PG. Until the running checkpoint is over and no change
 //! waits for one, the PGs carry on as if the map had arrived later ([`PendingSplit`]). Then the replication cores give
@@ -25,7 +25,7 @@ pub(super) enum PgCountComparison {
     Equal,
     /// The cluster map has more PGs than the store, so the store must split its PGs.
     Split(PoolPgCount),
-    /// The map has fewer PGs: it predates the split, or comes from a restored backup that does (S19).
+    /// The map has fewer PGs: it predates the split, or comes from a restored backup that does (safety rule S19).
     OldMap,
 }
 

@@ -26,7 +26,7 @@ pub(crate) struct WorkerConfig {
     pub(crate) own: Member,
     pub(crate) store: Store,
     pub(crate) opened: OpenReport,
-    /// When the device was opened. Leases granted before then are unknown, and must be waited out (S6).
+    /// When the device was opened. Leases granted before then are unknown, and must be waited out (safety rule S6).
     pub(crate) opened_at: MonotonicTime,
     /// The first cluster map revision that includes this device's registration with the MDM.
     pub(crate) registered: Revision,

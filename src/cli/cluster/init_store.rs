@@ -1,7 +1,7 @@
 //! `pflex cluster init --config FILE`: creates the empty store of one of a new cluster's initial MDMs.
 //!
 //! Run once on each of them. A lost store must never be recreated under its old id: the MDM would forget its Raft vote
-//! and could vote twice in one term (S18).
+//! and could vote twice in one term (safety rule S18).
 
 use std::path::Path;
 

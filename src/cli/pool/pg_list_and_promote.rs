@@ -1,5 +1,5 @@
 //! `pflex pg`: lists placement groups (PGs), and force-promotes an out-of-sync replica when the in-sync ones are gone.
-//! That loses writes, so only an operator may do it (S12).
+//! That loses writes, so only an operator may do it (safety rule S12).
 
 use std::{collections::BTreeMap, time::Instant};
 
@@ -274,7 +274,7 @@ impl PgTable {
 }
 
 /// Replicas that have left the in-sync set but still have every write, because the PG's primary has not started serving
-/// without them yet (S11).
+/// without them yet (safety rule S11).
 fn fallback_replicas(pg: &Pg) -> impl Iterator<Item = u32> + '_ {
     let in_sync = |device: &u32| pg.in_sync.iter().any(|member| member.device_id == *device);
     pg.fallback_device_ids.iter().copied().filter(move |device| !in_sync(device))

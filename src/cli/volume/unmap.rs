@@ -1,8 +1,8 @@
 //! `pflex volume unmap`, and the wait for revoked access that `map` and `sdc revoke` share.
 //!
-//! Access is revoked once no server accepts IO under the old authorisation (S20). If a server is unreachable, that is
-//! when the last token it might accept has expired, at most a little over a minute later. The command waits up to
-//! `--timeout`, or to the end with `--wait`.
+//! Access is revoked once no server accepts IO under the old authorisation (safety rule S20). If a server is
+//! unreachable, that is when the last token it might accept has expired, at most a little over a minute later. The
+//! command waits up to `--timeout`, or to the end with `--wait`.
 
 use std::{
     io::{self, IsTerminal as _},

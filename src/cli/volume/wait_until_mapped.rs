@@ -78,7 +78,7 @@ async fn not_served_reason(
         });
     }
     let Some(address) = nbd.to_socket_addrs().ok().and_then(|mut all| all.next()) else {
-        return Ok(Some(format!("{sdc} cannot be reached at {nbd} from here")));
+        return Ok(Some(format!("the address {nbd} of {sdc} does not resolve on this host")));
     };
     Ok(match nbd_client::refusal(address, &volume.name).await {
         Ok(None) => None,

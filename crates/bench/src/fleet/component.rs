@@ -103,7 +103,7 @@ impl Component {
             name: name.clone(),
             process_id: process.clone(),
             // The MDM leader probes this address when a heartbeat stream breaks. It must accept connections, because a
-            // refusal counts as evidence that the server has exited (S8).
+            // refusal counts as evidence that the server has exited (safety rule S8).
             addresses: Some(Addresses { control: control.clone(), data: control, ..Default::default() }),
             version: env!("CARGO_PKG_VERSION").into(),
             devices: if kind == ComponentKind::Sds { vec![device] } else { Vec::new() },

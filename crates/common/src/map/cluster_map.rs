@@ -24,7 +24,7 @@ pub struct ClusterMap {
     pub revision: Revision,
     /// The cluster generation, which each restore of the MDMs from a backup raises.
     pub generation: ClusterGeneration,
-    /// A restore of the MDMs from a backup is in progress: no PG is served and no chunk is deleted (S19).
+    /// A restore of the MDMs from a backup is in progress: no PG is served and no chunk is deleted (safety rule S19).
     pub recovering: bool,
     /// The names of the cluster's protection domains, by id.
     pub domains: Table<DomainId, String>,
@@ -104,7 +104,8 @@ impl ClusterMap {
         }
         for pg in &update.pgs {
             let config = PgConfig::try_from(pg)?;
-            // A PG's epoch only grows (I3), so an older configuration can only be the sender's mistake and is ignored.
+            // A PG's epoch only grows (invariant I3), so an older configuration can only be the sender's mistake and is
+            // ignored.
             if self.pgs.get(&config.pg).is_none_or(|known| known.epoch <= config.epoch) {
                 self.pgs.insert(config.pg, Arc::new(config));
             }

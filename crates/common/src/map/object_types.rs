@@ -32,7 +32,7 @@ pub struct PoolInfo {
     /// Whether the pool's writes are acknowledged from memory, before they are durable.
     pub writeback: bool,
     /// PGs in which an operator is forcing a replica to become primary, each with that replica's device. No IO tokens
-    /// are issued for the pool meanwhile, so that the old primary loses its clients (S12).
+    /// are issued for the pool meanwhile, so that the old primary loses its clients (safety rule S12).
     pub frozen: Vec<(PgIndex, DeviceId)>,
     /// The pool's policy that limits the rate at which replicas are resynced.
     pub rebuild: RebuildPolicy,
@@ -57,7 +57,7 @@ pub struct SdsInfo {
     pub management: Option<Endpoint>,
     /// Whether the MDM considers the server up.
     pub alive: bool,
-    /// The MDM leader has proof, not just a timeout, that the server's process has exited (S8).
+    /// The MDM leader has proof, not just a timeout, that the server's process has exited (safety rule S8).
     pub proven_dead: bool,
 }
 
@@ -137,7 +137,7 @@ pub struct VolumeInfo {
     pub layer: LayerId,
     /// The volume's position in its snapshot tree.
     pub layers: VolumeLayers,
-    /// The volume's epoch, raised to revoke access: IO tokens of a lower epoch are invalid (S20).
+    /// The volume's epoch, raised to revoke access: IO tokens of a lower epoch are invalid (safety rule S20).
     pub epoch: VolumeEpoch,
     /// Whether one IO token covers all of the volume's IO, or each operation needs its own.
     pub token_mode: TokenMode,

@@ -39,8 +39,8 @@ pub struct VolumeLayers {
     pub frozen: bool,
     /// The source volume of a snapshot; it may have been deleted.
     pub snapshot_of: Option<VolumeId>,
-    /// The volume's metadata, which devices store so that MDMs restored from an older backup can recover it (L13);
-    /// `None` for a writable volume at layer 0.
+    /// The volume's metadata, which devices store so that MDMs restored from an older backup can recover it (layer rule
+    /// L13); `None` for a writable volume at layer 0.
     pub record: Option<Box<pb::Volume>>,
 }
 

@@ -93,7 +93,7 @@ enum StartMode {
 }
 
 /// Watches the cluster map until `shutdown`, failing over between MDMs. An MDM that is behind the map already seen is
-/// rejected (S18).
+/// rejected (safety rule S18).
 pub fn watch(client: MdmClient, kind: ComponentKind, id: u32, shutdown: Shutdown) -> Watcher {
     watch_from(None, client, kind, id, shutdown)
 }
@@ -198,7 +198,8 @@ impl Stream<'_> {
         match event {
             Some(Event::Full(full)) => {
                 let map = ClusterMap::from_full(full)?;
-                // Never accept a map from before a restore from backup, even if this process has no map yet (S19).
+                // Never accept a map from before a restore from backup, even if this process has no map yet (safety
+                // rule S19).
                 let ours = self.mdms.generation();
                 if map.generation < ours {
                     return Err(StreamError::OlderGeneration { theirs: map.generation, ours });

@@ -20,8 +20,9 @@ use crate::telemetry::rpc::InstrumentedChannel;
 /// An instrumented channel that adds the client's cluster id to every call.
 pub type Connection = InterceptedService<InstrumentedChannel<SecretGuard>, CallMetadata>;
 
-/// Adds the metadata that lets an MDM reject a caller of another cluster, or one that has seen a later restore (S19) or
-/// revision (S18) than the MDM has. Also sets the request timeout, so that the MDM does not propose expired requests.
+/// Adds the metadata that lets an MDM reject a caller of another cluster, or one that has seen a later restore (safety
+/// rule S19) or revision (S18) than the MDM has. Also sets the request timeout, so that the MDM does not propose
+/// expired requests.
 #[derive(Clone, Debug)]
 pub struct CallMetadata {
     pub(super) cluster: Option<ClusterId>,

@@ -1,5 +1,5 @@
 //! The client's half of exactly-once MDM writes: numbers the requests, and tracks the oldest unanswered one (the
-//! low-water mark), below which the MDM may drop its stored replies (S17). Pure.
+//! low-water mark), below which the MDM may drop its stored replies (safety rule S17). Pure.
 
 use std::collections::BTreeSet;
 

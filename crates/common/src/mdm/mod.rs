@@ -2,7 +2,7 @@
 //!
 //! [`MdmClient::read`] is for calls that change nothing: any failure is retried elsewhere until the deadline.
 //! [`MdmClient::write`] is for calls that do: each gets one [`RequestId`], the same on every retry, so that the MDM
-//! executes it once however often it arrives (S17).
+//! executes it once however often it arrives (safety rule S17).
 
 mod call_metadata;
 mod client;

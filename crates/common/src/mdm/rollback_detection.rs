@@ -1,5 +1,5 @@
 //! Detects MDM rollback by tracking the newest history point that this component has seen, in memory and in the file
-//! `followed` (S18).
+//! `followed` (safety rule S18).
 //!
 //! Every call carries that point. MDMs restarted from older files do not know it and refuse the call, so the component
 //! keeps its state and waits for up-to-date MDMs. The file is written when the point advances, at most once per

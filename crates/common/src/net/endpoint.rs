@@ -85,7 +85,7 @@ pub struct ConnectError {
 
 impl ConnectError {
     /// Returns whether the connection was refused. Unlike a timeout, that is evidence that the peer process has exited
-    /// (S8).
+    /// (safety rule S8).
     pub fn is_refused(&self) -> bool {
         self.source.kind() == io::ErrorKind::ConnectionRefused
     }
@@ -145,8 +145,8 @@ impl Endpoint {
         let Resolved { mut addresses, is_stale } = resolver.resolve(&self.host).await?;
         addresses.iter_mut().for_each(|address| address.set_port(self.port));
         connect_any(addresses.into_iter()).await.map_err(|error| {
-            // A refused connection counts as evidence that the peer has exited (S8), but with a stale DNS result it may
-            // only have moved to another address.
+            // A refused connection counts as evidence that the peer has exited (safety rule S8), but with a stale DNS
+            // result it may only have moved to another address.
             if is_stale {
                 io::Error::other(format!("{error}, at the last known address of {}", self.host))
             } else {

@@ -52,7 +52,8 @@ pub enum RegistrationError {
         /// The MDM's reason for refusing the registration.
         why: String,
     },
-    /// The MDMs were restored from a backup, and the SDS must report what it stores before it may register (S19).
+    /// The MDMs were restored from a backup, and the SDS must report what it stores before it may register (safety rule
+    /// S19).
     #[error("the cluster was restored, and this server must report its data before it registers: {why}")]
     ReportFirst {
         /// The MDM's message that asks the server to report its data after a restore of the cluster.
@@ -77,7 +78,7 @@ pub struct Registered {
 
 /// Registers a component, retrying indefinitely. `cluster` is the component's cluster id if it has one, and
 /// `generation` the newest cluster generation that it has seen (0 for none). MDMs of an older generation are never
-/// accepted (S19). This function fills in the request id, cluster and generation of `request`.
+/// accepted (safety rule S19). This function fills in the request id, cluster and generation of `request`.
 ///
 /// # Errors
 /// A [`RegistrationError`] if retrying cannot help.
@@ -149,7 +150,7 @@ fn permanent_error(cluster: Option<ClusterId>, error: &MdmError) -> Option<Regis
         Reason::Invalid | Reason::NotAllowed | Reason::NotLoggedIn => Some(RegistrationError::Refused { why }),
         Reason::ReportFirst => Some(RegistrationError::ReportFirst { why }),
         // The refusal went through the Raft log, so it is final: another process has since opened one of the devices or
-        // registered under this name (S2, S9).
+        // registered under this name (safety rules S2, S9).
         Reason::StaleEpoch => Some(RegistrationError::Superseded { why }),
         // Worth retrying: the server or client is not added yet, a device is still to be removed elsewhere, or the MDMs
         // are electing a leader or restarting.

@@ -3,7 +3,7 @@
 //!
 //! A file system may journal the new size of a write-ahead log before its data. The unsynced tail is then zeros,
 //! garbage or stale content instead of missing. RocksDB may refuse such a log, skip the damage and apply later records,
-//! or loop forever. So each log is truncated at its first invalid write (`scan`) before RocksDB reads it, and
+//! or loop forever. So each log is truncated at its first invalid write (`find_torn_tail`) before RocksDB reads it, and
 //! point-in-time recovery continues from there.
 //!
 //! The sync mark ([`SyncMark`]) shows whether truncating would drop synced writes. That is tested on a copy, so a

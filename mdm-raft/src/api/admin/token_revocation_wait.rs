@@ -1,4 +1,4 @@
-//! Waits until no SDS accepts a volume's revoked IO tokens (S20).
+//! Waits until no SDS accepts a volume's revoked IO tokens (safety rule S20).
 //!
 //! An SDS confirms through the map revision in its heartbeats: it reports a revision once it has applied it and IO
 //! admitted earlier has drained. The wait for a silent SDS is bounded, because the tokens expire anyway.

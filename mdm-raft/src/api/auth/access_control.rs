@@ -240,7 +240,7 @@ impl Api {
     /// certificate.
     fn identify_process(&self, member: &ProcessIdentity, path: &str) -> Option<CallerIdentity> {
         // After a restore, a server that was added after the backup may only send its copy of the metadata, its catalog
-        // (S19).
+        // (safety rule S19).
         let newer_server =
             |state: &State| state.name_of_newer_server(member).filter(|_| path.ends_with("Recovery/ReportCatalog"));
         let name =

@@ -1,5 +1,5 @@
 //! Issues IO tokens: a Raft command records them, and this file signs them. A client (SDC) gets tokens and their keys,
-//! never the cluster's signing secret (I7).
+//! never the cluster's signing secret (invariant I7).
 
 use pflex_common::certificate::ProcessRole;
 use pflex_proto::{

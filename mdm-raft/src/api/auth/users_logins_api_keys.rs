@@ -125,7 +125,7 @@ impl Users for Api {
         } else {
             return Err(grpc_error_status::status(
                 Reason::Invalid,
-                "cannot log out: the request does not specify a login to end",
+                "the request names no user and carries no login token",
             ));
         };
         match self.propose(None, Body::EndLogins(end)).await? {

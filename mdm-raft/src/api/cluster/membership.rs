@@ -314,8 +314,8 @@ impl Api {
         futures::future::join_all(queries).await
     }
 
-    /// Checks that the MDM at the requested address is the existing member with that id (S18). A member that is
-    /// unreachable at its own address passes: its store uuid was verified when it was added, and its peers keep
+    /// Checks that the MDM at the requested address is the existing member with that id (safety rule S18). A member
+    /// that is unreachable at its own address passes: its store uuid was verified when it was added, and its peers keep
     /// verifying it.
     async fn check_same_node(&self, group: &GroupStatus, request: &AddNodeRequest) -> Result<(), Status> {
         let Some(member) = group.members.get(&MdmId(request.id)) else { return Ok(()) };

@@ -490,7 +490,7 @@ fn status_from_state(
 const MAX_LISTED: usize = 8;
 
 /// After a restore from backup, adds to the status the servers that the cluster waits for, and the devices and PGs that
-/// it does not know (S19).
+/// it does not know (safety rule S19).
 fn add_recovery_reasons(state: &State, answer: &mut ClusterStatus) {
     let awaited = state.awaited_sds();
     let names = awaited.iter().filter_map(|sds| Some(state.sds(*sds)?.name.clone()));

@@ -45,7 +45,8 @@ impl Api {
         self.check_map_is_current()?;
         let (at, ()) = self.group().read_stale(|_| ());
         if from > at {
-            // Refuse a watcher that is ahead of this MDM, so that its map never goes back to an older revision (S18).
+            // Refuse a watcher that is ahead of this MDM, so that its map never goes back to an older revision (safety
+            // rule S18).
             let what = format!(
                 "this MDM is behind: its cluster map is at revision {at} and the watcher has seen {from}; try \
                      another MDM"

@@ -206,7 +206,7 @@ impl MapFeed {
     }
 
     /// Waits for a change to a snapshot tree after `revision`. Such a change is urgent: taking a snapshot waits until
-    /// the servers have it (L2), and so may IO (L15).
+    /// the servers have it (layer rule L2), and so may IO (L15).
     pub(super) async fn urgent_after(&self, revision: Revision) {
         // The wait for an urgent map update cannot fail: its sender lives as long as this feed.
         drop(Watched::from(self.0.urgent.subscribe()).wait_for(|urgent| *urgent > revision).await);

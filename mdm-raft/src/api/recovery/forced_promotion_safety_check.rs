@@ -1,8 +1,8 @@
-//! Decides when a forced promotion is safe (S12): once no token issued before the freeze is usable.
+//! Decides when a forced promotion is safe (safety rule S12): once no token issued before the freeze is usable.
 //!
 //! No token is issued for the pool after the freeze. Every older token is unusable [`TOKEN_EXPIRY_WAIT`] of real time
 //! later on each SDS, even one without contact to an MDM; the proof is in the SDS's
-//! `io_authorization::revocation_delay_bound`. This MDM measures on its monotonic clock from when it first saw the
+//! `io_authorization::mdm_timestamp_freshness`. This MDM measures on its monotonic clock from when it first saw the
 //! freeze in its state, so it may wait too long but never too briefly. A new leader may restart the wait.
 
 use std::{

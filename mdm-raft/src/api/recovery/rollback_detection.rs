@@ -1,4 +1,4 @@
-//! Detects that the MDMs were rolled back to older files, from callers that have seen newer history (S18).
+//! Detects that the MDMs were rolled back to older files, from callers that have seen newer history (safety rule S18).
 //!
 //! Each component sends the newest history point that it has seen with every call. If the leader lacks that point, it
 //! and enough members to elect it were started from older files. It refuses such callers, so that a cluster that forgot

@@ -1,5 +1,5 @@
-//! The `Recovery` service: SDS reports after a restore (S19), forced promotion (S12), and devices that their server
-//! refuses to open. The wait before a promotion is in `forced_promotion_safety_check`.
+//! The `Recovery` service: SDS reports after a restore (safety rule S19), forced promotion (S12), and devices that
+//! their server refuses to open. The wait before a promotion is in `forced_promotion_safety_check`.
 
 use pflex_common::certificate::ProcessRole;
 use pflex_proto::{

@@ -225,7 +225,7 @@ impl Joining for Api {
         let untrusted = || refused(format!("it is not from a CA that the cluster trusts; {certify}"));
         let (member, key, raw_key) = verified.ok_or_else(untrusted)?;
         // After a restore, a server that the backup lacks needs a valid certificate to send its copy of the metadata,
-        // its catalog (S19).
+        // its catalog (safety rule S19).
         let name =
             |state: &State| state.process_name(member.role, member.id).or_else(|| state.name_of_newer_server(&member));
         let Some(name) = self.read_local(name) else {

@@ -36,10 +36,10 @@ pub(crate) struct Thresholds {
     /// Delay before a server's broken heartbeat stream plus a refused connection count as death, so that a process has
     /// time to reconnect.
     pub(super) refused_delay: Duration,
-    /// A device with pending IO and no completion for this long is declared down (S23). The default is generous,
-    /// because a wrong verdict on a busy disk costs a resync.
+    /// A device with pending IO and no completion for this long is declared down (safety rule S23). The default is
+    /// generous, because a wrong verdict on a busy disk costs a resync.
     pub(super) stall_timeout: Duration,
-    /// Whether a server's broken heartbeat stream plus a refused connection count as proof of death (S8).
+    /// Whether a server's broken heartbeat stream plus a refused connection count as proof of death (safety rule S8).
     pub(super) refused_is_proof: bool,
 }
 
@@ -440,7 +440,7 @@ impl Entry {
     }
 
     /// Returns whether the server's heartbeat stream broke and its control port refuses connections, which proves that
-    /// the process has exited (S8).
+    /// the process has exited (safety rule S8).
     fn is_proven_dead(&self, now: Instant, thresholds: &Thresholds) -> bool {
         let broken = self.broken.filter(|_| self.refused && thresholds.refused_is_proof);
         broken.is_some_and(|since| now.saturating_duration_since(since) >= thresholds.refused_delay)

@@ -85,7 +85,7 @@ struct Inner {
     proposals: Semaphore,
     batcher: batcher::Batcher,
     /// The last term in which this MDM, as leader, committed the random marker that tells its history from those of
-    /// MDMs with rolled-back files (S18).
+    /// MDMs with rolled-back files (safety rule S18).
     marked_term: AtomicU64,
     /// Held while the leader proposes its term's random marker, by which rolled-back MDM files are detected.
     marker_lock: tokio::sync::Mutex<()>,
@@ -107,8 +107,8 @@ impl Group {
         create_and_start::create_store(dir, identity)
     }
 
-    /// Creates the store of a single-member Raft group whose initial state is `restored` from a backup (S19). `term`
-    /// and `index` identify the last entry that the backup covers.
+    /// Creates the store of a single-member Raft group whose initial state is `restored` from a backup (safety rule
+    /// S19). `term` and `index` identify the last entry that the backup covers.
     ///
     /// # Errors
     /// When there is a store already, or the directory cannot be written.
@@ -199,8 +199,8 @@ impl Group {
         self.0.shared.catch_up(reported)
     }
 
-    /// The cluster generation, which each restore from backup raises, as applied here (S19), without waiting for an
-    /// apply; 0 before the first command.
+    /// The cluster generation, which each restore from backup raises, as applied here (safety rule S19), without
+    /// waiting for an apply; 0 before the first command.
     pub fn generation(&self) -> ClusterGeneration {
         self.0.shared.generation()
     }

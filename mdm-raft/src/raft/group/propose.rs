@@ -88,9 +88,9 @@ impl Group {
         outcome
     }
 
-    /// Commits this term's random leadership marker before any other command (S18). Members started from stale files
-    /// reuse revision numbers, and the marker keeps those from being mistaken for revisions that clients have already
-    /// seen.
+    /// Commits this term's random leadership marker before any other command (safety rule S18). Members started from
+    /// stale files reuse revision numbers, and the marker keeps those from being mistaken for revisions that clients
+    /// have already seen.
     async fn begin_leadership(&self, term: u64) -> Result<(), ProposeError> {
         let is_begun = || self.0.marked_term.load(Ordering::Acquire) == term;
         if is_begun() {

@@ -1,9 +1,9 @@
 //! The network between members: a tonic client and server on the Raft port.
 //!
 //! Each request names the cluster, and the member id and store uuid of both ends. The server refuses a request that is
-//! addressed to another store, or whose sender's store differs from the one in the membership (S18). Every call has a
-//! deadline. Replication is one long-lived stream with a deadline for each response (`append_stream`). Heartbeats,
-//! replication and snapshots use separate connections, so that a large message never delays a small one.
+//! addressed to another store, or whose sender's store differs from the one in the membership (safety rule S18). Every
+//! call has a deadline. Replication is one long-lived stream with a deadline for each response (`append_stream`).
+//! Heartbeats, replication and snapshots use separate connections, so that a large message never delays a small one.
 
 mod append_stream;
 mod client;

@@ -75,7 +75,7 @@ impl PeerValidator {
         Self { caller: request.extensions().get::<Peer>().and_then(Peer::identity).copied(), ..self.clone() }
     }
 
-    /// Refuses a request whose sender or recipient is not the expected member and store (S18).
+    /// Refuses a request whose sender or recipient is not the expected member and store (safety rule S18).
     fn check(&self, ends: Option<&pb::Ends>) -> Result<(), Status> {
         if self.fault_injector.is_partitioned() {
             return Err(Status::unavailable("this MDM is partitioned by fault injection (a test feature)"));

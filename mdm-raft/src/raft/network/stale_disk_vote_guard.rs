@@ -1,4 +1,5 @@
-//! The rollback check: restricts a restarted member's part in elections until its log is known to be complete (S18).
+//! The rollback check: restricts a restarted member's part in elections until its log is known to be complete (safety
+//! rule S18).
 //!
 //! The member's files may be stale (a restored VM snapshot or disk). It has then lost entries that it acknowledged, and
 //! together with a member that never had them it could form a majority that overwrites them. It cannot detect this

@@ -108,7 +108,7 @@ impl SharedState {
         done
     }
 
-    /// The cluster generation, which each restore from backup raises (S19); 0 before its first command.
+    /// The cluster generation, which each restore from backup raises (safety rule S19); 0 before its first command.
     pub fn generation(&self) -> ClusterGeneration {
         ClusterGeneration(self.0.generation.load(Ordering::Acquire))
     }

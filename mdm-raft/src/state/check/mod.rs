@@ -56,7 +56,7 @@ impl State {
     }
 
     /// Checks that one generation of the IO token secret signs, and that at most one other is pending or retiring
-    /// (S21).
+    /// (safety rule S21).
     fn check_secrets(&self) -> Result<(), String> {
         let Some(cluster) = self.cluster() else { return Ok(()) };
         let signing = self.secrets.get(cluster.newest_key);
@@ -128,7 +128,7 @@ impl State {
     fn check_topology(&self) -> Result<(), String> {
         for pool in self.pools.values() {
             hold!(self.domains.contains(pool.domain), "pool {} is in no domain", pool.name);
-            // A pool's placement group (PG) count can only double (S25).
+            // A pool's placement group (PG) count can only double (safety rule S25).
             let (first, now) = (pool.first_pg_count, pool.pg_count);
             let is_valid_count =
                 first.is_power_of_two() && now.is_power_of_two() && first <= now && now <= MAX_PGS_PER_POOL;
@@ -189,7 +189,8 @@ impl State {
             hold!(pg.config.in_sync.len() <= pg.replica_count(), "pg {id} has too many in-sync replicas");
             self.check_move(pg)?;
 
-            // No two replicas of a PG share an SDS or fault set, except for the source of a replica move (I5).
+            // No two replicas of a PG share an SDS or fault set, except for the source of a replica move (invariant
+            // I5).
             let mut domains: BTreeSet<FaultDomain> = BTreeSet::new();
             let mut servers = BTreeSet::new();
             for replica in &pg.replicas {
@@ -243,7 +244,7 @@ impl State {
             let serves =
                 |pg: &Pg, member: &Member| self.is_alive(member) && !pg.lost_unflushed.contains(&member.device);
             match config.primary {
-                // The primary must be an in-sync replica whose device is in its current incarnation (I3, S2).
+                // The primary must be an in-sync replica whose device is in its current incarnation (rules I3, S2).
                 Some(primary) => hold!(
                     config.member(primary).is_some_and(|member| self.is_alive(member)),
                     "pg {id}: primary {primary} is not a live in-sync replica"
@@ -254,7 +255,7 @@ impl State {
                 ),
             }
             // Only replicas that otherwise have all writes are marked as having lost unflushed ones, and no marked
-            // replica serves (S14).
+            // replica serves (safety rule S14).
             hold!(
                 pg.lost_unflushed.iter().all(|device| pg.is_complete_on(*device)),
                 "pg {id}: an incomplete replica is marked as having lost unflushed writes"
@@ -290,7 +291,7 @@ impl State {
     }
 
     /// Checks that during the recovery from a backup no PG has a primary, and that each has its baseline configuration
-    /// from the backup (S19).
+    /// from the backup (safety rule S19).
     fn check_recovery(&self) -> Result<(), String> {
         if self.is_recovering() {
             for pg in self.pgs.values() {
@@ -327,7 +328,7 @@ impl State {
         self.check_layers()
     }
 
-    /// Checks that health, metadata and history rows belong to existing components and are bounded (I10).
+    /// Checks that health, metadata and history rows belong to existing components and are bounded (invariant I10).
     fn check_components(&self) -> Result<(), String> {
         let known = |component: Component| match component.kind {
             Kind::Sds => self.sds.contains(component.id.into()),

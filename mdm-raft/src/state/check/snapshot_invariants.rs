@@ -145,8 +145,8 @@ impl State {
             let before = before.map_or(&first, |before| &before.layers);
             let gone = before.retired.iter().flat_map(|gone| [gone.first, gone.last]);
             let known: Vec<LayerId> = before.live.iter().map(|node| node.layer).chain(gone).collect();
-            // Volume trees that devices report after a restore (L13) include the snapshot restores and volume moves
-            // since the backup.
+            // Volume trees that devices report after a restore (layer rule L13) include the snapshot restores and
+            // volume moves since the backup.
             let is_reported =
                 self.reported_trees.contains(id) || self.reported_trees.changes().any(|(known, ..)| known == id);
             // A volume tree that a server reports after the recovery lacks the head layers that the MDM added
@@ -203,7 +203,7 @@ impl State {
     }
 
     /// Checks that a change of primary invalidates a snapshot barrier attempt, and that an invalid attempt creates no
-    /// volume (L4).
+    /// volume (layer rule L4).
     fn check_attempts(&self) -> Result<(), String> {
         for (id, before, now) in self.pgs.changes().filter(|_| !self.barriers.is_empty()) {
             let primary_of = |pg: &crate::state::model::Pg| {

@@ -6,11 +6,12 @@ impl State {
     /// Checks the transition made by the current command: counters only grow, and no in-sync data is dropped.
     pub(in crate::state) fn check_step(&self) -> Result<(), String> {
         // Adopting a server's stored cluster map replaces rows as a restore does, so the result is not a normal
-        // transition (S19).
+        // transition (safety rule S19).
         if self.has_adopted_catalog() {
             return Ok(());
         }
-        // The end of a recovery chooses new in-sync sets (S19), and a pool without volumes has no data to lose.
+        // The end of a recovery chooses new in-sync sets (safety rule S19), and a pool without volumes has no data to
+        // lose.
         let chosen = self
             .config
             .changes()
@@ -50,7 +51,7 @@ impl State {
                 );
                 let (old, new) = (&before.config, &now.config);
                 // Without a new epoch, a PG may change only by activation of its configuration or by a restart of its
-                // fallback replicas (S11).
+                // fallback replicas (safety rule S11).
                 let same = Pg {
                     holders: before.holders.clone(),
                     lost_unflushed: before.lost_unflushed.clone(),
@@ -70,7 +71,7 @@ impl State {
                 hold!(new.epoch > old.epoch, "pg {id} changed from epoch {} to {}", old.epoch, new.epoch);
                 hold!(new.volatility >= old.volatility, "the volatility id of pg {id} decreased");
                 // Either an in-sync replica kept its unflushed writes, or the volatility id changes to tell clients of
-                // their loss (S14).
+                // their loss (safety rule S14).
                 let kept =
                     |member: &Member| old.in_sync.contains(member) && !before.lost_unflushed.contains(&member.device);
                 let policy = self.pools.get(id.pool).map(|pool| pool.write_policy);
@@ -137,7 +138,7 @@ impl State {
     }
 
     /// Checks that all PGs of a pool split at once, in a new epoch, and each child has the configuration of its parent
-    /// (S25).
+    /// (safety rule S25).
     fn check_pg_split(&self) -> Result<(), String> {
         for (id, before, now) in self.pools.changes() {
             let (Some(before), Some(now)) = (before, now) else { continue };

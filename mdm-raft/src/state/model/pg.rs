@@ -12,10 +12,10 @@ pub struct ServingSet {
     pub epoch: Epoch,
     /// The replica that serves IO; `None` while the PG is unavailable.
     pub primary: Option<DeviceId>,
-    /// The replicas that have all acknowledged writes, by incarnation (S2). Never empty.
+    /// The replicas that have all acknowledged writes, by incarnation (safety rule S2). Never empty.
     pub in_sync: Vec<Member>,
     /// The volatility id, which tells clients that unflushed writes were lost: it changes when an epoch opens in which
-    /// no replica kept them (S14).
+    /// no replica kept them (safety rule S14).
     pub volatility: VolatilityId,
 }
 
@@ -39,7 +39,7 @@ pub struct Pg {
     /// Revision that opened the PG's current configuration; its audit event gives the reason. 0 in rows written before
     /// events existed.
     pub since: Revision,
-    /// The PG's configuration results from the forced promotion of an out-of-sync replica (S12).
+    /// The PG's configuration results from the forced promotion of an out-of-sync replica (safety rule S12).
     pub forced: bool,
     /// The source of a replica move. It leaves once the target, the last of `replicas`, is in sync
     /// (`state::rebuild::move_and_drain_queries`).
@@ -49,7 +49,7 @@ pub struct Pg {
     /// activation (`state::pg_activation`).
     pub holders: Vec<Member>,
     /// In a writeback pool: in-sync replicas or holders that restarted and lost their unflushed writes. They do not
-    /// serve while another replica may still have those writes (S2, S14). While there is a primary, this contains only
-    /// out-of-sync holders.
+    /// serve while another replica may still have those writes (safety rules S2, S14). While there is a primary, this
+    /// contains only out-of-sync holders.
     pub lost_unflushed: BTreeSet<DeviceId>,
 }

@@ -53,7 +53,7 @@ pub struct Pool {
     pub name: String,
     /// Number of replicas that the pool keeps of each chunk.
     pub copies: u32,
-    /// Number of placement groups (PGs): a power of two that can only double (S25).
+    /// Number of placement groups (PGs): a power of two that can only double (safety rule S25).
     pub pg_count: u32,
     /// The pool's PG count at creation, which a device's store without PG split support uses.
     pub first_pg_count: u32,
@@ -61,7 +61,7 @@ pub struct Pool {
     pub write_policy: WritePolicy,
     /// The pool has had a volume. Until then its PGs are empty and are placed again whenever a device is added.
     pub used: bool,
-    /// PGs with a pending forced promotion. No IO tokens are issued for the pool meanwhile (S12).
+    /// PGs with a pending forced promotion. No IO tokens are issued for the pool meanwhile (safety rule S12).
     pub frozen: BTreeMap<PgIndex, Freeze>,
     /// The pool's resync rate limits and spare space.
     pub rebuild: RebuildPolicy,
@@ -143,8 +143,8 @@ impl Fullness {
 }
 
 impl Pool {
-    /// Returns whether the pool's PGs have been split (S25). A process without PG split support would then use the
-    /// wrong PGs.
+    /// Returns whether the pool's PGs have been split (safety rule S25). A process without PG split support would then
+    /// use the wrong PGs.
     pub const fn is_split(&self) -> bool {
         self.pg_count > self.first_pg_count
     }
@@ -186,7 +186,7 @@ pub struct Registration {
     pub count: u64,
     /// The name of the host that the component's registered process runs on.
     pub host_name: String,
-    /// The registered process's build supports PG splits (S25).
+    /// The registered process's build supports PG splits (safety rule S25).
     pub supports_pg_split: bool,
     /// The process's build supports volume layers (snapshots).
     pub supports_layers: bool,
@@ -194,12 +194,12 @@ pub struct Registration {
 
 impl Registration {
     /// Returns whether a restore from backup invalidated this registration. The process must register again before any
-    /// other request (S19).
+    /// other request (safety rule S19).
     pub fn is_void(&self) -> bool {
         self.process == ProcessId::default()
     }
 
-    /// Returns whether the process is registered and lacks PG split support (S25).
+    /// Returns whether the process is registered and lacks PG split support (safety rule S25).
     pub fn lacks_split_support(&self) -> bool {
         !self.supports_pg_split && !self.is_void()
     }
@@ -238,9 +238,10 @@ pub struct Sds {
     /// The name under which the process last registered, if the SDS was renamed since. The process knows no other name,
     /// so this one stays reserved.
     pub former_name: Option<String>,
-    /// The SDS has not registered since the cluster was restored from a backup (S19).
+    /// The SDS has not registered since the cluster was restored from a backup (safety rule S19).
     pub awaited: bool,
-    /// The leader has proof that the registered process has ended (S8), so its read leases need not be waited for.
+    /// The leader has proof that the registered process has ended (safety rule S8), so its read leases need not be
+    /// waited for.
     pub proven_dead: bool,
     /// When the SDS entered maintenance mode; `None` if it is not in maintenance.
     pub maintenance: Option<Moment>,
@@ -277,7 +278,7 @@ pub struct Device {
     pub sds: SdsId,
     /// The pool that the device belongs to, if any.
     pub pool: Option<PoolId>,
-    /// The device's newest registered incarnation, which changes whenever it is reopened (S2).
+    /// The device's newest registered incarnation, which changes whenever it is reopened (safety rule S2).
     pub incarnation: Incarnation,
     /// Size of the device's data area.
     pub capacity: ByteCount,
@@ -287,7 +288,7 @@ pub struct Device {
     pub alive: bool,
     /// Recent failures of this device while its SDS stayed up.
     pub failures: FailureHistory,
-    /// The device has not registered since the cluster was restored from a backup (S19).
+    /// The device has not registered since the cluster was restored from a backup (safety rule S19).
     pub awaited: bool,
     /// The server process that finished reporting this device's PGs after a restore from backup. Cleared when the
     /// device registers.
@@ -307,7 +308,7 @@ pub struct Device {
     /// regardless of `rebalance.auto` and clears this flag.
     pub needs_refill: bool,
     /// Number of group commits that were durable in the device's journal at the last sample; 0 if unknown. Files with
-    /// fewer have been rolled back (S26).
+    /// fewer have been rolled back (safety rule S26).
     pub journal_groups: u64,
     /// The backoff after the device had no space for a resync, if any.
     pub out_of_space: Option<OutOfSpaceBackoff>,

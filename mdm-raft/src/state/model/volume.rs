@@ -4,7 +4,7 @@ use pflex_proto::ids::{ByteCount, LayerId, LogTime, PoolId, SdcId, VolumeEpoch, 
 
 use super::{BarrierId, PolicyId, Tick};
 
-/// How IO on a volume is authorised (S20, S21).
+/// How IO on a volume is authorised (safety rules S20, S21).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TokenMode {
     /// An IO token is valid for any IO until it expires.
@@ -53,9 +53,9 @@ pub struct Volume {
     pub vtree: VtreeId,
     /// The layer that the volume was created with. Client requests name this layer; clients never see head layers.
     pub layer: LayerId,
-    /// The layer that the volume writes, or reads if it is read-only. It never decreases (L5).
+    /// The layer that the volume writes, or reads if it is read-only. It never decreases (layer rule L5).
     pub head: LayerId,
-    /// The volume's epoch, raised to revoke every IO token issued before (S20).
+    /// The volume's epoch, raised to revoke every IO token issued before (safety rule S20).
     pub epoch: VolumeEpoch,
     /// Whether an IO token for the volume is valid until it expires, or for a single request.
     pub token_mode: TokenMode,
@@ -93,8 +93,8 @@ impl Volume {
     }
 }
 
-/// Whether any device has data for a volume restored from a backup (S19). A volume that was deleted after the backup
-/// reappears and reads as zeros, and its owner must be warned.
+/// Whether any device has data for a volume restored from a backup (safety rule S19). A volume that was deleted after
+/// the backup reappears and reads as zeros, and its owner must be warned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum VolumeData {
     /// There is no indication that a restore from backup left the volume without its data.

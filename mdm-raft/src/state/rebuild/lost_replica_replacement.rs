@@ -25,7 +25,7 @@ pub enum RebuildOutlook {
     Delayed(u64),
     /// The missing replica is not rebuilt elsewhere, because its server is in maintenance.
     Maintenance,
-    /// No device in service is outside the fault domains of the placement group's (PG's) other replicas (I5).
+    /// No device in service is outside the fault domains of the placement group's (PG's) other replicas (invariant I5).
     NoFaultDomain,
     /// All eligible devices recently ran out of space. A target is assigned once one has space.
     NoSpaceElsewhere,
@@ -39,9 +39,10 @@ pub enum RebuildOutlook {
 /// Why all replica moves are suspended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum MoveSuspension {
-    /// A recovery from a backup is in progress, and replica locations are known only when it ends (S19).
+    /// A recovery from a backup is in progress, and replica locations are known only when it ends (safety rule S19).
     Recovery,
-    /// The mass-failure guard triggered recently (S23): the servers that stopped sending heartbeats may all be alive.
+    /// The mass-failure guard triggered recently (safety rule S23): the servers that stopped sending heartbeats may all
+    /// be alive.
     MassFailureGuard,
 }
 
@@ -147,7 +148,7 @@ impl State {
             match (replica_targets.wait_ms(lost), replica_targets.suspension) {
                 (0, Some(hold)) => RebuildOutlook::Suspended(hold),
                 // A replica with all acknowledged writes stays assigned until the PG's configuration is activated, and
-                // the primary serves nothing before that (S11).
+                // the primary serves nothing before that (safety rule S11).
                 (0, None) if pg.is_complete_on(device) => RebuildOutlook::NoPrimary,
                 (0, None) => RebuildOutlook::Due,
                 (wait, _) => RebuildOutlook::Delayed(wait),

@@ -1,10 +1,10 @@
 //! Replica moves between live devices, and draining devices.
 //!
 //! During a move a placement group (PG) has one extra replica: `leaving` is the source and the last of `replicas` is
-//! the target. The target is resynced and proposed like any joining replica (S3). The command that accepts it also
-//! removes the source, so the PG never has fewer in-sync replicas than before. Until then the source is a full member,
-//! alive or not: if it fails the resync continues, and if it returns first nothing is lost. If the target fails, the
-//! move is cancelled at once.
+//! the target. The target is resynced and proposed like any joining replica (safety rule S3). The command that accepts
+//! it also removes the source, so the PG never has fewer in-sync replicas than before. Until then the source is a full
+//! member, alive or not: if it fails the resync continues, and if it returns first nothing is lost. If the target
+//! fails, the move is cancelled at once.
 
 use std::fmt;
 
@@ -50,7 +50,7 @@ impl Pg {
     }
 
     /// Returns a PG's replica devices with its replica move cancelled. A target that has all acknowledged writes is
-    /// kept, because it can still be chosen as primary even if it is down (S11).
+    /// kept, because it can still be chosen as primary even if it is down (safety rule S11).
     pub(in crate::state) fn assignment_after_cancel(&self) -> ReplicaAssignment {
         let Some(move_target) = self.move_target() else { return self.assignment() };
         if self.is_complete_on(move_target) {
@@ -87,7 +87,7 @@ pub enum DrainBlocker {
     Degraded,
     /// The replica cannot leave its draining device because the device's server is in maintenance.
     Maintenance,
-    /// The drain is blocked: no eligible device is outside the fault domains of the PG's other replicas (I5).
+    /// The drain is blocked: no eligible device is outside the fault domains of the PG's other replicas (invariant I5).
     NoFaultDomain,
     /// The draining device is out of service, so its replica is replaced by a rebuild instead of moved.
     DeviceDown,

@@ -1,4 +1,4 @@
-//! Chooses the in-sync replicas of a placement group (PG) after a restore from backup (S19). Pure.
+//! Chooses the in-sync replicas of a placement group (PG) after a restore from backup (safety rule S19). Pure.
 //!
 //! A replica that is in sync in the backup may have left its PG since. Devices have newer information: each persists a
 //! configuration *before* acting on it as primary, secondary or resync target, keeps the newest one, and loses it only

@@ -1,4 +1,5 @@
-//! Turns a backup into the initial state of a new cluster generation, which cannot be mistaken for the old one (S19).
+//! Turns a backup into the initial state of a new cluster generation, which cannot be mistaken for the old one (safety
+//! rule S19).
 //!
 //! Whatever was allocated after the backup is unknown, so every counter skips far ahead and no id, epoch or revision is
 //! reused. Every server is out of service until it registers again, and placement groups stay closed until the operator
@@ -192,7 +193,8 @@ impl State {
         for id in pgs {
             self.pgs.update(id, |pg| {
                 pg.config.epoch = Epoch(pg.config.epoch.get() + SKIP);
-                // Never reuse a volatility id from after the backup: a client may still send it in a FLUSH (S14).
+                // Never reuse a volatility id from after the backup: a client may still send it in a FLUSH (safety rule
+                // S14).
                 pg.config.volatility = VolatilityId(pg.config.volatility.get() + SKIP);
                 pg.config.primary = None;
                 pg.lost_unflushed.clear();
@@ -278,8 +280,8 @@ impl State {
         }
     }
 
-    /// Drops exactly-once sessions, whose later outcomes are lost (S17), and the old MDMs, which are not in the new
-    /// Raft group.
+    /// Drops exactly-once sessions, whose later outcomes are lost (safety rule S17), and the old MDMs, which are not in
+    /// the new Raft group.
     fn drop_sessions_and_mdms(&mut self) {
         let sessions: Vec<_> = self.sessions.values().map(|session| session.client).collect();
         sessions.into_iter().for_each(|client| drop(self.sessions.remove(client)));

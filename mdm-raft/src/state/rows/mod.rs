@@ -1,7 +1,7 @@
 //! Row encoding of each domain type: a big-endian key, and a value of one format byte plus protobuf
 //! (`proto/rows.proto`).
 //!
-//! A row that fails to decode aborts the load, because an incomplete state would give wrong answers (I8).
+//! A row that fails to decode aborts the load, because an incomplete state would give wrong answers (invariant I8).
 
 mod audit_event;
 mod ca_and_join_tokens;

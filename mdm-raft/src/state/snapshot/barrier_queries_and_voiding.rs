@@ -46,9 +46,9 @@ impl State {
         self.release_unreferenced_layers(revision);
     }
 
-    /// Voids the snapshot barrier attempts whose pools had a primary change (L4). A new or restarted primary has not
-    /// paused writes. It learns of its role from the same command that voids the attempt, so none of its writes can
-    /// reach the snapshot.
+    /// Voids the snapshot barrier attempts whose pools had a primary change (layer rule L4). A new or restarted primary
+    /// has not paused writes. It learns of its role from the same command that voids the attempt, so none of its writes
+    /// can reach the snapshot.
     fn void_attempts(&mut self) {
         if self.barriers.is_empty() {
             return;

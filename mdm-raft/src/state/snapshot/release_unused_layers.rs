@@ -16,7 +16,7 @@ use crate::state::{
 };
 
 /// Blocks (runs) of layer numbers that a volume tree skips after a restore from backup, because the lost cluster may
-/// have allocated some (S19). No tree uses this many between two backups.
+/// have allocated some (safety rule S19). No tree uses this many between two backups.
 const RUNS_SKIPPED: u32 = 1_000;
 
 impl State {

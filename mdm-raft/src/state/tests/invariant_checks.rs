@@ -295,8 +295,8 @@ fn check_finds_overwritten_snapshots_and_missing_trees() {
     assert_detected(|s| s.barriers.update(OPEN, |barrier| barrier.volumes[0].name = "v".into()), "which exists");
 }
 
-/// Covers the snapshot barrier and volume layer rules (L4, L5, L12), and that the data visible to a volume never
-/// changes.
+/// Covers the snapshot barrier and volume layer rules (layer rules L4, L5, L12), and that the data visible to a volume
+/// never changes.
 #[test]
 fn check_step_finds_invalid_barriers_and_lost_layers() {
     const TREE: VtreeId = VtreeId(1);
@@ -350,7 +350,7 @@ fn check_finds_secrets_that_do_not_fit_their_tokens() {
     assert!(state.check().unwrap_err().contains("outlives its secret"));
 }
 
-/// Restarts all replicas of a writeback PG without changing its volatility id (S14).
+/// Restarts all replicas of a writeback PG without changing its volatility id (safety rule S14).
 fn all_restart(state: &mut State) {
     state.pools.update(POOL, |pool| pool.write_policy = WritePolicy::Writeback);
     state.pgs.update(PG, |pg| {

@@ -25,7 +25,7 @@ impl State {
         Explanation { object: "cluster".to_owned(), state: state.to_owned(), causes }
     }
 
-    /// Explains what a cluster that was restored from a backup waits for (S19).
+    /// Explains what a cluster that was restored from a backup waits for (safety rule S19).
     fn recovery_causes(&self) -> Vec<Cause> {
         let restored = self.last_event("cluster", &["cluster.restore"]).map_or(Revision(0), |event| event.revision);
         let mut causes = Vec::new();
@@ -46,7 +46,7 @@ impl State {
         causes
     }
 
-    /// Explains the forced promotions in progress (S12).
+    /// Explains the forced promotions in progress (safety rule S12).
     fn frozen_causes(&self) -> Vec<Cause> {
         let frozen =
             self.pools.values().flat_map(|pool| pool.frozen.iter().map(move |(index, freeze)| (pool, index, freeze)));

@@ -72,7 +72,7 @@ impl State {
         Explanation { object: format!("pg {}", pg.id), state: state.to_owned(), causes }
     }
 
-    /// Explains which configuration a restore from backup chooses for this PG (S19).
+    /// Explains which configuration a restore from backup chooses for this PG (safety rule S19).
     fn reported_causes(&self, pg: &Pg) -> Vec<Cause> {
         let Some(choice) = self.choice_for(pg.id) else { return Vec::new() };
         let known = &choice.newest;

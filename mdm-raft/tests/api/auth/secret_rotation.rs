@@ -1,4 +1,4 @@
-//! Rotating the secret that signs tokens, with servers that confirm late and leaders that change (S21).
+//! Rotating the secret that signs tokens, with servers that confirm late and leaders that change (safety rule S21).
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Log time after an outage of all MDMs, during which the servers kept advancing it (S20).
+//! Log time after an outage of all MDMs, during which the servers kept advancing it (safety rule S20).
 
 use std::time::Duration;
 

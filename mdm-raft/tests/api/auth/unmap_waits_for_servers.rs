@@ -1,4 +1,5 @@
-//! Unmapping a volume, or making its mapping read-only, returns once every active server has confirmed (S20).
+//! Unmapping a volume, or making its mapping read-only, returns once every active server has confirmed (safety rule
+//! S20).
 
 use pflex_proto::pb::{
     Access, ComponentKind, CreateSdsRequest, MapVolumeRequest, MappingReply, RegisterRequest, UnmapVolumeRequest,

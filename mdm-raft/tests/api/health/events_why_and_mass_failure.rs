@@ -76,7 +76,7 @@ async fn events_explanations_limits_and_settings_can_be_queried() {
     cluster.stop().await;
 }
 
-/// The mass-failure guard (S23): a leader that gets heartbeats from only one of three servers may itself be
+/// The mass-failure guard (safety rule S23): a leader that gets heartbeats from only one of three servers may itself be
 /// partitioned. Another leader confirms the failure and then acts.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mass_failure_is_acted_on_only_after_another_leader_confirms_it() {

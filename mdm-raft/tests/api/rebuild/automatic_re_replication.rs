@@ -102,7 +102,8 @@ async fn kill_last_server(cluster: &Cluster, sds: &mut Vec<FakeSds>) -> (u32, Re
     dead.kill();
     let map = sds[0].wait_for_map(|map| map.pgs.values().any(|pg| pg.in_sync.len() == 1)).await;
     let [row] = rebuilds(cluster).await.try_into().unwrap();
-    // A replica on the dead server cannot be replaced until its primary has activated a configuration without it (S11).
+    // A replica on the dead server cannot be replaced until its primary has activated a configuration without it
+    // (safety rule S11).
     for server in sds.iter() {
         server.activate(cluster, &map).await;
     }

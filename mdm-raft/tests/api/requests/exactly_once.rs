@@ -1,5 +1,5 @@
-//! Exactly-once execution (S17) while requests are retried, sent to any member, cancelled and delayed, leaders change
-//! and all members restart. Also covers the error after a session has expired.
+//! Exactly-once execution (safety rule S17) while requests are retried, sent to any member, cancelled and delayed,
+//! leaders change and all members restart. Also covers the error after a session has expired.
 //!
 //! Each client renames its own volume along a chain of names. A duplicated, lost or reordered rename breaks the chain,
 //! because the next one finds no volume of that name. The audit log has one event per rename.

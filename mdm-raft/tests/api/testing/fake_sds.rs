@@ -155,7 +155,7 @@ impl FakeSds {
     }
 
     /// Confirms to the MDM the configuration of every PG for which this server is primary, as a primary must before it
-    /// serves IO (S11).
+    /// serves IO (safety rule S11).
     pub(crate) async fn activate(&self, cluster: &Cluster, map: &ClusterMap) {
         let is_primary = |pg: &PgConfig| pg.primary.is_some_and(|device| map.devices[&device].sds.get() == self.id);
         let activation = |pg: &PgConfig| PgProposal {

@@ -1,7 +1,7 @@
 //! The SDC's offline-start cache: its part of the map and its tokens, for restarting while no MDM answers.
 //!
-//! A process that uses cached tokens assumes the process id in them, so it must be the only one to do so (S9). Unless
-//! all of the following hold, the files are removed and the process waits for an MDM:
+//! A process that uses cached tokens assumes the process id in them, so it must be the only one to do so (safety rule
+//! S9). Unless all of the following hold, the files are removed and the process waits for an MDM:
 //!
 //! - The files name this directory's lock inode (the process holds the lock) and the kernel's current boot id. A copied
 //!   directory has another inode, a cloned machine another boot id.

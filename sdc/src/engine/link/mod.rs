@@ -51,17 +51,18 @@ pub enum Operation {
     /// Write the request's byte range within one chunk.
     Write(Write),
     /// Make the PG's acknowledged writes durable. The id is the one they were acknowledged under; it changes if the PG
-    /// loses its write cache (S14). Only the request's PG is used.
+    /// loses its write cache (safety rule S14). Only the request's PG is used.
     Flush(VolatilityId),
     /// Open a newer IO session at the device, so that no earlier request can execute unless the primary has already
-    /// ordered it (S9).
+    /// ordered it (safety rule S9).
     Fence,
 }
 
 /// A write within one chunk.
 #[derive(Clone, Debug)]
 pub struct Write {
-    /// The operation id, which stays the same across retries so that servers can deduplicate the write (S7).
+    /// The operation id, which stays the same across retries so that servers can deduplicate the write (safety rule
+    /// S7).
     pub operation: OperationId,
     /// Every write of the volume with a lower operation id is finished, so servers may drop its deduplication record.
     pub low_water: OperationId,
@@ -86,7 +87,7 @@ pub struct Request {
     pub epoch: Epoch,
     /// The operation, such as a read or write, that the request asks the device to perform.
     pub operation: Operation,
-    /// The single-use IO token for this attempt, if the volume needs one for each operation (S21).
+    /// The single-use IO token for this attempt, if the volume needs one for each operation (safety rule S21).
     pub operation_token: Option<Vec<u8>>,
 }
 

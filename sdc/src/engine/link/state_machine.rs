@@ -2,10 +2,10 @@
 //! does no I/O, and time is an argument.
 //!
 //! Each volume in use has a session. A new session always has a higher generation than all earlier ones, so opening it
-//! fences requests sent earlier on any connection (S9). A newer token renews the session under the same generation;
-//! requests wait for that round trip, because the session key changes. Frames are sent in sequence number order. If the
-//! device cannot accept the newer token yet (it has no time stamp from the MDM leader that issued it), the existing
-//! session stays in use until the device reports that its token has expired.
+//! fences requests sent earlier on any connection (safety rule S9). A newer token renews the session under the same
+//! generation; requests wait for that round trip, because the session key changes. Frames are sent in sequence number
+//! order. If the device cannot accept the newer token yet (it has no time stamp from the MDM leader that issued it),
+//! the existing session stays in use until the device reports that its token has expired.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -471,7 +471,8 @@ impl LinkState {
         Some((times.into_iter().min()?, volumes))
     }
 
-    /// Handles request timeouts: retires all sent requests of an affected volume and forces a new session (S9).
+    /// Handles request timeouts: retires all sent requests of an affected volume and forces a new session (safety rule
+    /// S9).
     ///
     /// # Errors
     /// If opening a session has timed out, which means that the device is hung.

@@ -1,9 +1,9 @@
 //! Holds the access tokens of all mapped volumes for the links, and renews them before they expire.
 //!
 //! In lease mode a token covers any IO until it expires, so authorisation is off the IO path: IO never waits as long as
-//! the MDM answers once in 45 s (S21). The client does not track expiry: the SDS decides, and its refusal triggers a
-//! renewal. Renewal times are decided in [`renewal_schedule`]. In per-io mode the volume's token only opens sessions,
-//! and each operation requests its own token ([`per_io_token_fetcher`]).
+//! the MDM answers once in 45 s (safety rule S21). The client does not track expiry: the SDS decides, and its refusal
+//! triggers a renewal. Renewal times are decided in [`renewal_schedule`]. In per-io mode the volume's token only opens
+//! sessions, and each operation requests its own token ([`per_io_token_fetcher`]).
 
 pub mod per_io_token_fetcher;
 mod renewal_schedule;
@@ -90,7 +90,7 @@ impl VolumeAuth {
         self.volume
     }
 
-    /// Requests a token for one operation, in per-io mode (S21).
+    /// Requests a token for one operation, in per-io mode (safety rule S21).
     ///
     /// # Errors
     /// The reason why no token was issued.

@@ -1,4 +1,4 @@
-//! Fetches single-operation tokens for volumes in per-io mode (S21).
+//! Fetches single-operation tokens for volumes in per-io mode (safety rule S21).
 //!
 //! Each attempt of an operation needs a single-use token that names the operation and the target device. Operations
 //! that arrive while a request to the MDM is in flight are batched into the next one, so a deep queue costs one Raft

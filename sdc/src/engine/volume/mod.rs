@@ -120,7 +120,7 @@ impl Statistics {
     }
 }
 
-/// The destination of one attempt. A chunk's PG can change between attempts through a PG split (S25).
+/// The destination of one attempt. A chunk's PG can change between attempts through a PG split (safety rule S25).
 #[derive(Clone, Copy, Debug)]
 struct Target {
     vtree: VtreeId,
@@ -249,7 +249,8 @@ impl Volume {
                 retried.get_or_insert_with(|| self.statistics.retried_parts.enter(Instant::now()));
             }
             if backoff.is_retrying() && part.length > 0 {
-                // Recompute the PG: a PG split (S25) or a volume move may have happened since the request was split.
+                // Recompute the PG: a PG split (safety rule S25) or a volume move may have happened since the request
+                // was split.
                 let layout = self.spec().layout;
                 part.chunk.vtree = layout.vtree;
                 part.pg = layout.pg_for(part.chunk);

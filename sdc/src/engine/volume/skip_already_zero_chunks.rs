@@ -1,4 +1,4 @@
-//! TRIM and WRITE_ZEROES that skip chunks which are already zeros (S13).
+//! TRIM and WRITE_ZEROES that skip chunks which are already zeros (safety rule S13).
 //!
 //! `mkfs` discards a whole volume that was never written. So each device is asked once about all chunks of the range
 //! for which it is the primary, and writes are sent only for chunks that are not zeros. The query is only an

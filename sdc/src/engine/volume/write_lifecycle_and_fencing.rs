@@ -1,4 +1,4 @@
-//! The life cycle of a write, from admission until no part of it can still execute (S7, S9).
+//! The life cycle of a write, from admission until no part of it can still execute (safety rules S7, S9).
 //!
 //! A write that was sent but abandoned (its client disconnected, or the deadline passed) may still execute. It keeps
 //! its range locked in the write tracker until it is fenced, so that it cannot overwrite a newer, acknowledged write.
@@ -170,7 +170,7 @@ impl WritePart {
             // flush.
             DeviceReply::Written(_) if chunk.vtree != spec.layout.vtree => Ok(()),
             // The write is only in the replicas' memory, so record that its PG needs a flush before the application
-            // gets the reply (S14).
+            // gets the reply (safety rule S14).
             DeviceReply::Written(memory) if spec.writeback && !fua => {
                 // After a PG split both halves have the same write cache id (volatility id), so it does not matter
                 // which one answered.
@@ -254,7 +254,7 @@ async fn fence(
     );
     loop {
         // A newer PG epoch fences the abandoned write. So does an unmap, after which the SDSs refuse every request
-        // (S20).
+        // (safety rule S20).
         let is_over = volume.engine.routes.route(part.pg).is_none_or(|route| route.epoch > epoch);
         if is_over || volume.closed.load(Ordering::Acquire) {
             break;

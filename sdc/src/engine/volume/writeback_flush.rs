@@ -1,4 +1,5 @@
-//! FLUSH in writeback pools (S14): tracks which placement groups have unflushed writes, and under which volatility id.
+//! FLUSH in writeback pools (safety rule S14): tracks which placement groups have unflushed writes, and under which
+//! volatility id.
 //!
 //! Each acknowledgement carries the PG's volatility id. The first write after a FLUSH, on any connection, marks the PG
 //! dirty with that id. A FLUSH goes to every dirty PG and names the recorded id. If the primary's id differs, or this
@@ -222,7 +223,8 @@ impl Volume {
         }
     }
 
-    /// Handles a possible loss of acknowledged writes (S14): closes the export's connections and resets the dirty PGs.
+    /// Handles a possible loss of acknowledged writes (safety rule S14): closes the export's connections and resets the
+    /// dirty PGs.
     fn handle_lost_writes(&self, why: &str) {
         let session = lock(&self.unflushed.session).take();
         error!(

@@ -161,7 +161,7 @@ impl HotAdd<'_> {
 
     async fn close_removed(&mut self) {
         // A cluster restored from a backup may not know a device added after that backup. The device was not removed:
-        // it must be reported to the MDM, not closed (S19).
+        // it must be reported to the MDM, not closed (safety rule S19).
         let is_newer =
             |map: &Arc<ClusterMap>| map.generation == self.server.generation && map.revision >= self.registered;
         let Some(map) = self.watcher.borrow().clone().filter(is_newer) else { return };

@@ -72,7 +72,7 @@ const fn is_missing(error: &SdsError) -> bool {
     matches!(error, SdsError::Device { source: OpenError::Missing, .. })
 }
 
-/// The MDM's record of a device. Device files that are behind this record are stale (S26).
+/// The MDM's record of a device. Device files that are behind this record are stale (safety rule S26).
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct MdmDeviceRecord {
     /// The device's newest incarnation (raised at each open) that has registered with the MDM.
@@ -93,7 +93,7 @@ pub(super) struct OpenContext {
     /// A device with an id below this that the MDM has no record of was removed from the cluster.
     pub(super) removed_below: DeviceId,
     /// In a cluster restored from a backup, a device with an id above this that the MDM has no record of was removed
-    /// too. Ids between the two bounds may have been assigned after the backup (S19).
+    /// too. Ids between the two bounds may have been assigned after the backup (safety rule S19).
     pub(super) removed_above: Option<DeviceId>,
     /// Devices to reinitialise as empty if they lack acknowledged data, because that data was given up or is not
     /// needed.

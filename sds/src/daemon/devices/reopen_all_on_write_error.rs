@@ -1,6 +1,6 @@
 //! Reopens the devices when a PG's only in-sync replica could not apply a write. No other replica can replace it, so
-//! the PG is unavailable until the device is reopened and recovers from its journal (S4). All devices of the process
-//! are reopened, as in a restart; the healthy ones lose a few seconds of service and no data.
+//! the PG is unavailable until the device is reopened and recovers from its journal (safety rule S4). All devices of
+//! the process are reopened, as in a restart; the healthy ones lose a few seconds of service and no data.
 //!
 //! A permanently broken disk fails again, or is refused when opened, so the attempts back off exponentially.
 

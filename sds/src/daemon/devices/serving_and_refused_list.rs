@@ -43,8 +43,8 @@ impl DeviceInventory {
     }
 
     /// Returns the newest cluster map revision that every data thread has confirmed as enforced. Without data threads
-    /// the newest map counts as confirmed (S20): no request was admitted, and a thread that starts later begins with
-    /// that map.
+    /// the newest map counts as confirmed (safety rule S20): no request was admitted, and a thread that starts later
+    /// begins with that map.
     pub(in crate::daemon) fn confirmed_revision(&self) -> Revision {
         self.read(|rows| rows.open.iter().map(|device| device.counters.confirmed()).min().unwrap_or(rows.map_revision))
     }

@@ -52,7 +52,7 @@ pub(crate) async fn feed_maps(server: Arc<Server>, device: DeviceHandle, mut wat
         let Some(map) = watcher.borrow_and_update().clone() else { continue };
         if map.generation != server.generation {
             // The cluster was restored from a backup. No device may act on the restored map before this server has
-            // reported its newer state to the MDM, so restart (S19).
+            // reported its newer state to the MDM, so restart (safety rule S19).
             return server.restored.cancel();
         }
         device.send(Command::Map(map)).await;

@@ -32,9 +32,9 @@ const BATCH: usize = 1024;
 /// Timeout for one exactly-once request with PG configuration proposals. They are retried until decided, however long
 /// the MDM is unavailable.
 const PROPOSAL_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(3600));
-/// Proposals that add a resynced replica to its PG (joins) are batched for this long after the first (S25): after an
-/// outage there are thousands, and each Raft command reaches every map watcher. Any other proposal may be blocking IO,
-/// so it is sent at once, with the queued joins.
+/// Proposals that add a resynced replica to its PG (joins) are batched for this long after the first (safety rule S25):
+/// after an outage there are thousands, and each Raft command reaches every map watcher. Any other proposal may be
+/// blocking IO, so it is sent at once, with the queued joins.
 const JOIN_WINDOW: Duration = Duration::from_millis(200);
 /// Initial delay between attempts to send PG proposals. It doubles, so that a server that the MDM keeps refusing does
 /// not retry and log a warning in a tight loop.
@@ -167,9 +167,9 @@ async fn propose_all(server: Arc<Server>, mut queue: mpsc::Receiver<ProposalRequ
 /// Passes the MDM's decision on a proposal to the data thread.
 ///
 /// A rejection is passed on only if the epoch is unchanged. Otherwise an earlier attempt of the same proposal may have
-/// advanced it, and the map's configuration decides (S3). An acceptance is passed on at once, as an activation (S11) or
-/// the new configuration, because the map may be seconds late on a bad network. Older MDMs do not return the
-/// configuration; then the map delivers it.
+/// advanced it, and the map's configuration decides (safety rule S3). An acceptance is passed on at once, as an
+/// activation (S11) or the new configuration, because the map may be seconds late on a bad network. Older MDMs do not
+/// return the configuration; then the map delivers it.
 fn deliver_decision(server: &Server, device: DeviceId, proposal: &Proposal, result: &PgProposalResult) {
     let (pg, expected_epoch) = (proposal.pg, proposal.expected_epoch);
     if result.accepted {

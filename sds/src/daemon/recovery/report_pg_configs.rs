@@ -1,4 +1,5 @@
-//! Reports this server's PG configurations to the MDM after a restore from backup, before it registers (S19).
+//! Reports this server's PG configurations to the MDM after a restore from backup, before it registers (safety rule
+//! S19).
 //!
 //! Each device reports the newest configuration that it acted in for each PG, in parts of [`PGS_PER_PART`]. The report
 //! counts once its last part has arrived. If a reply is missing, the report starts over; the MDM uses the newest.
@@ -76,7 +77,7 @@ impl Reporter<'_> {
     }
 }
 
-/// Splits the snapshot layer trees (L13) into parts that each fit into a message to the MDM.
+/// Splits the snapshot layer trees (layer rule L13) into parts that each fit into a message to the MDM.
 fn split_into_parts(trees: &[KnownTree]) -> Vec<Vec<KnownTree>> {
     let (mut parts, mut budget): (Vec<Vec<KnownTree>>, usize) = (Vec::new(), 0);
     for tree in trees {

@@ -1,4 +1,4 @@
-//! The primary's record of the space that secondaries have reserved for chunks not yet created (S4).
+//! The primary's record of the space that secondaries have reserved for chunks not yet created (safety rule S4).
 //!
 //! A write that is rejected or cancelled after `Reserve` was sent would leak the reservation until the epoch ends. Each
 //! chunk is therefore tracked until a data write consumes the reservation, or until no write needs it and `Unreserve`

@@ -1,4 +1,4 @@
-//! Space reservations for blocks in layers above 0 (L14).
+//! Space reservations for blocks in layers above 0 (layer rule L14).
 //!
 //! Such blocks have no preallocated unit. A write whose layer may lack some of its blocks therefore reserves slots for
 //! all of them on every replica, including the primary. Each write has its own reservation and keeps it until it is
@@ -159,7 +159,8 @@ impl<D> Default for BlockReservations<D> {
 }
 
 impl<D> BlockReservations<D> {
-    /// Removes a cancelled write that waits for its space reservation, and returns whether it was found (S9, S20).
+    /// Removes a cancelled write that waits for its space reservation, and returns whether it was found (safety rules
+    /// S9, S20).
     pub(crate) fn cancel(&mut self, request: RequestId) -> bool {
         let found = self
             .waiting

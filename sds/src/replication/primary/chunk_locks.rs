@@ -1,6 +1,6 @@
-//! Per-chunk locks that make writes wait before they are ordered. A chunk is locked during its resync (S10),
-//! a read-modify-write (S15), a space reservation (S4), a block or scrub repair (S13), and while too many of its blocks
-//! are in flight across several layers (L9).
+//! Per-chunk locks that make writes wait before they are ordered. A chunk is locked during its resync (safety rule
+//! S10), a read-modify-write (S15), a space reservation (S4), a block or scrub repair (S13), and while too many of its
+//! blocks are in flight across several layers (L9).
 //!
 //! A chunk has one lock at a time. Writes that arrive meanwhile queue behind it and are readmitted in order.
 
@@ -24,7 +24,7 @@ pub(crate) enum LockReason<D> {
     Merging(ClientWrite<D>),
     /// This write would create the chunk, and these secondaries have not yet granted the space.
     Reserving(ClientWrite<D>, Vec<Member>),
-    /// Ordering this write could make the replicas differ by more than one atomic repair can fix (L9).
+    /// Ordering this write could make the replicas differ by more than one atomic repair can fix (layer rule L9).
     DivergenceLimit(ClientWrite<D>),
     /// The chunk is locked while unreadable blocks are repaired, for this unaligned write if there is one.
     Repairing(Option<ClientWrite<D>>),
@@ -62,7 +62,7 @@ impl<D> ChunkLock<D> {
 pub(crate) struct ChunkLocks<D> {
     chunks: HashMap<ChunkId, ChunkLock<D>>,
     merging: HashMap<RequestId, ChunkId>,
-    /// The chunks locked because more in-flight writes would let their replicas differ too much (L9).
+    /// The chunks locked because more in-flight writes would let their replicas differ too much (layer rule L9).
     throttled: BTreeSet<ChunkId>,
     queued: usize,
 }
@@ -105,8 +105,8 @@ impl<D: Clone> ChunkLocks<D> {
         }
     }
 
-    /// Cancels a write (S9, S20). Returns `true` if it was removed from a queue, so that the caller must reject it. A
-    /// write that owns a lock is rejected when the lock is released; a write not found here is unaffected.
+    /// Cancels a write (safety rules S9, S20). Returns `true` if it was removed from a queue, so that the caller must
+    /// reject it. A write that owns a lock is rejected when the lock is released; a write not found here is unaffected.
     pub(crate) fn cancel(&mut self, request: RequestId) -> bool {
         for lock in self.chunks.values_mut() {
             if let Some(index) = lock.waiting.iter().position(|write| write.request == request) {
@@ -155,7 +155,8 @@ impl<D: Clone> ChunkLocks<D> {
         })
     }
 
-    /// Returns a chunk that was locked to limit replica divergence (L9) and whose write `is_blocked` no longer blocks.
+    /// Returns a chunk that was locked to limit replica divergence (layer rule L9) and whose write `is_blocked` no
+    /// longer blocks.
     pub(crate) fn next_unthrottled(&self, is_blocked: impl Fn(&ClientWrite<D>) -> bool) -> Option<ChunkId> {
         let can_proceed = |chunk: &&ChunkId| match self.chunks.get(chunk).map(|lock| &lock.reason) {
             Some(LockReason::DivergenceLimit(write)) => !is_blocked(write),

@@ -21,7 +21,7 @@ pub(crate) struct InFlight<D> {
     pub(crate) ticket: EffectTicket,
     /// The client requests that wait for this write: the original and its resends.
     pub(crate) waiting: Vec<RequestId>,
-    /// The reply waits until the write is durable on all replicas (S14).
+    /// The reply waits until the write is durable on all replicas (safety rule S14).
     pub(crate) fua: bool,
 }
 
@@ -103,7 +103,7 @@ impl<D> WriteWindow<D> {
     }
 
     /// Returns the last uncommitted write that overlaps `extent` in any layer: it may have gone to the layer below just
-    /// before a snapshot (S5, L8). `only` restricts the search to one layer, for an injected bug.
+    /// before a snapshot (rules S5, L8). `only` restricts the search to one layer, for an injected bug.
     pub(crate) fn last_overlapping(&self, chunk: ChunkId, extent: Extent, only: Option<LayerId>) -> Option<Sequence> {
         self.per_chunk.get(&chunk)?;
         let overlapping = |entry: &&InFlight<D>| {

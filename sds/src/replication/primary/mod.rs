@@ -47,7 +47,7 @@ pub(super) struct Primary<D> {
     pub(super) membership: Membership,
     pub(super) window: WriteWindow<D>,
     /// Writeback pools: writes that are not yet durable everywhere, and the FLUSHes and FUA writes waiting for them
-    /// (S14).
+    /// (safety rule S14).
     pub(super) durability: Durability,
     pub(super) reads: Reads<D>,
     pub(super) locks: ChunkLocks<D>,
@@ -60,7 +60,8 @@ pub(super) struct Primary<D> {
 /// How far a PG's primary has got in its epoch, from reconciling the replicas to serving clients.
 #[derive(Debug)]
 pub(super) enum Phase {
-    /// Reconciling replicas and waiting for the old primary's read leases to end; requests are rejected (S1, S6).
+    /// Reconciling replicas and waiting for the old primary's read leases to end; requests are rejected (safety rules
+    /// S1, S6).
     Opening(Reconcile),
     /// The primary serves client requests.
     Serving,
@@ -68,7 +69,7 @@ pub(super) enum Phase {
 
 impl<D: Clone> Primary<D> {
     /// Starts a new epoch. `window` has the writes that this replica ordered as primary of the previous epoch. They are
-    /// in its own store, so reconciliation commits them (S1).
+    /// in its own store, so reconciliation commits them (safety rule S1).
     pub(super) fn open(
         base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
@@ -217,8 +218,8 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Aborts the resync without an epoch change and releases the writes waiting for it (S10). Does nothing once the
-    /// joiner has been proposed, because it then counts until the outcome is known (S3).
+    /// Aborts the resync without an epoch change and releases the writes waiting for it (safety rule S10). Does nothing
+    /// once the joiner has been proposed, because it then counts until the outcome is known (S3).
     pub(super) fn drop_joiner(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, stall: Option<ResyncStall>) {
         let proposed = self.resync.as_ref().is_some_and(|resync| self.membership.proposes(resync.member()));
         if proposed && !base.injected.is(Bug::JoinerNotAwaited) || base.injected.is(Bug::KeepUnresponsiveJoiner) {
@@ -311,7 +312,7 @@ impl<D: Clone> Primary<D> {
         self.advance(base, cx);
     }
 
-    /// Stops serving and steps down, because this replica cannot apply an ordered write (S4).
+    /// Stops serving and steps down, because this replica cannot apply an ordered write (safety rule S4).
     pub(super) fn fail(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         base.failed = true;
         let window = std::mem::take(&mut self.window);
@@ -329,8 +330,8 @@ impl<D: Clone> Primary<D> {
         self.membership.step_down(base, cx);
     }
 
-    /// Starts serving once all replicas are equal (S1), all local changes are durable, no earlier primary can still
-    /// serve reads (S6), and the MDM has committed the activation (S11).
+    /// Starts serving once all replicas are equal (safety rule S1), all local changes are durable, no earlier primary
+    /// can still serve reads (S6), and the MDM has committed the activation (S11).
     pub(super) fn try_serve(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let Phase::Opening(reconcile) = &self.phase else { return };
         let lapsed = base.lease_waits.have_expired(cx.now, cx.leases) || base.injected.is(Bug::NoLeaseWait);
@@ -339,13 +340,13 @@ impl<D: Clone> Primary<D> {
         }
         let Some(opened) = reconcile.opened() else { return };
         // The highest write sequence, `last`, becomes the other replicas' watermark, so this replica must persist it
-        // first: reusing lower numbers after a restart would hide writes below that watermark (S25).
+        // first: reusing lower numbers after a restart would hide writes below that watermark (safety rule S25).
         if base.last > base.floor {
             let operations = base.operations.snapshot();
             return base.replace_operations(cx, operations);
         }
-        // Activate the epoch last (S11). Until then the MDM may still promote a replica that has left the in-sync set,
-        // so activating late keeps such replicas usable if this primary fails first.
+        // Activate the epoch last (safety rule S11). Until then the MDM may still promote a replica that has left the
+        // in-sync set, so activating late keeps such replicas usable if this primary fails first.
         if base.needs_activation() {
             return self.membership.activate(base, cx);
         }
@@ -449,8 +450,8 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Removes a replica that restarted from older files (S26) or differs too much (L9), so that it gets a resync.
-    /// Hands the primary role to a replica that has newer writes (S26).
+    /// Removes a replica that restarted from older files (safety rule S26) or differs too much (L9), so that it gets a
+    /// resync. Hands the primary role to a replica that has newer writes (S26).
     fn exclude_stale(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let Phase::Opening(reconcile) = &self.phase else { return };
         if let Some(member) = reconcile.diverged() {
@@ -480,14 +481,15 @@ impl<D: Clone> Primary<D> {
         self.start_resync(base, cx);
     }
 
-    /// Handles the committed activation, after which the MDM promotes only replicas of this in-sync set (S11).
+    /// Handles the committed activation, after which the MDM promotes only replicas of this in-sync set (safety rule
+    /// S11).
     pub(super) fn on_activated(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         self.membership.activated();
         self.try_serve(base, cx);
     }
 
     /// Handles the MDM's rejection of a proposed configuration. If that would have added a resynced replica, writes
-    /// stop waiting for the replica and its resync is aborted (S3).
+    /// stop waiting for the replica and its resync is aborted (safety rule S3).
     pub(super) fn on_rejected(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let proposed = self.resync.as_ref().is_some_and(|resync| self.membership.proposes(resync.member()));
         self.membership.rejected(base, cx.now);

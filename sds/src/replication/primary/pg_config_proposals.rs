@@ -1,8 +1,8 @@
 //! The configuration changes that a primary proposes to the MDM, one at a time.
 //!
 //! A proposal is pending until a newer epoch arrives or the MDM rejects it. Until then its joiner counts for
-//! acknowledgements and leases (S3), and nothing else is proposed. Rejections cause exponential backoff, which a map
-//! update resets: the cause of a rejection will not change sooner.
+//! acknowledgements and leases (safety rule S3), and nothing else is proposed. Rejections cause exponential backoff,
+//! which a map update resets: the cause of a rejection will not change sooner.
 
 use pflex_proto::ids::Member;
 
@@ -114,7 +114,8 @@ impl Membership {
         self.remove(base, cx, secondary, ProposalReason::SecondaryCannotApply(secondary));
     }
 
-    /// Asks the MDM to record that this epoch is in use (its activation), which must precede serving IO (S11).
+    /// Asks the MDM to record that this epoch is in use (its activation), which must precede serving IO (safety rule
+    /// S11).
     pub(crate) fn activate<D: Clone>(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
         self.propose(base, cx, in_sync(base), ProposalReason::Activation);
     }
@@ -127,19 +128,20 @@ impl Membership {
         }
     }
 
-    /// Proposes to remove a replica that lacks committed writes, even the last one: another replica has them (S26).
+    /// Proposes to remove a replica that lacks committed writes, even the last one: another replica has them (safety
+    /// rule S26).
     pub(crate) fn lost_writes<D: Clone>(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
         let mut rest = in_sync(base);
         rest.retain(|in_sync| *in_sync != member);
         self.propose(base, cx, rest, ProposalReason::LostWrites(member));
     }
 
-    /// Proposes that `member`, which has newer writes, become primary (S26).
+    /// Proposes that `member`, which has newer writes, become primary (safety rule S26).
     pub(crate) fn has_newer_writes<D: Clone>(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
         self.propose(base, cx, in_sync(base), ProposalReason::HasNewerWrites(member));
     }
 
-    /// Proposes to remove this failed primary, if another replica can take over (S4).
+    /// Proposes to remove this failed primary, if another replica can take over (safety rule S4).
     pub(crate) fn step_down<D: Clone>(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
         if base.behind {
             return self.lost_writes(base, cx, base.own);

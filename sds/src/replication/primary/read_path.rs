@@ -1,4 +1,4 @@
-//! Reads at the primary (S5).
+//! Reads at the primary (safety rule S5).
 //!
 //! The store is read immediately, and the checks follow when the data arrives. The epoch must be unchanged (a new epoch
 //! empties this table) and the leases must still be valid. The reply waits until every overlapping write ordered by
@@ -131,7 +131,7 @@ impl<D: Clone> Primary<D> {
             };
             return cx.refuse(request, refusal);
         };
-        // The data read may include a write that can still be rolled back, so wait for it to commit (S5).
+        // The data read may include a write that can still be rolled back, so wait for it to commit (safety rule S5).
         let only = base.injected.is(Bug::ReadByLayer).then_some(reading.head.layer);
         match self.window.last_overlapping(chunk, extent, only) {
             Some(until) if !base.injected.is(Bug::DirtyRead) => self.reads.park(request, until, data),
@@ -146,8 +146,8 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Replies to a read, checking the leases last (S5). While they are valid, no other primary can have acknowledged a
-    /// write, so the data is the latest committed.
+    /// Replies to a read, checking the leases last (safety rule S5). While they are valid, no other primary can have
+    /// acknowledged a write, so the data is the latest committed.
     pub(crate) fn answer_read(&self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, request: RequestId, data: D) {
         if self.holds_leases(base, cx) && !base.failed {
             cx.emit(Effect::Reply { request, outcome: Outcome::Read { data } });
@@ -157,7 +157,7 @@ impl<D: Clone> Primary<D> {
     }
 
     /// Returns whether this primary has a lease from every replica that could be promoted: the secondaries and a
-    /// proposed joiner (S3, S6). A sole replica needs none.
+    /// proposed joiner (safety rules S3, S6). A sole replica needs none.
     pub(crate) fn holds_leases(&self, base: &ReplicaState<D>, cx: &Cx<'_, D>) -> bool {
         let joiner = self.resync.iter().filter(|join| self.membership.proposes(join.member())).map(Resync::member);
         let mut granters = self.secondaries.iter().map(|secondary| secondary.member).chain(joiner);

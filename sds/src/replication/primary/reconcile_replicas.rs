@@ -1,4 +1,4 @@
-//! Reconciliation (S1): the primary makes all in-sync replicas equal before it serves a new epoch.
+//! Reconciliation (safety rule S1): the primary makes all in-sync replicas equal before it serves a new epoch.
 //!
 //! Each secondary lists its chunks above its watermark, and the primary lists its own above the lowest watermark. Where
 //! versions differ, the primary's chunk and its operation ids win. Each secondary then gets the primary's operation
@@ -32,7 +32,7 @@ struct Peer {
     to_fix: Vec<ChunkId>,
     /// Chunks being compared: `true` while waiting for the peer, `false` while waiting for the local store.
     fixing: HashMap<ChunkId, bool>,
-    /// The secondary differs in one chunk by more than fits into one message and one journal record (L9).
+    /// The secondary differs in one chunk by more than fits into one message and one journal record (layer rule L9).
     has_diverged: bool,
 }
 
@@ -92,7 +92,8 @@ impl Reconcile {
     }
 
     /// Returns a secondary that has timed out. A newly restarted primary waits longer and lets the MDM remove them:
-    /// they may know that its files are stale (S26), and hosts do not boot simultaneously after a power loss.
+    /// they may know that its files are stale (safety rule S26), and hosts do not boot simultaneously after a power
+    /// loss.
     pub(crate) fn timed_out<D: Clone>(&self, base: &ReplicaState<D>, now: Time) -> Option<Member> {
         let timeout = if base.caught_up { SECONDARY_TIMEOUT } else { RESTART_TIMEOUT };
         let is_awaited = |peer: &&Peer| match peer.stage {
@@ -111,7 +112,7 @@ impl Reconcile {
     }
 
     /// Returns a replica whose highest sequence is below some replica's watermark, so that it lacks committed writes
-    /// (S26). It restarted from older files and must not be compared with.
+    /// (safety rule S26). It restarted from older files and must not be compared with.
     pub(crate) fn lost_writes<D: Clone>(&self, base: &ReplicaState<D>) -> Option<Member> {
         if !self.is_collected() || base.injected.is(Bug::TrustOldFiles) {
             return None;
@@ -123,9 +124,9 @@ impl Reconcile {
         had.find(|(_, highest)| *highest < committed).map(|(member, _)| member)
     }
 
-    /// Returns a secondary with a higher sequence than this newly restarted primary (S26). Any in-sync replica may be
-    /// primary, and one with stale files has fewer writes, even if no replica knows yet that the missing ones
-    /// committed.
+    /// Returns a secondary with a higher sequence than this newly restarted primary (safety rule S26). Any in-sync
+    /// replica may be primary, and one with stale files has fewer writes, even if no replica knows yet that the missing
+    /// ones committed.
     pub(crate) fn peer_with_newer_writes<D: Clone>(&self, base: &ReplicaState<D>) -> Option<Member> {
         if !self.is_collected() || base.caught_up || base.injected.is(Bug::TrustOldFiles) {
             return None;
@@ -135,7 +136,8 @@ impl Reconcile {
     }
 
     /// Returns a secondary with a chunk stack that one atomic step cannot fix. L9 prevents this unless all replicas of
-    /// a writeback pool lost their memory. The secondary is then removed and resynced in several steps (S10).
+    /// a writeback pool lost their memory. The secondary is then removed and resynced in several steps (safety rule
+    /// S10).
     pub(crate) fn diverged(&self) -> Option<Member> {
         self.peers.iter().find(|peer| peer.has_diverged).map(|peer| peer.member)
     }
@@ -189,7 +191,7 @@ impl Reconcile {
     }
 
     /// Lists the primary's chunks once all watermarks are known and all its writes are durable: an operation whose
-    /// write could still fail here must not enter another replica's table (S7).
+    /// write could still fail here must not enter another replica's table (safety rule S7).
     pub(crate) fn list_own<D: Clone>(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let durable = base.durable >= base.issued;
         if self.is_collected()
@@ -223,7 +225,8 @@ impl Reconcile {
             if !base.config.as_ref().is_some_and(|config| config.forced) {
                 return false;
             }
-            // After a forced promotion, accept each partly resynced chunk as it is, under a fresh version (S12).
+            // After a forced promotion, accept each partly resynced chunk as it is, under a fresh version (safety rule
+            // S12).
             for entry in unsynced() {
                 base.last = base.last.next();
                 let version = Some(Version { epoch: base.epoch(), sequence: base.last });

@@ -27,7 +27,7 @@ impl<D: Clone> Primary<D> {
         if let Some(refusal) = self.not_ready(base) {
             return cx.refuse(write.request, refusal);
         }
-        // A resent write gets the reply of the original, and is never executed again (S7).
+        // A resent write gets the reply of the original, and is never executed again (safety rule S7).
         match base.operations.lookup(write.client, write.operation) {
             _ if base.injected.is(Bug::ForgetOperations) => {}
             Lookup::New => {}
@@ -65,8 +65,8 @@ impl<D: Clone> Primary<D> {
         self.order(base, cx, write);
     }
 
-    /// Discards a cancelled write that has no sequence number yet (S9, S20). Ordered writes continue, and reads are
-    /// checked when they are answered.
+    /// Discards a cancelled write that has no sequence number yet (safety rules S9, S20). Ordered writes continue, and
+    /// reads are checked when they are answered.
     pub(crate) fn on_cancel(&mut self, cx: &mut Cx<'_, D>, request: RequestId) {
         if self.locks.cancel(request) || self.block_reservations.cancel(request) {
             cx.refuse(request, PgRejection::Cancelled);
@@ -95,7 +95,8 @@ impl<D: Clone> Primary<D> {
         self.on_applied_everywhere(base, cx, request, version, fua);
     }
 
-    /// Acknowledges a write that all replicas have in memory. A FUA write first waits until it is durable (S14).
+    /// Acknowledges a write that all replicas have in memory. A FUA write first waits until it is durable (safety rule
+    /// S14).
     fn on_applied_everywhere(
         &mut self,
         base: &ReplicaState<D>,
@@ -112,8 +113,8 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Handles a FLUSH (S14). If the volatility id is unchanged, every in-sync replica still has all acknowledged
-    /// writes, and the FLUSH waits until everything ordered so far is durable on each of them.
+    /// Handles a FLUSH (safety rule S14). If the volatility id is unchanged, every in-sync replica still has all
+    /// acknowledged writes, and the FLUSH waits until everything ordered so far is durable on each of them.
     pub(crate) fn on_flush(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, flush: ClientFlush) {
         if let Some(refusal) = self.not_ready(base) {
             return cx.refuse(flush.request, refusal);
@@ -143,7 +144,8 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    /// Assigns the next sequence number, then replicates and applies the write. A sequence is never given back (S4).
+    /// Assigns the next sequence number, then replicates and applies the write. A sequence is never given back (safety
+    /// rule S4).
     pub(crate) fn order(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, write: ClientWrite<D>) {
         let ClientWrite { request, client, operation, low_water, chunk, head, extent, kind, fua, trace, .. } = write;
         let version = Version { epoch: base.epoch(), sequence: base.last.next() };
@@ -172,7 +174,7 @@ impl<D: Clone> Primary<D> {
         self.window.push(write, ticket, request, fua);
     }
 
-    /// Reserves space for a new chunk on every secondary before its first write is ordered (S4).
+    /// Reserves space for a new chunk on every secondary before its first write is ordered (safety rule S4).
     pub(crate) fn reserve(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, write: ClientWrite<D>) {
         let chunk = write.chunk;
         for secondary in &mut self.secondaries {
@@ -232,7 +234,8 @@ impl<D: Clone> Primary<D> {
         };
         match merged {
             _ if cancelled => cx.refuse(request, PgRejection::Cancelled),
-            // The chunk has been locked since the read, so no write was ordered over the merged bytes (S15).
+            // The chunk has been locked since the read, so no write was ordered over the merged bytes (safety rule
+            // S15).
             Some((extent, data)) if !self.window.is_full() => {
                 write.extent = extent;
                 write.kind = WriteKind::Data(data);
@@ -286,7 +289,7 @@ impl<D: Clone> Primary<D> {
             match write.kind {
                 WriteKind::Zeroes => emptied = true,
                 // Blocks that existed when the write arrived may have been freed while it waited, so it must reserve
-                // space (L14). A reservation that it already holds stays valid.
+                // space (layer rule L14). A reservation that it already holds stays valid.
                 WriteKind::Data(_) if write.head.is_upper_layer() => {
                     write.creates_chunk = write.head.reservation.is_none() && !base.injected.is(Bug::SkipReservation);
                 }
@@ -301,8 +304,8 @@ impl<D: Clone> Primary<D> {
     }
 
     /// Commits and acknowledges the writes that are durable on the primary, all secondaries and the joiner. A joiner
-    /// counts until it is dropped, and cannot be dropped while its proposal is pending (S3). A writeback pool
-    /// acknowledges writes once they are in memory; the watermark and FLUSHes follow when they are durable (S14).
+    /// counts until it is dropped, and cannot be dropped while its proposal is pending (safety rule S3). A writeback
+    /// pool acknowledges writes once they are in memory; the watermark and FLUSHes follow when they are durable (S14).
     pub(crate) fn advance(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         // S4: a primary that could not apply a write acknowledges nothing after it.
         if !self.is_serving() || base.failed {
@@ -328,7 +331,7 @@ impl<D: Clone> Primary<D> {
         self.start_repairs(base, cx);
     }
 
-    /// Returns a chunk stack whose write was held back to limit replica divergence (L9) and can now proceed.
+    /// Returns a chunk stack whose write was held back to limit replica divergence (layer rule L9) and can now proceed.
     fn next_unthrottled(&self, base: &ReplicaState<D>) -> Option<ChunkId> {
         let limit = base.divergence_limit();
         self.locks
@@ -348,7 +351,7 @@ impl<D: Clone> Primary<D> {
     }
 
     /// Advances a writeback pool's watermark to the writes that are durable on all replicas; being acknowledged from
-    /// memory is not enough (S14).
+    /// memory is not enough (safety rule S14).
     fn advance_watermark(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         if !base.is_writeback() {
             return;

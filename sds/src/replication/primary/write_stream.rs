@@ -16,11 +16,11 @@ pub(crate) struct WriteStream {
     pub(crate) member: Member,
     /// The attempt in which the replica was reconciled or began its resync. Its messages carry this id.
     pub(crate) round: Round,
-    /// The sequence number of the last write sent. The replica uses it to detect gaps (S4).
+    /// The sequence number of the last write sent. The replica uses it to detect gaps (safety rule S4).
     sent: Sequence,
     /// Sent but unacknowledged writes. A joiner's have gaps, because writes to unsynced chunks are not forwarded.
     outstanding: VecDeque<Sequence>,
-    /// Writeback pools only: sent writes that the replica has not reported durable (S14).
+    /// Writeback pools only: sent writes that the replica has not reported durable (safety rule S14).
     volatile: VecDeque<Sequence>,
     /// Since when the replica has had writes only in memory (`volatile`) without reporting any as durable.
     volatile_since: Option<Time>,
@@ -81,7 +81,7 @@ impl WriteStream {
         self.on_reply(now);
     }
 
-    /// Records a `Durable` reply, which also acknowledges the writes (S14).
+    /// Records a `Durable` reply, which also acknowledges the writes (safety rule S14).
     pub(crate) fn made_durable(&mut self, now: Time, through: Sequence) {
         while self.volatile.front().is_some_and(|first| *first <= through) {
             self.volatile.pop_front();
@@ -125,7 +125,7 @@ impl WriteStream {
     }
 
     /// Sends the watermark to an idle replica if it has advanced, and returns whether it had. This shortens the next
-    /// reconciliation and lets the replica detect that another one has lost committed writes (S26).
+    /// reconciliation and lets the replica detect that another one has lost committed writes (safety rule S26).
     pub(crate) fn send_watermark<D: Clone>(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) -> bool {
         let is_news = self.sent_watermark < base.committed;
         if is_news {

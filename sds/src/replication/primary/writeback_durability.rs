@@ -1,4 +1,4 @@
-//! Tracks the writes that a writeback primary may acknowledge before they are durable everywhere (S14).
+//! Tracks the writes that a writeback primary may acknowledge before they are durable everywhere (safety rule S14).
 //!
 //! A writeback pool acknowledges a write once every in-sync replica has it in memory. The watermark (S1) follows later.
 //! It means *durable* in both kinds of pool, because it is persisted and must hold after all replicas lose their

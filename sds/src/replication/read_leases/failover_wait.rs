@@ -1,5 +1,5 @@
-//! The lease wait of a new primary (S6): it may not serve while a lease that this device granted to an earlier primary,
-//! in any incarnation, can still be in use.
+//! The lease wait of a new primary (safety rule S6): it may not serve while a lease that this device granted to an
+//! earlier primary, in any incarnation, can still be in use.
 //!
 //! A primary serves reads only with leases from all other in-sync replicas, so this device need consider only its own
 //! grants. A grant ends when it expires, when its holder sends any message from a newer epoch, or when its holder is

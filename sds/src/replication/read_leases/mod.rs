@@ -1,4 +1,4 @@
-//! Read leases between two devices, both ends (S6). Pure: the driver passes times and carries the messages.
+//! Read leases between two devices, both ends (safety rule S6). Pure: the driver passes times and carries the messages.
 //!
 //! One grant covers many PGs. It lists the granter's epoch for each, and is valid for a PG only in exactly that epoch.
 //! A granter that learns of a newer epoch therefore needs no revocation message: its next grant is useless to the old
@@ -70,7 +70,7 @@ impl Leases {
     }
 
     /// Grants a request. `epochs` lists the PGs shared with the requester, each with its current `Pg::epoch`. Returns
-    /// `None` if the request is for another incarnation of this device (S2).
+    /// `None` if the request is for another incarnation of this device (safety rule S2).
     pub fn grant(&mut self, now: Time, request: &LeaseRequest, epochs: Vec<(PgId, Epoch)>) -> Option<LeaseGrant> {
         if request.to != self.own {
             return None;
@@ -105,9 +105,9 @@ impl Leases {
         self.held.get(&granter).is_some_and(|held| now < held.until && held.epochs.get(&pg) == Some(&epoch))
     }
 
-    /// Records that this and all earlier incarnations of a device are dead, so their leases are unused (S8). The driver
-    /// calls this when a newer incarnation has registered, or when the peer closed its connections, refuses new ones,
-    /// and the MDM has seen the same. Returns `true` if this was not yet known.
+    /// Records that this and all earlier incarnations of a device are dead, so their leases are unused (safety rule
+    /// S8). The driver calls this when a newer incarnation has registered, or when the peer closed its connections,
+    /// refuses new ones, and the MDM has seen the same. Returns `true` if this was not yet known.
     pub fn mark_dead(&mut self, device: DeviceId, incarnation: Incarnation) -> bool {
         let known = self.dead.entry(device).or_default();
         let is_new = *known < incarnation;

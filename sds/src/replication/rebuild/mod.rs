@@ -1,4 +1,4 @@
-//! Resync: the primary copies differing chunks to a replica outside the in-sync set (S3, S10).
+//! Resync: the primary copies differing chunks to a replica outside the in-sync set (safety rules S3, S10).
 
 pub(super) mod resync_source;
 pub(super) mod resync_target;

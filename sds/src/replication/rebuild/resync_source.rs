@@ -1,4 +1,4 @@
-//! The primary's side of a resync (S10, S3).
+//! The primary's side of a resync (safety rules S10, S3).
 //!
 //! Both sides first list their chunks above the joiner's watermark (S25, see `resync_target`). Write tracking starts
 //! when the primary requests its own list: a chunk written before that list arrives is dirty and is copied. Chunks then
@@ -75,7 +75,7 @@ enum ResyncStage {
     /// The differing chunks are being copied to the replica under resync.
     Syncing { needs: BTreeSet<ChunkId>, syncing: HashMap<ChunkId, ChunkCopy>, deferred: BTreeMap<ChunkId, ResyncStall> },
     /// All chunks are copied, and their writes must become durable locally: an operation whose write could still fail
-    /// here must not enter the joiner's table (S7).
+    /// here must not enter the joiner's table (safety rule S7).
     Settling { through: EffectTicket },
     /// All chunks are copied, and the replica under resync is making them durable.
     Ending,
@@ -443,7 +443,7 @@ impl Resync {
             && let Some(copying) = syncing.get_mut(&chunk)
         {
             (copying.waiting_for, copying.more, copying.parts) = (WaitingFor::Joiner, delta.more, copying.parts + 1);
-            // The resyncing replica treats the chunk as incomplete until the final, locked copy pass (S10).
+            // The resyncing replica treats the chunk as incomplete until the final, locked copy pass (safety rule S10).
             delta.more |= copying.precopy;
             self.awaiting_since.get_or_insert(cx.now);
             base.send(cx, self.stream.member, Body::SyncChunk { round, chunk, delta });

@@ -1,4 +1,4 @@
-//! The joiner role: a replica outside the in-sync set that the primary resyncs (S10).
+//! The joiner role: a replica outside the in-sync set that the primary resyncs (safety rule S10).
 //!
 //! Each chunk takes three durable steps: mark unsynced, write blocks, set version. A partly copied chunk therefore
 //! never has a version that could equal another replica's.
@@ -31,7 +31,7 @@ pub(crate) struct Joiner<D> {
     received: Sequence,
     /// Chunks received in a resync that wait for the local store to reserve space.
     unreserved: BTreeMap<ChunkId, ChunkDelta<D>>,
-    /// The space reservations for the waiting chunks' blocks in snapshot layers above 0 (L14).
+    /// The space reservations for the waiting chunks' blocks in snapshot layers above 0 (layer rule L14).
     block_reservations: BTreeMap<ChunkId, ReservationId>,
     reserved: bool,
     /// Chunk stacks whose checksums were sent to the primary, until their last delta is applied.
@@ -84,7 +84,8 @@ impl<D: Clone> Joiner<D> {
         let Some(primary) = self.primary else { return };
         match body {
             Body::JoinStart { round } if round > self.round => self.start(base, cx, round),
-            // After a failed write the resyncing replica applies nothing more, and the primary aborts the resync (S4).
+            // After a failed write the resyncing replica applies nothing more, and the primary aborts the resync
+            // (safety rule S4).
             _ if base.failed => base.send(cx, primary, cannot_apply(base)),
             Body::SumsRequest { round, chunk, tree } if round == self.round => {
                 if tree.is_some() {
@@ -186,7 +187,7 @@ impl<D: Clone> Joiner<D> {
         write: OrderedWrite<D>,
     ) {
         let round = self.round;
-        // A missing write is never skipped (S4). Nor is it resent during a resync: the primary starts over.
+        // A missing write is never skipped (safety rule S4). Nor is it resent during a resync: the primary starts over.
         if previous != self.received && !base.injected.is(Bug::AcceptGap) {
             return base.send(cx, primary, Body::Gap { round, after: self.received });
         }
@@ -211,7 +212,7 @@ impl<D: Clone> Joiner<D> {
         self.reserve_blocks(base, cx, chunk, delta);
     }
 
-    /// Reserves slots for the blocks in layers above 0, which have no preallocated unit (L14).
+    /// Reserves slots for the blocks in layers above 0, which have no preallocated unit (layer rule L14).
     fn reserve_blocks(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, delta: ChunkDelta<D>) {
         let above =
             delta.runs.iter().filter(|run| run.layer != LayerId(0) && matches!(run.content, RunContent::Data(_)));
@@ -298,7 +299,7 @@ impl<D: Clone> Joiner<D> {
     }
 
     /// Acknowledges one part of a chunk's resync data. The last part sets the version; until then the chunk stays
-    /// unsynced (S10).
+    /// unsynced (safety rule S10).
     fn end_part(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, delta: &ChunkDelta<D>) {
         if !delta.more {
             self.compared.remove(&chunk);

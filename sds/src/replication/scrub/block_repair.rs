@@ -1,4 +1,4 @@
-//! Block repair at the primary (S13): unreadable blocks are fetched from a secondary.
+//! Block repair at the primary (safety rule S13): unreadable blocks are fetched from a secondary.
 //!
 //! A repair locks the chunk and starts once it has no writes in flight. Every in-sync replica then has the primary's
 //! version, and blocks of any other version are rejected. Blocks are fetched one by one, because two replicas may have

@@ -1,5 +1,5 @@
-//! Scrub at the primary (S13): every in-sync replica reads a chunk and verifies its block checksums, and the primary
-//! compares versions and checksums.
+//! Scrub at the primary (safety rule S13): every in-sync replica reads a chunk and verifies its block checksums, and
+//! the primary compares versions and checksums.
 //!
 //! The comparison takes no lock: a version determines the content (S4), so reports with equal versions are comparable.
 //! If a write was ordered meanwhile, the driver retries later. Errors are repaired in this order:
@@ -159,7 +159,7 @@ impl<D: Clone> Primary<D> {
             scrub.bad = given.collect();
         }
         // Replicas may seem to differ only because one merged snapshot layers under a newer tree than the scrub used.
-        // That tree is always known to the primary (L11).
+        // That tree is always known to the primary (layer rule L11).
         if !scrub.differing.is_empty() && base.tree_of(scrub.chunk) != scrub.tree {
             return self.end_scrub(base, cx, ScrubOutcome::Busy);
         }

@@ -3,41 +3,41 @@
 /// A deliberate violation of one replication rule, which the simulator must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Bug {
-    /// Injected bug: a primary starts a new epoch without making the replicas identical (S1).
+    /// Injected bug: a primary starts a new epoch without making the replicas identical (safety rule S1).
     SkipReconcile,
-    /// Injected bug: a replica that restarted from older files is trusted to be up to date (S26).
+    /// Injected bug: a replica that restarted from older files is trusted to be up to date (safety rule S26).
     TrustOldFiles,
-    /// Injected bug: a restarted device is mistaken for its earlier incarnation in the in-sync set (S2).
+    /// Injected bug: a restarted device is mistaken for its earlier incarnation in the in-sync set (safety rule S2).
     AcceptOldIncarnation,
-    /// Injected bug: writes are acknowledged without waiting for the replica that is being resynced (S3).
+    /// Injected bug: writes are acknowledged without waiting for the replica that is being resynced (safety rule S3).
     JoinerNotAwaited,
-    /// Injected bug: the resync of an unresponsive replica is never aborted (S10).
+    /// Injected bug: the resync of an unresponsive replica is never aborted (safety rule S10).
     KeepUnresponsiveJoiner,
-    /// Injected bug: a secondary applies writes although it has missed an earlier one (S4).
+    /// Injected bug: a secondary applies writes although it has missed an earlier one (safety rule S4).
     AcceptGap,
-    /// Injected bug: writes are acknowledged when they are durable on the primary alone (S4).
+    /// Injected bug: writes are acknowledged when they are durable on the primary alone (safety rule S4).
     AckBeforeSecondary,
-    /// Injected bug: a read may return an uncommitted write (S5).
+    /// Injected bug: a read may return an uncommitted write (safety rule S5).
     DirtyRead,
-    /// Injected bug: the primary serves reads without checking its read leases (S5).
+    /// Injected bug: the primary serves reads without checking its read leases (safety rule S5).
     ReadWithoutLease,
-    /// Injected bug: a chunk is reported as zeros before the zeroing is durable everywhere (S13).
+    /// Injected bug: a chunk is reported as zeros before the zeroing is durable everywhere (safety rule S13).
     ZerosInFlight,
-    /// Injected bug: a primary without read leases reports chunks as zeros (S13).
+    /// Injected bug: a primary without read leases reports chunks as zeros (safety rule S13).
     ZerosWithoutLease,
-    /// Injected bug: a new primary does not wait for the old primary's read lease to expire (S6).
+    /// Injected bug: a new primary does not wait for the old primary's read lease to expire (safety rule S6).
     NoLeaseWait,
     /// S6: a primary that learns of a newer epoch returns its leases before it has stepped down.
     ReturnLeasesTooEarly,
-    /// Injected bug: a timeout counts as proof that a peer is dead (S8).
+    /// Injected bug: a timeout counts as proof that a peer is dead (safety rule S8).
     #[cfg(test)]
     TimeoutIsProof,
-    /// Injected bug: a primary serves IO before the MDM has recorded that its epoch is in use (S11).
+    /// Injected bug: a primary serves IO before the MDM has recorded that its epoch is in use (safety rule S11).
     AnswerUnactivated,
     /// Injected bug: a replica that is being moved is deleted before its replacement is in sync.
     #[cfg(test)]
     DropLeaving,
-    /// Injected bug: a stale replica's chunks are deleted before its persisted PG configuration (S19).
+    /// Injected bug: a stale replica's chunks are deleted before its persisted PG configuration (safety rule S19).
     #[cfg(test)]
     DropChunksFirst,
     /// Injected bug: a partly deleted replica takes part in its PG.
@@ -46,62 +46,66 @@ pub(crate) enum Bug {
     /// S25: a deleted replica keeps its watermark, so a later resync skips chunks that it no longer has.
     #[cfg(test)]
     KeepWatermarkOfDeleted,
-    /// Injected bug: a replica adopts the primary's committed sequence number before its resync ends (S25).
+    /// Injected bug: a replica adopts the primary's committed sequence number before its resync ends (safety rule S25).
     WatermarkDuringResync,
     /// S25: a resync trusts a replica's watermark although the PG may have lost writes since (new volatility id).
     IgnoreWatermarkVolatility,
-    /// Injected bug: an unreadable block is repaired from a different chunk version (S13).
+    /// Injected bug: an unreadable block is repaired from a different chunk version (safety rule S13).
     RepairFromOtherVersion,
-    /// Injected bug: the space reserved for writes that were never ordered is not released (S4).
+    /// Injected bug: the space reserved for writes that were never ordered is not released (safety rule S4).
     KeepReservations,
-    /// Injected bug: scrub overwrites a differing replica without locking the chunk (S13).
+    /// Injected bug: scrub overwrites a differing replica without locking the chunk (safety rule S13).
     FixWithoutLock,
-    /// Injected bug: in the repair of an unreadable block, an unresponsive replica is assumed to lack it too (S13).
+    /// Injected bug: in the repair of an unreadable block, an unresponsive replica is assumed to lack it too (safety
+    /// rule S13).
     TimeoutIsLoss,
-    /// Injected bug: a block that fails its checksum on the primary is sent to the other replicas (S13).
+    /// Injected bug: a block that fails its checksum on the primary is sent to the other replicas (safety rule S13).
     RepairUnverified,
-    /// Injected bug: a write that a client resends is executed again (S7).
+    /// Injected bug: a write that a client resends is executed again (safety rule S7).
     ForgetOperations,
-    /// Injected bug: writes that were rolled back stay recorded as executed, so their resends are skipped (S7).
+    /// Injected bug: writes that were rolled back stay recorded as executed, so their resends are skipped (safety rule
+    /// S7).
     KeepUndoneOperations,
     /// S10: a resync changes a chunk's blocks under its old version, without marking it unsynced first.
     SkipUnsyncedMark,
-    /// Injected bug: a resync skips the chunks that are written while it lists chunk versions (S10).
+    /// Injected bug: a resync skips the chunks that are written while it lists chunk versions (safety rule S10).
     ForgetDirtyDuringList,
-    /// Injected bug: a read waits only for the uncommitted writes of its own snapshot layer (L8).
+    /// Injected bug: a read waits only for the uncommitted writes of its own snapshot layer (layer rule L8).
     ReadByLayer,
-    /// Injected bug: in-flight writes to several snapshot layers of one chunk are not limited (L9).
+    /// Injected bug: in-flight writes to several snapshot layers of one chunk are not limited (layer rule L9).
     NoDivergenceLimit,
-    /// Injected bug: a replica merges snapshot layers using a tree that other replicas do not know yet (L11).
+    /// Injected bug: a replica merges snapshot layers using a tree that other replicas do not know yet (layer rule
+    /// L11).
     #[cfg(test)]
     MergeUnknown,
-    /// Injected bug: a replica merges snapshot layers before it has applied the cluster map that permits it (L11).
+    /// Injected bug: a replica merges snapshot layers before it has applied the cluster map that permits it (layer rule
+    /// L11).
     #[cfg(test)]
     MergeBeforeMap,
-    /// Injected bug: a queued write is ordered without rechecking whether it needs space reserved (L14).
+    /// Injected bug: a queued write is ordered without rechecking whether it needs space reserved (layer rule L14).
     SkipReservation,
     /// S14: a FLUSH succeeds although unflushed writes may have been lost (its volatility id is old).
     FlushWithOldVolatility,
-    /// Injected bug: a FLUSH does not wait for the secondaries' disks (S14).
+    /// Injected bug: a FLUSH does not wait for the secondaries' disks (safety rule S14).
     FlushPrimaryOnly,
-    /// Injected bug: a FUA write is acknowledged when it is only in memory (S14).
+    /// Injected bug: a FUA write is acknowledged when it is only in memory (safety rule S14).
     AckFuaFromMemory,
-    /// Injected bug: the persisted committed sequence number covers writes that are only in memory (S14).
+    /// Injected bug: the persisted committed sequence number covers writes that are only in memory (safety rule S14).
     WatermarkOfMemory,
     /// S14: the MDM keeps the volatility id after every replica has restarted, which hides the loss of unflushed
     /// writes.
     #[cfg(test)]
     KeepVolatility,
-    /// Injected bug: the MDM assumes that a restarted replica of a writeback pool kept its memory (S2).
+    /// Injected bug: the MDM assumes that a restarted replica of a writeback pool kept its memory (safety rule S2).
     #[cfg(test)]
     RestartStaysInSync,
-    /// Injected bug: the new PG of a split loses the records that detect resent writes (S25).
+    /// Injected bug: the new PG of a split loses the records that detect resent writes (safety rule S25).
     SplitForgetsOperations,
-    /// Injected bug: the new PG of a split forgets which write sequence numbers were assigned (S25).
+    /// Injected bug: the new PG of a split forgets which write sequence numbers were assigned (safety rule S25).
     SplitForgetsOrder,
-    /// Injected bug: the new PG of a split forgets the read leases that this device granted (S25).
+    /// Injected bug: the new PG of a split forgets the read leases that this device granted (safety rule S25).
     SplitForgetsGrants,
-    /// Injected bug: a replica keeps its role (primary or secondary) during a PG split (S25).
+    /// Injected bug: a replica keeps its role (primary or secondary) during a PG split (safety rule S25).
     SplitKeepsRole,
 }
 

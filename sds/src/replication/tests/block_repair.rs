@@ -1,4 +1,4 @@
-//! Tests of repairing unreadable blocks from a secondary (S13).
+//! Tests of repairing unreadable blocks from a secondary (safety rule S13).
 
 use super::*;
 

@@ -1,4 +1,5 @@
-//! Tests of replicating chunks with snapshot layers: space reservations, locking and merging (L8 to L11, L14).
+//! Tests of replicating chunks with snapshot layers: space reservations, locking and merging (layer rules L8 to L11,
+//! L14).
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Checkpoints: write journaled changes back to the data area and `sds_local.db`, then free ring space (S13).
+//! Checkpoints: write journaled changes back to the data area and `sds_local.db`, then free ring space (safety rule
+//! S13).
 //!
 //! One round: capture durable state, oldest first -> write its blocks -> sync -> commit the rows and the new tail in
 //! one synced batch -> drop the blocks from memory and advance the tail. A crash before the commit leaves the old rows

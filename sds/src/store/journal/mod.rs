@@ -1,4 +1,5 @@
-//! The write-ahead journal: its ring and records, checkpoints, replay at open, and rollback detection (S13).
+//! The write-ahead journal: its ring and records, checkpoints, replay at open, and rollback detection (safety rule
+//! S13).
 
 pub(super) mod checkpoint;
 pub(super) mod record;

@@ -39,20 +39,21 @@ pub(crate) const MAX_OPERATIONS: usize = 1 << 16;
 /// What a journal record does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
-    /// A client write that the primary has ordered: its blocks, chunk version and operation id (S4, S7).
+    /// A client write that the primary has ordered: its blocks, chunk version and operation id (safety rules S4, S7).
     Write = 1,
-    /// Makes a chunk equal to the primary's: its differing blocks, version and all of its operation ids (S1).
+    /// Makes a chunk equal to the primary's: its differing blocks, version and all of its operation ids (safety rule
+    /// S1).
     Fix = 2,
     /// Changes a chunk's blocks but not its version: resync, repair, layer merge or compaction.
     Blocks = 3,
-    /// Starts a chunk's resync: it matches no version until `SetVersion` (S10).
+    /// Starts a chunk's resync: it matches no version until `SetVersion` (safety rule S10).
     MarkUnsynced = 4,
     /// Ends a chunk's resync: it is in sync, at the record's version.
     SetVersion = 5,
     /// A journal record that removes a chunk and its client operation ids, without a tombstone.
     Remove = 6,
     /// Replaces a PG's table of executed operations and its commit watermark. The record's version holds the highest
-    /// write sequence assigned (S25).
+    /// write sequence assigned (safety rule S25).
     ReplaceOperations = 7,
     /// A journal record that removes a PG's remaining state after its chunks were removed.
     DropPg = 8,

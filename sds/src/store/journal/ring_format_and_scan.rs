@@ -75,7 +75,7 @@ impl Ring {
     }
 
     /// Reserves `bytes` of journal space for a change. Returns `false` if fewer than `keep` bytes would stay free
-    /// (S24).
+    /// (safety rule S24).
     pub(crate) const fn reserve(&mut self, bytes: u64, keep: u64) -> bool {
         // A journal group never wraps around, so up to one maximum-size group may be wasted at the end of the ring.
         if self.used() + self.reserved + bytes + keep + MAX_GROUP_BYTES as u64 > self.bytes {

@@ -120,7 +120,7 @@ impl Store {
     }
 
     /// Writes a block that compaction has read to a new slot. Skips it if it has changed since or is unreadable; a
-    /// scrub repairs unreadable blocks (S13).
+    /// scrub repairs unreadable blocks (safety rule S13).
     pub(in crate::store) fn move_block(&mut self, Relocation { stack, layer, mapping, data }: Relocation) {
         self.moving -= 1;
         let Some(entry) = self.chunks.get(&stack).filter(|entry| matches!(entry.state(), ChunkState::At(_))) else {

@@ -5,8 +5,8 @@
 //! merging layers moves no data.
 //!
 //! For each block a layer has data, a zero marker, or no entry. Zero markers are kept only over data of a lower layer
-//! (L10); elsewhere no entry reads the same. A block gets its slot when its write is ordered, as a chunk gets its unit.
-//! So an ordered write always has space (S4), and replay finds the same slots.
+//! (layer rule L10); elsewhere no entry reads the same. A block gets its slot when its write is ordered, as a chunk
+//! gets its unit. So an ordered write always has space (S4), and replay finds the same slots.
 
 pub(super) mod compaction;
 pub(super) mod read;

@@ -26,7 +26,7 @@ pub(crate) struct SlotAllocator {
     /// Number of allocatable 4 KiB slots for blocks of snapshot layers, which are those in `free`.
     count: usize,
     /// Per PG, the 4 KiB slots reserved for writes that the primary has not ordered yet, so that an ordered write never
-    /// lacks space (S4).
+    /// lacks space (safety rule S4).
     reserved: BTreeMap<PgId, usize>,
     total_reserved: usize,
 }

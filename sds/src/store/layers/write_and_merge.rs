@@ -1,8 +1,8 @@
 //! Writing and merging layers above 0.
 //!
 //! A change names a chunk by tree, layer and index. Version, state and write order belong to the whole chunk stack,
-//! which has the id of its layer 0 chunk (L8). Merging does not change what any volume sees, so each replica merges
-//! independently, with one record per chunk stack (L11).
+//! which has the id of its layer 0 chunk (layer rule L8). Merging does not change what any volume sees, so each replica
+//! merges independently, with one record per chunk stack (L11).
 
 use std::ops::Bound;
 
@@ -126,7 +126,7 @@ impl Store {
         self.submit(record, Lane::Replication)
     }
 
-    /// Whether these blocks of a chunk can be written without allocating space (S4).
+    /// Whether these blocks of a chunk can be written without allocating space (safety rule S4).
     pub fn is_allocated(&self, chunk: ChunkId, range: BlockRange) -> bool {
         let Some(entry) = self.chunks.get(&stack_of(chunk)) else { return false };
         if chunk.layer == LayerId(0) {
@@ -137,7 +137,8 @@ impl Store {
     }
 
     /// Reserves `blocks` slots for layers above 0, leaving `keep` units free. Returns `false` if there is no space.
-    /// Each write has its own reservation, released when the write is applied or abandoned (L14). Not persisted.
+    /// Each write has its own reservation, released when the write is applied or abandoned (layer rule L14). Not
+    /// persisted.
     pub fn reserve_blocks(&mut self, pg: PgId, blocks: usize, keep: usize) -> bool {
         let more = self.packed.units_needed(blocks).saturating_sub(self.space.for_slots);
         if more > 0 && self.space.available() < more + keep {
@@ -161,8 +162,8 @@ impl Store {
     }
 
     /// Merges layers that `trees` treats as one, in up to `limit` chunk stacks after `after`. Returns the last stack
-    /// examined, or `None` at the end. All servers must know the trees (L11). Skips unsynced stacks and those for which
-    /// `is_excluded` is true.
+    /// examined, or `None` at the end. All servers must know the trees (layer rule L11). Skips unsynced stacks and
+    /// those for which `is_excluded` is true.
     ///
     /// # Errors
     /// Only when the store is poisoned.
@@ -262,7 +263,7 @@ impl Store {
     }
 
     /// Assigns a 4 KiB slot on the device to each block that the journal record writes to a snapshot layer: its
-    /// existing slot, or a free one. Returns the newly allocated slots (S4).
+    /// existing slot, or a free one. Returns the newly allocated slots (safety rule S4).
     pub(in crate::store) fn assign_slots(&mut self, record: &mut Record) -> Result<Vec<BlockSlot>, ApplyError> {
         let Some(above) = record.upper.as_mut().filter(|above| above.slots.is_empty()) else { return Ok(Vec::new()) };
         let no_space = ApplyError::NoSpace { device: self.superblock.uuid };

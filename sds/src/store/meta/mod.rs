@@ -22,10 +22,10 @@ pub enum Table {
     Pgs,
     /// The metadata table with one row for each chunk on a device.
     Chunks,
-    /// The metadata table with each placement group's newest configuration, for rebuilding lost MDMs (S19).
+    /// The metadata table with each placement group's newest configuration, for rebuilding lost MDMs (safety rule S19).
     Configs,
     /// One progress record for each device (see `journal::rollback_detection`), and one row for each volume tree with
-    /// layers (L13).
+    /// layers (layer rule L13).
     Notes,
 }
 

@@ -1,9 +1,9 @@
 //! Persists watermarks when no further write arrives to carry them.
 //!
 //! Replicas learn that the last write of a burst is committed only after journaling it, so no journal record says so. A
-//! replica that returns with stale files is detected by what the others know to be committed (S26). So these watermarks
-//! are written to `sds_local.db` while the device is idle: only the PG rows, in the format of a checkpoint, and no data
-//! blocks.
+//! replica that returns with stale files is detected by what the others know to be committed (safety rule S26). So
+//! these watermarks are written to `sds_local.db` while the device is idle: only the PG rows, in the format of a
+//! checkpoint, and no data blocks.
 
 use pflex_proto::ids::{PgId, Sequence, VolatilityId};
 

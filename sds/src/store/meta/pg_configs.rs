@@ -1,4 +1,4 @@
-//! The newest configuration of each placement group that this device has acted in, or is about to (S19).
+//! The newest configuration of each placement group that this device has acted in, or is about to (safety rule S19).
 //!
 //! A restored MDM knows only the configurations in its backup, and learns later ones from these rows. They share a
 //! database with the chunk table, so both are lost together: a device without its data must not claim membership in a
@@ -33,9 +33,9 @@ pub struct PersistedConfig {
     /// The devices assigned to hold the PG's replicas.
     pub replicas: Vec<DeviceId>,
     /// The PG's volatility id, which changes when unflushed writes may have been lost. Sent with write
-    /// acknowledgements, so that clients notice (S14).
+    /// acknowledgements, so that clients notice (safety rule S14).
     pub volatility: VolatilityId,
-    /// This device is the primary and may have served IO in this epoch (S11).
+    /// This device is the primary and may have served IO in this epoch (safety rule S11).
     pub served: bool,
 }
 
@@ -71,7 +71,8 @@ impl Store {
         self.persist_configs_and_trees(configs, &[], done);
     }
 
-    /// Like [`Self::persist_configs`], and persists volume trees in the same batch (L13). `None` deletes a tree's row.
+    /// Like [`Self::persist_configs`], and persists volume trees in the same batch (layer rule L13). `None` deletes a
+    /// tree's row.
     pub fn persist_configs_and_trees(
         &self,
         configs: &[(PgId, PersistedConfig)],
@@ -85,7 +86,7 @@ impl Store {
     }
 
     /// Durably deletes a PG's configuration row and calls `done`; ordered with [`Self::persist_configs`]. Must precede
-    /// the removal of the PG's data, so that a partial replica never claims membership (S19).
+    /// the removal of the PG's data, so that a partial replica never claims membership (safety rule S19).
     pub fn delete_config(&self, pg: PgId, done: Committed) {
         let batch = Batch { rows: vec![(Table::Configs, row_key(pg), None)] };
         self.commit(batch, done);

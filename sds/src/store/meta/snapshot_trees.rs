@@ -1,5 +1,5 @@
-//! Persists the volume trees with layers that this device has acted on, each with its volumes (L13). A restored MDM
-//! learns from them how snapshots changed after its backup.
+//! Persists the volume trees with layers that this device has acted on, each with its volumes (layer rule L13). A
+//! restored MDM learns from them how snapshots changed after its backup.
 //!
 //! The rows are in the `Notes` table, so that the database needs no new column family. The key is the tree's id,
 //! big-endian; the value is a format byte and a `pflex.v1.KnownTree`. A build without layers reads such a row as a

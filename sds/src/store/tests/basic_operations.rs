@@ -418,7 +418,7 @@ fn a_partly_dropped_replica_never_has_a_config_row() {
 }
 
 /// After a replica's short absence, the chunk version list for its resync covers only the chunks written meanwhile,
-/// however large the PG is (S25).
+/// however large the PG is (safety rule S25).
 #[test]
 fn after_a_short_absence_lists_are_as_long_as_what_was_written_meanwhile() {
     const CHUNKS: u64 = 10_000;

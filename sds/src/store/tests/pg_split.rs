@@ -1,5 +1,5 @@
-//! PG split (S25) cases that the crash tests do not cover: several pools, child PGs that already exist, and the device
-//! row.
+//! PG split (safety rule S25) cases that the crash tests do not cover: several pools, child PGs that already exist, and
+//! the device row.
 
 use pflex_proto::{codec::Reader, sizes_and_chunk_to_pg::pg_of};
 

@@ -101,7 +101,7 @@ impl Worker {
     }
 
     /// Applies a map whose trees and PG configurations are durable. Head layers and trees go first, so that a new
-    /// primary already has them (L5).
+    /// primary already has them (layer rule L5).
     pub(crate) fn put_in_force(&mut self, map: &Arc<ClusterMap>, configurations: Vec<(PgId, Event<Payload>)>) {
         let has_other_trees = !map.trees.is_same(&self.heads.map().trees);
         let pool = |map: &ClusterMap| map.devices.get(&self.env.own.device).and_then(|device| device.pool);
@@ -178,8 +178,8 @@ impl Worker {
         }
     }
 
-    /// Cancels these volumes' writes that have no sequence number yet, so that none lands in a closed layer (L6). The
-    /// PG state machines have discarded them on return, and the clients resend them.
+    /// Cancels these volumes' writes that have no sequence number yet, so that none lands in a closed layer (layer rule
+    /// L6). The PG state machines have discarded them on return, and the clients resend them.
     fn recall_writes(&mut self, volumes: &BTreeSet<VolumeId>) {
         if self.requests.recall_writes(&mut self.pgs, volumes) {
             self.run_cores();

@@ -193,7 +193,7 @@ impl Worker {
             }
             let may_gather = self.store.may_batch();
             // While the journal is full, stop reading client requests, but keep serving other replicas, so that servers
-            // cannot deadlock (S24).
+            // cannot deadlock (safety rule S24).
             let takes_clients = self.store.stats().waiting_changes == 0;
             let gate = self.heads.expires_at().map(|at| at.since(self.env.time()));
             let pause = self.renewal.time_until_round().into_iter().chain(gate).min();

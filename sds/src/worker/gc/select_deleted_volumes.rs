@@ -7,8 +7,8 @@
 //!
 //! A tree found by the periodic scan is purged once maps have shown it as deleted for a minute ([`GRACE`]). In a
 //! cluster that was ever restored the delay is a day ([`GRACE_AFTER_RESTORE`]), because an operator may notice late
-//! that the wrong backup was restored. Nothing is purged during a restore (S19). Trees that the map neither contains
-//! nor marks deleted are kept and reported ([`DeletedVolumeGc::unknown_volumes_warning`]).
+//! that the wrong backup was restored. Nothing is purged during a restore (safety rule S19). Trees that the map neither
+//! contains nor marks deleted are kept and reported ([`DeletedVolumeGc::unknown_volumes_warning`]).
 //!
 //! Space is freed in small batches ([`PURGE_BATCH`]), so that IO is not delayed.
 

@@ -5,7 +5,8 @@
 //! 1. A map at least as new as this device's registration shows that the PG is neither placed nor in sync here, has a
 //!    primary, and has all its replicas in sync (otherwise the stale replica is an operator's last resort, and stays
 //!    unless the device is nearly full). This must hold for [`GRACE`], which is skipped if the device is filling up.
-//! 2. The PG's configuration row is durably deleted. From here on a restore from backup ignores this replica (S19).
+//! 2. The PG's configuration row is durably deleted. From here on a restore from backup ignores this replica (safety
+//!    rule S19).
 //! 3. The chunks are deleted in batches ([`PURGE_BATCH`]), then the rest of the PG's state.
 //!
 //! Data without a row is therefore a partially deleted replica, even after a restart, and is never used. The PG's
@@ -238,7 +239,8 @@ impl StaleReplicaGc {
         let map = &env.map;
         for pg in self.select_due(now, map, &held, pressure) {
             let epoch = map.pgs.get(&pg).map(|config| config.epoch);
-            // The new configuration may not be durable yet (S19), in which case the core still has its old role.
+            // The new configuration may not be durable yet (safety rule S19), in which case the core still has its old
+            // role.
             let left = pgs.get(&pg).is_none_or(|replica| {
                 let status = replica.core.status();
                 Some(status.epoch) == epoch && matches!(status.role, RoleName::Joiner | RoleName::Outside)

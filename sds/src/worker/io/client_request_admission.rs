@@ -39,7 +39,7 @@ use crate::{
 };
 
 /// The reply to an `OpenSession` that retires older sessions. Their requests must be ordered or discarded before it is
-/// sent (S9).
+/// sent (safety rule S9).
 #[must_use]
 pub(crate) struct DeferredOpen {
     connection: ConnectionId,
@@ -258,7 +258,8 @@ impl ClientIo {
                 let sums = store::zero_checksums((io.length / BLOCK_SIZE) as usize);
                 replication::WriteKind::Data(Payload::verified(zeros, sums))
             }
-            // Unaligned ranges share a block with other data, so they take the read-modify-write path (S15).
+            // Unaligned ranges share a block with other data, so they take the read-modify-write path (safety rule
+            // S15).
             WriteKind::Trim | WriteKind::Zero | WriteKind::ZeroNoHole => {
                 replication::WriteKind::Data(Payload::verified(Bytes::from(vec![0; io.length as usize]), []))
             }
@@ -287,7 +288,7 @@ impl ClientIo {
     }
 
     /// Handles FLUSH. A `sync` pool replies at once, whatever the volatility id: its acknowledged writes are already
-    /// durable (S14).
+    /// durable (safety rule S14).
     fn on_flush(
         &mut self,
         requests: &mut Requests,
@@ -361,7 +362,7 @@ fn check_comparable(env: &Env, heads: &HeadLayers, io: &IoHeader, since: VolumeI
     Ok(())
 }
 
-/// Asks the daemon to fetch the signing keys if an IO token names a key newer than those known here (S21).
+/// Asks the daemon to fetch the signing keys if an IO token names a key newer than those known here (safety rule S21).
 fn request_keys(env: &Env, refused: &AdmissionError) {
     if refused.fault == Some(TokenFault::UnknownKey) {
         // If the queue is full, other requests have already reported the unknown signing key.

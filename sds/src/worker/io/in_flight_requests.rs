@@ -118,7 +118,7 @@ impl Requests {
             }
             return;
         };
-        // Replication identifies a chunk by its layer 0 id, whatever snapshot layer the request names (L8).
+        // Replication identifies a chunk by its layer 0 id, whatever snapshot layer the request names (layer rule L8).
         let chunk = ChunkId { layer: LayerId(0), ..io.chunk };
         match admitted.write {
             Some(write) => self.submit_write(
@@ -143,7 +143,7 @@ impl Requests {
         write.creates_chunk = needs_space && !cx.store.is_allocated(ChunkId { layer, ..stack }, range);
         write.spare = write.spare && write.creates_chunk && cx.store.has_chunk_of(stack.vtree);
         // S4: reserve a local unit before the core orders the write. The core itself reserves on the other replicas
-        // and, for blocks of layers above 0, on all replicas (L14).
+        // and, for blocks of layers above 0, on all replicas (layer rule L14).
         if write.creates_chunk && layer == LayerId(0) {
             if !cx.store.reserve(pg, stack, cx.resync.units_withheld_from_clients(cx.store, write.spare)) {
                 let spare = format_size(cx.resync.device_spare_units(cx.store) as u64 * u64::from(CHUNK_SIZE));
@@ -193,8 +193,8 @@ impl Requests {
         true
     }
 
-    /// Cancels the unordered writes of these volumes, because a snapshot or move has just closed their layer (L6). The
-    /// clients resend them. Returns whether the caller must run the PG state machines.
+    /// Cancels the unordered writes of these volumes, because a snapshot or move has just closed their layer (layer
+    /// rule L6). The clients resend them. Returns whether the caller must run the PG state machines.
     pub(crate) fn recall_writes(&mut self, pgs: &mut PgTable, volumes: &BTreeSet<VolumeId>) -> bool {
         #[cfg(test)]
         if self.skips_recall {
@@ -223,7 +223,7 @@ impl Requests {
         }
     }
 
-    /// Cancels writes that have no sequence number yet and whose IO token has expired (S20).
+    /// Cancels writes that have no sequence number yet and whose IO token has expired (safety rule S20).
     pub(crate) fn cancel_expired(&mut self, cx: &mut RequestContext<'_>) {
         let Some(log_time) = cx.env.log_time.now(MonotonicTime::now()) else { return };
         let expired = |pending: &PendingRequest| {
@@ -234,8 +234,8 @@ impl Requests {
         self.cancel(cx, expired);
     }
 
-    /// Discards unordered requests whose IO tokens the new cluster map revokes (S20). The revocation is confirmed to
-    /// the MDM once the ordered ones have been answered.
+    /// Discards unordered requests whose IO tokens the new cluster map revokes (safety rule S20). The revocation is
+    /// confirmed to the MDM once the ordered ones have been answered.
     pub(crate) fn revoke(&mut self, cx: &mut RequestContext<'_>, before: &ClusterMap) {
         let mut waiting = HashSet::new();
         let void = |id: &VolumeId| match (before.volumes.get(id), cx.env.map.volumes.get(id)) {
@@ -289,7 +289,8 @@ impl Requests {
                 cx.connections.push(id, FrameKind::FlushReply, request_id, &FlushReply { volatility }, Bytes::new());
             }
             Outcome::Read { data } => {
-                // Check the IO token again: it may have expired or been revoked while the data was read (S20).
+                // Check the IO token again: it may have expired or been revoked while the data was read (safety rule
+                // S20).
                 let in_force = pending
                     .authorization
                     .as_ref()

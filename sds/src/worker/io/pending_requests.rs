@@ -1,5 +1,5 @@
 //! Requests that were admitted but not yet answered: where each reply goes, and which requests must drain before a
-//! revocation is confirmed (S20).
+//! revocation is confirmed (safety rule S20).
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -17,7 +17,7 @@ use crate::{
 pub(crate) enum RequestKind {
     Read,
     /// Asks which blocks have data. The replication core treats it as a read of the same range, under the same rules
-    /// (S5, S6).
+    /// (safety rules S5, S6).
     Allocation,
     /// Asks which blocks differ from this snapshot. The replication core treats it as a read too.
     Changes(VolumeId),
@@ -39,12 +39,13 @@ pub(crate) struct PendingRequest {
     pub(crate) extent: Extent,
     pub(crate) kind: RequestKind,
     pub(crate) admitted_at: MonotonicTime,
-    /// The chunk that the write may create, for which space is reserved on this device (S4).
+    /// The chunk that the write may create, for which space is reserved on this device (safety rule S4).
     pub(crate) reserved_chunk: Option<ChunkId>,
     /// The IO token's authorization, checked again when a read's data arrives and while a write waits to be ordered
-    /// (S20). `None` for a volume move's write.
+    /// (safety rule S20). `None` for a volume move's write.
     pub(crate) authorization: Option<Authorization>,
-    /// The write was cancelled because a snapshot or volume move closed its layer, not because of its session (L6).
+    /// The write was cancelled because a snapshot or volume move closed its layer, not because of its session (layer
+    /// rule L6).
     pub(crate) recalled: bool,
     pub(crate) span: RequestSpan,
 }
@@ -78,7 +79,7 @@ impl PendingRequests {
         self.last
     }
 
-    /// Records that space for `chunk` is reserved for a pending request (S4).
+    /// Records that space for `chunk` is reserved for a pending request (safety rule S4).
     pub(crate) fn set_reserved_chunk(&mut self, id: RequestId, chunk: ChunkId) {
         if let Some(request) = self.open.get_mut(&id) {
             request.reserved_chunk = Some(chunk);

@@ -97,7 +97,7 @@ impl DiskReader<'_> {
         self.pgs.push(pg, Event::ReadDone { request, data });
     }
 
-    /// Reads the blocks around an unaligned write, to merge `data` into them (S15).
+    /// Reads the blocks around an unaligned write, to merge `data` into them (safety rule S15).
     pub(crate) fn read_for_merge(&mut self, pg: PgId, read: RangeRead, data: Payload) {
         let RangeRead { request, chunk, view, extent } = read;
         match BlockRange::covering(extent.offset, extent.length) {

@@ -169,8 +169,8 @@ impl StoreWriter<'_> {
         self.pgs.report_durable(pg);
     }
 
-    /// Rewrites an unreadable block with data from another replica (S13). The chunk's version and the block's stored
-    /// checksum must match the data; otherwise the replica is left unchanged.
+    /// Rewrites an unreadable block with data from another replica (safety rule S13). The chunk's version and the
+    /// block's stored checksum must match the data; otherwise the replica is left unchanged.
     pub(crate) fn repair(
         &mut self,
         scrub: &mut ScrubScheduler,

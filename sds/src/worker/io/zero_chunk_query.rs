@@ -1,4 +1,5 @@
-//! Tells a client which chunks of a range are already zeros (S13), so that it need not send writes to zero them.
+//! Tells a client which chunks of a range are already zeros (safety rule S13), so that it need not send writes to zero
+//! them.
 //!
 //! One query covers all chunks whose primary is this device, and is answered at once from memory. It changes nothing
 //! and follows the rules of a read, so it needs no ordering and may be duplicated or late.

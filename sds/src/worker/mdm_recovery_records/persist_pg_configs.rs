@@ -1,4 +1,4 @@
-//! Persists PG configurations and layer trees before they take effect (S19, L13).
+//! Persists PG configurations and layer trees before they take effect (rules S19, L13).
 //!
 //! A device has an epoch on disk before it serves, acknowledges, grants leases or is resynced in it. After a restore
 //! from backup these records decide which replicas hold every acknowledged write, so the commit is awaited. It costs
@@ -70,7 +70,7 @@ impl PersistedConfigs {
     }
 
     /// Queues a configuration event for a replication core, and `known` for persisting. `known` is `None` if nothing is
-    /// to be persisted, as when the configuration names another incarnation of this device (S2).
+    /// to be persisted, as when the configuration names another incarnation of this device (safety rule S2).
     pub(crate) fn stage(&mut self, pg: PgId, event: Event<Payload>, known: Option<PersistedConfig>) {
         self.staged.events.push((pg, event));
         let is_changed = |known: &PersistedConfig| self.known.get(&pg) != Some(known) || !self.rows.contains(&pg);
@@ -138,7 +138,7 @@ impl PersistedConfigs {
         match result {
             Ok(()) => Some(waiting),
             // An unpersisted configuration must not take effect: the PGs stay in their current epochs, and the device
-            // goes out of service (I8).
+            // goes out of service (invariant I8).
             Err(error) => {
                 store.on_persist_failed(error);
                 None

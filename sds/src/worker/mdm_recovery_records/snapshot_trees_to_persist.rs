@@ -1,4 +1,4 @@
-//! Decides which layer tree records must be persisted before a map is put in force (L13). Pure.
+//! Decides which layer tree records must be persisted before a map is put in force (layer rule L13). Pure.
 //!
 //! A record holds one tree of this device's pool with all its volumes, as of a map revision. A deleted tree keeps a
 //! tombstone: a record without volumes. Otherwise a server that missed the deletion would resurrect the tree when the

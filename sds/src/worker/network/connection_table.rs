@@ -19,7 +19,7 @@ use crate::{io_authorization::ConnectionId, worker::peers::wire::LastTrees};
 /// Capacity of the queue of client frames. More would only add latency, because the sockets buffer frames too.
 const CLIENT_INBOX_CAPACITY: usize = 256;
 /// Capacity of the queue of frames from other replicas. The queue is separate and has priority, so that a client flood
-/// never delays replication (S24).
+/// never delays replication (safety rule S24).
 const PEER_INBOX_CAPACITY: usize = 1024;
 
 /// The kind and identity of a connection's remote end.

@@ -1,5 +1,5 @@
-//! This device's half of proof of death (S8): finds peers that have terminated, so that their leases need not be waited
-//! out.
+//! This device's half of proof of death (safety rule S8): finds peers that have terminated, so that their leases need
+//! not be waited out.
 //!
 //! A peer's incarnation has ended if a newer one has registered. It has also ended if the peer closed its connections
 //! to this device, refuses new ones, and the MDM leader has observed the same. Either observation alone proves nothing:

@@ -129,12 +129,13 @@ pub(crate) fn peer_addresses(env: &Env) -> HashMap<DeviceId, (SdsId, Endpoint)> 
 }
 
 /// Returns whether a configuration that this device proposed may be applied before it appears in the map. It must
-/// directly follow the epoch in which it was proposed; any intervening change, above all a PG split (S25), must come
-/// from the map.
+/// directly follow the epoch in which it was proposed; any intervening change, above all a PG split (safety rule S25),
+/// must come from the map.
 pub(crate) fn may_apply_early(env: &Env, pgs: &PgTable, proposed_in: Epoch, config: &PgConfig) -> bool {
     let known = pgs.get(&config.pg).and_then(|replica| replica.config.as_ref());
     let follows = known.is_some_and(|known| known.epoch == proposed_in && config.epoch == proposed_in.next());
-    // A device becomes primary only through a cluster map, which also tells it each volume's writable layer (L5).
+    // A device becomes primary only through a cluster map, which also tells it each volume's writable layer (layer rule
+    // L5).
     let own = Some(env.own.device);
     let becomes_primary = config.primary == own && known.is_some_and(|known| known.primary != own);
     follows && !becomes_primary && !env.map.recovering

@@ -22,7 +22,8 @@ pub(crate) struct LocalReplica {
     pub(crate) tickets: VecDeque<(store::Ticket, EffectTicket)>,
     pub(crate) last_submitted: store::Ticket,
     pub(crate) durable: store::Ticket,
-    /// The store refused a change. No further changes of this PG are submitted until the core clears the failure (S4).
+    /// The store refused a change. No further changes of this PG are submitted until the core clears the failure
+    /// (safety rule S4).
     pub(crate) failed: bool,
     pub(crate) last_core_ticket: EffectTicket,
     pub(crate) journal: JournalSpans,

@@ -1,5 +1,5 @@
 //! This device's part in snapshot barriers: it acknowledges the MDM leader's orders to close and open gates,
-//! and reports when the closed layers are durable on every in-sync replica (L7).
+//! and reports when the closed layers are durable on every in-sync replica (layer rule L7).
 //!
 //! Orders may be duplicated, late, or from a deposed leader. Each names its barrier attempt, and is ignored unless that
 //! attempt is running in the map in force.
@@ -77,7 +77,7 @@ impl Barriers {
     pub(crate) fn report_settled(&mut self, env: &Env, store: &Store, heads: &HeadLayers, pgs: &PgTable) {
         let mut settled = Vec::new();
         for (attempt, closing) in &mut self.closed {
-            // A PG that is still reconciling may yet adopt or undo writes of the previous primary (S1).
+            // A PG that is still reconciling may yet adopt or undo writes of the previous primary (safety rule S1).
             closing.unsettled.retain(|(pg, last)| {
                 !pgs.get(pg)
                     .is_some_and(|replica| replica.core.is_serving() && replica.core.status().committed >= *last)
@@ -95,7 +95,7 @@ impl Barriers {
 }
 
 /// For a shrink that must not discard data, returns the first data byte past the new size in this primary's PGs
-/// (S16).
+/// (safety rule S16).
 fn data_blocking_shrink(env: &Env, store: &Store, heads: &HeadLayers, volume: &VolumeInfo) -> Option<u64> {
     first_data(
         env,

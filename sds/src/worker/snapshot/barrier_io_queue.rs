@@ -3,7 +3,7 @@
 //!
 //! A request is queued after admission, because a session's sequence numbers must increase, and before its layer and
 //! space reservation are decided. A queued request is pending like any other, so a newer session or a revocation
-//! discards it (S9, S20). Its token is checked again when it is released.
+//! discards it (safety rules S9, S20). Its token is checked again when it is released.
 
 use std::collections::BTreeMap;
 

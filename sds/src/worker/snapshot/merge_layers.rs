@@ -1,4 +1,5 @@
-//! Reclaims the space of deleted snapshots: merges layers that count as one, and compacts packed units (L11).
+//! Reclaims the space of deleted snapshots: merges layers that count as one, and compacts packed units (layer rule
+//! L11).
 //!
 //! New trees pass three steps before they are used for merging:
 //! 1. The trees are put in force here, and all requests that were assigned a head layer earlier are answered.
@@ -97,8 +98,8 @@ impl LayerMerger {
         }
     }
 
-    /// Merges a chunk stack ahead of a replicated write (L14). A primary that has already merged the stack reserves no
-    /// space for overwriting a merged block, so a replica that lags must merge first.
+    /// Merges a chunk stack ahead of a replicated write (layer rule L14). A primary that has already merged the stack
+    /// reserves no space for overwriting a merged block, so a replica that lags must merge first.
     pub(crate) fn merge_before_write(&self, store: &mut Store, pgs: &PgTable, stack: ChunkId) {
         let tree = self.agreed.trees.get(&stack.vtree);
         if tree.zip(store.stack(stack)).is_some_and(|(tree, found)| found.is_unmerged(&tree.layers)) {
@@ -145,7 +146,7 @@ impl LayerMerger {
     pub(crate) fn agree_on_trees(&mut self, env: &Env, heads: &HeadLayers, pgs: &PgTable) {
         let map = heads.map();
         // Do not merge while the pool is not served: after an MDM restore, late reports from servers may still replace
-        // its layer trees (L13).
+        // its layer trees (layer rule L13).
         let is_served = || pgs.ids().any(|pg| map.pgs.get(pg).is_some_and(|it| it.primary.is_some()));
         if self.candidate.is_none() && !map.trees.is_same(&self.agreed.trees) && is_served() {
             let newest = map.trees.values().map(|tree| tree.changed).max().unwrap_or_default();

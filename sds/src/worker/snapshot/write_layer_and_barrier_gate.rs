@@ -89,7 +89,8 @@ impl HeadLayers {
         raised
     }
 
-    /// Returns the volumes of a snapshot attempt; empty unless the applied cluster map shows it as running (L2).
+    /// Returns the volumes of a snapshot attempt; empty unless the applied cluster map shows it as running (layer rule
+    /// L2).
     pub(crate) fn volumes_of(&self, attempt: BarrierAttempt) -> impl Iterator<Item = &Arc<VolumeInfo>> {
         let ids = self.running_barriers.iter().filter(move |(_, running)| **running == attempt);
         ids.filter_map(|(id, _)| self.map.volumes.get(id))
@@ -110,7 +111,8 @@ impl HeadLayers {
         volumes
     }
 
-    /// Resumes IO after a snapshot attempt. Returns whether IO stayed paused until now, without a timeout (L3).
+    /// Resumes IO after a snapshot attempt. Returns whether IO stayed paused until now, without a timeout (layer rule
+    /// L3).
     pub(crate) fn open_gate(&mut self, attempt: BarrierAttempt) -> bool {
         let Some(gate) = self.gates.get_mut(&attempt).filter(|gate| **gate != GateState::Expired) else { return false };
         *gate = GateState::Opened;
@@ -180,7 +182,8 @@ impl HeadLayers {
         before_close.map_or(volume.layers.head, |barrier| LayerId(barrier.from_layer_id))
     }
 
-    /// Returns whether the volume is writable and in the last round of a volume move, during which its IO waits (L15).
+    /// Returns whether the volume is writable and in the last round of a volume move, during which its IO waits (layer
+    /// rule L15).
     fn is_switching(&self, volume: &VolumeInfo) -> bool {
         let moving = self.map.trees.get(&volume.vtree).and_then(|tree| tree.moving.as_ref());
         !volume.layers.frozen && moving.is_some_and(|moving| moving.last && moving.volumes.contains(&volume.id))

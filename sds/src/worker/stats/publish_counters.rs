@@ -89,7 +89,7 @@ pub(crate) fn publish(
     counters.journal_pending.store(stats.pending_changes, Ordering::Relaxed);
     counters.journal_blocked.store(stats.waiting_changes, Ordering::Relaxed);
     counters.durable_batches.store(stats.durable_groups, Ordering::Relaxed);
-    // Requests held for a snapshot do not count as waiting, or the device would seem stalled (S23).
+    // Requests held for a snapshot do not count as waiting, or the device would seem stalled (safety rule S23).
     counters.waiting.store(requests.pending().ids().len() > requests.gate().len(), Ordering::Relaxed);
     counters.filesystem_full.store(stats.units_unbacked > 0, Ordering::Relaxed);
     counters.full.store(free_bytes < unit, Ordering::Relaxed);

@@ -68,9 +68,9 @@ pub(super) struct CopyJob {
 pub(super) enum CopyStep {
     /// A step of a volume move that copies one snapshot layer of a chunk.
     Layer(LayerId),
-    /// Transfers the id of an executed write to the moved volume, so that a resend is still detected (L17). Such ids
-    /// travel only with writes, so this rewrites one block of the volume's last closed layer with the content that the
-    /// volume already sees there.
+    /// Transfers the id of an executed write to the moved volume, so that a resend is still detected (layer rule L17).
+    /// Such ids travel only with writes, so this rewrites one block of the volume's last closed layer with the content
+    /// that the volume already sees there.
     TransferOperation(ExecutedWrite, LayerId),
 }
 

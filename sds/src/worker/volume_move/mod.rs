@@ -4,7 +4,8 @@
 //! ([`copy_round_progress`]) and sends the round's layers to the primaries of the target tree ([`source`]). As a
 //! primary in the target tree, it orders the blocks like any write ([`target`]).
 //!
-//! No progress is persisted. Closed layers never change (L16), so a PG's next primary simply copies them again.
+//! No progress is persisted. Closed layers never change (layer rule L16), so a PG's next primary simply copies them
+//! again.
 
 mod copy_round_progress;
 mod source;

@@ -2,7 +2,7 @@
 //! primaries.
 //!
 //! Blocks are read through the PG's replication core like client reads, so an unreadable block is first repaired from
-//! another replica (S13).
+//! another replica (safety rule S13).
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -217,7 +217,7 @@ fn begin_listing(env: &Env, heads: &HeadLayers, pgs: &PgTable, tree: VtreeId, ro
     }
 }
 
-/// Adds steps that transfer the ids of executed writes which clients may still resend (L17).
+/// Adds steps that transfer the ids of executed writes which clients may still resend (layer rule L17).
 fn list_operations(heads: &HeadLayers, pgs: &PgTable, tree: VtreeId, round: &mut MoveRound) {
     let map = heads.map();
     let tables = round.pgs.iter().filter_map(|pg| Some((*pg, pgs.get(pg)?.core.operations())));

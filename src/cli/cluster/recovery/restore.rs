@@ -1,5 +1,5 @@
 //! `pflex cluster restore` and `end-recovery`: rebuilds lost MDMs from a metadata backup. IO resumes only after the
-//! servers have reported, because the backup may name outdated replicas as in sync (S19).
+//! servers have reported, because the backup may name outdated replicas as in sync (safety rule S19).
 
 use std::path::Path;
 

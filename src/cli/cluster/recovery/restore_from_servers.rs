@@ -1,5 +1,5 @@
 //! `pflex cluster restore --from-servers`: creates an empty MDM store, which is then rebuilt from the copies of the
-//! metadata that the storage servers keep (S19).
+//! metadata that the storage servers keep (safety rule S19).
 
 use std::path::{Path, PathBuf};
 

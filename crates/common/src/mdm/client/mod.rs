@@ -168,7 +168,7 @@ impl MdmClient {
 
     /// Like [`new`](Self::new), but persists learned members in `members_file`, so that a restart finds the cluster
     /// even if all configured members were replaced. An unreadable file is ignored. The sibling file `followed` stores
-    /// the newest history point, to detect rolled-back MDMs (S18).
+    /// the newest history point, to detect rolled-back MDMs (safety rule S18).
     pub fn with_members_file(
         name: impl Into<String>,
         members: Vec<Endpoint>,
@@ -240,7 +240,7 @@ impl MdmClient {
     }
 
     /// Records a cluster revision reported by an MDM of this generation. Later calls carry it, and MDMs that were
-    /// rolled back to before it refuse them (S18).
+    /// rolled back to before it refuse them (safety rule S18).
     pub fn observe_history(&self, generation: ClusterGeneration, point: &HistoryPoint) {
         self.shared.history.advance(HistoryPosition::from_message(generation, point));
     }

@@ -171,7 +171,7 @@ async fn propose(api: &Api, body: Body) -> Option<proto::Error> {
 
 impl StreamsState {
     /// Tells each server which snapshot tree revision each device of its pools has applied, so that it knows when
-    /// layers may be merged (L11). Drops entries of removed devices and components.
+    /// layers may be merged (layer rule L11). Drops entries of removed devices and components.
     fn send_tree_revisions(&mut self, state: &State) {
         if !std::mem::take(&mut self.has_unsent_revisions) {
             return;

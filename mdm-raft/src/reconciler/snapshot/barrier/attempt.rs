@@ -1,10 +1,10 @@
 //! One attempt at a snapshot barrier: all primaries of the affected pools close a layer at the same moment. A pure
 //! state machine that takes the servers' replies and returns orders.
 //!
-//! **Why the result is a consistent snapshot** (L3): no primary is told to open its write gate before all have closed
-//! theirs. A primary that confirms that its gate stayed closed until that order has admitted no write to its new layer
-//! earlier. So there was a moment at which all old layers were closed and all new ones empty. If another device became
-//! a primary meanwhile, the command that promoted it voided the attempt (L4).
+//! **Why the result is a consistent snapshot** (layer rule L3): no primary is told to open its write gate before all
+//! have closed theirs. A primary that confirms that its gate stayed closed until that order has admitted no write to
+//! its new layer earlier. So there was a moment at which all old layers were closed and all new ones empty. If another
+//! device became a primary meanwhile, the command that promoted it voided the attempt (L4).
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ pub struct AttemptId {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Order {
     /// Tells a server to reply once all its devices have applied this cluster map revision, which announces the
-    /// snapshot barrier (L2).
+    /// snapshot barrier (layer rule L2).
     Prepare(SdsId, Revision),
     /// Tells a primary to pause writes to the snapshot barrier's volumes (close its gate); later writes go to their new
     /// layers.
@@ -48,7 +48,7 @@ pub enum AttemptInput {
     /// resume on a timeout.
     Opened(Member, bool),
     /// All writes that the primary had sequenced before it paused for the snapshot barrier are durable on every in-sync
-    /// replica (L7).
+    /// replica (layer rule L7).
     Settled(Member),
     /// The current phase of the snapshot barrier attempt timed out.
     TimedOut,

@@ -98,7 +98,7 @@ impl BarrierCoordinator {
             .collect()
     }
 
-    /// Fails the snapshot barrier without a retry, for example because a shrink would discard data (S16).
+    /// Fails the snapshot barrier without a retry, for example because a shrink would discard data (safety rule S16).
     pub fn give_up(&mut self, id: AttemptId, why: String) {
         if let Some(progress) = self.0.get_mut(&id.barrier).filter(|progress| progress.attempt() == id.attempt) {
             *progress = BarrierProgress::Abandoned { attempt: id.attempt, why };

@@ -108,7 +108,7 @@ impl State {
 
     /// Summarizes the PG configuration changes of the current command, or returns `None` if there are none.
     fn summarize_pg_changes(&self) -> Option<(String, Severity)> {
-        // A PG whose configuration was only activated keeps its epoch and does not count as changed (S11).
+        // A PG whose configuration was only activated keeps its epoch and does not count as changed (safety rule S11).
         let changed = self.pgs.changes().filter_map(|(_, before, now)| Some((before, now?)));
         let changed: Vec<_> = changed
             .filter(|(before, now)| before.is_none_or(|before| before.config.epoch != now.config.epoch))

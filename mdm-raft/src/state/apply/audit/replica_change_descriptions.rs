@@ -50,7 +50,8 @@ impl State {
         }
     }
 
-    /// Describes the replicas that turned out to lack committed writes (S26). Returns `None` if there were none.
+    /// Describes the replicas that turned out to lack committed writes (safety rule S26). Returns `None` if there were
+    /// none.
     pub(in crate::state::apply) fn describe_rolled_back_replicas(
         &self,
         command: &proto::ReconfigurePgs,

@@ -259,8 +259,8 @@ impl State {
         (self.knows_mdm(MdmId(id)) && !self.is_removed_mdm(MdmId(id))).then_some(id)
     }
 
-    /// Binds a new MDM's id to its data store, so that the id cannot vote again from an empty one (S18). The MDM
-    /// becomes a Raft member once it runs.
+    /// Binds a new MDM's id to its data store, so that the id cannot vote again from an empty one (safety rule S18).
+    /// The MDM becomes a Raft member once it runs.
     fn join_as_mdm(&mut self, join: &proto::Join) -> Result<u64, CommandRejection> {
         let missing = || validate::invalid("join", "a joining MDM must send its MDM id and the UUID of its data store");
         let given = join.mdm.as_ref().filter(|mdm| mdm.id != 0).ok_or_else(missing)?;

@@ -1,6 +1,6 @@
-//! Rotation of the secret that signs IO tokens (S21). A new generation is created, starts signing once every live SDS
-//! can verify with it, and is dropped when its last token has expired. At most two are valid at a time, so rotations
-//! cannot overlap.
+//! Rotation of the secret that signs IO tokens (safety rule S21). A new generation is created, starts signing once
+//! every live SDS can verify with it, and is dropped when its last token has expired. At most two are valid at a time,
+//! so rotations cannot overlap.
 
 use pflex_proto::ids::{KeyId, LogTime};
 

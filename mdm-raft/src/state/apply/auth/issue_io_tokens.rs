@@ -1,5 +1,5 @@
 //! IO tokens: which client may use which volume until when. A token's record is created here, and the MDM's API layer
-//! signs the token (S20).
+//! signs the token (safety rule S20).
 
 use pflex_proto::{
     auth::io_token::Plan,
@@ -20,8 +20,8 @@ use crate::{
 };
 
 impl State {
-    /// Issues IO tokens for the volumes of an SDC (S20) and for its pending per-io operations (S21). Each is granted or
-    /// refused individually.
+    /// Issues IO tokens for the volumes of an SDC (safety rule S20) and for its pending per-io operations (S21). Each
+    /// is granted or refused individually.
     pub(in crate::state::apply) fn issue_tokens(&mut self, context: Context, issue: &proto::IssueTokens) -> Effect {
         let id = SdcId(issue.sdc_id);
         let object = format!("sdc {id}");
@@ -29,7 +29,7 @@ impl State {
         let sdc = sdc.ok_or_else(|| CommandRejection::new(ErrorCode::NotFound, &object, "no client has this id"))?;
         let process = validate::process(&object, &issue.process_id)?;
         // Only the client's most recently registered process gets IO tokens, or two processes with one client id would
-        // share their rights (S9).
+        // share their rights (safety rule S9).
         if sdc.registration.as_ref().map_or(self.catalog_recovery().is_some(), Registration::is_void) {
             let what =
                 "the cluster was restored from a backup, so the client gets no IO tokens until it registers again";
@@ -83,7 +83,8 @@ impl State {
         plan: Option<&proto::IoPlan>,
     ) -> Result<TokenId, String> {
         let volume = self.volumes.get(id).ok_or("there is no such volume")?;
-        // A pool issues no IO tokens during a forced promotion: their holder might still reach the old primary (S12).
+        // A pool issues no IO tokens during a forced promotion: their holder might still reach the old primary (safety
+        // rule S12).
         let frozen = self.pools.get(volume.pool).and_then(|pool| pool.frozen.keys().next());
         if let Some(index) = frozen {
             let pg = PgId { pool: volume.pool, index: *index };
@@ -154,8 +155,8 @@ impl State {
         self.pgs.get(PgId { pool: pool.id, index: pg_of(volume.vtree, chunk, pool.pg_count) })
     }
 
-    /// Bounds the table of issued IO tokens (I10): drops records past their retention time, and the oldest when there
-    /// are too many. The hash chain's anchor advances with them, so the rest still verifies (S21).
+    /// Bounds the table of issued IO tokens (invariant I10): drops records past their retention time, and the oldest
+    /// when there are too many. The hash chain's anchor advances with them, so the rest still verifies (S21).
     fn drop_old_tokens(&mut self, context: Context) {
         let excess = self.tokens.len().saturating_sub(MAX_TOKENS);
         let old: Vec<(TokenId, Link)> = self

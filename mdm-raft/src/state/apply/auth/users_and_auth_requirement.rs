@@ -142,7 +142,7 @@ fn password(user: &str, hash: &str) -> Result<String, CommandRejection> {
     if hash.starts_with("$argon2") && hash.len() <= MAX_TEXT_BYTES {
         return Ok(hash.to_owned());
     }
-    Err(validate::invalid(format!("user {user}"), "the password hash is not a valid argon2 hash"))
+    Err(validate::invalid(format!("user {user}"), "internal error: the password hash is not a valid argon2 hash"))
 }
 
 trait FromLog: Sized {

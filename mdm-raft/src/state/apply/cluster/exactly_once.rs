@@ -1,4 +1,4 @@
-//! Exactly-once sessions (S17): a command is executed once, and every retry gets its first outcome.
+//! Exactly-once sessions (safety rule S17): a command is executed once, and every retry gets its first outcome.
 
 use std::ops::Bound;
 

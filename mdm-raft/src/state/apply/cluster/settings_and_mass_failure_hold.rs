@@ -1,4 +1,4 @@
-//! Cluster settings, and the record of the mass-failure guard (S23).
+//! Cluster settings, and the record of the mass-failure guard (safety rule S23).
 
 use pflex_common::display::format_ms;
 

@@ -1,4 +1,5 @@
-//! Applies the leader's failure detection verdicts: an SDS or some of its devices are down, or an SDS is back (S23).
+//! Applies the leader's failure detection verdicts: an SDS or some of its devices are down, or an SDS is back (safety
+//! rule S23).
 //!
 //! All verdicts from one scan arrive in one command. Each names its process and is accepted or rejected individually.
 //! Accepted verdicts take effect together in three steps: failures, then readmissions, then one reconfiguration of each
@@ -246,7 +247,7 @@ impl State {
             .filter_map(|named_device| {
                 let device = self.devices.get(DeviceId(named_device.device_id))?;
                 // A device that has not reported its PGs since a restore from backup returns only by registering, not
-                // by a heartbeat (S19).
+                // by a heartbeat (safety rule S19).
                 let present =
                     device.sds == sds && device.incarnation == Incarnation(named_device.incarnation) && !device.awaited;
                 present.then_some(device.id)

@@ -1,8 +1,8 @@
 //! Component status, flap counters and periodic health samples.
 //!
-//! A flapping server or device is readmitted with exponential backoff (S23), because each failure costs its placement
-//! groups a resync and its clients a pause. There is no delay if it has the only replica of a placement group: waiting
-//! would then keep data unavailable.
+//! A flapping server or device is readmitted with exponential backoff (safety rule S23), because each failure costs its
+//! placement groups a resync and its clients a pause. There is no delay if it has the only replica of a placement
+//! group: waiting would then keep data unavailable.
 
 pub(super) mod client_reachability;
 pub(super) mod failure_detection;

@@ -1,5 +1,5 @@
-//! Forced promotion (S12): a placement group (PG) whose in-sync replicas are all down continues from an out-of-sync
-//! replica. The operator accepts the loss of writes that only the old replicas have.
+//! Forced promotion (safety rule S12): a placement group (PG) whose in-sync replicas are all down continues from an
+//! out-of-sync replica. The operator accepts the loss of writes that only the old replicas have.
 //!
 //! The old primary may still be running, partitioned together with some SDCs; as the only in-sync replica it needs no
 //! lease. So the PG is frozen first, which stops IO token issuance for its pool. The new epoch commits once all earlier
@@ -119,7 +119,7 @@ impl State {
     }
 
     /// Returns whether every replica that may have served a PG is proven dead: its device has registered a newer
-    /// incarnation, and only one process can have a device open (S8).
+    /// incarnation, and only one process can have a device open (safety rule S8).
     pub fn old_replicas_are_dead(&self, pg: &Pg) -> bool {
         pg.complete_replicas()
             .iter()

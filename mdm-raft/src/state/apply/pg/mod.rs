@@ -1,4 +1,4 @@
-//! Placement group (PG) configurations and how they change. Every change raises the epoch by one (I3).
+//! Placement group (PG) configurations and how they change. Every change raises the epoch by one (invariant I3).
 //!
 //! A new configuration has four main sources: the MDM reacts to devices that fail or return
 //! (`reconfigure_for_liveness`), a primary proposes one (`reconfigure_pgs`, S3), a pool that never held data is placed
@@ -46,8 +46,9 @@ pub(super) type Restarts = BTreeMap<DeviceId, Restart>;
 
 impl State {
     /// Reconfigures every PG with a replica on a `touched` device to match current liveness, in one step:
-    /// - a replica whose device `restarted` stays a member under its new incarnation (S2). This applies only to a
-    ///   member that names the previous incarnation, so not to one left behind when the device came back empty (S13);
+    /// - a replica whose device `restarted` stays a member under its new incarnation (safety rule S2). This applies
+    ///   only to a member that names the previous incarnation, so not to one left behind when the device came back
+    ///   empty (S13);
     /// - in a writeback pool such a replica has lost its unflushed writes (S14). It leaves if a replica that kept its
     ///   memory is alive, the PG stays unavailable while an absent replica may have kept it, and it stays if none has.
     ///   It is marked in `lost_unflushed` while it can still be chosen (S11), and choosing it changes the volatility
@@ -108,7 +109,7 @@ impl State {
             // for the PG.
             self.change_holders(id, follow);
             if primary.is_some() {
-                // An in-sync replica is back, so a pending forced promotion is unnecessary (S12).
+                // An in-sync replica is back, so a pending forced promotion is unnecessary (safety rule S12).
                 self.clear_freeze(id);
             }
         }
@@ -131,7 +132,7 @@ impl State {
             members.iter().copied().filter(|member| self.is_alive(member)).collect()
         };
         // If no in-sync replica can serve, fall back to the holders: the last in-sync set that may have acknowledged
-        // writes (S11).
+        // writes (safety rule S11).
         let choices = [alive(in_sync), alive(&pg.holders)];
         let knows = |member: &Member| !lost_unflushed.contains(&member.device);
         for choice in &choices {
@@ -145,7 +146,7 @@ impl State {
             return Vec::new();
         }
         // All replicas lost their unflushed writes, and each holder has all durable ones. Keeping several lets them
-        // detect one whose files were rolled back (S26).
+        // detect one whose files were rolled back (safety rule S26).
         let [in_sync, holders] = choices;
         if holders.len() > in_sync.len() { holders } else { in_sync }
     }
@@ -171,7 +172,7 @@ impl State {
     }
 
     /// Returns whether an absent replica may still have its unflushed writes: its device has not been reopened, and its
-    /// process is not proven dead (S8).
+    /// process is not proven dead (safety rule S8).
     fn may_have_unflushed_writes(&self, member: &Member) -> bool {
         let proven_dead = self.sds.get(member.sds).is_some_and(|sds| sds.proven_dead);
         self.current_member(member.device) == Some(*member) && !proven_dead
@@ -239,7 +240,7 @@ impl State {
                 return;
             }
             // If no replica of the old epoch continues with its unflushed writes, change the volatility id, which tells
-            // clients that those writes are lost (S14).
+            // clients that those writes are lost (safety rule S14).
             let kept = |member: &Member| config.in_sync.contains(member) && !pg.lost_unflushed.contains(&member.device);
             if !in_sync.iter().any(kept) {
                 config.volatility = config.volatility.next();
@@ -316,7 +317,7 @@ impl State {
     }
 
     /// Applies the PG configuration changes that the primaries on one SDS propose. Each is accepted or rejected
-    /// individually (S3).
+    /// individually (safety rule S3).
     pub(super) fn reconfigure_pgs(&mut self, command: &proto::ReconfigurePgs) -> Effect {
         let sds = SdsId(command.sds_id);
         self.registered_process(sds, &command.process_id)?;
@@ -389,7 +390,7 @@ impl State {
     }
 
     /// Activates a PG's configuration: its primary may now serve, and replicas outside the in-sync set can no longer
-    /// become primary (S11).
+    /// become primary (safety rule S11).
     pub(super) fn activate_pg(&mut self, id: PgId) {
         if self.pgs.get(id).is_some_and(|pg| !pg.is_activated()) {
             self.pgs.update(id, Pg::activate);
@@ -408,7 +409,7 @@ impl State {
         if config.epoch != Epoch(expected_epoch) {
             return Err(format!("the PG has changed: the epoch is {}, not {expected_epoch}", config.epoch));
         }
-        // Only the primary knows which writes a secondary or a resyncing replica has (S3).
+        // Only the primary knows which writes a secondary or a resyncing replica has (safety rule S3).
         let proposer = config.primary.and_then(|device| config.member(device));
         if proposer.is_some_and(|member| member.sds == sds && self.is_alive(member)) {
             Ok(pg)
@@ -471,14 +472,14 @@ impl State {
                 return Err(format!("device {} is not assigned a replica", member.device));
             }
             // A primary serves nothing before its configuration is activated, so it cannot have resynced a replica
-            // (S11).
+            // (safety rule S11).
             if !pg.is_activated() {
                 return Err(format!(
                     "PG epoch {} is not activated, so no replica can have joined the in-sync set",
                     config.epoch
                 ));
             }
-            // A joining replica is valid only in the incarnation that was resynced (S2).
+            // A joining replica is valid only in the incarnation that was resynced (safety rule S2).
             if self.current_member(member.device) != Some(*member) || !self.is_alive(member) {
                 return Err(format!("{member} is down or not the device's current incarnation"));
             }

@@ -1,7 +1,7 @@
 //! Transfers primary roles to other in-sync replicas, for example to servers that returned or were added. Both replicas
 //! have every acknowledged write, so no data is copied. The new primary waits for the lease it granted to the old one,
-//! which returns it at once (S6). The planner (`reconciler::primary_balance`) chooses the transfers; this module
-//! validates each one in log order.
+//! which returns it at once (safety rule S6). The planner (`reconciler::primary_balance`) chooses the transfers; this
+//! module validates each one in log order.
 
 use pflex_proto::ids::{DeviceId, Epoch, PgId, PgIndex, PoolId};
 
@@ -56,8 +56,8 @@ impl State {
             return Err(format!("the PG has changed: the epoch is {}, not {}", config.epoch, step.expected_epoch));
         }
         match config.primary {
-            // A PG also has no primary during the recovery after a restore (S19) and while a forced promotion is
-            // pending (S12).
+            // A PG also has no primary during the recovery after a restore (safety rule S19) and while a forced
+            // promotion is pending (S12).
             None => return Err("it has no primary".to_owned()),
             Some(primary) if primary == to => return Err(format!("device {to} is already its primary")),
             Some(_) => {}

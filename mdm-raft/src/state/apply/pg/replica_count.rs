@@ -1,8 +1,8 @@
 //! Changes the replica count of a pool: all its placement groups (PGs) get a new configuration in one command.
 //!
-//! No primary changes, so IO continues. An added replica starts out of sync, and the rebuild resyncs it (S3).
-//! Out-of-sync replicas are removed first; their devices drop the data later, as after a move. A rebalance evens out
-//! any remaining skew.
+//! No primary changes, so IO continues. An added replica starts out of sync, and the rebuild resyncs it (safety rule
+//! S3). Out-of-sync replicas are removed first; their devices drop the data later, as after a move. A rebalance evens
+//! out any remaining skew.
 
 use std::collections::BTreeMap;
 
@@ -99,7 +99,7 @@ impl State {
         Ok(assignments)
     }
 
-    /// Returns the least loaded device that shares no fault domain with `replicas` (I5).
+    /// Returns the least loaded device that shares no fault domain with `replicas` (invariant I5).
     fn pick_extra_target(&self, replicas: &[DeviceId], candidates: &[Candidate], load: &Load) -> Option<DeviceId> {
         let taken: Vec<_> =
             replicas.iter().filter_map(|id| self.devices.get(*id)).map(|row| self.fault_domain_of(row)).collect();

@@ -1,4 +1,4 @@
-//! Excludes a replica that returned without committed writes because its files were rolled back (S26).
+//! Excludes a replica that returned without committed writes because its files were rolled back (safety rule S26).
 //!
 //! The primary, which may be that replica itself, detects this by comparing the replicas and reports it. The replica
 //! leaves the in-sync set even if no other is alive, and stops being a holder (S11), so it can never be chosen as

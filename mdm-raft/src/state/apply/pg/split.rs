@@ -1,4 +1,4 @@
-//! Placement group (PG) split (S25): in a pool with n PGs, PG i becomes PGs i and i + n.
+//! Placement group (PG) split (safety rule S25): in a pool with n PGs, PG i becomes PGs i and i + n.
 //!
 //! A chunk's PG is its hash modulo the PG count, so each chunk of PG i belongs to one of the two children, whenever it
 //! was written. Both children inherit the parent's replicas, in-sync set, primary, holders (S11), volatility id (S14)
@@ -69,7 +69,8 @@ impl State {
             child.config.epoch = child.config.epoch.next();
             self.pgs.put(Pg { id: other, ..child.clone() });
             self.pgs.put(child);
-            // What devices reported about the parent PG after a restore from backup applies to both children (S19).
+            // What devices reported about the parent PG after a restore from backup applies to both children (safety
+            // rule S19).
             if let Some(reports) = self.pg_reports.get(parent).cloned() {
                 self.pg_reports.put(PgReports { pg: other, ..reports });
             }

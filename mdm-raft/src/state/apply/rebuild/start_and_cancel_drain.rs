@@ -2,10 +2,11 @@
 //! replicas move away one by one (`reconciler::drain_and_rebalance`) without reducing the redundancy of any placement
 //! group (PG).
 //!
-//! A drain is first checked, in log order: the remaining devices of each pool must have enough fault domains (I5) and
-//! enough capacity for both stored and provisioned data. The check covers every draining device of the pool, including
-//! those in protected maintenance, because an empty server may be the only target of an earlier drain. The same check
-//! runs when an empty device leaves its pool. Obstacles that arise later are reported by the job (`drain_waits_for`).
+//! A drain is first checked, in log order: the remaining devices of each pool must have enough fault domains (invariant
+//! I5) and enough capacity for both stored and provisioned data. The check covers every draining device of the pool,
+//! including those in protected maintenance, because an empty server may be the only target of an earlier drain. The
+//! same check runs when an empty device leaves its pool. Obstacles that arise later are reported by the job
+//! (`drain_waits_for`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -213,7 +214,7 @@ impl State {
     }
 
     /// Cancels a PG's replica move if its target is down. Until the PG's configuration was activated the target had to
-    /// stay, because it could still have been chosen as primary (S11).
+    /// stay, because it could still have been chosen as primary (safety rule S11).
     pub(in crate::state::apply) fn cancel_move_if_target_down(&mut self, id: PgId) {
         let is_there = |device| self.devices.get(device).is_some_and(|device| device.alive);
         let lost = self.pgs.get(id).and_then(Pg::move_target).is_some_and(|move_target| !is_there(move_target));

@@ -3,9 +3,9 @@
 //!
 //! **Lost**: replaces a replica whose device is out of service. That replica is out of sync and would still be if it
 //! returned, so dropping it costs no redundancy. `in_sync` and the primary are unchanged, and the primary resyncs and
-//! proposes the new replica like any other (S3). An in-sync replica never moves this way, alive or not. If no replica
-//! is alive, the lost ones hold the only copies of the writes, and they stay assigned until one of them returns and
-//! serves. The others then leave the in-sync set and may be replaced.
+//! proposes the new replica like any other (safety rule S3). An in-sync replica never moves this way, alive or not. If
+//! no replica is alive, the lost ones hold the only copies of the writes, and they stay assigned until one of them
+//! returns and serves. The others then leave the in-sync set and may be replaced.
 //!
 //! **Drain** and **balance**: moves a replica off a live device. The source stays in sync until the target is
 //! (`state::rebuild::move_and_drain_queries`). Only fully redundant PGs move this way: missing replicas are rebuilt
@@ -50,7 +50,7 @@ impl State {
             return Err(validate::limit(object, MAX_MOVES, "replica moves in one command"));
         }
         if self.is_recovering() {
-            // After a restore from backup, replica locations are known only when the recovery ends (S19).
+            // After a restore from backup, replica locations are known only when the recovery ends (safety rule S19).
             return Err(CommandRejection::new(
                 ErrorCode::Precondition,
                 object,
@@ -212,7 +212,8 @@ impl State {
         }
         let others = || pg.replicas.iter().copied().filter(|device| *device != from);
         let domain = self.fault_domain_of(target);
-        // Replicas on devices that are down also occupy their fault domain, because the devices may return (I5).
+        // Replicas on devices that are down also occupy their fault domain, because the devices may return (invariant
+        // I5).
         if let Some(other) =
             others().find(|other| self.devices.get(*other).map(|d| self.fault_domain_of(d)) == Some(domain))
         {

@@ -1,6 +1,6 @@
 //! After a restore from backup, the newest version of a volume tree that a device reports replaces the backup's version
-//! of the tree and its volumes (L13). A snapshot deleted after the backup has been merged and would show mixed data. A
-//! snapshot taken later exists, and later writes are in layers that the backup does not know.
+//! of the tree and its volumes (layer rule L13). A snapshot deleted after the backup has been merged and would show
+//! mixed data. A snapshot taken later exists, and later writes are in layers that the backup does not know.
 //!
 //! These reports contain no mappings. They are used only if they are newer than the backup and every catalog, which is
 //! the case when the servers run a release without catalogs.
@@ -105,7 +105,8 @@ impl State {
         for ReportedTree { tree, volumes } in &mut all {
             let follows = |now: &Volume| now.vtree <= tree.id && unserved.contains(&now.pool) && is_idle(now);
             volumes.retain(|volume| self.volumes.get(volume.id).is_none_or(follows));
-            // The head layers may already have been raised once since the restore, and must never decrease (L5).
+            // The head layers may already have been raised once since the restore, and must never decrease (layer rule
+            // L5).
             let present = volumes.iter().filter_map(|volume| self.trees.get(self.volumes.get(volume.id)?.vtree));
             tree.layers.runs = present.map(|tree| tree.layers.runs).fold(tree.layers.runs, u32::max);
         }
@@ -126,7 +127,7 @@ impl State {
             self.pools.update(tree.pool, |pool| pool.used = true);
             for volume in volumes {
                 let before = self.volumes.get(volume.id);
-                // Raise the volume's epoch to revoke all IO tokens from before the restore (S20).
+                // Raise the volume's epoch to revoke all IO tokens from before the restore (safety rule S20).
                 let epoch = VolumeEpoch(volume.epoch.get().saturating_add(Self::RESTORE_SKIP));
                 let epoch = before.map_or(epoch, |before| before.epoch.max(epoch));
                 let policy = before.and_then(|before| before.policy);
@@ -144,7 +145,7 @@ impl State {
     }
 
     /// Raises the head layers of writable volumes above any unreported layer. A server that was declared lost may be
-    /// writing such a layer, and a server's head layer never decreases (L5).
+    /// writing such a layer, and a server's head layer never decreases (layer rule L5).
     pub(in crate::state::apply) fn raise_heads(&mut self, trees: &BTreeSet<VtreeId>) {
         let written = self.volumes.values().filter(|volume| !volume.frozen && trees.contains(&volume.vtree));
         let heads: Vec<_> = written.map(|volume| (volume.id, volume.vtree, volume.head)).collect();

@@ -1,4 +1,4 @@
-//! Servers that were declared lost at the end of the recovery from a backup and return later (S19).
+//! Servers that were declared lost at the end of the recovery from a backup and return later (safety rule S19).
 //!
 //! A server cannot tell whether the others continued without it. So if the recovery leaves a pool with an unavailable
 //! placement group, the pool and its returning servers wait until every missing device of the pool has reported, or the

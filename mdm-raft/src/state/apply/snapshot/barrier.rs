@@ -1,5 +1,6 @@
 //! Snapshot barriers (`Barrier`): volumes switch to new layers. Their previous content becomes snapshots or clones once
-//! the leader confirms that all servers switched at a single point in time (L3). Otherwise nothing is created.
+//! the leader confirms that all servers switched at a single point in time (layer rule L3). Otherwise nothing is
+//! created.
 //!
 //! The command that begins an attempt gives each volume its new head layer. Servers start writing that layer when the
 //! leader instructs them, and at the latest when the attempt ends. Only the content of a layer closed by a failed

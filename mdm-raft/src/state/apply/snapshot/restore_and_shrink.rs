@@ -1,7 +1,8 @@
 //! Volume restore and shrink: the two snapshot barriers that change the content of their own volume.
 //!
 //! Until `EndCut` the volume just has a new head layer over its old content, so a failed attempt changes nothing. Both
-//! operations finish by raising the volume's epoch, because IO tokens name the byte range that they cover (S20).
+//! operations finish by raising the volume's epoch, because IO tokens name the byte range that they cover (safety rule
+//! S20).
 
 use pflex_common::display::size::format_size;
 

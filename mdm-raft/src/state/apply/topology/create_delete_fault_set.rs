@@ -1,4 +1,4 @@
-//! Fault sets: SDSs that fail together. No two replicas of a placement group are in the same fault set (I5).
+//! Fault sets: SDSs that fail together. No two replicas of a placement group are in the same fault set (invariant I5).
 
 use pflex_proto::ids::{DomainId, FaultSetId};
 

@@ -29,9 +29,10 @@ pub(crate) struct OpenedDevice {
     incarnation: Incarnation,
     capacity: ByteCount,
     path: String,
-    /// The registering device is empty: it lost the data that it had before this restart (S13).
+    /// The registering device is empty: it lost the data that it had before this restart (safety rule S13).
     pub(crate) empty: bool,
-    /// The id from the superblock, for a device added after the backup that the cluster was restored from (S19).
+    /// The id from the superblock, for a device added after the backup that the cluster was restored from (safety rule
+    /// S19).
     superblock_id: Option<DeviceId>,
     /// The pool that the registering device belongs to or will join.
     pool: Option<PoolId>,
@@ -124,7 +125,8 @@ impl State {
     }
 
     /// Puts the opened devices of an SDS into service and takes its other devices out, reconfiguring all PGs in one
-    /// step. Flapping devices, and all devices if `admit` is false, are recorded but stay out of service (S23).
+    /// step. Flapping devices, and all devices if `admit` is false, are recorded but stay out of service (safety rule
+    /// S23).
     pub(in crate::state::apply) fn open_devices(
         &mut self,
         context: Context,
@@ -150,8 +152,8 @@ impl State {
             let id = match device.known {
                 Some(id) => {
                     // The replicas of a reopened device stay in sync, and each PG's next epoch names the new
-                    // incarnation (S2). If the device lost its data, the in-sync set keeps naming the old, dead
-                    // incarnation.
+                    // incarnation (safety rule S2). If the device lost its data, the in-sync set keeps naming the old,
+                    // dead incarnation.
                     let never_used = self
                         .devices
                         .get(id)
@@ -173,7 +175,7 @@ impl State {
                         known.path.clone_from(&device.path);
                         if known.refused.take().is_some_and(|refused| refused.use_older_files) {
                             // The device's journal continues from an earlier position, so forget the recorded one,
-                            // which would now look like a rollback (S26).
+                            // which would now look like a rollback (safety rule S26).
                             known.journal_groups = 0;
                         }
                         known.set_in_service(!awaiting_readmission.contains(&id), context.log_time);
@@ -332,7 +334,7 @@ impl State {
     }
 
     /// Rejects the operation during the recovery from a backup, when it is not yet known which device has the newest
-    /// replica (S19).
+    /// replica (safety rule S19).
     pub(in crate::state::apply) fn check_not_recovering(&self, object: &str) -> Result<(), CommandRejection> {
         if self.is_recovering() {
             let what = "the cluster is recovering from a backup; try again after `pflex cluster end-recovery`";
@@ -393,8 +395,8 @@ fn check_known(
             format!("its superblock says device {}, but this cluster knows it as device {}", raw.device_id, device.id);
         return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
     }
-    // Each open of a device raises its incarnation (S2). So another process has opened the device since, or this
-    // process did not raise the incarnation that it found.
+    // Each open of a device raises its incarnation (safety rule S2). So another process has opened the device since, or
+    // this process did not raise the incarnation that it found.
     if incarnation < device.incarnation || (incarnation == device.incarnation && !same_process) {
         let what = format!(
             "incarnation {incarnation} is not newer than the registered incarnation {} (each open of the \

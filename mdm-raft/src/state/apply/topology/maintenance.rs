@@ -4,7 +4,7 @@
 //! with an in-sync replica on the SDS has another live in-sync replica on an SDS that is not in maintenance. The same
 //! command moves the SDS's primary roles away; the SDS returns its leases itself. During maintenance its replicas stay
 //! assigned however long it is down (`state::rebuild::lost_replica_replacement`), it receives no new replicas, and its
-//! outages do not count as flapping (S23).
+//! outages do not count as flapping (safety rule S23).
 //!
 //! Protected maintenance keeps full redundancy. The devices are first drained temporarily (`drain_is_temporary`), so
 //! all replicas move elsewhere (`reconciler::drain_and_rebalance`). The SDS enters maintenance when it is empty, which

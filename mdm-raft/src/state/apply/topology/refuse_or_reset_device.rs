@@ -82,7 +82,7 @@ impl State {
     }
 
     /// Records that a device was closed and lost its unflushed writes, which other replicas of a writeback pool may be
-    /// waiting for (S14).
+    /// waiting for (safety rule S14).
     fn record_unflushed_writes_lost(&mut self, id: DeviceId) {
         let Some(incarnation) = self.devices.get(id).map(|device| device.incarnation) else { return };
         let ended = Restarts::from([(id, Restart { before: incarnation, now: incarnation, lost_unflushed: true })]);
@@ -146,7 +146,7 @@ impl State {
     }
 
     /// Returns the PGs that need the replica on an out-of-service device: they have no primary, or the replica can
-    /// still become their primary (S11).
+    /// still become their primary (safety rule S11).
     pub fn pgs_depending_on(&self, id: DeviceId) -> Vec<PgId> {
         let holds_data = |pg: PgId| self.pools.get(pg.pool).is_some_and(|pool| pool.used);
         let here = self.pgs.values().filter(|pg| pg.replicas.contains(&id) || pg.is_complete_on(id));

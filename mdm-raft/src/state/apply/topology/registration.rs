@@ -165,7 +165,7 @@ impl State {
         }
 
         let component = Component { kind: Kind::Sds, id: id.get() };
-        // A flapping SDS is recorded but stays out of service until the leader readmits it (S23).
+        // A flapping SDS is recorded but stays out of service until the leader readmits it (safety rule S23).
         let alive = sds_alive || self.sds_readmission_time(id, context.log_time).is_none();
         let registration = self.record_registration(component, previous.as_ref(), registration);
         let registrations = registration.count;
@@ -191,7 +191,7 @@ impl State {
         }))
     }
 
-    /// Registers an SDC process. Only the most recently registered process receives IO tokens (S9).
+    /// Registers an SDC process. Only the most recently registered process receives IO tokens (safety rule S9).
     fn register_sdc(&mut self, context: Context, name: &str, registration: Registration) -> Effect {
         let sdc = self.sdc_registering_as(name).ok_or_else(|| not_found("sdc", name))?;
         let (id, previous) = (sdc.id, sdc.registration.clone());
@@ -252,7 +252,8 @@ impl State {
                 let count = old.count.max(new.count - 1);
                 Registration { count, at_wall_ms: old.at_wall_ms, ..new }
             }
-            // `new.count` is one above the count that the process has seen. A restored MDM may know fewer starts (S19).
+            // `new.count` is one above the count that the process has seen. A restored MDM may know fewer starts
+            // (safety rule S19).
             Some(old) => Registration { count: (old.count + 1).max(new.count), ..new },
             None => new,
         };

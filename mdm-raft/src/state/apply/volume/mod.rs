@@ -108,7 +108,7 @@ impl State {
         Err(CommandRejection::new(ErrorCode::NoCapacity, object, what))
     }
 
-    /// Grows a volume. Shrinking needs a snapshot barrier instead (S16).
+    /// Grows a volume. Shrinking needs a snapshot barrier instead (safety rule S16).
     pub(super) fn resize_volume(&mut self, resize: &proto::ResizeVolume) -> Effect {
         let volume = self.named_volume(&resize.name)?;
         let (id, old) = (volume.id, volume.size);
@@ -223,9 +223,9 @@ impl State {
         AuditEvent::new("volume.limits", format!("volume {}", limit.volume), what)
     }
 
-    /// Unmaps a volume and raises its epoch, which revokes its IO tokens (S20). The API then waits for the SDSs to
-    /// learn the new epoch, at most until `tokens_expire_log_ms`. By then all earlier tokens have expired, even on
-    /// unreachable SDSs.
+    /// Unmaps a volume and raises its epoch, which revokes its IO tokens (safety rule S20). The API then waits for the
+    /// SDSs to learn the new epoch, at most until `tokens_expire_log_ms`. By then all earlier tokens have expired, even
+    /// on unreachable SDSs.
     pub(super) fn unmap_volume(&mut self, context: Context, unmap: &proto::UnmapVolume) -> Effect {
         let volume = self.named_volume(&unmap.volume)?.id;
         let sdc = self.named_sdc(&unmap.sdc)?.id;

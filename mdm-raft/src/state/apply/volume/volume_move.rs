@@ -1,8 +1,9 @@
 //! Volume moves: a volume and its snapshots are copied into a new volume tree, in another pool or in the same one.
 //!
-//! Each copy round starts with a snapshot barrier and copies the layers that the barrier closed (L16). IO is held
-//! during the last round (L15), and one command then switches the volumes to the new tree. Until then they are complete
-//! in the old tree, so a move can be cancelled at any time. No other operation may change their layers during the move.
+//! Each copy round starts with a snapshot barrier and copies the layers that the barrier closed (layer rule L16). IO is
+//! held during the last round (L15), and one command then switches the volumes to the new tree. Until then they are
+//! complete in the old tree, so a move can be cancelled at any time. No other operation may change their layers during
+//! the move.
 
 use std::collections::BTreeSet;
 
@@ -240,8 +241,8 @@ impl State {
         self.trees.update(tree, |tree| tree.moving = None);
     }
 
-    /// Cancels volume moves into pools in which the current command discards acknowledged writes (S12, S26). Blocks
-    /// that were already copied may be among those, so the volumes would arrive with holes.
+    /// Cancels volume moves into pools in which the current command discards acknowledged writes (safety rules S12,
+    /// S26). Blocks that were already copied may be among those, so the volumes would arrive with holes.
     pub(in crate::state) fn drop_damaged_moves(&mut self) {
         let forced = self.pgs.changes().filter(|(_, before, now)| {
             before.zip(*now).is_some_and(|(before, now)| now.forced && now.config.epoch != before.config.epoch)

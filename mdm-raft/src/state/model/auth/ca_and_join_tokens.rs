@@ -32,7 +32,7 @@ pub struct TrustedCa {
 pub struct CaKey {
     /// The generation of the cluster CA that this private key belongs to.
     pub generation: CaGeneration,
-    /// The CA's private key in PKCS #8 format; never printed (I7).
+    /// The CA's private key in PKCS #8 format; never printed (invariant I7).
     pub key: Vec<u8>,
 }
 

@@ -61,7 +61,7 @@ pub struct IoToken {
     pub key: KeyId,
     /// The client that the IO token was issued to.
     pub sdc: SdcId,
-    /// The client process that the IO token was issued to (S9).
+    /// The client process that the IO token was issued to (safety rule S9).
     pub process: ProcessId,
     /// The volume that the IO token grants access to.
     pub volume: VolumeId,
@@ -79,7 +79,7 @@ pub struct IoToken {
     pub expires: LogTime,
     /// Whether the IO token is valid for any number of requests or for a single one.
     pub mode: TokenMode,
-    /// For a per-io token: the operation and device that it is bound to (S21).
+    /// For a per-io token: the operation and device that it is bound to (safety rule S21).
     pub plan: Option<Plan>,
     /// The IO token's usage counters. They are not part of the records' hash chain, because they change.
     pub used: TokenUse,

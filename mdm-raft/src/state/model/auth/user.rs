@@ -30,7 +30,7 @@ pub struct User {
 pub struct Password {
     /// The password's owner.
     pub user: UserId,
-    /// The password hash; never printed (I7).
+    /// The password hash; never printed (invariant I7).
     pub hash: String,
 }
 

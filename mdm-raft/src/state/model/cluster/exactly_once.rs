@@ -1,4 +1,5 @@
-//! Exactly-once sessions, which store the outcomes of a client's commands so that a retry is not executed again (S17).
+//! Exactly-once sessions, which store the outcomes of a client's commands so that a retry is not executed again (safety
+//! rule S17).
 
 use pflex_proto::ids::{ClientId, ClientSequence, LogTime};
 use prost::Message as _;

@@ -18,11 +18,12 @@ use super::{BarrierId, CatalogRecovery, JobId, Lineage, Registration};
 pub struct Cluster {
     /// The cluster's id, which is checked on every connection and whenever a store is opened.
     pub id: ClusterId,
-    /// The cluster generation, which each restore from backup raises (S19).
+    /// The cluster generation, which each restore from backup raises (safety rule S19).
     pub generation: ClusterGeneration,
     /// Id of the secret that currently signs IO tokens.
     pub newest_key: KeyId,
-    /// The cluster was restored and the operator has not yet ended the recovery. No placement group is served (S19).
+    /// The cluster was restored and the operator has not yet ended the recovery. No placement group is served (safety
+    /// rule S19).
     pub recovering: bool,
     /// The last device id in the backup; `None` if the cluster was never restored. Ids between this one and the range
     /// that the restore started belong to devices added after the backup.
@@ -61,7 +62,7 @@ impl Cluster {
 }
 
 /// The store UUID of every MDM id ever used. An id is bound to one store permanently, because a recreated data
-/// directory would forget its Raft votes (S18).
+/// directory would forget its Raft votes (safety rule S18).
 pub type MdmStores = BTreeMap<MdmId, StoreUuid>;
 
 /// The last id that the MDM allocated for each kind of object. Ids are never reused.
@@ -96,7 +97,7 @@ pub struct Position {
     pub command_version_used: u32,
 }
 
-/// The last time the mass-failure guard kept a leader from declaring more than half of the SDSs down (S23).
+/// The last time the mass-failure guard kept a leader from declaring more than half of the SDSs down (safety rule S23).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EvictionHold {
     /// Id of the MDM that was the leader when the mass-failure guard kept it from declaring most servers down.
@@ -125,7 +126,7 @@ impl EvictionHold {
     }
 }
 
-/// A 32-byte secret that only MDMs and SDSs may see. It is never printed (I7).
+/// A 32-byte secret that only MDMs and SDSs may see. It is never printed (invariant I7).
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub [u8; 32]);
 

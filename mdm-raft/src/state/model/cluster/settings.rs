@@ -40,7 +40,7 @@ macro_rules! settings {
 
 settings! {
     // Safety does not depend on this timeout, because a new primary waits for the old primary's read leases to expire
-    // (S6). It skips that wait only with a proof of death that its own observations confirm (S8).
+    // (safety rule S6). It skips that wait only with a proof of death that its own observations confirm (S8).
     LivenessSilence = "liveness.silence_ms", 3_000, 1_000..=60_000,
         "a server is down after this long without a heartbeat; a new leader waits as long before it decides";
     LivenessRefused = "liveness.refused_ms", 100, 50..=10_000,

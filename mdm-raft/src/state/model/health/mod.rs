@@ -104,7 +104,7 @@ pub fn describe_clock_skew(ahead_ms: i64) -> String {
     )
 }
 
-/// Log times of recent failures, from which the flap counters and the readmission delay are derived (S23).
+/// Log times of recent failures, from which the flap counters and the readmission delay are derived (safety rule S23).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct FailureHistory(Vec<LogTime>);
 

@@ -24,7 +24,7 @@ pub struct ScrubFindings {
     pub chunks: u64,
     /// Number of blocks that the scrub could not read on some replica.
     pub bad_blocks: u64,
-    /// Number of replicas that the scrub found to differ although their checksums were valid (I4).
+    /// Number of replicas that the scrub found to differ although their checksums were valid (invariant I4).
     pub mismatches: u64,
     /// Number of chunks in which the scrub found data that no replica can read.
     pub unreadable_chunks: u64,
@@ -48,7 +48,7 @@ pub struct DeviceFaults {
     pub unreadable_blocks: u64,
     /// Blocks that this device's scrubs found unreadable on any replica.
     pub scrub_bad_blocks: u64,
-    /// Replicas that this device's scrubs found to differ despite valid checksums (I4).
+    /// Replicas that this device's scrubs found to differ despite valid checksums (invariant I4).
     pub scrub_mismatches: u64,
     /// When the MDM recorded the device's disk fault counters.
     pub recorded_at: LogTime,

@@ -1,4 +1,4 @@
-//! What a restored cluster keeps in order to adopt the catalogs (stored cluster maps) of its servers (S19).
+//! What a restored cluster keeps in order to adopt the catalogs (stored cluster maps) of its servers (safety rule S19).
 
 use pflex_proto::ids::{LogTime, ProcessId, Revision, SdsId};
 

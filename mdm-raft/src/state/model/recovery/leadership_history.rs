@@ -2,8 +2,8 @@
 //!
 //! An MDM cannot tell that its own files were rolled back, for example by a host snapshot or a restored disk. Servers
 //! and clients can: they send the newest log position that they followed, and they and an MDM whose history lacks it
-//! reject each other (S18). Servers remove data only because a command deleted it, never because the cluster does not
-//! know it.
+//! reject each other (safety rule S18). Servers remove data only because a command deleted it, never because the
+//! cluster does not know it.
 
 use pflex_proto::{
     ids::{ClusterGeneration, Revision, VolumeId},
@@ -53,7 +53,8 @@ impl Lineage {
     /// `at`.
     pub fn compare(&self, generation: ClusterGeneration, at: Revision, point: &HistoryPosition) -> HistoryMatch {
         if point.generation != generation {
-            // A position from another cluster generation, across a restore from backup, is checked separately (S19).
+            // A position from another cluster generation, across a restore from backup, is checked separately (safety
+            // rule S19).
             return HistoryMatch::Contains;
         }
         if point.revision > at {

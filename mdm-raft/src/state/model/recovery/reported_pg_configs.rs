@@ -1,4 +1,4 @@
-//! Placement group (PG) configurations from before a restore from backup (S19).
+//! Placement group (PG) configurations from before a restore from backup (safety rule S19).
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ pub struct KnownConfig {
     pub in_sync: Vec<Member>,
     /// The devices assigned to hold the PG's replicas in this configuration from before the restore.
     pub replicas: Vec<DeviceId>,
-    /// The PG's id in write acknowledgements that changes when unflushed writes are lost (S14).
+    /// The PG's id in write acknowledgements that changes when unflushed writes are lost (safety rule S14).
     pub volatility: VolatilityId,
     /// The reporting device was the primary and may have served IO in this configuration. Informational only: recovery
     /// relies on devices persisting a configuration before they act on it.

@@ -1,4 +1,4 @@
-//! Volume trees that devices report after a restore (L13).
+//! Volume trees that devices report after a restore (layer rule L13).
 
 use crate::state::model::{Volume, VolumeTree};
 

@@ -29,7 +29,7 @@ pub struct VolumeTree {
     pub id: VtreeId,
     /// The pool that holds all volumes of the tree.
     pub pool: PoolId,
-    /// Revision of the volume tree's last change. Of two reports of a tree, the newer one wins (L13).
+    /// Revision of the volume tree's last change. Of two reports of a tree, the newer one wins (layer rule L13).
     pub changed: Revision,
     /// The volume tree's copy-on-write layers and their parent relationships.
     pub layers: Tree,
@@ -56,28 +56,30 @@ pub enum BarrierPurpose {
     Clones,
     /// Creates scheduled snapshots, which their schedule deletes as newer ones are taken.
     Tick(Tick),
-    /// Rolls the volume back to a snapshot and keeps a safety snapshot. IO to the volume is paused meanwhile (L15).
+    /// Rolls the volume back to a snapshot and keeps a safety snapshot. IO to the volume is paused meanwhile (layer
+    /// rule L15).
     Restore {
         /// The snapshot to roll the volume back to.
         snapshot: VolumeId,
     },
-    /// Shrinks the volume, hiding all data beyond the new size (S16). Creates no volume.
+    /// Shrinks the volume, hiding all data beyond the new size (safety rule S16). Creates no volume.
     Shrink {
         /// The size to shrink the volume to.
         size: ByteCount,
         /// Shrink the volume even if it has data beyond the new size.
         discard_data: bool,
     },
-    /// Closes the layers that the next round of a volume move copies (L16).
+    /// Closes the layers that the next round of a volume move copies (layer rule L16).
     Move {
-        /// This is the volume move's final copy round. IO is paused until the volumes switch to the new tree (L15).
+        /// This is the volume move's final copy round. IO is paused until the volumes switch to the new tree (layer
+        /// rule L15).
         last: bool,
     },
 }
 
 impl BarrierPurpose {
-    /// Returns the offset from which reads and writes are paused during a snapshot barrier attempt (L15). `None` means
-    /// that only writes are paused, briefly.
+    /// Returns the offset from which reads and writes are paused during a snapshot barrier attempt (layer rule L15).
+    /// `None` means that only writes are paused, briefly.
     pub const fn pauses_io_from(self) -> Option<u64> {
         match self {
             Self::Snapshots | Self::Clones | Self::Tick(_) | Self::Move { last: false } => None,
@@ -96,8 +98,8 @@ impl BarrierPurpose {
 /// The requester of a snapshot barrier and the options for its snapshots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct BarrierRequest {
-    /// The API request whose stored outcome becomes the barrier's result (S17), so that any MDM leader answers a retry
-    /// identically.
+    /// The API request whose stored outcome becomes the barrier's result (safety rule S17), so that any MDM leader
+    /// answers a retry identically.
     pub by: Option<(ClientId, ClientSequence)>,
     /// The snapshots that the snapshot barrier creates are writable.
     pub writable: bool,
@@ -105,7 +107,7 @@ pub struct BarrierRequest {
     pub protect_for_ms: u64,
 }
 
-/// An open snapshot barrier: its volumes switch to new layers at a single point in time (L3).
+/// An open snapshot barrier: its volumes switch to new layers at a single point in time (layer rule L3).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Barrier {
     /// The snapshot barrier's id.
@@ -117,9 +119,10 @@ pub struct Barrier {
     /// The snapshot barrier's current attempt, counted from 1.
     pub attempt: u32,
     /// Revision at which the snapshot barrier's current attempt began. A server takes part once it has applied that map
-    /// revision (L2).
+    /// revision (layer rule L2).
     pub since: Revision,
-    /// The reason why the snapshot barrier's current attempt can no longer succeed (L4); `None` while it can.
+    /// The reason why the snapshot barrier's current attempt can no longer succeed (layer rule L4); `None` while it
+    /// can.
     pub void: Option<String>,
     /// When the snapshot barrier's first attempt began.
     pub begun: LogTime,
@@ -146,7 +149,8 @@ pub struct OpenBarrier {
     pub id: BarrierId,
     /// The snapshot barrier's current attempt.
     pub attempt: u32,
-    /// The volume's head layer before this snapshot barrier attempt. Servers must not write any lower layer (L5).
+    /// The volume's head layer before this snapshot barrier attempt. Servers must not write any lower layer (layer rule
+    /// L5).
     pub from: LayerId,
     /// The snapshot barrier attempt can no longer succeed. Servers switch to the new head layer without waiting for the
     /// leader.

@@ -1,4 +1,4 @@
-//! Tests of the rotation of the token signing secret (S21).
+//! Tests of the rotation of the token signing secret (safety rule S21).
 
 use pflex_proto::ids::{KeyId, TokenId};
 

@@ -1,4 +1,4 @@
-//! Tests of exactly-once sessions (S17).
+//! Tests of exactly-once sessions (safety rule S17).
 
 use pflex_proto::ids::{ClientId, ClientSequence};
 

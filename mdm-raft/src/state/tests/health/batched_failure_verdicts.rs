@@ -64,7 +64,8 @@ fn a_refused_verdict_does_not_stop_the_others() {
     assert!(world.reloaded() == world.state);
 }
 
-/// `proven_dead` applies only to the process whose death the leader has proof of, not to its successor (S8).
+/// `proven_dead` applies only to the process whose death the leader has proof of, not to its successor (safety rule
+/// S8).
 #[test]
 fn a_proof_of_death_holds_until_the_server_returns() {
     let mut world = World::with_sds(3);

@@ -1,5 +1,5 @@
-//! Tests of the activation of PG configurations (S11): which replicas can become primary before it, and that none of
-//! them lacks acknowledged writes.
+//! Tests of the activation of PG configurations (safety rule S11): which replicas can become primary before it, and
+//! that none of them lacks acknowledged writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -255,7 +255,8 @@ impl Model {
         self.propose(pg, proto::Proposal { in_sync, ..Default::default() });
     }
 
-    /// Asserts that no primary lacks an acknowledged write, and copies its data to the others in each new epoch (S1).
+    /// Asserts that no primary lacks an acknowledged write, and copies its data to the others in each new epoch (safety
+    /// rule S1).
     fn reconcile(&mut self, before: &[Pg]) {
         for (before, pg) in before.iter().zip(self.pgs()) {
             let Some(primary) = pg.config.primary else { continue };

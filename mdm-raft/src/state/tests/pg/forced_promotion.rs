@@ -1,4 +1,4 @@
-//! Tests of forced promotion (S12).
+//! Tests of forced promotion (safety rule S12).
 
 use pflex_proto::ids::{DeviceId, PgId, PgIndex, VolatilityId};
 

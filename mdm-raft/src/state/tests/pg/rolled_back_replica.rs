@@ -1,4 +1,5 @@
-//! Tests that a replica that returns with rolled-back files never stays primary, even if no other is alive (S26).
+//! Tests that a replica that returns with rolled-back files never stays primary, even if no other is alive (safety rule
+//! S26).
 
 use pflex_proto::ids::{DeviceId, Revision};
 

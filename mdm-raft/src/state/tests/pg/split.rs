@@ -1,5 +1,5 @@
-//! Tests of placement group (PG) splits (S25): both children inherit the parent's configuration in the next epoch, and
-//! a process without split support blocks the split.
+//! Tests of placement group (PG) splits (safety rule S25): both children inherit the parent's configuration in the next
+//! epoch, and a process without split support blocks the split.
 
 use pflex_proto::ids::{ClientId, DeviceId, Epoch, PgId, PgIndex, Revision};
 use prost::Message as _;
@@ -287,7 +287,8 @@ fn a_missing_replica_rejoins_both_children() {
     assert_eq!(world.state.open_rebuild(POOL), None);
 }
 
-/// The parent PG's fallback replicas are those of both children, and an activated PG needs no new activation (S11).
+/// The parent PG's fallback replicas are those of both children, and an activated PG needs no new activation (safety
+/// rule S11).
 #[test]
 fn both_children_inherit_a_pending_activation() {
     let mut world = World { manual_activation: true, ..three() };
@@ -315,7 +316,8 @@ fn both_children_inherit_a_pending_activation() {
     assert_eq!(world.pg(pg + 8).config.primary, Some(DeviceId(1)));
 }
 
-/// A replica that waits for another's unflushed writes waits in both child PGs, under the parent's volatility id (S14).
+/// A replica that waits for another's unflushed writes waits in both child PGs, under the parent's volatility id
+/// (safety rule S14).
 #[test]
 fn both_children_inherit_lost_unflushed_writes() {
     let mut world = World::with_policy(2, proto::WritePolicy::Writeback);
@@ -392,7 +394,7 @@ fn a_store_may_have_fewer_pgs_than_its_pool_but_never_more() {
     world.ok(Body::RegisterComponent(start));
 }
 
-// ---- Recovery (S19)
+// ---- Recovery (safety rule S19)
 
 /// A PG on SDSs 1 and 2 is backed up with 8 PGs. Then SDS 2 fails, the pool splits, and only the first child resyncs
 /// SDS 2.

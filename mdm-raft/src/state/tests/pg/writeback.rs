@@ -1,5 +1,5 @@
-//! Tests of writeback pools: which replicas kept their unflushed writes, and how the volatility id reflects that (S2,
-//! S14).
+//! Tests of writeback pools: which replicas kept their unflushed writes, and how the volatility id reflects that
+//! (safety rule S2, S14).
 
 use pflex_proto::ids::{DeviceId, SdsId, VolatilityId};
 
@@ -31,7 +31,7 @@ fn present(world: &World, pg: u32) -> (Vec<(u32, u64)>, Option<u32>, u64) {
     (in_sync, config.primary.map(DeviceId::get), config.volatility.get())
 }
 
-/// Builds a verdict with proof of death: the SDS's port refuses connections (S8).
+/// Builds a verdict with proof of death: the SDS's port refuses connections (safety rule S8).
 fn proven_dead(n: u8, process: u8) -> Body {
     let Body::SdsLost(mut lost) = lost(n, process) else { unreachable!() };
     lost.proven_dead = true;
@@ -187,7 +187,7 @@ fn in_a_sync_pool_a_restarted_replica_stays_in_sync() {
     assert_eq!(present(&world, pg).0, [(1, 2), (2, 1)]);
 }
 
-/// Builds a writeback test cluster of three servers, whose PG configurations tests activate by hand (S11).
+/// Builds a writeback test cluster of three servers, whose PG configurations tests activate by hand (safety rule S11).
 fn unactivated() -> (World, u32) {
     let mut world = World { manual_activation: true, ..World::with_policy(3, proto::WritePolicy::Writeback) };
     world.ok(create_volume("v", GIB));

@@ -64,7 +64,7 @@ fn random_proposal(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
         in_sync.retain(|_| rng.random_bool(0.6));
     }
     let late = u64::from(rng.random_bool(0.1));
-    // Occasionally report a replica as rolled back (S26).
+    // Occasionally report a replica as rolled back (safety rule S26).
     let older = pg.config.in_sync.choose(rng).filter(|_| rng.random_bool(0.1));
     Some(Body::ReconfigurePgs(proto::ReconfigurePgs {
         sds_id: primary.sds.get(),

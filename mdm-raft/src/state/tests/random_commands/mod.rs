@@ -130,7 +130,7 @@ fn a_session_table_that_drops_outcomes_is_detected() {
     }
 }
 
-/// Returns whether the signing secret of every unexpired IO token is still available (S21).
+/// Returns whether the signing secret of every unexpired IO token is still available (safety rule S21).
 fn tokens_verify(world: &World) -> bool {
     let live = world.state.tokens.values().filter(|token| token.expires.get() >= world.now);
     live.into_iter().all(|token| world.state.secret(token.key).is_some())
@@ -143,7 +143,7 @@ fn any_command_sequence_keeps_the_invariants_and_reloads_at_any_point() {
     let mut rebuilds = 0;
     let (mut moves, mut arrivals, mut transfers, mut maintenances, mut splits) = (0, 0, 0, 0, 0);
     let (mut made, mut void) = (0, 0);
-    // Every other run uses a writeback pool, which also tracks lost unflushed writes (S14).
+    // Every other run uses a writeback pool, which also tracks lost unflushed writes (safety rule S14).
     let policies = [proto::WritePolicy::Sync, proto::WritePolicy::Writeback];
     let found =
         REGRESSION_SEEDS.into_iter().chain(LIVE_MOVE_SEEDS).flat_map(|seed| policies.map(|policy| (seed, policy)));

@@ -1,4 +1,4 @@
-//! Tests of snapshots after a restore (L13): the volume trees that servers report override the backup.
+//! Tests of snapshots after a restore (layer rule L13): the volume trees that servers report override the backup.
 
 use pflex_proto::{
     ids::{ByteOffset, LayerId, PoolId},

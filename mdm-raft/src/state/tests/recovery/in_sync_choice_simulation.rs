@@ -3,7 +3,7 @@
 //!
 //! The model covers the relevant part of the replication protocol: configurations committed by the MDM, devices that
 //! learn them late or never and persist each before acting on it, writes that reach every in-sync replica, joins that
-//! only the primary proposes (S3), replicas that lose all data (S13), and a backup taken at a random point.
+//! only the primary proposes (safety rule S3), replicas that lose all data (S13), and a backup taken at a random point.
 //! `PFLEX_SEED` reruns one seed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,8 @@ struct Replica {
     writes: BTreeSet<u64>,
     /// The last epoch in which the primary reconciled this replica.
     opened: Epoch,
-    /// On a primary: the replica it proposed to add, whose acknowledgements it needs until the outcome is known (S3).
+    /// On a primary: the replica it proposed to add, whose acknowledgements it needs until the outcome is known (safety
+    /// rule S3).
     proposed: Option<DeviceId>,
 }
 
@@ -80,7 +81,7 @@ impl Model {
         }
     }
 
-    /// When an epoch opens, the primary makes all its replicas identical to its own (S1).
+    /// When an epoch opens, the primary makes all its replicas identical to its own (safety rule S1).
     fn open(&mut self, device: DeviceId) {
         let Some(known) = self.replicas[&device].known.clone().filter(|known| known.primary == Some(device)) else {
             return;
@@ -123,7 +124,7 @@ impl Model {
         self.next_write += 1;
     }
 
-    /// The primary resyncs a replica and proposes it for the in-sync set (S3, S10).
+    /// The primary resyncs a replica and proposes it for the in-sync set (safety rules S3, S10).
     fn join(&mut self, rng: &mut ChaCha8Rng, device: DeviceId, joiner: DeviceId) {
         let primary = &self.replicas[&device];
         let Some(known) = primary.known.clone().filter(|known| known.primary == Some(device)) else { return };

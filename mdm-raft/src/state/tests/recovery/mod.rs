@@ -1,4 +1,4 @@
-//! Tests of recovery from a backup (S19): the configurations that devices report override the backup.
+//! Tests of recovery from a backup (safety rule S19): the configurations that devices report override the backup.
 
 pub(super) mod adopt_snapshot_trees;
 pub(super) mod in_sync_choice_simulation;

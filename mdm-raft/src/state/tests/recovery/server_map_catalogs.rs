@@ -1,5 +1,5 @@
 //! Restores in which the servers bring catalogs (stored cluster maps) that are newer than the backup, or come without a
-//! backup (S19).
+//! backup (safety rule S19).
 
 use pflex_proto::{
     ids::{ByteOffset, DeviceId, VolumeId},

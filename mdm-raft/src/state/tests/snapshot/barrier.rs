@@ -1,4 +1,5 @@
-//! Tests of snapshot barriers: volumes switch to new layers at a single point in time, or nothing is created (L3, L4).
+//! Tests of snapshot barriers: volumes switch to new layers at a single point in time, or nothing is created (layer
+//! rules L3, L4).
 
 use pflex_proto::ids::{DeviceId, LayerId, LogTime};
 
@@ -105,7 +106,7 @@ fn a_volume_in_a_barrier_rejects_other_changes() {
     world.ok(delete(proto::Object::Volume, "v"));
 }
 
-/// A new primary has not paused writes, so the snapshot would be inconsistent (L4).
+/// A new primary has not paused writes, so the snapshot would be inconsistent (layer rule L4).
 #[test]
 fn a_primary_change_voids_the_attempt_and_a_joiner_does_not() {
     let mut world = World::with_sds(3);
@@ -247,7 +248,7 @@ fn a_barriers_result_is_in_the_events() {
     assert_eq!(event(&world).unwrap().0, "snapshot.create");
 }
 
-/// Layer numbers and barrier ids allocated after the backup are never reused (S19).
+/// Layer numbers and barrier ids allocated after the backup are never reused (safety rule S19).
 #[test]
 fn a_restore_drops_open_barriers_and_reuses_no_layer_number() {
     let mut world = World::with_sds(2);

@@ -23,7 +23,8 @@ pub(crate) struct World {
     pub(crate) last: Option<Applied>,
     /// Revision of the last command applied through `ok`, excluding automatic activations.
     pub(crate) last_revision: Revision,
-    /// If set, the test must activate configurations itself (S11). Otherwise `ok` activates them after each command.
+    /// If set, the test must activate configurations itself (safety rule S11). Otherwise `ok` activates them after each
+    /// command.
     pub(crate) manual_activation: bool,
 }
 
@@ -131,7 +132,7 @@ impl World {
         found.expect("the PGs of three devices cover every pair").id.index.get()
     }
 
-    /// Activates every configuration that has a primary and needs activation (S11).
+    /// Activates every configuration that has a primary and needs activation (safety rule S11).
     pub(crate) fn activate_all(&mut self) {
         let mut ready: BTreeMap<SdsId, Vec<proto::Proposal>> = BTreeMap::new();
         for pg in self.state.all_pgs().filter(|pg| !pg.is_activated()) {

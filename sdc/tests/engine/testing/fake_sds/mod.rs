@@ -2,7 +2,7 @@
 //!
 //! The store stands for replicas that are always in sync. Everything that a client can observe is modelled faithfully:
 //! handshakes, sessions with generations, tokens, MACs, sequence numbers, epochs, operation ids, and delayed requests
-//! that execute later unless a newer session or epoch has fenced them (S7, S9).
+//! that execute later unless a newer session or epoch has fenced them (safety rules S7, S9).
 //!
 //! This module has the shared state; `connection` reads a client's requests and answers them.
 #![allow(dead_code, reason = "each test binary uses a part of it")]

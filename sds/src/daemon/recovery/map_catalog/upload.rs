@@ -1,4 +1,5 @@
-//! Uploads the catalog, this server's copy of the cluster map, to MDMs that were restored with older metadata (S19).
+//! Uploads the catalog, this server's copy of the cluster map, to MDMs that were restored with older metadata (safety
+//! rule S19).
 
 use std::time::Duration;
 

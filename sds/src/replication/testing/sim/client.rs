@@ -1,4 +1,5 @@
-//! A simulated client. It runs a few operations at once and resends each under its id until it is answered (S7).
+//! A simulated client. It runs a few operations at once and resends each under its id until it is answered (safety rule
+//! S7).
 
 use std::collections::BTreeMap;
 
@@ -35,7 +36,7 @@ pub(super) struct Pending {
     pub(super) fua: bool,
 }
 
-/// A client's writes to one PG since its last FLUSH (S14).
+/// A client's writes to one PG since its last FLUSH (safety rule S14).
 #[derive(Clone, Debug)]
 pub(super) struct Dirty {
     pub(super) volatility: VolatilityId,
@@ -81,7 +82,8 @@ impl Client {
         self.next_pending
     }
 
-    /// Records an acknowledged write. Keeps the oldest volatility id, so that a FLUSH fails if the id changed (S14).
+    /// Records an acknowledged write. Keeps the oldest volatility id, so that a FLUSH fails if the id changed (safety
+    /// rule S14).
     pub(super) fn acknowledged(
         &mut self,
         pg: PgId,

@@ -117,7 +117,7 @@ pub(super) struct World {
     /// `PFLEX_SIM_TRACE`: print every event and effect.
     trace: bool,
     pub(super) finished_operations: u64,
-    /// How often, in this simulation, all replicas of a PG lost their unflushed writes at once (S14).
+    /// How often, in this simulation, all replicas of a PG lost their unflushed writes at once (safety rule S14).
     pub(super) memory_losses: u64,
 }
 
@@ -269,7 +269,8 @@ impl World {
     fn arrive(&mut self, device: DeviceId, incarnation: Incarnation, item: Item) -> Result<(), String> {
         let node = &self.nodes[&device];
         let stale = incarnation != node.incarnation
-            // Messages delayed across a restart reach the new incarnation, which must reject them itself (S2).
+            // Messages delayed across a restart reach the new incarnation, which must reject them itself (safety rule
+            // S2).
             && !matches!(item, Item::Message(_) | Item::LeaseRequest(_) | Item::LeaseGrant(_));
         if !node.up || stale {
             return Ok(());
@@ -545,7 +546,7 @@ impl World {
         self.after(back_after, SimEvent::Restart(device));
     }
 
-    /// Tells each other node, within `within` milliseconds or never, that this incarnation is dead (S8).
+    /// Tells each other node, within `within` milliseconds or never, that this incarnation is dead (safety rule S8).
     pub(super) fn prove_dead(&mut self, device: DeviceId, within: u64) {
         let incarnation = self.nodes[&device].incarnation;
         for other in self.nodes.keys().copied().filter(|other| *other != device).collect::<Vec<_>>() {
@@ -566,7 +567,8 @@ impl World {
         let incarnation = node.incarnation;
         self.give_trees(device);
         self.sent_configs.retain(|(told, _), _| *told != device);
-        // The old PG configuration may arrive before the restarted device registers; it must be ignored (S2).
+        // The old PG configuration may arrive before the restarted device registers; it must be ignored (safety rule
+        // S2).
         let slow = if self.faulty && self.rng.percent(40) { self.rng.below(2500 * MS) } else { 0 };
         let delay = self.mdm_delay(device) + slow;
         self.after(delay, SimEvent::Register(device, incarnation));

@@ -16,11 +16,11 @@ use crate::replication::{ClientKey, Outcome, PgRejection, RoleName};
 /// What the simulator records in order to check the replication invariants.
 pub(super) struct Oracle {
     layout: PgLayout,
-    /// The content first seen for each chunk version; every replica with that version must match it (S4).
+    /// The content first seen for each chunk version; every replica with that version must match it (safety rule S4).
     contents: HashMap<(ChunkId, Version), Chunk>,
-    /// The version with which each client write was first acknowledged; resends must get the same one (S7).
+    /// The version with which each client write was first acknowledged; resends must get the same one (safety rule S7).
     executed: HashMap<(ClientKey, OperationId), Version>,
-    /// The highest committed write sequence that a serving primary of each PG had (S1).
+    /// The highest committed write sequence that a serving primary of each PG had (safety rule S1).
     committed: HashMap<PgId, Sequence>,
     /// The simulator has stopped injecting faults, so every in-sync replica is reachable.
     pub(super) faults_ended: bool,
@@ -32,7 +32,7 @@ impl Oracle {
         Self { layout, contents, executed, committed, faults_ended: false }
     }
 
-    /// Checks that a changed chunk has the same content as every other replica with that version (S4).
+    /// Checks that a changed chunk has the same content as every other replica with that version (safety rule S4).
     pub(super) fn check_versions(
         &mut self,
         pg: PgId,
@@ -45,7 +45,7 @@ impl Oracle {
             let known = self.contents.entry((id, version)).or_insert_with(|| chunk.clone());
             let same = match tree {
                 None => known.blocks == chunk.blocks,
-                // Replicas may have merged snapshot layers differently and at different times (L11).
+                // Replicas may have merged snapshot layers differently and at different times (layer rule L11).
                 Some(tree) => known.live_layers(tree, id.index) == chunk.live_layers(tree, id.index),
             };
             if !same {
@@ -56,7 +56,7 @@ impl Oracle {
     }
 
     /// Checks a primary's claim that a block is lost: every other in-sync replica that it knows of must lack the block
-    /// too (S13).
+    /// too (safety rule S13).
     pub(super) fn check_unreadable(
         &self,
         nodes: &BTreeMap<DeviceId, Node>,
@@ -81,7 +81,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Forgets executed operations after a forced promotion, which may make resends run again (S12).
+    /// Forgets executed operations after a forced promotion, which may make resends run again (safety rule S12).
     pub(super) fn forget_operations(&mut self) {
         self.executed.clear();
     }
@@ -99,7 +99,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks that no replica's watermark exceeds what a primary has committed (S1).
+    /// Checks that no replica's watermark exceeds what a primary has committed (safety rule S1).
     pub(super) fn check_watermark(
         &mut self,
         nodes: &BTreeMap<DeviceId, Node>,
@@ -169,8 +169,8 @@ impl Oracle {
                 }
             }
             // S4: every in-sync replica must have this or a later version durably. In a writeback pool, memory suffices
-            // (unless that incarnation has ended), except for FUA writes (S14). Replicas that were moved and deleted
-            // without this primary's knowledge do not count.
+            // (unless that incarnation has ended), except for FUA writes (safety rule S14). Replicas that were moved
+            // and deleted without this primary's knowledge do not count.
             Outcome::Written { version, .. } => {
                 let config = nodes[&device].pgs[&pg].config().expect("a serving primary has a configuration");
                 let durable = !config.writeback || pending.is_some_and(|pending| pending.fua);
@@ -203,7 +203,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks that no space is reserved once no write is waiting (S4).
+    /// Checks that no space is reserved once no write is waiting (safety rule S4).
     pub(super) fn check_no_reservations(nodes: &BTreeMap<DeviceId, Node>) -> Result<(), String> {
         for (device, node) in nodes {
             for (pg, store) in &node.stores {
@@ -216,7 +216,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks that no chunk is deleted from a replica whose PG configuration is still persisted (S19).
+    /// Checks that no chunk is deleted from a replica whose PG configuration is still persisted (safety rule S19).
     pub(super) fn check_no_partial_replicas(&self, node: &Node) -> Result<(), String> {
         let is_partial = |store: &&super::store::PgStore| store.row && store.dropped > 0;
         match node.stores.iter().find(|(_, store)| is_partial(store)) {
@@ -227,7 +227,7 @@ impl Oracle {
         }
     }
 
-    /// Checks that idle in-sync replicas are identical (I4).
+    /// Checks that idle in-sync replicas are identical (invariant I4).
     pub(super) fn check_identical(
         nodes: &BTreeMap<DeviceId, Node>,
         pg: PgId,

@@ -83,8 +83,8 @@ impl World {
         self.resend(client, pending, 0);
     }
 
-    /// Issues a FLUSH as an SDC does (S14): with the volatility id of the unflushed writes, or the current id if there
-    /// are none.
+    /// Issues a FLUSH as an SDC does (safety rule S14): with the volatility id of the unflushed writes, or the current
+    /// id if there are none.
     fn begin_flush(&mut self, client: usize, pg: PgId) {
         self.next += 1;
         let called = self.next;
@@ -107,7 +107,8 @@ impl World {
         }
     }
 
-    /// Updates the history for the PGs in which, according to the MDM, all replicas lost their memory (S14).
+    /// Updates the history for the PGs in which, according to the MDM, all replicas lost their memory (safety rule
+    /// S14).
     pub(super) fn memory_lost(&mut self) -> Result<(), String> {
         for pg in std::mem::take(&mut self.mdm.forgotten) {
             self.check_history()?;
@@ -131,7 +132,7 @@ impl World {
         }
     }
 
-    /// Issues writes that would create a chunk and cancels them during their space reservation (S4, S9).
+    /// Issues writes that would create a chunk and cancels them during their space reservation (safety rules S4, S9).
     pub(super) fn write_and_discard(&mut self) -> Result<(), String> {
         for chunk in self.parent_pgs().into_iter().map(|pg| chunk(pg, CHUNKS_PER_PG)) {
             let pg = self.layout.pg_of(chunk);
@@ -167,8 +168,8 @@ impl World {
         Ok(())
     }
 
-    /// Force-promotes a replica of each PG that has no live in-sync one, accepting the data loss (S12). Returns the
-    /// number of PGs promoted and of partly copied chunks in them.
+    /// Force-promotes a replica of each PG that has no live in-sync one, accepting the data loss (safety rule S12).
+    /// Returns the number of PGs promoted and of partly copied chunks in them.
     pub(super) fn force_promotions(&mut self) -> Result<(u64, u64), String> {
         // Check linearizability now, because recording the data loss weakens the check.
         self.check_history()?;

@@ -24,7 +24,7 @@ struct Zone {
     read: bool,
     /// The chunk version with which the primary acknowledged this write to the simulated client.
     version: Option<Version>,
-    /// A FLUSH or FUA guaranteed that this value, or a later one, survives (S14).
+    /// A FLUSH or FUA guaranteed that this value, or a later one, survives (safety rule S14).
     flushed: bool,
 }
 
@@ -48,7 +48,7 @@ impl Zone {
 #[derive(Default)]
 pub(super) struct History {
     zones: BTreeMap<Register, BTreeMap<u64, Zone>>,
-    /// Values that must never reappear because a later one was flushed, and since when (S14).
+    /// Values that must never reappear because a later one was flushed, and since when (safety rule S14).
     gone: BTreeMap<(Register, u64), Moment>,
 }
 
@@ -74,15 +74,15 @@ impl History {
         self.zones.get(&register)?.get(&value)?.version
     }
 
-    /// Records that a block's value was flushed: it, or a later one, must survive any crash (S14).
+    /// Records that a block's value was flushed: it, or a later one, must survive any crash (safety rule S14).
     pub(super) fn flushed(&mut self, register: Register, value: u64) {
         if let Some(zone) = self.zones.entry(register).or_default().get_mut(&value) {
             zone.flushed = true;
         }
     }
 
-    /// Records that every replica of these chunks lost its memory (S14). Unflushed writes count as unacknowledged and
-    /// may or may not survive. A flushed write permanently supersedes all earlier ones.
+    /// Records that every replica of these chunks lost its memory (safety rule S14). Unflushed writes count as
+    /// unacknowledged and may or may not survive. A flushed write permanently supersedes all earlier ones.
     pub(super) fn lose_unflushed(&mut self, at: Moment, chunk: impl Fn(ChunkId) -> bool) {
         for (register, values) in self.zones.iter_mut().filter(|((of, _), _)| chunk(*of)) {
             let floor = values.values().filter(|zone| zone.flushed).filter_map(|zone| zone.version).max();
@@ -142,8 +142,8 @@ impl History {
         Ok(())
     }
 
-    /// Records that a forced promotion may have lost acknowledged writes to these chunks (S12). Any value ever written
-    /// may be current, as if none had been acknowledged or read.
+    /// Records that a forced promotion may have lost acknowledged writes to these chunks (safety rule S12). Any value
+    /// ever written may be current, as if none had been acknowledged or read.
     pub(super) fn lose(&mut self, chunk: impl Fn(ChunkId) -> bool) {
         for (_, values) in self.zones.iter_mut().filter(|((of, _), _)| chunk(*of)) {
             values.remove(&0);

@@ -20,9 +20,11 @@ const DOWN_AFTER_NS: u64 = 3_000_000_000;
 struct Placement {
     targets: Targets,
     config: CoreConfig,
-    /// The replicas that have every acknowledged write until the configuration is activated; then empty (S11).
+    /// The replicas that have every acknowledged write until the configuration is activated; then empty (safety rule
+    /// S11).
     holders: Vec<Member>,
-    /// Replicas that restarted, and so lost unflushed writes that other replicas may still have in memory (S14).
+    /// Replicas that restarted, and so lost unflushed writes that other replicas may still have in memory (safety rule
+    /// S14).
     lost_memory: BTreeSet<DeviceId>,
 }
 
@@ -55,14 +57,14 @@ pub(super) struct Mdm {
     /// Each device's registered incarnation and last heartbeat.
     devices: BTreeMap<DeviceId, (Incarnation, u64)>,
     lost: BTreeSet<DeviceId>,
-    /// The pool acknowledges writes from memory (S14).
+    /// The pool acknowledges writes from memory (safety rule S14).
     pub(super) writeback: bool,
     injected: InjectedBug,
     /// PGs whose replicas all lost their unflushed writes, not yet recorded in the linearizability history.
     pub(super) forgotten: Vec<PgId>,
     /// The number of replica moves between devices that the simulated MDM has completed.
     pub(super) moves_done: u64,
-    /// The number of replicas removed because they restarted from older files (S26).
+    /// The number of replicas removed because they restarted from older files (safety rule S26).
     pub(super) excluded: u64,
 }
 
@@ -172,7 +174,8 @@ impl Mdm {
         }
     }
 
-    /// Cancels a move to a lost target. The target stayed assigned while it could still be made primary (S11).
+    /// Cancels a move to a lost target. The target stayed assigned while it could still be made primary (safety rule
+    /// S11).
     fn cancel_move_to_down(&mut self, pg: PgId) {
         let placement = &self.pgs[&pg];
         if placement.move_target().is_some_and(|target| self.lost.contains(&target)) {
@@ -283,7 +286,7 @@ impl Mdm {
         stays.or_else(|| alive.get(epoch.0 as usize % alive.len().max(1)).copied())
     }
 
-    /// Returns the live replicas that form the next in-sync set; empty if none may serve (S2, S11, S14).
+    /// Returns the live replicas that form the next in-sync set; empty if none may serve (safety rules S2, S11, S14).
     fn next_in_sync(&self, placement: &Placement, in_sync: &[Member], lost_memory: &BTreeSet<DeviceId>) -> Vec<Member> {
         let alive = |members: &[Member]| -> Vec<Member> {
             members.iter().copied().filter(|member| self.is_alive(*member)).collect()
@@ -338,7 +341,7 @@ impl Mdm {
         let placement = &self.pgs[&pg];
         let new = |member: &&Member| !config.in_sync.contains(member);
         let adds_member = proposal.in_sync.iter().any(|member| new(&member));
-        // S11: only an activated primary adds a joiner, and only in the incarnation that was resynced (S2).
+        // S11: only an activated primary adds a joiner, and only in the incarnation that was resynced (safety rule S2).
         let may_join = |member: &Member| placement.holders.is_empty() && self.is_alive(*member);
         if !proposal.in_sync.iter().filter(new).all(may_join) {
             return false;
@@ -351,7 +354,7 @@ impl Mdm {
         let placement = self.pgs.get_mut(&pg).expect("known PG");
         if swaps {
             // The in-sync set did not shrink and its primary already serves, so the new epoch needs no activation
-            // (S11).
+            // (safety rule S11).
             placement.activate();
         }
         // The primary is serving, so the forced promotion is complete.
@@ -377,8 +380,8 @@ impl Mdm {
         (placement.targets.clone(), in_sync, primary)
     }
 
-    /// Removes a replica that lacks committed writes, also from the candidates for primary (S26). Returns `false` if it
-    /// is the only one.
+    /// Removes a replica that lacks committed writes, also from the candidates for primary (safety rule S26). Returns
+    /// `false` if it is the only one.
     fn exclude(&mut self, pg: PgId, device: DeviceId) -> bool {
         let placement = self.pgs.get_mut(&pg).expect("known PG");
         let without = |members: &[Member]| -> Vec<Member> {
@@ -416,7 +419,7 @@ impl Mdm {
         self.pgs[&pg].complete()
     }
 
-    /// Force-promotes an out-of-sync replica if no in-sync one is alive (S12). Returns the new primary.
+    /// Force-promotes an out-of-sync replica if no in-sync one is alive (safety rule S12). Returns the new primary.
     pub(super) fn force(&mut self, pg: PgId) -> Option<DeviceId> {
         if self.config(pg).in_sync.iter().any(|member| self.is_alive(*member)) {
             return None;
@@ -438,7 +441,8 @@ impl Mdm {
         if placement.targets == targets && config.in_sync == in_sync && config.primary == primary {
             return;
         }
-        // If no replica keeps its unflushed writes into the new epoch, a new volatility id makes FLUSH fail (S14).
+        // If no replica keeps its unflushed writes into the new epoch, a new volatility id makes FLUSH fail (safety
+        // rule S14).
         let kept = |member: &Member| config.in_sync.contains(member) && !lost_memory.contains(&member.device);
         if !in_sync.iter().any(kept) && !keeps_id {
             config.volatility = config.volatility.next();
@@ -478,7 +482,7 @@ impl Placement {
         (has && others + 1 >= self.targets.replicas.len()).then(|| self.targets.without(leaving))
     }
 
-    /// Remembers the replicas that had every write, until a configuration without them is activated (S11).
+    /// Remembers the replicas that had every write, until a configuration without them is activated (safety rule S11).
     fn carry_holders(&mut self, before: Vec<Member>) {
         if self.holders.is_empty() {
             self.holders = before;
@@ -503,8 +507,8 @@ impl Placement {
         self.prune_lost_memory();
     }
 
-    /// Prunes `lost_memory` (S14): a serving PG's members have the authoritative memory, and stale replicas are
-    /// irrelevant.
+    /// Prunes `lost_memory` (safety rule S14): a serving PG's members have the authoritative memory, and stale replicas
+    /// are irrelevant.
     fn prune_lost_memory(&mut self) {
         let mut lost_memory = std::mem::take(&mut self.lost_memory);
         lost_memory.retain(|device| match self.config.in_sync.iter().any(|member| member.device == *device) {

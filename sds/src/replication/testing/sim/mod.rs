@@ -38,8 +38,9 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     run_in(World::new(seed, bug, false), seed).map(|world| (world.finished_operations, world.next))
 }
 
-/// Runs one seed in a writeback pool (S14). Writes covered by a FLUSH or FUA must survive any power loss; others may be
-/// lost only if the volatility id changes. Returns the number of completed operations and of memory losses.
+/// Runs one seed in a writeback pool (safety rule S14). Writes covered by a FLUSH or FUA must survive any power loss;
+/// others may be lost only if the volatility id changes. Returns the number of completed operations and of memory
+/// losses.
 fn run_writeback(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     run_in(World::new(seed, bug, true), seed).map(|world| (world.finished_operations, world.memory_losses))
 }
@@ -116,8 +117,9 @@ fn run_in(mut world: World, seed: u64) -> Result<World, String> {
     Ok(world)
 }
 
-/// Runs one seed with forced promotions (S12): nodes crash until some PGs have only stale replicas, those are promoted,
-/// and the old replicas return under load. Returns the number of PGs promoted and of partly copied chunks in them.
+/// Runs one seed with forced promotions (safety rule S12): nodes crash until some PGs have only stale replicas, those
+/// are promoted, and the old replicas return under load. Returns the number of PGs promoted and of partly copied chunks
+/// in them.
 fn run_with_a_forced_promotion(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     let mut world = World::new(seed, bug, false);
     let calm = |world: &mut World, ms: u64| {

@@ -101,7 +101,7 @@ impl Node {
         Time(self.offset + now / 1000 * self.rate)
     }
 
-    /// Restarts the simulated device as a new incarnation, from its disk's contents (S2).
+    /// Restarts the simulated device as a new incarnation, from its disk's contents (safety rule S2).
     pub(super) fn open(&mut self, now: u64, injected: InjectedBug) {
         self.incarnation = self.incarnation.next();
         self.up = true;
@@ -157,7 +157,7 @@ impl Node {
         out
     }
 
-    /// Returns whether this device would serve a read of the PG, to check that at most one primary does (I3).
+    /// Returns whether this device would serve a read of the PG, to check that at most one primary does (invariant I3).
     pub(super) fn may_read(&self, now: u64, pg: PgId) -> bool {
         self.up && self.pgs.get(&pg).is_some_and(|pg| pg.may_read(self.clock(now), &self.leases))
     }

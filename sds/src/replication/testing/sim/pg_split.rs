@@ -1,5 +1,5 @@
-//! PG split (S25). The MDM splits all PGs once, under load. Each device follows (as in `worker::pg_split`) when it
-//! receives the first configuration from a map with more PGs.
+//! PG split (safety rule S25). The MDM splits all PGs once, under load. Each device follows (as in `worker::pg_split`)
+//! when it receives the first configuration from a map with more PGs.
 //!
 //! The odd-numbered chunks of a PG move to the new PG.
 
@@ -47,7 +47,7 @@ impl World {
         self.mdm.split_pgs(self.layout.initial);
         self.layout.is_split = true;
         // Force a race too narrow for random faults: the new PG gets another primary immediately, and the old primary
-        // learns of neither change. It keeps serving reads while its leases last (S6).
+        // learns of neither change. It keeps serving reads while its leases last (safety rule S6).
         for pg in self.mdm.pgs().into_iter().filter(|pg| self.layout.is_child(*pg)).collect::<Vec<_>>() {
             let config = self.mdm.config(pg).clone();
             let Some(primary) = config.primary.filter(|_| self.faulty && self.rng.percent(30)) else { continue };

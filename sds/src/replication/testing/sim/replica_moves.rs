@@ -236,7 +236,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks that no device keeps chunks of a PG that it is not assigned (S19).
+    /// Checks that no device keeps chunks of a PG that it is not assigned (safety rule S19).
     pub(super) fn check_no_stale_chunks(&self) -> Result<(), String> {
         for (device, node) in &self.nodes {
             for (pg, store) in &node.stores {

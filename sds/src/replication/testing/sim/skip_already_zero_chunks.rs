@@ -1,4 +1,4 @@
-//! Clients zero whole chunks, and skip those that the primary reports as already zeros (S13).
+//! Clients zero whole chunks, and skip those that the primary reports as already zeros (safety rule S13).
 //!
 //! Each zeroing writes a unique value that counts as zeros, so that the history can tell them apart. A report that a
 //! chunk is zeros counts as an instantaneous read, and its result as flushed.

@@ -1,5 +1,5 @@
-//! A volume whose snapshots and clones are created and deleted under load, while replicas merge layers (L8 to L11,
-//! L14).
+//! A volume whose snapshots and clones are created and deleted under load, while replicas merge layers (layer rules L8
+//! to L11, L14).
 //!
 //! The snapshot barrier is idealised: at one instant all unordered writes are cancelled and the volume gets a new head
 //! everywhere. `worker` implements the real barrier; this tests only how replication handles layers. A snapshot is
@@ -117,7 +117,7 @@ impl World {
         self.volumes.as_ref().map(Volumes::tree)
     }
 
-    /// Gives a restarted simulated device's replicas the snapshot layer trees persisted on it (L13).
+    /// Gives a restarted simulated device's replicas the snapshot layer trees persisted on it (layer rule L13).
     pub(super) fn give_trees(&mut self, device: DeviceId) {
         let (now, Some(volumes)) = (self.now, &self.volumes) else { return };
         let node = self.nodes.get_mut(&device).expect("known node");
@@ -221,12 +221,13 @@ impl World {
         }
     }
 
-    /// Returns whether the next operation targets the hot chunk stack, to exercise the replica divergence limit (L9).
+    /// Returns whether the next operation targets the hot chunk stack, to exercise the replica divergence limit (layer
+    /// rule L9).
     pub(super) fn targets_hot_stack(&mut self) -> bool {
         self.volumes.as_mut().is_some_and(|volumes| volumes.rng.percent(40))
     }
 
-    /// Cancels the writes that have no sequence number yet, so that none lands in a finished snapshot (L6).
+    /// Cancels the writes that have no sequence number yet, so that none lands in a finished snapshot (layer rule L6).
     fn cancel_unordered(&mut self) -> Result<(), String> {
         let mut open: Vec<_> =
             self.requests.iter().map(|((device, request), (.., chunk))| (*device, *request, *chunk)).collect();
@@ -350,7 +351,7 @@ impl World {
         }
     }
 
-    /// Checks that a primary orders no write for which its own store has no space (L14).
+    /// Checks that a primary orders no write for which its own store has no space (layer rule L14).
     pub(super) fn check_reserved(&mut self, device: DeviceId, pg: PgId, effect: &Effect<Data>) -> Result<(), String> {
         let (Some(_), Effect::Apply { write, .. }) = (&self.volumes, effect) else { return Ok(()) };
         let node = self.nodes.get_mut(&device).expect("known node");

@@ -1,5 +1,5 @@
 //! Glue between replication core and store for layered chunk stacks: compares replicas by live layer and builds the
-//! deltas that they exchange (L10, L11). Trees without layers never use this module.
+//! deltas that they exchange (layer rules L10, L11). Trees without layers never use this module.
 //!
 //! A live layer is read in isolation, as if nothing were below it, so the result does not depend on what a replica has
 //! merged.
@@ -221,9 +221,9 @@ fn layer_sums(store: &Store, stack: ChunkId, tree: &Tree) -> Vec<LayerSums> {
     store.sums(stack, tree).into_iter().map(convert_sums).collect()
 }
 
-/// Converts a delta into store changes, using the tree that the delta was made with (L11): a block marked `Absent` is
-/// removed from every layer that counted as the named layer in that tree, whatever was merged since. Returns `None` for
-/// an invalid block range.
+/// Converts a delta into store changes, using the tree that the delta was made with (layer rule L11): a block marked
+/// `Absent` is removed from every layer that counted as the named layer in that tree, whatever was merged since.
+/// Returns `None` for an invalid block range.
 pub(crate) fn delta_to_changes(store: &Store, stack: ChunkId, delta: ChunkDelta<Payload>) -> Option<Vec<LayerRun>> {
     let present = store.layers_of(stack);
     let mut changes = Vec::with_capacity(delta.runs.len());

@@ -1,8 +1,8 @@
 //! Crash tests of two replicas with the real store, journal, metadata, replication core and wire format. Both lose
 //! power at any IO boundary of either disk, and unsynced data survives arbitrarily. After the restart one becomes
 //! primary, and the test checks that every acknowledged write is present, each chunk reflects a prefix of its writes
-//! (I2), and the replicas are equal, operation ids included (I4). In a writeback pool acknowledged writes may be lost,
-//! unless a FLUSH or FUA covered them (S14).
+//! (invariant I2), and the replicas are equal, operation ids included (I4). In a writeback pool acknowledged writes may
+//! be lost, unless a FLUSH or FUA covered them (S14).
 //!
 //! In a third scenario the volume has snapshots and clones ([`snapshot_reference_model`]), and each replica merges
 //! layers at random times.
@@ -106,7 +106,7 @@ struct Pair {
     epoch: Epoch,
     /// Which of the test's two replicas starts as primary of the first PG.
     first: usize,
-    /// PGs whose primary handed its role to the other replica, because that one has more writes (S26).
+    /// PGs whose primary handed its role to the other replica, because that one has more writes (safety rule S26).
     handed_over: [bool; 2],
     operation: u64,
     history: BTreeMap<ChunkId, Vec<Write>>,
@@ -304,7 +304,7 @@ impl Pair {
         write.must_survive |= !self.writeback || write.fua || self.fault == Some(InjectedFault::NoFlush);
     }
 
-    /// Sends a FLUSH to one PG, covering every write acknowledged there so far (S14).
+    /// Sends a FLUSH to one PG, covering every write acknowledged there so far (safety rule S14).
     fn flush(&mut self, pg_id: PgId) {
         self.operation += 1;
         let request = RequestId(self.operation);

@@ -107,7 +107,8 @@ impl Pair {
         }
     }
 
-    /// Cancels unordered writes so that they never land in a snapshot (L6), as the real snapshot barrier does.
+    /// Cancels unordered writes so that they never land in a snapshot (layer rule L6), as the real snapshot barrier
+    /// does.
     fn recall_writes(&mut self) {
         let Some(volumes) = &self.volumes else { return };
         let is_closed = |layer| volumes.all.contains(&Volume { head: layer, frozen: true });

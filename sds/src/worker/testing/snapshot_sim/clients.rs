@@ -2,7 +2,7 @@
 //!
 //! A block has one operation at a time, so a read's expected value is known exactly. A write whose reply is *lost* has
 //! executed; the block is then free for other operations, and the write is resent much later and must change nothing
-//! (S7).
+//! (safety rule S7).
 
 use std::collections::BTreeMap;
 
@@ -256,7 +256,7 @@ impl World {
         (stack, BlockRange::from_bytes(offset, BLOCK_SIZE).unwrap(), self.leader.pgs[pg_index.0 as usize].1)
     }
 
-    /// Reads a volume's content from the stores. Fails if the two replicas differ (L7).
+    /// Reads a volume's content from the stores. Fails if the two replicas differ (layer rule L7).
     pub(super) fn stored(&mut self, volume: Volume) -> Result<Content, String> {
         let (view, mut content) = (self.view_of(volume), [0; CELLS]);
         for (cell, value) in content.iter_mut().enumerate() {

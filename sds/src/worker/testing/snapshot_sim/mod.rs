@@ -46,21 +46,21 @@ pub(crate) struct SentFrame {
 enum Bug {
     /// L1: each device resumes IO right after pausing it for a snapshot, without waiting for the others.
     NoGate,
-    /// Injected bug: a device whose cluster map lacks the snapshot attempt counts as having paused IO (L2).
+    /// Injected bug: a device whose cluster map lacks the snapshot attempt counts as having paused IO (layer rule L2).
     NoPrepare,
-    /// Injected bug: a snapshot's IO pause that timed out counts as having lasted (L3).
+    /// Injected bug: a snapshot's IO pause that timed out counts as having lasted (layer rule L3).
     ExpiredGateCounts,
-    /// Injected bug: a snapshot attempt continues although a PG's primary has changed (L4).
+    /// Injected bug: a snapshot attempt continues although a PG's primary has changed (layer rule L4).
     NeverVoid,
-    /// Injected bug: after a change of primary, devices write to the volume's old snapshot layer again (L5).
+    /// Injected bug: after a change of primary, devices write to the volume's old snapshot layer again (layer rule L5).
     HeadMovesBack,
     /// L6: writes that are not yet ordered when a snapshot is taken still go into the snapshot's layer.
     NoRecall,
-    /// Injected bug: a snapshot completes before its writes are durable on the secondaries (L7).
+    /// Injected bug: a snapshot completes before its writes are durable on the secondaries (layer rule L7).
     NoSettle,
-    /// Injected bug: IO goes on while a volume is restored from a snapshot or shrunk (L15).
+    /// Injected bug: IO goes on while a volume is restored from a snapshot or shrunk (layer rule L15).
     NoHold,
-    /// Injected bug: a volume move's copy round ends as soon as one device has copied its part (L16).
+    /// Injected bug: a volume move's copy round ends as soon as one device has copied its part (layer rule L16).
     RoundEndsEarly,
     /// L17: a volume move does not transfer the ids of executed writes, so a resent write runs twice.
     OperationsNotMoved,

@@ -71,7 +71,7 @@ impl State {
         for (id, mut tree) in trees {
             skip_after_restore(&mut tree.layers);
             // The tree's layer numbers may already have been raised, for an older catalog or at the end of the
-            // recovery, and must never decrease (L5).
+            // recovery, and must never decrease (layer rule L5).
             tree.layers.runs = tree.layers.runs.max(self.trees.get(id).map_or(0, |before| before.layers.runs));
             self.trees.put(tree);
         }
@@ -102,7 +102,7 @@ impl State {
         }
         for (id, (volume, mappings)) in adopted {
             let before = self.volumes.get(id);
-            // Raise the volume's epoch to revoke all IO tokens from before the restore (S20).
+            // Raise the volume's epoch to revoke all IO tokens from before the restore (safety rule S20).
             let epoch = VolumeEpoch(volume.epoch.get().saturating_add(Self::RESTORE_SKIP));
             let epoch = before.map_or(epoch, |before| before.epoch.next().max(epoch));
             let policy = before.and_then(|before| before.policy);

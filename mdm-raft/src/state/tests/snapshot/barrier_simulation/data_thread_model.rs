@@ -1,5 +1,5 @@
 //! A model of one device's data thread for snapshot barriers: its map, its write gate, its current head layers, and
-//! replicas that are identical once a primary serves (S1). Data blocks are represented by write numbers.
+//! replicas that are identical once a primary serves (safety rule S1). Data blocks are represented by write numbers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -174,7 +174,7 @@ impl Thread {
         }
         for (volume, (head, barrier)) in &map.volumes {
             // During a snapshot barrier attempt that can still succeed, only `close` switches to the new head layer
-            // (L5).
+            // (layer rule L5).
             let least = barrier.as_ref().filter(|barrier| !barrier.void).map_or(*head, |barrier| barrier.from);
             let mine = self.heads.entry(*volume).or_insert(least);
             *mine = least.max(*mine);
@@ -312,7 +312,7 @@ impl Thread {
             return;
         }
         let Some(primary_pg) = self.primary_pgs.get_mut(&pg) else { return };
-        // A retried write stays in its original layer (S7).
+        // A retried write stays in its original layer (safety rule S7).
         let layer = *self.replicas.entry(pg).or_default().entry(write).or_insert(self.heads[&volume]);
         if primary_pg.others.is_empty() {
             self.out.acknowledged.push((client, write));
@@ -326,7 +326,7 @@ impl Thread {
     }
 
     /// Reports `Settled` once all writes ordered before the gate closed are on every replica and all its PGs are
-    /// reconciled (L7).
+    /// reconciled (layer rule L7).
     fn settle(&mut self) {
         let Some(Settling { id, me, waits }) = &mut self.settling else { return };
         waits.retain(|(pg, write)| {

@@ -38,13 +38,13 @@ const END: u64 = 3_000 * MS;
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum InjectedBug {
     Nothing,
-    /// Injected bug (L1): a snapshot barrier does not pause writes, which enter the new layer at once.
+    /// Injected bug (layer rule L1): a snapshot barrier does not pause writes, which enter the new layer at once.
     NoGate,
-    /// Injected bug (L2): servers take part in a snapshot barrier with an outdated map.
+    /// Injected bug (layer rule L2): servers take part in a snapshot barrier with an outdated map.
     OldMaps,
-    /// Injected bug (L3): a write pause that timed out is not reported.
+    /// Injected bug (layer rule L3): a write pause that timed out is not reported.
     UnreportedGateTimeout,
-    /// Injected bug (L4): a primary change does not void the snapshot barrier attempt.
+    /// Injected bug (layer rule L4): a primary change does not void the snapshot barrier attempt.
     AnyPrimary,
 }
 

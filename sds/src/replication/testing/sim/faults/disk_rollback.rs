@@ -1,5 +1,5 @@
-//! A disk reverts to an earlier state (S26), as when a host is restored from a snapshot, a disk image is put back, or
-//! the journal is an old one.
+//! A disk reverts to an earlier state (safety rule S26), as when a host is restored from a snapshot, a disk image is
+//! put back, or the journal is an old one.
 //!
 //! Disks revert one at a time, with no requests in flight. Replication cannot detect a revert if all replicas of a PG
 //! revert together, or if all up-to-date ones stay down. Nor can it if the image was taken during a resync, because the

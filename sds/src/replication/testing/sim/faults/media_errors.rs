@@ -1,5 +1,5 @@
-//! Media errors and the scrubs that find them (S13). A block goes bad on one replica at a time, and reads of it fail
-//! until it is rewritten.
+//! Media errors and the scrubs that find them (safety rule S13). A block goes bad on one replica at a time, and reads
+//! of it fail until it is rewritten.
 
 use pflex_proto::ids::{ChunkId, DeviceId, PgId};
 use pflex_proto::layer_tree::Tree;
@@ -126,7 +126,7 @@ pub(crate) fn scrub_sometimes(world: &mut World, device: DeviceId, pg: PgId) -> 
     world.step(device, pg, Event::Scrub { chunk, confirmed })
 }
 
-/// Checks a scrub result: replicas must be equal unless the test made them differ (I4).
+/// Checks a scrub result: replicas must be equal unless the test made them differ (invariant I4).
 pub(crate) fn check_scrub(world: &mut World, pg: PgId, chunk: ChunkId, outcome: ScrubOutcome) -> Result<(), String> {
     let ScrubOutcome::Checked(found) = outcome else { return Ok(()) };
     if found.differing > 0 && !world.falsified.contains(&chunk) {

@@ -24,7 +24,7 @@ pub(super) fn inject(world: &mut World) {
     let pair = *world.rng.pick(&pairs);
     let now = world.now;
     if world.mdm.writeback && world.rng.percent(12) {
-        // Power fails on all nodes, at slightly different times (S14).
+        // Power fails on all nodes, at slightly different times (safety rule S14).
         for device in devices {
             let (delay, down) = (world.rng.below(30 * MS), random_duration(&mut world.rng, 20, 4500));
             world.crash_after(delay, device, down);
@@ -78,7 +78,7 @@ pub(super) fn inject(world: &mut World) {
     world.next_fault_after(calm);
 }
 
-/// Sometimes crashes a primary during reconciliation or resync, a window too narrow for random faults (S1).
+/// Sometimes crashes a primary during reconciliation or resync, a window too narrow for random faults (safety rule S1).
 pub(super) fn crash_on_message(world: &mut World, sender: DeviceId, body: &Body<Data>) {
     let chance = match body {
         Body::Fix { .. } => 20,
@@ -91,7 +91,7 @@ pub(super) fn crash_on_message(world: &mut World, sender: DeviceId, body: &Body<
     }
 }
 
-/// Sometimes partitions a primary from the MDM and the joiner while its join proposal commits (S3).
+/// Sometimes partitions a primary from the MDM and the joiner while its join proposal commits (safety rule S3).
 pub(super) fn partition_on_proposal(world: &mut World, primary: DeviceId, proposal: &Proposal) {
     let ProposalReason::JoinerSynced(joiner) = proposal.reason else { return };
     if world.injects_faults() && world.rng.percent(20) {
@@ -105,7 +105,7 @@ pub(super) fn partition_on_proposal(world: &mut World, primary: DeviceId, propos
     }
 }
 
-/// Sometimes crashes a new primary around its activation, while the other replicas are returning (S11).
+/// Sometimes crashes a new primary around its activation, while the other replicas are returning (safety rule S11).
 pub(super) fn crash_new_primary(world: &mut World, device: DeviceId, pg: PgId) {
     let config = world.mdm.config(pg);
     let alone = config.needs_activation && config.primary == Some(device);
@@ -149,7 +149,8 @@ impl World {
         }
     }
 
-    /// Marks a device unresponsive. Its peers take that for proof of death only with `Bug::TimeoutIsProof` (S8).
+    /// Marks a device unresponsive. Its peers take that for proof of death only with `Bug::TimeoutIsProof` (safety rule
+    /// S8).
     pub(super) fn mark_unresponsive(&mut self, device: DeviceId, within: u64) {
         if self.injected.is(Bug::TimeoutIsProof) {
             self.prove_dead(device, within);

@@ -1,4 +1,4 @@
-//! The model store's chunk stacks and their layer merges (L10, L11).
+//! The model store's chunk stacks and their layer merges (layer rules L10, L11).
 //!
 //! For each block, a layer has a value or nothing. Layer 0 is [`Chunk::blocks`], where 0 means nothing, so simulations
 //! without layers are unaffected.
@@ -111,7 +111,8 @@ pub(crate) fn blocks_of(extent: Extent) -> std::ops::Range<usize> {
 }
 
 impl Image {
-    /// Applies another replica's differing blocks, using the snapshot layer tree by which they were computed (L11).
+    /// Applies another replica's differing blocks, using the snapshot layer tree by which they were computed (layer
+    /// rule L11).
     pub(crate) fn put_layers(&mut self, id: ChunkId, image: &ChunkDelta<Data>, tree: &Tree) {
         let (chunk, bad) = (self.chunks.entry(id).or_default(), &mut self.bad);
         let present: Vec<LayerId> = chunk.all().into_keys().collect();
@@ -156,7 +157,7 @@ impl Image {
         merges
     }
 
-    /// Repairs a bad block only if the layer, position and data match what was lost (S13).
+    /// Repairs a bad block only if the layer, position and data match what was lost (safety rule S13).
     pub(crate) fn repair(&mut self, id: ChunkId, of: &LiveLayer, extent: Extent, data: &Data) {
         let (Some(tree), Some(block)) = (&of.tree, blocks_of(extent).next()) else { return };
         let bad = self.bad_blocks(id).into_iter();

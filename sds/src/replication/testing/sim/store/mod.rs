@@ -66,7 +66,7 @@ pub(super) struct PgStore {
     pub(super) taken: u32,
     /// The ticket of the first store change that failed; neither it nor later ones are executed.
     pub(super) failed: Option<EffectTicket>,
-    /// The PG's configuration row is on disk. Without it, the data is a partly deleted replica (S19).
+    /// The PG's configuration row is on disk. Without it, the data is a partly deleted replica (safety rule S19).
     pub(super) row: bool,
     /// The number of a stale replica's chunks that garbage collection has deleted from the simulated store.
     pub(super) dropped: usize,
