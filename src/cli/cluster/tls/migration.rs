@@ -141,8 +141,13 @@ impl TlsMigration {
     ) -> Result<(), Failure> {
         let missing = describe_pending(&self.progress.processes, goal);
         if started.elapsed() >= limit {
-            let what = format!("secure the cluster: timed out after {}: {missing}", format_duration(limit));
-            let remedy = "the cluster keeps working; run the command again to resume, or with --undo to roll back";
+            let (action, alternative) = if goal == EncryptionWish::Off {
+                ("roll back the TLS migration", "")
+            } else {
+                ("secure the cluster", ", or with --undo to roll back")
+            };
+            let what = format!("{action}: timed out after {}: {missing}", format_duration(limit));
+            let remedy = format!("the cluster keeps working; run the command again to resume{alternative}");
             return Err(Failure::new(Exit::TimedOut, what).remedy(remedy));
         }
         if *last_message != missing {
