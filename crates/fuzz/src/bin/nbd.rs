@@ -66,7 +66,6 @@ fuzz_target!(|bytes: &[u8]| {
                 Ok(Command::Read(range) | Command::Trim(range, _) | Command::WriteZeroes(range, _)) => Some(range),
                 _ => None,
             },
-            Ok(_) => None,
         };
         assert!(input.len() < before, "each request consumes input");
         assert!(range.is_none_or(|range| range.length.0 > 0 && range.end().0 <= SIZE), "beyond the export");
