@@ -79,6 +79,11 @@ fn a_request_that_still_waits_is_the_longest_stall_and_is_named() {
     disk.write(0, &block(1), false).unwrap();
     let signal_servers = |signal| ["sds1", "sds2"].map(|server| cluster.signal(server, signal));
     signal_servers(Signal::STOP);
+    // SIGSTOP is asynchronous: a data thread that still runs would answer the read.
+    for server in ["sds1", "sds2"] {
+        let pid = cluster.pid(server).expect("the server is running");
+        eventually("all threads of the server are stopped", || is_stopped(pid).then_some(()));
+    }
     let reader = thread::spawn(move || expect_block(&mut disk, 0, 1));
     wait_for_json(&cluster, "status", |status| {
         has_reason(status, "sdc sdc1", "a request to volume demo has waited")
@@ -204,4 +209,11 @@ fn a_dead_leader_is_replaced_and_io_starts_while_host_names_do_not_resolve() {
 #[test]
 fn an_mdm_with_a_full_disk_warns_uses_its_reserve_and_refuses_a_snapshot() {
     run_isolated(FULL_DISK);
+}
+
+fn is_stopped(pid: i32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("the process exists");
+    threads.flatten().all(|thread| {
+        std::fs::read_to_string(thread.path().join("status")).is_ok_and(|status| status.contains("State:\tT"))
+    })
 }
