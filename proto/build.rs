@@ -10,6 +10,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(
         [
             "pflex/mdm.proto",
+            "pflex/attachments.proto",
+            "pflex/attach_socket.proto",
             "pflex/users.proto",
             "pflex/insight.proto",
             "pflex/lists.proto",

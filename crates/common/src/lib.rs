@@ -4,12 +4,13 @@
 //! - Process: [`monotonic_and_log_time`], [`readiness_signal`], [`shutdown`], [`host_and_process_info`], [`busy_poll`],
 //!   [`telemetry`].
 //! - Disk: [`durable_file`], [`rocksdb_wal_checks`] (RocksDB recovery after a power loss).
-//! - Network: [`net`] (all sockets), [`frame_io`] (data-plane framing).
+//! - Network: [`net`] (all sockets), [`frame_io`] (data-plane framing), [`attach`] (the socket for block devices).
 //! - Cluster: [`mdm`] (the leader-following client), [`registration`], [`map`] (the cluster map and its watch).
 //! - Keys: [`tls_pem_files`] (certificate files), [`certificate`] (identities in certificates),
 //!   [`volume_wrapping_keys`].
 //! - Users: [`input`] parses what they type, and [`display`] formats what they read.
 
+pub mod attach;
 pub mod busy_poll;
 pub mod certificate;
 pub mod display;

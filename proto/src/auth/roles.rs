@@ -169,6 +169,7 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             "Snapshots/ListSchedules",
             "SdsManagement/Stats",
             "SdcManagement/Stats",
+            "SdcAttachments/List",
             "LogFilters/Show",
             "Users/CreateLoginCode",
             // Any user may change their own password; the method itself requires an administrator for other users.
@@ -178,6 +179,9 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
     (
         RequiredAccess::Role(Role::Operator),
         &[
+            // Served only on a unix socket, whose permissions admit root alone.
+            "SdcAttachments/Attach",
+            "SdcAttachments/Detach",
             "Admin/CreateDomain",
             "Admin/DeleteDomain",
             "Admin/CreatePool",

@@ -190,6 +190,6 @@ impl SdcManagement for Management {
         let uptime_ms = self.started.elapsed().as_millis() as u64;
         let connections = self.nbd.connections() as u64;
         let resumed = self.resumed.load(Ordering::Relaxed);
-        Ok(Response::new(SdcStats { sdc_id: self.sdc.0, volumes, uptime_ms, connections, resumed }))
+        Ok(Response::new(SdcStats { sdc_id: self.sdc.0, volumes, uptime_ms, connections, resumed, max_connections: 256 }))
     }
 }
