@@ -1,4 +1,4 @@
-//! Application IO statistics, read from the storage clients' management ports.
+//! Application IO statistics and attachments, read from the storage clients' management ports.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -6,7 +6,9 @@ use std::{
 };
 
 use pflex_common::{net::TlsContext, telemetry::latency_histogram::Snapshot};
-use pflex_proto::pb::{Latency, SdcRow, SdcStats, SdcStatsRequest, sdc_management_client::SdcManagementClient};
+use pflex_proto::pb::{
+    Attachment, Latency, SdcRow, SdcStats, SdcStatsRequest, sdc_management_client::SdcManagementClient,
+};
 
 use super::query_management_ports::{ManagementPorts, QueryResults};
 
@@ -37,6 +39,9 @@ pub(crate) struct Rate {
 /// Read and write rates, by volume id and client id.
 pub(crate) type Traffic = Arc<HashMap<(u64, u32), [Rate; 2]>>;
 
+/// The attachments of each client that answered, by client id. Those of other clients are unknown.
+pub(crate) type Attachments = Arc<HashMap<u32, Vec<Attachment>>>;
+
 /// Application IO statistics, summed over all storage clients for the console.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct IoTotals {
@@ -49,6 +54,7 @@ pub(crate) struct IoTotals {
     pub(crate) p99_us: Option<u64>,
     pub(crate) busiest: Vec<VolumeIo>,
     pub(crate) traffic: Traffic,
+    pub(crate) attachments: Attachments,
     /// Number of active storage clients that did not answer this poll for IO statistics.
     pub(crate) unanswered: usize,
 }
@@ -73,7 +79,12 @@ impl IoReader {
     }
 
     fn aggregate(&mut self, answers: &QueryResults<SdcStats>) -> IoTotals {
-        let mut io = IoTotals { unanswered: answers.unanswered, traffic: traffic(answers), ..IoTotals::default() };
+        let mut io = IoTotals {
+            unanswered: answers.unanswered,
+            traffic: traffic(answers),
+            attachments: attachments(answers),
+            ..IoTotals::default()
+        };
         let volumes =
             answers.replies.iter().flat_map(|(name, stats)| stats.volumes.iter().map(move |volume| (name, volume)));
         for (name, volume) in volumes.clone() {
@@ -118,6 +129,11 @@ fn traffic(answers: &QueryResults<SdcStats>) -> Traffic {
     Arc::new(traffic)
 }
 
+fn attachments(answers: &QueryResults<SdcStats>) -> Attachments {
+    let of_client = |stats: &SdcStats| stats.volumes.iter().filter_map(|volume| volume.attachment.clone()).collect();
+    Arc::new(answers.replies.iter().map(|(_, stats)| (stats.sdc_id, of_client(stats))).collect())
+}
+
 fn to_histogram(latency: &Latency) -> Snapshot {
     let buckets = latency.buckets.iter().map(|bucket| (bucket.most_us, bucket.count)).collect();
     Snapshot { sum_us: latency.sum_us, buckets }
@@ -140,6 +156,21 @@ mod tests {
     use pflex_proto::pb::{LatencyBucket, VolumeStats};
 
     use super::*;
+
+    #[test]
+    fn attachments_are_known_only_while_their_client_answers() {
+        let attachment = Attachment { path: "/dev/pflex/db".into(), ..Default::default() };
+        let reply = |sdc_id, attachment| {
+            let volumes = vec![VolumeStats { attachment, ..Default::default() }];
+            (format!("sdc{sdc_id}"), SdcStats { sdc_id, volumes, ..Default::default() })
+        };
+        let mut reader = IoReader::default();
+        let replies = vec![reply(1, Some(attachment.clone())), reply(2, None)];
+        let io = reader.aggregate(&QueryResults { replies, unanswered: 0 });
+        assert_eq!(*io.attachments, HashMap::from([(1, vec![attachment]), (2, Vec::new())]));
+        let io = reader.aggregate(&QueryResults { replies: vec![reply(2, None)], unanswered: 1 });
+        assert_eq!(*io.attachments, HashMap::from([(2, Vec::new())]));
+    }
 
     #[test]
     fn latencies_are_those_since_the_last_reading_and_the_busiest_come_first() {

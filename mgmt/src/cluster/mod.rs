@@ -11,7 +11,7 @@ mod state_snapshot;
 
 pub(crate) use certificate_expiry::{Certificate, CertificateReader, Certificates};
 pub(crate) use device_usage::DeviceUsage;
-pub(crate) use io_stats::{IoTotals, Rate, Traffic, VolumeIo};
+pub(crate) use io_stats::{Attachments, IoTotals, Rate, Traffic, VolumeIo};
 pub(crate) use mdm_calls_as_user::{Caller, MAX_RESPONSE_BYTES, explain, is_logged_out, mdm_read, mdm_write};
 pub(crate) use polling_loop::{ClusterView, MAX_QUEUED_NOTIFICATIONS, Monitor, POLL_CALL_TIMEOUT};
 pub(crate) use state_snapshot::ClusterPoll;

@@ -200,7 +200,7 @@ actions! {
         "Volumes are thin provisioned: they use space only as they are written.",
         [field("name", "Name", FieldKind::Text), field("pool", "Pool", FieldKind::Pool), field("size", "Size, like 10GiB", FieldKind::Size)];
     MapVolume "volumes/map" Operator FormLocation::Object(List::Volumes), "Map to a client",
-        "The client exposes the volume as a block device. An empty limit is left unchanged; 0 is unlimited.",
+        "The client serves the volume over NBD, and its host can attach it. An empty limit is left unchanged; 0 is unlimited.",
         [VOLUME, CLIENT, field("access", "Access", ACCESS), IOPS, BANDWIDTH, optional("exclusive", "If mapped to another client", EXCLUSIVE)];
     UnmapVolume "volumes/unmap" Operator FormLocation::Object(List::Volumes), "Unmap from a client",
         "Applications that use the volume on that client get IO errors.", [VOLUME, CLIENT];
@@ -208,7 +208,7 @@ actions! {
         "Requests above the limits are delayed. An empty limit is left unchanged; 0 is unlimited.",
         [VOLUME, CLIENT, IOPS, BANDWIDTH];
     ResizeVolume "volumes/resize" Operator FormLocation::Object(List::Volumes), "Resize",
-        "Grows the volume, also while it is in use. To shrink it, use the command line.", [VOLUME, field("size", "New size, like 20GiB or +5G", FieldKind::Size)];
+        "Grows the volume, also while it is in use; attached devices follow. To shrink it, use the command line.", [VOLUME, field("size", "New size, like 20GiB or +5G", FieldKind::Size)];
     Snapshots(SnapshotVerb::Take) "volumes/snapshot" Operator FormLocation::Object(List::Volumes), "Take a snapshot",
         "Preserves the volume's current content, and uses space only as the volume changes.",
         [VOLUME, field("name", "Name of the snapshot", FieldKind::Text)];

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pflex_common::{display::safety_warnings, net::Endpoint};
 use pflex_proto::pb::{
-    Access, ListRequest, SdcStatsRequest, SnapshotsRequest, admin_client::AdminClient,
+    Access, AttachmentState, ListRequest, SdcStatsRequest, SnapshotsRequest, VolumeStats, admin_client::AdminClient,
     sdc_management_client::SdcManagementClient, snapshots_client::SnapshotsClient,
 };
 use serde_json::Value;
@@ -44,7 +44,7 @@ pub(crate) async fn run(
         return Err(ActionError::InsufficientRole);
     }
     let unknown = unknown_fields(action, params, query)?;
-    let before = if action.verb == Verb::UnmapVolume { open_connections_warning(viewer, params).await } else { None };
+    let before = in_use_warning(action.verb, viewer, params).await;
     let text = perform(action, app, viewer, params).await.map_err(|refusal| match refusal {
         // A missing field is often a misspelled one, so the error also names the unknown fields.
         ActionError::InvalidValue(why) if !unknown.is_empty() => ActionError::InvalidValue(format!(
@@ -62,9 +62,11 @@ pub(crate) async fn run(
 pub(crate) async fn risk(action: &Action, viewer: &Viewer, params: &ActionParams) -> Option<String> {
     match action.verb {
         _ if !viewer.has_role(action.role) => None,
-        Verb::MapVolume => extra_writer_warning(viewer, params).await,
-        Verb::UnmapVolume => open_connections_warning(viewer, params).await,
-        _ => None,
+        Verb::MapVolume => match extra_writer_warning(viewer, params).await {
+            None => in_use_warning(action.verb, viewer, params).await,
+            warning => warning,
+        },
+        verb => in_use_warning(verb, viewer, params).await,
     }
 }
 
@@ -115,14 +117,43 @@ async fn extra_writer_warning(viewer: &Viewer, params: &ActionParams) -> Option<
     safety_warnings::several_writers(&volume).map(|warning| format!("after this, {warning}"))
 }
 
-async fn open_connections_warning(viewer: &Viewer, params: &ActionParams) -> Option<String> {
+/// The access that an action takes from a client.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Revoked {
+    All,
+    Writes,
+}
+
+/// Warns if an action takes away access that the client is using.
+async fn in_use_warning(verb: Verb, viewer: &Viewer, params: &ActionParams) -> Option<String> {
+    let revoked = match verb {
+        Verb::UnmapVolume => Revoked::All,
+        Verb::MapVolume if mappings::request(viewer, params).await.ok()?.0.access() == Access::ReadOnly => {
+            Revoked::Writes
+        }
+        _ => return None,
+    };
     let volume = find_volume(viewer, &params.text("volume").ok()?).await.ok()?;
     let sdc = find_client(viewer, &params.text("client").ok()?).await.ok()?;
     let endpoint: Endpoint = sdc.addresses?.management.parse().ok()?;
     let mut client = SdcManagementClient::new(endpoint.channel(viewer.caller.tls()));
     let stats = tokio::time::timeout(PROBE_TIMEOUT, client.stats(SdcStatsRequest {})).await.ok()?.ok()?.into_inner();
     let served = stats.volumes.iter().find(|served| served.volume_id == volume.id)?;
-    safety_warnings::open_connections(&volume.name, &sdc.name, served.connections)
+    describe_use(revoked, &volume.name, &sdc.name, served)
+}
+
+fn describe_use(revoked: Revoked, volume: &str, sdc: &str, served: &VolumeStats) -> Option<String> {
+    let affected = served.attachment.as_ref().filter(|attachment| {
+        attachment.state() != AttachmentState::Failed && (revoked == Revoked::All || !attachment.read_only)
+    });
+    match (affected, revoked) {
+        (Some(attachment), _) => Some(format!(
+            "{sdc} has volume {volume} attached as {}, whose IO will fail until it is detached and attached again",
+            attachment.path
+        )),
+        (None, Revoked::All) => safety_warnings::open_connections(volume, sdc, served.connections),
+        (None, Revoked::Writes) => None,
+    }
 }
 
 /// Returns a warning about the state after an action, such as an overcommitted pool. The action has succeeded, so a
@@ -150,6 +181,7 @@ async fn overcommit_warning(viewer: &Viewer, volume: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use pflex_proto::pb::Attachment;
     use serde_json::json;
 
     use super::*;
@@ -159,6 +191,23 @@ mod tests {
         let action = ACTIONS.iter().find(|action| action.path == path).unwrap();
         let (params, query) = (ActionParams::from_json(body).unwrap(), ActionParams::default());
         unknown_fields(action, &params, &query).map(|names| names.join(" ")).map_err(|refusal| refusal.to_string())
+    }
+
+    #[test]
+    fn a_warning_names_the_attachment_that_would_fail() {
+        let warning = |revoked, read_only, state: AttachmentState| {
+            let path = "/dev/pflex/db".to_owned();
+            let attachment = Some(Attachment { path, read_only, state: state.into(), ..Default::default() });
+            describe_use(revoked, "db", "sdc1", &VolumeStats { attachment, ..Default::default() })
+        };
+        for (revoked, read_only) in [(Revoked::All, true), (Revoked::All, false), (Revoked::Writes, false)] {
+            let text = warning(revoked, read_only, AttachmentState::Paused).unwrap();
+            assert!(text.starts_with("sdc1 has volume db attached as /dev/pflex/db"), "{text}");
+        }
+        assert_eq!(warning(Revoked::Writes, true, AttachmentState::Active), None);
+        assert_eq!(warning(Revoked::All, false, AttachmentState::Failed), None);
+        let exported = VolumeStats { connections: 2, ..Default::default() };
+        assert!(describe_use(Revoked::All, "db", "sdc1", &exported).unwrap().contains("2 connections"));
     }
 
     #[test]

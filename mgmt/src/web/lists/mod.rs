@@ -1,6 +1,7 @@
 //! The console's object lists (volumes, pools, servers and so on): their titles, URL paths and rows, which are fetched
 //! as the logged-in user.
 
+pub(super) mod attachments;
 pub(super) mod rows;
 pub(super) mod snapshot_schedules;
 pub(super) mod table;
@@ -46,10 +47,11 @@ pub(crate) enum List {
     Tokens,
     RefusedTokens,
     Schedules,
+    Attachments,
 }
 
 impl List {
-    pub(crate) const ALL: [Self; 17] = [
+    pub(crate) const ALL: [Self; 18] = [
         Self::Alerts,
         Self::Volumes,
         Self::Pools,
@@ -67,6 +69,7 @@ impl List {
         Self::Tokens,
         Self::RefusedTokens,
         Self::Schedules,
+        Self::Attachments,
     ];
 
     pub(crate) const fn path(self) -> &'static str {
@@ -88,6 +91,7 @@ impl List {
             Self::Tokens => "/tokens",
             Self::RefusedTokens => "/refused-tokens",
             Self::Schedules => "/schedules",
+            Self::Attachments => "/attachments",
         }
     }
 
@@ -110,6 +114,7 @@ impl List {
             Self::Tokens => "Tokens",
             Self::RefusedTokens => "Refused tokens",
             Self::Schedules => "Schedules",
+            Self::Attachments => "Attachments",
         }
     }
 
@@ -132,6 +137,7 @@ impl List {
             | Self::Mappings
             | Self::Limits
             | Self::Tokens
+            | Self::Attachments
             | Self::RefusedTokens => None,
         }
     }
@@ -147,6 +153,7 @@ impl List {
                 | Self::Tokens
                 | Self::RefusedTokens
                 | Self::Schedules
+                | Self::Attachments
         )
     }
 
@@ -161,10 +168,10 @@ impl List {
             Self::Limits => &[Self::Members],
             Self::Users => &[Self::Keys],
             Self::Keys => &[Self::Users],
-            Self::Volumes => &[Self::Mappings, Self::Schedules],
-            Self::Clients => &[Self::Mappings],
+            Self::Volumes => &[Self::Mappings, Self::Attachments, Self::Schedules],
+            Self::Clients => &[Self::Mappings, Self::Attachments],
             Self::Schedules => &[Self::Volumes],
-            Self::Mappings => &[Self::Volumes, Self::Clients],
+            Self::Mappings | Self::Attachments => &[Self::Volumes, Self::Clients],
             Self::Servers | Self::Devices | Self::Alerts | Self::Events => &[],
         }
     }
@@ -187,6 +194,7 @@ impl List {
             | Self::Limits
             | Self::Tokens
             | Self::Schedules
+            | Self::Attachments
             | Self::RefusedTokens => UserRole::Monitor,
         }
     }
@@ -296,6 +304,7 @@ impl List {
                 ("bandwidth_limit", "Bytes per second"),
             ],
             Self::Schedules => snapshot_schedules::COLUMNS,
+            Self::Attachments => attachments::COLUMNS,
             Self::Limits => {
                 &[("name", "Resource"), ("used", "Used"), ("limit", "Limit"), ("object", "Closest to the limit")]
             }
@@ -354,6 +363,10 @@ impl List {
                 let volumes = mdm_read!(caller, AdminClient.list_volumes(list))?.volumes;
                 let clients = client_names(&poll);
                 volumes.iter().flat_map(|volume| mapping_rows(volume, &clients)).collect()
+            }
+            Self::Attachments => {
+                let volumes = mdm_read!(caller, AdminClient.list_volumes(list))?.volumes;
+                attachments::rows(attachments::Scope::All, &volumes, &view.stats.io.attachments, &poll)
             }
             Self::Pools => {
                 let pools = mdm_read!(caller, AdminClient.list_pools(list))?.pools;

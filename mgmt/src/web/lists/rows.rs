@@ -25,7 +25,7 @@ fn bytes_if_known(bytes: Option<u64>) -> Cell {
 }
 
 /// Returns a table cell that links to a named object's console page.
-fn link(list: List, name: &str) -> Cell {
+pub(super) fn link(list: List, name: &str) -> Cell {
     Cell::Link(name.to_owned(), format!("{}/{}", list.path(), crate::web::percent_encode(name)))
 }
 

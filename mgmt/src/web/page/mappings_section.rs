@@ -1,15 +1,20 @@
-//! The mappings section of a volume's or client's page, with the limits of each mapping.
+//! The mappings section of a volume's or client's page: the limits of each mapping, followed by the attachments.
 
 use maud::{Markup, html};
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{Access, ListRequest, Mapping, admin_client::AdminClient};
 
+use super::attachments_section;
 use crate::{
-    cluster::{ClusterPoll, mdm_read},
+    cluster::{Attachments, ClusterPoll, mdm_read},
     formatting,
     login::Viewer,
     web::{
-        lists::{List, rows::client_name},
+        lists::{
+            List,
+            attachments::{self, Scope},
+            rows::client_name,
+        },
         percent_encode,
     },
 };
@@ -23,10 +28,11 @@ pub(crate) async fn section(
     name: &str,
     viewer: &Viewer,
     known: &ClusterPoll,
+    reported: &Attachments,
 ) -> Option<Result<Markup, MdmError>> {
-    let (title, wanted) = match list {
-        List::Volumes => ("Mapped to clients", name),
-        List::Clients => ("Mapped volumes", ""),
+    let (title, wanted, scope, own_column) = match list {
+        List::Volumes => ("Mapped to clients", name, Scope::Volumes, "volume"),
+        List::Clients => ("Mapped volumes", "", Scope::Client(name), "client"),
         _ => return None,
     };
     let request = ListRequest { stale: false, name: wanted.to_owned() };
@@ -54,6 +60,7 @@ pub(crate) async fn section(
             } }
         }
         @if rows.len() > MAX_ROWS { p.hint { (rows.len() - MAX_ROWS) " more" } }
+        (attachments_section::section(own_column, &attachments::rows(scope, &volumes, reported, known)))
     }))
 }
 

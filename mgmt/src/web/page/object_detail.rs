@@ -48,8 +48,9 @@ pub(crate) async fn object(
     let object = format!("{noun} {name}");
     let events = ListEventsRequest { object: object.clone(), limit: MAX_EVENTS, ..Default::default() };
     let events = mdm_read!(viewer.caller, InsightClient.events(events)).map(|reply| event_list(&reply.events));
-    let known = app.monitor.view().poll.clone().unwrap_or_default();
-    let mappings = mappings_section::section(list, &name, &viewer, &known).await;
+    let view = app.monitor.view();
+    let known = view.poll.clone().unwrap_or_default();
+    let mappings = mappings_section::section(list, &name, &viewer, &known, &view.stats.io.attachments).await;
     let snapshots = if list == List::Volumes { Some(snapshots_section::fetch(&name, &viewer).await) } else { None };
     let choices: Vec<&str> = snapshots.iter().flatten().flatten().map(|snapshot| snapshot.name.as_str()).collect();
     let body = html! {
