@@ -59,6 +59,14 @@ for role in mdm sds sdc mgmt; do
   put "lib/systemd/system/pflex-$role.service" <"$deploy/systemd/pflex-$role.service"
   put "lib/systemd/system/pflex-$role.service.d/10-common.conf" <"$deploy/systemd/common.conf"
 done
+for role in mdm sds sdc; do
+  put "lib/systemd/system/pflex-$role.service.d/15-io-path.conf" <"$deploy/systemd/io-path.conf"
+done
+for unit in pflex-attach.service pflex-unmount.service; do
+  put "lib/systemd/system/$unit" <"$deploy/systemd/$unit"
+done
+put usr/libexec/pflex/unmount-attached 755 <"$deploy/systemd/unmount-attached"
+put lib/udev/rules.d/61-pflex.rules <"$deploy/systemd/udev.rules"
 put lib/systemd/system-generators/pflex-generator 755 <"$deploy/systemd/pflex-generator"
 put usr/lib/sysusers.d/pflex.conf <"$deploy/systemd/sysusers.conf"
 put usr/lib/tmpfiles.d/pflex.conf <"$deploy/systemd/tmpfiles.conf"
