@@ -37,6 +37,11 @@ impl ByteRange {
     pub const fn end(&self) -> ByteOffset {
         ByteOffset(self.offset.0 + self.length.0)
     }
+
+    /// Whether the two ranges have a byte in common.
+    pub fn overlaps(&self, other: Self) -> bool {
+        self.offset < other.end() && other.offset < self.end()
+    }
 }
 
 /// When a write may be acknowledged.

@@ -59,7 +59,7 @@ pub struct Identity {
 /// The timeouts of the SDC's IO engine.
 #[derive(Clone, Copy, Debug)]
 pub struct IoTimeouts {
-    /// An IO that has not completed within this time fails with EIO.
+    /// An IO that has not completed within this time fails with EIO, unless its handle has its own deadline.
     pub io_deadline: Duration,
     /// A write to a full pool is retried for this long, then fails with ENOSPC.
     pub full_wait: Duration,
@@ -171,6 +171,18 @@ impl Engine {
     /// Returns all volumes that the SDC's IO engine currently tracks.
     pub fn volumes(&self) -> Vec<Arc<Volume>> {
         self.volumes.lock().expect("no holder panics").values().cloned().collect()
+    }
+
+    /// Returns a volume, if the engine has it.
+    pub fn find_volume(&self, volume: VolumeId) -> Option<Arc<Volume>> {
+        self.volumes.lock().expect("no holder panics").get(&volume).cloned()
+    }
+
+    /// Closes a volume, if the engine has it. See [`Volume::close`].
+    pub fn close_volume(&self, volume: VolumeId) {
+        if let Some(volume) = self.volumes.lock().expect("no holder panics").get(&volume) {
+            volume.close();
+        }
     }
 
     /// Drops an unmapped volume and its on-disk record of unflushed writes. Existing handles remain usable.

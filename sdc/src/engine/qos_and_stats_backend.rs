@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use pflex_common::telemetry::latency_histogram::Histogram;
@@ -40,7 +40,7 @@ pub struct Usage {
     pub writes: Histogram,
     /// Latency of the mapped volume's flushes.
     pub flushes: Histogram,
-    /// The number of open client connections to the mapped volume.
+    /// The number of open client connections to the mapped volume. An attached device counts as one.
     pub connections: AtomicU32,
 }
 
@@ -109,6 +109,11 @@ impl MeteredBackend {
         let admission = ThrottleLane { throttle, lane, disconnected: CancellationToken::new() };
         usage.connections.fetch_add(1, Ordering::Relaxed);
         Self { volume: VolumeBackend::new(volume, session, admission), usage, cipher }
+    }
+
+    /// See [`VolumeBackend::set_deadline`].
+    pub fn set_deadline(&mut self, deadline: Duration) {
+        self.volume.set_deadline(deadline);
     }
 
     /// Rejects a range that is not sector-aligned, if the volume is encrypted.
@@ -199,6 +204,6 @@ impl BlockBackend for MeteredBackend {
     }
 
     async fn changes(&self, since: VolumeId, range: ByteRange, max: usize) -> Result<Vec<Extent>, IoError> {
-        self.volume.volume().changes(since, range, max).await
+        self.volume.volume().changes(since, range, max, self.volume.deadline()).await
     }
 }

@@ -82,7 +82,7 @@ impl WriteTracker {
         let entries = &mut self.state().entries;
         // Allocate under the lock, so that operation ids increase in the order in which writes are registered.
         let first = ids.allocate(parts);
-        let blocked = entries.values().any(|earlier| overlap(earlier.range, range));
+        let blocked = entries.values().any(|earlier| earlier.range.overlaps(range));
         let (sender, receiver) = if blocked { Some(oneshot::channel()).unzip() } else { (None, None) };
         entries.insert(first, Entry { range, wake: sender, holds_ids: !blocked });
         Admission { first, unblocked: receiver }
@@ -94,11 +94,11 @@ impl WriteTracker {
         let Some(gone) = entries.remove(&first) else { return };
         let waiting: Vec<_> = entries
             .range(first..)
-            .filter(|(_, entry)| entry.wake.is_some() && overlap(entry.range, gone.range))
+            .filter(|(_, entry)| entry.wake.is_some() && entry.range.overlaps(gone.range))
             .map(|(id, entry)| (*id, entry.range))
             .collect();
         for (id, range) in waiting {
-            let free = !entries.range(..id).any(|(_, earlier)| overlap(earlier.range, range));
+            let free = !entries.range(..id).any(|(_, earlier)| earlier.range.overlaps(range));
             if free && let Some(turn) = entries.get_mut(&id).and_then(|entry| entry.wake.take()) {
                 // The blocked write may have timed out or been cancelled; it then removes its own entry.
                 let _ = turn.send(());
@@ -144,10 +144,6 @@ impl WriteTracker {
     fn state(&self) -> MutexGuard<'_, TrackerState> {
         self.state.lock().expect("no holder panics")
     }
-}
-
-fn overlap(a: ByteRange, b: ByteRange) -> bool {
-    a.offset < b.end() && b.offset < a.end()
 }
 
 #[cfg(test)]
@@ -255,7 +251,7 @@ mod tests {
                     *runs = *runs || may_run(admission);
                 }
                 for (i, (a, _, a_runs)) in inside.iter().enumerate() {
-                    prop_assert!(!inside[..i].iter().any(|(b, _, b_runs)| *a_runs && *b_runs && overlap(*a, *b)));
+                    prop_assert!(!inside[..i].iter().any(|(b, _, b_runs)| *a_runs && *b_runs && a.overlaps(*b)));
                 }
             }
             prop_assert!(tracker.is_empty());

@@ -38,6 +38,36 @@ async fn a_write_behind_an_unfenceable_write_fails_at_its_deadline() {
     assert_eq!(client.read(0, 4096).await.unwrap(), pattern(4096, 4));
 }
 
+#[tokio::test]
+async fn a_write_without_a_deadline_behind_an_unfenceable_write_is_reported_and_ends_at_an_unmap() {
+    let mut cluster = FakeCluster::start(1, 1).await;
+    let mut client = client(&cluster, IoTimeouts { io_deadline: Duration::from_millis(100), ..timeouts() });
+    client.volume.set_deadline(Duration::MAX);
+    cluster.shared().faults.mute = 1000;
+    let until = async |reached: &dyn Fn() -> bool| {
+        let ended = Instant::now() + Duration::from_secs(30);
+        while !reached() {
+            assert!(Instant::now() < ended, "the condition is never reached");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let shared = Arc::clone(&cluster.shared);
+    let (volume, has_arrived) = (client.volume.volume(), || !shared.lock().unwrap().writes.is_empty());
+    let mut abandoned = Box::pin(client.write(0, pattern(4096, 1)));
+    tokio::select! {
+        outcome = &mut abandoned => panic!("the write got no reply, yet it ended with {outcome:?}"),
+        () = until(&has_arrived) => {}
+    }
+    cluster.kill_device(DeviceId(1)).await;
+    drop(abandoned);
+    let unmap = async {
+        until(&|| volume.statistics().long_wait().is_some()).await;
+        volume.close();
+    };
+    let (outcome, ()) = tokio::join!(client.write(0, pattern(4096, 2)), unmap);
+    assert!(matches!(outcome, Err(IoError::Unmapped(_))), "{outcome:?}");
+}
+
 /// The write was planned before a PG split, and then sent to the new PG. A newer epoch of the original PG does not
 /// fence it.
 #[tokio::test]

@@ -4,6 +4,8 @@
 //! before. A chunk whose query fails or times out is reported as data, which is always safe. All queries of a request
 //! share one deadline, as the parts of a read do.
 
+use std::time::Duration;
+
 use futures::{StreamExt, pin_mut, stream};
 use pflex_proto::data::AllocationReply;
 use pflex_proto::sizes_and_chunk_to_pg::BLOCK_SIZE;
@@ -22,10 +24,15 @@ pub(super) const MAX_CONCURRENT_QUERIES: usize = 32;
 pub(super) const MAX_CHUNKS: usize = 1024;
 
 /// Returns up to `max` extents from the start of `range`. They may not cover the whole range.
-pub(super) async fn extents(volume: &Volume, range: ByteRange, max: usize) -> Result<Vec<Extent>, IoError> {
+pub(super) async fn extents(
+    volume: &Volume,
+    range: ByteRange,
+    max: usize,
+    allowed: Duration,
+) -> Result<Vec<Extent>, IoError> {
     let parts = volume.spec().layout.parts(range).take(MAX_CHUNKS);
     let length: u64 = parts.clone().map(|part| u64::from(part.length)).sum();
-    let deadline = Instant::now() + volume.engine.timeouts.io_deadline;
+    let deadline = Instant::now() + allowed;
     let answers = stream::iter(parts.map(|part| query_part(volume, part, deadline))).buffered(MAX_CONCURRENT_QUERIES);
     pin_mut!(answers);
     let (mut extents, mut covered) = (Extents::new(max), 0);

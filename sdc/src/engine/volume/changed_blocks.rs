@@ -3,6 +3,8 @@
 //! A block differs if the two read it from different layers, so a block rewritten with the same bytes also counts as
 //! changed.
 
+use std::time::Duration;
+
 use futures::{StreamExt, TryStreamExt, pin_mut, stream};
 use pflex_proto::data::AllocationReply;
 use pflex_proto::ids::VolumeId;
@@ -25,9 +27,16 @@ impl Volume {
     ///
     /// # Errors
     /// If `since` is not a snapshot in the same tree, or a primary does not answer in time.
-    pub async fn changes(&self, since: VolumeId, range: ByteRange, max: usize) -> Result<Vec<Extent>, IoError> {
+    pub async fn changes(
+        &self,
+        since: VolumeId,
+        range: ByteRange,
+        max: usize,
+        allowed: Duration,
+    ) -> Result<Vec<Extent>, IoError> {
         let parts = self.spec().layout.parts(range).take(MAX_CHUNKS);
-        let answers = stream::iter(parts.map(|part| self.changes_of(since, part))).buffered(MAX_CONCURRENT_QUERIES);
+        let answers =
+            stream::iter(parts.map(|part| self.changes_of(since, part, allowed))).buffered(MAX_CONCURRENT_QUERIES);
         pin_mut!(answers);
         let mut extents = Extents::new(max);
         while !extents.is_full()
@@ -38,8 +47,13 @@ impl Volume {
         Ok(extents.into_list())
     }
 
-    async fn changes_of(&self, since: VolumeId, part: Part) -> Result<(Part, AllocationReply), IoError> {
-        match self.attempt(part, self.engine.timeouts.io_deadline, &mut ChangesAttempts(since)).await? {
+    async fn changes_of(
+        &self,
+        since: VolumeId,
+        part: Part,
+        allowed: Duration,
+    ) -> Result<(Part, AllocationReply), IoError> {
+        match self.attempt(part, allowed, &mut ChangesAttempts(since)).await? {
             DeviceReply::Allocation(reply) => Ok((part, reply)),
             DeviceReply::Read(_)
             | DeviceReply::Zeros(_)

@@ -52,6 +52,11 @@ const STALE_MAP_GRACE: Duration = Duration::from_secs(3);
 const LONG_WAIT: Duration = Duration::from_secs(4);
 /// The reason reported while IO waits for a placement group that has no primary.
 const NO_PRIMARY: &str = "the placement group has no primary (no in-sync replica is available)";
+/// The reason reported while a write waits until an abandoned write of the same bytes is fenced.
+const NOT_FENCED: &str = "an earlier write of the same bytes may still execute, and its primary does not answer";
+
+/// The deadline of IO that waits indefinitely. Finite, so that it can be added to an instant.
+pub const NO_DEADLINE: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
 /// The properties of a mapped volume, from the cluster map.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +95,10 @@ pub struct Statistics {
     /// The per-chunk parts of requests that are being retried, timed from their first failure. Excludes requests that
     /// are merely large, throttled or slow.
     retried_parts: InFlight,
+    /// The writes that wait for an earlier overlapping write.
+    blocked_writes: InFlight,
+    /// The abandoned writes that are not fenced yet.
+    unfenced_writes: InFlight,
     /// The latest error of an IO that has been retried for at least half of `LONG_WAIT`.
     last_failure: Mutex<String>,
 }
@@ -103,9 +112,14 @@ impl Statistics {
 
     /// Returns how long the oldest failing IO has been retried and the latest error, or `None` below `LONG_WAIT`.
     pub fn long_wait(&self) -> Option<(Duration, String)> {
-        let waited = self.retried_parts.oldest(Instant::now());
-        (waited >= LONG_WAIT)
-            .then(|| (waited, self.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone()))
+        let now = Instant::now();
+        let retried = self.retried_parts.oldest(now);
+        if retried >= LONG_WAIT {
+            return Some((retried, self.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone()));
+        }
+        // A write behind an abandoned one makes no attempts of its own.
+        let blocked = self.blocked_writes.oldest(now).min(self.unfenced_writes.oldest(now));
+        (blocked >= LONG_WAIT).then(|| (blocked, NOT_FENCED.to_owned()))
     }
 
     fn record_failure(&self, backoff: &Backoff, pg: PgId, why: &dyn std::fmt::Display) {
@@ -263,6 +277,7 @@ impl Volume {
             let Some((epoch, device)) = self.primary_of(part.pg) else {
                 let changes = changes.get_or_insert_with(|| self.engine.routes.subscribe());
                 self.statistics.record_failure(&backoff, part.pg, &NO_PRIMARY);
+                backoff.restart_grace();
                 backoff.wait(changes, NO_PRIMARY).await?;
                 continue;
             };
@@ -297,6 +312,7 @@ impl Volume {
             match classify(&error, learned) {
                 RetryDecision::RetryNow => backoff.retry_now(&error).await?,
                 RetryDecision::BackOff => {
+                    backoff.restart_grace();
                     backoff
                         .wait_for_new_route(&mut changes, epoch, device, part.pg, &self.engine.routes, &error)
                         .await?
@@ -355,9 +371,8 @@ impl Volume {
     }
 
     /// Reads a range within one chunk and verifies its checksums.
-    async fn read_part(&self, part: Part) -> Result<Piece, IoError> {
-        let allowed = self.engine.timeouts.io_deadline;
-        let deadline = Instant::now() + allowed;
+    async fn read_part(&self, part: Part, allowed: Duration) -> Result<Piece, IoError> {
+        let mut corrupt_since = None;
         loop {
             let answer = self.attempt(part, allowed, &mut ReadAttempts).await?;
             let (checksums, data) = match answer {
@@ -377,7 +392,9 @@ impl Volume {
             // The SDS verified the data on its disk, so the corruption happened in transit and a retry can succeed.
             warn!(volume = self.spec().name, chunk = %part.chunk, offset = part.offset, "a read failed its checksum");
             self.statistics.retries.fetch_add(1, Ordering::Relaxed);
-            if Instant::now() > deadline {
+            // Lasting corruption is no outage, so it also fails a read that has no deadline.
+            if corrupt_since.get_or_insert_with(Instant::now).elapsed() > allowed.min(self.engine.timeouts.io_deadline)
+            {
                 return Err(IoError::Failed(
                     "reads keep failing their checksums; check the network and memory of this client and the server"
                         .to_owned(),
@@ -432,12 +449,25 @@ pub struct VolumeBackend<G = AdmitAll> {
     volume: Arc<Volume>,
     session: CancellationToken,
     admission: G,
+    /// How long each request of this handle is retried before it fails with EIO.
+    deadline: Duration,
 }
 
 impl<G> VolumeBackend<G> {
     /// Creates a block device handle on a mapped volume. `session` comes from [`Volume::session`].
-    pub const fn new(volume: Arc<Volume>, session: CancellationToken, admission: G) -> Self {
-        Self { volume, session, admission }
+    pub fn new(volume: Arc<Volume>, session: CancellationToken, admission: G) -> Self {
+        let deadline = volume.engine.timeouts.io_deadline;
+        Self { volume, session, admission, deadline }
+    }
+
+    /// Replaces the engine's IO deadline for this handle. [`NO_DEADLINE`] is the maximum.
+    pub fn set_deadline(&mut self, deadline: Duration) {
+        self.deadline = deadline.min(NO_DEADLINE);
+    }
+
+    /// Returns how long each request of this handle is retried.
+    pub const fn deadline(&self) -> Duration {
+        self.deadline
     }
 
     /// Returns the mapped volume behind this block device handle.
@@ -467,7 +497,7 @@ impl<G: AdmissionControl> VolumeBackend<G> {
         let volume = &self.volume;
         let outcome = async {
             let (range_lock, allowed) =
-                write_lifecycle_and_fencing::RangeLock::enter(Arc::clone(volume), range, count).await?;
+                write_lifecycle_and_fencing::RangeLock::enter(Arc::clone(volume), range, count, self.deadline).await?;
             self.admission.admit(data.len() as u64).await?;
             let mut taken = 0;
             let mut writes = parts.enumerate().map(|(nth, part)| {
@@ -500,11 +530,12 @@ impl<G: AdmissionControl> BlockBackend for VolumeBackend<G> {
         let mut parts = volume.spec().layout.parts(range);
         let outcome = if parts.len() == 1 {
             volume
-                .read_part(parts.next().expect("the request has exactly one part"))
+                .read_part(parts.next().expect("the request has exactly one part"), self.deadline)
                 .await
                 .map(|piece| Payload::of([piece]))
         } else {
-            let pieces = stream::iter(parts.map(|part| volume.read_part(part))).buffered(MAX_CONCURRENT_PARTS);
+            let pieces =
+                stream::iter(parts.map(|part| volume.read_part(part, self.deadline))).buffered(MAX_CONCURRENT_PARTS);
             pieces.try_collect::<Vec<_>>().await.map(Payload::of)
         };
         volume.count(outcome, &volume.statistics.reads, &volume.statistics.read_bytes, range.length)
@@ -521,7 +552,7 @@ impl<G: AdmissionControl> BlockBackend for VolumeBackend<G> {
         if !self.volume.spec().writeback && self.volume.unflushed_pgs() == 0 {
             return Ok(());
         }
-        let outcome = self.volume.flush(&self.session).await;
+        let outcome = self.volume.flush(&self.session, self.deadline).await;
         self.volume.count_failure(&outcome);
         outcome
     }
@@ -548,6 +579,6 @@ impl<G: AdmissionControl> BlockBackend for VolumeBackend<G> {
     }
 
     async fn extents(&self, range: ByteRange, max: usize) -> Result<Vec<Extent>, IoError> {
-        block_status::extents(&self.volume, range, max).await
+        block_status::extents(&self.volume, range, max, self.deadline).await
     }
 }

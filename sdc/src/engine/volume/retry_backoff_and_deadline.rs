@@ -29,9 +29,9 @@ pub(super) struct Backoff {
     allowed: Duration,
     /// The time of the first failure. Set lazily, so that an IO that succeeds at once never reads the clock.
     started: Option<Instant>,
-    /// The time and IO token version of the first refusal that may stem from a server's stale cluster map
-    /// (`RetryDecision::Grace`).
-    grace_start: Option<(Instant, u64)>,
+    /// The IO token version of the first refusal that may stem from a server's stale cluster map
+    /// (`RetryDecision::Grace`), and the time of the first such refusal of a newer token.
+    grace_start: Option<(u64, Option<Instant>)>,
     /// When this write was first refused because the pool is full.
     full_since: Option<Instant>,
     immediate_retries: u32,
@@ -60,14 +60,19 @@ impl Backoff {
         self.started.map(|started| started.elapsed())
     }
 
-    /// Returns whether a `RetryDecision::Grace` refusal is final. The first call starts the grace period of `period`.
+    /// Returns whether a `RetryDecision::Grace` refusal is final: it has lasted for `period` with a newer `token` than
+    /// the one that was refused first.
     ///
-    /// Time spent on earlier failures, such as a failover, does not count, because the new primary may be the server
-    /// with the stale map. The refusal must also be for a newer `token` than the first one: the old token may be the
-    /// cause, and a new one reflects the current permissions.
+    /// The old token may be the cause, and a new one reflects the current permissions. Time without a newer token does
+    /// not count, because a server cannot update its map while the MDMs are away either.
     pub(super) fn is_grace_over(&mut self, period: Duration, token: u64) -> bool {
-        let (since, first) = *self.grace_start.get_or_insert_with(|| (Instant::now(), token));
-        since.elapsed() >= period && token > first
+        let (first, since) = self.grace_start.get_or_insert((token, None));
+        token > *first && since.get_or_insert_with(Instant::now).elapsed() >= period
+    }
+
+    /// Discounts earlier refusals after a failover or an outage: the next primary may be the server with the stale map.
+    pub(super) const fn restart_grace(&mut self) {
+        self.grace_start = None;
     }
 
     /// Returns the time left until this IO's deadline, after which it fails with EIO.
@@ -177,17 +182,21 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_grace_period_starts_at_the_first_refusal() {
+    async fn an_outage_does_not_use_up_the_grace_period() {
         let second = Duration::from_secs(1);
         let mut backoff = Backoff::new(10 * second);
         backoff.retry_now(&"no server answers").await.unwrap();
         tokio::time::advance(4 * second).await;
         assert!(!backoff.is_grace_over(3 * second, 1), "the first server that answers may have a stale map");
-        tokio::time::advance(2 * second).await;
-        assert!(!backoff.is_grace_over(3 * second, 2));
-        tokio::time::advance(second).await;
+        tokio::time::advance(180 * second).await;
         assert!(!backoff.is_grace_over(3 * second, 1), "the refusal is not final before a newer token was tried");
-        assert!(backoff.is_grace_over(3 * second, 2));
+        assert!(!backoff.is_grace_over(3 * second, 2), "the MDMs have only just returned");
+        backoff.restart_grace();
+        tokio::time::advance(180 * second).await;
+        assert!(!backoff.is_grace_over(3 * second, 3), "the servers have only just returned");
+        assert!(!backoff.is_grace_over(3 * second, 4));
+        tokio::time::advance(3 * second).await;
+        assert!(backoff.is_grace_over(3 * second, 4));
     }
 
     #[tokio::test(start_paused = true)]

@@ -39,7 +39,7 @@ impl<G: AdmissionControl> VolumeBackend<G> {
     ) -> Result<(), IoError> {
         let volume = &self.volume;
         let outcome = async {
-            let (range_lock, allowed) = RangeLock::enter(Arc::clone(volume), range, count).await?;
+            let (range_lock, allowed) = RangeLock::enter(Arc::clone(volume), range, count, self.deadline).await?;
             self.admission.admit(0).await?;
             let mut parts = parts.enumerate();
             loop {

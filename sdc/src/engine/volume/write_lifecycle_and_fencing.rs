@@ -45,7 +45,7 @@ pub(super) struct RangeLock {
 }
 
 impl RangeLock {
-    /// Locks `range`, waiting for earlier overlapping writes. Also returns the time left until the IO deadline.
+    /// Locks `range`, waiting for earlier overlapping writes. Also returns what is left of `allowed`.
     ///
     /// # Errors
     /// If the deadline passes first, because an earlier write could not be fenced. This write was never sent, so it
@@ -54,14 +54,15 @@ impl RangeLock {
         volume: Arc<Volume>,
         range: ByteRange,
         parts: usize,
+        allowed: Duration,
     ) -> Result<(Arc<Self>, Duration), IoError> {
-        let allowed = volume.engine.timeouts.io_deadline;
         let admission = volume.write_tracker.enter(range, parts, &volume.engine.operations);
         let key = admission.first;
         let mut range_lock =
             Self { volume, key, first: key, parts: AtomicUsize::new(parts), was_deferred: AtomicBool::new(false) };
         let Some(unblocked) = admission.unblocked else { return Ok((Arc::new(range_lock), allowed)) };
         let started = Instant::now();
+        let blocked = range_lock.volume.statistics.blocked_writes.enter(started.into_std());
         // Only the timeout can fail: the sender lives as long as this write's entry in the tracker.
         if tokio::time::timeout(allowed, unblocked).await.is_err() {
             return Err(IoError::Failed(format!(
@@ -69,6 +70,7 @@ impl RangeLock {
                 format_duration(allowed)
             )));
         }
+        drop(blocked);
         range_lock.first = range_lock.volume.write_tracker.reissue_ids(parts, &range_lock.volume.engine.operations);
         Ok((Arc::new(range_lock), allowed.saturating_sub(started.elapsed())))
     }
@@ -252,6 +254,7 @@ async fn fence(
         volume = volume.spec().name, pg = %part.pg, %device, %epoch,
         "a write with an unknown outcome was abandoned; fencing it so that it cannot execute later"
     );
+    let _unfenced = volume.statistics.unfenced_writes.enter(Instant::now().into_std());
     loop {
         // A newer PG epoch fences the abandoned write. So does an unmap, after which the SDSs refuse every request
         // (safety rule S20).

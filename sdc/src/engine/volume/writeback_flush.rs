@@ -10,10 +10,11 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, future, stream};
 use pflex_proto::auth::io_token::Rights;
-use pflex_proto::ids::{ChunkId, OperationId, PgId, VolatilityId};
+use pflex_proto::ids::{ChunkId, OperationId, PgId, PoolId, VolatilityId};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
@@ -86,6 +87,8 @@ pub(super) struct Unflushed {
     marked: Mutex<VolatilityIds>,
     /// The PGs to record on disk as having unflushed writes. The next holder of `saving` writes them for all waiters.
     wanted: Mutex<VolatilityIds>,
+    /// Held only by tasks of their own. A request's future may be suspended (`attach`), which would block all other
+    /// requests, or be dropped while the file is still being written.
     saving: tokio::sync::Mutex<()>,
     /// The cancellation token that the export's open connections share; `None` before the first connection.
     session: Mutex<Option<CancellationToken>>,
@@ -165,7 +168,7 @@ impl Volume {
     ///
     /// # Errors
     /// EIO if the deadline passes, in which case the flush can be retried, or if unflushed writes may have been lost.
-    pub(super) async fn flush(self: &Arc<Self>, session: &CancellationToken) -> Result<(), IoError> {
+    pub(super) async fn flush(self: &Arc<Self>, session: &CancellationToken, allowed: Duration) -> Result<(), IoError> {
         // Read the dirty PGs before checking the session: `handle_lost_writes` cancels the session first and then
         // clears them.
         let dirty_pgs = lock(&self.unflushed.dirty).all();
@@ -183,7 +186,7 @@ impl Volume {
             )));
         }
         let flushes = stream::iter(dirty_pgs)
-            .map(|(pg, dirty_pg)| self.flush_pg(pg, dirty_pg))
+            .map(|(pg, dirty_pg)| self.flush_pg(pg, dirty_pg, allowed))
             .buffer_unordered(MAX_CONCURRENT_PARTS);
         flushes.try_for_each(|()| future::ready(Ok(()))).await?;
         self.prune_marks().await;
@@ -193,7 +196,7 @@ impl Volume {
     /// Flushes at a graceful shutdown, and deletes the volume's on-disk record of unflushed writes if that succeeds.
     pub(in crate::engine) async fn flush_at_shutdown(self: &Arc<Self>) {
         let session = self.session(&CancellationToken::new());
-        match self.flush(&session).await {
+        match self.flush(&session, self.engine.timeouts.io_deadline).await {
             Ok(()) => self.engine.marks.remove(self.id),
             Err(error) => {
                 warn!(volume = self.spec().name, %error, "final flush failed; acknowledged writes may not be durable")
@@ -201,14 +204,13 @@ impl Volume {
         }
     }
 
-    async fn flush_pg(self: &Arc<Self>, pg: PgId, dirty_pg: DirtyPg) -> Result<(), IoError> {
+    async fn flush_pg(self: &Arc<Self>, pg: PgId, dirty_pg: DirtyPg, allowed: Duration) -> Result<(), IoError> {
         if pg.pool != self.spec().layout.pool && self.engine.routes.route(pg).is_none() {
             // The volume has moved to another pool, which made its writes durable, and its old pool was deleted.
             lock(&self.unflushed.dirty).mark_clean(pg, dirty_pg);
             return Ok(());
         }
         let part = Part { pg, chunk: ChunkId::default(), offset: 0, length: 0 };
-        let allowed = self.engine.timeouts.io_deadline;
         match self.attempt(part, allowed, &mut FlushAttempts(dirty_pg.volatility)).await {
             Ok(DeviceReply::Flushed(volatility)) if volatility == dirty_pg.volatility => {
                 lock(&self.unflushed.dirty).mark_clean(pg, dirty_pg);
@@ -239,35 +241,43 @@ impl Volume {
     }
 
     /// Records on disk that a PG has unflushed writes under this write cache id, batched with concurrent callers.
-    async fn mark(&self, pg: PgId, volatility: VolatilityId) -> Result<(), IoError> {
+    async fn mark(self: &Arc<Self>, pg: PgId, volatility: VolatilityId) -> Result<(), IoError> {
         lock(&self.unflushed.wanted).insert(pg, volatility);
-        let _one_at_a_time = self.unflushed.saving.lock().await;
-        if lock(&self.unflushed.marked).get(&pg) == Some(&volatility) {
-            return Ok(());
-        }
-        self.save_marks().await
+        let volume = Arc::clone(self);
+        let saved = self.engine.runtime.spawn(async move {
+            let _one_at_a_time = volume.unflushed.saving.lock().await;
+            let is_marked = lock(&volume.unflushed.marked).get(&pg) == Some(&volatility);
+            if is_marked { Ok(()) } else { volume.save_marks().await }
+        });
+        saved.await.map_err(|_ended| IoError::ShuttingDown)?
     }
 
     /// Removes flushed PGs with an outdated write cache id from the on-disk record; a restart would mistake them for
     /// lost writes.
-    async fn prune_marks(&self) {
+    async fn prune_marks(self: &Arc<Self>) {
         let pool = self.spec().layout.pool;
-        let stale = |pg: &PgId, volatility: &VolatilityId| {
-            let present = self.engine.routes.route(*pg).map(|route| route.volatility);
-            let is_over = pg.pool != pool || present.is_some_and(|present| present > *volatility);
-            is_over && !lock(&self.unflushed.dirty).pgs.contains_key(pg)
-        };
-        if !lock(&self.unflushed.marked).iter().any(|(pg, volatility)| stale(pg, volatility)) {
+        if !lock(&self.unflushed.marked).iter().any(|(pg, volatility)| self.is_stale_mark(pool, *pg, *volatility)) {
             return;
         }
-        let _one_at_a_time = self.unflushed.saving.lock().await;
-        lock(&self.unflushed.wanted).retain(|pg, volatility| !stale(pg, volatility));
-        if let Err(error) = self.save_marks().await {
+        let volume = Arc::clone(self);
+        let saved = self.engine.runtime.spawn(async move {
+            let _one_at_a_time = volume.unflushed.saving.lock().await;
+            lock(&volume.unflushed.wanted).retain(|pg, volatility| !volume.is_stale_mark(pool, *pg, *volatility));
+            volume.save_marks().await
+        });
+        if let Ok(Err(error)) = saved.await {
             warn!(
                 volume = self.spec().name, %error,
                 "cannot remove outdated entries from the record of unflushed writes"
             );
         }
+    }
+
+    /// Whether a mark names a flushed PG outside the volume's `pool`, or a write cache that no longer exists.
+    fn is_stale_mark(&self, pool: PoolId, pg: PgId, volatility: VolatilityId) -> bool {
+        let present = self.engine.routes.route(pg).map(|route| route.volatility);
+        let is_over = pg.pool != pool || present.is_some_and(|present| present > volatility);
+        is_over && !lock(&self.unflushed.dirty).pgs.contains_key(&pg)
     }
 
     /// Saves the record of PGs with unflushed writes (`wanted`). The caller must hold `saving`.
@@ -287,7 +297,7 @@ impl Volume {
 
 #[cfg(test)]
 mod tests {
-    use pflex_proto::ids::{PgIndex, PoolId};
+    use pflex_proto::ids::PgIndex;
 
     use super::*;
 
