@@ -2,6 +2,8 @@
 //! NBD.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "attach/over_the_socket.rs"]
+mod attach;
 #[path = "engine/testing/fake_mdm.rs"]
 mod fake_mdm;
 #[path = "engine/testing/fake_sds/mod.rs"]

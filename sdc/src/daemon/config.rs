@@ -8,6 +8,8 @@ use pflex_common::net::{Endpoint, Port, PortConfig, resolve_ports};
 use pflex_common::registration::{is_legal_name, quoted};
 use serde::{Deserialize, Serialize};
 
+use crate::nbd::server::DEFAULT_MAX_CONNECTIONS;
+
 /// The SDC's configuration file before validation. Only `mdm` and `data_dir` are required.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
@@ -38,6 +40,10 @@ pub struct ConfigFile {
     /// Whether the NBD TCP port serves only root and this process's user, on this host.
     #[serde(default)]
     pub nbd_own_user_only: bool,
+    /// The most established NBD connections, 4,096 by default. Attached devices do not count. Not written unless it is
+    /// set, because earlier releases refuse the key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nbd_max_connections: Option<usize>,
     /// The SDC's control-plane address, at which the MDMs reach it.
     #[serde(default = "default_control")]
     pub control: Endpoint,
@@ -115,6 +121,8 @@ const fn default_busy_poll_us() -> u64 {
 const MAX_DEFAULT_THREADS: usize = 4;
 /// The most block IO threads that the SDC's `data_threads` setting may ask for.
 const MAX_THREADS: usize = 64;
+/// The highest `nbd_max_connections`. Each connection may hold 1 MiB outside the shared memory budget.
+const MAX_NBD_CONNECTIONS: usize = 65_536;
 /// The longest path of a unix socket on Linux.
 const MAX_SOCKET_PATH: usize = 107;
 
@@ -137,6 +145,8 @@ pub struct SdcConfig {
     pub volume_key_file: Option<PathBuf>,
     /// Whether the NBD TCP port serves only the user who runs this process, and root.
     pub nbd_own_user_only: bool,
+    /// The most established NBD connections.
+    pub nbd_max_connections: usize,
     /// The SDC's control-plane port, at which the MDMs reach it.
     pub control: Port,
     /// The SDC's management-plane port, for operators and monitoring.
@@ -169,6 +179,9 @@ pub enum ConfigError {
     /// The SDC's configuration sets the busy-polling time (`busy_poll_us`) above the maximum.
     #[error("`busy_poll_us` is {0}; the maximum is {MAX_BUSY_POLL_US}")]
     BusyPoll(u64),
+    /// The SDC's limit on NBD connections (`nbd_max_connections`) is zero or above the maximum.
+    #[error("`nbd_max_connections` is {0}; give 1 to {MAX_NBD_CONNECTIONS}")]
+    Connections(usize),
     /// The SDC's configured NBD socket path (`nbd_socket`) is too long for a unix socket.
     #[error("`nbd_socket` is {0} bytes long; the maximum for a unix socket path is {MAX_SOCKET_PATH}")]
     SocketPath(usize),
@@ -213,6 +226,10 @@ impl ConfigFile {
         if self.busy_poll_us > MAX_BUSY_POLL_US {
             return Err(ConfigError::BusyPoll(self.busy_poll_us));
         }
+        let nbd_max_connections = self.nbd_max_connections.unwrap_or(DEFAULT_MAX_CONNECTIONS);
+        if !(1..=MAX_NBD_CONNECTIONS).contains(&nbd_max_connections) {
+            return Err(ConfigError::Connections(nbd_max_connections));
+        }
         let path_length = self.nbd_socket.as_ref().map_or(0, |path| path.as_os_str().len());
         if path_length > MAX_SOCKET_PATH {
             return Err(ConfigError::SocketPath(path_length));
@@ -232,6 +249,7 @@ impl ConfigFile {
             nbd_socket: self.nbd_socket,
             nbd_tls: self.nbd_tls,
             nbd_own_user_only: self.nbd_own_user_only,
+            nbd_max_connections,
             volume_key_file: self.volume_key_file,
             control,
             management,
@@ -297,6 +315,10 @@ mod tests {
         assert!(
             wrong(serde_json::json!({"mdm": ["h:1"], "data_dir": "x", "io_deadline_s": 0})).contains("io_deadline_s")
         );
+        for limit in [0, MAX_NBD_CONNECTIONS + 1] {
+            let json = serde_json::json!({"mdm": ["h:1"], "data_dir": "x", "nbd_max_connections": limit});
+            assert!(wrong(json).contains("nbd_max_connections"));
+        }
         let unknown = serde_json::json!({"mdm": ["h:1"], "data_dir": "x", "nbdd": "h:1"});
         assert!(serde_json::from_value::<ConfigFile>(unknown).unwrap_err().to_string().contains("nbdd"));
     }

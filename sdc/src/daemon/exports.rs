@@ -3,14 +3,14 @@
 //! A snapshot is a volume called `volume@snapshot`, with mappings of its own.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use pflex_common::map::{Access, ClusterMap, Limits, VolumeInfo, Watcher};
 use pflex_common::shutdown::Shutdown;
 use pflex_proto::auth::io_token::TokenMode;
 use pflex_proto::id_in_place_of_name;
-use pflex_proto::ids::{SdcId, VolumeEpoch, VolumeId};
+use pflex_proto::ids::{ClusterGeneration, Revision, SdcId, VolumeEpoch, VolumeId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -30,18 +30,32 @@ use crate::{
 /// map` returns.
 const NAME_GRACE: Duration = Duration::from_millis(500);
 
+/// A volume and its mapping to this client, as of one cluster map.
 #[derive(Clone, Debug)]
-struct MappedVolume {
-    spec: VolumeSpec,
-    info: ExportInfo,
+pub(crate) struct MappedVolume {
+    pub(crate) spec: VolumeSpec,
+    pub(crate) info: ExportInfo,
     epoch: VolumeEpoch,
     limits: Limits,
     /// The volume's QoS throttle and latency statistics, kept for as long as it is mapped to this client.
     usage: Arc<Usage>,
     /// Cancelled when the volume is no longer mapped to this client.
-    ended: CancellationToken,
+    pub(crate) ended: CancellationToken,
+    /// Cancelled when the size or access mode in `info` is outdated, and with `ended`.
+    pub(crate) outdated: CancellationToken,
     /// The volume's wrapped data key; empty if it is unencrypted.
     wrapped_key: Arc<[u8]>,
+}
+
+/// Orders cluster maps, also across a restore of the MDMs.
+pub(super) type MapVersion = (ClusterGeneration, Revision);
+
+/// The mapped volumes by id.
+#[derive(Debug, Default)]
+struct ById {
+    volumes: HashMap<VolumeId, MappedVolume>,
+    /// The version of the map; `None` if it is from the offline-start cache, or from MDMs that are being restored.
+    version: Option<MapVersion>,
 }
 
 /// The volumes mapped to one client.
@@ -51,6 +65,9 @@ pub struct MappedVolumes {
     keeper: Arc<TokenKeeper>,
     sdc: SdcId,
     volumes: RwLock<BTreeMap<String, MappedVolume>>,
+    by_id: RwLock<Arc<ById>>,
+    /// The first map that has this process's registration.
+    registered: OnceLock<MapVersion>,
     /// The last cluster map applied, used to skip unchanged volumes in the next one.
     last_map: Mutex<ClusterMap>,
     changes: watch::Sender<u64>,
@@ -79,6 +96,8 @@ impl MappedVolumes {
             keeper,
             sdc,
             volumes: RwLock::default(),
+            by_id: RwLock::default(),
+            registered: OnceLock::new(),
             last_map: Mutex::default(),
             changes: watch::Sender::new(0),
             keys,
@@ -93,6 +112,8 @@ impl MappedVolumes {
     /// Applies a cluster map. Routes to the primaries are updated first, so that a new volume is usable at once.
     pub fn apply_map(&self, map: Option<&ClusterMap>) {
         let Some(map) = map else { return };
+        // The cached map has revision 0.
+        let version = (map.revision.0 > 0 && !map.recovering).then_some((map.generation, map.revision));
         let mut last_map = self.last_map.lock().unwrap_or_else(PoisonError::into_inner);
         // MDMs restored from a backup lack newer volumes until the servers have reported them (safety rule S19). Keep
         // the exports meanwhile; their IO waits.
@@ -112,14 +133,21 @@ impl MappedVolumes {
         }
 
         let mut present = self.volumes_in(&before, map);
-        let known: HashMap<_, _> = self.read().values().map(|old| (old.spec.id, old.clone())).collect();
+        let previous = self.by_id();
+        let mut outdated = Vec::new();
         for new in present.values_mut() {
             let auth = self.keeper.auth(new.spec.id);
-            let known = known.get(&new.spec.id);
+            let known = previous.volumes.get(&new.spec.id);
             if let Some(known) = known {
                 // NBD connections to a volume that stays mapped survive the change.
                 new.ended = known.ended.clone();
                 new.usage = Arc::clone(&known.usage);
+                if (known.info.size, known.info.read_only) == (new.info.size, new.info.read_only) {
+                    new.outdated = known.outdated.clone();
+                } else {
+                    new.outdated = known.ended.child_token();
+                    outdated.push(&known.outdated);
+                }
             }
             new.usage.throttle.set(new.limits);
             if known.is_none() {
@@ -140,17 +168,15 @@ impl MappedVolumes {
                 self.engine.volume(new.spec.clone(), &auth);
             }
         }
-        let mut volumes = self.volumes.write().unwrap_or_else(PoisonError::into_inner);
-        let before = std::mem::replace(&mut *volumes, present);
-        let still: HashSet<_> = volumes.values().map(|new| new.spec.id).collect();
-        let gone: Vec<_> = before.values().filter(|old| !still.contains(&old.spec.id)).cloned().collect();
-        drop(volumes);
-        for old in gone {
+        let volumes = present.values().map(|new| (new.spec.id, new.clone())).collect();
+        let by_id = Arc::new(ById { volumes, version });
+        *self.by_id.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&by_id);
+        *self.volumes.write().unwrap_or_else(PoisonError::into_inner) = present;
+        // Only now, so that a device that reconnects finds the new size.
+        outdated.into_iter().for_each(CancellationToken::cancel);
+        for old in previous.volumes.values().filter(|old| !by_id.volumes.contains_key(&old.spec.id)) {
             info!(volume = old.spec.name, "volume unmapped");
-            let opened = self.engine.volumes().into_iter().find(|volume| volume.id() == old.spec.id);
-            if let Some(volume) = opened {
-                volume.close();
-            }
+            self.engine.close_volume(old.spec.id);
             old.ended.cancel();
             // Lift the limits of the unmapped volume, so that its throttled requests fail like the others.
             old.usage.throttle.set(Limits::default());
@@ -190,7 +216,96 @@ impl MappedVolumes {
         let (epoch, limits, ended) = (volume.epoch, mapping.limits, CancellationToken::new());
         let usage = self.engine.enter(Usage::new);
         let wrapped_key = Arc::from(volume.wrapped_key.as_slice());
-        Some(MappedVolume { spec, info, epoch, limits, usage, ended, wrapped_key })
+        Some(MappedVolume { spec, info, epoch, limits, usage, outdated: ended.child_token(), ended, wrapped_key })
+    }
+
+    /// Whether a missing mapping is known not to exist. That is unknown while the map comes from the offline-start
+    /// cache, from MDMs that are being restored, or from a follower that lags behind this process's registration.
+    pub(crate) fn is_authoritative(&self) -> bool {
+        self.is_current(&self.by_id())
+    }
+
+    /// Records the map version of a registration. Only the first counts.
+    pub(super) fn set_registered(&self, version: MapVersion) {
+        if self.registered.set(version).is_ok() {
+            self.changes.send_modify(|count| *count += 1);
+        }
+    }
+
+    fn is_current(&self, by_id: &ById) -> bool {
+        by_id.version.zip(self.registered.get()).is_some_and(|(version, registered)| version >= *registered)
+    }
+
+    /// Returns a mapped volume and [`Self::is_authoritative`], both as of the same cluster map.
+    pub(crate) fn get(&self, volume: VolumeId) -> (Option<MappedVolume>, bool) {
+        let by_id = self.by_id();
+        (by_id.volumes.get(&volume).cloned(), self.is_current(&by_id))
+    }
+
+    /// Whether the cluster no longer has this volume.
+    pub(crate) fn is_deleted(&self, volume: VolumeId) -> bool {
+        let is_authoritative = self.is_authoritative();
+        let map = self.map();
+        is_authoritative && !map.recovering && map.volumes.get(&volume).is_none()
+    }
+
+    /// Returns how many other clients have the volume mapped read-only, and how many read-write.
+    pub(crate) fn other_mappings(&self, volume: VolumeId) -> (u32, u32) {
+        let map = self.map();
+        let others = map.volumes.get(&volume).into_iter().flat_map(|volume| &volume.mappings);
+        others.filter(|mapping| mapping.sdc != self.sdc).fold((0, 0), |(readers, writers), mapping| {
+            match mapping.access {
+                Access::ReadOnly => (readers + 1, writers),
+                Access::ReadWrite => (readers, writers + 1),
+            }
+        })
+    }
+
+    /// Returns a receiver that is notified after each cluster map has been applied.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
+        self.changes.subscribe()
+    }
+
+    /// Finds a volume by its name or `id:N`, and waits briefly for a new mapping.
+    pub(crate) async fn lookup(&self, reference: &str) -> Option<MappedVolume> {
+        self.wait_for(|| match id_in_place_of_name::id_of(reference) {
+            Some(id) => self.get(VolumeId(id)).0,
+            None => self.read().get(reference).cloned(),
+        })
+        .await
+    }
+
+    /// Returns what `find` finds within [`NAME_GRACE`].
+    async fn wait_for(&self, find: impl Fn() -> Option<MappedVolume>) -> Option<MappedVolume> {
+        let mut changes = self.subscribe();
+        let found = async {
+            loop {
+                if let Some(mapped) = find() {
+                    return Some(mapped);
+                }
+                changes.changed().await.ok()?;
+            }
+        };
+        tokio::time::timeout(NAME_GRACE, found).await.ok().flatten()
+    }
+
+    /// Opens a handle on a volume, and returns it with its token from `Volume::session`. `None` if the volume has just
+    /// been unmapped.
+    pub(crate) fn backend(
+        &self,
+        mapped: &MappedVolume,
+        cipher: Option<VolumeCipher>,
+    ) -> Option<(MeteredBackend, CancellationToken)> {
+        let id = mapped.spec.id;
+        let volume = self.engine.volume(mapped.spec.clone(), &self.keeper.auth(id));
+        if mapped.ended.is_cancelled() {
+            // The volume was unmapped while being opened: remove its IO engine state, which was just recreated.
+            self.engine.remove_volume(id);
+            self.keeper.remove_volume(id);
+            return None;
+        }
+        let session = volume.session(&mapped.ended);
+        Some((MeteredBackend::new(volume, session.clone(), Arc::clone(&mapped.usage), cipher), session))
     }
 
     /// Returns each mapped volume's QoS throttle and statistics, and whether it is read-only.
@@ -243,18 +358,25 @@ impl MappedVolumes {
         self.last_map.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the volume's cipher, or `None` if it is unencrypted.
-    async fn cipher(&self, mapped: &MappedVolume) -> Result<Option<VolumeCipher>, OpenError> {
+    /// Returns the volume's cipher, or `None` if it is unencrypted. The error says why no key of this client fits.
+    pub(crate) fn cipher(&self, mapped: &MappedVolume) -> Result<Option<VolumeCipher>, String> {
         if mapped.wrapped_key.is_empty() {
             return Ok(None);
         }
-        if self.keys.unwrap(&mapped.wrapped_key).is_err() {
-            // Reload the key file: the volume's key may have been added a moment ago.
-            self.keys.reload().await;
+        Ok(Some(VolumeCipher::new(&self.keys.unwrap(&mapped.wrapped_key)?)))
+    }
+
+    /// Like [`Self::cipher`], but reloads the key file before it fails: the key may have been added a moment ago.
+    pub(crate) async fn cipher_with_reload(&self, mapped: &MappedVolume) -> Result<Option<VolumeCipher>, String> {
+        if let Ok(cipher) = self.cipher(mapped) {
+            return Ok(cipher);
         }
-        let refused = |reason| OpenError::Refused { name: mapped.info.name.clone(), reason };
-        let key = self.keys.unwrap(&mapped.wrapped_key).map_err(refused)?;
-        Ok(Some(VolumeCipher::new(&key)))
+        self.keys.reload().await;
+        self.cipher(mapped)
+    }
+
+    fn by_id(&self) -> Arc<ById> {
+        Arc::clone(&self.by_id.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn read(&self) -> std::sync::RwLockReadGuard<'_, BTreeMap<String, MappedVolume>> {
@@ -272,31 +394,12 @@ impl Exports for MappedVolumes {
     }
 
     async fn open(&self, name: &str) -> Result<Export<MeteredBackend>, OpenError> {
-        let mut changes = self.changes.subscribe();
-        let found = async {
-            loop {
-                if let Some(mapped) = self.find(name) {
-                    return mapped;
-                }
-                if changes.changed().await.is_err() {
-                    std::future::pending::<()>().await;
-                }
-            }
-        };
-        let mapped =
-            tokio::time::timeout(NAME_GRACE, found).await.map_err(|_elapsed| self.unknown_export_error(name))?;
-        let cipher = self.cipher(&mapped).await?;
-        let auth = self.keeper.auth(mapped.spec.id);
-        let (id, volume) = (mapped.spec.id, self.engine.volume(mapped.spec, &auth));
-        if mapped.ended.is_cancelled() {
-            // The volume was unmapped while being opened: remove its IO engine state, which was just recreated.
-            self.engine.remove_volume(id);
-            self.keeper.remove_volume(id);
-            return Err(OpenError::Unknown { name: name.to_owned() });
-        }
-        let ended = volume.session(&mapped.ended);
-        let backend = Arc::new(MeteredBackend::new(volume, ended.clone(), mapped.usage, cipher));
-        Ok(Export { info: mapped.info, backend, ended })
+        let mapped = self.wait_for(|| self.find(name)).await.ok_or_else(|| self.unknown_export_error(name))?;
+        let refused = |reason| OpenError::Refused { name: mapped.info.name.clone(), reason };
+        let cipher = self.cipher_with_reload(&mapped).await.map_err(refused)?;
+        let unmapped = || OpenError::Unknown { name: name.to_owned() };
+        let (backend, ended) = self.backend(&mapped, cipher).ok_or_else(unmapped)?;
+        Ok(Export { info: mapped.info, backend: Arc::new(backend), ended })
     }
 
     /// Resolves the base snapshot of a changed-block query within the export's snapshot tree: by `id:N`, by its short

@@ -23,6 +23,7 @@ use tracing::error;
 
 use super::{MappedVolumes, detect_unreachable_sds::UnreachableServers, io_rates::Rates};
 use crate::{
+    attach::Attachments,
     engine::{Volume, qos_and_stats_backend::Usage},
     metrics,
     nbd::NbdServer,
@@ -102,6 +103,7 @@ fn health_checks(resumed: bool, unreachable: &UnreachableServers) -> HealthCheck
 pub(super) struct Management {
     pub(super) volumes: Arc<MappedVolumes>,
     pub(super) nbd: NbdServer<MappedVolumes>,
+    pub(super) attachments: Arc<Attachments>,
     pub(super) sdc: SdcId,
     pub(super) rates: Rates,
     pub(super) resumed: Arc<AtomicBool>,
@@ -161,6 +163,7 @@ impl Management {
             bandwidth_limit: limits.bandwidth,
             read_only: *read_only,
             connections: usage.connections.load(Ordering::Relaxed),
+            attachment: self.attachments.report(volume),
             ..stats
         }
     }
@@ -190,6 +193,7 @@ impl SdcManagement for Management {
         let uptime_ms = self.started.elapsed().as_millis() as u64;
         let connections = self.nbd.connections() as u64;
         let resumed = self.resumed.load(Ordering::Relaxed);
-        Ok(Response::new(SdcStats { sdc_id: self.sdc.0, volumes, uptime_ms, connections, resumed, max_connections: 256 }))
+        let max_connections = self.nbd.limits().max_connections as u64;
+        Ok(Response::new(SdcStats { sdc_id: self.sdc.0, volumes, uptime_ms, connections, resumed, max_connections }))
     }
 }

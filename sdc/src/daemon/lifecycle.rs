@@ -31,6 +31,7 @@ use super::{
     wrapping_key_reload::WrappingKeys,
 };
 use crate::{
+    attach::{self, AttachServer, Attachments},
     engine::{Engine, Identity, IoTimeouts, Routes, TokenKeeper, UnflushedMarks},
     nbd::{NbdServer, ServerLimits},
 };
@@ -72,7 +73,7 @@ pub(super) async fn serve(
         Some(embedding) => DataPlane::borrowed(embedding.data.clone()),
         None => DataPlane::start(config.data_threads)?,
     };
-    let Ports { nbd, unix, management, control } = Ports::bind(&config, &data, embedding.is_none()).await?;
+    let Ports { nbd, unix, attach, management, control } = Ports::bind(&config, &data, embedding.is_none()).await?;
     pflex_common::readiness_signal::announce_listening();
     let addresses = Addresses::bound(&config, nbd.as_ref(), &control, &management);
 
@@ -88,7 +89,7 @@ pub(super) async fn serve(
         shutdown.clone(),
     ));
 
-    let (identity, cache) = tokio::select! {
+    let (identity, cache, registered) = tokio::select! {
         () = shutdown.cancelled() => return Ok(()),
         Err(unknown) = mdm_requests::check_client_exists(&client, &config), if embedding.is_some() => return Err(unknown),
         known = identify(&client, &config, &mut state, &addresses) => known?,
@@ -102,10 +103,17 @@ pub(super) async fn serve(
     let keeper = Arc::new(TokenKeeper::default());
     let engine = engine(&config, &tls, identity, &data);
     let volumes = Arc::new(MappedVolumes::new(engine, Arc::clone(&keeper), identity.sdc, keys.clone()));
+    if let Some(version) = registered {
+        volumes.set_registered(version);
+    }
     if let Some(cache) = &cache {
         cache.tokens().for_each(|token| keeper.resume(token));
     }
     volumes.apply_map(watcher.borrow_and_update().as_deref());
+    let attachments = Attachments::new(Arc::clone(&volumes), config.data_dir.clone());
+    if attach.is_some() {
+        attachments.restore().await;
+    }
 
     let takeover = Takeover::default();
     let resumed = Arc::new(AtomicBool::new(cache.is_some()));
@@ -120,6 +128,7 @@ pub(super) async fn serve(
         watcher,
         keeper,
         volumes: Arc::clone(&volumes),
+        attachments: Arc::clone(&attachments),
         takeover: takeover.clone(),
     };
     let Tasks { generations, unreachable, mut others } = follower.start(&data, &shutdown, &idle);
@@ -132,6 +141,7 @@ pub(super) async fn serve(
     let management_service = health_and_stats_services::Management {
         volumes: Arc::clone(&volumes),
         nbd: server.clone(),
+        attachments: Arc::clone(&attachments),
         sdc: identity.sdc,
         rates,
         resumed,
@@ -148,6 +158,10 @@ pub(super) async fn serve(
 
     let mut serving =
         Vec::from_iter(nbd.map(|nbd| data.runtime().spawn(server.clone().serve_tcp(nbd, shutdown.clone()))));
+    if let Some(listener) = attach {
+        let server = AttachServer::new(attachments, config.name.clone(), identity.cluster, server.limits());
+        serving.push(data.runtime().spawn(server.serve(listener, shutdown.clone())));
+    }
     if let Some(unix) = unix {
         serving.push(data.runtime().spawn(server.serve_unix(unix, shutdown.clone())));
     }
@@ -175,6 +189,7 @@ pub(super) async fn serve(
     if let Some(path) = &config.nbd_socket {
         let _ = std::fs::remove_file(path);
     }
+    attach::remove_socket(&config.data_dir);
     if let Some(why) = takeover.why() {
         offline_cache::remove(&config.data_dir);
         return Err(SdcError::Superseded { name: config.name, why: why.to_owned() });
@@ -187,6 +202,7 @@ pub(super) async fn serve(
 struct Ports {
     nbd: Option<TcpListener>,
     unix: Option<UnixListener>,
+    attach: Option<UnixListener>,
     management: TcpListener,
     control: TcpListener,
 }
@@ -196,29 +212,39 @@ impl Ports {
         Ok(Self {
             nbd: if serves_nbd { Some(data.listen(config.nbd.listen.clone()).await?) } else { None },
             unix: config.nbd_socket.clone().map(|path| data.listen_unix(path)).transpose()?,
+            attach: if serves_nbd { Self::bind_attach(config, data) } else { None },
             management: net::listen("SDC management", &config.management.listen).await?,
             control: net::listen("SDC control", &config.control.listen).await?,
         })
     }
+
+    /// A failure is not fatal: NBD exports also work with a data directory that cannot hold a socket.
+    fn bind_attach(config: &SdcConfig, data: &DataPlane) -> Option<UnixListener> {
+        let bound = data.enter(|| attach::listen(&config.data_dir));
+        let dir = config.data_dir.display();
+        bound
+            .inspect_err(|error| warn!(%dir, %error, "cannot create the attach socket; volumes cannot be attached"))
+            .ok()
+    }
 }
 
 /// Determines this process's identity. A start without the MDMs reuses the process id in the cached IO tokens; any
-/// other start registers as a new process.
+/// other start registers as a new process, and also returns the version of the map that has the registration.
 async fn identify(
     client: &MdmClient,
     config: &SdcConfig,
     state: &mut State,
     addresses: &Addresses,
-) -> Result<(Identity, Option<offline_cache::OfflineCache>), SdcError> {
+) -> Result<(Identity, Option<offline_cache::OfflineCache>, Option<exports::MapVersion>), SdcError> {
     let cache = cache_if_no_mdm_answers(client, config, state).await;
     let process = cache.as_ref().map_or_else(|| ProcessId(uuid::Uuid::new_v4()), |cache| cache.owner.process);
-    let (cluster, sdc) = match &cache {
-        Some(cache) => (cache.owner.cluster, SdcId(cache.owner.sdc)),
+    let (cluster, sdc, registered) = match &cache {
+        Some(cache) => (cache.owner.cluster, SdcId(cache.owner.sdc), None),
         None => {
             // The cached IO tokens belong to the process that this registration replaces, and must not be used again.
             offline_cache::remove(&config.data_dir);
             let registered = mdm_requests::register(client, config, state, process, addresses).await?;
-            (registered.cluster, registered.sdc)
+            (registered.cluster, registered.sdc, Some(registered.map))
         }
     };
     telemetry::set_attribute(telemetry::CLUSTER, cluster);
@@ -233,7 +259,7 @@ async fn identify(
     } else {
         info!(%sdc, %cluster, boot, nbd = %addresses.nbd, "SDC registered");
     }
-    Ok((Identity { cluster, sdc, process, boot }, cache))
+    Ok((Identity { cluster, sdc, process, boot }, cache, registered))
 }
 
 /// Returns the cached cluster map and IO tokens if they are usable and no MDM answers.
@@ -270,6 +296,7 @@ fn nbd_server(
     volumes: Arc<MappedVolumes>,
 ) -> NbdServer<MappedVolumes> {
     let limits = ServerLimits {
+        max_connections: config.nbd_max_connections,
         drain_timeout: DRAIN_TIMEOUT,
         busy_poll: config.busy_poll,
         own_user_only: config.nbd_own_user_only,
@@ -296,6 +323,7 @@ struct TaskInputs {
     watcher: map::Watcher,
     keeper: Arc<TokenKeeper>,
     volumes: Arc<MappedVolumes>,
+    attachments: Arc<Attachments>,
     takeover: Takeover,
 }
 
@@ -311,8 +339,20 @@ struct Tasks {
 impl TaskInputs {
     /// Starts the tasks. Those needed to drain IO run until `idle`, the others until `shutdown`.
     fn start(self, data: &DataPlane, shutdown: &Shutdown, idle: &Shutdown) -> Tasks {
-        let Self { client, config, identity, state, addresses, cache, resumed, watcher, keeper, volumes, takeover } =
-            self;
+        let Self {
+            client,
+            config,
+            identity,
+            state,
+            addresses,
+            cache,
+            resumed,
+            watcher,
+            keeper,
+            volumes,
+            attachments,
+            takeover,
+        } = self;
         let Identity { cluster, sdc, process, .. } = identity;
         let owner = offline_cache::Owner::new(&state, cluster, sdc, process);
         let cache_writer = offline_cache::CacheWriter::new(config.data_dir.clone(), owner, cache.as_ref());
@@ -336,6 +376,7 @@ impl TaskInputs {
             identity,
             name: config.name.clone(),
             volumes: Arc::clone(&volumes),
+            attachments,
             unreachable: unreachable.clone(),
             map: watcher.clone(),
         };
@@ -345,7 +386,7 @@ impl TaskInputs {
             state,
             process,
             addresses,
-            engine: Arc::clone(volumes.engine()),
+            volumes: Arc::clone(&volumes),
             cache_writer: Arc::clone(&cache_writer),
             resumed,
         };

@@ -16,7 +16,7 @@ use pflex_common::registration::{self, RegistrationError, Takeover, advertised_a
 use pflex_common::shutdown::Shutdown;
 use pflex_proto::auth::io_token::{KEY_SIZE, Rights, TokenKey};
 use pflex_proto::grpc_error_status::Reason;
-use pflex_proto::ids::{ClusterGeneration, ClusterId, ProcessId, SdcId, VolumeId};
+use pflex_proto::ids::{ClusterGeneration, ClusterId, ProcessId, Revision, SdcId, VolumeId};
 use pflex_proto::pb::discovery_client::DiscoveryClient;
 use pflex_proto::pb::liveness_client::LivenessClient;
 use pflex_proto::pb::tokens_client::TokensClient;
@@ -32,10 +32,12 @@ use super::{
     MappedVolumes, SdcConfig, SdcError,
     cluster_id_and_boot_count::State,
     detect_unreachable_sds::{self, UnreachableServers},
+    exports::MapVersion,
     offline_cache::CacheWriter,
 };
+use crate::attach::Attachments;
 use crate::engine::{
-    Engine, Identity,
+    Identity,
     tokens::{
         TokenSource, VolumeToken,
         per_io_token_fetcher::{Plan, TokenResult},
@@ -82,6 +84,8 @@ impl Addresses {
 pub(super) struct Registered {
     pub(super) cluster: ClusterId,
     pub(super) sdc: SdcId,
+    /// The first cluster map that has this registration.
+    pub(super) map: MapVersion,
 }
 
 /// Registers with the MDM, retrying indefinitely. Only permanent failures are returned.
@@ -99,7 +103,8 @@ pub(super) async fn register(
     state.set_cluster(cluster)?;
     state.raise_generation(ClusterGeneration(reply.cluster_generation))?;
     state.raise_boot(reply.registrations)?;
-    Ok(Registered { cluster, sdc: SdcId(reply.id) })
+    let map = (ClusterGeneration(reply.cluster_generation), Revision(reply.revision));
+    Ok(Registered { cluster, sdc: SdcId(reply.id), map })
 }
 
 /// Probes the MDMs with an identity query until one answers, without registering.
@@ -166,7 +171,7 @@ pub(super) struct Reregistration {
     pub(super) state: State,
     pub(super) process: ProcessId,
     pub(super) addresses: Addresses,
-    pub(super) engine: Arc<Engine>,
+    pub(super) volumes: Arc<MappedVolumes>,
     pub(super) cache_writer: Arc<CacheWriter>,
     pub(super) resumed: Arc<AtomicBool>,
 }
@@ -189,8 +194,9 @@ impl Reregistration {
                 registered = register(&self.client, &self.config, &mut self.state, self.process, &self.addresses) => registered,
             };
             match registered {
-                Ok(_registered) => {
-                    self.engine.raise_boot(self.state.boot());
+                Ok(registered) => {
+                    self.volumes.engine().raise_boot(self.state.boot());
+                    self.volumes.set_registered(registered.map);
                     self.cache_writer.record_registration(&self.state);
                 }
                 Err(error) => {
@@ -311,6 +317,7 @@ pub(super) struct HealthReportTask {
     pub(super) identity: Identity,
     pub(super) name: String,
     pub(super) volumes: Arc<MappedVolumes>,
+    pub(super) attachments: Arc<Attachments>,
     pub(super) unreachable: watch::Receiver<UnreachableServers>,
     pub(super) map: map::Watcher,
 }
@@ -347,7 +354,7 @@ impl HealthReportTask {
                 follows_layers: true,
                 unreached: Vec::new(),
                 map_revision: self.map.borrow().as_ref().map(|map| map.revision.0),
-                waiting: waiting_io(&self.volumes),
+                waiting: waiting_io(&self.volumes, &self.attachments),
                 disk: None,
                 volume_keys: Some(pb::VolumeKeyReport {
                     fingerprints: self.volumes.keys().fingerprints(),
@@ -391,10 +398,10 @@ fn next_report_delay(outcome: Result<pb::HealthReportReply, MdmError>) -> Durati
 }
 
 /// Returns the volumes whose IO has waited longest, for the SDC's health report to the MDM.
-fn waiting_io(volumes: &MappedVolumes) -> Vec<pb::WaitingIo> {
+fn waiting_io(volumes: &MappedVolumes, attachments: &Attachments) -> Vec<pb::WaitingIo> {
     let volumes = volumes.engine().volumes();
     let waiting = volumes.iter().filter_map(|volume| {
-        let (waited, why) = volume.statistics().long_wait()?;
+        let (waited, why) = attachments.long_disconnection(volume.id()).or_else(|| volume.statistics().long_wait())?;
         Some(pb::WaitingIo { volume_id: volume.id().0, for_ms: waited.as_millis() as u64, why })
     });
     let mut waiting: Vec<_> = waiting.collect();

@@ -32,6 +32,7 @@ use pflex_proto::ids::ClusterId;
 
 pub use cluster_id_and_boot_count::StateError;
 pub use config::{ConfigError, ConfigFile, NbdTls, SdcConfig};
+pub(crate) use exports::MappedVolume;
 pub use exports::MappedVolumes;
 
 /// Why the SDC process cannot start or must exit.

@@ -140,6 +140,17 @@ where
     }
 }
 
+/// Serves the transmission phase with simple replies, on a connection that needs no handshake.
+pub(crate) async fn transmit(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    export: Export<impl BlockBackend>,
+    (budget, busy_poll): (Budget, Duration),
+    shutdown: &CancellationToken,
+) -> Result<(), ConnectionError> {
+    let resources = (budget, BusyPoll::new(busy_poll));
+    Transmission::new(stream, BytesMut::new(), export, NegotiatedOptions::default(), resources).run(shutdown).await
+}
+
 /// The conditions that abort an NBD handshake: timeout, shutdown and eviction by a newer connection.
 struct HandshakeLimits<'a> {
     until: Instant,

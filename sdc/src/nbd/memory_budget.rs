@@ -20,7 +20,7 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pool of buffer memory that all NBD connections share.
 #[derive(Clone, Debug)]
-pub(super) struct Budget {
+pub(crate) struct Budget {
     pool: Arc<Semaphore>,
     /// The number of NBD connections that wait for shared buffer memory.
     waiting: Arc<AtomicUsize>,
@@ -29,7 +29,7 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    pub(super) fn new(bytes: usize, stall: Duration) -> Self {
+    pub(crate) fn new(bytes: usize, stall: Duration) -> Self {
         Self { pool: Arc::new(Semaphore::new(bytes)), waiting: Arc::default(), bytes, stall }
     }
 

@@ -20,4 +20,6 @@ mod memory_budget;
 mod reply;
 
 pub use connection::ConnectionError;
+pub(crate) use connection::transmit;
+pub(crate) use memory_budget::Budget;
 pub use server::{NbdServer, ServerLimits};

@@ -24,8 +24,10 @@ use super::{
 };
 use crate::block::Exports;
 
+/// The default limit on established connections: four for each of 1,000 volumes.
+pub const DEFAULT_MAX_CONNECTIONS: usize = 4096;
 /// Delay after a failed accept, which would fail again immediately while the process is out of file descriptors.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+pub(crate) const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// Idle time before TCP keepalive probes start, so that connections from dead hosts are closed.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
@@ -53,12 +55,12 @@ pub struct ServerLimits {
 }
 
 impl Default for ServerLimits {
-    /// 256 connections and 256 handshakes together stay within the usual limit of 1,024 file descriptors. 512 MiB holds
-    /// sixteen maximum-size requests. The 15 s handshake timeout is too short for typing options into `nbdsh`. Busy
-    /// polling for 100 us covers twice a client's gap between two requests in a virtual machine.
+    /// Each connection and handshake takes a file descriptor; the daemon raises its soft limit to the hard limit.
+    /// 512 MiB holds sixteen maximum-size requests. The 15 s handshake timeout is too short for typing options into
+    /// `nbdsh`. Busy polling for 100 us covers twice a client's gap between two requests in a virtual machine.
     fn default() -> Self {
         Self {
-            max_connections: 256,
+            max_connections: DEFAULT_MAX_CONNECTIONS,
             max_handshakes: 256,
             max_bytes: 512 << 20,
             stall_timeout: STALL_TIMEOUT,
@@ -173,6 +175,11 @@ impl<E: Exports> NbdServer<E> {
         self.limits.max_connections - self.slots.available_permits() + self.handshakes.count()
     }
 
+    /// Returns the server's limits.
+    pub const fn limits(&self) -> ServerLimits {
+        self.limits
+    }
+
     /// Serves TCP connections until `shutdown`, then waits up to the drain timeout for running requests.
     pub async fn serve_tcp(self, listener: TcpListener, shutdown: CancellationToken) {
         let port =
@@ -212,7 +219,11 @@ impl<E: Exports> NbdServer<E> {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         if self.slots.available_permits() == 0 {
-            warn!(peer, limit = self.limits.max_connections, "NBD connection refused: the connection limit is reached");
+            warn!(
+                peer,
+                limit = self.limits.max_connections,
+                "NBD connection refused: `nbd_max_connections` is reached"
+            );
             return;
         }
         let (handshake, slots) = (self.handshakes.enter(), Arc::clone(&self.slots));

@@ -180,6 +180,7 @@ pub(crate) fn config(mdm: &Endpoint, dir: &std::path::Path) -> SdcConfig {
         nbd_tls: None,
         nbd_own_user_only: false,
         nbd_require_tls: false,
+        nbd_max_connections: None,
         volume_key_file: None,
         control: anywhere.clone(),
         management: anywhere,

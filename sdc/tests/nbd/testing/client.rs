@@ -121,10 +121,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         assert_eq!(&greeting[..16], b"NBDMAGICIHAVEOPT");
         assert_eq!(u16::from_be_bytes([greeting[16], greeting[17]]) & !3, 0, "no other handshake flags may be set");
         stream.write_u32(flags).await.unwrap();
+        Self::without_handshake(stream, 0)
+    }
+
+    /// Wraps a stream that uses simple replies, and sends nothing.
+    pub(crate) fn without_handshake(stream: S, size: u64) -> Self {
         Self {
             stream,
             form: Form::Simple,
-            size: 0,
+            size,
             flags: 0,
             next: 0x1122_3344_5566_0000,
             pending: HashMap::new(),

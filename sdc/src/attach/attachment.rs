@@ -1,0 +1,267 @@
+//! The state of one attachment: its record, its handle on the volume and its current connections.
+
+use std::borrow::Cow;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pflex_proto::ids::VolumeId;
+use pflex_proto::pb::{self, AttachRefusal, AttachmentRef, AttachmentState, attach_refusal::Kind};
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use super::{
+    connection_group::{ConnectionGroup, JoinError, Member, SharedSocket},
+    map_not_current, missing_key, not_mapped,
+    records::{Failure, Record},
+    refusal,
+    resumable_backend::ResumableBackend,
+};
+use crate::{
+    daemon::{MappedVolume, MappedVolumes},
+    engine::{qos_and_stats_backend::MeteredBackend, volume::NO_DEADLINE},
+};
+
+/// An attachment without a connection is reported as paused after this time, which is longer than a reconnect.
+const PAUSED_AFTER: Duration = Duration::from_secs(2);
+const NOT_CONNECTED: &str = "the attach service has not connected; check `systemctl status pflex-attach`";
+/// How many numbers of earlier groups are remembered, so that a delayed `open` does not end the current group.
+const MAX_EARLIER_GROUPS: usize = 16;
+
+/// An attachment's access to its volume, which all its connections share.
+#[derive(Clone)]
+pub(super) struct Handle {
+    pub(super) backend: Arc<ResumableBackend<MeteredBackend>>,
+    /// Cancelled when unflushed writes may have been lost, and at an unmap.
+    pub(super) session: CancellationToken,
+}
+
+/// A connection that may start its transmission phase.
+pub(super) struct Opened {
+    pub(super) member: Member,
+    pub(super) mapped: MappedVolume,
+    pub(super) read_only: bool,
+    /// Where the volume starts on the disk that this connection serves.
+    pub(super) data_offset: u64,
+    pub(super) backend: Arc<ResumableBackend<MeteredBackend>>,
+}
+
+/// The result of an `open` that is not refused.
+pub(super) enum OpenStep {
+    Opened(Box<Opened>),
+    /// Try again when this group, which has been ended, is closed.
+    WaitFor(Arc<ConnectionGroup>),
+}
+
+pub(super) struct Attachment {
+    volume: VolumeId,
+    pub(super) record: Record,
+    /// Whether `record` is on disk, or being written.
+    pub(super) is_saved: bool,
+    /// The mapping that was seen last; `None` after a failure.
+    pub(super) mapped: Option<MappedVolume>,
+    pub(super) handle: Option<Handle>,
+    group: Option<Arc<ConnectionGroup>>,
+    earlier_groups: VecDeque<u64>,
+    /// When this process learned of the attachment.
+    pub(super) created: Instant,
+    /// Why an `open` would have to be retried, as of the last refresh.
+    obstacle: Option<String>,
+    /// Notified when the record or the handle changes.
+    pub(super) changed: Arc<Notify>,
+    /// Cancelled when the attachment is dropped.
+    pub(super) removed: CancellationToken,
+}
+
+impl Attachment {
+    pub(super) fn new(volume: VolumeId, record: Record, is_saved: bool) -> Self {
+        Self {
+            volume,
+            record,
+            is_saved,
+            mapped: None,
+            handle: None,
+            group: None,
+            earlier_groups: VecDeque::new(),
+            created: Instant::now(),
+            obstacle: None,
+            changed: Arc::default(),
+            removed: CancellationToken::new(),
+        }
+    }
+
+    pub(super) fn id(&self) -> &str {
+        &self.record.reference.id
+    }
+
+    /// Compares the attachment with the cluster map: records a failure, or opens the handle if there is none.
+    ///
+    /// # Errors
+    /// The refusal that an `open` gets now.
+    pub(super) fn refresh(
+        &mut self,
+        volumes: &MappedVolumes,
+        memory: &Arc<Semaphore>,
+    ) -> Result<(MappedVolume, Handle), AttachRefusal> {
+        let (mapped, is_authoritative) = volumes.get(self.volume);
+        if self.record.failure.is_none()
+            && let Some(failure) = self.find_failure(mapped.as_ref(), is_authoritative)
+        {
+            self.fail(failure);
+        }
+        if let Some(failure) = self.record.failure {
+            return Err(refusal(Kind::Permanent, failure.message(&self.name())));
+        }
+        self.mapped = mapped;
+        let usable = self.usable_handle(volumes, memory, is_authoritative);
+        self.obstacle = usable.as_ref().err().map(|refusal| refusal.message.clone());
+        usable
+    }
+
+    /// Adds a connection to the group `number`, after the previous group has closed.
+    pub(super) fn open(
+        &mut self,
+        (mapped, handle): (MappedVolume, Handle),
+        (reference, number): (&AttachmentRef, u64),
+        socket: &SharedSocket,
+    ) -> Result<OpenStep, AttachRefusal> {
+        let retry = |error: JoinError| refusal(Kind::Retry, error.to_string());
+        if self.earlier_groups.contains(&number) {
+            return Err(retry(JoinError::Ended));
+        }
+        if self.group.as_ref().is_none_or(|group| group.number() != number) {
+            if let Some(previous) = self.end_group() {
+                return Ok(OpenStep::WaitFor(previous));
+            }
+            self.earlier_groups.truncate(MAX_EARLIER_GROUPS - 1);
+            if let Some(previous) = self.group.take() {
+                self.earlier_groups.push_front(previous.number());
+            }
+            self.describe(reference);
+        }
+        let group = self.group.get_or_insert_with(|| ConnectionGroup::new(number, &mapped.outdated));
+        let member = group.join(socket).map_err(retry)?;
+        let read_only = self.described().read_only;
+        Ok(OpenStep::Opened(Box::new(Opened { member, mapped, read_only, data_offset: 0, backend: handle.backend })))
+    }
+
+    /// Ends the current group, and returns it if some of its connections are still open.
+    pub(super) fn end_group(&self) -> Option<Arc<ConnectionGroup>> {
+        let group = self.group.as_ref()?;
+        group.end();
+        group.closed_at().is_none().then(|| Arc::clone(group))
+    }
+
+    /// Updates what is reported about the device.
+    pub(super) fn describe(&mut self, reference: &AttachmentRef) {
+        if self.record.reference != *reference {
+            self.record.reference.clone_from(reference);
+            self.record_changed();
+        }
+    }
+
+    /// Returns for how long and why a device that has not failed has had no connection.
+    pub(super) fn disconnection(&self) -> Option<(Duration, String)> {
+        if self.record.failure.is_some() {
+            return None;
+        }
+        let since = self.group.as_ref().map_or(Some(self.created), |group| group.closed_at())?;
+        Some((since.elapsed(), self.obstacle.as_deref().unwrap_or(NOT_CONNECTED).to_owned()))
+    }
+
+    /// Returns the device with its state. `long_wait` is the reason why IO of the volume waits, if it does.
+    pub(super) fn report(&self, long_wait: Option<String>) -> pb::Attachment {
+        let disconnection = self.disconnection().filter(|(time, _)| *time >= PAUSED_AFTER).map(|(_, why)| why);
+        let (state, reason) = match (self.record.failure, disconnection.or(long_wait)) {
+            (Some(failure), _) => (AttachmentState::Failed, failure.message(&self.name())),
+            (None, Some(reason)) => (AttachmentState::Paused, reason),
+            (None, None) => (AttachmentState::Active, String::new()),
+        };
+        pb::Attachment { state: state.into(), reason, ..self.described().into_owned() }
+    }
+
+    /// Returns the volume's name when it was attached.
+    pub(super) fn name(&self) -> String {
+        self.described().volume.clone()
+    }
+
+    fn described(&self) -> Cow<'_, pb::Attachment> {
+        self.record.reference.attachment.as_ref().map(Cow::Borrowed).unwrap_or_default()
+    }
+
+    fn find_failure(&self, mapped: Option<&MappedVolume>, is_authoritative: bool) -> Option<Failure> {
+        // Read before the mapping's token, because an unmap cancels both.
+        let has_lost_session = self.handle.as_ref().is_some_and(|handle| handle.session.is_cancelled());
+        let was_unmapped = self.mapped.as_ref().is_some_and(|before| before.ended.is_cancelled());
+        if was_unmapped || (is_authoritative && mapped.is_none()) {
+            Some(Failure::Unmapped)
+        } else if has_lost_session {
+            Some(Failure::UnflushedWritesLost)
+        } else if is_authoritative && mapped.is_some_and(|mapped| self.lacks_write_access(mapped)) {
+            Some(Failure::WriteAccessRevoked)
+        } else {
+            None
+        }
+    }
+
+    fn lacks_write_access(&self, mapped: &MappedVolume) -> bool {
+        mapped.info.read_only && !self.described().read_only
+    }
+
+    fn usable_handle(
+        &mut self,
+        volumes: &MappedVolumes,
+        memory: &Arc<Semaphore>,
+        is_authoritative: bool,
+    ) -> Result<(MappedVolume, Handle), AttachRefusal> {
+        // An outdated map must not shrink the device under its file system.
+        let is_usable = |mapped: &MappedVolume| {
+            is_authoritative || (!self.lacks_write_access(mapped) && mapped.info.size.0 >= self.described().size_bytes)
+        };
+        let mapped = self.mapped.clone().filter(is_usable).ok_or_else(|| map_not_current(&self.name()))?;
+        if let Some(handle) = &self.handle {
+            return Ok((mapped, handle.clone()));
+        }
+        let cipher = volumes.cipher(&mapped).map_err(|why| missing_key(&self.name(), &why))?;
+        let (mut backend, session) = volumes.backend(&mapped, cipher).ok_or_else(|| not_mapped(&self.name(), true))?;
+        backend.set_deadline(match self.described().io_deadline_ms {
+            0 => NO_DEADLINE,
+            milliseconds => Duration::from_millis(milliseconds),
+        });
+        let handle = Handle { backend: Arc::new(ResumableBackend::new(backend, Arc::clone(memory))), session };
+        self.handle = Some(handle.clone());
+        self.changed.notify_one();
+        Ok((mapped, handle))
+    }
+
+    fn fail(&mut self, failure: Failure) {
+        // A refused first `open` is no event: it is retried, and leaves no attachment.
+        if self.is_saved || self.group.is_some() {
+            warn!("attachment failed: {}", failure.message(&self.name()));
+        }
+        (self.record.failure, self.mapped) = (Some(failure), None);
+        self.stop_io();
+        self.record_changed();
+    }
+
+    fn stop_io(&mut self) {
+        self.end_group();
+        if let Some(handle) = self.handle.take() {
+            handle.backend.close();
+        }
+    }
+
+    fn record_changed(&mut self) {
+        self.is_saved = false;
+        self.changed.notify_one();
+    }
+}
+
+impl Drop for Attachment {
+    fn drop(&mut self) {
+        self.stop_io();
+        self.removed.cancel();
+    }
+}
