@@ -103,6 +103,11 @@ impl Failure {
         self.exit
     }
 
+    /// The message without its advice, for a warning that has its own.
+    pub(crate) fn without_remedy(&self) -> String {
+        one_line(&self.what)
+    }
+
     /// Whether the request failed because the MDM's release does not implement it.
     pub(crate) fn is_unimplemented(&self) -> bool {
         let status = self.cause.as_ref().and_then(|cause| cause.downcast_ref::<Status>());

@@ -3,12 +3,14 @@
 //! Reading order: [`cli`] (the commands), [`global_options`] and [`mdm_and_context_flags`] (shared flags),
 //! [`contexts_and_cluster_selection`] and [`mdm_client`] (choosing and calling a cluster), [`sds_sdc_liveness_probe`]
 //! (calling a server or client directly), [`console_client`] (calling the console), [`output`] and [`error`] (results),
-//! [`local`] (`up` and `down`), [`daemon`] (`mdm`, `sds`, `sdc`, `mgmt`).
+//! [`attach_service`] (calling `attachd`), [`local`] (`up` and `down`), [`daemon`] (`mdm`, `sds`, `sdc`, `mgmt`,
+//! `attachd`).
 
 // Declared first, because its `eprintln!` macro is visible only to the modules below.
 #[macro_use]
 mod escaped_stderr;
 
+mod attach_service;
 mod cli;
 mod confirm;
 mod console_client;
@@ -26,6 +28,7 @@ mod read_text_file;
 mod saved_logins;
 mod sds_sdc_liveness_probe;
 mod setup;
+mod sudo_user;
 mod trace_context;
 mod units;
 

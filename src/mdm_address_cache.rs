@@ -11,7 +11,7 @@ use pflex_common::{durable_file, net::Endpoint};
 use pflex_proto::ids::ClusterId;
 use serde::{Deserialize, Serialize};
 
-use crate::contexts_and_cluster_selection;
+use crate::{contexts_and_cluster_selection, sudo_user};
 
 /// The command line caches the MDM addresses of at most this many clusters; the least recently updated is dropped.
 const MAX_CLUSTERS: usize = 64;
@@ -68,7 +68,9 @@ fn load() -> MdmCache {
 
 fn save(cache: &MdmCache) {
     let text = toml::to_string(cache).expect("the cache serializes to TOML");
-    if let Some(path) = path().filter(|path| path.parent().is_some_and(std::path::Path::exists)) {
+    if let Some(path) = path().filter(|path| path.parent().is_some_and(std::path::Path::exists))
+        && !sudo_user::owns_config_dir()
+    {
         // Best effort: without the cache, the next command uses only the MDM addresses in the context file.
         let _ = durable_file::replace(&path, text.as_bytes());
     }

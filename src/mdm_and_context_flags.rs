@@ -5,12 +5,16 @@
 
 use std::path::PathBuf;
 
-use pflex_common::{net::TlsContext, tls_pem_files::CA_CERTIFICATE};
+use pflex_common::{
+    net::{Endpoint, TlsContext},
+    tls_pem_files::CA_CERTIFICATE,
+};
 
 use crate::{
     contexts_and_cluster_selection::{self, ClusterFlags, ContextFile},
     error::{Exit, Failure},
     mdm_address_cache::{self, Members},
+    sudo_user,
 };
 
 /// The variable that names the directory with the cluster's CA certificate, `ca-cert.pem`. If set, connections to other
@@ -59,6 +63,19 @@ impl Target {
         let by_name =
             self.mdm.is_some() || (self.context.is_none() && variable("PFLEX_MDM").is_some_and(|it| !it.is_empty()));
         Ok(if by_name { Members { mdm: named, cluster: None } } else { mdm_address_cache::complete(named) })
+    }
+
+    /// Returns the selected MDMs, from the contexts of the user who ran `sudo` if root's own select none. `None` if no
+    /// flag, variable or current context selects a cluster.
+    pub(crate) fn members_under_sudo(&self) -> Result<Option<Vec<Endpoint>>, Failure> {
+        let flags = self.flags();
+        let found = contexts_and_cluster_selection::resolve(&flags, variable, load).or_else(|failure| {
+            contexts_and_cluster_selection::resolve(&flags, variable, || Ok(sudo_user::contexts())).map_err(|_| failure)
+        });
+        let is_set = |name| variable(name).is_some_and(|value| !value.is_empty());
+        let is_explicit =
+            self.mdm.is_some() || self.context.is_some() || is_set("PFLEX_MDM") || is_set("PFLEX_CONTEXT");
+        if is_explicit { found.map(Some) } else { Ok(found.ok()) }
     }
 
     /// The PEM file of the cluster's CA; empty if no directory is configured.

@@ -26,6 +26,7 @@ use crate::{
     contexts_and_cluster_selection,
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read},
+    sudo_user,
 };
 
 /// A login's access token with less lifetime left is renewed, because it might expire in flight.
@@ -87,12 +88,16 @@ pub(crate) async fn token(mdm: &MdmClient, timeouts: CallTimeouts) -> Result<Opt
     match renew(mdm, timeouts, &login).await {
         RenewOutcome::Renewed(newer) => {
             let access = newer.access_token.parse().ok();
-            store(newer)?;
+            if !sudo_user::owns_config_dir() {
+                store(newer)?;
+            }
             Ok(access)
         }
         // Continue without a login token; if one is needed, the command's error says how to log in.
         RenewOutcome::Expired => {
-            forget(&members)?;
+            if !sudo_user::owns_config_dir() {
+                forget(&members)?;
+            }
             eprintln!("the login of {} has expired or was revoked", login.user);
             Ok(None)
         }

@@ -14,6 +14,9 @@ use pflex_proto::pb::{
 use tokio::net::TcpStream;
 use tonic::{Response, Status};
 
+/// A client's statistics have latency histograms for each of thousands of volumes, which exceeds gRPC's default limit.
+const MAX_CLIENT_STATS_BYTES: usize = 64 << 20;
+
 /// The outcome of contacting a server or client directly at its management port.
 #[derive(Debug)]
 pub(crate) enum ProbeResult<T> {
@@ -37,7 +40,12 @@ pub(crate) async fn server(endpoint: Endpoint, limit: Duration, tls: &TlsContext
 /// Asks a storage client for its statistics directly, to see whether it is serving.
 pub(crate) async fn client(endpoint: Endpoint, limit: Duration, tls: &TlsContext) -> ProbeResult<SdcStats> {
     let channel = endpoint.channel(tls);
-    let call = async move { SdcManagementClient::new(channel).stats(SdcStatsRequest {}).await };
+    let call = async move {
+        SdcManagementClient::new(channel)
+            .max_decoding_message_size(MAX_CLIENT_STATS_BYTES)
+            .stats(SdcStatsRequest {})
+            .await
+    };
     probe_endpoint(&endpoint, limit, call).await
 }
 

@@ -3,6 +3,7 @@
 //! Each command has a module with an `Args` and a `run`. Every failure ends here as one line on stderr and an exit
 //! status.
 
+mod attach;
 mod auth;
 mod cluster;
 mod config_check;
@@ -48,6 +49,7 @@ use crate::{
     after_help = "Examples:\n  pflex up                                 start a whole cluster on this host\n  \
                   pflex volume create db --size 10GiB      make a volume\n  \
                   pflex volume map db sdc1                 show it to a client\n  \
+                  sudo pflex volume attach db              make it a block device of this host\n  \
                   pflex status --check                     exit status 8 if anything is degraded\n\n\
                   Exit status: 0 done, 1 failed, 2 usage, 3 not found, 4 conflict or precondition, 5 not allowed,\n\
                   6 no leader or unreachable, 7 timed out, 8 `status --check` found the cluster degraded."
@@ -146,6 +148,8 @@ enum Command {
     Mdm(daemon::MdmArgs),
     /// Run the management console.
     Mgmt(daemon::MgmtArgs),
+    /// Run the attach service, which provides this host's block devices.
+    Attachd(daemon::AttachdArgs),
     /// Print a completion script for a shell.
     Completions(help::completion_script::Args),
     /// Write the manual pages.
@@ -197,6 +201,7 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::Down(args) => done(local::down(args, &options)),
         Command::Mdm(args) => done(daemon::mdm(args)),
         Command::Mgmt(args) => done(daemon::mgmt(args)),
+        Command::Attachd(args) => done(daemon::attachd(&args)),
         Command::Completions(args) => done(help::completion_script::run(args)),
         Command::ManPages(args) => done(help::man_pages::run(&args, Cli::command())),
         Command::Setup(verb) => done(setup::run(verb, &options)),

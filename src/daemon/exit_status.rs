@@ -3,6 +3,7 @@
 
 use std::{error::Error, io};
 
+use pflex_attach::ServiceError;
 use pflex_common::net::ListenError;
 use pflex_mdm::{
     daemon::DaemonError as MdmError,
@@ -54,6 +55,8 @@ fn status_of(error: &(dyn Error + 'static)) -> Exit {
         )
     } else if let Some(error) = error.downcast_ref::<MgmtError>() {
         matches!(error, MgmtError::Listen(ListenError::InUse { .. }))
+    } else if let Some(error) = error.downcast_ref::<ServiceError>() {
+        matches!(error, ServiceError::AlreadyRunning { .. })
     } else if let Some(error) = error.downcast_ref::<DeviceError>() {
         is_device_conflict(error)
     } else {

@@ -134,6 +134,10 @@ impl Settings {
         Ok(self)
     }
 
+    pub(crate) fn name(&self) -> Option<String> {
+        self.table.get("name").and_then(Value::as_str).map(ToOwned::to_owned)
+    }
+
     pub(crate) fn data_dir(&self) -> Option<PathBuf> {
         self.table.get("data_dir").and_then(Value::as_str).map(PathBuf::from)
     }

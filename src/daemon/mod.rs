@@ -1,10 +1,12 @@
-//! `pflex mdm|sds|sdc|mgmt`: runs one daemon in this process until SIGTERM or SIGINT.
+//! `pflex mdm|sds|sdc|mgmt|attachd`: runs one daemon in this process until SIGTERM or SIGINT.
 //!
 //! The component crates do the work. This module has what all daemons share: configuration from file, environment and
 //! flags, the pid file, logging, signals and the exit status.
 
+mod attachd;
 pub(crate) mod config_check;
 mod exit_status;
+mod io_flusher;
 mod join_with_token;
 mod legacy_config_keys;
 mod list_config_keys;
@@ -27,6 +29,7 @@ use crate::{
     error::{Exit, Failure},
     mdm_and_context_flags::Target,
 };
+pub(crate) use attachd::{AttachdArgs, attachd};
 use exit_status::fatal_error;
 use join_with_token::{DeviceArgs, JoinArgs};
 pub(crate) use join_with_token::{MDM_API_PORT, MDM_RAFT_PORT, make_private};
@@ -113,9 +116,11 @@ pub(crate) fn mgmt(args: MgmtArgs) -> Result<(), Failure> {
 }
 
 pub(crate) fn mdm(args: MdmArgs) -> Result<(), Failure> {
+    let flusher = io_flusher::enable();
     let args = join_with_token::join_if_needed(ProcessRole::Mdm, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<MdmConfigFile>("mdm", &args, None)?;
     let (tls, _running) = start(&args, &settings)?;
+    io_flusher::log_failure(flusher);
     let file: MdmConfigFile = settings.parse()?;
     let name = format!("mdm{}", file.id);
     let config = MdmConfig::try_from(file).map_err(|error| settings.invalid(error))?;
@@ -134,9 +139,11 @@ pub(crate) fn init_mdm(who: &str, file: MdmConfigFile) -> Result<(), Failure> {
 }
 
 pub(crate) fn sds(args: SdsArgs, target: Target) -> Result<(), Failure> {
+    let flusher = io_flusher::enable();
     let args = join_with_token::join_if_needed(ProcessRole::Sds, args.daemon, &args.join, &args.devices)?;
     let settings = Settings::load::<pflex_sds::daemon::ConfigFile>("sds", &args, target.mdm.clone())?;
     let (tls, _running) = start(&args, &settings)?;
+    io_flusher::log_failure(flusher);
     let (config, name) = (sds_config(&settings)?, settings.parse::<pflex_sds::daemon::ConfigFile>()?.name);
     serve(&settings, &tls, name, async |shutdown| {
         let (reload_sender, reload_requests) = tokio::sync::mpsc::channel(1);
@@ -162,9 +169,11 @@ fn sds_config(settings: &Settings) -> Result<pflex_sds::daemon::SdsConfig, Failu
 }
 
 pub(crate) fn sdc(args: SdcArgs, target: Target) -> Result<(), Failure> {
+    let flusher = io_flusher::enable();
     let args = join_with_token::join_if_needed(ProcessRole::Sdc, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<pflex_sdc::daemon::ConfigFile>("sdc", &args, target.mdm)?;
     let (tls, _running) = start(&args, &settings)?;
+    io_flusher::log_failure(flusher);
     let file: pflex_sdc::daemon::ConfigFile = settings.parse()?;
     let config = file.validate().map_err(|error| settings.invalid(error))?;
     serve(&settings, &tls, config.name.clone(), async |shutdown| {
@@ -200,7 +209,7 @@ fn raise_file_limit() {
 /// Grace period for tasks that are still running after the daemon has stopped.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
-/// Runs a daemon until it stops. Signal handlers are installed first, so that no signal is lost.
+/// Runs a configured daemon, and renews its certificates meanwhile.
 fn serve<E: Error + Send + Sync + 'static>(
     settings: &Settings,
     tls: &TlsContext,
@@ -211,6 +220,19 @@ fn serve<E: Error + Send + Sync + 'static>(
         return Ok(());
     }
     let kind = settings.kind;
+    run_until_stopped(kind, SHUTDOWN_GRACE, async |shutdown| {
+        let data_dir = settings.data_dir();
+        pflex_credentials::maintain(kind, name, settings.mdms(), data_dir.as_deref(), settings.tls.as_ref(), tls);
+        daemon(shutdown).await
+    })
+}
+
+/// Runs a daemon until it stops. Signal handlers are installed first, so that no signal is lost.
+fn run_until_stopped<E: Error + Send + Sync + 'static>(
+    kind: &'static str,
+    grace: Duration,
+    daemon: impl AsyncFnOnce(Shutdown) -> Result<(), E>,
+) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .thread_name(kind)
         .enable_all()
@@ -219,17 +241,9 @@ fn serve<E: Error + Send + Sync + 'static>(
     let outcome = runtime.block_on(async {
         let shutdown = shutdown::on_signal().map_err(|error| Failure::io("install signal handlers", error))?;
         tokio::spawn(systemd_notify::run(shutdown.clone()));
-        pflex_credentials::maintain(
-            kind,
-            name,
-            settings.mdms(),
-            settings.data_dir().as_deref(),
-            settings.tls.as_ref(),
-            tls,
-        );
         daemon(shutdown).await.map_err(|error| fatal_error(kind, &error))
     });
     // A thread stuck in disk IO must not keep the process from exiting.
-    runtime.shutdown_timeout(SHUTDOWN_GRACE);
+    runtime.shutdown_timeout(grace);
     outcome
 }

@@ -167,7 +167,7 @@ pub(super) fn running_processes(layout: &Layout, processes: &[Process]) -> Resul
     Ok(alive)
 }
 
-fn open_log(path: PathBuf) -> std::io::Result<File> {
+pub(crate) fn open_log(path: PathBuf) -> std::io::Result<File> {
     if fs::metadata(&path).is_ok_and(|metadata| metadata.len() > LOG_LIMIT_BYTES) {
         fs::rename(&path, path.with_extension("old"))?;
     }
@@ -175,7 +175,7 @@ fn open_log(path: PathBuf) -> std::io::Result<File> {
 }
 
 /// The last error line after offset `start` of a daemon's log file, else its last line.
-fn last_error_line(path: &PathBuf, start: u64) -> Option<String> {
+pub(crate) fn last_error_line(path: &PathBuf, start: u64) -> Option<String> {
     let mut file = File::open(path).ok()?;
     let end = file.metadata().ok()?.len();
     file.seek(SeekFrom::Start(start.max(end.saturating_sub(LOG_TAIL_BYTES)))).ok()?;

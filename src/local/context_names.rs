@@ -78,7 +78,7 @@ pub(crate) fn directory_of(mdm: &[Endpoint]) -> Option<PathBuf> {
 }
 
 /// Lists the clusters that `pflex up` created, found through the context file or in its default directory.
-fn local_clusters() -> impl Iterator<Item = (PathBuf, ClusterFile)> {
+pub(super) fn local_clusters() -> impl Iterator<Item = (PathBuf, ClusterFile)> {
     let file = contexts_and_cluster_selection::path().and_then(|path| ContextFile::load(&path)).unwrap_or_default();
     let named = file.names(|name, _| Path::new(name).is_absolute());
     let dirs: Vec<_> = named.into_iter().map(PathBuf::from).chain(cluster_dir(None).ok()).collect();

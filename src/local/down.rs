@@ -14,6 +14,7 @@ use super::{
     cluster_file::{self, ClusterFile},
     context_names,
     dir_lock::DirLock,
+    find_clients,
     names_dirs_ports::{Kind, Layout, Process},
 };
 use crate::{
@@ -29,6 +30,8 @@ use crate::{
 pub(super) const STOP_GRACE: Duration = Duration::from_secs(15);
 /// Time to wait after SIGKILL, which takes effect once the current system call ends.
 const KILL_WAIT: Duration = Duration::from_secs(5);
+/// The most attached volumes that one message names.
+const MAX_NAMED_PATHS: usize = 20;
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  pflex down\n  pflex down --dir /srv/pflex --wipe --yes")]
@@ -39,6 +42,9 @@ pub(crate) struct DownArgs {
     /// Also delete the cluster's data, after confirmation.
     #[arg(long)]
     wipe: bool,
+    /// With --wipe: delete the data even if volumes are attached.
+    #[arg(long, requires = "wipe")]
+    force: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
@@ -56,6 +62,7 @@ pub(crate) fn down(args: DownArgs, options: &Options) -> Result<(), Failure> {
     let lock = DirLock::acquire(&dir)?;
     let cluster_file = ClusterFile::load(&dir)?.ok_or_else(nothing)?;
     let layout = cluster_file.layout(dir.clone());
+    check_attachments(&layout, &cluster_file, args.wipe, args.force)?;
     if args.wipe {
         let name = dir.file_name().unwrap_or(dir.as_os_str()).to_string_lossy().into_owned();
         if !confirm_local(args.confirm, &format!("remove the cluster in {} and all its data", dir.display()), &name)? {
@@ -73,6 +80,30 @@ pub(crate) fn down(args: DownArgs, options: &Options) -> Result<(), Failure> {
         eprintln!("the cluster in {} was removed", dir.display());
     } else {
         eprintln!("the cluster in {} is stopped; restart it with {}", dir.display(), restart_command(&dir));
+    }
+    Ok(())
+}
+
+/// Refuses to wipe a cluster beneath attached volumes, and warns that stopping it pauses them.
+fn check_attachments(layout: &Layout, cluster_file: &ClusterFile, wipe: bool, force: bool) -> Result<(), Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| Failure::io("start the runtime", error))?;
+    let attachments = runtime.block_on(find_clients::attachments(layout, cluster_file));
+    let Some(first) = attachments.first() else { return Ok(()) };
+    let named: Vec<_> = attachments.iter().take(MAX_NAMED_PATHS).map(|attachment| attachment.path.as_str()).collect();
+    let paths = match attachments.len() - named.len() {
+        0 => named.join(", "),
+        more => format!("{} and {more} more", named.join(", ")),
+    };
+    let volume = if attachments.len() == 1 { first.volume.as_str() } else { "VOLUME" };
+    match (wipe, force) {
+        (false, _) => eprintln!("warning: IO on {paths} waits until {}", restart_command(layout.dir())),
+        (true, true) => eprintln!("warning: {paths} will stop working; run `pflex volume detach {volume} --force`"),
+        (true, false) => {
+            let why = format!("the cluster in {} has attached volumes: {paths}", layout.dir().display());
+            return Err(Failure::new(Exit::Conflict, why)
+                .remedy(format!("run `pflex volume detach {volume}` first, or give --force")));
+        }
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ mod cluster_file;
 mod context_names;
 mod dir_lock;
 mod down;
+mod find_clients;
 mod generate_configs;
 mod names_dirs_ports;
 mod port_check;
@@ -21,17 +22,22 @@ mod up;
 
 use std::path::PathBuf;
 
+pub(crate) use child_processes::{last_error_line, open_log};
 pub(crate) use context_names::{console_of, directory_of, directory_warning};
 pub(crate) use down::{DownArgs, down};
+pub(crate) use find_clients::client_configs;
 pub(crate) use up::{UpArgs, up};
 
 use crate::{contexts_and_cluster_selection::xdg_dir, error::Failure};
+
+/// The default directory of a local cluster, below the user's data directory.
+const DEFAULT_DIR: &str = "pflex/local";
 
 /// Returns `--dir` or `~/.local/share/pflex/local`, made absolute because daemons have another working directory.
 fn cluster_dir(flag: Option<PathBuf>) -> Result<PathBuf, Failure> {
     let dir = match flag {
         Some(dir) => dir,
-        None => xdg_dir("XDG_DATA_HOME", ".local/share")?.join("pflex/local"),
+        None => xdg_dir("XDG_DATA_HOME", ".local/share")?.join(DEFAULT_DIR),
     };
     std::path::absolute(&dir).map_err(|error| Failure::io(format!("find {}", dir.display()), error))
 }

@@ -29,6 +29,7 @@ use super::{
     startup_plan::{Plan, UpFlags, parse_device_size, plan},
 };
 use crate::{
+    attach_service,
     contexts_and_cluster_selection::{self, ContextFile},
     daemon,
     error::{Exit, Failure},
@@ -111,6 +112,7 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
             return Err(failure);
         }
     };
+    attach_service::restart_if_needed(DEFAULT_TIMEOUT).await;
     // Daemons outlive the terminal, but an interrupted first start must not leave a partial cluster.
     let interrupted =
         pflex_common::shutdown::on_signal().map_err(|error| Failure::io("install signal handlers", error))?;

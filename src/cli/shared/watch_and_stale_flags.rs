@@ -13,13 +13,20 @@ use crate::{
 /// Flags of every list, show and status.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub(crate) struct ViewArgs {
+    #[command(flatten)]
+    watch: WatchArgs,
+    /// Read from any MDM, even without a leader. The result may be out of date.
+    #[arg(long)]
+    stale: bool,
+}
+
+/// The flag `--watch` alone, for a list that does not come from the MDMs.
+#[derive(clap::Args, Clone, Debug, Default)]
+pub(crate) struct WatchArgs {
     /// Refresh until interrupted: every 2s, or at the given interval.
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "2s",
           value_parser = parse_timeout)]
     watch: Option<Duration>,
-    /// Read from any MDM, even without a leader. The result may be out of date.
-    #[arg(long)]
-    stale: bool,
 }
 
 impl ViewArgs {
@@ -36,6 +43,13 @@ impl ViewArgs {
         self.repeat(async || env.print(&fetch().await?)).await
     }
 
+    /// See [`WatchArgs::repeat`].
+    pub(crate) async fn repeat(&self, render: impl AsyncFn() -> Result<(), Failure>) -> Result<(), Failure> {
+        self.watch.repeat(render).await
+    }
+}
+
+impl WatchArgs {
     /// Runs the closure once, or repeatedly with `--watch`. There a failure is printed and the loop continues, so that
     /// a leader failover can be watched.
     pub(crate) async fn repeat(&self, render: impl AsyncFn() -> Result<(), Failure>) -> Result<(), Failure> {

@@ -39,8 +39,8 @@ pub(crate) async fn show(
     .await
 }
 
-/// The number of NBD connections to a volume on a client; `None` if the client does not answer or does not serve it.
-pub(crate) async fn connections(session: &Session, volume: &str, sdc: &str) -> Option<u32> {
+/// A volume's statistics on a client; `None` if the client does not answer or does not serve it.
+pub(crate) async fn volume_stats(session: &Session, volume: &str, sdc: &str) -> Option<VolumeStats> {
     let request = ListRequest { stale: true, name: sdc.to_owned() };
     let reply = mdm_read!(session, "find the client", Freshness::Stale, AdminClient.list_sdcs(request)).ok()?;
     let component = reply.sdcs.into_iter().next()?.component?;
@@ -50,7 +50,7 @@ pub(crate) async fn connections(session: &Session, volume: &str, sdc: &str) -> O
         return None;
     };
     let id = pflex_proto::id_in_place_of_name::id_of(volume);
-    Some(stats.volumes.iter().find(|row| row.name == volume || Some(row.volume_id) == id)?.connections)
+    stats.volumes.into_iter().find(|row| row.name == volume || Some(row.volume_id) == id)
 }
 
 async fn client_records(row: &SdcRow, tls: &TlsContext) -> Vec<Record> {
@@ -103,6 +103,7 @@ fn record(sdc: &str, volume: &VolumeStats) -> Record {
         .column("throttled", "THROTTLED", volume.throttled)
         .wide("throttled_us", "THROTTLED US", volume.throttled_us)
         .wide("waiting", "WAITING", volume.waiting)
+        .wide("device", "DEVICE", volume.attachment.as_ref().map(|attachment| &attachment.device))
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use crate::{
     cli::{
         shared::id_to_name_lookup::{list_all, list_named},
         snapshot,
-        topology::sdc_stats::connections,
+        topology::sdc_stats::volume_stats,
     },
     error::{Exit, Failure},
     mdm_client::{Session, mdm_read, mdm_write},
@@ -111,8 +111,8 @@ async fn is_in_use(session: &Session, volume: &Volume) -> Result<bool, Failure> 
         }
         let mut open = Some(0);
         for mapping in &mappings {
-            let there = connections(session, &by_id(volume.id), &by_id(mapping.sdc_id)).await;
-            open = open.zip(there).map(|(sum, there)| sum + there);
+            let there = volume_stats(session, &by_id(volume.id), &by_id(mapping.sdc_id)).await;
+            open = open.zip(there).map(|(sum, there)| sum + there.connections);
         }
         let idle = idle_ms(session, volume).await?;
         let was_renewed = idle.zip(last_idle).is_some_and(|(now, before)| now < before);

@@ -4,7 +4,7 @@ mod chunk_placement;
 mod map_and_access_limit;
 mod move_and_flatten;
 mod output_record;
-mod overcommit_and_sharing_warnings;
+pub(super) mod overcommit_and_sharing_warnings;
 mod rotate_key;
 pub(super) mod space_usage_columns;
 mod unmap;
@@ -28,10 +28,11 @@ use pflex_proto::pb::{
 
 use super::{
     CommandEnv, Target,
+    attach::{self, usage_by_clients},
     help::name_completion::NameKind,
     shared::{
         id_to_name_lookup::{expect_one, list_all, list_named},
-        watch_and_stale_flags::ViewArgs,
+        watch_and_stale_flags::{ViewArgs, WatchArgs},
     },
     snapshot,
     transfer::{export, import},
@@ -172,6 +173,18 @@ pub(super) enum Verb {
         #[arg(long)]
         wait: bool,
     },
+    /// Make a volume a block device of this host, and print its path. Maps it to this host's client if need be. IO
+    /// waits while the client restarts or the cluster is unreachable. Requires root.
+    #[command(after_help = "Examples:\n  sudo pflex volume attach db\n  \
+                            sudo pflex volume attach db --persistent --io-deadline 5m\n  \
+                            sudo pflex volume attach db@monday --read-only")]
+    Attach(attach::AttachArgs),
+    /// Remove a volume's block device from this host, and the mapping if `attach` made it. Requires root.
+    #[command(after_help = "Example:\n  sudo pflex volume detach db")]
+    Detach(attach::DetachArgs),
+    /// List the volumes that are attached on this host. Requires root.
+    #[command(after_help = "Example:\n  sudo pflex volume attachments --watch")]
+    Attachments(WatchArgs),
     /// Show or set the highest access mode that a mapping of the volume may have.
     #[command(after_help = "Example:\n  pflex volume access-limit golden-image ro")]
     AccessLimit {
@@ -205,7 +218,7 @@ pub(super) enum Verb {
         /// little over a minute.
         #[arg(long)]
         wait: bool,
-        /// Do not ask for confirmation if applications have the volume open.
+        /// Do not ask for confirmation if the volume is attached or open.
         #[arg(long)]
         yes: bool,
     },
@@ -234,8 +247,19 @@ pub(super) enum Verb {
 }
 
 pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    // These verbs also work without a selected cluster.
+    match verb {
+        Verb::Attach(args) => Box::pin(attach::attach(args, env)).await,
+        Verb::Detach(args) => attach::detach(args, env).await,
+        Verb::Attachments(watch) => attach::list(&watch, env).await,
+        verb => run_on_cluster(verb, env).await,
+    }
+}
+
+async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
     match verb {
+        Verb::Attach(_) | Verb::Detach(_) | Verb::Attachments(_) => unreachable!("`run` handles these verbs"),
         Verb::Create { name, size, pool, token_mode, key_file, if_not_exists } => {
             let what = format!("create volume {name}");
             let keys = key_file.as_deref().map(KeyRing::load).transpose().map_err(key_failure)?;
@@ -290,6 +314,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 let fresh = view.freshness();
                 let volume = find(&session, fresh, "show", &name).await?;
                 let record = Lookup::load(&session, fresh).await?.record(&volume);
+                let record = attach::with_attachments(record, &usage_by_clients::for_display(&session, &volume).await);
                 Ok(Document::One(space_usage_columns::with_usage(record, &session, fresh, &volume).await?))
             })
             .await
@@ -304,6 +329,9 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             resize(env, &session, name, size, discard_data, args).await
         }
         Verb::Map { volume, sdc, access, iops, bandwidth, exclusive, wait } => {
+            if access == Some(Rights::Ro) {
+                unmap::warn_if_attached_writable(&session, &volume, &sdc).await;
+            }
             let started = Instant::now();
             let what = format!("map volume {volume} to {sdc}");
             let request = MapVolumeIfRequest {
@@ -367,14 +395,18 @@ async fn resize(
     discard_data: bool,
     args: ConfirmArgs,
 ) -> Result<(), Failure> {
-    let before = find(session, Freshness::Linearizable, "resize", &name).await?.size_bytes;
+    let current = find(session, Freshness::Linearizable, "resize", &name).await?;
+    let before = current.size_bytes;
     let size = size.resolve(before);
     let (old, new) = (format_size(before), format_size(size));
     let what = format!("resize volume {name}");
     let volume = if size < before {
+        let attached = usage_by_clients::attached_at(session, &current).await;
+        let attached = attached.map(|places| format!(" (attached at {places})")).unwrap_or_default();
+        let shrink = format!("shrink volume {name}{attached} from {old} to {new}");
         let action = match discard_data {
-            true => format!("shrink volume {name} from {old} to {new} and discard the data beyond the new size"),
-            false => format!("shrink volume {name} from {old} to {new} if it has no data beyond the new size"),
+            true => format!("{shrink} and discard the data beyond the new size"),
+            false => format!("{shrink} if it has no data beyond the new size"),
         };
         let request = ShrinkVolumeRequest { request: None, volume: name.clone(), size_bytes: size, discard_data };
         let shrink = async |session: &Session| mdm_write!(session, &what, SnapshotsClient.shrink(request));
@@ -388,6 +420,9 @@ async fn resize(
     let Some(volume) = volume else { return Ok(()) };
     if size > before {
         overcommit_and_sharing_warnings::warn_if_overcommitted(session, &volume).await;
+        if let Some(places) = usage_by_clients::attached_at(session, &volume).await {
+            eprintln!("note: it is attached at {places}; grow its file system there with resize2fs or xfs_growfs");
+        }
     }
     print(env, session, &volume).await
 }

@@ -16,7 +16,7 @@ pub(super) async fn warn_if_overcommitted(session: &Session, volume: &Volume) {
 }
 
 /// Warns if several clients can write to the volume.
-pub(super) fn warn_shared(volume: &Volume) {
+pub(in crate::cli) fn warn_shared(volume: &Volume) {
     if let Some(warning) = safety_warnings::several_writers(volume) {
         eprintln!("warning: {warning}");
     }

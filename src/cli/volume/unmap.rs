@@ -10,11 +10,13 @@ use std::{
 };
 
 use pflex_common::display::safety_warnings;
-use pflex_proto::pb::{MappingReply, UnmapVolumeRequest, admin_client::AdminClient};
+use pflex_proto::pb::{
+    Attachment, AttachmentState, MappingReply, UnmapVolumeRequest, VolumeStats, admin_client::AdminClient,
+};
 
 use super::{CommandEnv, print};
 use crate::{
-    cli::topology::sdc_stats::connections,
+    cli::topology::sdc_stats::volume_stats,
     confirm::ask_yes_no,
     error::{Exit, Failure},
     mdm_client::{Session, mdm_write},
@@ -42,16 +44,35 @@ pub(super) async fn run(
     }
 }
 
-/// Whether to unmap although applications have the volume open, which fails their IO. Asks at a terminal; for
+/// Whether to unmap although the volume is attached or open, which fails its IO. Asks at a terminal; for
 /// compatibility, a script only gets a warning.
 async fn confirm_if_open(session: &Session, volume: &str, sdc: &str) -> Result<bool, Failure> {
-    let connections = connections(session, volume, sdc).await.unwrap_or(0);
-    let Some(what) = safety_warnings::open_connections(volume, sdc, connections) else { return Ok(true) };
+    let stats = volume_stats(session, volume, sdc).await.unwrap_or_default();
+    let attached = live_attachment(&stats)
+        .map(|attachment| format!("{sdc} has volume {volume} attached at {}, whose IO will fail", attachment.path));
+    let Some(what) = attached.or_else(|| safety_warnings::open_connections(volume, sdc, stats.connections)) else {
+        return Ok(true);
+    };
     if io::stdin().is_terminal() && io::stderr().is_terminal() {
         return ask_yes_no(&format!("{what}. Unmap it?"));
     }
     eprintln!("warning: {what}");
     Ok(true)
+}
+
+/// Warns before a mapping is made read-only if the client has the volume attached read-write.
+pub(super) async fn warn_if_attached_writable(session: &Session, volume: &str, sdc: &str) {
+    let stats = volume_stats(session, volume, sdc).await.unwrap_or_default();
+    if let Some(Attachment { path, read_only: false, .. }) = live_attachment(&stats) {
+        eprintln!(
+            "warning: {sdc} has volume {volume} attached read-write at {path}, whose IO will fail; detach it, and \
+             attach it with --read-only"
+        );
+    }
+}
+
+fn live_attachment(stats: &VolumeStats) -> Option<&Attachment> {
+    stats.attachment.as_ref().filter(|attachment| attachment.state() != AttachmentState::Failed)
 }
 
 /// Waits until no server accepts the revoked access, or fails if that would exceed the timeout. In messages, `done` is
