@@ -10,6 +10,7 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
+use super::client_limits;
 use crate::{
     api::{Api, snapshot::schedules},
     command::{Body, proto},
@@ -97,7 +98,8 @@ impl Insight for Api {
     }
 
     async fn limits(&self, request: Request<LimitsRequest>) -> Result<Response<LimitsReply>, Status> {
-        let (_, limits) = self.read(request.into_inner().stale, limits_of).await?;
+        let (_, mut limits) = self.read(request.into_inner().stale, limits_of).await?;
+        limits.extend(self.read_local(|state| client_limits::rows(state, self.reports())));
         Ok(Response::new(LimitsReply { limits }))
     }
 
