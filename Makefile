@@ -15,6 +15,8 @@ PROFILE ?= release
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 PROFILE_DIR := $(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 USE_PGO := $(filter 1,$(PGO))
+# The attach tests build nothing if the caller names a binary.
+BUILD_UNLESS_GIVEN := $(if $(PFLEX),,build)
 export PFLEX ?= $(abspath $(TARGET_DIR)/$(if $(USE_PGO),pgo,$(PROFILE_DIR))/pflex)
 ARGS ?=
 PEER ?=
@@ -117,7 +119,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 
 ##@ Test
 .PHONY: test test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
-.PHONY: partitions fuzz
+.PHONY: test-attach test-kernel partitions fuzz
 
 test: setup check ## run what CI runs: `make check` and all tests
 	@echo "test: all crates"
@@ -140,6 +142,15 @@ test-fio: fio-engine ## verify data with fio through the client library
 
 test-ublk: setup build ublk ## test pflex-ublk (root); KERNEL=LINUX-IMAGE.deb runs it in a virtual machine
 	@$(if $(KERNEL),scripts/build/setup.sh kernel && scripts/test/with-kernel.sh "$(KERNEL)") scripts/test/test-ublk.sh
+
+# Both also take PFLEX=BINARY, PREVIOUS=BINARY, OUTAGE=SECONDS, KILLS=N and COUNT=N; ARGS=--help lists the steps.
+test-attach: $(BUILD_UNLESS_GIVEN) ## test mounted volumes through kills, an outage, an upgrade and a resize (root)
+	@scripts/build/setup.sh postgres
+	@scripts/test/attach/run.py $(ARGS)
+
+test-kernel: $(BUILD_UNLESS_GIVEN) ## the same in virtual machines: nbd on Linux 6.1, ublk on Linux 6.12 (root)
+	@scripts/build/setup.sh $(if $(KERNEL),kernel,kernel-images)
+	@scripts/test/test-kernel.sh $(ARGS)
 
 test-telemetry: setup build ## test dashboards and alerts against a real cluster with injected faults
 	@scripts/test/test-telemetry.sh $(ARGS)

@@ -9,8 +9,9 @@
 #   all               for the tests, the demo and the benchmarks; the following sets include it
 #   peers             the systems that `make bench-mdm` compares against
 #   telemetry         the package clients with which `make test-telemetry` fetches its tools
-#   postgres          the database of `make acceptance ARGS=postgres`
+#   postgres          the database of `make acceptance ARGS=postgres` and `make test-attach`
 #   kernel            the virtual machine of with-kernel.sh
+#   kernel-images     the same, and Debian's Linux 6.1 and 6.12 for `make test-kernel`: downloaded, not installed
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 
@@ -72,8 +73,14 @@ if [ "${1:-all}" = peers ]; then
   tool etcd etcd-server
   tool etcdctl etcd-client
 fi
-if [ "${1:-all}" = kernel ]; then
-  tool qemu-system-x86_64 qemu-system-x86
+qemu_from_backports=false
+if [[ ${1:-all} =~ ^kernel(-images)?$ ]]; then
+  # Bookworm's own emulator conflicts with a qemu-utils from backports.
+  if ! has qemu-system-x86_64 && [[ $(dpkg-query --show qemu-utils 2>/dev/null) = *~bpo12* ]]; then
+    qemu_from_backports=true
+  else
+    tool qemu-system-x86_64 qemu-system-x86
+  fi
   tool depmod kmod
   if ! has busybox || ldd "$(command -v busybox)" &>/dev/null; then missing+=(busybox-static); fi
 fi
@@ -108,9 +115,40 @@ nginx_binary() {
     say "setup: apt-get could not fetch nginx, so THE MANUAL'S PROXY WILL NOT BE TESTED"
 }
 
+# use_bookworm_sources: sets $bookworm to the options with which apt sees Debian 12 and its backports. The sources and
+# their package lists are in a temporary directory, so the machine's own stay as they are.
+use_bookworm_sources() {
+  local signed='[arch=amd64 signed-by=/usr/share/keyrings/debian-archive-keyring.gpg]'
+  [ -z "$apt_dir" ] || return 0
+  apt_dir=$(mktemp -d)
+  trap 'rm -rf "$apt_dir" 2>/dev/null || "${as_root[@]}" rm -rf "$apt_dir"' EXIT
+  chmod 755 "$apt_dir"
+  mkdir -p "$apt_dir/lists/partial" "$apt_dir/cache/archives/partial" "$apt_dir/parts"
+  printf "deb $signed http://deb.debian.org/%s main\n" 'debian bookworm' 'debian bookworm-backports' \
+    'debian-security bookworm-security' >"$apt_dir/sources.list"
+  bookworm=(-o "Dir::Etc::SourceList=$apt_dir/sources.list" -o "Dir::Etc::SourceParts=$apt_dir/parts"
+    -o "Dir::State::Lists=$apt_dir/lists" -o "Dir::Cache=$apt_dir/cache")
+  apt-get "${bookworm[@]}" update -qq >&2 || die "apt-get could not read the package lists of Debian 12"
+}
+
+# kernel_image SERIES: downloads the newest kernel of a series. The cloud kernels lack 9p, which with-kernel.sh needs.
+kernel_image() {
+  local file=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/kernels/linux-$1.deb name
+  [ ! -e "$file" ] || return 0
+  use_bookworm_sources
+  name=$(apt-cache "${bookworm[@]}" pkgnames "linux-image-$1." | grep -E '[0-9]-amd64-unsigned$' |
+    sort -V | tail -n 1) || die "Debian 12 has no package of Linux $1: give KERNEL=LINUX-IMAGE.deb"
+  say "setup: downloading $name to $file"
+  (cd "$apt_dir" && apt-get "${bookworm[@]}" -o APT::Sandbox::User="$(id -un)" download -qq "$name") ||
+    die "apt-get could not download $name"
+  mkdir -p "${file%/*}"
+  mv "$apt_dir/$name"_*.deb "$file.partial"
+  mv "$file.partial" "$file"
+}
+
+as_root=() apt_dir=''
+if [ "$(id -u)" != 0 ]; then as_root=(sudo -n); fi
 if [ ${#missing[@]} -gt 0 ]; then
-  as_root=()
-  if [ "$(id -u)" != 0 ]; then as_root=(sudo -n); fi
   if ! has apt-get || ! "${as_root[@]}" true 2>/dev/null; then
     die "these packages are missing and installing them needs root: apt-get install ${missing[*]}"
   fi
@@ -119,6 +157,17 @@ if [ ${#missing[@]} -gt 0 ]; then
   # Package lists may be missing or outdated; update them only if the first attempt fails.
   "${install[@]}" >/dev/null 2>&1 || { "${as_root[@]}" apt-get update -qq >&2 && "${install[@]}" >/dev/null; } ||
     die "apt-get install ${missing[*]} failed (its own message is above)"
+fi
+if $qemu_from_backports; then
+  say "setup: installing qemu-system-x86 from bookworm-backports"
+  "${as_root[@]}" true 2>/dev/null || die "installing needs root: apt-get install -t bookworm-backports qemu-system-x86"
+  use_bookworm_sources
+  "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get "${bookworm[@]}" install -y -qq --no-install-recommends \
+    -t bookworm-backports qemu-system-x86 >/dev/null || die "apt-get install qemu-system-x86 failed"
+fi
+if [ "${1:-all}" = kernel-images ]; then
+  kernel_image 6.1
+  kernel_image 6.12
 fi
 
 has cargo || die "cargo is missing: install rustup (https://rustup.rs); it fetches the compiler that rust-toolchain.toml names"
