@@ -70,7 +70,7 @@ pub struct Reports {
 struct ReportTable(BTreeMap<Component, Report>);
 
 struct Report {
-    /// The component's registered process; `None` until the leader first evaluates its health reports.
+    /// The process that this entry describes; `None` at the start of a leader term.
     process: Option<ProcessId>,
     at: Instant,
     /// The interval that the component announced until its next health report.
@@ -110,8 +110,17 @@ impl Report {
 }
 
 impl ReportTable {
-    fn record(&mut self, now: Instant, component: Component, metrics: BTreeMap<String, f64>, next: Option<Duration>) {
+    fn record(
+        &mut self,
+        now: Instant,
+        component: Component,
+        process: ProcessId,
+        metrics: BTreeMap<String, f64>,
+        next: Option<Duration>,
+    ) {
         let report = self.0.entry(component).or_insert_with(|| Report::new(now));
+        // Without this, `statuses` would take a new process's first reports for its predecessor's and discard them.
+        report.process = Some(process);
         report.longest_gap = report.longest_gap.max(report.silence(now));
         report.at = now;
         report.next = next;
@@ -217,8 +226,14 @@ impl Reports {
     }
 
     /// Stores a health report, replacing the component's previous one.
-    pub(crate) fn record(&self, component: Component, metrics: BTreeMap<String, f64>, next: Option<Duration>) {
-        self.table().record(Instant::now(), component, metrics, next);
+    pub(crate) fn record(
+        &self,
+        component: Component,
+        process: ProcessId,
+        metrics: BTreeMap<String, f64>,
+        next: Option<Duration>,
+    ) {
+        self.table().record(Instant::now(), component, process, metrics, next);
     }
 
     /// Returns the metrics in a component's latest health report.
@@ -310,7 +325,7 @@ mod tests {
         let mut table = ReportTable::default();
         assert_eq!(status_at(&mut table, at(0), 1), (Status::Active, false), "nothing is known yet");
         assert_eq!(status_at(&mut table, at(70), 1), (Status::Down, false), "silence is known");
-        table.record(at(71), SDC, BTreeMap::new(), None);
+        table.record(at(71), SDC, process(1), BTreeMap::new(), None);
         assert_eq!(status_at(&mut table, at(72), 1), (Status::Active, true));
         assert_eq!(status_at(&mut table, at(102), 1), (Status::Stale, true));
         table.reset(at(103));
@@ -322,10 +337,28 @@ mod tests {
         let start = Instant::now();
         let at = |s| start + Duration::from_secs(s);
         let mut table = ReportTable::default();
-        table.record(at(0), SDC, BTreeMap::new(), None);
+        table.record(at(0), SDC, process(1), BTreeMap::new(), None);
         assert_eq!(status_at(&mut table, at(61), 1), (Status::Down, true));
         assert_eq!(status_at(&mut table, at(62), 2), (Status::Active, true), "it has just registered");
         assert_eq!(status_at(&mut table, at(92), 2), (Status::Stale, true), "and never reported");
+    }
+
+    #[test]
+    fn a_restart_discards_the_findings_of_the_old_process_only() {
+        let reports = Reports::default();
+        let report = |n: u8| {
+            reports.record(SDC, process(n), BTreeMap::new(), None);
+            reports.record_progress(SDC, ProgressReport { map_revision: Some(n.into()), ..ProgressReport::default() });
+        };
+        let kept_with_registered = |n: u8| {
+            reports.statuses(&[(SDC, process(n))], TIMEOUTS);
+            reports.progress_reports(Duration::MAX)[&SDC].map_revision
+        };
+        report(1);
+        assert_eq!(kept_with_registered(1), Some(1));
+        report(2);
+        assert_eq!(kept_with_registered(2), Some(2), "it reported before the leader noticed the restart");
+        assert_eq!(kept_with_registered(3), None, "it has not reported yet");
     }
 
     #[test]
@@ -333,7 +366,7 @@ mod tests {
         let start = Instant::now();
         let at = |s| start + Duration::from_secs(s);
         let mut table = ReportTable::default();
-        [0, 10, 35, 45].into_iter().for_each(|s| table.record(at(s), SDC, BTreeMap::new(), None));
+        [0, 10, 35, 45].into_iter().for_each(|s| table.record(at(s), SDC, process(1), BTreeMap::new(), None));
         let s = Duration::from_secs;
         assert_eq!(
             table.sample(at(50)),
@@ -350,8 +383,8 @@ mod tests {
         const USED_BYTES: &str = "pflex.sds.used";
         let reports = Reports::default();
         let sds = Component { kind: Kind::Sds, id: 1 };
-        reports.record(sds, [(USED_BYTES.to_owned(), 4096.0), ("load".to_owned(), 0.5)].into(), None);
-        reports.record(Component { kind: Kind::Sdc, id: 1 }, [(USED_BYTES.to_owned(), 1.0)].into(), None);
+        reports.record(sds, process(1), [(USED_BYTES.to_owned(), 4096.0), ("load".to_owned(), 0.5)].into(), None);
+        reports.record(SDC, process(2), [(USED_BYTES.to_owned(), 1.0)].into(), None);
         assert_eq!(reports.sums(), [(USED_BYTES.to_owned(), 4097), ("load".to_owned(), 0)].into());
         assert!(reports.statuses(&[], TIMEOUTS).is_empty());
         assert!(reports.sums().is_empty());

@@ -105,7 +105,7 @@ impl LivenessService for Api {
         let metrics: BTreeMap<String, f64> =
             metrics.filter(|m| m.name.len() <= MAX_METRIC_NAME).map(|metric| (metric.name, metric.value)).collect();
         let next = Some(Duration::from_millis(report.next_ms)).filter(|next| !next.is_zero());
-        self.reports().record(component, metrics, next);
+        self.reports().record(component, process, metrics, next);
         let progress = match component.kind {
             Kind::Sdc => ProgressReport {
                 map_revision: report.map_revision,
