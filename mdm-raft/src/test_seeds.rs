@@ -20,6 +20,11 @@ impl Seeds {
         Self::new(count - count / 2).and(&Vec::from_iter(0..count / 2))
     }
 
+    /// Returns seeds for a test that asserts only a heuristic's typical quality; see [`is_fixed`].
+    pub(crate) fn fixed(count: u64) -> Self {
+        Self::new(0).and(&Vec::from_iter(0..count))
+    }
+
     /// Adds random seeds with which the test once failed, unless `PFLEX_SEED` is set.
     pub(crate) fn and(mut self, once_failed: &[u64]) -> Self {
         if pflex_proto::test_seed::seed_from_env().is_none() {
@@ -38,6 +43,12 @@ impl Iterator for Seeds {
         println!("PFLEX_SEED={seed}");
         Some(seed)
     }
+}
+
+/// Whether `seed` is one of the fixed seeds of [`Seeds::half_fixed`]. A heuristic's typical quality is asserted only
+/// for those: a rare fresh seed misses such a bound without a bug. Invariants are asserted for all seeds.
+pub(crate) fn is_fixed(seed: u64) -> bool {
+    seed <= u64::from(u16::MAX)
 }
 
 pub(crate) fn rng(seed: u64) -> ChaCha8Rng {

@@ -3,6 +3,9 @@
 //! Each lost replica goes to an allowed device below its quota, preferring one that shares few PGs with the surviving
 //! replicas, so that the rebuild is many-to-many. If all allowed devices are at their quota, a replica assigned earlier
 //! in the same plan is redirected to free a place. Only if that fails does a device exceed its quota.
+//!
+//! A PG moves one replica per plan. Its other lost replicas are assigned too, but only to reserve places: otherwise the
+//! first moves could fill the only devices that the later ones may use.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,7 +14,7 @@ use pflex_proto::ids::{DeviceId, PoolId};
 use super::{Candidate, FaultDomain, Move, ReplicaSet, device_replica_quota, tie_breaker};
 
 /// Failed `assign_by_chain` searches after which no more are tried, because each scans all assigned replicas.
-const MAX_FAILED_SEARCHES: u32 = 32;
+pub(super) const MAX_FAILED_SEARCHES: u32 = 32;
 
 /// A lost replica that needs a new device.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -35,18 +38,21 @@ pub fn choose_targets(
 ) -> Vec<Move> {
     let mut planner = Planner::new(pool, replica_sets, copies, candidates);
     let mut requests: Vec<TargetRequest> = Vec::with_capacity(displaced.len());
-    let mut seen = BTreeSet::new();
+    let mut vacated_by_pg: BTreeMap<usize, Vec<DeviceId>> = BTreeMap::new();
     for replica in displaced {
-        let request = planner.target_request(replica_sets, domains, *replica);
-        if request.choices > 0 && seen.insert(replica.pg) {
+        let vacated = vacated_by_pg.entry(replica.pg).or_default();
+        let request = planner.target_request(replica_sets, domains, *replica, vacated);
+        if request.choices > 0 && !vacated.contains(&replica.from) {
+            vacated.push(replica.from);
             requests.push(request);
         }
     }
-    // Assign the replicas with the fewest possible targets first, before those targets fill up.
-    requests.sort_by_key(|request| (request.choices, request.replica));
+    // Assign the replicas with the fewest possible targets first, before those targets fill up. Deferred ones come
+    // last, so that they cannot take the only free fault domain from a replica that moves now.
+    requests.sort_by_key(|request| (request.is_deferred, request.choices, request.replica));
     let mut failed_searches = 0;
     for at in 0..requests.len() {
-        let best = planner.best_target(&requests[at]);
+        let Some(best) = planner.best_target(&requests[at]) else { continue };
         if planner.deficit(best) > 0 || failed_searches == MAX_FAILED_SEARCHES {
             planner.assign(&requests, at, best);
         } else if !planner.assign_by_chain(&requests, at) {
@@ -56,7 +62,7 @@ pub fn choose_targets(
     }
     let target_of = |(request, target): (&TargetRequest, &Option<usize>)| {
         let to = planner.devices[(*target)?].device;
-        Some(Move { pg: request.replica.pg, from: request.replica.from, to })
+        (!request.is_deferred).then_some(Move { pg: request.replica.pg, from: request.replica.from, to })
     };
     let mut moves: Vec<Move> = requests.iter().zip(&planner.targets).filter_map(target_of).collect();
     moves.sort();
@@ -72,6 +78,8 @@ struct TargetRequest {
     peers: Vec<usize>,
     /// The number of devices on which this lost replica may be rebuilt.
     choices: usize,
+    /// Whether another replica of the PG moves first, so that this one is left to a later plan.
+    is_deferred: bool,
 }
 
 /// Planning state. Candidates are addressed by index for speed: the loops run lost replicas x candidates times.
@@ -87,6 +95,8 @@ struct Planner {
     assigned: Vec<BTreeSet<usize>>,
     /// For each lost replica, the index of its target device.
     targets: Vec<Option<usize>>,
+    /// For each PG, the fault domain assigned to each of its lost replicas, by lost device.
+    target_domains: Vec<BTreeMap<DeviceId, FaultDomain>>,
 }
 
 impl Planner {
@@ -123,22 +133,26 @@ impl Planner {
             shared_pgs,
             assigned: vec![BTreeSet::new(); n],
             targets: Vec::new(),
+            target_domains: vec![BTreeMap::new(); replica_sets.len()],
         }
     }
 
+    /// `vacated` lists the PG's lost replicas that move before this one.
     fn target_request(
         &self,
         replica_sets: &[ReplicaSet],
         domains: &BTreeMap<DeviceId, FaultDomain>,
         replica: DisplacedReplica,
+        vacated: &[DeviceId],
     ) -> TargetRequest {
-        let others: Vec<DeviceId> =
-            replica_sets[replica.pg].iter().copied().filter(|device| *device != replica.from).collect();
+        let stays = |device: &DeviceId| *device != replica.from && !vacated.contains(device);
+        let others: Vec<DeviceId> = replica_sets[replica.pg].iter().copied().filter(stays).collect();
         let mut request = TargetRequest {
             replica,
             used_domains: others.iter().filter_map(|device| domains.get(device).copied()).collect(),
             peers: others.iter().filter_map(|device| self.index_of.get(device).copied()).collect(),
             choices: 0,
+            is_deferred: !vacated.is_empty(),
         };
         request.choices = self.allowed_targets(&request).count();
         request
@@ -148,7 +162,10 @@ impl Planner {
     fn allowed_targets<'a>(&'a self, request: &'a TargetRequest) -> impl Iterator<Item = usize> + 'a {
         let free = |at: &usize| {
             let candidate = &self.devices[*at];
-            candidate.device != request.replica.from && !request.used_domains.contains(&candidate.domain)
+            let DisplacedReplica { pg, from } = request.replica;
+            candidate.device != from
+                && !request.used_domains.contains(&candidate.domain)
+                && self.target_domains[pg].iter().all(|(other, domain)| *other == from || *domain != candidate.domain)
         };
         (0..self.devices.len()).filter(free)
     }
@@ -159,7 +176,7 @@ impl Planner {
 
     /// Returns the best target. Among devices below their quota: the fewest PGs shared with the other replicas, then
     /// the largest deficit, both relative to the quota. If all are full: the one that would exceed its quota the least.
-    fn best_target(&self, request: &TargetRequest) -> usize {
+    fn best_target(&self, request: &TargetRequest) -> Option<usize> {
         let n = self.devices.len();
         let key = |at: usize| {
             // Express replica counts as fractions of the device's quota in units of 1/2^20, to stay in integers.
@@ -171,9 +188,7 @@ impl Planner {
                 deficit => (false, shared, u64::MAX - fraction(deficit), hash),
             }
         };
-        self.allowed_targets(request)
-            .min_by_key(|at| key(*at))
-            .expect("only replicas with an allowed target are considered")
+        self.allowed_targets(request).min_by_key(|at| key(*at))
     }
 
     /// Assigns a lost replica to device `to`, undoing its previous assignment if it has one.
@@ -187,6 +202,8 @@ impl Planner {
         }
         self.assigned[to].insert(request);
         self.load[to] += 1;
+        let DisplacedReplica { pg, from } = requests[request].replica;
+        self.target_domains[pg].insert(from, self.devices[to].domain);
         for peer in &requests[request].peers {
             for (device, more) in before.map(|before| (before, false)).into_iter().chain([(to, true)]) {
                 for at in [device * n + peer, peer * n + device] {

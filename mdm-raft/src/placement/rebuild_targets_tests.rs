@@ -6,7 +6,8 @@ use pflex_proto::ids::{DeviceId, PoolId};
 use rand::RngExt as _;
 
 use super::{
-    Candidate, DisplacedReplica, FaultDomain, Move, ReplicaSet, choose_targets, device_replica_quota, place,
+    Candidate, DisplacedReplica, FaultDomain, Move, ReplicaSet, choose_targets, count, device_replica_quota, place,
+    rebuild_targets::MAX_FAILED_SEARCHES,
     tests::{equal_devices, moved, servers, share},
 };
 use crate::test_seeds::{Seeds, rng};
@@ -81,6 +82,17 @@ impl DegradedPool {
         None
     }
 
+    /// Returns how many of the plan's replicas no assignment can fit into `room`, the free places of each device.
+    fn unavoidable_excess(&self, plan: &[Move], room: &BTreeMap<DeviceId, u32>) -> u32 {
+        let allowed = |step: &Move| {
+            let others = self.replica_sets[step.pg].iter().filter(|device| **device != step.from);
+            let taken: Vec<FaultDomain> = others.map(|device| self.domains[device]).collect();
+            self.alive.iter().filter(|c| !taken.contains(&c.domain)).map(|c| c.device).collect()
+        };
+        let mut matching = Matching { allowed: plan.iter().map(allowed).collect(), room, held: BTreeMap::new() };
+        (0..plan.len()).map(|replica| u32::from(!matching.augment(replica, &mut BTreeSet::new()))).sum()
+    }
+
     /// Plans rebuilds for the degraded test pool until no replica is left to move.
     fn heal(&mut self, seed: u64) {
         for _ in 0..=self.copies {
@@ -89,6 +101,27 @@ impl DegradedPool {
             assert_eq!(plan, self.plan(&self.domains), "seed {seed}: the same input, another plan");
             self.replica_sets = moved(&self.replica_sets, &plan);
         }
+    }
+}
+
+/// A maximum matching of replicas to the free places of devices (Kuhn's algorithm).
+struct Matching<'a> {
+    allowed: Vec<Vec<DeviceId>>,
+    room: &'a BTreeMap<DeviceId, u32>,
+    held: BTreeMap<(DeviceId, u32), usize>,
+}
+
+impl Matching<'_> {
+    fn augment(&mut self, replica: usize, visited: &mut BTreeSet<DeviceId>) -> bool {
+        let devices: Vec<DeviceId> = self.allowed[replica].iter().copied().filter(|to| visited.insert(*to)).collect();
+        let room = self.room;
+        let mut places = devices.iter().flat_map(|device| (0..room[device]).map(|nth| (*device, nth)));
+        let free = places.clone().find(|place| !self.held.contains_key(place));
+        let Some(place) = free.or_else(|| places.find(|place| self.augment(self.held[place], visited))) else {
+            return false;
+        };
+        self.held.insert(place, replica);
+        true
     }
 }
 
@@ -109,12 +142,49 @@ fn only_lost_replicas_move_and_each_gets_a_separate_fault_domain() {
     assert!(healed > 0 || pflex_proto::test_seed::seed_from_env().is_some(), "no pool was ever fully rebuilt");
 }
 
+/// Live replicas do not move, so fault domains can make the quotas unattainable. The planner exceeds them by no more
+/// replicas than the best assignment does, until it gives up searching.
+#[test]
+fn quotas_are_exceeded_only_as_far_as_fault_domains_require() {
+    let mut forced = 0;
+    for seed in Seeds::half_fixed(120) {
+        let Some(degraded) = DegradedPool::random(seed) else { continue };
+        let before = share(&degraded.replica_sets, Clone::clone);
+        let Some(mut room) = device_replica_quota::quotas(PG_COUNT, degraded.copies, &degraded.alive, &before) else {
+            continue;
+        };
+        room.iter_mut().for_each(|(device, quota)| *quota = quota.saturating_sub(count(&before, *device)));
+        // One lost replica per PG, so that the plan reserves no places for later moves.
+        let mut displaced = degraded.displaced_replicas();
+        displaced.dedup_by_key(|replica| replica.pg);
+        let DegradedPool { copies, replica_sets, alive, domains } = &degraded;
+        let plan = choose_targets(POOL, replica_sets, *copies, alive, domains, &displaced);
+        let received = |device: DeviceId| plan.iter().filter(|step| step.to == device).count() as u32;
+        let excess: u32 = room.iter().map(|(device, room)| received(*device).saturating_sub(*room)).sum();
+        let least = degraded.unavoidable_excess(&plan, &room);
+        assert_eq!(excess.min(MAX_FAILED_SEARCHES), least.min(MAX_FAILED_SEARCHES), "seed {seed}");
+        forced += least;
+    }
+    assert!(forced > 0 || pflex_proto::test_seed::seed_from_env().is_some(), "every quota was attainable");
+}
+
 /// No device gets much more than its quota if the remaining fault domains exceed the replica count by two or more,
-/// which leaves a choice.
+/// which leaves a choice. That is typical, not guaranteed, so the seeds are fixed.
 #[test]
 fn target_devices_stay_close_to_their_quota() {
     let mut checked = 0;
-    for seed in Seeds::new(120) {
+    // In these pools many PGs lose two replicas, and the first moves must leave room for the second ones.
+    let two_lost = [
+        1_826,
+        7_265,
+        10_060,
+        14_509,
+        2_089_683_017_397_941_138,
+        9_717_004_641_073_783_838,
+        10_160_606_975_538_818_951,
+        13_385_532_448_182_781_226,
+    ];
+    for seed in Seeds::fixed(120).and(&two_lost) {
         let Some(mut degraded) = DegradedPool::random(seed) else { continue };
         let domains: BTreeSet<FaultDomain> = degraded.alive.iter().map(|candidate| candidate.domain).collect();
         if domains.len() < degraded.copies + 2 {

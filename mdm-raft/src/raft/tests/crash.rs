@@ -214,7 +214,7 @@ async fn the_power_loss_test_detects_a_skipped_sync() {
 #[tokio::test]
 async fn loss_of_synced_data_is_detected_and_the_files_are_untouched() {
     let mut unnoticed_without_mark = 0;
-    for seed in Seeds::new(25) {
+    for seed in Seeds::half_fixed(25) {
         let mut rng = test_seeds::rng(seed);
         let dir = tempfile::tempdir().unwrap();
         LogStore::create(dir.path(), identity(1)).unwrap();
