@@ -214,7 +214,8 @@ fn a_restarted_console_keeps_its_sessions_alerts_and_samples() {
     browser.open(&link);
     browser.wait_for("All data is safe.");
     cluster.kill("sds2");
-    browser.wait_for("Acknowledge");
+    // Until the console has the new cluster map, the pool's alert is a milder one, which is about to be resolved.
+    browser.wait_for("have only one in-sync replica");
     browser.click("#open-alerts button");
     browser.wait_for("; acknowledged by");
     let samples = || api(&browser, "/api/v1/samples?metric=health")["points"].clone();

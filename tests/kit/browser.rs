@@ -105,8 +105,11 @@ impl Browser {
     }
 
     pub(crate) fn click(&self, selector: &str) {
-        let element = self.find(selector);
-        self.send_command(&format!("element/{element}/click"), &json!({}));
+        let began = Instant::now();
+        while let Err(why) = post(&format!("{}/element/{}/click", self.session, self.find(selector)), &json!({})) {
+            // A live update may replace the element between finding and clicking it.
+            assert!(why.contains("stale element reference") && began.elapsed() < TIMEOUT, "click {selector}: {why}");
+        }
     }
 
     /// Sets the test browser's viewport width in pixels. `None` restores the initial width.
