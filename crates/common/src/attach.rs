@@ -6,6 +6,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
+use pflex_proto::ids::VolumeId;
 use pflex_proto::pb::{AttachDriver, AttachmentState};
 use prost::Message;
 
@@ -15,8 +16,15 @@ pub const SOCKET_FILE: &str = "attach.sock";
 pub const MAX_ATTACHMENTS: usize = 4096;
 /// The most connections of one attachment.
 pub const MAX_CONNECTIONS: usize = 4;
+/// The size of a disk whose only partition is the volume: 2 PiB, twice the largest volume.
+pub const PADDED_DISK_BYTES: u64 = 1 << 51;
 /// The largest request or reply on the socket. Both hold only a few names.
 const MAX_MESSAGE_BYTES: usize = 16 << 10;
+
+/// Returns the file in which an SDC records that a volume is attached.
+pub fn sdc_record_file(data_dir: &Path, volume: VolumeId) -> PathBuf {
+    data_dir.join(format!("attachment-{}.json", volume.0))
+}
 
 /// Calls `bind_or_connect` with a short name for the socket `file` in `dir`, because the address of a unix socket is
 /// limited to 107 bytes.

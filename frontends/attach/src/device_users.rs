@@ -1,0 +1,87 @@
+//! Finds out whether a block device can be removed without failing anyone's IO.
+
+use std::fs::OpenOptions;
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::fs::{AtFlags, Dev, FileType, StatxFlags, major, makedev, minor};
+
+use crate::{device_node, drivers::block_ioctls};
+
+/// How long the check waits for the device's dirty pages to be written.
+const WRITEBACK_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Returns why `device` is in use, as the predicate of a sentence, or `None` if it is idle.
+pub(crate) fn find(device: &str) -> io::Result<Option<String>> {
+    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
+    let device = device.to_owned();
+    // In a thread of its own, because the check blocks for as long as the device's IO is paused.
+    std::thread::Builder::new().name("check-idle".to_owned()).spawn(move || drop(sender.send(check(&device))))?;
+    receiver.recv_timeout(WRITEBACK_TIMEOUT).unwrap_or_else(|_| Ok(Some("has writes that are waiting".to_owned())))
+}
+
+fn check(device: &str) -> io::Result<Option<String>> {
+    let (node, number) = (device_node::ensure("block", device)?, device_node::number("block", device)?);
+    // An exclusive open fails for a mount in any namespace, and for swap, LVM and the like.
+    let file = match OpenOptions::new().read(true).custom_flags(libc::O_EXCL).open(node) {
+        Ok(file) => file,
+        Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
+            let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+            let mounted = mount_point(&mounts, number).map(|at| format!("is mounted at {at}"));
+            let held = || "is mounted in another namespace, or held by the kernel (swap, LVM, RAID)".to_owned();
+            return Ok(Some(mounted.or_else(|| opener(number)).unwrap_or_else(held)));
+        }
+        Err(error) => return Err(error),
+    };
+    if let Some(opener) = opener(number) {
+        return Ok(Some(opener));
+    }
+    // A process that is closing the device no longer has it open, but its writes may not be done.
+    block_ioctls::write_back_dirty_pages(&file)?;
+    Ok(None)
+}
+
+fn mount_point(mountinfo: &str, device: Dev) -> Option<&str> {
+    let number = format!("{}:{}", major(device), minor(device));
+    mountinfo.lines().find_map(|line| {
+        let mut fields = line.split(' ');
+        (fields.nth(2)? == number).then(|| fields.nth(1))?
+    })
+}
+
+/// Names a process that has the device open. udev does not count: it opens a device only briefly, to probe it.
+fn opener(device: Dev) -> Option<String> {
+    let own_pid = std::fs::read_link("/proc/self").ok();
+    std::fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
+        let pid: u32 = process.file_name().to_str()?.parse().ok()?;
+        if own_pid.as_deref() == Some(Path::new(&process.file_name())) {
+            return None;
+        }
+        std::fs::read_dir(process.path().join("fd")).ok()?.flatten().find(|fd| is_device(&fd.path(), device))?;
+        let name = std::fs::read_to_string(process.path().join("comm")).ok()?;
+        let name = name.trim();
+        (!name.contains("udev")).then(|| format!("is open in {name} (pid {pid})"))
+    })
+}
+
+fn is_device(path: &Path, device: Dev) -> bool {
+    // DONT_SYNC, so that a file on a dead network file system does not block the search.
+    rustix::fs::statx(rustix::fs::CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).is_ok_and(|stat| {
+        FileType::from_raw_mode(stat.stx_mode.into()) == FileType::BlockDevice
+            && makedev(stat.stx_rdev_major, stat.stx_rdev_minor) == device
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mount_is_found_by_its_device_number() {
+        let mounts = "21 1 7:12 / /srv rw - xfs /dev/loop12 rw\n22 1 7:1 / /mnt/db rw - ext4 /dev/loop1 rw\n";
+        assert_eq!(mount_point(mounts, makedev(7, 1)), Some("/mnt/db"));
+        assert_eq!(mount_point(mounts, makedev(7, 2)), None);
+    }
+}

@@ -1,0 +1,103 @@
+//! The ublk driver, with user recovery: when this process dies the kernel keeps the device, and reissues the requests
+//! in flight to the next one. See the kernel's `Documentation/block/ublk.rst`.
+//!
+//! `libublk`, which `pflex-ublk` uses, is too heavy to be compiled into every `pflex`.
+
+mod control;
+mod queue;
+
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use self::{control::Control, queue::Queue};
+use super::{Device, DeviceSpec, Driver, load_module, relay, spawn_server};
+use crate::{device_node, link::Link};
+
+pub(super) fn probe() -> io::Result<()> {
+    let control = Control::open().or_else(|_| {
+        load_module("ublk_drv");
+        Control::open()
+    });
+    let mut control = control.map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => io::Error::other("no module ublk_drv"),
+        _ => error,
+    })?;
+    if control.has_required_features() { Ok(()) } else { Err(io::Error::other("it needs Linux 6.5 or later")) }
+}
+
+pub(super) fn create(spec: &DeviceSpec, link: &Arc<Link>, socket: Option<UnixStream>) -> io::Result<u32> {
+    let mut control = Control::open()?;
+    let index = control.add(cookie(spec.id))?;
+    control.set_parameters(index, spec.read_only)?;
+    let (opened, is_open) = std::sync::mpsc::sync_channel(1);
+    let io_deadline = spec.io_deadline;
+    spawn_server(link, move |link| {
+        // The kernel binds the queue to the thread that fetches from it.
+        let queue = Queue::open(index)?;
+        let _ = opened.send(());
+        relay::serve(queue, link, socket, io_deadline)
+    })?;
+    if is_open.recv().is_err() {
+        return Err(io::Error::other("cannot open the ublk queue"));
+    }
+    control.start(index)?;
+    // If every tag is in flight when this process dies, Linux before 6.15 notices only when a request times out. While
+    // the process lives, a timeout has no effect.
+    let disk = Device { driver: Driver::Ublk, index, id: spec.id }.disk();
+    device_node::set_attribute(&disk, "queue/io_timeout", "250");
+    Ok(index)
+}
+
+pub(super) fn adopt(device: &Device, spec: &DeviceSpec, link: &Arc<Link>) -> io::Result<()> {
+    let (index, io_deadline) = (device.index, spec.io_deadline);
+    if !Control::open()?.info(index)?.has_disk() {
+        return Err(io::Error::other("the ublk device has been stopped"));
+    }
+    spawn_server(link, move |link| {
+        let mut control = Control::open()?;
+        loop {
+            match control.start_recovery(index).map_err(|error| (error.kind(), error)) {
+                // The kernel has not finished with the previous process.
+                Err((io::ErrorKind::ResourceBusy, _)) if !link.has_failed() => {
+                    std::thread::sleep(Duration::from_millis(50));
+                }
+                // The previous process died after this same step.
+                Ok(()) | Err((io::ErrorKind::InvalidInput, _)) => break,
+                Err((_, error)) => return Err(error),
+            }
+        }
+        let queue = Queue::open(index)?;
+        control.end_recovery(index)?;
+        drop(control);
+        relay::serve(queue, link, None, io_deadline)
+    })
+}
+
+pub(super) fn exists(device: &Device) -> bool {
+    match Control::with_shared(|control| control.info(device.index)) {
+        Ok(info) => info.cookie == cookie(device.id),
+        // Any other error, such as a lack of memory, is no reason to give up a device.
+        Err(error) => !matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOENT)),
+    }
+}
+
+pub(super) fn remove(device: &Device) -> io::Result<()> {
+    let mut control = match Control::open() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        opened => opened?,
+    };
+    match control.info(device.index) {
+        Ok(info) if info.cookie == cookie(device.id) => control.delete(device.index),
+        Err(error) if error.raw_os_error() != Some(libc::ENODEV) => Err(error),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// The part of an attachment's id that the kernel stores with its device.
+const fn cookie(id: Uuid) -> u64 {
+    id.as_u64_pair().1
+}

@@ -1,0 +1,117 @@
+//! The stored record of an attachment: `NAME.json` in the state directory, replaced atomically.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use pflex_common::durable_file;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::{
+    Paths,
+    drivers::{Device, Driver},
+};
+
+/// The format version of a record; no other exists.
+pub(crate) const VERSION: u32 = 1;
+
+/// What was asked for, and the device that was created for it.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Record {
+    pub(crate) version: u32,
+    /// The volume's name when it was attached. It names the record and the link.
+    pub(crate) volume: String,
+    pub(crate) volume_id: u64,
+    pub(crate) cluster_id: String,
+    pub(crate) client: String,
+    pub(crate) client_dir: PathBuf,
+    /// `None` chooses a driver each time a device is created.
+    pub(crate) requested_driver: Option<Driver>,
+    pub(crate) read_only: bool,
+    pub(crate) persistent: bool,
+    pub(crate) io_deadline_ms: u64,
+    pub(crate) owns_mapping: bool,
+    pub(crate) instance: Option<Instance>,
+}
+
+/// One device of an attachment. A persistent attachment gets a new one at each boot.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Instance {
+    /// Also stored in the kernel's device, so that a reused device number is never mistaken for this device.
+    pub(crate) id: Uuid,
+    pub(crate) boot_id: String,
+    pub(crate) driver: Driver,
+    /// The device's number. `None` while it is being created: after a crash it must be searched for by `id`.
+    pub(crate) index: Option<u32>,
+    /// Why the device's IO fails.
+    pub(crate) failure: Option<String>,
+}
+
+impl Instance {
+    pub(crate) fn device(&self) -> Option<Device> {
+        Some(Device { driver: self.driver, index: self.index?, id: self.id })
+    }
+}
+
+impl Record {
+    pub(crate) fn load(file: &Path) -> io::Result<Self> {
+        let record: Self = serde_json::from_slice(&std::fs::read(file)?)?;
+        if record.version != VERSION {
+            return Err(io::Error::other(format!("format version {} is not supported", record.version)));
+        }
+        if file.file_stem().is_none_or(|stem| stem != record.volume.as_str()) {
+            return Err(io::Error::other(format!("it is the record of volume {:?}", record.volume)));
+        }
+        Ok(record)
+    }
+
+    pub(crate) fn save(&self, paths: &Paths) -> io::Result<()> {
+        let saved = durable_file::replace(&paths.record_file(&self.volume), &serde_json::to_vec_pretty(self)?);
+        saved.map_err(|error| io::Error::new(error.io().kind(), format!("{error}: {}", error.io())))
+    }
+
+    /// Removes the record durably, so that a detached volume does not return after a power loss.
+    pub(crate) fn remove(&self, paths: &Paths) -> io::Result<()> {
+        let file = paths.record_file(&self.volume);
+        match std::fs::remove_file(&file) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            Ok(()) | Err(_) => durable_file::sync_parent(&file).map_err(io::Error::other),
+        }
+    }
+}
+
+/// Returns the kernel's id of this boot; empty if it is unreadable.
+pub(crate) fn boot_id() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VERSION_1: &str = r#"{
+        "version": 1, "volume": "db", "volume_id": 7, "cluster_id": "2337edea-4b81-45f4-8232-51355601f54c",
+        "client": "sdc1", "client_dir": "/var/lib/pflex/sdc", "requested_driver": null, "read_only": false,
+        "persistent": true, "io_deadline_ms": 0, "owns_mapping": true,
+        "instance": {
+            "id": "6a1f0c52-3c0e-4d5b-9d57-0c1f6f0f4b11", "boot_id": "b", "driver": "nbd", "index": 3, "failure": null
+        }
+    }"#;
+
+    #[test]
+    fn version_1_opens_and_other_versions_and_misplaced_records_do_not() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        std::fs::create_dir(paths.state_dir()).unwrap();
+        let load = |volume: &str, text: &str| {
+            std::fs::write(paths.record_file(volume), text).unwrap();
+            Record::load(&paths.record_file(volume))
+        };
+        let record = load("db", VERSION_1).unwrap();
+        assert_eq!(record.instance.as_ref().and_then(Instance::device).unwrap().name(), "nbd3p1");
+        record.save(&paths).unwrap();
+        assert_eq!(Record::load(&paths.record_file("db")).unwrap(), record);
+        assert!(load("db", &VERSION_1.replace("\"version\": 1", "\"version\": 2")).is_err());
+        assert!(load("other", VERSION_1).is_err());
+    }
+}

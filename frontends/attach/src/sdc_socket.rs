@@ -1,0 +1,101 @@
+//! Blocking requests to an SDC over the socket in its data directory.
+
+use std::io::{self, Read, Write};
+use std::os::fd::BorrowedFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use pflex_common::attach::{SOCKET_FILE, encode, message_length, with_socket_path};
+use pflex_proto::pb::{AttachSocketReply, AttachSocketRequest, IdentifyClient, attach_socket_request::Request};
+use prost::Message;
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+
+/// How long a query waits. A starting SDC accepts connections, but answers only once it has the cluster map.
+pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Asks the SDC for its name and cluster.
+///
+/// # Errors
+/// If the SDC is not running or does not answer.
+pub fn identify(client_dir: &Path) -> io::Result<AttachSocketReply> {
+    query(client_dir, Request::Identify(IdentifyClient {}))
+}
+
+/// Asks the SDC about a volume that is mapped to it.
+///
+/// # Errors
+/// If the SDC is not running or does not answer.
+pub fn lookup(client_dir: &Path, volume: &str) -> io::Result<AttachSocketReply> {
+    query(client_dir, Request::Lookup(volume.to_owned()))
+}
+
+pub(crate) fn query(client_dir: &Path, request: Request) -> io::Result<AttachSocketReply> {
+    Ok(call(client_dir, request, QUERY_TIMEOUT, None)?.0)
+}
+
+/// Sends a request and returns the reply with the non-blocking connection. Gives up when `cancel` is readable.
+pub(crate) fn call(
+    client_dir: &Path,
+    request: Request,
+    timeout: Duration,
+    cancel: Option<BorrowedFd<'_>>,
+) -> io::Result<(AttachSocketReply, UnixStream)> {
+    let until = Instant::now() + timeout;
+    // Non-blocking, because a blocking connect waits without limit while the backlog of a frozen SDC is full.
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    with_socket_path(client_dir, SOCKET_FILE, |path| Ok(rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?))?;
+    let mut stream = UnixStream::from(socket);
+    // A request always fits the buffer of a new socket.
+    stream.write_all(&encode(&AttachSocketRequest { request: Some(request) }))?;
+    let mut prefix = [0; 4];
+    read_exact(&stream, &mut prefix, until, cancel)?;
+    let mut body = vec![0; message_length(prefix)?];
+    read_exact(&stream, &mut body, until, cancel)?;
+    Ok((AttachSocketReply::decode(body.as_slice())?, stream))
+}
+
+/// Describes a failed call for a user.
+pub(crate) fn describe_failure(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => "is not running".to_owned(),
+        io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock => "does not answer".to_owned(),
+        _ => format!("does not answer ({error})"),
+    }
+}
+
+/// Waits until one of `fds` is ready, a signal arrives or `timeout` has passed.
+pub(crate) fn wait(fds: &mut [PollFd<'_>], timeout: Duration) -> io::Result<()> {
+    match rustix::event::poll(fds, Timespec::try_from(timeout).ok().as_ref()) {
+        Ok(_) | Err(Errno::INTR) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn read_exact(
+    mut stream: &UnixStream,
+    mut buffer: &mut [u8],
+    until: Instant,
+    cancel: Option<BorrowedFd<'_>>,
+) -> io::Result<()> {
+    while !buffer.is_empty() {
+        match stream.read(buffer) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(read) => buffer = &mut buffer[read..],
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                let left = until.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
+                let mut fds = vec![PollFd::new(stream, PollFlags::IN)];
+                fds.extend(cancel.map(|cancel| PollFd::from_borrowed_fd(cancel, PollFlags::IN)));
+                wait(&mut fds, left)?;
+                if fds.get(1).is_some_and(|cancel| !cancel.revents().is_empty()) {
+                    return Err(io::ErrorKind::Interrupted.into());
+                }
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
