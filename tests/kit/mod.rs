@@ -87,10 +87,15 @@ impl Cluster {
         self.home.path().join("cluster")
     }
 
+    /// The directory of the cluster's own attach service, so that no test touches the host's.
+    pub(crate) fn attach_root(&self) -> PathBuf {
+        self.home.path().join("attach")
+    }
+
     pub(crate) fn run(&self, words: &str, more: &[&str]) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
         command.args(words.split_whitespace()).args(more).env_clear().env("HOME", self.home.path());
-        command.stdin(Stdio::null()).output().expect("the binary runs")
+        command.env("PFLEX_ATTACH_ROOT", self.attach_root()).stdin(Stdio::null()).output().expect("the binary runs")
     }
 
     /// Runs a `pflex` command on the test cluster, asserts that it exits with `status`, and returns its stdout.

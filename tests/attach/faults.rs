@@ -1,0 +1,200 @@
+//! Restarts and outages are pauses, and every pause can be ended.
+
+use std::{
+    fs::File,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    thread::JoinHandle,
+};
+
+use rustix::process::{Signal, kill_process};
+
+use crate::{
+    host::{Host, Mount, has_block, open_direct, sh, size_of, write_block},
+    kit::io::{MIB, eventually, wait_for_json},
+};
+
+const ONE_CLIENT: &str = "--mdm 1 --sds 2 --sdc 1";
+/// The blocks that a load overwrites. They are few, so that a stale write would soon meet a newer one.
+const LOAD_BLOCKS: u64 = 8;
+
+/// A thread that overwrites a file and checks, before each write, that the block still has the previous one.
+struct Load {
+    thread: JoinHandle<()>,
+    writes: Arc<AtomicU64>,
+    stop: Arc<AtomicBool>,
+}
+
+impl Load {
+    fn start(file: &Path) -> Self {
+        File::create(file).unwrap();
+        let (file, writes, stop) = (open_direct(file), Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
+        let (count, stopped) = (Arc::clone(&writes), Arc::clone(&stop));
+        let thread = std::thread::spawn(move || {
+            for n in (0..).take_while(|_| !stopped.load(Relaxed)) {
+                assert!(n < LOAD_BLOCKS || has_block(&file, n % LOAD_BLOCKS, n - LOAD_BLOCKS), "before write {n}");
+                write_block(&file, n % LOAD_BLOCKS, n).unwrap();
+                if n % 5 == 0 {
+                    file.sync_all().unwrap();
+                }
+                count.fetch_add(1, Relaxed);
+            }
+        });
+        Self { thread, writes, stop }
+    }
+
+    /// Waits until every block has been checked and written again.
+    fn expect_progress(&self) {
+        let wanted = self.writes.load(Relaxed) + 2 * LOAD_BLOCKS;
+        eventually("the load continues", || {
+            assert!(!self.thread.is_finished(), "the load failed");
+            (self.writes.load(Relaxed) >= wanted).then_some(())
+        });
+    }
+
+    fn finish(self) {
+        self.stop.store(true, Relaxed);
+        self.thread.join().unwrap();
+    }
+}
+
+fn stop(host: &Host, process: &str, signal: Signal) {
+    host.signal(process, signal);
+    host.wait_until_dead(process);
+}
+
+/// Starts a write that waits because the servers are down, and returns once the attachment says so.
+fn start_waiting_write(host: &Host, device: &Path) -> JoinHandle<std::io::Result<()>> {
+    let file = open_direct(device);
+    ["sds1", "sds2"].into_iter().for_each(|server| stop(host, server, Signal::KILL));
+    let write = std::thread::spawn(move || write_block(&file, 0, 1));
+    host.wait_for_state("paused");
+    write
+}
+
+#[test]
+fn ext4_and_xfs_live_through_restarts_an_outage_and_a_resize() {
+    let Some(host) = Host::start(ONE_CLIENT) else { return };
+    let devices = ["ext4", "xfs"].map(|name| {
+        host.expect(0, &format!("volume create {name} --size 320MiB"));
+        host.attach(name)
+    });
+    let mounts = [Mount::new(&devices[0], "mkfs.ext4 -q -b 4096"), Mount::new(&devices[1], "mkfs.xfs -q")];
+    let loads = mounts.each_ref().map(|mount| Load::start(&mount.path().join("load")));
+    let restart = || {
+        host.up(0);
+        loads.iter().for_each(Load::expect_progress);
+    };
+    for signal in [Signal::KILL, Signal::TERM] {
+        for (client, service) in [(true, false), (false, true), (true, true)] {
+            if service {
+                host.signal_service(signal);
+            }
+            if client {
+                stop(&host, "sdc1", signal);
+            }
+            restart();
+        }
+    }
+    host.signal_service(Signal::KILL);
+    ["mdm1", "sds1", "sds2", "sdc1"].into_iter().for_each(|process| stop(&host, process, Signal::KILL));
+    restart();
+
+    let killed = host.holder("xfs").unwrap();
+    kill_process(killed, Signal::KILL).unwrap();
+    eventually("the holder is replaced", || host.holder("xfs").filter(|holder| *holder != killed));
+    host.signal_service(Signal::KILL);
+    restart();
+
+    for (name, device) in ["ext4", "xfs"].into_iter().zip(&devices) {
+        host.expect(0, &format!("volume resize {name} --size 400MiB"));
+        eventually("the kernel has the new size", || (size_of(device) == 400 * MIB).then_some(()));
+    }
+    // Growing a mounted ext4 needs CAP_SYS_RESOURCE, which containers often lack; `make test-kernel` does that.
+    assert!(sh(&format!("xfs_growfs {}", mounts[1].path().display())).contains("to 102400"));
+    loads.iter().for_each(Load::expect_progress);
+    loads.into_iter().for_each(Load::finish);
+    drop(mounts);
+    sh(&format!("e2fsck -fn {} && xfs_repair -n {}", devices[0].display(), devices[1].display()));
+}
+
+#[test]
+fn io_outwaits_the_clients_deadline_unless_the_attachment_has_one() {
+    let Some(host) = Host::start(ONE_CLIENT) else { return };
+    let config = host.dir().join("sdc1/config.toml");
+    std::fs::write(&config, format!("io_deadline_s = 1\n{}", std::fs::read_to_string(&config).unwrap())).unwrap();
+    stop(&host, "sdc1", Signal::TERM);
+    host.up(0);
+    host.expect(0, "volume create impatient --size 4MiB");
+    let (patient, impatient) = (host.attach("demo"), open_direct(&host.attach("impatient --io-deadline 1s")));
+
+    // The state is paused only after a write has waited for several times the client's deadline.
+    let write = start_waiting_write(&host, &patient);
+    assert!(write_block(&impatient, 0, 1).is_err());
+    host.up(0);
+    write.join().unwrap().unwrap();
+    eventually("IO works again after the deadline has failed some", || write_block(&impatient, 0, 2).ok());
+    assert!(has_block(&open_direct(&patient), 0, 1) && has_block(&impatient, 0, 2));
+}
+
+#[test]
+fn a_forced_detach_and_an_unmap_end_waiting_io() {
+    let Some(host) = Host::start(ONE_CLIENT) else { return };
+    let device = host.attach("demo");
+    let (write, holder) = (start_waiting_write(&host, &device), host.holder("demo").unwrap());
+    stop(&host, "sdc1", Signal::KILL);
+    host.refuses(4, "volume detach demo", "is open in");
+    host.expect(0, "volume detach demo --force");
+    assert!(write.join().unwrap().is_err());
+    assert!(!device.exists() && !Path::new(&format!("/proc/{}/fd/1", holder.as_raw_nonzero())).exists());
+    host.up(0);
+    assert_eq!(host.json("volume show demo -o json")["attachments"], serde_json::json!([]));
+
+    let write = start_waiting_write(&host, &host.attach("demo"));
+    // The command itself waits for the servers, which are down.
+    host.run("volume unmap demo sdc1 --yes --timeout 2s", &[]);
+    assert!(write.join().unwrap().is_err());
+    host.up(0);
+    host.expect(0, "volume map demo sdc1 --wait");
+    host.signal_service(Signal::KILL);
+    let failed = host.wait_for_state("failed");
+    assert!(failed["reason"].as_str().unwrap().contains("unmapped") && !device.exists(), "{failed}");
+    write_block(&open_direct(&host.attach("demo")), 0, 1).unwrap();
+}
+
+#[test]
+fn status_names_a_device_whose_service_is_down() {
+    let Some(host) = Host::start(ONE_CLIENT) else { return };
+    host.attach("demo");
+    host.signal_service(Signal::KILL);
+    let is_named = |json: &serde_json::Value| json.to_string().contains("the attach service has not connected");
+    wait_for_json(&host, "status", is_named);
+    assert_eq!(host.json("volume show demo -o json")["attachments"][0]["state"], "paused");
+    host.wait_for_state("active");
+    wait_for_json(&host, "status", |json| !is_named(json));
+}
+
+#[test]
+fn a_stale_device_is_replaced_and_only_a_persistent_attachment_returns_by_itself() {
+    let Some(host) = Host::start(ONE_CLIENT) else { return };
+    host.expect(0, "volume create kept --size 4MiB");
+    let (plain, kept) = (host.attach("demo"), host.attach("kept --persistent"));
+    write_block(&open_direct(&kept), 0, 7).unwrap();
+    // A container's restart kills the holders too.
+    let holders = ["demo", "kept"].map(|volume| host.holder(volume).unwrap());
+    host.signal_service(Signal::KILL);
+    holders.into_iter().for_each(|holder| kill_process(holder, Signal::KILL).unwrap());
+    eventually("the holders exit", || host.holder("demo").or(host.holder("kept")).is_none().then_some(()));
+    stop(&host, "sdc1", Signal::KILL);
+
+    let listed = host.json("volume attachments -o json");
+    assert_eq!([&listed[0]["state"], &listed[1]["state"]], ["failed", "paused"], "{listed}");
+    assert!(!plain.exists() && !kept.exists());
+    host.up(0);
+    eventually("the persistent attachment is back", || kept.exists().then_some(()));
+    assert!(has_block(&open_direct(&kept), 0, 7));
+    write_block(&open_direct(&host.attach("demo")), 0, 1).unwrap();
+}

@@ -1,0 +1,97 @@
+//! The commands, what reaches the volume, and bad input.
+
+use std::{
+    fs::File,
+    os::{fd::AsRawFd, unix::process::CommandExt},
+    process::Command,
+};
+
+use serde_json::json;
+
+use crate::{
+    host::{Host, Mount, has_block, open_direct, sh, size_of, write_block},
+    kit::{
+        io::{BLOCK, MIB, disk_of, eventually, expect_block},
+        stderr,
+    },
+};
+
+#[test]
+fn a_volume_is_mapped_attached_used_and_detached() {
+    let Some(host) = Host::start("--mdm 1 --sds 2 --sdc 1") else { return };
+    host.expect(0, "volume create db --size 64MiB");
+    let device = host.attach("db");
+    assert_eq!((&device, size_of(&device)), (&host.attach_root().join("dev/db"), 64 * MIB));
+    let node = device.canonicalize().unwrap();
+    assert_eq!(host.attach("db").canonicalize().unwrap(), node, "a second attach returns the same device");
+    host.refuses(4, "volume attach db --read-only", "already attached read-write");
+    let shown = host.json("volume show db -o json")["attachments"][0].take();
+    assert_eq!([&shown["device"], &shown["driver"], &shown["state"]], [&json!(node), &json!("fuse"), &json!("active")]);
+
+    let file = open_direct(&device);
+    (0..3).for_each(|number| write_block(&file, number, 5).unwrap());
+    expect_block(&mut disk_of(&host, "db"), 2 * BLOCK, 5);
+    let path = device.display();
+    sh(&format!("blkdiscard -f -o 0 -l 4096 {path} && blkdiscard -f -z -o 4096 -l 4096 {path}"));
+    assert!(has_block(&file, 0, 0) && has_block(&file, 1, 0) && has_block(&file, 2, 5));
+    host.refuses(4, "volume detach db", "is open in");
+    drop(file);
+
+    let mount = Mount::new(&device, "mkfs.ext4 -q");
+    host.refuses(4, "volume detach db", &format!("is mounted at {}", mount.path().display()));
+    host.refuses(4, "volume delete db --yes", "mapped");
+    drop(mount);
+
+    host.expect(0, "volume resize db --size 32MiB --discard-data --yes");
+    eventually("the device shrinks", || (size_of(&device) == 32 * MIB).then_some(()));
+    host.expect(0, "volume rename db old");
+    host.expect(0, "volume create db --size 4MiB");
+    host.refuses(4, "volume attach db", "another volume");
+    host.expect(0, "volume detach old");
+    host.expect(0, "volume detach old");
+    assert!(device.symlink_metadata().is_err());
+    assert_eq!(host.json("volume attachments -o json"), json!([]));
+    // Neither the attachment nor the refused attach has left a mapping.
+    host.expect(0, "volume delete old --yes");
+    host.expect(0, "volume delete db --yes");
+}
+
+#[test]
+fn bad_input_is_refused_and_leaves_nothing() {
+    let Some(host) = Host::start("--mdm 1 --sds 2 --sdc 2") else { return };
+    host.expect(0, "volume create db --size 4MiB");
+    host.refuses(3, "volume attach nothing", "nothing");
+    host.refuses(3, "volume attach db --sdc sdc9", "no client sdc9");
+    host.refuses(3, &format!("volume attach db --client-dir {}", host.dir().display()), "no client runs");
+    if !std::path::Path::new("/dev/ublk-control").exists() {
+        host.refuses(4, "volume attach db --driver ublk", "not available");
+    }
+    // By descriptor, because another user may not be able to reach the build directory.
+    let binary = File::open(env!("CARGO_BIN_EXE_pflex")).unwrap();
+    let mut unprivileged = Command::new(format!("/proc/self/fd/{}", binary.as_raw_fd()));
+    let output =
+        unprivileged.args(["volume", "attach", "db"]).env_clear().current_dir("/").uid(65_534).output().unwrap();
+    assert!(output.status.code() == Some(5) && stderr(&output).contains("root"), "{}", stderr(&output));
+
+    // The other client has the volume open, so neither a writer nor a reader may attach it.
+    host.expect(0, "volume map db sdc1 --wait");
+    let other = disk_of(&host, "db");
+    host.refuses(4, "volume attach db --sdc sdc2", "sdc1");
+    host.refuses(4, "volume attach db --sdc sdc2 --read-only", "--shared");
+    assert_eq!(host.json("volume attachments -o json"), json!([]));
+    host.attach("db --sdc sdc2 --shared");
+    host.expect(0, "volume detach db");
+    drop(other);
+    host.expect(0, "volume unmap db sdc1 --yes");
+
+    host.expect(0, "snapshot create db@a");
+    for words in ["db --read-only", "db@a"] {
+        let device = host.attach(words);
+        assert_eq!(sh(&format!("blockdev --getro {}", device.display())), "1");
+        assert!(File::options().write(true).open(&device).and_then(|file| write_block(&file, 0, 1)).is_err());
+    }
+    host.expect(0, "volume detach db");
+    host.expect(0, "volume detach db@a");
+    host.expect(0, "snapshot delete db@a --yes");
+    host.expect(0, "volume delete db --yes");
+}
