@@ -31,6 +31,8 @@ pub(crate) struct ClusterPoll {
     pub(crate) volumes: u64,
     /// Number of placement groups with only one in-sync replica, by pool id.
     pub(crate) single_replica_pgs: BTreeMap<u32, usize>,
+    /// Whether the cluster map has arrived; until then `single_replica_pgs` is unknown.
+    pub(crate) has_map: bool,
     /// The first record of the IO token audit log that breaks its hash chain; 0 if the chain is intact.
     pub(crate) audit_broken_at: u64,
     pub(crate) certificates: Certificates,
@@ -74,6 +76,7 @@ impl ClusterPoll {
 
     /// Counts the placement groups with one in-sync replica, which only the cluster map shows.
     pub(crate) fn count_single_replica_pgs(&mut self, map: &ClusterMap) {
+        self.has_map = true;
         self.single_replica_pgs.clear();
         for group in map.pgs.values().filter(|group| group.in_sync.len() == 1) {
             *self.single_replica_pgs.entry(group.pg.pool.0).or_default() += 1;
