@@ -9,7 +9,19 @@ SERIAL = itertools.count()
 # As https://systemd.io/CONTAINER_INTERFACE asks. The kernel's settings are read-only, and no disk of the machine is visible.
 BOOT = """
 mount -t proc proc proc; mount --bind -o ro proc/sys proc/sys
-mount -t sysfs -o ro sysfs sys; mount -t cgroup2 cgroup2 sys/fs/cgroup
+if [ -e ../udev ]; then
+  # udev and systemd's device units need a writable /sys, and a restarted host a new boot id. Of the kernel's own files,
+  # only those of virtual block devices are writable.
+  mount -t sysfs sysfs mnt; mount -o remount,bind,ro mnt; mount -t tmpfs -o mode=755 tmpfs sys; mkdir -p sys/fs/cgroup
+  for dir in block bus class dev devices kernel module; do mkdir sys/$dir; mount --bind mnt/$dir sys/$dir; done; umount mnt
+  mount --bind sys/devices/virtual/block{,}; mount -o remount,bind,rw sys/devices/virtual/block
+  cat /proc/sys/kernel/random/uuid >../boot_id; mount --bind ../boot_id proc/sys/kernel/random/boot_id
+  # Without devtmpfs, systemd listens to udev only if this file exists when it starts.
+  mount -t tmpfs -o mode=755 tmpfs run; mkdir run/udev; touch run/udev/control
+else
+  mount -t sysfs -o ro sysfs sys
+fi
+mount -t cgroup2 cgroup2 sys/fs/cgroup
 mount -t tmpfs -o mode=755 tmpfs dev; cp -a /dev/{null,zero,full,random,urandom,tty,fd,stdin,stdout,stderr} ../dev/. dev
 mkdir dev/pts; mount -t devpts -o newinstance,ptmxmode=666 devpts dev/pts; ln -s pts/ptmx dev/ptmx
 hostname -F etc/hostname
@@ -75,9 +87,12 @@ class Lab:
 
 
 class Host:
-    """A machine at 10.0.0.NUMBER and fd00::NUMBER, switched off at first. `disks` are the paths of its blank block devices."""
+    """A machine at 10.0.0.NUMBER and fd00::NUMBER, switched off at first. `disks` are the paths of its blank block devices.
 
-    def __init__(self, lab, name, number, disks=(), alias=""):
+    With `udev` it runs udev, and can create FUSE file systems and loop devices.
+    """
+
+    def __init__(self, lab, name, number, disks=(), alias="", udev=False):
         self.lab, self.name, self.number, self.alias, self.pid = lab, name, number, alias, None
         self.dir = lab.dir / name
         self.root = self.dir / "root"
@@ -86,8 +101,10 @@ class Host:
         self.write("/etc/hostname", name)
         self.write("/etc/machine-id", os.urandom(16).hex() + "\n")
         self.write("/etc/nsswitch.conf", "passwd: files\ngroup: files\nshadow: files\nhosts: files\n")
-        for unit in ("timers.target", "getty.target", "e2scrub_reap.service"):
+        for unit in ("timers.target", "getty.target", "e2scrub_reap.service", "systemd-udev-trigger.service"):
             (self.root / "etc/systemd/system" / unit).symlink_to("/dev/null")
+        if udev:
+            run(f"cd '{self.dir}'; touch udev; cp -a /dev/fuse /dev/loop-control dev/")
         for path in disks:
             image = self.dir / f"{Path(path).name}.img"
             loop = run(f"truncate -s 2G '{image}'; losetup --find --show '{image}'")
@@ -128,6 +145,13 @@ class Host:
         os.kill(self.pid, signal.SIGKILL)
         self.init.wait()
         self.pid = None
+
+    def reboot(self):
+        """Shuts down in order, and boots again."""
+        self.run("systemctl --no-block reboot", None)
+        self.init.wait(300)
+        self.pid = None
+        return self.boot()
 
     def network(self):
         return ["nsenter", f"--target={self.pid}", "--net"]
