@@ -40,5 +40,5 @@ use std::process::ExitCode;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
-    cli::main()
+    pflex_attach::run_if_helper().unwrap_or_else(cli::main)
 }

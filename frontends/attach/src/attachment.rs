@@ -17,8 +17,9 @@ use tracing::{info, warn};
 use uuid::Uuid;
 
 use crate::{
-    Paths, device_node, device_users,
+    Paths, device_node,
     drivers::{Device, DeviceSpec, Driver},
+    helper,
     link::Link,
     lock,
     record::{Instance, Record, boot_id},
@@ -136,7 +137,8 @@ impl Change<'_> {
     /// Creates the device. After an error nothing is left of it.
     pub(crate) fn create_device(&mut self) -> Result<(), Status> {
         let driver = Driver::choose(self.attachment.record().requested_driver).map_err(Status::failed_precondition)?;
-        let instance = Instance { id: Uuid::new_v4(), boot_id: boot_id(), driver, index: None, failure: None };
+        let instance =
+            Instance { id: Uuid::new_v4(), boot_id: boot_id().to_owned(), driver, index: None, failure: None };
         let created = self.try_create_device(&instance);
         if created.is_err()
             && let Err(error) = self.remove_device()
@@ -152,7 +154,7 @@ impl Change<'_> {
         let device = record.instance.as_ref().and_then(Instance::device);
         let Some(device) = device.filter(|device| device.exists() && device.size().is_some()) else { return Ok(None) };
         let path = self.attachment.describe(&record).path;
-        match device_users::find(&device.name()) {
+        match helper::find_user(device) {
             Ok(user) => Ok(user.map(|user| format!("{path} {user}"))),
             // A failed device that cannot even be opened has no IO left to lose.
             Err(_) if self.attachment.to_message().state() == AttachmentState::Failed => Ok(None),
@@ -178,7 +180,7 @@ impl Change<'_> {
     }
 
     /// Adopts the device of an earlier process, or clears away what is left of it.
-    pub(crate) fn take_over(&mut self) -> io::Result<()> {
+    fn take_over(&mut self) -> io::Result<()> {
         let record = self.attachment.record();
         let instance = record.instance.filter(|instance| instance.boot_id == boot_id());
         let device = match instance.map(|instance| (instance.device(), instance.failure)) {
@@ -190,6 +192,8 @@ impl Change<'_> {
         };
         match self.adopt(device) {
             Ok(()) => Ok(()),
+            // The device is intact, and its IO waits for another attempt.
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Err(_) if record.persistent && matches!(self.user(), Ok(None)) => self.remove_device(),
             Err(error) => self.record_failure(format!("the device is stale: {error}")),
         }
@@ -206,7 +210,7 @@ impl Change<'_> {
             (Some(device), Some(_)) if !device.exists() => self.record_failure(REMOVED.to_owned()),
             (Some(device), Some(link)) => {
                 let Some(size) = link.size().filter(|size| device.size() != Some(*size)) else { return Ok(()) };
-                device.resize(size)?;
+                helper::resize(device, size)?;
                 info!(volume = record.volume, size, "the device was resized");
                 link.describe(self.attachment.reference(device.id));
                 device_node::publish(&self.attachment.paths, &record.volume, &device.name())
@@ -239,10 +243,10 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Serves a device that an earlier process created.
+    /// Serves a device that an earlier process created. `NotFound` means that it can never be served again.
     fn adopt(&mut self, device: Device) -> io::Result<()> {
         if !device.exists() {
-            return Err(io::Error::other(REMOVED));
+            return Err(io::Error::new(io::ErrorKind::NotFound, REMOVED));
         }
         let (record, link) = (self.attachment.record(), self.new_link(device.id, device.driver)?);
         device.adopt(&spec(&record, device.id), &link)?;
@@ -264,7 +268,11 @@ impl Change<'_> {
             Ok(pb::AttachSocketReply { refusal: Some(refusal), .. }) => refusal.message,
             Ok(_) => match self.create_device() {
                 Ok(()) => return Ok(()),
-                Err(status) => status.message().to_owned(),
+                Err(status) => {
+                    // The failed link has woken the service, which would try again at once.
+                    std::thread::sleep(Duration::from_secs(1));
+                    status.message().to_owned()
+                }
             },
         };
         let reason = format!("the device does not exist yet: {reason}");
@@ -293,7 +301,8 @@ impl Change<'_> {
         device_node::withdraw(&self.attachment.paths, &record.volume, device.map(|device| device.name()).as_deref())?;
         device.map_or(Ok(()), |device| device.remove())?;
         instance.driver.remove_leftovers(instance.id);
-        if sdc_socket::query(&record.client_dir, Request::Release(self.attachment.reference(instance.id))).is_err() {
+        let release = Request::Release(self.attachment.reference(instance.id));
+        if instance.boot_id == boot_id() && sdc_socket::query(&record.client_dir, release).is_err() {
             // Otherwise the SDC would report a disconnected device when it is back.
             let _ = std::fs::remove_file(sdc_record_file(&record.client_dir, VolumeId(record.volume_id)));
         }

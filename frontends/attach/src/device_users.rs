@@ -4,25 +4,14 @@ use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::time::Duration;
 
 use rustix::fs::{AtFlags, Dev, FileType, StatxFlags, major, makedev, minor};
 
 use crate::{device_node, drivers::block_ioctls};
 
-/// How long the check waits for the device's dirty pages to be written.
-const WRITEBACK_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Returns why `device` is in use, as the predicate of a sentence, or `None` if it is idle.
+/// Returns why `device` is in use, as the predicate of a sentence, or `None` if it is idle. Blocks while it has dirty
+/// pages and its IO is paused.
 pub(crate) fn find(device: &str) -> io::Result<Option<String>> {
-    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-    let device = device.to_owned();
-    // In a thread of its own, because the check blocks for as long as the device's IO is paused.
-    std::thread::Builder::new().name("check-idle".to_owned()).spawn(move || drop(sender.send(check(&device))))?;
-    receiver.recv_timeout(WRITEBACK_TIMEOUT).unwrap_or_else(|_| Ok(Some("has writes that are waiting".to_owned())))
-}
-
-fn check(device: &str) -> io::Result<Option<String>> {
     let (node, number) = (device_node::ensure("block", device)?, device_node::number("block", device)?);
     // An exclusive open fails for a mount in any namespace, and for swap, LVM and the like.
     let file = match OpenOptions::new().read(true).custom_flags(libc::O_EXCL).open(node) {

@@ -11,6 +11,7 @@ mod attachment;
 mod device_node;
 mod device_users;
 mod drivers;
+mod helper;
 mod link;
 mod paths;
 mod record;
@@ -19,6 +20,7 @@ mod service;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub use helper::run_if_helper;
 pub use paths::Paths;
 pub use service::{ServiceError, connect, run};
 

@@ -12,7 +12,7 @@ use std::sync::{Mutex, mpsc::SyncSender};
 use std::time::Duration;
 
 use pflex_proto::pb::{
-    AttachmentRef, AttachmentState, OpenAttachment, attach_refusal::Kind, attach_socket_request::Request,
+    Attachment, AttachmentRef, AttachmentState, OpenAttachment, attach_refusal::Kind, attach_socket_request::Request,
 };
 use rustix::event::EventfdFlags;
 use tracing::{info, warn};
@@ -70,11 +70,19 @@ impl Link {
 
     /// Makes the device's IO fail from now on, also that which is waiting. The first reason is kept.
     pub(crate) fn fail(&self, reason: String) {
-        self.set_condition(AttachmentState::Failed, reason);
+        if self.set_condition(AttachmentState::Failed, reason) {
+            // At once, because the device's number may be freed before the service has noticed the failure.
+            let _ = std::fs::remove_file(self.described().path);
+        }
         self.has_failed.store(true, Ordering::Release);
         // Neither can fail in a way that matters: the counter cannot overflow, and a full channel wakes the service.
         let _ = rustix::io::write(&self.failed, &1_u64.to_ne_bytes());
         let _ = self.changed.try_send(());
+    }
+
+    /// Records why the device's IO waits.
+    pub(crate) fn pause(&self, reason: String) {
+        self.set_condition(AttachmentState::Paused, reason);
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -107,15 +115,15 @@ impl Link {
         let (reply, socket) = match called {
             Ok(answered) => answered,
             Err(error) => {
-                let client = lock(&self.reference).attachment.clone().unwrap_or_default().client;
+                let client = self.described().client;
                 let reason = format!("client {client} {}", sdc_socket::describe_failure(&error));
-                self.set_condition(AttachmentState::Paused, reason);
+                self.pause(reason);
                 return None;
             }
         };
         if let Some(refusal) = reply.refusal {
             match refusal.kind() {
-                Kind::Retry => self.set_condition(AttachmentState::Paused, refusal.message),
+                Kind::Retry => self.pause(refusal.message),
                 Kind::NotMapped | Kind::Permanent => self.fail(refusal.message),
             }
             return None;
@@ -127,20 +135,26 @@ impl Link {
         Some(socket)
     }
 
-    fn set_condition(&self, state: AttachmentState, reason: String) {
+    fn described(&self) -> Attachment {
+        lock(&self.reference).attachment.clone().unwrap_or_default()
+    }
+
+    /// Returns `false`, and changes nothing, if the link has already failed.
+    fn set_condition(&self, state: AttachmentState, reason: String) -> bool {
         let mut condition = lock(&self.condition);
         if condition.0 == AttachmentState::Failed {
-            return;
+            return false;
         }
         let (before, _) = std::mem::replace(&mut *condition, (state, reason.clone()));
         drop(condition);
         if before != state {
-            let volume = lock(&self.reference).attachment.clone().unwrap_or_default().volume;
+            let volume = self.described().volume;
             match state {
                 AttachmentState::Active | AttachmentState::Unspecified => info!(volume, "connected to the client"),
                 AttachmentState::Paused => warn!(volume, "IO is paused: {reason}"),
                 AttachmentState::Failed => info!(volume, "the device no longer serves IO: {reason}"),
             }
         }
+        true
     }
 }

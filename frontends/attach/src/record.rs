@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use pflex_common::durable_file;
 use serde::{Deserialize, Serialize};
@@ -80,9 +81,12 @@ impl Record {
     }
 }
 
-/// Returns the kernel's id of this boot; empty if it is unreadable.
-pub(crate) fn boot_id() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+/// Returns the kernel's id of this boot; empty if it is unreadable. It is read once, because a later failure to read it
+/// would look like a reboot.
+pub(crate) fn boot_id() -> &'static str {
+    static ID: LazyLock<String> =
+        LazyLock::new(|| std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default());
+    ID.trim()
 }
 
 #[cfg(test)]

@@ -1,15 +1,16 @@
 //! Blocking requests to an SDC over the socket in its data directory.
 
 use std::io::{self, Read, Write};
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use pflex_common::attach::{SOCKET_FILE, encode, message_length, with_socket_path};
+use pflex_common::attach::{SOCKET_FILE, encode, message_length};
 use pflex_proto::pb::{AttachSocketReply, AttachSocketRequest, IdentifyClient, attach_socket_request::Request};
 use prost::Message;
 use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
@@ -47,7 +48,13 @@ pub(crate) fn call(
     // Non-blocking, because a blocking connect waits without limit while the backlog of a frozen SDC is full.
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
-    with_socket_path(client_dir, SOCKET_FILE, |path| Ok(rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?))?;
+    // Not through a symbolic link, by which the SDC's user could make root write to any socket.
+    let file = rustix::fs::open(
+        client_dir.join(SOCKET_FILE),
+        OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?;
+    rustix::net::connect(&socket, &SocketAddrUnix::new(format!("/proc/self/fd/{}", file.as_raw_fd()))?)?;
     let mut stream = UnixStream::from(socket);
     // A request always fits the buffer of a new socket.
     stream.write_all(&encode(&AttachSocketRequest { request: Some(request) }))?;
@@ -98,4 +105,18 @@ fn read_exact(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_symbolic_link_in_place_of_the_socket_is_not_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let other = std::os::unix::net::UnixListener::bind(dir.path().join("other")).unwrap();
+        other.set_nonblocking(true).unwrap();
+        std::os::unix::fs::symlink("other", dir.path().join(SOCKET_FILE)).unwrap();
+        assert!(identify(dir.path()).is_err() && other.accept().is_err());
+    }
 }

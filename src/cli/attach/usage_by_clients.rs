@@ -94,5 +94,5 @@ pub(super) async fn ask(
             answer: tokio::time::timeout_at(deadline, probe).await.ok().flatten(),
         }
     };
-    futures::stream::iter(mappings).map(|mapping| ask_one(mapping)).buffered(MAX_CONCURRENT_PROBES).collect().await
+    futures::stream::iter(mappings).map(ask_one).buffered(MAX_CONCURRENT_PROBES).collect().await
 }

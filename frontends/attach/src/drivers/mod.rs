@@ -48,7 +48,7 @@ pub(crate) struct DeviceSpec {
 }
 
 /// A device in the kernel. The kernel reuses `index`, so `id` is checked before the device is touched.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(crate) struct Device {
     pub(crate) driver: Driver,
     pub(crate) index: u32,
@@ -121,7 +121,7 @@ impl Driver {
             Self::Fuse => fuse::create(spec, size, link, sockets.pop())?,
         };
         let device = Device { driver: self, index, id: spec.id };
-        if device.size() != Some(size) {
+        if self.data_offset() > 0 {
             device.resize(size)?;
         }
         Ok(device)

@@ -60,7 +60,10 @@ pub async fn run(paths: Paths, exit_when_idle: bool, shutdown: Shutdown) -> Resu
     for dir in [paths.run_dir(), paths.state_dir()] {
         dir.parent().map_or(Ok(()), std::fs::create_dir_all).map_err(at(dir))?;
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(at(dir))?;
-        std::fs::set_permissions(dir, PermissionsExt::from_mode(0o700)).map_err(at(dir))?;
+        // Only if needed: the devices must be served even if the file system has become read-only.
+        if std::fs::metadata(dir).map_err(at(dir))?.permissions().mode() & 0o077 != 0 {
+            std::fs::set_permissions(dir, PermissionsExt::from_mode(0o700)).map_err(at(dir))?;
+        }
     }
     pid_lock::hold_until_exit(&paths.run_dir().join("pid")).await?;
     let registry = Registry::start(paths.clone()).map_err(at(paths.state_dir()))?;

@@ -27,6 +27,8 @@ use crate::{
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two checks, so that a thousand links that reconnect do not cause a thousand.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a starting service waits for its devices to be adopted before it serves calls.
+const ADOPTION_HEAD_START: Duration = Duration::from_secs(2);
 
 /// All attachments of the host.
 #[derive(Debug)]
@@ -62,15 +64,11 @@ impl Registry {
         }
         let table = Table { attachments, reconciling: BTreeSet::new(), last_used: Instant::now(), is_closed: false };
         let registry = Arc::new(Self { paths, changed, table: Mutex::new(table) });
-        // Adopt before the first call is served, so that no answer describes a device that has not been looked at.
-        for attachment in registry.all() {
-            let Some(mut change) = attachment.change() else { continue };
-            if let Err(error) = change.take_over() {
-                warn!(volume = attachment.record().volume, %error, "cannot take over the device; retrying");
-            }
-            if change.is_removed() {
-                registry.forget(&attachment);
-            }
+        // Give adoption a head start, so that the first answers do not describe devices that were not looked at yet.
+        registry.all().into_iter().for_each(|attachment| registry.reconcile(attachment));
+        let started = Instant::now();
+        while !lock(&registry.table).reconciling.is_empty() && started.elapsed() < ADOPTION_HEAD_START {
+            std::thread::sleep(Duration::from_millis(5));
         }
         let checked = Arc::clone(&registry);
         std::thread::Builder::new().name("check-devices".to_owned()).spawn(move || checked.check_forever(&changes))?;
@@ -277,8 +275,10 @@ fn new_record(request: &AttachRequest) -> Result<(Record, MappedVolumeInfo), Sta
         });
     }
     // The name becomes a path that root writes to, and the SDC runs as another user.
-    let volume = reply.volume.filter(|volume| volume.name.splitn(2, '@').all(is_legal_name));
-    let volume = volume.ok_or_else(|| Status::internal("the client's reply has no valid volume name"))?;
+    let is_wanted =
+        |volume: &MappedVolumeInfo| volume.name == request.volume || id_of(&request.volume) == Some(volume.volume_id);
+    let volume = reply.volume.filter(|volume| is_wanted(volume) && volume.name.splitn(2, '@').all(is_legal_name));
+    let volume = volume.ok_or_else(|| Status::internal("the client's reply names another volume"))?;
     let record = Record {
         version: record::VERSION,
         volume: volume.name.clone(),

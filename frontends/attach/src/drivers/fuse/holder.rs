@@ -13,6 +13,7 @@ use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags};
+use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, Signal, WaitId, WaitIdOptions};
 use uuid::Uuid;
 
@@ -51,10 +52,13 @@ impl Holder {
         holder
     }
 
-    pub(super) fn find(id: Uuid) -> Option<Self> {
-        let pid = *lock(&PIDS).get(&id)?;
-        let process = rustix::process::pidfd_open(pid, PidfdFlags::empty()).ok()?;
-        (attachment_of(pid) == Some(id)).then_some(Self { id, process })
+    pub(super) fn find(id: Uuid) -> io::Result<Option<Self>> {
+        let Some(pid) = lock(&PIDS).get(&id).copied() else { return Ok(None) };
+        match rustix::process::pidfd_open(pid, PidfdFlags::empty()) {
+            Ok(process) => Ok((attachment_of(pid) == Some(id)).then_some(Self { id, process })),
+            Err(Errno::SRCH | Errno::INVAL | Errno::NOENT) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Returns the FUSE connection and the journal.
@@ -86,10 +90,15 @@ impl Holder {
     }
 }
 
-/// Returns the attachment that a process of root holds the files of. Any user can give a memory file such a name.
+/// Returns the attachment whose files a process holds. Any user can give a memory file such a name, so both the process
+/// and the file must be root's. Opens no file, so that a shortage of descriptors does not hide a holder.
 fn attachment_of(pid: Pid) -> Option<Uuid> {
-    let link = |fd| std::fs::read_link(format!("/proc/{}/fd/{fd}", pid.as_raw_nonzero())).ok();
-    let id = link(1)?.to_str()?.strip_prefix("/memfd:pflex-")?.strip_suffix(" (deleted)")?.parse().ok()?;
-    let journal = rustix::fs::stat(format!("/proc/{}/fd/1", pid.as_raw_nonzero())).ok()?;
-    (journal.st_uid == rustix::process::geteuid().as_raw()).then_some(id)
+    let process = format!("/proc/{}", pid.as_raw_nonzero());
+    let journal = format!("{process}/fd/1");
+    let name = std::fs::read_link(&journal).ok()?;
+    let id = name.to_str()?.strip_prefix("/memfd:pflex-")?.strip_suffix(" (deleted)")?.parse().ok()?;
+    let is_ours =
+        |path: &str| rustix::fs::stat(path).is_ok_and(|stat| stat.st_uid == rustix::process::geteuid().as_raw());
+    // The name is read again, because another user's process could have swapped the file before it became root's.
+    (is_ours(&process) && is_ours(&journal) && std::fs::read_link(&journal).ok()? == name).then_some(id)
 }

@@ -44,8 +44,7 @@ pub(super) fn create(spec: &DeviceSpec, size: u64, link: &Arc<Link>, socket: Opt
     let (connection, journal) = (open_control("fuse")?, Journal::create_file(&backend_name(spec.id))?);
     let root = mount(&connection)?;
     let holder = Holder::start(spec.id, &connection, &journal)?;
-    let (queue, io_deadline) = (Queue::new(spec.id, connection, Journal::open(journal)?, holder), spec.io_deadline);
-    spawn_server(link, move |link| relay::serve(queue, link, socket, io_deadline))?;
+    serve(spec, Queue::new(spec.id, connection, Journal::open(journal)?, holder), link, socket)?;
 
     let path = format!("/proc/self/fd/{}/{}", root.as_raw_fd(), backend_name(spec.id));
     let file = OpenOptions::new().read(true).write(!spec.read_only).custom_flags(libc::O_DIRECT).open(path)?;
@@ -64,17 +63,14 @@ pub(super) fn create(spec: &DeviceSpec, size: u64, link: &Arc<Link>, socket: Opt
 }
 
 pub(super) fn adopt(spec: &DeviceSpec, link: &Arc<Link>) -> io::Result<()> {
-    let holder = Holder::find(spec.id).ok_or_else(|| {
-        io::Error::other("the attach service and the process that holds its FUSE connection were both killed")
-    })?;
+    let lost = "the attach service and the process that holds its FUSE connection were both killed";
+    let holder = Holder::find(spec.id)?.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, lost))?;
     let (connection, journal) = holder.files()?;
-    let (queue, io_deadline) = (Queue::new(spec.id, connection, Journal::open(journal)?, holder), spec.io_deadline);
-    spawn_server(link, move |link| relay::serve(queue, link, None, io_deadline))
+    serve(spec, Queue::new(spec.id, connection, Journal::open(journal)?, holder), link, None)
 }
 
 pub(super) fn exists(device: &Device) -> bool {
-    device_node::attribute(&device.disk(), "loop/backing_file")
-        .is_some_and(|file| file.contains(&backend_name(device.id)))
+    device_node::attribute_may_contain(&device.disk(), "loop/backing_file", &backend_name(device.id))
 }
 
 pub(super) fn remove(device: &Device) -> io::Result<()> {
@@ -92,9 +88,19 @@ pub(super) fn remove(device: &Device) -> io::Result<()> {
 }
 
 pub(super) fn stop_holder(id: Uuid) {
-    if let Some(holder) = Holder::find(id) {
+    if let Ok(Some(holder)) = Holder::find(id) {
         holder.stop();
     }
+}
+
+fn serve(spec: &DeviceSpec, queue: Queue, link: &Arc<Link>, socket: Option<UnixStream>) -> io::Result<()> {
+    let DeviceSpec { id, io_deadline, .. } = *spec;
+    spawn_server(link, move |link| {
+        let served = relay::serve(queue, link, socket, io_deadline);
+        // Nothing answers the connection any more. Without the holder its IO fails instead of waiting.
+        stop_holder(id);
+        served
+    })
 }
 
 fn open_control(name: &str) -> io::Result<File> {

@@ -116,13 +116,6 @@ impl KernelQueue for Queue {
     }
 }
 
-impl Drop for Queue {
-    /// The queue is dropped only when it can no longer be served. Without the holder, its IO fails instead of waiting.
-    fn drop(&mut self) {
-        self.holder.stop();
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::{Read, Write};
@@ -160,9 +153,10 @@ mod tests {
         // The first process dies here, between executing the second write and freeing its slot.
         first.journal.record_outcome(executed.tag, 0);
 
-        let holder = Holder::find(id).unwrap();
+        let holder = Holder::find(id).unwrap().unwrap();
         let (connection, journal) = holder.files().unwrap();
         let mut second = Queue::new(id, connection, Journal::open(journal).unwrap(), holder);
+        second.holder.stop();
         assert_eq!(fetch(&mut second), [running]);
         let mut data = [0; 4];
         second.copy_data(&running, &mut data).unwrap();

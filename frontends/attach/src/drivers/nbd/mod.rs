@@ -92,7 +92,7 @@ pub(super) fn adopt(device: &Device, link: &Arc<Link>) -> io::Result<()> {
 }
 
 pub(super) fn exists(device: &Device) -> bool {
-    device_node::attribute(&device.disk(), "backend") == Some(backend_name(device.id))
+    device_node::attribute_may_contain(&device.disk(), "backend", &backend_name(device.id))
 }
 
 pub(super) fn remove(device: &Device) -> io::Result<()> {
@@ -134,7 +134,7 @@ fn hand_over(device: &Device, link: &Link, mut sockets: &[UnixStream]) -> io::Re
             .with(ATTR_INDEX, &device.index.to_ne_bytes())
             .with_string(ATTR_BACKEND_IDENTIFIER, &backend_name(device.id))
             .with_nested(ATTR_SOCKETS, &socket_list(sockets));
-        match Family::resolve("nbd")?.call(CMD_RECONFIGURE, &attributes) {
+        match Family::resolve("nbd").and_then(|family| family.call(CMD_RECONFIGURE, &attributes)) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 link.fail("another program disconnected the device".to_owned());
             }

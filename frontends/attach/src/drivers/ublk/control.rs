@@ -162,7 +162,7 @@ impl Control {
         self.run(SET_PARAMS, index, &mut parameters)
     }
 
-    /// Creates the disk. The queue must be served, because the kernel reads from the disk before this returns.
+    /// Creates the disk, once the queue is open.
     pub(super) fn start(&mut self, index: u32) -> io::Result<()> {
         self.run(START_DEV, index, &mut ())
     }

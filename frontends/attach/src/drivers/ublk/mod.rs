@@ -36,6 +36,7 @@ pub(super) fn create(spec: &DeviceSpec, link: &Arc<Link>, socket: Option<UnixStr
     let (opened, is_open) = std::sync::mpsc::sync_channel(1);
     let io_deadline = spec.io_deadline;
     spawn_server(link, move |link| {
+        suppress_partition_scan()?;
         // The kernel binds the queue to the thread that fetches from it.
         let queue = Queue::open(index)?;
         let _ = opened.send(());
@@ -55,25 +56,18 @@ pub(super) fn create(spec: &DeviceSpec, link: &Arc<Link>, socket: Option<UnixStr
 pub(super) fn adopt(device: &Device, spec: &DeviceSpec, link: &Arc<Link>) -> io::Result<()> {
     let (index, io_deadline) = (device.index, spec.io_deadline);
     if !Control::open()?.info(index)?.has_disk() {
-        return Err(io::Error::other("the ublk device has been stopped"));
+        return Err(io::Error::new(io::ErrorKind::NotFound, "the ublk device has been stopped"));
     }
     spawn_server(link, move |link| {
-        let mut control = Control::open()?;
         loop {
-            match control.start_recovery(index).map_err(|error| (error.kind(), error)) {
-                // The kernel has not finished with the previous process.
-                Err((io::ErrorKind::ResourceBusy, _)) if !link.has_failed() => {
-                    std::thread::sleep(Duration::from_millis(50));
-                }
-                // The previous process died after this same step.
-                Ok(()) | Err((io::ErrorKind::InvalidInput, _)) => break,
-                Err((_, error)) => return Err(error),
+            match recover(index) {
+                Ok(queue) => return relay::serve(queue, link, None, io_deadline),
+                Err(error) if link.has_failed() || error.raw_os_error() == Some(libc::ENODEV) => return Err(error),
+                // Usually the kernel has not finished with the previous process.
+                Err(error) => link.pause(format!("the ublk device cannot be recovered yet: {error}")),
             }
+            std::thread::sleep(Duration::from_millis(50));
         }
-        let queue = Queue::open(index)?;
-        control.end_recovery(index)?;
-        drop(control);
-        relay::serve(queue, link, None, io_deadline)
     })
 }
 
@@ -95,6 +89,26 @@ pub(super) fn remove(device: &Device) -> io::Result<()> {
         Err(error) if error.raw_os_error() != Some(libc::ENODEV) => Err(error),
         Ok(_) | Err(_) => Ok(()),
     }
+}
+
+fn recover(index: u32) -> io::Result<Queue> {
+    let mut control = Control::open()?;
+    match control.start_recovery(index) {
+        // EINVAL: the previous process died after this same step.
+        Err(error) if error.raw_os_error() != Some(libc::EINVAL) => return Err(error),
+        Ok(()) | Err(_) => {}
+    }
+    let queue = Queue::open(index)?;
+    control.end_recovery(index)?;
+    Ok(queue)
+}
+
+/// Gives up this thread's CAP_SYS_ADMIN, because the kernel does not scan a disk whose server lacks it. A scan would
+/// block the device's removal if this process died during it, and a later one would drop the volume's partition.
+fn suppress_partition_scan() -> io::Result<()> {
+    let mut capabilities = rustix::thread::capabilities(None)?;
+    capabilities.effective.remove(rustix::thread::CapabilitySet::SYS_ADMIN);
+    Ok(rustix::thread::set_capabilities(None, capabilities)?)
 }
 
 /// The part of an attachment's id that the kernel stores with its device.

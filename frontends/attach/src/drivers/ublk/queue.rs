@@ -42,22 +42,18 @@ impl Queue {
     pub(super) fn open(index: u32) -> io::Result<Self> {
         let node = device_node::ensure("ublk-char", &format!("ublkc{index}"))?;
         let device = OpenOptions::new().read(true).write(true).open(node)?;
-        let descriptors = SharedMemory::map(&device, Self::DEPTH * DESCRIPTOR_BYTES, false)?;
-        let mut queue = Self { ring: IoUring::new(Self::DEPTH as u32)?, descriptors, device };
+        let mut ring = IoUring::new(Self::DEPTH as u32)?;
         for tag in 0..Self::DEPTH {
-            queue.push(FETCH_REQ, tag, 0)?;
+            push(&mut ring, &device, FETCH_REQ, tag, 0)?;
         }
-        queue.ring.submit()?;
-        Ok(queue)
+        ring.submit()?;
+        // Only now: if a process dies with a mapping but without having fetched, the kernel lets no other one map.
+        let descriptors = SharedMemory::map(&device, Self::DEPTH * DESCRIPTOR_BYTES, false)?;
+        Ok(Self { ring, descriptors, device })
     }
 
-    fn push(&mut self, command: u32, tag: usize, result: i32) -> io::Result<()> {
-        let mut fields = [0; 16];
-        fields[2..4].copy_from_slice(&(tag as u16).to_ne_bytes());
-        fields[4..8].copy_from_slice(&result.to_ne_bytes());
-        let entry = UringCmd16::new(Fd(self.device.as_raw_fd()), command).cmd(fields).build().user_data(tag as u64);
-        // SAFETY: the command refers to no memory of this process. The ring has an entry for each tag.
-        unsafe { self.ring.submission().push(&entry) }.map_err(io::Error::other)
+    fn commit(&mut self, tag: usize, result: i32) -> io::Result<()> {
+        push(&mut self.ring, &self.device, COMMIT_AND_FETCH_REQ, tag, result)
     }
 
     /// Returns the request that the kernel has put under `tag`, or `None` if its operation is not supported.
@@ -111,7 +107,7 @@ impl KernelQueue for Queue {
             }
             match self.request(tag) {
                 Some(request) => each(request),
-                None => self.push(COMMIT_AND_FETCH_REQ, tag, -libc::EOPNOTSUPP)?,
+                None => self.commit(tag, -libc::EOPNOTSUPP)?,
             }
         }
     }
@@ -128,8 +124,17 @@ impl KernelQueue for Queue {
             }
             Err(error) => -error.raw_os_error(),
         };
-        self.push(COMMIT_AND_FETCH_REQ, request.tag, result)
+        self.commit(request.tag, result)
     }
+}
+
+fn push(ring: &mut IoUring, device: &File, command: u32, tag: usize, result: i32) -> io::Result<()> {
+    let mut fields = [0; 16];
+    fields[2..4].copy_from_slice(&(tag as u16).to_ne_bytes());
+    fields[4..8].copy_from_slice(&result.to_ne_bytes());
+    let entry = UringCmd16::new(Fd(device.as_raw_fd()), command).cmd(fields).build().user_data(tag as u64);
+    // SAFETY: the command refers to no memory of this process. The ring has an entry for each tag.
+    unsafe { ring.submission().push(&entry) }.map_err(io::Error::other)
 }
 
 const fn data_position(request: &Request) -> u64 {
