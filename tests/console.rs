@@ -54,12 +54,13 @@ fn check_accessibility(browser: &Browser, url: &str, paths: &[&str]) {
 }
 
 /// The web console's pages that an administrator can open.
-const PAGES: [&str; 21] = [
+const PAGES: [&str; 22] = [
     "/",
     "/alerts",
     "/pools",
     "/volumes",
     "/volumes/db",
+    "/attachments",
     "/servers",
     "/devices",
     "/clients/sdc1",

@@ -30,15 +30,15 @@ struct Load {
 
 impl Load {
     fn start(file: &Path) -> Self {
-        File::create(file).unwrap();
+        File::create(file).expect("the file is created");
         let (file, writes, stop) = (open_direct(file), Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
         let (count, stopped) = (Arc::clone(&writes), Arc::clone(&stop));
         let thread = std::thread::spawn(move || {
             for n in (0..).take_while(|_| !stopped.load(Relaxed)) {
                 assert!(n < LOAD_BLOCKS || has_block(&file, n % LOAD_BLOCKS, n - LOAD_BLOCKS), "before write {n}");
-                write_block(&file, n % LOAD_BLOCKS, n).unwrap();
+                write_block(&file, n % LOAD_BLOCKS, n).expect("the write succeeds");
                 if n % 5 == 0 {
-                    file.sync_all().unwrap();
+                    file.sync_all().expect("the flush succeeds");
                 }
                 count.fetch_add(1, Relaxed);
             }
@@ -57,7 +57,7 @@ impl Load {
 
     fn finish(self) {
         self.stop.store(true, Relaxed);
-        self.thread.join().unwrap();
+        self.thread.join().expect("the load has no error");
     }
 }
 

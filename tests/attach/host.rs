@@ -116,12 +116,13 @@ impl Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        // After a failure the device may be paused, and a plain unmount would wait for it.
-        let flags = if std::thread::panicking() { "--lazy" } else { "--" };
-        let mut umount = Command::new("umount").arg(flags).arg(self.path()).spawn().expect("umount runs");
-        if !std::thread::panicking() {
-            assert!(umount.wait().expect("umount ends").success());
-        }
+        let path = self.path().display();
+        // After a failure the device may be paused, and the unmount ends only when the volume is detached.
+        sh(&if std::thread::panicking() {
+            format!("umount --lazy {path} >/dev/null 2>&1 &")
+        } else {
+            format!("umount {path}")
+        });
     }
 }
 

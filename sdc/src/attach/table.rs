@@ -82,6 +82,11 @@ impl Attachments {
         lock(&self.table).get(&volume)?.disconnection().filter(|(time, _)| *time > LONG_DISCONNECTION)
     }
 
+    /// Returns the number of attachments that have not failed.
+    pub(crate) fn count(&self) -> usize {
+        lock(&self.table).values().filter(|attachment| attachment.record.failure.is_none()).count()
+    }
+
     pub(super) fn volumes(&self) -> &MappedVolumes {
         &self.volumes
     }

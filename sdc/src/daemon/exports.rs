@@ -266,13 +266,12 @@ impl MappedVolumes {
         self.changes.subscribe()
     }
 
-    /// Finds a volume by its name or `id:N`, and waits briefly for a new mapping.
-    pub(crate) async fn lookup(&self, reference: &str) -> Option<MappedVolume> {
-        self.wait_for(|| match id_in_place_of_name::id_of(reference) {
+    /// Finds a volume by its name or `id:N`.
+    pub(crate) fn lookup(&self, reference: &str) -> Option<MappedVolume> {
+        match id_in_place_of_name::id_of(reference) {
             Some(id) => self.get(VolumeId(id)).0,
             None => self.read().get(reference).cloned(),
-        })
-        .await
+        }
     }
 
     /// Returns what `find` finds within [`NAME_GRACE`].

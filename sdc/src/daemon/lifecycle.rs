@@ -115,6 +115,7 @@ pub(super) async fn serve(
         attachments.restore().await;
     }
 
+    let server = nbd_server(&config, &tls, certificates, Arc::clone(&volumes));
     let takeover = Takeover::default();
     let resumed = Arc::new(AtomicBool::new(cache.is_some()));
     let follower = TaskInputs {
@@ -129,13 +130,13 @@ pub(super) async fn serve(
         keeper,
         volumes: Arc::clone(&volumes),
         attachments: Arc::clone(&attachments),
+        nbd: server.clone(),
         takeover: takeover.clone(),
     };
     let Tasks { generations, unreachable, mut others } = follower.start(&data, &shutdown, &idle);
     others.push(management_task);
     others.push(tokio::spawn(keys.reload_periodically(shutdown.clone())));
 
-    let server = nbd_server(&config, &tls, certificates, Arc::clone(&volumes));
     let rates = io_rates::Rates::default();
     others.push(tokio::spawn(rates.clone().sample_periodically(Arc::clone(&volumes), shutdown.clone())));
     let management_service = health_and_stats_services::Management {
@@ -324,6 +325,7 @@ struct TaskInputs {
     keeper: Arc<TokenKeeper>,
     volumes: Arc<MappedVolumes>,
     attachments: Arc<Attachments>,
+    nbd: NbdServer<MappedVolumes>,
     takeover: Takeover,
 }
 
@@ -351,6 +353,7 @@ impl TaskInputs {
             keeper,
             volumes,
             attachments,
+            nbd,
             takeover,
         } = self;
         let Identity { cluster, sdc, process, .. } = identity;
@@ -377,6 +380,7 @@ impl TaskInputs {
             name: config.name.clone(),
             volumes: Arc::clone(&volumes),
             attachments,
+            nbd,
             unreachable: unreachable.clone(),
             map: watcher.clone(),
         };

@@ -43,6 +43,7 @@ use crate::engine::{
         per_io_token_fetcher::{Plan, TokenResult},
     },
 };
+use crate::nbd::NbdServer;
 
 /// Timeout for one token request: far below the 45 s that tokens have left when it is made (safety rule S21).
 const TOKEN_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
@@ -318,6 +319,7 @@ pub(super) struct HealthReportTask {
     pub(super) name: String,
     pub(super) volumes: Arc<MappedVolumes>,
     pub(super) attachments: Arc<Attachments>,
+    pub(super) nbd: NbdServer<MappedVolumes>,
     pub(super) unreachable: watch::Receiver<UnreachableServers>,
     pub(super) map: map::Watcher,
 }
@@ -348,7 +350,7 @@ impl HealthReportTask {
                 id: self.identity.sdc.0,
                 name: self.name.clone(),
                 process_id: self.identity.process.as_bytes().to_vec(),
-                metrics: metrics(&self.volumes),
+                metrics: metrics(&self),
                 wall_ms: 0,
                 next_ms: promised_ms,
                 follows_layers: true,
@@ -410,7 +412,7 @@ fn waiting_io(volumes: &MappedVolumes, attachments: &Attachments) -> Vec<pb::Wai
     waiting
 }
 
-fn metrics(volumes: &MappedVolumes) -> Vec<Metric> {
+fn metrics(HealthReportTask { volumes, attachments, nbd, .. }: &HealthReportTask) -> Vec<Metric> {
     let (mut reads, mut writes, mut retries, mut errors) = (0, 0, 0, 0);
     for volume in volumes.engine().volumes() {
         let statistics = volume.statistics();
@@ -425,6 +427,9 @@ fn metrics(volumes: &MappedVolumes) -> Vec<Metric> {
         metric("pflex.sdc.writes", writes),
         metric("pflex.sdc.retries", retries),
         metric("pflex.sdc.errors", errors),
+        metric("pflex.sdc.nbd_connections", nbd.connections() as u64),
+        metric("pflex.sdc.nbd_max_connections", nbd.limits().max_connections as u64),
+        metric("pflex.sdc.attachments", attachments.count() as u64),
     ];
     own.into_iter().chain(host_and_process_info::process_metrics()).collect()
 }
