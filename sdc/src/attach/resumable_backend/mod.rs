@@ -7,7 +7,8 @@
 //! The identical request may be a new one instead of the resent copy, so resuming must be correct for both:
 //! - A suspended write, trim or zero keeps its range lock. A new overlapping one drops it first, which fences it.
 //! - A read is resumed only if no overlapping modification has been acknowledged since it started.
-//! - A flush is resumed only if no modification at all has been acknowledged since it started.
+//! - A flush is resumed only if no modification at all has been acknowledged since it started. Once it had to be
+//!   restarted, new modifications wait until it has finished or is dropped; otherwise they could starve it.
 //!
 //! Besides its range lock, a suspended request holds at most a slot in a queue, and only until it expires. Throttle,
 //! links and the record of unflushed writes are driven by tasks of their own.
@@ -21,6 +22,7 @@ use futures::future::BoxFuture;
 use pflex_proto::ids::ByteOffset;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::lock;
 use crate::block::{BlockBackend, ByteRange, Durability, IoError, Payload, ZeroOptions};
@@ -51,6 +53,8 @@ struct Table {
     suspended: Vec<Suspended>,
     /// The reads that have been resent, whether running or suspended.
     watched: Vec<Weak<WatchedRead>>,
+    /// One token for each restarted flush, whether running or suspended; cancelled when the flush ends.
+    restarted_flushes: Vec<CancellationToken>,
     is_closed: bool,
 }
 
@@ -69,6 +73,8 @@ struct Operation {
     /// The number of finished modifications when the operation started.
     modifications: u64,
     watch: Option<Arc<WatchedRead>>,
+    /// Cancels this operation's token in [`Table::restarted_flushes`].
+    _restarted: Option<DropGuard>,
 }
 
 /// Tells a resent read whether its range was modified. Until it is first resent, a read must assume that every
@@ -128,11 +134,7 @@ impl<B: BlockBackend> ResumableBackend<B> {
 
     async fn run(&self, request: Request) -> Result<Payload, IoError> {
         let modified = request.modified_range();
-        let operation = if self.in_use.load(SeqCst) {
-            self.with_table(|table| self.resume_or_start(table, request))
-        } else {
-            self.start(request)
-        };
+        let operation = if self.in_use.load(SeqCst) { self.admit(request).await } else { self.start(request) };
         let mut running = Running { backend: self, operation: None };
         let outcome = running.operation.insert(operation).future.as_mut().await;
         running.operation = None;
@@ -140,6 +142,20 @@ impl<B: BlockBackend> ResumableBackend<B> {
             self.record_modification(range);
         }
         outcome
+    }
+
+    /// Resumes or starts a request. A new modification first waits for the restarted flushes. Cancel-safe.
+    async fn admit(&self, request: Request) -> Operation {
+        loop {
+            let admitted = self.with_table(|table| match table.flush_ahead_of(&request) {
+                Some(flush) => Err(flush),
+                None => Ok(self.resume_or_start(table, request.clone())),
+            });
+            match admitted {
+                Ok(operation) => return operation,
+                Err(flush) => flush.cancelled().await,
+            }
+        }
     }
 
     fn start(&self, request: Request) -> Operation {
@@ -152,7 +168,7 @@ impl<B: BlockBackend> ResumableBackend<B> {
             Request::Trim(range, how) => Box::pin(async move { inner.trim(range, how).await.map(done) }),
             Request::Zero(range, how) => Box::pin(async move { inner.write_zeroes(range, how).await.map(done) }),
         };
-        Operation { request, future, modifications: self.modifications.load(SeqCst), watch: None }
+        Operation { request, future, modifications: self.modifications.load(SeqCst), watch: None, _restarted: None }
     }
 
     fn resume_or_start(&self, table: &mut Table, request: Request) -> Operation {
@@ -176,7 +192,11 @@ impl<B: BlockBackend> ResumableBackend<B> {
                 });
                 operation
             }
-            Request::Flush if !is_unmodified => self.start(request),
+            Request::Flush if !is_unmodified => {
+                let ended = CancellationToken::new();
+                table.restarted_flushes.push(ended.clone());
+                Operation { _restarted: Some(ended.drop_guard()), ..self.start(request) }
+            }
             // Overlapping suspended writes stay: the range lock has ordered them already, and two resent writes that
             // dropped each other would never finish.
             Request::Flush | Request::Write(..) | Request::Trim(..) | Request::Zero(..) => operation,
@@ -211,8 +231,20 @@ impl<B: BlockBackend> ResumableBackend<B> {
         let mut table = lock(&self.table);
         let result = change(&mut table);
         table.watched.retain(|read| read.strong_count() > 0);
-        self.in_use.store(!table.suspended.is_empty() || !table.watched.is_empty(), SeqCst);
+        table.restarted_flushes.retain(|flush| !flush.is_cancelled());
+        let is_empty = table.suspended.is_empty() && table.watched.is_empty() && table.restarted_flushes.is_empty();
+        self.in_use.store(!is_empty, SeqCst);
         result
+    }
+}
+
+impl Table {
+    /// Returns a restarted flush that `request` must wait for. A resent modification does not wait, because it may
+    /// hold a range lock; it restarts the flush at most once.
+    fn flush_ahead_of(&self, request: &Request) -> Option<CancellationToken> {
+        let flush = self.restarted_flushes.iter().find(|flush| !flush.is_cancelled())?;
+        let is_resent = || self.suspended.iter().any(|suspended| suspended.operation.request == *request);
+        (request.modified_range().is_some() && !is_resent()).then(|| flush.clone())
     }
 }
 

@@ -110,17 +110,44 @@ fn another_overlapping_write_first_drops_the_suspended_one() {
 }
 
 #[test]
-fn a_read_or_flush_is_not_resumed_after_a_write_that_it_may_have_missed() {
+fn a_read_is_not_resumed_after_a_write_that_it_may_have_missed() {
     let backend = ResumableBackend::with_memory(1 << 20);
     backend.interrupt(READ);
-    backend.interrupt(Request::Flush);
     backend.complete(write(4, 1));
-    assert_eq!(backend.interrupt(Request::Flush), ["drop flush", "flush"]);
     assert_eq!(backend.interrupt(READ), ["drop read 0", "read 0"]);
     backend.complete(write(8, 1));
     assert_eq!(backend.interrupt(READ), NOTHING, "writes elsewhere do not starve a slow read");
     backend.complete(write(4, 2));
     assert_eq!(backend.interrupt(READ), ["drop read 0", "read 0"]);
+}
+
+#[test]
+fn a_flush_restarts_after_a_write_and_then_holds_back_new_ones() {
+    for is_dropped in [false, true] {
+        let backend = ResumableBackend::with_memory(1 << 20);
+        backend.interrupt(Request::Flush);
+        backend.complete(write(0, 1));
+        backend.interrupt(write(8, 1));
+        assert_eq!(backend.interrupt(Request::Flush), ["drop flush", "flush"]);
+
+        assert_eq!(backend.complete(READ), ["read 0"]);
+        let mut held = Box::pin(backend.run(write(16, 1)));
+        assert!(held.as_mut().now_or_never().is_none(), "a new write waits");
+        assert_eq!(backend.interrupt(Request::Flush), NOTHING, "the flush is resumed");
+
+        backend.inner.released.cancel();
+        assert_eq!(backend.complete(write(8, 1)), NOTHING, "a resent write does not wait");
+        assert!(held.as_mut().now_or_never().is_none());
+        if is_dropped {
+            backend.close();
+            assert_eq!(backend.log(), ["drop flush"]);
+        } else {
+            assert_eq!(backend.complete(Request::Flush), ["drop flush", "flush"]);
+        }
+        held.now_or_never().expect("the write continues").unwrap();
+        assert_eq!(backend.log(), ["write 16 1"]);
+        assert!(!backend.in_use.load(SeqCst));
+    }
 }
 
 #[tokio::test(start_paused = true)]
