@@ -166,6 +166,26 @@ fn a_forced_detach_and_an_unmap_end_waiting_io() {
 }
 
 #[test]
+fn a_revocation_that_the_client_missed_fails_the_attachment() {
+    let Some(host) = Host::start(ONE_CLIENT) else { return };
+    for (revoke, reason) in
+        [("volume unmap demo sdc1 --yes", "unmapped"), ("volume map demo sdc1 --access ro", "write access was revoked")]
+    {
+        let device = open_direct(&host.attach("demo"));
+        write_block(&device, 0, 1).unwrap();
+        stop(&host, "sdc1", Signal::KILL);
+        let write = std::thread::spawn(move || write_block(&device, 0, 2));
+        host.expect(0, revoke);
+        host.expect(0, "volume map demo sdc1 --access rw");
+        host.up(0);
+        assert!(write.join().unwrap().is_err(), "the write was acknowledged after `{revoke}`");
+        let failed = host.wait_for_state("failed");
+        assert!(failed["reason"].as_str().unwrap().contains(reason), "{failed}");
+        assert!(has_block(&open_direct(&host.attach("demo")), 0, 1));
+    }
+}
+
+#[test]
 fn status_names_a_device_whose_service_is_down() {
     let Some(host) = Host::start(ONE_CLIENT) else { return };
     host.attach("demo");

@@ -144,6 +144,8 @@ fn mapping(mapping: &Mapping) -> pb::Mapping {
         access: access.into(),
         iops_limit: mapping.iops_limit,
         bandwidth_limit: mapping.bandwidth_limit,
+        mapped_epoch: mapping.identity.mapped.get(),
+        writable_epoch: mapping.identity.writable.get(),
     }
 }
 

@@ -25,6 +25,8 @@ pub const SNAPSHOTS_VERSION: u32 = 8;
 pub const CATALOG_VERSION: u32 = 9;
 /// The Raft command version that introduced calendar snapshot schedules and undeleting volumes.
 const CALENDAR_VERSION: u32 = 9;
+/// The Raft command version that gives volume mappings an identity.
+pub const MAPPING_IDENTITY_VERSION: u32 = 9;
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -46,6 +48,8 @@ impl Body {
             Self::RewrapKeys(_) => 9,
             Self::UndeleteVolume(_) => CALENDAR_VERSION,
             Self::SetPolicy(set) if set.calendar.is_some() || set.remove_calendar => CALENDAR_VERSION,
+            Self::MapVolume(map) if map.records_identity => MAPPING_IDENTITY_VERSION,
+            Self::MapVolumeIf(map) if map.records_identity => MAPPING_IDENTITY_VERSION,
             Self::MapVolumeIf(_) | Self::SetAccessLimit(_) | Self::SetLabels(_) => PROPERTIES_VERSION,
             _ if self.refers_by_id() => PROPERTIES_VERSION,
             Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key == "password.min_length") => 8,

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pflex_common::map::MappingIdentity;
 use pflex_proto::ids::VolumeId;
 use pflex_proto::pb::{self, AttachRefusal, AttachmentRef, AttachmentState, attach_refusal::Kind};
 use tokio::sync::{Notify, Semaphore};
@@ -120,6 +121,13 @@ impl Attachment {
         usable
     }
 
+    /// Records a failure if `current`, which the MDM leader has reported, has replaced the attachment's mapping.
+    pub(super) fn fail_if_replaced(&mut self, current: MappingIdentity) {
+        if let (None, Some(failure)) = (self.record.failure, self.missed_revocation(current)) {
+            self.fail(failure);
+        }
+    }
+
     /// Adds a connection to the group `number`, after the previous group has closed.
     pub(super) fn open(
         &mut self,
@@ -195,11 +203,25 @@ impl Attachment {
         // Read before the mapping's token, because an unmap cancels both.
         let has_lost_session = self.handle.as_ref().is_some_and(|handle| handle.session.is_cancelled());
         let was_unmapped = self.mapped.as_ref().is_some_and(|before| before.ended.is_cancelled());
+        let missed = mapped.filter(|_| is_authoritative).and_then(|mapped| self.missed_revocation(mapped.identity));
         if was_unmapped || (is_authoritative && mapped.is_none()) {
             Some(Failure::Unmapped)
+        } else if missed.is_some() {
+            missed
         } else if has_lost_session {
             Some(Failure::UnflushedWritesLost)
         } else if is_authoritative && mapped.is_some_and(|mapped| self.lacks_write_access(mapped)) {
+            Some(Failure::WriteAccessRevoked)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the revocation that must have preceded `current`. A lower identity stems from a restore of the MDMs.
+    fn missed_revocation(&self, current: MappingIdentity) -> Option<Failure> {
+        if current.mapped > self.record.mapping.mapped {
+            Some(Failure::Unmapped)
+        } else if current.writable > self.record.mapping.writable && !self.described().read_only {
             Some(Failure::WriteAccessRevoked)
         } else {
             None
@@ -218,7 +240,8 @@ impl Attachment {
     ) -> Result<(MappedVolume, Handle), AttachRefusal> {
         // An outdated map must not shrink the device under its file system.
         let is_usable = |mapped: &MappedVolume| {
-            is_authoritative || (!self.lacks_write_access(mapped) && mapped.info.size.0 >= self.described().size_bytes)
+            let is_revoked = self.lacks_write_access(mapped) || self.missed_revocation(mapped.identity).is_some();
+            is_authoritative || (!is_revoked && mapped.info.size.0 >= self.described().size_bytes)
         };
         let mapped = self.mapped.clone().filter(is_usable).ok_or_else(|| map_not_current(&self.name()))?;
         if let Some(handle) = &self.handle {

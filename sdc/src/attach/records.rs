@@ -1,12 +1,13 @@
 //! The record of each attachment, which tells the next SDC process that the device exists and whether it has failed.
 //!
 //! `DATA_DIR/attachment-VOLUME.json` has a version, the kernel's boot id, the volume's id, the `AttachmentRef` as
-//! protobuf, and the failure. A reboot ends all devices, so records of another boot are removed. For the same reason a
-//! record is replaced atomically but not synced.
+//! protobuf, the mapping's identity, and the failure. A reboot ends all devices, so records of another boot are
+//! removed. For the same reason a record is replaced atomically but not synced.
 
 use std::path::PathBuf;
 use std::{fs, io};
 
+use pflex_common::map::MappingIdentity;
 use pflex_proto::ids::VolumeId;
 use pflex_proto::pb::AttachmentRef;
 use prost::Message as _;
@@ -46,6 +47,8 @@ impl Failure {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Record {
     pub(super) reference: AttachmentRef,
+    /// The mapping under which the volume was attached.
+    pub(super) mapping: MappingIdentity,
     pub(super) failure: Option<Failure>,
 }
 
@@ -55,6 +58,8 @@ struct RecordFile {
     boot: String,
     volume: u64,
     reference: Vec<u8>,
+    mapped_epoch: u64,
+    writable_epoch: u64,
     failure: Option<Failure>,
 }
 
@@ -93,14 +98,23 @@ impl Records {
     /// Replaces a volume's record, or removes it.
     pub(super) fn save(&self, volume: VolumeId, record: Option<&Record>) -> io::Result<()> {
         let path = self.path(volume);
-        let Some(Record { reference, failure }) = record else {
+        let Some(Record { reference, mapping, failure }) = record else {
             return match fs::remove_file(path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
                 removed => removed,
             };
         };
         let (boot, reference) = (self.boot.clone(), reference.encode_to_vec());
-        let file = RecordFile { version: VERSION, boot, volume: volume.0, reference, failure: *failure };
+        let (mapped_epoch, writable_epoch) = (mapping.mapped.0, mapping.writable.0);
+        let file = RecordFile {
+            version: VERSION,
+            boot,
+            volume: volume.0,
+            reference,
+            mapped_epoch,
+            writable_epoch,
+            failure: *failure,
+        };
         let temporary = path.with_extension("tmp");
         fs::write(&temporary, serde_json::to_vec(&file)?)?;
         fs::rename(temporary, path)
@@ -108,7 +122,8 @@ impl Records {
 
     /// Returns `None` for a record of another boot, and for a temporary file.
     fn read(&self, path: &std::path::Path) -> io::Result<Option<(VolumeId, Record)>> {
-        let RecordFile { version, boot, volume, reference, failure } = serde_json::from_slice(&fs::read(path)?)?;
+        let RecordFile { version, boot, volume, reference, mapped_epoch, writable_epoch, failure } =
+            serde_json::from_slice(&fs::read(path)?)?;
         if boot != self.boot || path != self.path(VolumeId(volume)) {
             return Ok(None);
         }
@@ -117,7 +132,8 @@ impl Records {
                 "format version {version}, but this release supports only {VERSION}"
             )));
         }
-        Ok(Some((VolumeId(volume), Record { reference: AttachmentRef::decode(&reference[..])?, failure })))
+        let mapping = MappingIdentity::new(mapped_epoch, writable_epoch);
+        Ok(Some((VolumeId(volume), Record { reference: AttachmentRef::decode(&reference[..])?, mapping, failure })))
     }
 
     fn path(&self, volume: VolumeId) -> PathBuf {
@@ -133,7 +149,8 @@ mod tests {
     fn a_record_survives_a_restart_but_not_a_reboot() {
         let dir = tempfile::tempdir().unwrap();
         let reference = AttachmentRef { id: "a".into(), ..Default::default() };
-        let record = Record { reference, failure: Some(Failure::UnflushedWritesLost) };
+        let mapping = MappingIdentity::new(2, 3);
+        let record = Record { reference, mapping, failure: Some(Failure::UnflushedWritesLost) };
         Records::in_dir(dir.path().to_owned()).save(VolumeId(7), Some(&record)).unwrap();
         fs::write(dir.path().join("attachment-8.json"), "{").unwrap();
         assert_eq!(Records::in_dir(dir.path().to_owned()).load(), [(VolumeId(7), record)]);

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use pflex_common::attach::MAX_ATTACHMENTS;
+use pflex_common::{attach::MAX_ATTACHMENTS, map::MappingIdentity};
 use pflex_proto::ids::VolumeId;
 use pflex_proto::pb::{self, AttachRefusal, AttachmentRef, attach_refusal::Kind};
 use tokio::sync::Semaphore;
@@ -87,6 +87,27 @@ impl Attachments {
         lock(&self.table).values().filter(|attachment| attachment.record.failure.is_none()).count()
     }
 
+    /// Must precede the use of a new IO token, which may arrive before the cluster map. If the token's mapping is not
+    /// the attachment's, fails the attachment and waits until its requests are dropped: the token would admit them.
+    pub(crate) async fn prepare_for_token(&self, volume: VolumeId, mapping: MappingIdentity) {
+        let (group, is_saved) = {
+            let mut table = lock(&self.table);
+            let Some(attachment) = table.get_mut(&volume) else { return };
+            attachment.fail_if_replaced(mapping);
+            if attachment.record.failure.is_none() {
+                return;
+            }
+            (attachment.end_group(), attachment.is_saved)
+        };
+        if let Some(group) = group {
+            group.closed().await;
+        }
+        // The next process may start from this token and an older cached map.
+        if !is_saved {
+            self.save(volume).await;
+        }
+    }
+
     pub(super) fn volumes(&self) -> &MappedVolumes {
         &self.volumes
     }
@@ -156,7 +177,8 @@ impl Attachments {
             let usable = known.refresh(&self.volumes, &self.suspended_memory)?;
             return known.open(usable, request, socket);
         }
-        let mut new = Attachment::new(volume, Record { reference: reference.clone(), failure: None }, false);
+        let mapping = self.volumes.get(volume).0.map(|mapped| mapped.identity).unwrap_or_default();
+        let mut new = Attachment::new(volume, Record { reference: reference.clone(), mapping, failure: None }, false);
         let usable = new.refresh(&self.volumes, &self.suspended_memory).map_err(|refusal| {
             if new.record.failure == Some(Failure::Unmapped) { not_mapped(&new.name(), true) } else { refusal }
         })?;

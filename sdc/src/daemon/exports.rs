@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
-use pflex_common::map::{Access, ClusterMap, Limits, VolumeInfo, Watcher};
+use pflex_common::map::{Access, ClusterMap, Limits, MappingIdentity, VolumeInfo, Watcher};
 use pflex_common::shutdown::Shutdown;
 use pflex_proto::auth::io_token::TokenMode;
 use pflex_proto::id_in_place_of_name;
@@ -35,13 +35,14 @@ const NAME_GRACE: Duration = Duration::from_millis(500);
 pub(crate) struct MappedVolume {
     pub(crate) spec: VolumeSpec,
     pub(crate) info: ExportInfo,
+    pub(crate) identity: MappingIdentity,
     epoch: VolumeEpoch,
     limits: Limits,
     /// The volume's QoS throttle and latency statistics, kept for as long as it is mapped to this client.
     usage: Arc<Usage>,
     /// Cancelled when the volume is no longer mapped to this client.
     pub(crate) ended: CancellationToken,
-    /// Cancelled when the size or access mode in `info` is outdated, and with `ended`.
+    /// Cancelled when `identity`, or the size or access mode in `info`, is outdated, and with `ended`.
     pub(crate) outdated: CancellationToken,
     /// The volume's wrapped data key; empty if it is unencrypted.
     wrapped_key: Arc<[u8]>,
@@ -142,7 +143,8 @@ impl MappedVolumes {
                 // NBD connections to a volume that stays mapped survive the change.
                 new.ended = known.ended.clone();
                 new.usage = Arc::clone(&known.usage);
-                if (known.info.size, known.info.read_only) == (new.info.size, new.info.read_only) {
+                let terms = |mapped: &MappedVolume| (mapped.info.size, mapped.info.read_only, mapped.identity);
+                if terms(known) == terms(new) {
                     new.outdated = known.outdated.clone();
                 } else {
                     new.outdated = known.ended.child_token();
@@ -216,7 +218,8 @@ impl MappedVolumes {
         let (epoch, limits, ended) = (volume.epoch, mapping.limits, CancellationToken::new());
         let usage = self.engine.enter(Usage::new);
         let wrapped_key = Arc::from(volume.wrapped_key.as_slice());
-        Some(MappedVolume { spec, info, epoch, limits, usage, outdated: ended.child_token(), ended, wrapped_key })
+        let (identity, outdated) = (mapping.identity, ended.child_token());
+        Some(MappedVolume { spec, info, identity, epoch, limits, usage, outdated, ended, wrapped_key })
     }
 
     /// Whether a missing mapping is known not to exist. That is unknown while the map comes from the offline-start

@@ -368,7 +368,13 @@ impl TaskInputs {
                 }
             }
         });
-        let source = mdm_requests::LeaderTokens::new(client.clone(), identity, takeover, Arc::clone(&cache_writer));
+        let source = mdm_requests::LeaderTokens::new(
+            client.clone(),
+            identity,
+            takeover,
+            Arc::clone(&cache_writer),
+            Arc::clone(&attachments),
+        );
         let tokens = data.runtime().spawn({
             let idle = idle.clone();
             async move { keeper.run(source, idle).await }

@@ -226,12 +226,12 @@ fn registration_error(error: RegistrationError, config: &SdcConfig, dir: PathBuf
 }
 
 /// The source of IO tokens that requests them from the MDM leader.
-#[derive(Debug)]
 pub(super) struct LeaderTokens {
     client: MdmClient,
     identity: Identity,
     takeover: Takeover,
     cache_writer: Arc<CacheWriter>,
+    attachments: Arc<Attachments>,
 }
 
 impl LeaderTokens {
@@ -242,8 +242,9 @@ impl LeaderTokens {
         identity: Identity,
         takeover: Takeover,
         cache_writer: Arc<CacheWriter>,
+        attachments: Arc<Attachments>,
     ) -> Self {
-        Self { client, identity, takeover, cache_writer }
+        Self { client, identity, takeover, cache_writer, attachments }
     }
 }
 
@@ -279,6 +280,10 @@ impl TokenSource for LeaderTokens {
         for refusal in &reply.refused {
             warn!(volume = refusal.volume_id, why = refusal.why, "the MDM refused an IO token for a volume");
         }
+        for token in &reply.tokens {
+            let mapping = map::MappingIdentity::new(token.mapped_epoch, token.writable_epoch);
+            self.attachments.prepare_for_token(VolumeId(token.volume_id), mapping).await;
+        }
         let issued = reply.tokens.into_iter().map(|token| {
             let key = <[u8; KEY_SIZE]>::try_from(&token.token_key[..])
                 .context("the MDM sent an IO token key that is not 32 bytes long")?;
@@ -304,8 +309,12 @@ impl TokenSource for LeaderTokens {
             "the MDM returned an unexpected number of per-io tokens ({})",
             reply.planned.len()
         );
+        for (plan, token) in plans.iter().zip(&reply.planned) {
+            let mapping = map::MappingIdentity::new(token.mapped_epoch, token.writable_epoch);
+            self.attachments.prepare_for_token(plan.volume, mapping).await;
+        }
         let planned = reply.planned.into_iter().map(|planned| match planned {
-            PlannedToken { token, why } if token.is_empty() => Err(why),
+            PlannedToken { token, why, .. } if token.is_empty() => Err(why),
             PlannedToken { token, .. } => Ok(token),
         });
         Ok(planned.collect())

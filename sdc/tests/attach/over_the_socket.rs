@@ -286,6 +286,52 @@ async fn an_unmap_ends_waiting_io_and_outlasts_a_new_mapping() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_missed_unmap_fails_the_attachment_whether_the_map_or_a_token_reports_it() {
+    for is_in_map in [true, false] {
+        let mut host = Host::start().await;
+        let a = reference("a");
+        host.cluster.kill_device(DeviceId(1)).await;
+        let mut device = host.open(&a, 1).await;
+        device.send(nbd::WRITE, 0, 0, 3, b"old").await;
+        until("the write waits", async || host.demo().await.in_flight == 1).await;
+        if is_in_map {
+            host.change_map(|map| map.volumes[0].mappings[0].mapped_epoch = 2);
+        } else {
+            host.mdm.mapped_epoch.store(2, Ordering::Relaxed);
+            // A new epoch makes the SDC ask for a token.
+            host.change_map(|map| map.volumes[0].epoch = 2);
+        }
+        assert_closed(device).await;
+        host.cluster.start_device(DeviceId(1)).await;
+        host.assert_refused(&a, 2, Kind::Permanent, "was unmapped").await;
+        assert!(host.cluster.shared().writes.is_empty());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_identity_fails_no_attachment_and_new_write_access_no_reader() {
+    let mut host = Host::start().await;
+    let (writer, reader) = (reference("a"), reference_with("b", |attachment| attachment.read_only = true));
+    let identity = |mapped_epoch, writable_epoch| {
+        move |map: &mut pb::ClusterMap| {
+            let mapping = &mut map.volumes[0].mappings[0];
+            (mapping.mapped_epoch, mapping.writable_epoch) = (mapped_epoch, writable_epoch);
+        }
+    };
+    host.restart(identity(5, 6)).await;
+    for (group, (mapped, writable)) in (1..).zip([(3, 0), (0, 0), (5, 6), (5, 7)]) {
+        host.open(&writer, group).await;
+        host.restart(identity(mapped, writable)).await;
+    }
+    host.assert_refused(&writer, 5, Kind::Permanent, "write access was revoked").await;
+    host.open(&reader, 1).await;
+    host.restart(identity(5, 8)).await;
+    host.open(&reader, 2).await;
+    host.restart(identity(9, 0)).await;
+    host.assert_refused(&reader, 3, Kind::Permanent, "was unmapped").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_map_that_is_being_recovered_fails_no_attachment() {
     let mut host = Host::start().await;
     let a = reference("a");

@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn the_keys_of_a_volume_are_a_contract() {
-        let mapping = Mapping { sdc_id: 1, access: Access::ReadOnly.into(), iops_limit: 0, bandwidth_limit: 5 };
+        let mapping = Mapping { sdc_id: 1, access: Access::ReadOnly.into(), bandwidth_limit: 5, ..Default::default() };
         let volume = Volume { name: "db".into(), size_bytes: 4096, mappings: vec![mapping], ..Volume::default() };
         let document = Document::One(Lookup::default().record(&volume));
         let json: serde_json::Value = serde_json::from_str(&crate::output::render(&document, Format::Json)).unwrap();

@@ -66,6 +66,8 @@ mod tests {
             access: pb::Access::ReadWrite.into(),
             iops_limit,
             bandwidth_limit: 7,
+            mapped_epoch: 2,
+            writable_epoch: 3,
         };
         let volume = |id: u64, pool_id, sdc| pb::Volume {
             id,

@@ -11,6 +11,6 @@ mod watcher;
 
 pub use cluster_map::ClusterMap;
 pub use cow_table::{Table, TableKey};
-pub use object_types::{Access, DeviceInfo, Limits, Mapping, PoolInfo, SdcInfo, SdsInfo, VolumeInfo};
+pub use object_types::{Access, DeviceInfo, Limits, Mapping, MappingIdentity, PoolInfo, SdcInfo, SdsInfo, VolumeInfo};
 pub use snapshot_trees::{TreeInfo, VolumeLayers};
 pub use watcher::{Watcher, watch, watch_from};

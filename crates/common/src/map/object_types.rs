@@ -118,6 +118,27 @@ pub struct Mapping {
     pub access: Access,
     /// The IOPS and bandwidth limits of the client on the mapped volume.
     pub limits: Limits,
+    /// Tells this mapping from earlier ones of the same volume and client.
+    pub identity: MappingIdentity,
+}
+
+/// Lets a client notice a revocation that was undone before the client learned of it.
+///
+/// Each revocation raises the volume's epoch, so access that is granted again has a higher value. Zero means "not
+/// recorded". Only a restore of the MDMs lowers a value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MappingIdentity {
+    /// The volume's epoch when the mapping was made.
+    pub mapped: VolumeEpoch,
+    /// The volume's epoch when the mapping last changed from read-only to read-write.
+    pub writable: VolumeEpoch,
+}
+
+impl MappingIdentity {
+    /// Creates an identity from its stored or transmitted fields.
+    pub const fn new(mapped_epoch: u64, writable_epoch: u64) -> Self {
+        Self { mapped: VolumeEpoch(mapped_epoch), writable: VolumeEpoch(writable_epoch) }
+    }
 }
 
 /// A volume, as the cluster map describes it.
@@ -241,6 +262,7 @@ impl TryFrom<pb::Volume> for VolumeInfo {
                 pb::Access::ReadOnly | pb::Access::Unspecified => Access::ReadOnly,
             },
             limits: Limits { iops: mapping.iops_limit, bandwidth: mapping.bandwidth_limit },
+            identity: MappingIdentity::new(mapping.mapped_epoch, mapping.writable_epoch),
         });
         Ok(Self {
             id: VolumeId(volume.id),

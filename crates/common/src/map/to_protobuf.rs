@@ -130,12 +130,19 @@ impl From<&SdcInfo> for pb::Sdc {
 }
 
 impl From<&Mapping> for pb::Mapping {
-    fn from(Mapping { sdc, access, limits }: &Mapping) -> Self {
+    fn from(Mapping { sdc, access, limits, identity }: &Mapping) -> Self {
         let access = match access {
             Access::ReadOnly => pb::Access::ReadOnly,
             Access::ReadWrite => pb::Access::ReadWrite,
         };
-        Self { sdc_id: sdc.0, access: access.into(), iops_limit: limits.iops, bandwidth_limit: limits.bandwidth }
+        Self {
+            sdc_id: sdc.0,
+            access: access.into(),
+            iops_limit: limits.iops,
+            bandwidth_limit: limits.bandwidth,
+            mapped_epoch: identity.mapped.0,
+            writable_epoch: identity.writable.0,
+        }
     }
 }
 

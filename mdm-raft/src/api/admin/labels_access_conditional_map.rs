@@ -60,7 +60,16 @@ impl properties_server::Properties for Api {
         let pb::MapVolumeIfRequest { request, volume, sdc, access, iops_limit, bandwidth_limit, exclusive, exists } =
             request.into_inner();
         let name = volume.clone();
-        let map = proto::MapVolumeIf { volume, sdc, access, iops_limit, bandwidth_limit, exclusive, exists };
+        let map = proto::MapVolumeIf {
+            volume,
+            sdc,
+            access,
+            iops_limit,
+            bandwidth_limit,
+            exclusive,
+            exists,
+            records_identity: false,
+        };
         self.change_mapping(request, name, Body::MapVolumeIf(map)).await.map(Response::new)
     }
 

@@ -166,7 +166,14 @@ impl Admin for Api {
     async fn map_volume(&self, request: Request<pb::MapVolumeRequest>) -> Result<Response<pb::MappingReply>, Status> {
         let pb::MapVolumeRequest { request, volume, sdc, access, iops_limit, bandwidth_limit } = request.into_inner();
         let name = volume.clone();
-        let body = Body::MapVolume(proto::MapVolume { volume, sdc, access, iops_limit, bandwidth_limit });
+        let body = Body::MapVolume(proto::MapVolume {
+            volume,
+            sdc,
+            access,
+            iops_limit,
+            bandwidth_limit,
+            records_identity: false,
+        });
         self.change_mapping(request, name, body).await.map(Response::new)
     }
 

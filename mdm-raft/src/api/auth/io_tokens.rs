@@ -1,7 +1,7 @@
 //! Issues IO tokens: a Raft command records them, and this file signs them. A client (SDC) gets tokens and their keys,
 //! never the cluster's signing secret (invariant I7).
 
-use pflex_common::certificate::ProcessRole;
+use pflex_common::{certificate::ProcessRole, map::MappingIdentity};
 use pflex_proto::{
     auth::io_token::{self, Rights, Secret, Token},
     grpc_error_status::{self, Reason},
@@ -52,8 +52,9 @@ impl Tokens for Api {
             let tokens = issued.token_ids.iter().filter_map(|id| signed(*id)).collect();
             let planned = issued.planned.iter().map(|planned| {
                 // The IO token's record may already have been evicted; the client then requests a new token.
-                let token = signed(planned.token_id).map(|issued| issued.token).unwrap_or_default();
-                PlannedToken { token, why: planned.why.clone() }
+                let issued = signed(planned.token_id).unwrap_or_default();
+                let IssuedToken { token, mapped_epoch, writable_epoch, .. } = issued;
+                PlannedToken { token, why: planned.why.clone(), mapped_epoch, writable_epoch }
             });
             (tokens, planned.collect())
         });
@@ -236,7 +237,12 @@ fn sign(state: &State, cluster: ClusterId, record: &IoToken) -> Option<IssuedTok
         plan: record.plan,
     };
     let (signed, key) = secret.sign(&token);
+    // If the mapping has ended since the token was issued, the token's epoch is an upper bound of its identity.
+    let ended = MappingIdentity { mapped: record.volume_epoch, writable: record.volume_epoch };
+    let identity = state.mapping(record.volume, record.sdc).map_or(ended, |mapping| mapping.identity);
     Some(IssuedToken {
+        mapped_epoch: identity.mapped.get(),
+        writable_epoch: identity.writable.get(),
         volume_id: record.volume.get(),
         token: signed,
         token_key: key.as_bytes().to_vec(),

@@ -1,5 +1,6 @@
 //! Volumes and their mappings to clients.
 
+use pflex_common::map::MappingIdentity;
 use pflex_proto::ids::{ByteCount, LayerId, LogTime, PoolId, SdcId, VolumeEpoch, VolumeId, VtreeId};
 
 use super::{BarrierId, PolicyId, Tick};
@@ -119,4 +120,6 @@ pub struct Mapping {
     pub iops_limit: u64,
     /// The volume mapping's limit in bytes per second; 0 is no limit.
     pub bandwidth_limit: u64,
+    /// Tells this mapping from earlier ones of the same volume and client.
+    pub identity: MappingIdentity,
 }

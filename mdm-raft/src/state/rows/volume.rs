@@ -1,5 +1,6 @@
 //! Rows of volumes and mappings.
 
+use pflex_common::map::MappingIdentity;
 use pflex_proto::ids::{ByteCount, LayerId, LogTime, PoolId, SdcId, VolumeEpoch, VolumeId, VtreeId};
 
 use super::{
@@ -154,6 +155,8 @@ impl Row for Mapping {
             access: access_code(self.access),
             iops_limit: self.iops_limit,
             bandwidth_limit: self.bandwidth_limit,
+            mapped_epoch: self.identity.mapped.get(),
+            writable_epoch: self.identity.writable.get(),
         })
     }
 
@@ -168,6 +171,7 @@ impl Row for Mapping {
             access: access_of(row.access)?,
             iops_limit: row.iops_limit,
             bandwidth_limit: row.bandwidth_limit,
+            identity: MappingIdentity::new(row.mapped_epoch, row.writable_epoch),
         })
     }
 }

@@ -26,6 +26,8 @@ pub(crate) struct FakeMdm {
     pub(crate) map: watch::Sender<pb::ClusterMap>,
     shared: Arc<Mutex<Shared>>,
     pub(crate) tokens: Arc<AtomicU64>,
+    /// The identity of the mapping that new tokens are issued under.
+    pub(crate) mapped_epoch: Arc<AtomicU64>,
     pub(crate) registered: watch::Sender<Option<pb::RegisterRequest>>,
 }
 
@@ -74,10 +76,18 @@ impl pb::tokens_server::Tokens for FakeMdm {
         let id = TokenId(self.tokens.fetch_add(1, Ordering::Relaxed));
         let process = ProcessId::from_slice(&request.process_id).unwrap();
         let owner = (ClusterId::from_bytes(CLUSTER), SdcId(request.sdc_id), process);
+        let mapped_epoch = self.mapped_epoch.load(Ordering::Relaxed);
         let issue = |volume: u64| {
             let (token, key) = self.shared.lock().unwrap().token(owner, id, VolumeId(volume));
             let token_key = key.as_bytes().to_vec();
-            pb::IssuedToken { volume_id: volume, token, token_key, expires_log_ms: u64::MAX }
+            pb::IssuedToken {
+                volume_id: volume,
+                token,
+                token_key,
+                expires_log_ms: u64::MAX,
+                mapped_epoch,
+                writable_epoch: 0,
+            }
         };
         let tokens = request.volume_ids.iter().map(|volume| issue(*volume)).collect();
         Ok(Response::new(pb::IssueTokensReply { tokens, ..Default::default() }))
@@ -156,6 +166,7 @@ pub(crate) async fn start_mdm(cluster: &FakeCluster) -> (FakeMdm, Endpoint) {
         map: watch::Sender::new(cluster_map(cluster)),
         shared: Arc::clone(&cluster.shared),
         tokens: Arc::new(AtomicU64::new(1)),
+        mapped_epoch: Arc::default(),
         registered: watch::Sender::new(None),
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -72,7 +72,7 @@ impl temporary_mappings_server::TemporaryMappings for Api {
         }
         let (volume, sdc) = (by_id(volume.get()), by_id(sdc.get()));
         let map = proto::MapVolumeIf { volume, sdc, access, exists: Some(false), ..Default::default() };
-        match self.propose_once(request, Body::MapVolumeIf(map)).await {
+        match self.propose_once(request, self.with_mapping_identity(Body::MapVolumeIf(map)).await?).await {
             // An operator has mapped the volume permanently meanwhile, so no temporary mapping is needed.
             Err(exists) if grpc_error_status::reason(&exists) == Some(Reason::AlreadyExists) => {
                 self.remove_label(key).await?
@@ -165,7 +165,7 @@ impl Api {
         };
         let changing = &self.temporary_mappings().changing;
         let _changing = if self.read_local(labelled).is_some() { Some(changing.lock().await) } else { None };
-        let outcome = self.propose_once(request, body).await?;
+        let outcome = self.propose_once(request, self.with_mapping_identity(body).await?).await?;
         if let Some(key) = self.read_local(labelled) {
             self.remove_label(key).await?;
         }

@@ -102,6 +102,7 @@ impl State {
             access: map.access,
             iops_limit: map.iops_limit.or(now.map(|now| now.iops_limit)).unwrap_or(0),
             bandwidth_limit: map.bandwidth_limit.or(now.map(|now| now.bandwidth_limit)).unwrap_or(0),
+            records_identity: map.records_identity,
         }
     }
 

@@ -143,8 +143,7 @@ impl State {
     /// Maps a volume to an SDC, or updates the access and limits of an existing mapping. A downgrade to read-only
     /// revokes IO tokens as an unmap does.
     pub(super) fn map_volume(&mut self, context: Context, map: &proto::MapVolume) -> Effect {
-        let (volume, pool, frozen) =
-            self.named_volume(&map.volume).map(|volume| (volume.id, volume.pool, volume.frozen))?;
+        let &Volume { id: volume, pool, frozen, epoch, .. } = self.named_volume(&map.volume)?;
         let sdc = self.named_sdc(&map.sdc)?;
         if let Some(process) = &sdc.registration
             && let Some(pool) = self.pools.get(pool).filter(|pool| pool.is_split() && process.lacks_split_support())
@@ -165,6 +164,14 @@ impl State {
         if before.is_none() && self.mappings_of(volume).count() >= MAX_MAPPINGS_PER_VOLUME {
             return Err(validate::limit(format!("volume {}", map.volume), MAX_MAPPINGS_PER_VOLUME, "mappings"));
         }
+        let mut identity = before.as_ref().map(|before| before.identity).unwrap_or_default();
+        if map.records_identity {
+            match (before.as_ref().map(|before| before.access), access) {
+                (None, _) => identity.mapped = epoch,
+                (Some(Access::ReadOnly), Access::ReadWrite) => identity.writable = epoch,
+                (Some(Access::ReadWrite), _) | (Some(Access::ReadOnly), Access::ReadOnly) => {}
+            }
+        }
         let reduced = before.as_ref().is_some_and(|m| m.access == Access::ReadWrite && access == Access::ReadOnly);
         // A repeated downgrade to read-only waits for the revocation of IO tokens again, because the caller may not
         // know how the first attempt ended. A read-only snapshot never had write tokens.
@@ -182,6 +189,7 @@ impl State {
             access,
             iops_limit: map.iops_limit,
             bandwidth_limit: map.bandwidth_limit,
+            identity,
         });
         revoked.map_or_else(|| done(volume.get()), |revoked| Ok(Answer::Unmapped(revoked)))
     }

@@ -101,6 +101,44 @@ fn taking_write_access_away_revokes() {
 }
 
 #[test]
+fn a_mappings_identity_changes_only_when_access_is_granted_anew() {
+    use proto::Access::{ReadOnly, ReadWrite};
+
+    let mut world = World::with_sds(2);
+    world.ok(create_volume("v", GIB));
+    world.ok(create_sdc("c"));
+    world.ok(create_sdc("other"));
+    let (volume, sdc) = (String::from("v"), String::from("c"));
+    let recording = proto::MapVolume { volume, sdc, records_identity: true, ..Default::default() };
+    let with = |access: proto::Access| Body::MapVolume(proto::MapVolume { access: access.into(), ..recording.clone() });
+    let limited = Body::MapVolume(proto::MapVolume { iops_limit: 5, ..recording.clone() });
+    let conditional = Body::MapVolumeIf(proto::MapVolumeIf {
+        volume: "v".into(),
+        sdc: "c".into(),
+        records_identity: true,
+        ..Default::default()
+    });
+    assert_eq!([&map("v", "c"), &limited, &conditional].map(Body::since), [2, 9, 9]);
+    for (what, commands, expected) in [
+        ("a command of an older version records none", vec![map("v", "c")], (0, 0)),
+        ("an existing mapping gets none", vec![with(ReadWrite)], (0, 0)),
+        ("a new mapping", vec![unmap("v", "c"), with(ReadWrite)], (2, 0)),
+        ("another client", vec![map("v", "other"), unmap("v", "other")], (2, 0)),
+        ("new limits", vec![limited], (2, 0)),
+        ("a downgrade", vec![with(ReadOnly), with(ReadOnly)], (2, 0)),
+        ("write access is given back", vec![with(ReadWrite)], (2, 4)),
+        ("a conditional mapping", vec![unmap("v", "c"), conditional], (5, 0)),
+    ] {
+        for command in commands {
+            world.ok(command);
+        }
+        let identity = world.state.mapping(1.into(), 1.into()).unwrap().identity;
+        assert_eq!((identity.mapped.get(), identity.writable.get()), expected, "{what}");
+        assert_eq!(world.reloaded(), world.state);
+    }
+}
+
+#[test]
 fn renaming_keeps_names_unique() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("a", GIB));

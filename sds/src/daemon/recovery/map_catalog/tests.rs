@@ -6,7 +6,7 @@ use pflex_proto::{
 use super::*;
 
 fn volume(id: u64, size_bytes: u64) -> pb::Volume {
-    let mapping = pb::Mapping { sdc_id: 1, access: pb::Access::ReadWrite.into(), iops_limit: 5, bandwidth_limit: 0 };
+    let mapping = pb::Mapping { sdc_id: 1, access: pb::Access::ReadWrite.into(), iops_limit: 5, ..Default::default() };
     pb::Volume {
         id,
         name: format!("v{id}"),

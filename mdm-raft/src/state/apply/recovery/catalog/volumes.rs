@@ -3,7 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_common::map::id_ranges::{contains, subtract};
+use pflex_common::map::{
+    MappingIdentity,
+    id_ranges::{contains, subtract},
+};
 use pflex_proto::{
     ids::{LogTime, PoolId, Revision, SdcId, VolumeEpoch, VolumeId, VtreeId},
     layer_tree::Tree,
@@ -117,8 +120,16 @@ impl State {
                 let writes = mapping.access() == pb::Access::ReadWrite && !self.is_limited_to_reading(id);
                 let access = if writes { Access::ReadWrite } else { Access::ReadOnly };
                 let pb::Mapping { sdc_id, iops_limit, bandwidth_limit, .. } = *mapping;
+                let identity = MappingIdentity::new(mapping.mapped_epoch, mapping.writable_epoch);
                 if self.sdcs.contains(SdcId(sdc_id)) {
-                    self.mappings.put(Mapping { volume: id, sdc: SdcId(sdc_id), access, iops_limit, bandwidth_limit });
+                    self.mappings.put(Mapping {
+                        volume: id,
+                        sdc: SdcId(sdc_id),
+                        access,
+                        iops_limit,
+                        bandwidth_limit,
+                        identity,
+                    });
                 }
             }
         }
