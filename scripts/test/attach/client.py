@@ -2,9 +2,9 @@
 
 import contextlib
 import ctypes
+import fcntl
 import json
 import os
-import re
 import shutil
 import signal
 import socket
@@ -18,6 +18,7 @@ from process import Daemon, Failure, attempt, children, install, require, run, w
 from servers import Servers
 
 PR_SET_CHILD_SUBREAPER = 36
+LOOP_CTL_REMOVE = 0x4C81
 
 
 class Device:
@@ -65,6 +66,8 @@ class Client:
         self.daemons = (self.sdc, self.attachd)
         self.devices: dict[str, Device] = {}
         self._mounts: list[Path] = []
+        self._earlier_disks = set(os.listdir("/sys/block"))
+        self._used_disks: set[str] = set()
         # Other users must be able to reach the mount points, which the build directory may not allow.
         self.mount_root = Path(tempfile.mkdtemp(prefix="pflex-test-", dir="/run"))
         self.mount_root.chmod(0o755)
@@ -105,6 +108,7 @@ class Client:
         path = Path(run(self.installed, "volume", "attach", volume, *common, *options))
         require(path == self.root / "dev" / volume and path.is_block_device(), f"attach printed {path}")
         self.devices[volume] = Device(volume, path)
+        self._used_disks.add(self.devices[volume].disk.name)
         return self.devices[volume]
 
     def new_device(self, volume: str, size: str = "64MiB", *options: str) -> Device:
@@ -176,8 +180,13 @@ class Client:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         for device in self.devices.values():
-            if re.fullmatch(r"loop\d+", device.node.name) and device.exists():
+            if device.node.name.startswith("loop") and device.exists():
                 best_effort(run, "losetup", "--detach", device.node)
+        # The kernel keeps a loop device that it has created on demand. It refuses to remove one that is in use.
+        for name in self._used_disks - self._earlier_disks:
+            if name.startswith("loop"):
+                with contextlib.suppress(OSError), open("/dev/loop-control", "rb") as control:
+                    fcntl.ioctl(control, LOOP_CTL_REMOVE, int(name.removeprefix("loop")))
         if str(self.mount_root) not in Path("/proc/mounts").read_text():
             shutil.rmtree(self.mount_root)
 

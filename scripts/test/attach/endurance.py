@@ -77,6 +77,8 @@ class Endurance:
         absences = itertools.cycle((0, 0.3, 1.5, 0, 3))
         pauses: dict[str, list[float]] = defaultdict(list)
         start_times = []
+        # An emulated guest adds much to every pause, and this shows how much.
+        baseline = statistics.median(self.load.seconds_until_io(time.monotonic()) for _ in range(5))
         for _ in range(count):
             how, name = next(kinds)
             self.kernel_log.mark(f"{how.name} of {name}")
@@ -93,7 +95,7 @@ class Endurance:
         for kind, times in pauses.items():
             late = f", above the aim of {PAUSE_AIM_SECONDS} s" if max(times) > PAUSE_AIM_SECONDS else ""
             lines.append(f"{kind:16} median {statistics.median(times):.2f} s, longest {max(times):.2f} s{late}")
-        return "\n".join(lines)
+        return "\n".join([*lines, f"{'no restart':16} median {baseline:.2f} s"])
 
     def outage(self, seconds: float) -> str:
         """The SDC first stays up for longer than a plain export would wait, and then has to start without a cluster."""

@@ -145,6 +145,10 @@ class Background(Generic[T]):
     def running(self) -> bool:
         return self._thread.is_alive()
 
+    def is_blocked(self) -> bool:
+        """Whether the thread waits for IO. A device's `inflight` is no help: it omits requests that are not started."""
+        return stat_fields(Path(f"/proc/self/task/{self._thread.native_id}"))[:1] == ["D"]
+
     def wait(self, timeout: float = HANG_SECONDS) -> None:
         self._thread.join(timeout)
         require(not self.running(), f"{self.what} still waits after {timeout:.0f} s")

@@ -152,7 +152,10 @@ class Runner:
             scenario.abort()
 
     def _run_single_steps(self) -> None:
-        functions = SINGLE_STEPS | {"many": partial(steps.many, count=self.arguments.count)}
+        functions = SINGLE_STEPS | {
+            "deadline": partial(steps.deadline, kernel_log=self.kernel_log),
+            "many": partial(steps.many, count=self.arguments.count),
+        }
         chosen = [(name, function) for name, function in functions.items() if name in self.arguments.steps]
         if self.arguments.script:
             chosen.append(("script", self._run_script))
@@ -192,6 +195,9 @@ class Runner:
             self.client.servers.check()
             if self.in_guest:
                 self.kernel_log.require_no_bug(position)
+        except SystemExit:
+            self.rows.append(("FAIL", name, "interrupted"))
+            raise
         except Exception as error:
             if not isinstance(error, Failure):
                 traceback.print_exc()

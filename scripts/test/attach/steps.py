@@ -5,14 +5,17 @@ import os
 import signal
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from client import Client, Device
 from endurance import MIB, make_ext4
+from kernel_log import KernelLog
 from load import BLOCK, StampedFile, Writer, read_direct, stamp, verify_samples, write, write_samples
 from process import HANG_SECONDS, Background, Failure, attempt, kibibytes, require, run, stat_fields, wait_for
 
 SIZE = 64 * MIB
+TIMED_OUT = 7
 # What PR_SET_IO_FLUSHER sets: PF_MEMALLOC_NOIO and PF_LOCAL_THROTTLE.
 IO_FLUSHER_FLAGS = 0x00080000 | 0x00100000
 
@@ -143,28 +146,33 @@ def unmap(client: Client) -> str:
     client.servers.kill("sds")
     waiting = waiting_write(client, device)
     started = time.monotonic()
-    # The command itself returns only when the servers are back, or when the client's tokens have expired.
-    command = Background("the unmap", lambda: client.servers.pflex("volume", "unmap", "unmap", "sdc1", "--yes"))
+    # Without servers, the command itself would wait for a minute until the client's tokens have expired.
+    arguments = ("volume", "unmap", "unmap", "sdc1", "--yes", "--timeout=10s")
+    command = Background("the unmap", lambda: attempt(client.installed, *arguments))
     require_io_error(waiting)
     seconds = time.monotonic() - started
     client.wait_for_state("failed", device)
     client.servers.start()
-    command.result()
+    status, _, message = command.result()
+    require(status in (0, TIMED_OUT), f"the unmap ended with status {status}: {message}")
     client.detach(device)
     return f"IO failed after {seconds:.1f} s"
 
 
-def deadline(client: Client) -> str:
+def deadline(client: Client, kernel_log: KernelLog) -> str:
     """With `--io-deadline`, waiting IO fails, and new IO works once the cause is gone."""
     seconds = 5
     times = []
     for volume, disrupt in disruptions(client, "deadline"):
         device = client.new_device(volume, "64MiB", f"--io-deadline={seconds}s")
+        log_position = kernel_log.mark("expecting an IO failure")
         started = time.monotonic()
         disrupt()
         require_io_error(Background("a write", lambda device=device: write(device.path, 0, bytes(BLOCK))))
         times.append(time.monotonic() - started)
         require(times[-1] >= seconds, f"{volume}: IO failed after {times[-1]:.1f} s, before its deadline")
+        # A real IO error shows that the main scenario's check of the kernel's log can fail.
+        require_failure(partial(kernel_log.require_no_io_error, log_position, [device]), "the kernel logged")
         client.servers.start()
         client.start()
         client.wait_for_state("active", device)
@@ -277,7 +285,7 @@ def many(client: Client, count: int) -> str:
             name: sum(kibibytes(Path(f"/proc/{pid}/smaps_rollup"), "Pss_Anon") for pid in pids)
             for name, pids in groups.items()
         }
-        return use | {"whole host": -kibibytes(Path("/proc/meminfo"), "MemAvailable")}
+        return use | {"whole host with its other programs": -kibibytes(Path("/proc/meminfo"), "MemAvailable")}
 
     for_each("a creation", lambda volume: client.create_volume(volume, "8MiB"))
     before = memory_use()
@@ -303,14 +311,9 @@ def disruptions(client: Client, prefix: str) -> list[tuple[str, Callable[[], Non
 def waiting_write(client: Client, device: Device) -> Background[None]:
     waiting = Background("the waiting write", lambda: write(device.path, 0, bytes(BLOCK)))
     client.wait_for_state("paused", device)
-    wait_for("the write to reach the driver", lambda: not waiting.running() or writes_in_flight(device))
+    wait_for("the write to block", lambda: not waiting.running() or waiting.is_blocked())
     require(waiting.running(), f"a write did not wait: {waiting.error or 'it succeeded'}")
     return waiting
-
-
-def writes_in_flight(device: Device) -> int:
-    """Also counts a request that the driver has put back into its queue, which `inflight` does not."""
-    return int((device.disk / "stat").read_text().split()[8])
 
 
 def round_trip(device: Device) -> None:
