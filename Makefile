@@ -119,7 +119,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 
 ##@ Test
 .PHONY: test test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
-.PHONY: test-attach test-kernel partitions fuzz
+.PHONY: test-attach test-kernel test-libvirt partitions fuzz
 
 test: setup check ## run what CI runs: `make check` and all tests
 	@echo "test: all crates"
@@ -151,6 +151,10 @@ test-attach: $(BUILD_UNLESS_GIVEN) ## test mounted volumes through kills, an out
 test-kernel: $(BUILD_UNLESS_GIVEN) ## the same in virtual machines: nbd on Linux 6.1, ublk on Linux 6.12 (root)
 	@scripts/build/setup.sh $(if $(KERNEL),kernel,kernel-images)
 	@scripts/test/test-kernel.sh $(ARGS)
+
+test-libvirt: ## validate the XML in docs/libvirt.md against libvirt's schema
+	@scripts/build/setup.sh libvirt
+	@scripts/test/libvirt-xml.sh
 
 test-telemetry: setup build ## test dashboards and alerts against a real cluster with injected faults
 	@scripts/test/test-telemetry.sh $(ARGS)

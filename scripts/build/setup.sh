@@ -10,6 +10,7 @@
 #   peers             the systems that `make bench-mdm` compares against
 #   telemetry         the package clients with which `make test-telemetry` fetches its tools
 #   postgres          the database of `make acceptance ARGS=postgres` and `make test-attach`
+#   libvirt           the XML validator of `make test-libvirt`
 #   kernel            the virtual machine of with-kernel.sh
 #   kernel-images     the same, and Debian's Linux 6.1 and 6.12 for `make test-kernel`: downloaded, not installed
 set -euo pipefail
@@ -73,6 +74,7 @@ if [ "${1:-all}" = peers ]; then
   tool etcd etcd-server
   tool etcdctl etcd-client
 fi
+if [ "${1:-all}" = libvirt ]; then tool xmllint libxml2-utils; fi
 qemu_from_backports=false
 if [[ ${1:-all} =~ ^kernel(-images)?$ ]]; then
   # Bookworm's own emulator conflicts with a qemu-utils from backports.
