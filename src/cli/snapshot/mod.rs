@@ -16,6 +16,7 @@ use pflex_proto::pb::{
 
 use super::{
     CommandEnv, Target,
+    attach::usage_by_clients,
     help::name_completion::NameKind,
     shared::{
         id_to_name_lookup::{Names, expect_one, list_named},
@@ -119,7 +120,7 @@ pub(super) struct RestoreArgs {
     /// The name of the safety snapshot [default: before-restore.N].
     #[arg(long, value_name = "NAME")]
     safety_name: Option<String>,
-    /// Restore even if the volume is mapped read-write. No file system on it may be mounted.
+    /// Restore even if the volume is attached or mapped read-write. Unmount its file system first.
     #[arg(long)]
     while_mapped: bool,
     #[command(flatten)]
@@ -259,8 +260,19 @@ async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Resu
         return restore_deleted_volume::run(env, session, found, confirm).await;
     }
     let target = to.clone().unwrap_or_else(|| volume_of(&found));
-    let action = format!("replace the content of volume {target} with that of {snapshot}");
     let what = format!("restore snapshot {snapshot}");
+    let attached = attached_at(session, &target).await;
+    if let Some(places) = &attached {
+        // Even a read-only device keeps serving the previous content from the host's page cache.
+        let why = format!("volume {target} is attached at {places}, where cached data would not match the snapshot");
+        if !while_mapped {
+            return Err(Failure::new(Exit::Conflict, format!("{what}: {why}"))
+                .remedy("unmount it there first; then detach it, or give --while-mapped"));
+        }
+        eprintln!("warning: {why}; it must be unmounted and closed there first");
+    }
+    let attached = attached.map(|places| format!(" (attached at {places})")).unwrap_or_default();
+    let action = format!("replace the content of volume {target}{attached} with that of {snapshot}");
     let (volume, safety_name) = (to.unwrap_or_default(), safety_name.unwrap_or_default());
     let request = RestoreVolumeRequest { request: None, snapshot, volume, safety_name, while_mapped };
     let restore = async |session: &Session| mdm_write!(session, &what, SnapshotsClient.restore(request));
@@ -269,6 +281,12 @@ async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Resu
         return Ok(());
     };
     print_restored(env, &reply.volume.unwrap_or_default(), found, reply.safety_snapshot)
+}
+
+/// Says where a volume is attached. If the volume cannot be read, the request that follows reports why.
+async fn attached_at(session: &Session, name: &str) -> Option<String> {
+    let reply = mdm_read!(session, "find the volume", FRESH, AdminClient.list_volumes(list_named(FRESH, name))).ok()?;
+    usage_by_clients::attached_at(session, reply.volumes.first()?).await
 }
 
 fn print_restored(

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use pflex_common::{display::safety_warnings, net::Endpoint};
 use pflex_proto::pb::{
-    Access, AttachmentState, ListRequest, SdcStatsRequest, SnapshotsRequest, VolumeStats, admin_client::AdminClient,
-    sdc_management_client::SdcManagementClient, snapshots_client::SnapshotsClient,
+    Access, AttachmentState, ListRequest, Sdc, SdcStatsRequest, SnapshotsRequest, VolumeStats,
+    admin_client::AdminClient, sdc_management_client::SdcManagementClient, snapshots_client::SnapshotsClient,
 };
 use serde_json::Value;
 
@@ -124,9 +124,10 @@ enum Revoked {
     Writes,
 }
 
-/// Warns if an action takes away access that the client is using.
+/// Warns if an action takes away access that a client is using, or replaces the data beneath it.
 async fn in_use_warning(verb: Verb, viewer: &Viewer, params: &ActionParams) -> Option<String> {
     let revoked = match verb {
+        Verb::Snapshots(SnapshotVerb::Restore) => return restore_warning(viewer, params).await,
         Verb::UnmapVolume => Revoked::All,
         Verb::MapVolume if mappings::request(viewer, params).await.ok()?.0.access() == Access::ReadOnly => {
             Revoked::Writes
@@ -135,11 +136,40 @@ async fn in_use_warning(verb: Verb, viewer: &Viewer, params: &ActionParams) -> O
     };
     let volume = find_volume(viewer, &params.text("volume").ok()?).await.ok()?;
     let sdc = find_client(viewer, &params.text("client").ok()?).await.ok()?;
-    let endpoint: Endpoint = sdc.addresses?.management.parse().ok()?;
+    describe_use(revoked, &volume.name, &sdc.name, &volume_stats(viewer, &sdc, volume.id).await?)
+}
+
+/// Asks a client how it uses a volume; `None` if it does not answer or does not serve the volume.
+async fn volume_stats(viewer: &Viewer, sdc: &Sdc, volume_id: u64) -> Option<VolumeStats> {
+    let endpoint: Endpoint = sdc.addresses.as_ref()?.management.parse().ok()?;
     let mut client = SdcManagementClient::new(endpoint.channel(viewer.caller.tls()));
     let stats = tokio::time::timeout(PROBE_TIMEOUT, client.stats(SdcStatsRequest {})).await.ok()?.ok()?.into_inner();
-    let served = stats.volumes.iter().find(|served| served.volume_id == volume.id)?;
-    describe_use(revoked, &volume.name, &sdc.name, served)
+    stats.volumes.into_iter().find(|served| served.volume_id == volume_id)
+}
+
+/// Warns if the volume to restore is attached: even a read-only device keeps serving its host's cached data.
+async fn restore_warning(viewer: &Viewer, params: &ActionParams) -> Option<String> {
+    let volume = find_volume(viewer, &params.text("volume").ok()?).await.ok()?;
+    let rows = mdm_read!(viewer.caller, AdminClient.list_sdcs(ListRequest::default())).ok()?.sdcs;
+    let mut clients: Vec<Sdc> = rows.into_iter().filter_map(|row| row.sdc).collect();
+    clients.retain(|sdc| volume.mappings.iter().any(|mapping| mapping.sdc_id == sdc.id));
+    let probes: Vec<_> = clients.iter().map(|sdc| volume_stats(viewer, sdc, volume.id)).collect();
+    let answers = futures::future::join_all(probes).await;
+    describe_restore(&volume.name, &clients, answers)
+}
+
+fn describe_restore(volume: &str, clients: &[Sdc], answers: Vec<Option<VolumeStats>>) -> Option<String> {
+    let place = |(sdc, served): (&Sdc, Option<VolumeStats>)| {
+        let attachment = served?.attachment.filter(|attachment| attachment.state() != AttachmentState::Failed)?;
+        Some(format!("{} on {}", attachment.path, sdc.name))
+    };
+    let places = clients.iter().zip(answers).filter_map(place).collect::<Vec<_>>().join(", ");
+    (!places.is_empty()).then(|| {
+        format!(
+            "volume {volume} is attached at {places}, where cached data would not match the snapshot; unmount and \
+             detach it there"
+        )
+    })
 }
 
 fn describe_use(revoked: Revoked, volume: &str, sdc: &str, served: &VolumeStats) -> Option<String> {
@@ -208,6 +238,19 @@ mod tests {
         assert_eq!(warning(Revoked::All, false, AttachmentState::Failed), None);
         let exported = VolumeStats { connections: 2, ..Default::default() };
         assert!(describe_use(Revoked::All, "db", "sdc1", &exported).unwrap().contains("2 connections"));
+    }
+
+    #[test]
+    fn a_restore_warns_of_live_attachments_even_if_read_only() {
+        let warning = |state: AttachmentState| {
+            let attachment =
+                Attachment { path: "/p".into(), read_only: true, state: state.into(), ..Default::default() };
+            let clients = ["silent", "sdc2"].map(|name| Sdc { name: name.into(), ..Default::default() });
+            let served = VolumeStats { attachment: Some(attachment), ..Default::default() };
+            describe_restore("db", &clients, vec![None, Some(served)])
+        };
+        assert!(warning(AttachmentState::Active).unwrap().starts_with("volume db is attached at /p on sdc2,"));
+        assert_eq!(warning(AttachmentState::Failed), None);
     }
 
     #[test]
