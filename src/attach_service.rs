@@ -20,6 +20,7 @@ use tonic::{Code, Response, Status, transport::Channel};
 use crate::{
     error::{Exit, Failure},
     local,
+    mdm_client::DEFAULT_TIMEOUT,
     units::format_duration,
 };
 
@@ -27,14 +28,17 @@ use crate::{
 pub(crate) const UNIT: &str = "pflex-attach.service";
 /// The variable that moves the service's files to a private directory.
 const ROOT_VARIABLE: &str = "PFLEX_ATTACH_ROOT";
-/// The least timeout of Attach and Detach, which may load a kernel module, wait for udev or flush the page cache.
-const MIN_CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The default timeout of Attach and Detach, which may load a kernel module, wait for udev or flush the page cache.
+const DEFAULT_CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// This host's attach service, which need not be running.
 pub(crate) struct AttachService {
     paths: Paths,
+    /// Limits the start of the service, and List.
     timeout: Duration,
+    /// Limits Attach and Detach.
+    change_timeout: Duration,
 }
 
 /// How a command has started the service.
@@ -44,9 +48,10 @@ enum Launch {
 }
 
 impl AttachService {
-    /// `timeout` limits the wait for the service to start.
-    pub(crate) fn new(timeout: Duration) -> Self {
-        Self { paths: Paths::from_env(), timeout }
+    /// `timeout`, if given, limits every wait for the service.
+    pub(crate) fn new(timeout: Option<Duration>) -> Self {
+        let change_timeout = timeout.unwrap_or(DEFAULT_CHANGE_TIMEOUT);
+        Self { paths: Paths::from_env(), timeout: timeout.unwrap_or(DEFAULT_TIMEOUT), change_timeout }
     }
 
     /// Whether systemd runs the service on this host.
@@ -63,15 +68,15 @@ impl AttachService {
 
     pub(crate) async fn attach(&self, what: &str, request: &AttachRequest) -> Result<Attachment, Failure> {
         let attach = async |mut client: SdcAttachmentsClient<Channel>| client.attach(request.clone()).await;
-        let reply = self.call(what, self.timeout.max(MIN_CHANGE_TIMEOUT), true, attach).await?;
+        let reply = self.call(what, self.change_timeout, true, attach).await.map_err(may_complete)?;
         Ok(reply.expect("a call that may start the service returns its reply"))
     }
 
     /// Detaches a volume. Starts the service only if it has recorded attachments.
     pub(crate) async fn detach(&self, what: &str, request: &DetachRequest) -> Result<DetachReply, Failure> {
         let detach = async |mut client: SdcAttachmentsClient<Channel>| client.detach(request.clone()).await;
-        let reply = self.call(what, self.timeout.max(MIN_CHANGE_TIMEOUT), self.paths.has_attachments(), detach).await?;
-        Ok(reply.unwrap_or_default())
+        let reply = self.call(what, self.change_timeout, self.paths.has_attachments(), detach).await;
+        Ok(reply.map_err(may_complete)?.unwrap_or_default())
     }
 
     /// Sends an idempotent request, and repeats it if the service exits meanwhile. Returns `None` if the service is not
@@ -159,7 +164,7 @@ impl AttachService {
 
 /// Restarts the service if volumes are attached and it was killed. Only root can; a failure is only a warning.
 pub(crate) async fn restart_if_needed(timeout: Duration) {
-    let service = AttachService::new(timeout);
+    let service = AttachService::new(Some(timeout));
     if rustix::process::geteuid().is_root()
         && service.paths.has_attachments()
         && let Err(failure) = service.list("resume the attached volumes").await
@@ -173,6 +178,12 @@ pub(crate) fn systemctl(words: &[&str]) -> Result<(), String> {
     let output = output.map_err(|error| format!("cannot run systemctl: {error}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     if output.status.success() { Ok(()) } else { Err(format!("systemctl failed: {}", stderr.trim())) }
+}
+
+/// A timeout does not cancel a request that the service has received.
+fn may_complete(failure: Failure) -> Failure {
+    let has_timed_out = failure.exit() == Exit::TimedOut;
+    failure.add_remedy(has_timed_out.then(|| "the step may still complete, see `pflex volume attachments`".to_owned()))
 }
 
 /// Converts the service's error. Its message has the remedy; that of [`Failure::status`] would be about the MDMs.

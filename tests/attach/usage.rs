@@ -6,6 +6,7 @@ use std::{
     process::Command,
 };
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::{
@@ -55,12 +56,20 @@ fn a_volume_is_mapped_attached_used_and_detached() {
     host.expect(0, "volume rename db old");
     host.expect(0, "volume create db --size 4MiB");
     host.refuses(4, "volume attach db", "another volume");
-    host.expect(0, "volume detach old");
+    host.refuses(0, "volume detach db", "volume old, which was attached as db, is detached");
     host.expect(0, "volume detach old");
     assert!(device.symlink_metadata().is_err());
     assert_eq!(host.json("volume attachments -o json"), json!([]));
-    // Neither the attachment nor the refused attach has left a mapping.
-    host.expect(0, "volume delete old --yes");
+
+    // The client's process still runs under its former name.
+    host.expect(0, "sdc rename sdc1 foo");
+    host.attach("old");
+    host.expect(0, "volume rename old new");
+    eventually("the new name detaches it", || {
+        stderr(&host.run("volume detach new", &[])).contains("is detached").then_some(())
+    });
+    // Neither the attachments nor the refused attach have left a mapping.
+    host.expect(0, "volume delete new --yes");
     host.expect(0, "volume delete db --yes");
 }
 
@@ -98,6 +107,28 @@ fn bad_input_is_refused_and_leaves_nothing() {
         assert_eq!(sh(&format!("blockdev --getro {}", device.display())), "1");
         assert!(File::options().write(true).open(&device).and_then(|file| write_block(&file, 0, 1)).is_err());
     }
+    let place = format!("attached at {}", host.attach_root().join("dev/db on sdc").display());
+    // A busy client may not report its attachment in time, so the dry run is repeated.
+    let says = |status: i32, flags: &str, advice: &str| {
+        eventually(advice, || {
+            let output = host.run(&format!("snapshot restore db@a --dry-run {flags}"), &[]);
+            let message = stderr(&output);
+            (output.status.code() == Some(status) && message.contains(&place) && message.contains(advice)).then_some(())
+        })
+    };
+    says(4, "--yes", "unmount it there first");
+    says(0, "--yes --while-mapped", "must be unmounted");
+
+    let pid = std::fs::read_to_string(host.attach_root().join("run/pid")).unwrap();
+    let service = Pid::from_raw(pid.trim().parse().unwrap()).unwrap();
+    kill_process(service, Signal::STOP).unwrap();
+    let outputs = ["attach db", "detach none"].map(|words| host.run(&format!("volume {words} --timeout 1s"), &[]));
+    kill_process(service, Signal::CONT).unwrap();
+    for output in &outputs {
+        assert!(output.status.code() == Some(7) && stderr(output).contains("within 1 s"), "{}", stderr(output));
+    }
+    assert!(stderr(&outputs[1]).contains("may still complete"));
+
     host.expect(0, "volume detach db");
     host.expect(0, "volume detach db@a");
     host.expect(0, "snapshot delete db@a --yes");

@@ -10,7 +10,7 @@ use pflex_proto::{
     id_in_place_of_name::{by_id, id_of},
     pb::{
         Access, AttachDriver, AttachRequest, Attachment, AttachmentState, DetachRequest, EntityKind,
-        ListPropertiesRequest, MapVolumeIfRequest, Volume, admin_client::AdminClient,
+        ListPropertiesRequest, MapVolumeIfRequest, Sdc, Volume, admin_client::AdminClient,
         properties_client::PropertiesClient,
     },
 };
@@ -73,7 +73,7 @@ struct Attach<'a> {
 struct Target {
     session: Session,
     volume: Volume,
-    sdc_id: u32,
+    sdc: Sdc,
 }
 
 impl Attach<'_> {
@@ -151,8 +151,8 @@ impl Attach<'_> {
             false => session.clone(),
         };
         let volume = self.find_volume(&first, &self.args.volume).await?;
-        let rows = mdm_read!(first, self.what, FRESH, AdminClient.list_sdcs(list_named(FRESH, &running.name)))?.sdcs;
-        Ok(Target { session, volume, sdc_id: expect_one(rows, "sdc", &running.name)?.sdc.unwrap_or_default().id })
+        let sdc = running.client.find_record(&first, self.what, &running.name).await?;
+        Ok(Target { session, volume, sdc })
     }
 
     async fn find_volume(&self, session: &Session, name: &str) -> Result<Volume, Failure> {
@@ -169,7 +169,7 @@ impl Attach<'_> {
     ) -> Result<Attachment, Failure> {
         let read_only = request.read_only || target.volume.frozen;
         let mut signals = Signals::listen()?;
-        let has_mapped = self.map(&mut target, client, read_only).await?;
+        let has_mapped = self.map(&mut target, read_only).await?;
         let request = AttachRequest {
             volume: by_id(target.volume.id),
             read_only,
@@ -190,10 +190,10 @@ impl Attach<'_> {
     }
 
     /// Checks for conflicts and maps the volume if need be. Returns whether it made the mapping.
-    async fn map(&self, target: &mut Target, client: &str, read_only: bool) -> Result<bool, Failure> {
+    async fn map(&self, target: &mut Target, read_only: bool) -> Result<bool, Failure> {
         let mut attempts = 0;
         loop {
-            let Target { session, volume, sdc_id } = &*target;
+            let Target { session, volume, sdc: Sdc { id: sdc_id, name: client, .. } } = &*target;
             let own = volume.mappings.iter().find(|mapping| mapping.sdc_id == *sdc_id);
             if !read_only && own.is_some_and(|own| own.access() == Access::ReadOnly) {
                 return Err(self.mapped_read_only(client));
@@ -230,10 +230,10 @@ impl Attach<'_> {
         }
     }
 
-    async fn is_temporary(&self, Target { session, volume, sdc_id }: &Target) -> bool {
+    async fn is_temporary(&self, Target { session, volume, sdc }: &Target) -> bool {
         let request = ListPropertiesRequest { stale: false, kind: EntityKind::Volume.into(), name: by_id(volume.id) };
         let rows = mdm_read!(session, self.what, FRESH, PropertiesClient.list(request)).unwrap_or_default().rows;
-        rows.iter().any(|row| row.labels.contains_key(&format!("{TEMPORARY_MAPPING_LABEL}{sdc_id}")))
+        rows.iter().any(|row| row.labels.contains_key(&format!("{TEMPORARY_MAPPING_LABEL}{}", sdc.id)))
     }
 
     /// Attaches the volume, retrying until the client has learned of the mapping that the MDMs have committed.
@@ -259,7 +259,7 @@ impl Attach<'_> {
         }
         let check = async {
             let volume = self.find_volume(&target.session, &by_id(target.volume.id)).await?;
-            conflict::check(&target.session, self.what, (&volume, target.sdc_id), attachment.read_only).await
+            conflict::check(&target.session, self.what, (&volume, target.sdc.id), attachment.read_only).await
         };
         let Err(failure) = check.await else { return Ok(attachment) };
         // Never forced: a concurrent command on this host may have returned the same device to its user.
@@ -281,9 +281,9 @@ impl Attach<'_> {
             it.volume == target.volume.name && it.client == client && it.state() != AttachmentState::Failed
         };
         if !self.service.list(self.what).await.is_ok_and(|all| all.iter().any(uses_mapping))
-            && let Err(failure) = unmap(&target.session, target.volume.id, client).await
+            && let Err(failure) = unmap(&target.session, target.volume.id, target.sdc.id).await
         {
-            warn_still_mapped(&target.volume.name, client, &failure);
+            warn_still_mapped(&target.volume.name, &target.sdc.name, &failure);
         }
     }
 

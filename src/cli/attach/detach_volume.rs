@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pflex_proto::{
     id_in_place_of_name::by_id,
-    pb::{Attachment, DetachRequest, UnmapVolumeRequest, admin_client::AdminClient},
+    pb::{DetachRequest, UnmapVolumeRequest, admin_client::AdminClient},
 };
 
 use super::{
@@ -12,12 +12,12 @@ use super::{
     host_client::{self, HostClient},
 };
 use crate::{
-    cli::CommandEnv,
+    cli::{CommandEnv, shared::id_to_name_lookup::list_named},
     error::{Exit, Failure},
-    mdm_client::{Session, mdm_write},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
 };
 
-/// How long the client has to name its cluster. A frozen client must not hold up `detach --force`.
+/// How long the client has to name its cluster and the volume. A frozen client must not hold up `detach --force`.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(in crate::cli) async fn detach(args: DetachArgs, env: &CommandEnv) -> Result<(), Failure> {
@@ -28,25 +28,48 @@ pub(in crate::cli) async fn detach(args: DetachArgs, env: &CommandEnv) -> Result
         eprintln!("volume {volume} is not attached on this host");
         return Ok(());
     };
-    eprintln!("volume {volume} is detached");
-    if attachment.owns_mapping
-        && let Err(failure) = remove_mapping(env, HostClient::in_dir(reply.client_dir.into()), &attachment).await
-    {
-        warn_still_mapped(&volume, &attachment.client, &failure);
+    let client = HostClient::in_dir(reply.client_dir.into());
+    let running = client.ask(&by_id(attachment.volume_id), IDENTIFY_TIMEOUT).await.ok();
+    // The volume may have been renamed since it was attached, and another volume may have its former name.
+    let current = running.as_ref().and_then(|it| it.volume.as_ref()).map_or(&volume, |mapped| &mapped.name);
+    if *current == volume || *current == attachment.volume {
+        eprintln!("volume {volume} is detached");
+    } else {
+        eprintln!("volume {current}, which was attached as {}, is detached", attachment.volume);
+    }
+    if attachment.owns_mapping {
+        // The client may have been restarted under a new name.
+        let name = running.as_ref().map(|it| &it.name).or(client.name.as_ref()).unwrap_or(&attachment.client);
+        let cluster = running.as_ref().and_then(|it| it.cluster);
+        let removal =
+            async { remove_mapping(&client.session(env, cluster)?, (&client, name), attachment.volume_id).await };
+        if let Err(failure) = removal.await {
+            warn_still_mapped(current, name, &failure);
+        }
     }
     Ok(())
 }
 
-async fn remove_mapping(env: &CommandEnv, client: HostClient, attachment: &Attachment) -> Result<(), Failure> {
-    let running = client.ask(&by_id(attachment.volume_id), IDENTIFY_TIMEOUT).await;
-    let session = client.session(env, running.ok().and_then(|running| running.cluster))?;
-    unmap(&host_client::for_optional_step(&session).await?, attachment.volume_id, &attachment.client).await
+async fn remove_mapping(session: &Session, (client, name): (&HostClient, &str), volume_id: u64) -> Result<(), Failure> {
+    let session = host_client::for_optional_step(session).await?;
+    let (what, fresh) = ("unmap it", Freshness::Linearizable);
+    let failure = match client.find_record(&session, what, name).await {
+        Ok(sdc) => return unmap(&session, volume_id, sdc.id).await,
+        Err(failure) if failure.exit() == Exit::NotFound => failure,
+        Err(failure) => return Err(failure),
+    };
+    // The client was deleted, or renamed and does not answer. Only in the second case can its mapping remain.
+    match mdm_read!(session, what, fresh, AdminClient.list_volumes(list_named(fresh, &by_id(volume_id)))) {
+        Ok(reply) if reply.volumes.iter().all(|volume| volume.mappings.is_empty()) => Ok(()),
+        Err(deleted) if deleted.exit() == Exit::NotFound => Ok(()),
+        Ok(_) | Err(_) => Err(failure),
+    }
 }
 
 /// Unmaps the volume; succeeds if the mapping no longer exists. No device uses the mapping, so there is no need to wait
 /// for unreachable servers to revoke it.
-pub(super) async fn unmap(session: &Session, volume_id: u64, client: &str) -> Result<(), Failure> {
-    let request = UnmapVolumeRequest { request: None, volume: by_id(volume_id), sdc: client.to_owned() };
+pub(super) async fn unmap(session: &Session, volume_id: u64, sdc_id: u32) -> Result<(), Failure> {
+    let request = UnmapVolumeRequest { request: None, volume: by_id(volume_id), sdc: by_id(sdc_id) };
     match mdm_write!(session, "unmap it", AdminClient.unmap_volume(request)) {
         Err(failure) if failure.exit() != Exit::NotFound => Err(failure),
         Ok(_) | Err(_) => Ok(()),

@@ -9,16 +9,22 @@ use std::{
 use pflex_attach::sdc_socket;
 use pflex_common::net::Endpoint;
 use pflex_proto::{
+    id_in_place_of_name::by_id,
     ids::ClusterId,
-    pb::{AttachSocketReply, MappedVolumeInfo, admin_client::AdminClient, attach_refusal},
+    pb::{AttachSocketReply, MappedVolumeInfo, Sdc, admin_client::AdminClient, attach_refusal},
 };
+use pflex_sdc::daemon::ConfigFile;
 
 use crate::{
-    cli::{CommandEnv, shared::id_to_name_lookup::list_all},
+    cli::{
+        CommandEnv,
+        shared::id_to_name_lookup::{expect_one, list_all, list_named},
+    },
     daemon::{Role, Settings},
     error::{Exit, Failure},
     local,
     mdm_client::{Freshness, Session, mdm_read},
+    sds_sdc_liveness_probe::{self, ProbeResult},
 };
 
 /// How long a step that a command can do without waits for the MDMs: longer than a Raft election.
@@ -31,6 +37,7 @@ pub(super) struct HostClient {
     pub(super) dir: PathBuf,
     pub(super) name: Option<String>,
     mdm: Vec<Endpoint>,
+    management: Option<Endpoint>,
     tls_dir: Option<PathBuf>,
 }
 
@@ -114,6 +121,7 @@ impl HostClient {
             dir: dir.canonicalize().unwrap_or(dir),
             name: settings.name(),
             mdm: settings.mdms(),
+            management: settings.parse::<ConfigFile>().ok().map(|file| file.management.wildcard_to_loopback()),
             tls_dir: settings.tls_dir().map(Path::to_owned),
         })
     }
@@ -139,6 +147,27 @@ impl HostClient {
             may_be_mapped: lookup.refusal.is_none_or(|refusal| refusal.kind() != attach_refusal::Kind::NotMapped),
             volume: lookup.volume,
         })
+    }
+
+    /// Finds the MDMs' record of this client, whose process runs as `name`. After `sdc rename` the process keeps its
+    /// former name, which no other client can take; its statistics then give its id.
+    pub(super) async fn find_record(&self, session: &Session, what: &str, name: &str) -> Result<Sdc, Failure> {
+        let find = async |name: &str| {
+            let fresh = Freshness::Linearizable;
+            let rows = mdm_read!(session, what, fresh, AdminClient.list_sdcs(list_named(fresh, name)))?.sdcs;
+            Ok::<_, Failure>(expect_one(rows, "sdc", name)?.sdc.unwrap_or_default())
+        };
+        let unknown = match find(name).await {
+            Err(failure) if failure.exit() == Exit::NotFound => failure,
+            found => return found,
+        };
+        if let Some(endpoint) = self.management.clone()
+            && let ProbeResult::Serving(stats) =
+                sds_sdc_liveness_probe::client(endpoint, session.timeout(), session.tls()).await
+        {
+            return find(&by_id(stats.sdc_id)).await;
+        }
+        Err(unknown.remedy("if the client was renamed, change the name in its configuration file and restart it"))
     }
 
     fn no_answer(&self, what: &str, error: io::Error) -> Failure {

@@ -104,7 +104,7 @@ fn service(env: &CommandEnv, what: &str) -> Result<AttachService, Failure> {
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::new(Exit::NotAllowed, format!("{what}: this requires root")).remedy("run it with sudo"));
     }
-    Ok(AttachService::new(timeout(env)))
+    Ok(AttachService::new(env.options.timeout))
 }
 
 fn timeout(env: &CommandEnv) -> Duration {
