@@ -36,6 +36,9 @@ const COPIES: u32 = 2;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of one check by `pflex up` of whether the cluster is ready.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a startup step waits before it says what it waits for, and how often it says so from then on.
+pub(super) const FIRST_REPORT_DELAY: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Creates the protection domain of a new local cluster.
 pub(super) async fn create_domain(session: &Session) -> Result<(), Failure> {
@@ -124,6 +127,7 @@ pub(super) struct StartupWaiter<'a> {
     pub(super) children: &'a mut Children,
     pub(super) deadline: Instant,
     pub(super) timeout: Duration,
+    pub(super) next_report: Instant,
 }
 
 impl StartupWaiter<'_> {
@@ -227,7 +231,7 @@ impl StartupWaiter<'_> {
         }
     }
 
-    async fn pause(&self, (exit, missing): (Exit, String)) -> Result<(), Failure> {
+    async fn pause(&mut self, (exit, missing): (Exit, String)) -> Result<(), Failure> {
         if Instant::now() >= self.deadline {
             let waited = format_duration(self.timeout);
             return Err(Failure::new(
@@ -235,6 +239,10 @@ impl StartupWaiter<'_> {
                 format!("the cluster is not healthy after {waited}: {}", one_line(&missing)),
             )
             .remedy(format!("see the logs under {}, then run `pflex up` again", self.layout.dir().display())));
+        }
+        if Instant::now() >= self.next_report {
+            eprintln!("waiting for the cluster: {}", one_line(&missing));
+            self.next_report = Instant::now() + REPORT_INTERVAL;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         Ok(())

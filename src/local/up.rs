@@ -373,7 +373,14 @@ impl Up {
     }
 
     fn waiter(&mut self, deadline: Instant) -> StartupWaiter<'_> {
-        StartupWaiter { layout: &self.layout, children: &mut self.children, deadline, timeout: self.timeout }
+        let next_report = Instant::now() + provision_and_await_health::FIRST_REPORT_DELAY;
+        StartupWaiter {
+            layout: &self.layout,
+            children: &mut self.children,
+            deadline,
+            timeout: self.timeout,
+            next_report,
+        }
     }
 
     fn announce_start(&self) {
