@@ -186,15 +186,21 @@ fn a_revocation_that_the_client_missed_fails_the_attachment() {
 }
 
 #[test]
-fn status_names_a_device_whose_service_is_down() {
+fn reports_follow_a_killed_service_and_a_removed_device() {
     let Some(host) = Host::start(ONE_CLIENT) else { return };
-    host.attach("demo");
+    let device = host.attach("demo");
     host.signal_service(Signal::KILL);
     let is_named = |json: &serde_json::Value| json.to_string().contains("the attach service has not connected");
     wait_for_json(&host, "status", is_named);
     assert_eq!(host.json("volume show demo -o json")["attachments"][0]["state"], "paused");
     host.wait_for_state("active");
     wait_for_json(&host, "status", |json| !is_named(json));
+
+    std::fs::remove_file(&device).unwrap();
+    assert!(host.attach("demo").exists(), "a removed link is restored");
+    sh(&format!("losetup -d {}", device.canonicalize().unwrap().display()));
+    host.wait_for_state("failed");
+    wait_for_json(&host, "volume show demo", |volume| volume["attachments"] == serde_json::json!([]));
 }
 
 #[test]

@@ -81,7 +81,9 @@ impl Attachment {
         match (&record.instance, link) {
             (Some(Instance { failure: Some(_), boot_id: boot, .. }), _) if *boot == boot_id() => false,
             (Some(instance), Some(link)) => instance.device().is_some_and(|device| {
-                link.has_failed() || !device.exists() || link.size().is_some_and(|size| device.size() != Some(size))
+                let has_other_size = || link.size().is_some_and(|size| device.size() != Some(size));
+                let has_no_link = || !self.paths.link_dir().join(&record.volume).is_symlink();
+                link.has_failed() || !device.exists() || has_other_size() || has_no_link()
             }),
             (None, _) | (_, None) => true,
         }
@@ -170,6 +172,13 @@ impl Change<'_> {
         Ok(())
     }
 
+    /// Creates the link to the device, unless it is there.
+    pub(crate) fn publish(&mut self) -> io::Result<()> {
+        let record = self.attachment.record();
+        let device = record.instance.as_ref().and_then(Instance::device);
+        device.map_or(Ok(()), |device| device_node::publish(&self.attachment.paths, &record.volume, &device.name()))
+    }
+
     /// Makes the attachment return at each boot.
     pub(crate) fn make_persistent(&mut self) -> io::Result<()> {
         self.update(|record| record.persistent = true)?;
@@ -209,11 +218,12 @@ impl Change<'_> {
             (Some(_), Some(link)) if link.has_failed() => self.record_failure(link.condition().1),
             (Some(device), Some(_)) if !device.exists() => self.record_failure(REMOVED.to_owned()),
             (Some(device), Some(link)) => {
-                let Some(size) = link.size().filter(|size| device.size() != Some(*size)) else { return Ok(()) };
-                helper::resize(device, size)?;
-                info!(volume = record.volume, size, "the device was resized");
-                link.describe(self.attachment.reference(device.id));
-                device_node::publish(&self.attachment.paths, &record.volume, &device.name())
+                if let Some(size) = link.size().filter(|size| device.size() != Some(*size)) {
+                    helper::resize(device, size)?;
+                    info!(volume = record.volume, size, "the device was resized");
+                    link.describe(self.attachment.reference(device.id));
+                }
+                self.publish()
             }
             (None, _) if record.persistent => self.restore(),
             (Some(_), None) | (None, _) => self.take_over(),
@@ -237,7 +247,7 @@ impl Change<'_> {
         let device = instance.driver.create(&spec(&record, instance.id), size, &link, sockets).map_err(failed)?;
         let complete = Instance { index: Some(device.index), ..instance.clone() };
         self.update(|record| record.instance = Some(complete)).map_err(failed)?;
-        device_node::publish(&self.attachment.paths, &record.volume, &device.name()).map_err(failed)?;
+        self.publish().map_err(failed)?;
         link.describe(self.attachment.reference(instance.id));
         info!(volume = record.volume, device = device.name(), "volume attached");
         Ok(())
@@ -252,7 +262,7 @@ impl Change<'_> {
         device.adopt(&spec(&record, device.id), &link)?;
         lock(&self.attachment.state).link = Some(link);
         info!(volume = record.volume, device = device.name(), "device adopted");
-        if let Err(error) = device_node::publish(&self.attachment.paths, &record.volume, &device.name()) {
+        if let Err(error) = self.publish() {
             warn!(volume = record.volume, %error, "cannot check the link to the device");
         }
         Ok(())
@@ -290,25 +300,35 @@ impl Change<'_> {
         device_node::withdraw(&self.attachment.paths, &record.volume, device.map(|device| device.name()).as_deref())?;
         // A failed device is removed at once, so that its IO cannot start to wait again when this process exits.
         device.map_or(Ok(()), |device| device.remove())?;
+        // A failure that the SDC found stays in its reports.
+        if let Some(instance) = &record.instance
+            && !self.attachment.link().is_some_and(|link| link.was_refused())
+        {
+            self.release(&record, instance);
+        }
         self.update(|record| record.instance.iter_mut().for_each(|instance| instance.failure = Some(reason.clone())))
     }
 
     fn remove_device(&mut self) -> io::Result<()> {
         let record = self.attachment.record();
-        let Some(instance) = record.instance else { return Ok(()) };
+        let Some(instance) = record.instance.clone() else { return Ok(()) };
         self.attachment.fail_io("the volume was detached");
         let device = instance.device().or_else(|| Device::find(instance.driver, instance.id));
         device_node::withdraw(&self.attachment.paths, &record.volume, device.map(|device| device.name()).as_deref())?;
         device.map_or(Ok(()), |device| device.remove())?;
         instance.driver.remove_leftovers(instance.id);
-        let release = Request::Release(self.attachment.reference(instance.id));
-        if instance.boot_id == boot_id() && sdc_socket::query(&record.client_dir, release).is_err() {
-            // Otherwise the SDC would report a disconnected device when it is back.
-            let _ = std::fs::remove_file(sdc_record_file(&record.client_dir, VolumeId(record.volume_id)));
-        }
+        self.release(&record, &instance);
         let mut state = lock(&self.attachment.state);
         (state.link, state.record.instance) = (None, None);
         Ok(())
+    }
+
+    /// Makes the SDC forget the device, which it would otherwise report as disconnected.
+    fn release(&self, record: &Record, instance: &Instance) {
+        let release = Request::Release(self.attachment.reference(instance.id));
+        if instance.boot_id == boot_id() && sdc_socket::query(&record.client_dir, release).is_err() {
+            let _ = std::fs::remove_file(sdc_record_file(&record.client_dir, VolumeId(record.volume_id)));
+        }
     }
 
     fn new_link(&self, id: Uuid, driver: Driver) -> io::Result<Arc<Link>> {

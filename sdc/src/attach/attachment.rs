@@ -187,7 +187,12 @@ impl Attachment {
             (None, Some(reason)) => (AttachmentState::Paused, reason),
             (None, None) => (AttachmentState::Active, String::new()),
         };
-        pb::Attachment { state: state.into(), reason, ..self.described().into_owned() }
+        let mut reported = pb::Attachment { state: state.into(), reason, ..self.described().into_owned() };
+        if state == AttachmentState::Failed {
+            // The attach service removes a failed device, and the kernel reuses its name.
+            reported.device.clear();
+        }
+        reported
     }
 
     /// Returns the volume's name when it was attached.

@@ -164,7 +164,9 @@ impl AttachServer {
     async fn lookup(&self, volume: &str) -> Result<MappedVolumeInfo, AttachRefusal> {
         let volumes = self.attachments.volumes();
         let mapped = volumes.lookup(volume).ok_or_else(|| not_mapped(volume, volumes.is_authoritative()))?;
-        volumes.cipher_with_reload(&mapped).await.map_err(|why| missing_key(&mapped.info.name, &why))?;
+        // Final here, so that `attach` fails at once. An existing device keeps waiting for the key.
+        let no_key = |why: String| refusal(Kind::Permanent, missing_key(&mapped.info.name, &why).message);
+        volumes.cipher_with_reload(&mapped).await.map_err(no_key)?;
         let long_wait = volumes.engine().find_volume(mapped.spec.id).and_then(|volume| volume.statistics().long_wait());
         Ok(MappedVolumeInfo { waiting: long_wait.map(|(_, why)| why).unwrap_or_default(), ..self.volume_info(&mapped) })
     }

@@ -340,6 +340,7 @@ fn reuse(existing: &Attachment, request: &AttachRequest) -> Result<Option<pb::At
         let message = format!("it is already attached {difference} as {}; detach it first", known.path);
         return Err(Status::failed_precondition(message));
     }
+    change.publish().map_err(internal)?;
     if request.persistent && !known.persistent {
         change.make_persistent().map_err(internal)?;
     }
