@@ -92,10 +92,8 @@ mod tests {
     /// `db` is mapped to three clients: sdc1 has it attached under its former name, sdc2 has not, and sdc3 is silent.
     /// sdc2 still has the device of a deleted volume.
     fn shown(scope: Scope<'_>) -> Vec<String> {
-        let client = |id| SdcRow {
-            sdc: Some(Sdc { id, name: format!("sdc{id}"), ..Default::default() }),
-            ..Default::default()
-        };
+        let client =
+            |id| SdcRow { sdc: Some(Sdc { id, name: format!("sdc{id}"), ..Default::default() }), ..Default::default() };
         let poll = ClusterPoll { clients: (1..=3).map(client).collect(), ..Default::default() };
         let mappings = (1..=3).map(|sdc_id| Mapping { sdc_id, ..Default::default() }).collect();
         let volumes = [Volume { id: 7, name: "db".to_owned(), mappings, ..Default::default() }];
