@@ -27,8 +27,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::lock;
 use crate::block::{BlockBackend, ByteRange, Durability, IoError, Payload, ZeroOptions};
 
-/// A suspended request is dropped after this time. A connected device resends it within about a second.
-const EXPIRY: Duration = Duration::from_secs(10);
+/// A suspended request is dropped after this time. A device usually resends it within a second, but an overloaded host
+/// takes much longer, and dropping a write adds to the load: fencing it makes all IO to its server start again.
+const EXPIRY: Duration = Duration::from_secs(30);
 /// The most suspended requests of one attachment: the kernel queues 128 on each of four connections.
 const MAX_SUSPENDED: usize = 1024;
 /// The memory that is charged for a suspended request besides its payload.

@@ -82,6 +82,8 @@ pub(super) fn create(spec: &DeviceSpec, link: &Arc<Link>, sockets: Vec<UnixStrea
     spawn_server(link, move |link| supervise(&device, link, sockets))?;
     // The default is 128 KiB. This size still fits the memory that the SDC reserves for each connection.
     device_node::set_attribute(&device.disk(), "queue/max_sectors_kb", "512");
+    // While IO is slow, the data of every request in flight is sent again each second. The default is 128 per queue.
+    device_node::set_attribute(&device.disk(), "queue/nr_requests", "32");
     Ok(index)
 }
 
@@ -112,12 +114,12 @@ pub(super) fn remove(device: &Device) -> io::Result<()> {
 fn supervise(device: &Device, link: &Link, mut sockets: Vec<UnixStream>) -> io::Result<()> {
     loop {
         while !sockets.is_empty() && !has_ended(&sockets, link, Duration::from_secs(3600))? {}
-        for socket in sockets.drain(..) {
-            let _already_closed = socket.shutdown(std::net::Shutdown::Both);
-        }
         if link.has_failed() {
             // Here and not only in the service, whose change may be waiting for this device's IO.
             return remove(device);
+        }
+        for socket in sockets.drain(..) {
+            let _already_closed = socket.shutdown(std::net::Shutdown::Both);
         }
         match link.connect(MAX_CONNECTIONS) {
             Some(connected) => sockets = connected,
