@@ -122,22 +122,22 @@ fn ext4_and_xfs_live_through_restarts_an_outage_and_a_resize() {
 }
 
 #[test]
-fn io_outwaits_the_clients_deadline_unless_the_attachment_has_one() {
+fn io_outlasts_the_clients_deadline_unless_the_attachment_has_one() {
     let Some(host) = Host::start(ONE_CLIENT) else { return };
     let config = host.dir().join("sdc1/config.toml");
     std::fs::write(&config, format!("io_deadline_s = 1\n{}", std::fs::read_to_string(&config).unwrap())).unwrap();
     stop(&host, "sdc1", Signal::TERM);
     host.up(0);
-    host.expect(0, "volume create impatient --size 4MiB");
-    let (patient, impatient) = (host.attach("demo"), open_direct(&host.attach("impatient --io-deadline 1s")));
+    host.expect(0, "volume create limited --size 4MiB");
+    let (unlimited, limited) = (host.attach("demo"), open_direct(&host.attach("limited --io-deadline 1s")));
 
     // The state is paused only after a write has waited for several times the client's deadline.
-    let write = start_waiting_write(&host, &patient);
-    assert!(write_block(&impatient, 0, 1).is_err());
+    let write = start_waiting_write(&host, &unlimited);
+    assert!(write_block(&limited, 0, 1).is_err());
     host.up(0);
     write.join().unwrap().unwrap();
-    eventually("IO works again after the deadline has failed some", || write_block(&impatient, 0, 2).ok());
-    assert!(has_block(&open_direct(&patient), 0, 1) && has_block(&impatient, 0, 2));
+    eventually("IO works again after the deadline has failed some", || write_block(&limited, 0, 2).ok());
+    assert!(has_block(&open_direct(&unlimited), 0, 1) && has_block(&limited, 0, 2));
 }
 
 #[test]
@@ -151,11 +151,14 @@ fn a_forced_detach_and_an_unmap_end_waiting_io() {
     assert!(write.join().unwrap().is_err());
     assert!(!device.exists() && !Path::new(&format!("/proc/{}/fd/1", holder.as_raw_nonzero())).exists());
     host.up(0);
-    assert_eq!(host.json("volume show demo -o json")["attachments"], serde_json::json!([]));
+    wait_for_json(&host, "volume show demo", |volume| volume["attachments"] == serde_json::json!([]));
 
     let write = start_waiting_write(&host, &host.attach("demo"));
     // The command itself waits for the servers, which are down.
-    host.run("volume unmap demo sdc1 --yes --timeout 2s", &[]);
+    eventually("the write ends", || {
+        host.run("volume unmap demo sdc1 --yes --timeout 2s", &[]);
+        write.is_finished().then_some(())
+    });
     assert!(write.join().unwrap().is_err());
     host.up(0);
     host.expect(0, "volume map demo sdc1 --wait");
@@ -168,11 +171,21 @@ fn a_forced_detach_and_an_unmap_end_waiting_io() {
 #[test]
 fn a_revocation_that_the_client_missed_fails_the_attachment() {
     let Some(host) = Host::start(ONE_CLIENT) else { return };
+    // Without attachments, mapping again must not use a command that rules out a downgrade.
+    host.wait_for_limit("attachments per host", 0);
+    host.expect(0, "volume unmap demo sdc1 --yes");
+    host.expect(0, "volume map demo sdc1 --wait");
+    let blocks_downgrade = || {
+        let checks = host.run("cluster upgrade-check --to 0.3.0", &[]).stdout;
+        String::from_utf8_lossy(&checks).contains("has used features of format")
+    };
+    assert!(!blocks_downgrade());
     for (revoke, reason) in
         [("volume unmap demo sdc1 --yes", "unmapped"), ("volume map demo sdc1 --access ro", "write access was revoked")]
     {
         let device = open_direct(&host.attach("demo"));
         write_block(&device, 0, 1).unwrap();
+        host.wait_for_limit("attachments per host", 1);
         stop(&host, "sdc1", Signal::KILL);
         let write = std::thread::spawn(move || write_block(&device, 0, 2));
         host.expect(0, revoke);
@@ -183,6 +196,7 @@ fn a_revocation_that_the_client_missed_fails_the_attachment() {
         assert!(failed["reason"].as_str().unwrap().contains(reason), "{failed}");
         assert!(has_block(&open_direct(&host.attach("demo")), 0, 1));
     }
+    assert!(blocks_downgrade());
 }
 
 #[test]
@@ -192,7 +206,7 @@ fn reports_follow_a_killed_service_and_a_removed_device() {
     host.signal_service(Signal::KILL);
     let is_named = |json: &serde_json::Value| json.to_string().contains("the attach service has not connected");
     wait_for_json(&host, "status", is_named);
-    assert_eq!(host.json("volume show demo -o json")["attachments"][0]["state"], "paused");
+    wait_for_json(&host, "volume show demo", |volume| volume["attachments"][0]["state"] == "paused");
     host.wait_for_state("active");
     wait_for_json(&host, "status", |json| !is_named(json));
 
@@ -216,9 +230,9 @@ fn a_stale_device_is_replaced_and_only_a_persistent_attachment_returns_by_itself
     eventually("the holders exit", || host.holder("demo").or(host.holder("kept")).is_none().then_some(()));
     stop(&host, "sdc1", Signal::KILL);
 
-    let listed = host.json("volume attachments -o json");
-    assert_eq!([&listed[0]["state"], &listed[1]["state"]], ["failed", "paused"], "{listed}");
-    assert!(!plain.exists() && !kept.exists());
+    wait_for_json(&host, "volume attachments", |listed| {
+        listed[0]["state"] == "failed" && listed[1]["state"] == "paused" && !plain.exists() && !kept.exists()
+    });
     host.up(0);
     eventually("the persistent attachment is back", || kept.exists().then_some(()));
     assert!(has_block(&open_direct(&kept), 0, 7));

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::kit::{
     Cluster,
-    io::{BLOCK, block, eventually},
+    io::{BLOCK, block, eventually, wait_for_json},
     stderr,
 };
 
@@ -80,6 +80,12 @@ impl Host {
         eventually(state, || Some(only()).filter(|attachment| attachment["state"] == state))
     }
 
+    /// Waits until `pflex limits` shows this use of a limit of 4,096.
+    pub(crate) fn wait_for_limit(&self, name: &str, used: u64) {
+        let is_it = |row: &Value| row["name"] == name && row["used"] == used && row["limit"] == 4096;
+        wait_for_json(self, "limits", |rows| rows.as_array().is_some_and(|rows| rows.iter().any(is_it)));
+    }
+
     /// Signals the attach service, if it runs, and waits until it has exited.
     pub(crate) fn signal_service(&self, signal: Signal) {
         let Ok(lock) = File::open(self.attach_root().join("run/pid")) else { return };
@@ -116,6 +122,7 @@ impl Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
+        self.0.disable_cleanup(std::thread::panicking());
         let path = self.path().display();
         // After a failure the device may be paused, and the unmount ends only when the volume is detached.
         sh(&if std::thread::panicking() {

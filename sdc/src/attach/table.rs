@@ -13,7 +13,7 @@ use futures::future::OptionFuture;
 use pflex_common::{attach::MAX_ATTACHMENTS, map::MappingIdentity};
 use pflex_proto::ids::VolumeId;
 use pflex_proto::pb::{self, AttachRefusal, AttachmentRef, attach_refusal::Kind};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{info, warn};
 
@@ -42,6 +42,7 @@ pub(crate) struct Attachments {
     /// Locked from reading a record in `table` until it is written, so that an older one never replaces a newer one.
     records: Arc<tokio::sync::Mutex<Records>>,
     suspended_memory: Arc<Semaphore>,
+    first_attached: Notify,
     tasks: TaskTracker,
     stopped: CancellationToken,
 }
@@ -53,6 +54,7 @@ impl Attachments {
             table: Mutex::default(),
             records: Arc::new(tokio::sync::Mutex::new(Records::in_dir(data_dir))),
             suspended_memory: Arc::new(Semaphore::new(MAX_SUSPENDED_BYTES)),
+            first_attached: Notify::new(),
             tasks: TaskTracker::new(),
             stopped: CancellationToken::new(),
         })
@@ -106,6 +108,12 @@ impl Attachments {
         if !is_saved {
             self.save(volume).await;
         }
+    }
+
+    /// Waits until [`Self::count`] rises from zero. The MDM leader must learn that at once, because it records the
+    /// identity of a client's new mappings only if the client may have attachments. Cancel-safe.
+    pub(crate) async fn first_attached(&self) {
+        self.first_attached.notified().await;
     }
 
     pub(super) fn volumes(&self) -> &MappedVolumes {
@@ -195,6 +203,9 @@ impl Attachments {
 
     fn insert(self: &Arc<Self>, table: &mut Table, volume: VolumeId, attachment: Attachment) {
         let supervising = Arc::clone(self).supervise(volume, attachment.removed.clone());
+        if table.values().all(|known| known.record.failure.is_some()) {
+            self.first_attached.notify_one();
+        }
         table.insert(volume, attachment);
         self.volumes.engine().enter(|| self.tasks.spawn(supervising));
     }

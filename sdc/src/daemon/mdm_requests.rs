@@ -348,6 +348,7 @@ impl HealthReportTask {
                 () = tokio::time::sleep(next) => {}
                 Ok(()) = self.unreachable.changed() => {}
                 () = self.volumes.locked_changed(&locked) => {}
+                () = self.attachments.first_attached() => {}
             }
             let unreachable = self.unreachable.borrow_and_update().clone();
             let before = std::mem::replace(&mut locked, self.volumes.locked());
