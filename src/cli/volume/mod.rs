@@ -314,8 +314,9 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 let fresh = view.freshness();
                 let volume = find(&session, fresh, "show", &name).await?;
                 let record = Lookup::load(&session, fresh).await?.record(&volume);
-                let record = attach::with_attachments(record, &usage_by_clients::for_display(&session, &volume).await);
-                Ok(Document::One(space_usage_columns::with_usage(record, &session, fresh, &volume).await?))
+                let record = space_usage_columns::with_usage(record, &session, fresh, &volume).await?;
+                let usage = usage_by_clients::for_display(&session, &volume).await;
+                Ok(Document::One(attach::with_attachments(record, &usage)))
             })
             .await
         }
