@@ -7,7 +7,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::{
     host::{Host, Mount, has_block, open_direct, sh, size_of, write_block},
@@ -26,16 +26,12 @@ fn a_volume_is_mapped_attached_used_and_detached() {
     let node = device.canonicalize().unwrap();
     assert_eq!(host.attach("db").canonicalize().unwrap(), node, "a second attach returns the same device");
     host.refuses(4, "volume attach db --read-only", "already attached read-write");
-    let shown = host.json("volume show db -o json")["attachments"][0].take();
-    assert_eq!([&shown["device"], &shown["driver"], &shown["state"]], [&json!(node), &json!("fuse"), &json!("active")]);
-
-    let has_row = |limits: &Value, name: &str, used: u64| {
-        let is_it = |row: &Value| row["name"] == name && row["used"] == used && row["limit"] == 4096;
-        limits.as_array().is_some_and(|rows| rows.iter().any(is_it))
-    };
-    wait_for_json(&host, "limits", |rows| {
-        has_row(rows, "attachments per host", 1) && has_row(rows, "NBD connections per client", 0)
+    wait_for_json(&host, "volume show db", |volume| {
+        let shown = &volume["attachments"][0];
+        shown["device"] == json!(node) && shown["driver"] == "fuse" && shown["state"] == "active"
     });
+    host.wait_for_limit("attachments per host", 1);
+    host.wait_for_limit("NBD connections per client", 0);
 
     let file = open_direct(&device);
     (0..3).for_each(|number| write_block(&file, number, 5).unwrap());

@@ -33,8 +33,8 @@ pub(crate) fn attribute(device: &str, attribute: &str) -> Option<String> {
     Some(std::fs::read_to_string(format!("/sys/class/block/{device}/{attribute}")).ok()?.trim().to_owned())
 }
 
-/// Whether an attribute of a block device contains `text`. An attribute that exists but cannot be read counts as a match:
-/// a shortage of descriptors or memory is no reason to give up a device.
+/// Whether an attribute of a block device contains `text`. An attribute that exists but cannot be read counts as a
+/// match: a shortage of descriptors or memory is no reason to give up a device.
 pub(crate) fn attribute_may_contain(device: &str, attribute: &str, text: &str) -> bool {
     match std::fs::read_to_string(format!("/sys/class/block/{device}/{attribute}")) {
         Ok(value) => value.contains(text),

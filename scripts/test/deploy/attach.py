@@ -101,7 +101,7 @@ def upgrade(host: Host) -> None:
 
 
 def reboot(host: Host) -> None:
-    # The application keeps the hand-made mount busy, and writes its data only when the shutdown is under way.
+    # The application keeps the hand-made mount busy, and writes its data only during the shutdown.
     host.write("/root/late", "trap 'sleep 3; cp /root/data late; exit' TERM; cd /srv/manual; sleep infinity & wait")
     host.run("head -c 32M /dev/urandom >data; systemd-run --unit=late bash /root/late")
     host.wait("test /proc/$(systemctl show -P MainPID late)/cwd -ef /srv/manual")

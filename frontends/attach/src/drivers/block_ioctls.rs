@@ -57,7 +57,7 @@ struct LoopConfig {
 
 const _: () = assert!(size_of::<LoopInfo>() == 232 && size_of::<LoopConfig>() == 304);
 
-/// Writes a block device's dirty pages. Unlike `fsync` it sends nothing if there are none, so it returns during a pause.
+/// Writes a block device's dirty pages. Unlike `fsync` it returns during a pause if there are none.
 pub(crate) fn write_back_dirty_pages(device: &File) -> io::Result<()> {
     without_argument(device, BLKFLSBUF).map(drop)
 }

@@ -1,8 +1,8 @@
 //! A loop device over a FUSE file, for kernels with neither ublk nor NBD.
 //!
 //! FUSE has no recovery: its requests fail when the last descriptor of the connection is closed. So a `holder` process
-//! keeps the connection open, together with the `journal` of the requests in flight. The file is larger than any volume,
-//! and the loop device's size limit gives the size.
+//! keeps the connection open, together with the `journal` of the requests in flight. The file is larger than any
+//! volume, and the loop device's size limit gives the size.
 
 mod holder;
 mod journal;
