@@ -83,8 +83,12 @@ fn data_of_an_encrypted_volume_is_on_no_disk_and_only_clients_with_the_key_read_
     }
 
     write_key("a5");
-    restart();
-    assert!(is_refused(), "a wrong key does not open the volume");
+    cluster.kill("sdc1");
+    cluster.wait_until_dead("sdc1");
+    // Not by `pflex up`, which waits for a healthy cluster.
+    let _client = cluster.start_daemon("sdc1");
+    eventually("a wrong key does not open the volume", || is_refused().then_some(()));
+    drop(disk_of(&cluster, "demo"));
 }
 
 /// Writes a key file in the cluster's directory with one key for each digit, and returns its path.
