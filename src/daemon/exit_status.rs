@@ -15,7 +15,7 @@ use pflex_sds::{daemon::SdsError, store::OpenError as DeviceError};
 
 use crate::error::{Exit, Failure};
 
-/// Formats a daemon's fatal error with all its causes, because whoever reads its log cannot rerun it with `-v`.
+/// Formats a daemon's fatal error with all its causes, because a reader of its log cannot rerun it with `-v`.
 pub(super) fn fatal_error(who: &str, error: &(dyn Error + 'static)) -> Failure {
     let mut line = format!("{who}: {error}");
     let mut exit = Exit::Failed;

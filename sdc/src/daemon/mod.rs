@@ -100,7 +100,7 @@ pub enum SdcError {
 /// # Errors
 /// See [`SdcError`]; the process should end with its message.
 ///
-/// Boxed, so that the whole process is compiled with its own crate and not again with whoever runs it.
+/// Boxed, so that the whole process is compiled with its own crate and not again with its caller.
 pub fn run(config: SdcConfig, tls: TlsContext, shutdown: Shutdown) -> BoxFuture<'static, Result<(), SdcError>> {
     Box::pin(lifecycle::serve(config, tls, None, shutdown))
 }

@@ -248,7 +248,7 @@ impl Worker {
             tracing::error!(device = %self.env.own.device, error = %poison, "the device was not closed cleanly");
         }
         if let Some(done) = done {
-            // Whoever asked the data thread to stop may no longer be waiting for the confirmation.
+            // The sender of the stop request may no longer be waiting for the confirmation.
             let _ = done.send(());
         }
     }

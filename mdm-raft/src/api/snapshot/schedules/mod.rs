@@ -1,7 +1,7 @@
 //! Snapshot schedules in the API: changing and listing them, and reporting those that fail. `driver` runs them, and
 //! `reconciler::snapshot::schedules` decides.
 //!
-//! **Invariant:** whoever decides which snapshots a schedule deletes, or changes what that depends on (its retention,
+//! **Invariant:** code that picks which snapshots a schedule deletes, or changes what that depends on (its retention,
 //! its run history, the name of a snapshot), holds [`Schedules::lock`] until the command is applied.
 
 mod driver;
