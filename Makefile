@@ -119,7 +119,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 
 ##@ Test
 .PHONY: test test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
-.PHONY: test-attach test-kernel test-libvirt partitions fuzz
+.PHONY: test-attach test-kernel test-libvirt chaos partitions fuzz
 
 test: setup check ## run what CI runs: `make check` and all tests
 	@echo "test: all crates"
@@ -172,10 +172,17 @@ acceptance: setup build ## kill processes under load and measure IO stalls (abou
 errands: setup build ## run random operator tasks for an hour and verify `pflex status` throughout (root)
 	@scripts/test/errands.py $(ARGS)
 
+# Also takes MDMS=5, SEED=N and OTLP=URL; ARGS=--help lists the workloads and nemeses.
+chaos: setup $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and check it; NEMESIS=, WORKLOAD= and TIME= select
+	@cargo run --quiet --locked --profile $(PROFILE) --package pflex-jepsen --bin chaos -- --pflex $(PFLEX) \
+	  --dir $(TARGET_DIR)/chaos/$$(date +%Y%m%d-%H%M%S) $(if $(NEMESIS),--nemesis "$(NEMESIS)") \
+	  $(if $(WORKLOAD),--workload "$(WORKLOAD)") $(if $(SEED),--seed "$(SEED)") $(if $(TIME),--time "$(TIME)") \
+	  $(if $(MDMS),--mdms "$(MDMS)") $(if $(OTLP),--otlp "$(OTLP)") $(ARGS)
+
 partitions: setup build ## inject network partitions (root); ARGS="--hosts --seconds 600" for random ones
 	@mkdir -p $(TARGET_DIR)/scratch
 	@dir=$$(mktemp -d $(TARGET_DIR)/scratch/partitions.XXXXXX); \
-	  cargo run --quiet --locked --profile $(PROFILE) --package pflex-jepsen -- --pflex $(PFLEX) --dir $$dir $(or $(ARGS),--check all); \
+	  cargo run --quiet --locked --profile $(PROFILE) --package pflex-jepsen --bin jepsen -- --pflex $(PFLEX) --dir $$dir $(or $(ARGS),--check all); \
 	  rm -rf $$dir
 
 fuzz: rocksdb ## fuzz the network parsers for an hour; ARGS="--minutes 5 nbd" for a shorter run

@@ -9,8 +9,10 @@
 //!
 //! The consistency checkers never use timestamps, only the order in which events were recorded.
 
+pub mod chaos;
 pub mod checker;
 pub mod cluster;
+pub mod command_line;
 pub mod history;
 pub mod nbd;
 pub mod nemesis;

@@ -165,6 +165,8 @@ pub fn run(config: &Config, stop: &dyn Fn() -> bool) -> Result<RunReport, RunErr
         sdc: config.sdcs,
         seed: config.seed,
         hosts: config.hosts,
+        otlp: None,
+        environment: Vec::new(),
     };
     let mut cluster = Cluster::start(shape)?;
     let outcome = inject_and_check(config, &mut cluster, &recorder, stop);

@@ -7,15 +7,24 @@ use std::process::{Command, Stdio};
 pub struct Admin(pub(super) Command);
 
 impl Admin {
+    /// Returns a `pflex` command without arguments.
+    pub fn command(&self) -> Command {
+        let mut command = Command::new(self.0.get_program());
+        command.args(self.0.get_args()).stdin(Stdio::null());
+        command.env_clear().envs(self.0.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        command
+    }
+
     /// Runs a command and returns its stdout.
     ///
     /// # Errors
     /// The command's stderr, if it fails.
     pub fn run(&self, subcommand: &str) -> Result<String, String> {
-        let mut command = Command::new(self.0.get_program());
-        command.args(self.0.get_args()).args(subcommand.split_whitespace()).stdin(Stdio::null());
-        command.env_clear().envs(self.0.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        let output = command.output().map_err(|error| format!("run pflex {subcommand}: {error}"))?;
+        let output = self
+            .command()
+            .args(subcommand.split_whitespace())
+            .output()
+            .map_err(|error| format!("run pflex {subcommand}: {error}"))?;
         if !output.status.success() {
             return Err(format!("pflex {subcommand}: {}", String::from_utf8_lossy(&output.stderr).trim()));
         }

@@ -30,6 +30,11 @@ pub(super) fn nbd(offset: u16, index: u32) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, default_ports::NBD + 10 * index as u16 + offset).into()
 }
 
+/// Returns the client API address of the MDM with this index.
+pub(super) fn mdm_api(offset: u16, index: u32) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, default_ports::API + 10 * index as u16 + offset).into()
+}
+
 /// Whether all ports that these test cluster processes would use at this port offset are free.
 pub(super) fn are_free(processes: &[Process], offset: u16) -> bool {
     let mut ports = processes.iter().flat_map(|process| ports_of(*process));

@@ -6,6 +6,7 @@
 //! line ([`process_signals`]), so no other process is ever hit. Dropping a [`Cluster`] kills all its processes and
 //! removes its directory, unless the logs are to be kept.
 
+mod access;
 mod admin_cli_runner;
 pub mod default_ports;
 mod find_free_port_offset;
@@ -22,6 +23,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+pub use access::Access;
 pub use admin_cli_runner::Admin;
 pub use process_signals::{Process, Role};
 use rustix::process::Signal;
@@ -107,6 +109,10 @@ pub struct ClusterSpec {
     pub seed: u64,
     /// Whether each process gets its own network namespace, so that links between them can be broken.
     pub hosts: bool,
+    /// The OTLP endpoint to which the daemons send their telemetry, if any.
+    pub otlp: Option<String>,
+    /// Environment variables for all `pflex` processes.
+    pub environment: Vec<(String, String)>,
 }
 
 /// A test cluster, whose processes may be running, paused or dead.
@@ -121,6 +127,7 @@ pub struct Cluster {
     keep: bool,
     /// The test network, if processes have their own hosts. Removed after the processes are killed.
     network: Option<Network>,
+    mdm_addresses: access::MdmAddresses,
 }
 
 impl Cluster {
@@ -130,8 +137,15 @@ impl Cluster {
     /// If any step fails; no process is left running.
     pub fn start(spec: ClusterSpec) -> Result<Self, ClusterError> {
         fs::create_dir_all(&spec.dir).map_err(failed(format!("create {}", spec.dir.display())))?;
-        let mut cluster =
-            Self { spec, port_offset: 0, children: Vec::new(), expected: BTreeSet::new(), keep: false, network: None };
+        let mut cluster = Self {
+            spec,
+            port_offset: 0,
+            children: Vec::new(),
+            expected: BTreeSet::new(),
+            keep: false,
+            network: None,
+            mdm_addresses: Default::default(),
+        };
         if cluster.spec.hosts {
             let bootstrapped = cluster.bootstrap_on_hosts().and_then(|()| cluster.cap_readmission_backoff());
             // If the test network was never created, the failed cluster has no logs worth keeping.
@@ -193,10 +207,7 @@ impl Cluster {
         self.expect("volume create", &[name, "--size", &bytes.to_string()])?;
         let map = |index| {
             self.expect("volume map", &[name, &Process { role: Role::Sdc, index }.to_string()])?;
-            Ok(match self.network {
-                None => Address::Tcp(find_free_port_offset::nbd(self.port_offset, index)),
-                Some(_) => Address::Unix(self.nbd_socket(index)),
-            })
+            Ok(self.nbd_address(index))
         };
         (0..self.spec.sdc).map(map).collect()
     }
@@ -407,13 +418,17 @@ impl Cluster {
 
     /// Returns a handle with which another thread can run `pflex` commands against the test cluster.
     pub fn admin(&self) -> Admin {
-        // In the test network, the host that runs admin commands is numbered after the hosts of all daemons.
-        let mut command = self.binary(|| Host(self.processes().len() as u8));
+        let mut command = self.binary(|| self.admin_host());
         self.environment(&mut command);
         if self.network.is_some() {
             command.env("PFLEX_MDM", self.members());
         }
         Admin(command)
+    }
+
+    /// Returns the host that runs admin commands, which is numbered after the hosts of all daemons.
+    fn admin_host(&self) -> Host {
+        Host(self.processes().len() as u8)
     }
 
     /// Returns a command for the `pflex` binary, which runs on `host` if processes have their own hosts.
@@ -427,6 +442,7 @@ impl Cluster {
     /// Sets a private environment, so that the command neither reads nor changes the user's client configuration.
     fn environment(&self, command: &mut Command) {
         command.env_clear().env("HOME", &self.spec.dir).env("XDG_CONFIG_HOME", self.spec.dir.join("client"));
+        command.envs(self.spec.environment.iter().map(|(name, value)| (name, value)));
         for name in ["PFLEX_LOG", "RUST_BACKTRACE"] {
             if let Some(value) = std::env::var_os(name) {
                 command.env(name, value);
@@ -438,16 +454,25 @@ impl Cluster {
         process_signals::Running::find(&self.process_dir(process).join("pid"), &self.config_file(process))
     }
 
-    fn process_dir(&self, process: Process) -> PathBuf {
+    /// Returns the directory with a process's configuration, data and log.
+    pub fn process_dir(&self, process: Process) -> PathBuf {
         self.spec.dir.join(process.to_string())
     }
 
-    fn config_file(&self, process: Process) -> PathBuf {
+    /// Returns a process's configuration file.
+    pub fn config_file(&self, process: Process) -> PathBuf {
         self.process_dir(process).join("config.toml")
     }
 
-    fn log_file(&self, process: Process) -> PathBuf {
+    /// Returns a process's log file.
+    pub fn log_file(&self, process: Process) -> PathBuf {
         self.process_dir(process).join("log")
+    }
+
+    /// Returns the id of a running process.
+    pub fn pid(&self, process: Process) -> Option<u32> {
+        self.find(process)?;
+        fs::read_to_string(self.process_dir(process).join("pid")).ok()?.trim().parse().ok()
     }
 
     fn last_lines(&self, process: Process) -> String {

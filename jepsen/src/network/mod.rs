@@ -13,7 +13,7 @@ mod nftables_rules;
 use std::{
     ffi::OsStr,
     io::{self, Write as _},
-    path::Path,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
@@ -137,6 +137,11 @@ impl Network {
     /// program's.
     pub fn command(&self, host: Host, program: impl AsRef<OsStr>) -> Command {
         self.inside(&self.names[usize::from(host.0)], program)
+    }
+
+    /// Returns the file that names a host's network namespace.
+    pub fn namespace_file(&self, host: Host) -> PathBuf {
+        Path::new(NAMESPACES).join(self.run.namespace(&self.names[usize::from(host.0)]))
     }
 
     fn inside(&self, name: &str, program: impl AsRef<OsStr>) -> Command {

@@ -1,0 +1,161 @@
+//! The `chaos` command, which `make chaos` runs.
+//!
+//! Exit status: 0 if the run passed, 1 if it failed, was interrupted or could not be carried out, 2 for a usage error.
+
+use std::{fs, path::PathBuf, process::ExitCode, sync::atomic::Ordering, time::Duration};
+
+use clap::Parser;
+use pflex_jepsen::{
+    chaos::{self, Options, nemeses, report, workloads},
+    command_line::{seed_from_clock, stop_on_signal},
+};
+
+/// The value of `--nemesis` for a run without faults.
+const NO_NEMESIS: &str = "none";
+
+/// Starts a cluster, runs workloads on it while faults are injected, and checks safety and liveness.
+#[derive(Parser, Debug)]
+#[command(name = "chaos", after_help = catalog())]
+struct Args {
+    /// The binary to test.
+    #[arg(long)]
+    pflex: PathBuf,
+    /// A new or empty directory for the cluster and the report.
+    #[arg(long)]
+    dir: PathBuf,
+    /// How long to inject faults, such as 90s, 5m or 1h. Each nemesis gets at least one round.
+    #[arg(long, default_value = "3m", value_parser = parse_time)]
+    time: Duration,
+    /// Repeats a run's choices, though not its timing [default: from the clock].
+    #[arg(long)]
+    seed: Option<u64>,
+    /// The number of MDMs.
+    #[arg(long, default_value = "3", value_parser = ["3", "5"])]
+    mdms: String,
+    /// Comma-separated workloads [default: all that this machine and user can run].
+    #[arg(long, value_delimiter = ',', value_name = "NAMES")]
+    workload: Vec<String>,
+    /// Comma-separated nemeses, or `none` [default: all that this machine and user can run].
+    #[arg(long, value_delimiter = ',', value_name = "NAMES")]
+    nemesis: Vec<String>,
+    /// Send the cluster's traces, metrics and logs to this OTLP endpoint.
+    #[arg(long, value_name = "URL")]
+    otlp: Option<String>,
+}
+
+fn main() -> ExitCode {
+    let args = Args::parse();
+    let mut skipped = Vec::new();
+    let options = match options(&args, &mut skipped) {
+        Ok(options) => options,
+        Err(why) => {
+            eprintln!("error: {why}");
+            return ExitCode::from(2);
+        }
+    };
+    let command = repeat_command(&options);
+    eprintln!("{command}");
+    for (name, why) in &skipped {
+        eprintln!("skipping {name}: {why}");
+    }
+    let stop = stop_on_signal();
+    let reported = chaos::run(&options, &|| stop.load(Ordering::Relaxed)).and_then(|mut verdict| {
+        (verdict.command, verdict.skipped) = (command, skipped);
+        if stop.load(Ordering::Relaxed) {
+            verdict.failures.push("the run was interrupted, so liveness was not checked".to_owned());
+        }
+        println!("{}", report::write(&options.dir, &verdict)?);
+        Ok(verdict.problems().is_empty())
+    });
+    match reported {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("error: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, String> {
+    if fs::read_dir(&args.dir).is_ok_and(|mut entries| entries.next().is_some()) {
+        return Err(format!("{} is not empty; give another --dir", args.dir.display()));
+    }
+    let workloads = select("workload", &workloads::ALL, &args.workload, |kind| (kind.name, kind.unavailable), skipped)?;
+    let nemeses = match args.nemesis == [NO_NEMESIS] {
+        true => Vec::new(),
+        false => select("nemesis", &nemeses::all(), &args.nemesis, |kind| (kind.name, kind.unavailable), skipped)?,
+    };
+    Ok(Options {
+        pflex: args.pflex.clone(),
+        dir: args.dir.clone(),
+        seed: args.seed.unwrap_or_else(seed_from_clock),
+        time: args.time,
+        mdms: args.mdms.parse().expect("clap allows only 3 and 5"),
+        workloads,
+        nemeses,
+        otlp: args.otlp.clone(),
+        environment: Vec::new(),
+    })
+}
+
+/// Returns the named items, or by default all that are available. Naming an unavailable one is an error.
+fn select<T: Copy>(
+    what: &str,
+    all: &[T],
+    names: &[String],
+    describe: impl Fn(&T) -> (&'static str, fn() -> Option<String>),
+    skipped: &mut Vec<(String, String)>,
+) -> Result<Vec<T>, String> {
+    let known: Vec<_> = all.iter().map(|item| describe(item).0).collect();
+    if let Some(unknown) = names.iter().find(|name| !known.contains(&name.as_str())) {
+        return Err(format!("there is no {what} {unknown:?}; choose from {}", known.join(", ")));
+    }
+    let mut selected = Vec::new();
+    for item in all {
+        let (name, unavailable) = describe(item);
+        if !names.is_empty() && !names.iter().any(|wanted| wanted == name) {
+            continue;
+        }
+        match unavailable() {
+            None => selected.push(*item),
+            Some(why) if names.is_empty() => skipped.push((name.to_owned(), why)),
+            Some(why) => return Err(format!("the {what} {name} cannot run here: {why}")),
+        }
+    }
+    Ok(selected)
+}
+
+/// Returns the `make` command that repeats a run. It names every selection, because the defaults depend on the machine.
+fn repeat_command(options: &Options) -> String {
+    let workloads: Vec<_> = options.workloads.iter().map(|kind| kind.name).collect();
+    let nemeses: Vec<_> = options.nemeses.iter().map(|kind| kind.name).collect();
+    format!(
+        "make chaos SEED={} TIME={}s MDMS={} WORKLOAD={} NEMESIS={}",
+        options.seed,
+        options.time.as_secs(),
+        options.mdms,
+        workloads.join(","),
+        if nemeses.is_empty() { NO_NEMESIS.to_owned() } else { nemeses.join(",") }
+    )
+}
+
+fn catalog() -> String {
+    let line = |name: &str, description: &str| format!("  {name:<18} {description}\n");
+    let workloads: String = workloads::ALL.iter().map(|kind| line(kind.name, kind.description)).collect();
+    let nemeses: String = nemeses::all().iter().map(|kind| line(kind.name, kind.description)).collect();
+    format!("Workloads:\n{workloads}\nNemeses:\n{nemeses}")
+}
+
+/// Parses a whole number of seconds, minutes or hours. A bare number is seconds.
+fn parse_time(text: &str) -> Result<Duration, String> {
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let unit_seconds = match unit.trim() {
+        "" | "s" => Some(1),
+        "m" | "min" => Some(60),
+        "h" => Some(3_600),
+        _ => None,
+    };
+    let seconds = number.parse::<u32>().ok().zip(unit_seconds).map(|(number, unit)| u64::from(number) * unit);
+    seconds.map(Duration::from_secs).ok_or_else(|| "expected a duration such as 90s, 5m or 1h".to_owned())
+}

@@ -1,0 +1,18 @@
+//! `make chaos`: runs several workloads on one cluster while nemeses inject faults, then checks safety and liveness.
+//!
+//! Reading order: [`journal`] (what is recorded), [`workloads`], [`nemeses`], [`liveness`], [`report`], and [`run`],
+//! which combines them.
+
+pub mod journal;
+mod leader_watch;
+pub mod liveness;
+mod metadata_gate;
+pub mod nemeses;
+pub mod report;
+mod run;
+mod verdict;
+pub mod workloads;
+
+pub use metadata_gate::MetadataGate;
+pub use run::{Options, run};
+pub use verdict::Verdict;

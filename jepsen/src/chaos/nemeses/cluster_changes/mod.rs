@@ -1,0 +1,3 @@
+use super::NemesisKind;
+
+pub(super) const KINDS: &[NemesisKind] = &[];

@@ -1,0 +1,73 @@
+//! The nemeses of a chaos run. Each injects one kind of fault, and undoes it.
+//!
+//! The cluster is healthy when a round begins, and a round stays within what the product promises to survive without
+//! losing data. So every violation is a bug.
+
+mod cluster_changes;
+mod disk;
+mod process_and_network;
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use rand_chacha::ChaCha8Rng;
+
+use super::{MetadataGate, journal::Journal};
+use crate::cluster::{Cluster, ClusterError};
+
+const TICK: Duration = Duration::from_millis(50);
+
+/// Returns all nemeses.
+pub fn all() -> Vec<NemesisKind> {
+    [process_and_network::KINDS, cluster_changes::KINDS, disk::KINDS].concat()
+}
+
+/// A nemesis that a run can select.
+#[derive(Clone, Copy, Debug)]
+pub struct NemesisKind {
+    /// The name for `--nemesis`.
+    pub name: &'static str,
+    /// What the nemesis does, in one line.
+    pub description: &'static str,
+    /// Whether each process needs its own host (a network namespace).
+    pub needs_hosts: bool,
+    /// Returns why this machine or user cannot run the nemesis, if so.
+    pub unavailable: fn() -> Option<String>,
+    /// Prepares the cluster, before any workload starts. May restart processes.
+    pub create: fn(&mut Cluster) -> Result<Box<dyn Nemesis>, ClusterError>,
+}
+
+/// A prepared nemesis. It is dropped after the cluster's processes were killed, and before their files are removed.
+pub trait Nemesis {
+    /// Injects a fault, waits, and undoes the fault. The caller then waits until the cluster is healthy.
+    ///
+    /// # Errors
+    /// If the fault cannot be injected or undone, or the product misbehaves. This ends and fails the run.
+    fn round(&mut self, round: &mut Round<'_>) -> Result<(), ClusterError>;
+}
+
+/// What a nemesis is given for one round.
+pub struct Round<'a> {
+    /// The healthy cluster.
+    pub cluster: &'a mut Cluster,
+    /// Determines the victims and the durations.
+    pub random: &'a mut ChaCha8Rng,
+    /// Gets a note for each step.
+    pub journal: &'a Journal,
+    /// Lets the nemesis suspend all changes of metadata.
+    pub gate: &'a MetadataGate,
+    /// Whether the run was interrupted. Waits end early then, but faults are still undone.
+    pub stop: &'a dyn Fn() -> bool,
+}
+
+impl Round<'_> {
+    /// Waits for `duration`, or until the run is interrupted.
+    pub fn hold(&self, duration: Duration) {
+        let until = Instant::now() + duration;
+        while Instant::now() < until && !(self.stop)() {
+            thread::sleep(TICK.min(until.saturating_duration_since(Instant::now())));
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! One chaos run: starts the cluster and the workloads, gives each nemesis its turns, and collects the verdict.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use rand::{RngExt as _, SeedableRng as _, seq::SliceRandom as _};
+use rand_chacha::ChaCha8Rng;
+
+use super::{
+    MetadataGate, Verdict,
+    journal::{self, Event, Journal},
+    leader_watch::LeaderWatch,
+    liveness,
+    nemeses::{Nemesis, NemesisKind, Round},
+    workloads::{Checked, Context, Workload, WorkloadKind},
+};
+use crate::{
+    cluster::{Cluster, ClusterError, ClusterSpec},
+    run::RunError,
+};
+
+/// Four servers, so that the replicas of a lost one are rebuilt on more than one other.
+const SERVERS: u32 = 4;
+/// Two clients, so that they can compete for a volume.
+const CLIENTS: u32 = 2;
+/// Timeout for the cluster to become healthy after a round. Generous: only a cluster that never heals is a violation.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
+/// The fault-free time before each round, in ms.
+const GAP_MS: std::ops::Range<u64> = 1_000..3_000;
+
+/// The configuration of a chaos run.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The `pflex` binary to test.
+    pub pflex: PathBuf,
+    /// A new or empty directory for the cluster and the report.
+    pub dir: PathBuf,
+    /// Determines all random choices, but not the timing.
+    pub seed: u64,
+    /// No round begins after this time, unless a nemesis has not had its first turn.
+    pub time: Duration,
+    /// The number of MDMs.
+    pub mdms: u32,
+    /// The workloads, which all run at once.
+    pub workloads: Vec<WorkloadKind>,
+    /// The nemeses, which take turns in random order. If there are none, the workloads run for `time` without faults.
+    pub nemeses: Vec<NemesisKind>,
+    /// The OTLP endpoint to which the daemons send their telemetry, if any.
+    pub otlp: Option<String>,
+    /// Environment variables for all `pflex` processes.
+    pub environment: Vec<(String, String)>,
+}
+
+/// Executes a run. The journal and the logs stay in the directory, and after a failure the cluster's data does too.
+/// `stop` ends the run early.
+///
+/// # Errors
+/// If the run could not be carried out. Violations are reported in the [`Verdict`] instead.
+pub fn run(options: &Options, stop: &dyn Fn() -> bool) -> Result<Verdict, RunError> {
+    let dir = std::path::absolute(&options.dir)?;
+    fs::create_dir_all(&dir)?;
+    let hosts = options.nemeses.iter().any(|kind| kind.needs_hosts);
+    let mut cluster = Cluster::start(ClusterSpec {
+        pflex: std::path::absolute(&options.pflex)?,
+        dir: dir.join("cluster"),
+        mdm: options.mdms,
+        sds: SERVERS,
+        sdc: CLIENTS,
+        seed: options.seed,
+        hosts,
+        otlp: options.otlp.clone(),
+        environment: options.environment.clone(),
+    })?;
+    let mut nemeses = Vec::new();
+    let mut result = run_on(&mut cluster, &mut nemeses, options, &dir, stop);
+    if let Ok(verdict) = &mut result {
+        let version = cluster.expect("--version", &[]).unwrap_or_default();
+        let placement = if hosts { "each on its own host" } else { "on one host" };
+        verdict.cluster =
+            format!("{}: {} MDMs, {SERVERS} servers and {CLIENTS} clients, {placement}", version.trim(), options.mdms);
+        verdict.failures.extend(cluster.panics());
+    }
+    if !result.as_ref().is_ok_and(|verdict| verdict.problems().is_empty()) {
+        cluster.keep();
+    }
+    cluster.kill_all()?;
+    copy_logs(&cluster, &dir.join("logs"))?;
+    drop(nemeses);
+    result
+}
+
+fn run_on(
+    cluster: &mut Cluster,
+    nemeses: &mut Vec<(&'static str, Box<dyn Nemesis>)>,
+    options: &Options,
+    dir: &Path,
+    stop: &dyn Fn() -> bool,
+) -> Result<Verdict, RunError> {
+    for kind in &options.nemeses {
+        nemeses.push((kind.name, (kind.create)(cluster)?));
+    }
+    cluster.wait_until_healthy(RECOVERY_TIMEOUT, stop)?;
+    let journal = Arc::new(Journal::create(&dir.join(journal::FILE))?);
+    let context = Context {
+        access: cluster.access(),
+        journal: Arc::clone(&journal),
+        gate: MetadataGate::default(),
+        seed: options.seed,
+        dir: dir.to_owned(),
+    };
+    let leader_watch = LeaderWatch::start(&context.access, &journal);
+    let mut verdict = Verdict::default();
+    let mut running = Vec::new();
+    for kind in &options.workloads {
+        match (kind.start)(&context) {
+            Ok(workload) => running.push((kind.name, workload)),
+            Err(why) => verdict.failures.push(format!("the workload {} did not start: {why}", kind.name)),
+        }
+    }
+
+    let mut random = ChaCha8Rng::seed_from_u64(options.seed);
+    let mut round = Round { cluster, random: &mut random, journal: &journal, gate: &context.gate, stop };
+    let healthy = match inject(&mut round, nemeses, options.time, &mut verdict.failures) {
+        Ok(()) => true,
+        Err(why) => {
+            verdict.failures.push(why);
+            save_status(cluster, dir);
+            // Without this, blocked clients would wait for their timeouts.
+            cluster.kill_all()?;
+            false
+        }
+    };
+    journal.note("the faults are over");
+    verdict.workloads = finish(running, healthy);
+    if healthy && !stop() {
+        verdict.liveness = liveness::check(cluster, &journal);
+        report_crashes(cluster, &journal, &mut verdict.failures);
+    }
+    drop(leader_watch);
+    journal.flush()?;
+    Ok(verdict)
+}
+
+/// Runs rounds until the time is over. Returns an error if one fails or the cluster does not recover from it.
+fn inject(
+    round: &mut Round<'_>,
+    nemeses: &mut [(&'static str, Box<dyn Nemesis>)],
+    time: Duration,
+    failures: &mut Vec<String>,
+) -> Result<(), String> {
+    if nemeses.is_empty() {
+        round.hold(time);
+        return Ok(());
+    }
+    let started = Instant::now();
+    for pass in 0.. {
+        nemeses.shuffle(round.random);
+        for (name, nemesis) in nemeses.iter_mut() {
+            let gap = Duration::from_millis(round.random.random_range(GAP_MS));
+            round.hold(gap);
+            if (round.stop)() || (pass > 0 && started.elapsed() > time) {
+                return Ok(());
+            }
+            eprintln!("{:>5} s  {name}", started.elapsed().as_secs());
+            round.journal.record(Event::FaultBegin { nemesis: (*name).to_owned() });
+            let result = nemesis.round(round);
+            round.journal.record(Event::FaultEnd);
+            result.map_err(|error| format!("{name}: {error}"))?;
+            recover(round, failures).map_err(|error| format!("{name}: the cluster did not recover: {error}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Waits until the cluster is healthy. A process that exits meanwhile is a failure, and is restarted.
+fn recover(round: &mut Round<'_>, failures: &mut Vec<String>) -> Result<(), ClusterError> {
+    let started = Instant::now();
+    loop {
+        if report_crashes(round.cluster, round.journal, failures) {
+            round.cluster.up()?;
+        }
+        match round.cluster.wait_until_healthy(Duration::from_secs(1), &|| false) {
+            Ok(()) => break,
+            Err(error) if started.elapsed() > RECOVERY_TIMEOUT => return Err(error),
+            Err(_) => {}
+        }
+    }
+    round.journal.record(Event::Healthy);
+    Ok(())
+}
+
+/// Reports the processes that exited without being killed, and returns whether there were any.
+fn report_crashes(cluster: &mut Cluster, journal: &Journal, failures: &mut Vec<String>) -> bool {
+    let crashed = cluster.take_crashed();
+    for (process, log_tail) in &crashed {
+        journal.note(format!("{process} exited unexpectedly"));
+        failures.push(format!("{process} exited unexpectedly; the end of its log:\n{log_tail}"));
+    }
+    !crashed.is_empty()
+}
+
+/// Finishes the workloads in parallel, so that none keeps running while another's history is checked.
+fn finish(running: Vec<(&'static str, Box<dyn Workload>)>, healthy: bool) -> Vec<(String, Checked)> {
+    let threads: Vec<_> =
+        running.into_iter().map(|(name, workload)| (name, thread::spawn(move || workload.finish(healthy)))).collect();
+    let panicked = |_| Checked { inconclusive: vec!["the workload panicked".to_owned()], ..Checked::default() };
+    threads.into_iter().map(|(name, thread)| (name.to_owned(), thread.join().unwrap_or_else(panicked))).collect()
+}
+
+/// Saves what a cluster that did not recover says about itself.
+fn save_status(cluster: &Cluster, dir: &Path) {
+    let output = |command: &str| {
+        let text = cluster.expect(command, &["--timeout", "5s"]).unwrap_or_else(|error| error.to_string());
+        format!("$ pflex {command}\n{text}\n")
+    };
+    let text = ["status", "cluster status", "health", "device list", "event list"].map(output).concat();
+    if let Err(error) = fs::write(dir.join("status.txt"), text) {
+        eprintln!("warning: cannot save the cluster's status: {error}");
+    }
+}
+
+/// Copies the log of every process that ever ran, including removed MDMs.
+fn copy_logs(cluster: &Cluster, logs: &Path) -> std::io::Result<()> {
+    fs::create_dir_all(logs)?;
+    for entry in fs::read_dir(cluster.dir())? {
+        let entry = entry?;
+        let log = entry.path().join("log");
+        if log.is_file() {
+            fs::copy(log, logs.join(entry.file_name()).with_extension("log"))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,99 @@
+//! How clients on other threads reach the test cluster while the fault injector has exclusive use of it.
+
+use std::{
+    fs::File,
+    io,
+    net::SocketAddr,
+    os::fd::AsFd as _,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+};
+
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+use super::{Admin, Cluster, Process, Role, default_ports, find_free_port_offset};
+use crate::nbd::Address;
+
+/// The addresses of the MDMs' client API. Shared, because membership changes replace them.
+pub(super) type MdmAddresses = Arc<Mutex<Vec<(Process, SocketAddr)>>>;
+
+/// A client's view of the test cluster. Stays valid through faults and membership changes.
+#[derive(Clone, Debug)]
+pub struct Access {
+    admin: Arc<Admin>,
+    mdms: MdmAddresses,
+    clients: Vec<(Address, PathBuf)>,
+    /// The admin host's network namespace, if processes have their own hosts.
+    namespace: Option<PathBuf>,
+}
+
+impl Access {
+    /// Runs a `pflex` command, split at whitespace, and returns its stdout.
+    ///
+    /// # Errors
+    /// The command's stderr, if it fails.
+    pub fn run(&self, subcommand: &str) -> Result<String, String> {
+        self.admin.run(subcommand)
+    }
+
+    /// Returns a `pflex` command without arguments, for callers that need the exit status or another environment.
+    pub fn command(&self) -> std::process::Command {
+        self.admin.command()
+    }
+
+    /// Returns the current MDMs with the addresses of their client API. See [`Self::enter_network`].
+    pub fn mdms(&self) -> Vec<(Process, SocketAddr)> {
+        self.mdms.lock().expect("no code panics while it holds this lock").clone()
+    }
+
+    /// Returns the NBD address of each SDC; the first is that of `sdc1`.
+    pub fn nbd_servers(&self) -> Vec<Address> {
+        self.clients.iter().map(|(address, _)| address.clone()).collect()
+    }
+
+    /// Returns the directory with an SDC's configuration file and data.
+    pub fn client_dir(&self, index: u32) -> Option<&Path> {
+        self.clients.get(index as usize).map(|(_, dir)| dir.as_path())
+    }
+
+    /// Moves the calling thread to the admin host, from which the MDMs are reachable. Does nothing on a single host.
+    ///
+    /// # Errors
+    /// If the network namespace cannot be entered.
+    pub fn enter_network(&self) -> io::Result<()> {
+        let Some(namespace) = &self.namespace else { return Ok(()) };
+        Ok(move_into_link_name_space(File::open(namespace)?.as_fd(), Some(LinkNameSpaceType::Network))?)
+    }
+}
+
+impl Cluster {
+    /// Returns a handle with which other threads can reach the cluster.
+    pub fn access(&self) -> Access {
+        self.publish_mdm_addresses();
+        let client = |index| (self.nbd_address(index), self.process_dir(Process { role: Role::Sdc, index }));
+        Access {
+            admin: Arc::new(self.admin()),
+            mdms: Arc::clone(&self.mdm_addresses),
+            clients: (0..self.spec.sdc).map(client).collect(),
+            namespace: self.network.as_ref().map(|network| network.namespace_file(self.admin_host())),
+        }
+    }
+
+    /// Updates the MDM addresses of every [`Access`].
+    pub(super) fn publish_mdm_addresses(&self) {
+        let address = |mdm: Process| match self.network {
+            None => find_free_port_offset::mdm_api(self.port_offset, mdm.index),
+            Some(_) => (self.host(mdm).address(), default_ports::API).into(),
+        };
+        let mdms = self.processes().into_iter().filter(|process| process.role == Role::Mdm);
+        *self.mdm_addresses.lock().expect("no code panics while it holds this lock") =
+            mdms.map(|mdm| (mdm, address(mdm))).collect();
+    }
+
+    pub(super) fn nbd_address(&self, index: u32) -> Address {
+        match self.network {
+            None => Address::Tcp(find_free_port_offset::nbd(self.port_offset, index)),
+            Some(_) => Address::Unix(self.nbd_socket(index)),
+        }
+    }
+}
