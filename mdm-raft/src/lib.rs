@@ -13,6 +13,8 @@ pub mod daemon;
 pub mod liveness;
 pub mod metrics;
 pub mod placement;
+#[cfg(feature = "planted-bugs")]
+mod planted_bugs;
 pub mod raft;
 pub mod reconciler;
 pub mod state;

@@ -37,6 +37,10 @@ impl Group {
     /// # Errors
     /// When this MDM does not lead or cannot prove that it does.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
+        #[cfg(feature = "planted-bugs")]
+        if crate::planted_bugs::skips_read_barrier(self) {
+            return Ok(());
+        }
         if let Some(term) = self.quorum_lost_term() {
             return Err(ReadError::NotLeader { leader: None, term });
         }

@@ -69,6 +69,12 @@ impl Group {
         if bytes > COMMAND_BYTES {
             return Err(ProposeError::TooLarge { bytes });
         }
+        #[cfg(feature = "planted-bugs")]
+        if let Some(outcome) =
+            crate::planted_bugs::outcome_without_quorum(self, &command, || self.quorum_lost_term().is_some())
+        {
+            return Ok(outcome);
+        }
         let term = match QuorumState::from_raft(&self.0.raft) {
             QuorumState::Elected { term } | QuorumState::Acknowledged { term, .. } => term,
             QuorumState::QuorumLost { term } => return Err(ProposeError::NotLeader { leader: None, term }),

@@ -25,6 +25,10 @@ impl State {
         let fingerprint = fingerprint(command);
         match self.first_outcome(context, client, sequence, fingerprint) {
             Err(refusal) => return Outcome::new(context.revision, refusal.into_answer()),
+            #[cfg(feature = "planted-bugs")]
+            Ok(Some(outcome)) if crate::planted_bugs::forgets_outcome(self, &outcome) => {
+                return self.execute(context, command);
+            }
             Ok(Some(outcome)) => return outcome,
             Ok(None) => {}
         }
