@@ -185,6 +185,9 @@ fn fingerprint(command: &Command) -> u32 {
     match &mut body {
         Some(Body::CreateUser(create)) => create.password_hash.clear(),
         Some(Body::ChangeUser(change)) => change.password_hash.clear(),
+        // The leader decides this for each attempt, from the state and from what it knows of the client.
+        Some(Body::MapVolume(map)) => map.records_identity = false,
+        Some(Body::MapVolumeIf(map)) => map.records_identity = false,
         Some(_) | None => {}
     }
     let body_only = Command { body, ..Command::default() };

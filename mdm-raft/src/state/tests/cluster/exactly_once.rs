@@ -42,6 +42,19 @@ fn a_retry_returns_the_first_outcome_and_does_nothing() {
 }
 
 #[test]
+fn a_retried_map_gets_its_first_outcome_although_the_leader_now_records_the_mapping_identity() {
+    let plain = |records_identity| Body::MapVolume(proto::MapVolume { records_identity, ..Default::default() });
+    let conditional =
+        |records_identity| Body::MapVolumeIf(proto::MapVolumeIf { records_identity, ..Default::default() });
+    for (first, retry) in [(plain(false), plain(true)), (conditional(false), conditional(true))] {
+        let mut world = World::new();
+        let client = open(&mut world);
+        let outcome = world.apply_once(request(client, 1, 0), first);
+        assert_eq!(world.apply_once(request(client, 1, 0), retry), outcome);
+    }
+}
+
+#[test]
 fn outcomes_survive_a_restart() {
     let mut world = World::new();
     let client = open(&mut world);
