@@ -23,11 +23,11 @@ pub const HISTORY: &str = "history.jsonl";
 pub(crate) const VOLUME: &str = "jepsen";
 const SDS: u32 = 3;
 /// The clients' IO timeout. Longer than the SDC's IO deadline (120 s), so that its error reply arrives first.
-const IO_TIMEOUT: Duration = Duration::from_secs(150);
+pub(crate) const IO_TIMEOUT: Duration = Duration::from_secs(150);
 /// The client id under which the final verification reads are recorded; no workload client uses it.
 const LAST_READER: ProcessId = ProcessId(u32::MAX);
 /// Timeout for opening the test volume's NBD export, which may appear shortly after the cluster is healthy.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the cluster to detect a killed server; far longer than detection should take.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -292,7 +292,7 @@ fn final_reads(load: &Load, cluster: &Cluster, recorder: &Recorder, failures: &m
 }
 
 /// Polls `condition` until it returns true. Returns false if `limit` passes first.
-fn until(limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
+pub(crate) fn until(limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let started = Instant::now();
     loop {
         if condition() {

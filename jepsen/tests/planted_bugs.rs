@@ -150,7 +150,7 @@ fn findings(bug: Bug) -> Vec<Finding> {
         thread::yield_now();
     }
     workload.stop();
-    read_all(&load, &load.servers[0], ProcessId(9), &recorder).expect("it serves");
+    read_all(&load, &load.servers[0], ProcessId(9), &*recorder).expect("it serves");
     let report = checker::check(&recorder.events().expect("a disk")).expect("a history");
     assert!(report.writes >= WRITES as usize && report.unknown == 0, "{report:?}");
     report.findings

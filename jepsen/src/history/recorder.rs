@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-use super::{Action, Block, Event, OperationId, ProcessId, What};
+use super::{Action, Block, Event, OperationId, ProcessId, Record, What};
 
 /// Records the history of operations and faults, for all clients and the fault injector. Its lock totally orders the
 /// events.
@@ -85,6 +85,16 @@ impl Recorder {
         }
         inner.events.push(event);
         result
+    }
+}
+
+impl Record for Recorder {
+    fn invoke(&self, process: ProcessId, block: Block, action: Action) -> OperationId {
+        Self::invoke(self, process, block, action)
+    }
+
+    fn record(&self, what: What) {
+        Self::record(self, what);
     }
 }
 

@@ -14,7 +14,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::{BLOCK_BYTES, Load, stamp};
 use crate::{
-    history::{Action, Block, OperationId, ProcessId, Recorder, Value, What},
+    history::{Action, Block, OperationId, ProcessId, Record, Value, What},
     nbd::{Address, NbdClient, NbdError},
 };
 
@@ -36,11 +36,11 @@ pub(super) struct Client {
     written: u64,
     connection: Option<NbdClient>,
     random: ChaCha8Rng,
-    recorder: Arc<Recorder>,
+    recorder: Arc<dyn Record>,
 }
 
 impl Client {
-    pub(super) fn new(load: Load, index: u32, recorder: Arc<Recorder>) -> Self {
+    pub(super) fn new(load: Load, index: u32, recorder: Arc<dyn Record>) -> Self {
         let mut random = ChaCha8Rng::seed_from_u64(load.seed);
         random.set_stream(u64::from(index) + 1);
         let number = u64::from(index) + 1;

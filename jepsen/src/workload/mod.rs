@@ -16,7 +16,7 @@ use std::{
 };
 
 use crate::{
-    history::{Action, Block, ProcessId, Recorder, What},
+    history::{Action, Block, ProcessId, Record, What},
     nbd::{Address, NbdClient, NbdError},
 };
 use client::Client;
@@ -75,11 +75,11 @@ pub struct Workload {
 
 impl Workload {
     /// Starts the Jepsen workload's clients, which record their reads and writes in `recorder`.
-    pub fn start(load: &Load, recorder: &Arc<Recorder>) -> Self {
+    pub fn start(load: &Load, recorder: &Arc<impl Record + 'static>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let threads = (0..load.clients)
             .map(|index| {
-                let mut client = Client::new(load.clone(), index, Arc::clone(recorder));
+                let mut client = Client::new(load.clone(), index, Arc::clone(recorder) as Arc<dyn Record>);
                 let stop = Arc::clone(&stop);
                 thread::spawn(move || {
                     while !stop.load(Ordering::Relaxed) {
@@ -104,7 +104,7 @@ impl Workload {
 ///
 /// # Errors
 /// At the first block that cannot be read; the server has exhausted its own retries by then.
-pub fn read_all(load: &Load, server: &Address, process: ProcessId, recorder: &Recorder) -> Result<(), NbdError> {
+pub fn read_all(load: &Load, server: &Address, process: ProcessId, recorder: &impl Record) -> Result<(), NbdError> {
     read(load, server, (0..load.blocks).map(Block), process, recorder)
 }
 
@@ -117,7 +117,7 @@ pub fn read(
     server: &Address,
     blocks: impl IntoIterator<Item = Block>,
     process: ProcessId,
-    recorder: &Recorder,
+    recorder: &impl Record,
 ) -> Result<(), NbdError> {
     let mut connection = NbdClient::open(server.clone(), &load.export, load.timeout)?;
     for block in blocks {
