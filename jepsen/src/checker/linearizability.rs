@@ -1,13 +1,13 @@
-//! The linearizability check for one register: searches for an order of all operations, each placed between its
-//! invocation and completion, that explains every read.
+//! The linearizability check for one register, in O(n log n) time for any number of concurrent operations.
 //!
-//! The search is Wing and Gong's (1993), run over sets of states, with Lowe's two optimisations (2017): visited states
-//! are memoised, and a write is linearised only when a later operation requires it. The history is processed event by
-//! event. A *configuration* is a possible register value plus the set of in-flight operations that are already
-//! linearised. The operation that eliminates the last configuration is reported. The cost is exponential only in the
-//! number of concurrent writes, which is bounded by the number of clients.
+//! Written values are unique, so each read names its write, and no search is needed (Gibbons and Korach 1997, "Testing
+//! shared memories"). In any valid order, a write and the reads of its value are adjacent: they form a *zone*. One zone
+//! must precede another if any of its operations completed before any of the other's began. A history is linearizable
+//! exactly if no read completed before its write began, which [`super::pair_operations`] checks, and no two zones must
+//! each precede the other. Longer cycles need no check: in any cycle, the zone with the earliest completion must also
+//! precede its own predecessor.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashMap;
 
 use super::{
     pair_operations::{Entry, Position, Register, Step},
@@ -15,155 +15,89 @@ use super::{
 };
 use crate::history::Value;
 
-/// The linearizability search gives up beyond this many candidate states: a second run is a better use of the memory.
-const MAX_CONFIGURATIONS: usize = 500_000;
-/// Maximum operations in flight on one block: the width of `Configuration::linearized`. Runs have fewer clients than
-/// this.
-const MAX_IN_FLIGHT: usize = 64;
-
-/// The reads and writes in flight during the linearizability search; each occupies a slot until it completes.
-struct InFlight<'a> {
-    slots: [Option<&'a Entry>; MAX_IN_FLIGHT],
-}
-
-impl<'a> InFlight<'a> {
-    /// Puts an operation into a free in-flight slot. Returns false if there is none.
-    fn begin(&mut self, entry: &'a Entry) -> bool {
-        let free = self.slots.iter_mut().find(|slot| slot.is_none());
-        free.map(|slot| *slot = Some(entry)).is_some()
-    }
-
-    fn slot(&self, entry: &Entry) -> usize {
-        let is_it = |slot: &Option<&Entry>| slot.is_some_and(|other| other.op == entry.op);
-        self.slots.iter().position(is_it).expect("an operation ends after it began")
-    }
-
-    fn all(&self) -> impl Iterator<Item = (usize, &'a Entry)> {
-        self.slots.iter().enumerate().filter_map(|(slot, entry)| entry.map(|entry| (slot, entry)))
-    }
-}
-
-/// One possible state of a block, modelled as a register, given the operations so far.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-struct Configuration {
+/// A write and the reads that saw it.
+#[derive(Clone, Copy)]
+struct Zone<'a> {
     value: Value,
-    /// A bit for each slot whose in-flight operation is already linearised.
-    linearized: u64,
+    /// The operation that completed first; `None` for the initial value, which precedes every operation.
+    first_completed: Option<&'a Entry>,
+    /// The latest invocation.
+    last_start: Position,
 }
 
-impl Configuration {
-    /// Linearises every in-flight read that matches the current value. This is always safe: a read does not affect
-    /// other operations, and might not match later.
-    fn linearize_reads(mut self, in_flight: &InFlight<'_>) -> Self {
-        for (slot, entry) in in_flight.all() {
-            if entry.step == Step::Read(self.value) {
-                self.linearized |= 1 << slot;
-            }
-        }
-        self
+impl Zone<'_> {
+    /// Returns the earliest completion. `None` orders before every position.
+    fn first_end(&self) -> Option<Position> {
+        self.first_completed.map(|entry| entry.end)
     }
 
-    const fn has(self, slot: usize) -> bool {
-        self.linearized & (1 << slot) != 0
+    fn must_precede(&self, other: &Self) -> bool {
+        self.first_end() < Some(other.last_start)
     }
 }
 
 /// Checks that the operations of one block are linearizable.
 pub(super) fn check(register: &Register) -> Result<(), Finding> {
-    let block = register.block;
-    let mut configurations = HashSet::from([Configuration { value: Value::INITIAL, linearized: 0 }]);
-    let mut in_flight = InFlight { slots: [None; MAX_IN_FLIGHT] };
-    for (_, edge) in edges(&register.entries) {
-        match edge {
-            Edge::Begin(index) => {
-                let entry = &register.entries[index];
-                if !in_flight.begin(entry) {
-                    return Err(Finding::Undecided { block, at: entry.op });
-                }
-                configurations = configurations.into_iter().map(|one| one.linearize_reads(&in_flight)).collect();
-            }
-            Edge::End(index) => {
-                let entry = &register.entries[index];
-                let slot = in_flight.slot(entry);
-                let Some(explained) = linearize(slot, &configurations, &in_flight) else {
-                    return Err(Finding::Undecided { block, at: entry.op });
-                };
-                if explained.is_empty() {
-                    let state = describe(entry, &configurations, &in_flight);
-                    return Err(Finding::NotLinearizable { block, stuck: entry.op, state });
-                }
-                configurations = explained;
-                in_flight.slots[slot] = None;
-            }
+    let zones = zones(register);
+    // For each prefix of the zones, the one that began an operation last. If a zone must precede any in the prefix, it
+    // must precede that one.
+    let mut latest: Vec<&Zone<'_>> = Vec::with_capacity(zones.len());
+    for (index, zone) in zones.iter().enumerate() {
+        let predecessors = zones[..index].partition_point(|earlier| earlier.must_precede(zone));
+        if let Some(earlier) = latest[..predecessors].last()
+            && zone.must_precede(earlier)
+        {
+            return Err(describe(register, earlier, zone));
         }
+        latest.push(latest.last().copied().filter(|last| last.last_start > zone.last_start).unwrap_or(zone));
     }
     Ok(())
 }
 
-/// The invocation or completion of the read or write with this index, as a step of the linearizability search.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Edge {
-    Begin(usize),
-    End(usize),
-}
-
-/// Returns all invocations and completions in history order. A write of unknown outcome completes together with the
-/// first read that saw it; their relative order is irrelevant, because the read cannot be linearised before the write.
-fn edges(entries: &[Entry]) -> Vec<(Position, Edge)> {
-    let mut all: Vec<_> = entries
-        .iter()
-        .enumerate()
-        .flat_map(|(index, entry)| [(entry.start, Edge::Begin(index)), (entry.end, Edge::End(index))])
-        .collect();
-    all.sort();
-    all
-}
-
-/// Returns the reachable search states in which the operation in `slot` is linearised, with that slot freed. Returns
-/// `None` if the search exceeds its limit.
-fn linearize(
-    slot: usize,
-    configurations: &HashSet<Configuration>,
-    in_flight: &InFlight<'_>,
-) -> Option<HashSet<Configuration>> {
-    let mut explained = HashSet::new();
-    let mut met = configurations.clone();
-    let mut open: Vec<_> = configurations.iter().copied().collect();
-    while let Some(one) = open.pop() {
-        if one.has(slot) {
-            explained.insert(Configuration { linearized: one.linearized & !(1 << slot), ..one });
-            continue;
-        }
-        for (other, entry) in in_flight.all() {
-            let Step::Write(value) = entry.step else { continue };
-            if one.has(other) {
-                continue;
-            }
-            let next = Configuration { value, linearized: one.linearized | 1 << other }.linearize_reads(in_flight);
-            if met.insert(next) {
-                open.push(next);
-            }
-        }
-        if met.len() > MAX_CONFIGURATIONS {
-            return None;
+/// Returns the zones in the order of their earliest completions.
+fn zones(register: &Register) -> Vec<Zone<'_>> {
+    let mut zones: HashMap<Value, Zone<'_>> = HashMap::new();
+    for entry in &register.entries {
+        let value = entry.step.value();
+        let first_completed = (value != Value::INITIAL).then_some(entry);
+        let zone = zones.entry(value).or_insert(Zone { value, first_completed, last_start: entry.start });
+        zone.last_start = zone.last_start.max(entry.start);
+        // A write of unknown outcome ends with the first read that saw it. The read is the better witness.
+        if zone.first_completed.is_some_and(|first| (entry.end, !entry.acknowledged) < (first.end, !first.acknowledged))
+        {
+            zone.first_completed = Some(entry);
         }
     }
-    Some(explained)
+    let mut zones: Vec<_> = zones.into_values().collect();
+    zones.sort_unstable_by_key(Zone::first_end);
+    zones
 }
 
-fn describe(stuck: &Entry, configurations: &HashSet<Configuration>, in_flight: &InFlight<'_>) -> String {
-    let what = |entry: &Entry| match entry.step {
+/// Names the operations that force each of two zones to precede the other.
+fn describe(register: &Register, earlier: &Zone<'_>, later: &Zone<'_>) -> Finding {
+    let first_after = |before: &Zone<'_>, zone: &Zone<'_>| {
+        let follows = |entry: &&Entry| entry.step.value() == zone.value && before.first_end() < Some(entry.start);
+        register.entries.iter().filter(follows).min_by_key(|entry| entry.end).expect("`before` must precede `zone`")
+    };
+    let (forward, backward) = (first_after(earlier, later), first_after(later, earlier));
+    let order = |before: &Zone<'_>, after: &Entry| match before.first_completed {
+        Some(first) => format!("{} completed before {} began", name(first), name(after)),
+        None => format!("the block held zeros before {} began", name(after)),
+    };
+    // `backward` began after an operation of its own zone completed, so it is a read.
+    let stuck = if matches!(forward.step, Step::Read(_)) && forward.end > backward.end { forward } else { backward };
+    let state = format!(
+        "the unexplained operation is {}; {}, but {}",
+        name(stuck),
+        order(earlier, forward),
+        order(later, backward)
+    );
+    Finding::NotLinearizable { block: register.block, stuck: stuck.op, state }
+}
+
+fn name(entry: &Entry) -> String {
+    match entry.step {
         Step::Read(value) => format!("read {} of {value}", entry.op.0),
         Step::Write(value) => format!("write {} of {value}", entry.op.0),
-    };
-    let possible: BTreeSet<_> = configurations.iter().map(|one| one.value).collect();
-    let possible: Vec<_> = possible.iter().map(Value::to_string).collect();
-    let others: Vec<_> =
-        in_flight.all().filter(|(_, entry)| entry.op != stuck.op).map(|(_, entry)| what(entry)).collect();
-    format!(
-        "the unexplained operation is {}; the block could hold {}; in flight: {}",
-        what(stuck),
-        possible.join(" or "),
-        if others.is_empty() { "nothing else".to_owned() } else { others.join(", ") }
-    )
+    }
 }

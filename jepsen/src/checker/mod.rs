@@ -6,6 +6,7 @@
 //! diagnoses of histories that are not linearizable.
 //!
 //! Each block is checked separately, because linearizability is a local property (Herlihy and Wing 1990, theorem 1).
+//! All checks take O(n log n) time, however many operations overlap.
 
 mod linearizability;
 mod pair_operations;

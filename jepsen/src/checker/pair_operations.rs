@@ -132,6 +132,15 @@ pub(super) enum Step {
     Write(Value),
 }
 
+impl Step {
+    /// Returns the value read or written.
+    pub(super) const fn value(self) -> Value {
+        match self {
+            Self::Read(value) | Self::Write(value) => value,
+        }
+    }
+}
+
 /// A read or write of one block that the linearizability check must place in order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Entry {

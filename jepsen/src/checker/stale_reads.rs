@@ -1,4 +1,4 @@
-//! Finds stale reads and lost writes without a search. A read is stale if an acknowledged write began after the value
+//! Finds stale reads and lost writes. A read is stale if an acknowledged write began after the value
 //! read had taken effect, and completed before the read began.
 //!
 //! This catches most violations that [`super::linearizability`] catches, but it does not stop at the first one, and it
@@ -20,8 +20,7 @@ pub(super) fn check(register: &Register) -> Vec<Finding> {
     let block = register.block;
     let (mut writes, mut reads): (Vec<&Entry>, Vec<&Entry>) =
         register.entries.iter().partition(|entry| matches!(entry.step, Step::Write(_)));
-    let end_of: HashMap<Value, Position> =
-        writes.iter().map(|write| (value(write), effective_by(register, write))).collect();
+    let end_of = effective_by(register);
     writes.retain(|write| write.acknowledged);
     writes.sort_by_key(|write| write.end);
     // For each prefix of the writes in completion order, the write that began last: it is the most likely to prove a
@@ -35,31 +34,33 @@ pub(super) fn check(register: &Register) -> Vec<Finding> {
         let ended = writes.partition_point(|write| write.end < read.start);
         let write = *latest[..ended].last()?;
         // A block's initial value (zeros) has no write in the history, and precedes all writes.
-        let overwritten = end_of.get(&value(read)).is_none_or(|end| *end < write.start);
-        (overwritten && value(write) != value(read)).then_some(write)
+        let overwritten = end_of.get(&read.step.value()).is_none_or(|end| *end < write.start);
+        (overwritten && write.step.value() != read.step.value()).then_some(write)
     };
     let stale = reads.iter().filter_map(|read| witness(read).map(|write| (*read, write)));
     let mut findings: Vec<_> = stale
         .take(MAX_FINDINGS)
-        .map(|(read, write)| Finding::Stale { block, read: read.op, value: value(read), overwritten_by: write.op })
+        .map(|(read, write)| Finding::Stale {
+            block,
+            read: read.op,
+            value: read.step.value(),
+            overwritten_by: write.op,
+        })
         .collect();
     if let Some(last) = reads.last()
         && let Some(write) = witness(last)
     {
-        findings.push(Finding::Lost { block, read: last.op, value: value(last), write: write.op });
+        findings.push(Finding::Lost { block, read: last.op, value: last.step.value(), write: write.op });
     }
     findings
 }
 
-/// Returns when a write has certainly taken effect: at its completion, or that of an earlier read that saw it.
-fn effective_by(register: &Register, write: &Entry) -> Position {
-    let seen =
-        register.entries.iter().filter(|entry| entry.step == Step::Read(value(write))).map(|entry| entry.end).min();
-    seen.map_or(write.end, |seen| seen.min(write.end))
-}
-
-const fn value(entry: &Entry) -> Value {
-    match entry.step {
-        Step::Read(value) | Step::Write(value) => value,
+/// Returns when each write has certainly taken effect: at its completion, or that of an earlier read that saw it.
+fn effective_by(register: &Register) -> HashMap<Value, Position> {
+    let mut ends = HashMap::new();
+    for entry in register.entries.iter().filter(|entry| entry.step.value() != Value::INITIAL) {
+        let end = ends.entry(entry.step.value()).or_insert(entry.end);
+        *end = entry.end.min(*end);
     }
+    ends
 }

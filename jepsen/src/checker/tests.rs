@@ -239,6 +239,44 @@ fn a_long_history_with_many_clients_is_checked() {
     assert!(script.findings().iter().any(is_not_linearizable));
 }
 
+#[test]
+fn a_violation_names_the_operations_that_prove_it() {
+    let mut script = Script::default();
+    script.write(1);
+    let unknown = script.begin_write(2);
+    script.mark_unknown(unknown);
+    script.read(2);
+    script.read(1);
+    script.read(1);
+    let messages: Vec<_> = script.findings().iter().map(Finding::to_string).collect();
+    let expected = "block 0: not linearizable: no order of operations explains the result of operation 3; the \
+        unexplained operation is read 3 of 0.1; write 0 of 0.1 completed before write 1 of 0.2 began, but read 2 of \
+        0.2 completed before read 3 of 0.1 began";
+    assert_eq!(messages, [expected]);
+}
+
+#[test]
+fn a_contended_history_takes_no_quadratic_time() {
+    // 1,000 writes overlap at all times. A pass over the history for each write would take 2 * 10^10 steps.
+    const WRITES: u64 = 100_000;
+    const OVERLAP: u64 = 1_000;
+    let mut script = Script::default();
+    let mut in_flight: std::collections::VecDeque<_> = (1..OVERLAP).map(|value| script.begin_write(value)).collect();
+    for value in 1..=WRITES {
+        in_flight.push_back(script.begin_write(value + OVERLAP - 1));
+        let op = in_flight.pop_front().unwrap();
+        if value % 10 == 0 {
+            script.mark_unknown(op)
+        } else {
+            script.acknowledge(op)
+        }
+        script.read(value);
+    }
+    let read = script.read(WRITES - 1);
+    let findings = script.findings();
+    assert!(matches!(findings[..], [Finding::NotLinearizable { stuck, .. }] if stuck == read), "{findings:?}");
+}
+
 /// Checks linearizability by trying every order that respects real-time precedence.
 fn brute_force(all: &[Operation]) -> bool {
     fn search(all: &[Operation], placed: u32, value: Value) -> bool {
@@ -294,13 +332,51 @@ fn tiny() -> impl Strategy<Value = Vec<Event>> {
         })
 }
 
+/// Generates a history of a correct register, in which one read may return another value. Most arbitrary histories
+/// are wrong for a trivial reason; these are at most one step from being right.
+fn nearly_correct() -> impl Strategy<Value = Vec<Event>> {
+    (3_usize..=10)
+        .prop_flat_map(|count| {
+            // Each operation begins, takes effect and ends. The delays keep most overlaps short.
+            let times = prop::collection::vec((0..30_usize, 0..8_usize, 0..8_usize), count);
+            (times, prop::collection::vec((any::<bool>(), 0_u8..5), count), 0..count, any::<prop::sample::Index>())
+        })
+        .prop_map(|(times, kinds, wrong_read, wrong_value)| {
+            let steps = times.iter().enumerate().flat_map(|(index, (begin, effect, end))| {
+                [(*begin, 0, index), (begin + effect, 1, index), (begin + effect + end, 2, index)]
+            });
+            let mut steps: Vec<_> = steps.collect();
+            steps.sort_unstable();
+            let mut script = Script::default();
+            let (mut ops, mut seen) = (vec![OperationId(0); kinds.len()], vec![0; kinds.len()]);
+            let (mut current, mut begun) = (0, vec![0]);
+            for (_, step, index) in steps {
+                let ((is_write, outcome_kind), value) = (kinds[index], index as u64 + 1);
+                match (step, is_write) {
+                    (0, true) => {
+                        ops[index] = script.begin_write(value);
+                        begun.push(value);
+                    }
+                    (0, false) => ops[index] = script.begin(Action::Read),
+                    (1, true) => current = value,
+                    (1, false) => seen[index] = current,
+                    (_, true) if outcome_kind == 0 => script.mark_unknown(ops[index]),
+                    (_, true) => script.acknowledge(ops[index]),
+                    (_, false) if index == wrong_read => script.complete_read(ops[index], *wrong_value.get(&begun)),
+                    (_, false) => script.complete_read(ops[index], seen[index]),
+                }
+            }
+            script.events
+        })
+}
+
 fn register(events: &[Event]) -> (Register, Vec<Finding>) {
     register_history(by_block(pair(events).unwrap()).remove(0))
 }
 
 fn seeded_config() -> Config {
     let seed = std::env::var("PFLEX_SEED").map(|seed| seed.parse().expect("PFLEX_SEED is a number"));
-    Config { rng_seed: seed.map_or(RngSeed::Random, RngSeed::Fixed), ..Config::with_cases(4_000) }
+    Config { rng_seed: seed.map_or(RngSeed::Random, RngSeed::Fixed), ..Config::with_cases(8_000) }
 }
 
 proptest! {
@@ -308,7 +384,7 @@ proptest! {
 
     /// proptest prints what failed; `PFLEX_SEED` repeats a run.
     #[test]
-    fn the_search_agrees_with_trying_every_order(events in tiny()) {
+    fn the_checker_agrees_with_trying_every_order(events in prop_oneof![tiny(), nearly_correct()]) {
         let right = brute_force(&pair(&events).unwrap());
         let (register, broken) = register(&events);
         let found = broken.is_empty() && linearizability::check(&register).is_ok();

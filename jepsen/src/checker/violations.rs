@@ -51,17 +51,10 @@ pub enum Finding {
     NotLinearizable {
         /// The block whose history of reads and writes is not linearizable.
         block: Block,
-        /// The first read or write whose result no linearization of the block's history explains.
+        /// A read whose result no linearization of the block's history explains.
         stuck: OperationId,
-        /// A description of the block's possible values and the operations in flight at that point.
+        /// The operations that force two values into both orders.
         state: String,
-    },
-    /// The linearizability search exceeded its limits. This is no evidence against the product; use fewer clients.
-    Undecided {
-        /// The block for which the linearizability search exceeded its limits and gave up.
-        block: Block,
-        /// The operation at which the linearizability search gave up.
-        at: OperationId,
     },
 }
 
@@ -88,9 +81,6 @@ impl fmt::Display for Finding {
                     "block {}: not linearizable: no order of operations explains the result of operation {}; {state}",
                     block.0, stuck.0
                 )
-            }
-            Self::Undecided { block, at } => {
-                write!(f, "block {}: undecided: too many possible orders at operation {}", block.0, at.0)
             }
         }
     }
