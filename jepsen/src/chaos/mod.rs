@@ -3,6 +3,7 @@
 //! Reading order: [`journal`] (what is recorded), [`workloads`], [`nemeses`], [`liveness`], [`report`], and [`run`],
 //! which combines them.
 
+mod grpc;
 pub mod journal;
 mod leader_watch;
 pub mod liveness;

@@ -1,0 +1,42 @@
+//! A client that sends linearizable reads to one MDM, whether or not it leads. A follower or a deposed leader must
+//! refuse them, or answer as the leader would.
+
+use std::{io, time::Duration};
+
+use rand::RngExt as _;
+use rand_chacha::ChaCha8Rng;
+use serde_json::json;
+
+use super::{
+    Shared,
+    api::Attempt,
+    linearizability::Ending,
+    model::{Reply, Request},
+};
+use crate::chaos::grpc::{CallError, MdmClient};
+
+/// Short, so that a frozen leader resumes with a read that was sent after its successor's first changes.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Reads from whichever MDM is at position `slot` of the current members, until the workload is stopped.
+pub(super) fn run(shared: &Shared, number: u32, slot: usize, random: &mut ChaCha8Rng) -> io::Result<()> {
+    let mut client = MdmClient::new(&shared.access)?;
+    while shared.wait_for_tick(random) {
+        let Some(&(process, mdm)) = shared.access.mdms().get(slot) else { continue };
+        let request = if random.random_ratio(1, 3) { Request::ListLabels } else { Request::ListVolumes };
+        let operation = shared.recorder.invoke(number, request, json!({ "mdm": process.to_string() }));
+        let result = Attempt { client: &mut client, mdm, timeout: TIMEOUT }.send(request, None, &shared.clients);
+        shared.recorder.complete(operation, ending(result));
+    }
+    Ok(())
+}
+
+/// Returns the ending of a read, which has no effect even if its reply was lost.
+pub(super) fn ending(result: Result<Reply, CallError>) -> Ending {
+    match result {
+        Ok(reply) => Ending::Answered(reply),
+        // No state of the model gives this reply, so the checker reports it.
+        Err(error @ CallError::Rejected { .. }) => Ending::Answered(Reply::Rejected(error.to_string())),
+        Err(CallError::NotExecuted { why, .. } | CallError::Unknown(why)) => Ending::NotExecuted(why),
+    }
+}
