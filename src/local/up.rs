@@ -68,7 +68,8 @@ pub(crate) struct UpArgs {
     /// Do not start the console.
     #[arg(long)]
     no_mgmt: bool,
-    /// Send traces, metrics and logs to this OTLP endpoint. Kept for later starts; an empty value turns it off.
+    /// Send traces, metrics and logs to this OTLP endpoint (gRPC, or HTTP on port 4318 or with a path). Kept for later
+    /// starts; an empty value turns it off.
     #[arg(long, value_name = "URL")]
     otlp: Option<String>,
     /// Stay in the foreground, and stop the cluster on Ctrl-C or SIGTERM.

@@ -1,15 +1,19 @@
 //! Sends spans, log records and metrics to OTLP collectors, from a dedicated thread.
 //!
-//! No other thread waits for the exporter: it drains bounded queues and reads the metrics itself. Each message has a
-//! timeout and is dropped if the collector does not accept it. Losses are counted, and the start and end of an outage
-//! are logged. At process exit the exporter gets a short time to flush.
+//! No other thread waits for the exporter: it drains bounded queues and reads the metrics itself. A message is retried
+//! until its timeout, and dropped if the collector does not accept it. Losses are counted, and the start and end of an
+//! outage are logged. At process exit the exporter gets a short time to flush.
 
-mod collector_connection;
+mod client;
 mod delivery_counters;
-mod partial_success;
+mod failure;
+mod grpc;
+mod http;
+mod payload;
 mod queue;
 #[cfg(test)]
 mod tests;
+mod tls_files;
 
 use std::{
     io,
@@ -18,24 +22,26 @@ use std::{
 };
 
 use opentelemetry::InstrumentationScope;
-use opentelemetry_otlp::{Compression, LogExporter, SpanExporter, WithExportConfig as _, WithTonicConfig as _};
-use opentelemetry_proto::tonic::collector::metrics::v1::{
-    ExportMetricsServiceRequest, metrics_service_client::MetricsServiceClient,
+use opentelemetry_proto::{
+    tonic::collector::{
+        logs::v1::ExportLogsServiceRequest, metrics::v1::ExportMetricsServiceRequest,
+        trace::v1::ExportTraceServiceRequest,
+    },
+    transform::{
+        common::tonic::ResourceAttributesWithSchema, logs::tonic::group_logs_by_resource_and_scope,
+        trace::tonic::group_spans_by_resource_and_scope,
+    },
 };
 use opentelemetry_sdk::{
     Resource,
-    logs::{LogBatch, LogExporter as _, SdkLogRecord},
-    trace::{SpanData, SpanExporter as _},
+    logs::{LogBatch, SdkLogRecord},
+    trace::SpanData,
 };
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
-use tonic::{codec::CompressionEncoding, metadata::KeyAndValueRef};
 
+use self::delivery_counters::Delivery;
 pub(super) use self::queue::Queue;
-use self::{
-    collector_connection::headers,
-    delivery_counters::Delivery,
-    partial_success::{Listener, Rejected},
-};
 use super::{
     env_settings::{self, Collector, Settings, Signal},
     metrics::{self, REGISTRY, Table},
@@ -103,67 +109,40 @@ impl Exporter {
 
 async fn send_spans(exports: Option<(Collector, Arc<Queue<SpanData>>)>, stop: &CancellationToken) {
     let Some((collector, queue)) = exports else { return };
-    let mut delivery = Delivery::new(Signal::Traces, &collector);
-    let Some(channel) = delivery.ok_or_log(collector_connection::connect_lazily(&collector)) else { return };
-    let builder = SpanExporter::builder().with_tonic().with_channel(channel).with_metadata(headers(&collector));
-    let builder = if collector.gzip { builder.with_compression(Compression::Gzip) } else { builder };
-    let Some(mut exporter) = delivery.ok_or_log(builder.with_timeout(collector.timeout).build()) else { return };
-    let listener = Listener::new();
+    let Some(mut delivery) = Delivery::new(collector) else { return };
     while let Some(batch) = queue.batch(stop).await {
-        exporter.set_resource(&process_resource());
         let count = batch.len();
-        delivery.track(count, listener.capture(exporter.export(batch))).await;
+        let resource_spans = group_spans_by_resource_and_scope(batch, &process_resource());
+        delivery.send(count, &ExportTraceServiceRequest { resource_spans }).await;
     }
 }
 
 async fn send_records(exports: Option<(Collector, Arc<Queue<Record>>)>, stop: &CancellationToken) {
     let Some((collector, queue)) = exports else { return };
-    let mut delivery = Delivery::new(Signal::Logs, &collector);
-    let Some(channel) = delivery.ok_or_log(collector_connection::connect_lazily(&collector)) else { return };
-    let builder = LogExporter::builder().with_tonic().with_channel(channel).with_metadata(headers(&collector));
-    let builder = if collector.gzip { builder.with_compression(Compression::Gzip) } else { builder };
-    let Some(mut exporter) = delivery.ok_or_log(builder.with_timeout(collector.timeout).build()) else { return };
-    let listener = Listener::new();
+    let Some(mut delivery) = Delivery::new(collector) else { return };
     while let Some(batch) = queue.batch(stop).await {
-        exporter.set_resource(&process_resource());
         let batch = batch.iter().map(|(record, scope)| (record, scope)).collect::<Vec<_>>();
-        delivery.track(batch.len(), listener.capture(exporter.export(LogBatch::new(&batch)))).await;
+        let resource_logs = group_logs_by_resource_and_scope(&LogBatch::new(&batch), &process_resource());
+        delivery.send(batch.len(), &ExportLogsServiceRequest { resource_logs }).await;
     }
 }
 
-/// Exports metrics with a plain gRPC client, because the SDK's exporter accepts only data from the SDK's instruments.
 async fn send_metrics(exports: Option<(Collector, Duration)>, stop: &CancellationToken) {
     let Some((collector, every)) = exports else { return };
-    let mut delivery = Delivery::new(Signal::Metrics, &collector);
-    let Some(channel) = delivery.ok_or_log(collector_connection::connect_lazily(&collector)) else { return };
-    let headers = headers(&collector);
-    let mut client = MetricsServiceClient::with_interceptor(channel, move |mut request: tonic::Request<()>| {
-        // Add to gRPC's own headers instead of replacing them: they say how the message is compressed.
-        for header in headers.iter() {
-            if let KeyAndValueRef::Ascii(name, value) = header {
-                request.metadata_mut().insert(name, value.clone());
-            }
-        }
-        Ok(request)
-    });
-    if collector.gzip {
-        client = client.send_compressed(CompressionEncoding::Gzip);
-    }
+    let Some(mut delivery) = Delivery::new(collector) else { return };
+    // A fixed rate, so that a slow export does not widen the gaps between samples, on which query windows depend.
+    let mut ticks = tokio::time::interval_at(Instant::now() + every, every);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut ending = false;
     while !ending {
         ending = tokio::select! {
-            () = tokio::time::sleep(every) => false,
+            _ = ticks.tick() => false,
             // At shutdown, export metrics once more, to include what was measured since the last export.
             () = stop.cancelled() => true,
         };
         let snapshot = REGISTRY.snapshot().bounded(env_settings::every_volume());
         for (count, message) in metrics::otlp::messages(&snapshot, &otel_resource::attributes()) {
-            let request = ExportMetricsServiceRequest { resource_metrics: vec![message] };
-            let sending = async {
-                let partial = client.export(request).await?.into_inner().partial_success.unwrap_or_default();
-                Ok::<_, tonic::Status>(Rejected::new(partial.rejected_data_points, partial.error_message))
-            };
-            if !delivery.track(count, sending).await {
+            if !delivery.send(count, &ExportMetricsServiceRequest { resource_metrics: vec![message] }).await {
                 // Metrics are cumulative, so the next export covers what is skipped here.
                 break;
             }
@@ -171,8 +150,8 @@ async fn send_metrics(exports: Option<(Collector, Duration)>, stop: &Cancellatio
     }
 }
 
-fn process_resource() -> Resource {
+fn process_resource() -> ResourceAttributesWithSchema {
     let attributes =
         otel_resource::attributes().into_iter().map(|(name, value)| opentelemetry::KeyValue::new(name, value));
-    Resource::builder_empty().with_attributes(attributes).build()
+    (&Resource::builder_empty().with_attributes(attributes).build()).into()
 }

@@ -1,5 +1,8 @@
 //! Tests that traces, metrics and logs reach an OTLP collector, and that a faulty collector does no harm.
 
+mod protocols;
+mod scripted_collector;
+
 use std::{sync::Mutex, time::Instant};
 
 use opentelemetry_proto::tonic::{
@@ -23,7 +26,7 @@ use tokio::net::TcpListener;
 use tonic::{Request, Response, Status, codec::CompressionEncoding::Gzip};
 use tracing_subscriber::layer::SubscriberExt as _;
 
-use super::*;
+use super::{client::Client, payload::Rejected, *};
 use crate::telemetry::{
     logs::otlp_bridge,
     trace::{Context, FinishedSpan, Kind},
@@ -209,41 +212,43 @@ async fn rejected_items_are_counted_as_lost() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let server = tonic::transport::Server::builder()
-        .add_service(TraceServiceServer::new(RejectingCollector))
+        .add_service(TraceServiceServer::new(RejectingCollector).accept_compressed(Gzip).send_compressed(Gzip))
         .add_service(LogsServiceServer::new(RejectingCollector))
         .add_service(MetricsServiceServer::new(RejectingCollector));
     drop(tokio::spawn(
         server.serve_with_incoming(crate::net::incoming(listener, &crate::net::TlsContext::plaintext())),
     ));
-    let exports =
-        Exports::new(&settings(&[("OTEL_EXPORTER_OTLP_ENDPOINT", &endpoint), ("OTEL_METRIC_EXPORT_INTERVAL", "50")]));
+    let exports = Exports::new(&settings(&[
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", &endpoint),
+        ("OTEL_EXPORTER_OTLP_TRACES_COMPRESSION", "gzip"),
+        ("OTEL_METRIC_EXPORT_INTERVAL", "50"),
+    ]));
 
     // The counter of lost trace spans is process-wide, and other tests add to it too.
     let (collector, _) = exports.spans.clone().unwrap();
-    let channel = collector_connection::connect_lazily(&collector).unwrap();
-    let spans = SpanExporter::builder().with_tonic().with_channel(channel).build().unwrap();
-    let rejected = Listener::new().capture(spans.export(vec![span("one"), span("other")])).await.unwrap();
-    assert_eq!(rejected, Rejected::new(1, TOO_OLD.to_owned()));
+    let rejected = Client::new(collector).unwrap().export(&ExportTraceServiceRequest::default()).await.unwrap();
+    assert_eq!(rejected, Rejected { items: 1, why: TOO_OLD.to_owned() });
 
     let (_, records) = exports.records.clone().unwrap();
     tracing::subscriber::with_default(tracing_subscriber::registry().with(otlp_bridge::layer(records)), || {
         tracing::warn!("one");
         tracing::warn!("other");
     });
-    // Start the exporter only now, so that both log lines are in one OTLP message.
-    let exporter = exports.start().unwrap();
     let lost = |signal: Signal| {
         let lost = REGISTRY.snapshot();
         lost.value("pflex.telemetry.lost", &[signal.name(), "collector did not take it"])
             .map_or(0.0, metrics::Data::total)
     };
+    let (logs_before, metrics_before) = (lost(Signal::Logs), lost(Signal::Metrics));
+    // Start the exporter only now, so that both log lines are in one OTLP message.
+    let exporter = exports.start().unwrap();
     let both = async {
-        while lost(Signal::Logs) < 1.0 || lost(Signal::Metrics) < 1.0 {
+        while lost(Signal::Logs) <= logs_before || lost(Signal::Metrics) <= metrics_before {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     tokio::time::timeout(Duration::from_secs(60), both).await.expect("rejected items are counted");
-    assert!(lost(Signal::Logs) < 2.0, "the other line was accepted");
+    assert!(lost(Signal::Logs) < logs_before + 2.0, "the other line was accepted");
     drop(exporter);
 }
 
@@ -323,6 +328,7 @@ async fn assert_recording_never_blocks(listener: Option<TcpListener>, odd: Optio
     let (_, spans) = exports.spans.clone().unwrap();
     let (_, records) = exports.records.clone().unwrap();
     let exporter = exports.start().unwrap();
+    let queue = Arc::downgrade(&records);
     let recording = tokio::task::spawn_blocking(move || {
         let (one, took) = (span("flood"), TOOK.series([&address]));
         (0..RECORDED).for_each(|_| spans.put(one.clone()));
@@ -343,6 +349,10 @@ async fn assert_recording_never_blocks(listener: Option<TcpListener>, odd: Optio
     });
     recording.await.unwrap();
     tokio::task::spawn_blocking(move || exporter.shut_down(Duration::from_millis(10))).await.unwrap();
+    // The exporter goes on losing the queued records, which must end before the next test's turn.
+    while odd.is_some_and(|odd| odd.refuses) && queue.strong_count() > 0 {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
     drop(held);
 }
 

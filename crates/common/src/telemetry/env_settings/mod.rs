@@ -6,14 +6,21 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use hyper::{
+    HeaderMap, Uri,
+    header::{HeaderName, HeaderValue},
+};
+
 use super::{otel_resource, trace::Sampler};
 
-/// Default timeout for one message to the OpenTelemetry collector.
+/// Default timeout for one message to the OpenTelemetry collector, including its retries.
 const TIMEOUT_MS: u64 = 10_000;
-/// Default interval between metric exports.
+/// Default interval between metric exports. `dashboard_tests` checks the dashboards and alerts against it.
 const METRICS_INTERVAL_MS: u64 = 60_000;
 /// Default duration from which a trace span is exported even if it was not sampled.
 const SLOW_MS: u64 = 1_000;
+/// The port that the OTLP specification assigns to HTTP.
+const HTTP_PORT: u16 = 4318;
 
 /// A kind of telemetry: traces, metrics or logs. Each can have its own OpenTelemetry collector.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,18 +50,63 @@ impl Signal {
     }
 }
 
+/// A transport of OTLP.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Protocol {
+    Grpc,
+    Http,
+}
+
+impl Protocol {
+    /// Returns the protocol's value in `OTEL_EXPORTER_OTLP_PROTOCOL`.
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Grpc => "grpc",
+            Self::Http => "http/protobuf",
+        }
+    }
+}
+
 /// The settings for connecting to the OpenTelemetry collector of traces, metrics or logs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Collector {
-    /// The OTLP collector's URL, including its scheme.
-    pub(super) endpoint: String,
-    pub(super) headers: otel_resource::Attributes,
+    pub(super) signal: Signal,
+    /// The OTLP collector's URL as configured. gRPC uses only its scheme, host and port.
+    pub(super) endpoint: Uri,
+    /// The path and query to which `http/protobuf` posts this signal.
+    pub(super) http_path: String,
+    /// `None` if no variable names the protocol and the URL suggests HTTP. The exporter then detects the protocol,
+    /// because release 0.3 sends gRPC to such URLs.
+    pub(super) protocol: Option<Protocol>,
+    /// The variable that sets this signal's protocol, for messages.
+    pub(super) protocol_variable: String,
+    /// The values are marked as sensitive, so `Debug` omits them.
+    pub(super) headers: HeaderMap,
     pub(super) timeout: Duration,
     pub(super) gzip: bool,
     /// The CA file that verifies the collector's certificate; the system's CA bundle if `None`.
     pub(super) ca_file: Option<PathBuf>,
     /// The client certificate and key files, for mutual TLS with the OpenTelemetry collector.
     pub(super) identity: Option<(PathBuf, PathBuf)>,
+}
+
+impl Collector {
+    /// Returns the collector's host and port, without the credentials that a URL may contain.
+    pub(super) fn host_and_port(&self) -> &str {
+        let authority = self.endpoint.authority().map_or("", |authority| authority.as_str());
+        authority.rsplit('@').next().unwrap_or_default()
+    }
+
+    /// Returns whether the connection to the collector uses TLS.
+    pub(super) fn uses_tls(&self) -> bool {
+        self.endpoint.scheme_str() == Some("https")
+    }
+
+    /// Returns the collector's URL for the log: without user, password and query, which may be secret.
+    pub(super) fn url_for_log(&self) -> String {
+        let (scheme, path) = (self.endpoint.scheme_str().unwrap_or_default(), self.endpoint.path());
+        format!("{scheme}://{}{}", self.host_and_port(), path.trim_end_matches('/'))
+    }
 }
 
 /// How spans or log records are batched for export.
@@ -132,11 +184,15 @@ impl Reader<'_> {
         (self.variable)(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
     }
 
-    /// Returns the OTLP environment variable for this signal (traces, metrics or logs), or else the one for all
-    /// signals.
+    /// Returns the name of the OTLP environment variable for this signal (traces, metrics or logs) if that is set, or
+    /// else of the one for all signals.
+    fn name_for_signal(&self, signal: Signal, name: &str) -> String {
+        let own = format!("OTEL_EXPORTER_OTLP_{}_{name}", signal.variable());
+        if self.get(&own).is_some() { own } else { format!("OTEL_EXPORTER_OTLP_{name}") }
+    }
+
     fn get_for_signal(&self, signal: Signal, name: &str) -> Option<String> {
-        let own = self.get(&format!("OTEL_EXPORTER_OTLP_{}_{name}", signal.variable()));
-        own.or_else(|| self.get(&format!("OTEL_EXPORTER_OTLP_{name}")))
+        self.get(&self.name_for_signal(signal, name))
     }
 
     fn collector(&mut self, signal: Signal) -> Option<Collector> {
@@ -151,11 +207,25 @@ impl Reader<'_> {
             ));
             return None;
         }
-        if let Some(protocol) = self.get_for_signal(signal, "PROTOCOL").filter(|protocol| protocol != "grpc") {
-            let what = format!("OTLP protocol {protocol} is not supported (use grpc); no {} are sent", signal.name());
-            self.warnings.push(what);
+        let endpoint_variable = self.name_for_signal(signal, "ENDPOINT");
+        let insecure = self.get_for_signal(signal, "INSECURE").is_some_and(|value| is_true(&value));
+        let Some(endpoint) = with_scheme(endpoint, insecure).parse().ok().filter(|url: &Uri| url.host().is_some())
+        else {
+            self.warnings.push(format!("{endpoint_variable} is not a valid URL; no {} are sent", signal.name()));
             return None;
-        }
+        };
+        let protocol = match self.get_for_signal(signal, "PROTOCOL").as_deref() {
+            None if endpoint.port_u16() == Some(HTTP_PORT) || endpoint.path() != "/" => None,
+            None | Some("grpc") => Some(Protocol::Grpc),
+            Some("http/protobuf") => Some(Protocol::Http),
+            Some(other) => {
+                self.warnings.push(format!(
+                    "OTLP protocol {other} is not supported (use grpc or http/protobuf); no {} are sent",
+                    signal.name()
+                ));
+                return None;
+            }
+        };
         let compression = self.get_for_signal(signal, "COMPRESSION").unwrap_or_else(|| "none".to_owned());
         if !["none", "gzip"].contains(&compression.as_str()) {
             self.warnings.push(format!(
@@ -167,16 +237,39 @@ impl Reader<'_> {
         let timeout = self.get_for_signal(signal, "TIMEOUT").unwrap_or_default();
         let key = self.get_for_signal(signal, "CLIENT_KEY");
         Some(Collector {
-            endpoint: with_scheme(
-                endpoint,
-                self.get_for_signal(signal, "INSECURE").is_some_and(|value| is_true(&value)),
-            ),
-            headers: otel_resource::parse(&self.get_for_signal(signal, "HEADERS").unwrap_or_default()),
+            signal,
+            http_path: http_path(&endpoint, (endpoint_variable == "OTEL_EXPORTER_OTLP_ENDPOINT").then_some(signal)),
+            endpoint,
+            protocol,
+            protocol_variable: self.name_for_signal(signal, "PROTOCOL"),
+            headers: self.headers(signal),
             timeout: Duration::from_millis(timeout.parse().ok().filter(|ms| *ms > 0).unwrap_or(TIMEOUT_MS)),
             gzip: compression == "gzip",
             ca_file: self.get_for_signal(signal, "CERTIFICATE").map(PathBuf::from),
             identity: self.get_for_signal(signal, "CLIENT_CERTIFICATE").map(PathBuf::from).zip(key.map(PathBuf::from)),
         })
+    }
+
+    /// Returns the headers to send with each message. The warning about an invalid one does not quote it, because even
+    /// the name of a mistyped header may contain the secret.
+    fn headers(&mut self, signal: Signal) -> HeaderMap {
+        let variable = self.name_for_signal(signal, "HEADERS");
+        let (text, mut headers) = (self.get(&variable).unwrap_or_default(), HeaderMap::new());
+        for (index, entry) in text.split(',').enumerate().filter(|(_, entry)| !entry.trim().is_empty()) {
+            let header = otel_resource::parse(entry)
+                .pop()
+                .and_then(|(name, value)| HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok()));
+            if let Some((name, mut value)) = header {
+                value.set_sensitive(true);
+                headers.insert(name, value);
+            } else {
+                let warning = format!("entry {} of {variable} is not a valid `name=value` and is not sent", index + 1);
+                if !self.warnings.contains(&warning) {
+                    self.warnings.push(warning);
+                }
+            }
+        }
+        headers
     }
 
     fn batching(&mut self, prefix: &str, every_ms: u64) -> Batching {
@@ -218,7 +311,17 @@ impl Reader<'_> {
     }
 }
 
-/// Adds a scheme to a gRPC endpoint that has none: `http` if the `INSECURE` variable is set, otherwise `https`.
+/// Returns the path and query for `http/protobuf`. The URL for all signals is a base, to which `append` is added; a
+/// signal's own URL is used as it is.
+fn http_path(url: &Uri, append: Option<Signal>) -> String {
+    let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
+    match append {
+        Some(signal) => format!("{}/v1/{}{query}", url.path().trim_end_matches('/'), signal.name()),
+        None => format!("{}{query}", url.path()),
+    }
+}
+
+/// Adds a scheme to an endpoint that has none: `http` if the `INSECURE` variable is set, otherwise `https`.
 fn with_scheme(endpoint: String, insecure: bool) -> String {
     match (endpoint.contains("://"), insecure) {
         (true, _) => endpoint,
@@ -228,58 +331,4 @@ fn with_scheme(endpoint: String, insecure: bool) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn read(variables: &[(&str, &str)]) -> Settings {
-        let variables: std::collections::BTreeMap<_, _> = variables.iter().copied().collect();
-        Settings::read(&|name| variables.get(name).map(|value| (*value).to_owned()))
-    }
-
-    #[test]
-    fn nothing_is_exported_without_an_endpoint_or_when_disabled() {
-        let endpoint = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:4317");
-        assert!(read(&[]).has_no_collector() && read(&[("OTEL_EXPORTER_OTLP_ENDPOINT", "")]).has_no_collector());
-        assert!(read(&[endpoint, ("OTEL_SDK_DISABLED", "true")]).has_no_collector());
-        let some = read(&[endpoint, ("OTEL_LOGS_EXPORTER", "none")]);
-        assert!(some.traces.is_some() && some.metrics.is_some() && some.logs.is_none() && some.warnings.is_empty());
-    }
-
-    #[test]
-    fn a_signals_own_variable_wins() {
-        let settings = read(&[
-            ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://all:4317"),
-            ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Basic%20abc"),
-            ("OTEL_EXPORTER_OTLP_METRICS_ENDPOINT", "metrics:4317"),
-            ("OTEL_EXPORTER_OTLP_METRICS_INSECURE", "TRUE"),
-            ("OTEL_EXPORTER_OTLP_METRICS_TIMEOUT", "2500"),
-            ("OTEL_EXPORTER_OTLP_METRICS_COMPRESSION", "gzip"),
-            ("OTEL_EXPORTER_OTLP_METRICS_CERTIFICATE", "/ca.pem"),
-        ]);
-        let (traces, metrics) = (settings.traces.unwrap(), settings.metrics.unwrap());
-        assert_eq!((traces.endpoint.as_str(), traces.timeout.as_secs(), traces.gzip), ("http://all:4317", 10, false));
-        assert_eq!(
-            (metrics.endpoint.as_str(), metrics.timeout.as_millis(), metrics.gzip),
-            ("http://metrics:4317", 2_500, true)
-        );
-        assert_eq!(metrics.ca_file, Some("/ca.pem".into()));
-        assert_eq!(metrics.headers, [("authorization".to_owned(), "Basic abc".to_owned())]);
-    }
-
-    #[test]
-    fn invalid_settings_cause_warnings_and_the_rest_apply() {
-        let settings = read(&[
-            ("OTEL_EXPORTER_OTLP_ENDPOINT", "collector:4317"),
-            ("OTEL_EXPORTER_OTLP_LOGS_PROTOCOL", "http/protobuf"),
-            ("OTEL_METRICS_EXPORTER", "prometheus"),
-            ("OTEL_TRACES_SAMPLER", "coin"),
-            ("OTEL_TRACES_SAMPLER_ARG", "7"),
-            ("OTEL_BSP_MAX_QUEUE_SIZE", "many"),
-            ("OTEL_BLRP_MAX_QUEUE_SIZE", "10"),
-        ]);
-        assert_eq!(settings.warnings.len(), 5, "{:?}", settings.warnings);
-        assert!(settings.logs.is_none() && settings.metrics.is_none());
-        assert_eq!(settings.traces.unwrap().endpoint, "https://collector:4317");
-        assert_eq!((settings.spans.queue, settings.records.queue, settings.records.batch), (2_048, 10, 10));
-    }
-}
+mod tests;
