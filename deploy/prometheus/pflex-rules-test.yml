@@ -40,6 +40,16 @@ tests:
         eval_time: 4m
         exp_samples: [{ labels: '{alertname="PflexGroupsStuck"}', value: 1 }]
 
+  - name: the same server, sampled once a minute
+    interval: 61s
+    input_series:
+      - { series: 'pflex_sds_group_stuck{instance="sds1", pflex_device_id="1"}', values: "1 1 0 1 1 1" }
+      - { series: 'pflex_mdm_raft_leading{instance="mdm1"}', values: "1x5" }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: [{ labels: '{alertname="PflexGroupsStuck"}', value: 1 }]
+
   - name: everything is wrong at once
     interval: 1m
     input_series:

@@ -1,10 +1,13 @@
 # Alerts of a pflex cluster. `critical`: IO is blocked or data is at risk; act now. `warning`: investigate today.
 # docs/runbooks/ has a page for each alert, under its name.
+#
+# The rules also work on metrics pushed by OTLP once a minute: each window spans at least two such intervals, and the
+# leader's metrics are aggregated with `max`, because a former leader's pushed values remain for five minutes.
 groups:
   - name: pflex-data
     rules:
       - alert: PflexGroupsUnavailable
-        expr: sum by (pflex_pool_name) (pflex_pool_group_count{pflex_state="unavailable"}) > 0
+        expr: max by (pflex_pool_name) (pflex_pool_group_count{pflex_state="unavailable"}) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -13,7 +16,7 @@ groups:
 
       # A rebuild starts automatically after 10 minutes (rebuild.delay_ms). PGs that stay degraded may need an operator.
       - alert: PflexGroupsDegraded
-        expr: sum by (pflex_pool_name) (pflex_pool_group_count{pflex_state="degraded"}) > 0
+        expr: max by (pflex_pool_name) (pflex_pool_group_count{pflex_state="degraded"}) > 0
         for: 30m
         labels: { severity: warning }
         annotations:
@@ -122,7 +125,7 @@ groups:
           runbook: docs/runbooks/PflexDeviceLost.md
 
       - alert: PflexDeviceSlow
-        expr: sum(pflex_cluster_device_count{pflex_state="slow"}) > 0
+        expr: max(pflex_cluster_device_count{pflex_state="slow"}) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -131,8 +134,8 @@ groups:
 
       # The server keeps reopening its devices, which briefly clears the gauge; max_over_time bridges those gaps.
       - alert: PflexGroupsStuck
-        expr: sum by (instance, pflex_device_id) (max_over_time(pflex_sds_group_stuck[1m])) > 0
-        for: 2m
+        expr: sum by (instance, pflex_device_id) (max_over_time(pflex_sds_group_stuck[2m])) > 0
+        for: 3m
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} placement groups are stuck until device {{ $labels.pflex_device_id }} is reopened"

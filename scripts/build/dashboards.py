@@ -11,6 +11,26 @@ from pathlib import Path
 OUT = Path(__file__).resolve().parents[2] / "deploy" / "grafana"
 SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 VOLUME = '{pflex_volume_id=~"$volume"}'
+# Grafana makes $__rate_interval at least four times a query's min step, or else four times the data source's 15 s. That
+# would be one sample at the default interval of OTLP exports and of Prometheus's scrapes, and a rate needs two.
+SAMPLE_INTERVAL = {"name": "sample_interval", "label": "Sample interval", "type": "custom",
+                   "description": "How often metrics are exported or scraped. Rates average over four intervals.",
+                   "query": "2s,5s,10s,15s,30s,1m,2m,5m", "current": {"text": "1m", "value": "1m", "selected": True}}
+
+# A pushed series outlives its process by five minutes, so a killed leader still seems to lead. The real leader has the
+# highest term. `last_over_time` keeps a failed scrape from looking like an election.
+LEADER_TERM = "pflex_mdm_raft_term * pflex_mdm_raft_leading"
+EARLIER_LEADER_TERM = ("last_over_time(pflex_mdm_raft_term[5m] offset $__interval)"
+                       " * last_over_time(pflex_mdm_raft_leading[5m] offset $__interval)")
+SERVERS_DOWN = 'pflex_cluster_component_count{pflex_component_kind="sds", pflex_state="down"}'
+ANNOTATIONS = [
+    {"name": "Leader changes", "iconColor": "blue", "titleFormat": "MDM leader changed",
+     "textFormat": "{{instance}} is the leader",
+     "expr": f"max by (instance) ({LEADER_TERM}) > scalar(max({EARLIER_LEADER_TERM}))"},
+    {"name": "Servers down", "iconColor": "red", "titleFormat": "A storage server is down",
+     "textFormat": "`pflex event list` names it",
+     "expr": f"max({SERVERS_DOWN} and on (instance) topk(1, {LEADER_TERM})) > 0"},
+]
 
 
 def p99(histogram, by, where=""):
@@ -217,6 +237,9 @@ def panel(number_, spec, x, y, height):
             defaults["mappings"] = [{"type": "value", "options": words}]
     targets = [{"refId": chr(ord("A") + i), "datasource": SOURCE, "expr": expr, "legendFormat": legend}
                for i, (expr, legend) in enumerate(spec["queries"])]
+    for target in targets:
+        if "$__rate_interval" in target["expr"]:
+            target["interval"] = "$sample_interval"
     return {"id": number_, "type": spec["kind"], "title": spec["title"], "description": spec["description"],
             "gridPos": {"x": x, "y": y, "w": spec["width"], "h": height}, "datasource": SOURCE, "targets": targets,
             "fieldConfig": {"defaults": defaults, "overrides": []}, "options": options}
@@ -232,15 +255,17 @@ def dashboard(name, title, description, specs):
         panels.append(panel(len(panels) + 1, spec, x, y, height))
         x += spec["width"]
     variables = [{"name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus"}]
+    variables.append(SAMPLE_INTERVAL)
     if name == "volume":
         query = "label_values(pflex_sdc_io_duration_seconds_count, pflex_volume_id)"
         variables.append({"name": "volume", "label": "Volume", "type": "query", "datasource": SOURCE, "refresh": 2,
                           "query": {"query": query, "refId": "volume"}, "sort": 3})
     links = [{"type": "dashboards", "title": "pflex", "tags": ["pflex"], "asDropdown": True, "keepTime": True,
-              "includeVars": False, "targetBlank": False, "icon": "", "tooltip": ""}]
+              "includeVars": True, "targetBlank": False, "icon": "", "tooltip": ""}]
+    annotations = [one | {"datasource": SOURCE, "enable": True, "step": "15s"} for one in ANNOTATIONS]
     return {"uid": f"pflex-{name}", "title": title, "description": description, "tags": ["pflex"], "schemaVersion": 39,
             "editable": True, "refresh": "10s", "time": {"from": "now-1h", "to": "now"}, "links": links,
-            "templating": {"list": variables}, "panels": panels}
+            "templating": {"list": variables}, "annotations": {"list": annotations}, "panels": panels}
 
 
 def main():

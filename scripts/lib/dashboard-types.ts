@@ -1,5 +1,5 @@
 // What a dashboard's file may say, made of Grafana's own types; `make test-telemetry` has the compiler hold each file against it.
-import type { Dashboard } from "@grafana/schema";
+import type { AnnotationQuery, Dashboard } from "@grafana/schema";
 import type { Options as Stat } from "@grafana/schema/dist/esm/raw/composable/stat/panelcfg/x/StatPanelCfg_types.gen";
 import type { Options as Timeseries } from "@grafana/schema/dist/esm/raw/composable/timeseries/panelcfg/x/TimeSeriesPanelCfg_types.gen";
 
@@ -9,7 +9,10 @@ type Json<T> = T extends string ? `${T}` : T extends (infer E)[] ? Json<E>[] : T
 /** What is left out has Grafana's default. */
 type Part<T> = T extends (infer E)[] ? Part<E>[] : T extends object ? { [K in keyof T]?: Part<T[K]> } : T;
 
-export type DashboardJson = Json<Dashboard>;
+/** The schema lacks the fields that the Prometheus data source adds to an annotation. */
+type Annotation = AnnotationQuery & { expr: string; step: string; titleFormat: string; textFormat: string };
+
+export type DashboardJson = Json<Omit<Dashboard, "annotations"> & { annotations: { list: Annotation[] } }>;
 
 /** The options of a panel, by its type. */
 export interface OptionsJson {

@@ -29,6 +29,16 @@ CONFIG
   wait_for 30 "series of all seven processes" answers "$scraped" 'count(up{job="pflex"} == 1) == 7'
 }
 
+# receiver_start ADDRESS: starts a Prometheus that scrapes nothing and receives OTLP at /api/v1/otlp.
+receiver_start() {
+  local dir=$cluster_dir/receiver enable=--enable-feature=otlp-write-receiver
+  if [[ $(prometheus --help 2>&1) == *web.enable-otlp-receiver* ]]; then enable=--web.enable-otlp-receiver; fi
+  mkdir "$dir"
+  prometheus --config.file=/dev/null --storage.tsdb.path="$dir/data" --web.listen-address="$1" "$enable" \
+    2>"$dir/log" & started+=($!)
+  wait_for 30 "the receiving Prometheus" curl -sf "http://$1/-/ready"
+}
+
 # ask STORE QUERY: prints the number of series returned, or the error of a rejected query.
 ask() {
   local answer; answer=$(curl -s --max-time 10 "http://$1/api/v1/query" --data-urlencode "query=$2") || return

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Tests dashboards and alerts against a real cluster under load with injected faults. Prometheus scrapes the cluster;
-# VictoriaMetrics receives the same metrics over OTLP through a collector. Every panel and alert query must return data
-# from both, and each fault must trigger its alerts. The overview dashboard of the run is rendered as an SVG.
+# Tests dashboards and alerts against a real cluster under load with injected faults, on three stores. One Prometheus
+# scrapes the cluster. The cluster pushes its metrics at the default interval: first by gRPC through a collector to
+# VictoriaMetrics, then by http/protobuf straight to a second Prometheus. Every panel and alert query must return data
+# from each store, and each fault must trigger its alerts and annotations. The overview dashboard is rendered as an SVG.
 # test-alerts.sh runs first and covers the remaining alerts.
 # usage: test-telemetry.sh [PICTURE]      default: telemetry.svg beside the build. As root a disk fails, too.
 set -euo pipefail
@@ -13,7 +14,8 @@ set -euo pipefail
 
 picture=${1:-$target_dir/telemetry.svg}
 offset=14000 dashboards=$root/deploy/grafana rules=$root/deploy/prometheus
-pushed=127.0.0.1:$((8428 + offset)) collector=127.0.0.1:$((4317 + offset))
+victoria=127.0.0.1:$((8428 + offset)) pushed=127.0.0.1:$((9091 + offset))
+collector=127.0.0.1:$((4317 + offset)) collector_http=127.0.0.1:$((4318 + offset))
 moments=() failed=0
 
 end() {
@@ -23,13 +25,59 @@ end() {
   cluster_end "$status"
 }
 
-# Prints every query as `WHERE <tab> QUERY`. Dashboard variables are substituted, and alert thresholds are removed so
-# that a healthy cluster returns data.
+# Prints every query as `WHERE <tab> QUERY`. Dashboard variables get their defaults, and alert thresholds are removed so
+# that a healthy cluster returns data. Grafana's $__rate_interval is max(step + interval, 4 x interval), where the
+# interval is the query's min step or else 15 s. At the default time range the step is no longer than the interval.
 queries() {
-  jq -r --arg volume "$1" '.uid as $of | .panels[] | .title as $title | .targets[]
-    | "\($of): \($title)\t\(.expr | gsub("\\$__rate_interval"; "20s") | gsub("\\$volume"; $volume))"' "$dashboards"/*.json
+  jq -r --arg volume "$1" 'def seconds: (.[:-1] | tonumber) * {s: 1, m: 60}[.[-1:]];
+    (.templating.list | map({key: "$\(.name)", value: .current.value}) | from_entries) as $defaults
+    | .uid as $of | .panels[] | .title as $title | .targets[]
+    | (.interval // "15s" | $defaults[.] // . | 4 * seconds) as $window
+    | "\($of): \($title)\t\(.expr | gsub("\\$__rate_interval"; "\($window)s") | gsub("\\$volume"; $volume))"' \
+    "$dashboards"/*.json
   curl -s "http://$scraped/api/v1/rules" |
     jq -r '.data.groups[].rules[] | "alert \(.name)\t\(.query | sub(" (>|==) [0-9.]+$"; ""))"'
+}
+
+# expect_data NAME STORE: every query must return data from the store.
+expect_data() {
+  local name=$1 store=$2 missing=0 count=0 volume where query
+  wait_for 200 "writes in $name" answers "$store" 'rate(pflex_sdc_io_transferred_bytes_total{pflex_operation="write"}[4m]) > 0'
+  wait_for 90 "two samples of all seven processes in $name" answers "$store" \
+    'count(count_over_time(process_uptime_seconds[4m]) > 1) == 7'
+  volume=$(curl -s "http://$store/api/v1/label/pflex_volume_id/values" | jq -r '.data | join("|")')
+  while IFS=$'\t' read -r where query; do
+    # The `up` metric exists only in a store that scrapes.
+    if [ "$store" != "$scraped" ] && [[ $query == "up{"* ]]; then continue; fi
+    count=$((count + 1))
+    wait_for 20 "$where" answers "$store" "$query" || { say "no data: $query"; missing=$((missing + 1)); }
+  done < <(queries "$volume")
+  say "telemetry: $((count - missing)) of $count queries return data from $name"
+  failed=$((failed + missing))
+}
+
+# Prints the annotations' queries as recording rules, named like `Leader_changes`.
+annotation_rules() {
+  jq '{groups: [{name: "annotations", rules: [.annotations.list[] | .step as $step
+    | {record: (.name | gsub(" "; "_")), expr: (.expr | gsub("\\$__interval"; $step))}]}]}' "$dashboards/overview.json"
+}
+
+# expect_annotation STORE NAME FROM TO: since $start, Grafana must show the annotation once, beginning in this period.
+# Grafana joins the consecutive points of a series into one annotation.
+expect_annotation() {
+  local query times
+  query=$(annotation_rules | jq -r --arg name "$2" '.groups[].rules[] | select(.record == $name).expr')
+  times=$(curl -s "http://$1/api/v1/query_range" --data-urlencode "query=$query" -d "start=$start&end=$(date +%s)&step=15" |
+    jq -c '[.data.result[].values | map(.[0]) | . - map(. + 15) | .[]]')
+  jq -e --argjson from "$3" --argjson to "$4" 'length == 1 and .[0] >= $from and .[0] <= $to' <<<"$times" >/dev/null ||
+    { say "telemetry: $1 has the annotation $2 at $times, expected once from $3 to $4"; failed=$((failed + 1)); }
+}
+
+# A fixed request rate, so that requests issued during a stall are delayed too, as in real applications.
+start_load() {
+  fio --ioengine=nbd --uri="$(nbd_uri measured)" --bs=4k --time_based --runtime=1200 --output=/dev/null \
+    --name=load --rw=randrw --size=256m --iodepth=128 --rate_iops=200 \
+    --name=log --rw=write --size=16m --iodepth=1 --rate_iops=10 --fsync=1 & started+=($!)
 }
 
 # happens TEXT: marks this moment in the picture.
@@ -43,45 +91,45 @@ check_dashboards "$dashboards"/*.json
 promtool check rules "$rules/pflex-rules.yml" >&2
 promtool check config "$rules/prometheus.yml" >/dev/null
 promtool test rules "$rules/pflex-rules-test.yml" >&2
+annotation_rules >"$tools/annotations.yml"
+cp "$root/scripts/test/annotations-test.yml" "$tools/"
+promtool test rules "$tools/annotations-test.yml" >&2
 "$root/scripts/test/test-alerts.sh"
 
-export OTEL_METRIC_EXPORT_INTERVAL=2000
+unset "${!OTEL_@}"
 cluster_start telemetry $offset --otlp "http://$collector"
 trap 'end $?' EXIT
 say "telemetry: the cluster is up"
 mkdir "$cluster_dir/stores"
 
-scrape_start 127.0.0.1:$((9090 + offset))
-victoria-metrics -storageDataPath="$cluster_dir/stores/pushed" -httpListenAddr="$pushed" -opentelemetry.usePrometheusNaming \
+victoria-metrics -storageDataPath="$cluster_dir/stores/victoria" -httpListenAddr="$victoria" -opentelemetry.usePrometheusNaming \
   -relabelConfig="$rules/otlp-relabel.yml" -search.latencyOffset=1ms 2>"$cluster_dir/stores/victoria.log" & started+=($!)
-export ROTEL_EXPORTER_STORE_PROTOCOL=http ROTEL_EXPORTER_STORE_METRICS_ENDPOINT=http://$pushed/opentelemetry/v1/metrics
+export ROTEL_EXPORTER_STORE_PROTOCOL=http ROTEL_EXPORTER_STORE_METRICS_ENDPOINT=http://$victoria/opentelemetry/v1/metrics
 rotel start --pid-file "$cluster_dir/stores/rotel.pid" --otlp-grpc-endpoint "$collector" \
-  --otlp-http-endpoint "127.0.0.1:$((4318 + offset))" --exporters store:otlp,nowhere:blackhole \
+  --otlp-http-endpoint "$collector_http" --exporters store:otlp,nowhere:blackhole \
   --exporters-metrics store --exporters-traces nowhere --exporters-logs nowhere >"$cluster_dir/stores/rotel.log" 2>&1 & started+=($!)
-wait_for 30 "series of all seven processes by OTLP" answers "$pushed" 'count(process_uptime_seconds) == 7'
-
-if [ "$(id -u)" = 0 ]; then failing_disk_add sds1 || die "sds1 has no second disk"; fi
+scrape_start 127.0.0.1:$((9090 + offset))
 volume_ready measured 256MiB || die "the volume cannot be opened"
-# A fixed request rate, so that requests issued during a stall are delayed too, as in real applications.
-fio --ioengine=nbd --uri="$(nbd_uri measured)" --bs=4k --time_based --runtime=1200 --output=/dev/null \
-  --name=load --rw=randrw --size=256m --iodepth=128 --rate_iops=200 \
-  --name=log --rw=write --size=16m --iodepth=1 --rate_iops=10 --fsync=1 & started+=($!)
-for store in "$scraped" "$pushed"; do
-  wait_for 60 "writes in the store" answers "$store" 'rate(pflex_sdc_io_transferred_bytes_total{pflex_operation="write"}[20s]) > 0'
-done
-volume=$(curl -s "http://$scraped/api/v1/label/pflex_volume_id/values" | jq -r '.data | join("|")')
+start_load
+load=$!
+expect_data "VictoriaMetrics, by gRPC through a collector" "$victoria"
 
-for store in "$scraped" "$pushed"; do
-  missing=0 count=0
-  while IFS=$'\t' read -r where query; do
-    # The `up` metric exists only in a store that scrapes.
-    if [ "$store" = "$pushed" ] && [[ $query == "up{"* ]]; then continue; fi
-    count=$((count + 1))
-    wait_for 20 "$where" answers "$store" "$query" || { say "no data: $query"; missing=$((missing + 1)); }
-  done < <(queries "$volume")
-  say "telemetry: $((count - missing)) of $count queries return data from $([ "$store" = "$scraped" ] && echo Prometheus || echo VictoriaMetrics)"
-  failed=$((failed + missing))
-done
+# Prometheus takes only metrics, so traces and logs go to the collector's HTTP port.
+kill "$load"
+wait "$load" || true
+"$pflex" down --dir "$cluster_dir" >/dev/null
+receiver_start "$pushed"
+export OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf OTEL_EXPORTER_OTLP_COMPRESSION=gzip
+export OTEL_EXPORTER_OTLP_METRICS_ENDPOINT=http://$pushed/api/v1/otlp/v1/metrics
+export OTEL_EXPORTER_OTLP_ENDPOINT=http://$collector_http
+cluster_up --otlp "$OTEL_EXPORTER_OTLP_ENDPOINT"
+if [ "$(id -u)" = 0 ]; then failing_disk_add sds1 || die "sds1 has no second disk"; fi
+wait_for 60 "the volume" nbdinfo --size "$(nbd_uri measured)"
+start_load
+expect_data "Prometheus, by http/protobuf" "$pushed"
+expect_data "Prometheus, by scraping" "$scraped"
+answers "$pushed" 'count(sum by (pflex_signal) (pflex_telemetry_sent_total) > 0) == 3' || die "a signal was not sent by HTTP"
+if answers "$pushed" 'pflex_telemetry_lost_total > 0'; then die "telemetry was lost by HTTP"; fi
 
 # The scenario shown in the picture. The cluster is healthy again at its end.
 if raised PflexProcessDown; then die "an alert is firing although nothing was killed"; fi
@@ -89,6 +137,7 @@ start=$(date +%s)
 sleep 30
 victim=$(leader)
 happens "the MDM leader, $victim, is killed"
+leader_killed=$(date +%s)
 process_kill "$victim"
 sleep 45 # an MDM counts as down after 30 s
 process_start "$victim"
@@ -101,8 +150,11 @@ if [ -n "$failing_disk" ]; then
   sleep 30
 fi
 happens "sds1 is killed"
+server_killed=$(date +%s)
 process_kill sds1
 for alert in PflexProcessDown PflexGroupsDegraded; do expect_alert "$alert"; done
+wait_for 120 "an export while sds1 is down" answers "$pushed" \
+  'pflex_cluster_component_count{pflex_component_kind="sds", pflex_state="down"} > 0'
 sleep 20
 if [ -n "$failing_disk" ]; then failing_disk_work; fi
 happens "sds1 is started again, and its disks work"
@@ -110,7 +162,13 @@ process_start sds1
 wait_for 60 "status --check" "$pflex" status --check || failed=$((failed + 1))
 sleep 30
 
-"$root/scripts/test/telemetry-picture.py" --store "http://$pushed" --from "$start" --to "$(date +%s)" "${moments[@]}" >"$picture"
+# An annotation may lag by an election, an export interval and a step.
+for store in "$scraped" "$pushed"; do
+  expect_annotation "$store" Leader_changes "$leader_killed" $((leader_killed + 100))
+  expect_annotation "$store" Servers_down "$server_killed" $((server_killed + 100))
+done
+
+"$root/scripts/test/telemetry-picture.py" --store "http://$scraped" --from "$start" --to "$(date +%s)" "${moments[@]}" >"$picture"
 say "telemetry: the overview of this run is in $picture"
-[ "$failed" = 0 ] || die "$failed queries or alerts failed"
-say "telemetry: each fault triggered its alerts"
+[ "$failed" = 0 ] || die "$failed queries, alerts or annotations failed"
+say "telemetry: each fault triggered its alerts and annotations"

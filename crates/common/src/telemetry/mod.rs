@@ -4,6 +4,8 @@
 //! collector, a dedicated thread sends it all three signals ([`export`]); otherwise nothing is buffered for export.
 //! Code that emits telemetry never waits for a consumer.
 
+#[cfg(test)]
+mod dashboard_tests;
 mod env_settings;
 mod export;
 pub mod http_pages;
