@@ -1,27 +1,23 @@
 //! How clients on other threads reach the test cluster while the fault injector has exclusive use of it.
 
 use std::{
-    fs::File,
     io,
     net::SocketAddr,
-    os::fd::AsFd as _,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
 };
 
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-
 use super::{Admin, Cluster, Process, Role, default_ports, find_free_port_offset};
-use crate::nbd::Address;
+use crate::{nbd::Address, network};
 
-/// The addresses of the MDMs' client API. Shared, because membership changes replace them.
-pub(super) type MdmAddresses = Arc<Mutex<Vec<(Process, SocketAddr)>>>;
+/// Each MDM with the address of its client API. Shared, because membership changes replace them.
+pub(super) type Mdms = Arc<Mutex<Vec<(Process, SocketAddr)>>>;
 
 /// A client's view of the test cluster. Stays valid through faults and membership changes.
 #[derive(Clone, Debug)]
 pub struct Access {
     admin: Arc<Admin>,
-    mdms: MdmAddresses,
+    mdms: Mdms,
     clients: Vec<(Address, PathBuf)>,
     /// The admin host's network namespace, if processes have their own hosts.
     namespace: Option<PathBuf>,
@@ -41,7 +37,8 @@ impl Access {
         self.admin.command()
     }
 
-    /// Returns the current MDMs with the addresses of their client API. See [`Self::enter_network`].
+    /// Returns the current MDMs with the addresses of their client API. See [`Self::enter_network`]. A replaced MDM
+    /// keeps its name and address, but gets a new Raft id.
     pub fn mdms(&self) -> Vec<(Process, SocketAddr)> {
         self.mdms.lock().expect("no code panics while it holds this lock").clone()
     }
@@ -61,33 +58,35 @@ impl Access {
     /// # Errors
     /// If the network namespace cannot be entered.
     pub fn enter_network(&self) -> io::Result<()> {
-        let Some(namespace) = &self.namespace else { return Ok(()) };
-        Ok(move_into_link_name_space(File::open(namespace)?.as_fd(), Some(LinkNameSpaceType::Network))?)
+        self.namespace.as_deref().map_or(Ok(()), network::enter)
     }
 }
 
 impl Cluster {
     /// Returns a handle with which other threads can reach the cluster.
     pub fn access(&self) -> Access {
-        self.publish_mdm_addresses();
+        self.publish_mdms();
         let client = |index| (self.nbd_address(index), self.process_dir(Process { role: Role::Sdc, index }));
         Access {
             admin: Arc::new(self.admin()),
-            mdms: Arc::clone(&self.mdm_addresses),
+            mdms: Arc::clone(&self.mdms),
             clients: (0..self.spec.sdc).map(client).collect(),
             namespace: self.network.as_ref().map(|network| network.namespace_file(self.admin_host())),
         }
     }
 
-    /// Updates the MDM addresses of every [`Access`].
-    pub(super) fn publish_mdm_addresses(&self) {
-        let address = |mdm: Process| match self.network {
+    /// Updates the MDMs of every [`Access`].
+    pub(super) fn publish_mdms(&self) {
+        *self.mdms.lock().expect("no code panics while it holds this lock") =
+            self.mdm_ids.keys().map(|mdm| (*mdm, self.mdm_address(*mdm))).collect();
+    }
+
+    /// Returns the address of an MDM's client API.
+    pub fn mdm_address(&self, mdm: Process) -> SocketAddr {
+        match self.network {
             None => find_free_port_offset::mdm_api(self.port_offset, mdm.index),
             Some(_) => (self.host(mdm).address(), default_ports::API).into(),
-        };
-        let mdms = self.processes().into_iter().filter(|process| process.role == Role::Mdm);
-        *self.mdm_addresses.lock().expect("no code panics while it holds this lock") =
-            mdms.map(|mdm| (mdm, address(mdm))).collect();
+        }
     }
 
     pub(super) fn nbd_address(&self, index: u32) -> Address {

@@ -8,89 +8,40 @@
 
 mod access;
 mod admin_cli_runner;
+mod daemons;
 pub mod default_ports;
+mod error;
 mod find_free_port_offset;
+mod membership;
 mod multi_host_setup;
+mod otlp_relay;
 pub mod process_signals;
+mod queries;
 
 use std::{
-    collections::BTreeSet,
-    fs::{self, OpenOptions},
-    io,
+    collections::{BTreeMap, BTreeSet},
+    fs,
     path::{Path, PathBuf},
-    process::{Child, Command, Output, Stdio},
+    process::{Child, Command, Stdio},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 pub use access::Access;
 pub use admin_cli_runner::Admin;
+pub use error::ClusterError;
+use error::failed;
+use otlp_relay::OtlpRelay;
 pub use process_signals::{Process, Role};
-use rustix::process::Signal;
 
-use crate::{
-    nbd::Address,
-    network::{Host, Network, NetworkError},
-};
+use crate::network::{Host, Network};
 
+/// Timeout for the cluster to come up. Generous, because builds may be running on the same machine.
+const UP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum port offsets to try: concurrent runs may pick the same free ports, and the later one must retry.
 const MAX_PORT_ATTEMPTS: u16 = 40;
 /// The exit status of `pflex` for a conflict, such as a port in use.
 const EXIT_CONFLICT: i32 = 4;
-/// Timeout for a process to exit after SIGKILL, which waits only for its current system call.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for a new daemon to write its pid file, which is the first thing that it does.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
-const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The number of log lines quoted in the report of a test cluster's daemon that exited unexpectedly.
-const LAST_LINES: usize = 4;
-
-/// Why an operation on the test cluster failed.
-#[derive(Debug, thiserror::Error)]
-pub enum ClusterError {
-    /// A file or process operation of the Jepsen test harness failed.
-    #[error("{what}: {source}")]
-    Io {
-        /// The file or process operation that the Jepsen test harness could not perform.
-        what: String,
-        /// The OS error from the test harness's failed file or process operation.
-        source: io::Error,
-    },
-    /// A `pflex` command that the harness ran against the test cluster failed.
-    #[error("pflex {command}: exit status {status:?}: {stderr}")]
-    Command {
-        /// The arguments of the `pflex` command that failed on the test cluster.
-        command: String,
-        /// The exit status of the `pflex` command that failed on the test cluster.
-        status: Option<i32>,
-        /// The stderr and stdout of the `pflex` command that failed on the test cluster.
-        stderr: String,
-    },
-    /// A daemon of the test cluster that should be running is not.
-    #[error("{0} is not running")]
-    NotRunning(Process),
-    /// A daemon of the test cluster did not exit in time after the harness killed it.
-    #[error("{0} was killed but has not exited")]
-    DidNotExit(Process),
-    /// The test cluster's metadata managers (MDMs) have no known leader.
-    #[error("there is no MDM leader")]
-    NoLeader,
-    /// No range of free ports was found for the test cluster.
-    #[error("no free ports in {MAX_PORT_ATTEMPTS} tries")]
-    NoPorts,
-    /// A network fault was requested, but the test cluster's processes all share one host.
-    #[error("all processes are on one host, so there is no network to break")]
-    NoHosts,
-    /// Setting up or changing the test network failed.
-    #[error("test hosts: {0}")]
-    Network(#[from] NetworkError),
-}
-
-fn failed(what: impl Into<String>) -> impl FnOnce(io::Error) -> ClusterError {
-    let what = what.into();
-    move |source| ClusterError::Io { what, source }
-}
 
 /// The size and location of the test cluster that the Jepsen harness starts.
 #[derive(Clone, Debug)]
@@ -127,7 +78,14 @@ pub struct Cluster {
     keep: bool,
     /// The test network, if processes have their own hosts. Removed after the processes are killed.
     network: Option<Network>,
-    mdm_addresses: access::MdmAddresses,
+    mdms: access::Mdms,
+    /// The Raft id of each MDM. It differs from the number in the name once the MDM has been replaced.
+    mdm_ids: BTreeMap<Process, u64>,
+    /// The highest Raft id ever used.
+    last_mdm_id: u64,
+    /// The environment variables of single daemons.
+    own_environment: BTreeMap<Process, Vec<(String, String)>>,
+    otlp_relay: Option<OtlpRelay>,
 }
 
 impl Cluster {
@@ -137,14 +95,19 @@ impl Cluster {
     /// If any step fails; no process is left running.
     pub fn start(spec: ClusterSpec) -> Result<Self, ClusterError> {
         fs::create_dir_all(&spec.dir).map_err(failed(format!("create {}", spec.dir.display())))?;
+        let mdm = |index| (Process { role: Role::Mdm, index }, u64::from(index) + 1);
         let mut cluster = Self {
+            mdm_ids: (0..spec.mdm).map(mdm).collect(),
+            last_mdm_id: spec.mdm.into(),
             spec,
             port_offset: 0,
             children: Vec::new(),
             expected: BTreeSet::new(),
             keep: false,
             network: None,
-            mdm_addresses: Default::default(),
+            mdms: Default::default(),
+            own_environment: BTreeMap::new(),
+            otlp_relay: None,
         };
         if cluster.spec.hosts {
             let bootstrapped = cluster.bootstrap_on_hosts().and_then(|()| cluster.cap_readmission_backoff());
@@ -154,7 +117,7 @@ impl Cluster {
         }
         for attempt in 0..MAX_PORT_ATTEMPTS {
             cluster.port_offset = find_free_port_offset::offset(cluster.spec.seed, attempt);
-            if !find_free_port_offset::are_free(&cluster.processes(), cluster.port_offset) {
+            if !find_free_port_offset::are_free(&cluster.all_slots(), cluster.port_offset) {
                 continue;
             }
             match cluster.up() {
@@ -177,6 +140,22 @@ impl Cluster {
 
     /// Returns all processes of the test cluster, running or not.
     pub fn processes(&self) -> Vec<Process> {
+        let mut all = self.all_slots();
+        all.retain(|process| process.role != Role::Mdm || self.mdm_ids.contains_key(process));
+        all
+    }
+
+    /// Returns the processes of one role, running or not.
+    pub fn processes_of(&self, role: Role) -> Vec<Process> {
+        self.processes().into_iter().filter(|process| process.role == role).collect()
+    }
+
+    /// Returns every process that has a host or ports of its own: the initial ones, then the spare MDM.
+    fn all_slots(&self) -> Vec<Process> {
+        self.initial_processes().into_iter().chain([self.spare_mdm()]).collect()
+    }
+
+    fn initial_processes(&self) -> Vec<Process> {
         let of = |role, count| (0..count).map(move |index| Process { role, index });
         of(Role::Mdm, self.spec.mdm).chain(of(Role::Sds, self.spec.sds)).chain(of(Role::Sdc, self.spec.sdc)).collect()
     }
@@ -186,206 +165,28 @@ impl Cluster {
     /// # Errors
     /// If a process does not start, or on timeout.
     pub fn up(&mut self) -> Result<(), ClusterError> {
-        let ClusterSpec { mdm, sds, sdc, .. } = &self.spec;
-        let (mdm, sds, sdc) = (mdm.to_string(), sds.to_string(), sdc.to_string());
-        let (dir, offset) = (self.spec.dir.display().to_string(), self.port_offset.to_string());
-        let flags = ["--dir", &dir, "--port-offset", &offset, "--no-mgmt", "--mdm", &mdm, "--sds", &sds, "--sdc", &sdc];
-        let outcome = match self.network {
-            None => self.expect("up --timeout 5m", &flags).map(drop),
-            Some(_) => self.up_on_hosts(),
-        };
+        // `pflex up` knows only the MDMs that it created, and gives all daemons the same environment.
+        let unchanged = self.last_mdm_id == u64::from(self.spec.mdm) && self.own_environment.is_empty();
+        if self.network.is_some() || !unchanged {
+            return self.start_stopped();
+        }
+        let outcome = self.pflex_up();
         // Even if `pflex up` failed, the processes that did start are expected to keep running.
         self.expected = self.processes().into_iter().filter(|process| self.find(*process).is_some()).collect();
         outcome
     }
 
-    /// Creates a volume and maps it to all SDCs. Returns their NBD addresses.
-    ///
-    /// # Errors
-    /// When a command fails.
-    pub fn create_volume(&self, name: &str, bytes: u64) -> Result<Vec<Address>, ClusterError> {
-        self.expect("volume create", &[name, "--size", &bytes.to_string()])?;
-        let map = |index| {
-            self.expect("volume map", &[name, &Process { role: Role::Sdc, index }.to_string()])?;
-            Ok(self.nbd_address(index))
-        };
-        (0..self.spec.sdc).map(map).collect()
-    }
-
-    /// Kills a process with SIGKILL and waits until it has exited.
-    ///
-    /// # Errors
-    /// If the process was not running, or does not exit.
-    pub fn kill(&mut self, process: Process) -> Result<(), ClusterError> {
-        let found = self.find(process).ok_or(ClusterError::NotRunning(process))?;
-        self.expected.remove(&process);
-        found.signal(Signal::KILL).map_err(failed(format!("kill {process}")))?;
-        self.wait_until_gone(process, &found)
-    }
-
-    /// Kills all processes as simultaneously as possible, and waits until they have exited.
-    ///
-    /// # Errors
-    /// If a process does not exit.
-    pub fn kill_all(&mut self) -> Result<(), ClusterError> {
-        self.expected.clear();
-        let all = self.processes();
-        let found: Vec<_> = all.iter().filter_map(|process| Some((*process, self.find(*process)?))).collect();
-        for (process, one) in &found {
-            one.signal(Signal::KILL).map_err(failed(format!("kill {process}")))?;
-        }
-        found.iter().try_for_each(|(process, one)| self.wait_until_gone(*process, one))
-    }
-
-    fn wait_until_gone(&mut self, process: Process, found: &process_signals::Running) -> Result<(), ClusterError> {
-        let gone = found.wait(EXIT_TIMEOUT).map_err(failed(format!("wait for {process}")))?;
-        self.reap();
-        if gone { Ok(()) } else { Err(ClusterError::DidNotExit(process)) }
-    }
-
-    /// Freezes a process with SIGSTOP, leaving its connections open.
-    ///
-    /// # Errors
-    /// If the process is not running.
-    pub fn pause(&self, process: Process) -> Result<(), ClusterError> {
-        self.signal(process, Signal::STOP)
-    }
-
-    /// Resumes a paused process with SIGCONT.
-    ///
-    /// # Errors
-    /// If the process is not running.
-    pub fn resume(&self, process: Process) -> Result<(), ClusterError> {
-        self.signal(process, Signal::CONT)
-    }
-
-    fn signal(&self, process: Process, signal: Signal) -> Result<(), ClusterError> {
-        let found = self.find(process).ok_or(ClusterError::NotRunning(process))?;
-        found.signal(signal).map_err(failed(format!("signal {process}")))
-    }
-
-    /// Starts one process the way `up` would, and waits for its pid file: otherwise a following `up` would start it
-    /// again and hit a port conflict. If the process exits instead, [`Self::take_crashed`] reports that.
-    ///
-    /// # Errors
-    /// If the process cannot be spawned.
-    pub fn start_one(&mut self, process: Process) -> Result<(), ClusterError> {
-        self.reap();
-        let what = || format!("start {process}");
-        let log = OpenOptions::new().append(true).create(true).open(self.log_file(process)).map_err(failed(what()))?;
-        let mut command = self.binary(|| self.host(process));
-        command.current_dir(self.process_dir(process));
-        command.arg(process.role.to_string()).arg("--config").arg(self.config_file(process)).arg("--detach");
-        self.environment(&mut command);
-        command.stdin(Stdio::null()).stdout(log.try_clone().map_err(failed(what()))?).stderr(log);
-        let child = command.spawn().map_err(failed(what()))?;
-        self.children.push((process, child));
-        self.expected.insert(process);
-        let started = Instant::now();
-        while started.elapsed() < START_TIMEOUT && self.find(process).is_none() && self.is_our_child(process) {
-            thread::sleep(START_POLL_INTERVAL);
-            self.reap();
-        }
-        Ok(())
-    }
-
-    /// Returns the processes that exited without being killed, with their last log lines. Each is reported once.
-    pub fn take_crashed(&mut self) -> Vec<(Process, String)> {
-        self.reap();
-        let started: BTreeSet<_> = self.children.iter().map(|(process, _)| *process).collect();
-        let gone = |process: &Process| !started.contains(process) && self.find(*process).is_none();
-        let crashed: Vec<_> = self.expected.iter().copied().filter(gone).collect();
-        for process in &crashed {
-            self.expected.remove(process);
-        }
-        crashed.into_iter().map(|process| (process, self.last_lines(process))).collect()
-    }
-
-    /// Returns the panic messages in the logs of the test cluster's daemons.
-    pub fn panics(&self) -> Vec<String> {
-        let mut found = Vec::new();
-        for process in self.processes() {
-            let log = fs::read(self.log_file(process)).unwrap_or_default();
-            let log = String::from_utf8_lossy(&log);
-            found.extend(
-                log.lines().filter(|line| line.contains("panicked at")).map(|line| format!("{process}: {line}")),
-            );
-        }
-        found
-    }
-
-    /// Returns the process of the MDM leader.
-    ///
-    /// # Errors
-    /// If there is no leader, or the status query fails.
-    pub fn leader(&self) -> Result<Process, ClusterError> {
-        let json = self.expect("cluster status -o json --timeout 5s", &[])?;
-        let json: serde_json::Value =
-            serde_json::from_str(&json).map_err(|error| failed("read cluster status")(error.into()))?;
-        let id = json["leader"].as_u64().filter(|id| *id > 0).ok_or(ClusterError::NoLeader)?;
-        Ok(Process { role: Role::Mdm, index: id as u32 - 1 })
-    }
-
-    /// Returns the names of the servers that the MDM leader considers down.
-    ///
-    /// # Errors
-    /// If the query fails.
-    pub fn down_servers(&self) -> Result<Vec<String>, ClusterError> {
-        let rows = self.rows("sds list -o json --timeout 5s", &[])?;
-        let down = rows.iter().filter(|row| row["alive"] != true);
-        Ok(down.filter_map(|row| Some(row["name"].as_str()?.to_owned())).collect())
-    }
-
-    /// Returns the chunks of a volume for which `server` has an in-sync replica.
-    ///
-    /// # Errors
-    /// If the query fails.
-    pub fn chunks_of(&self, volume: &str, server: Process) -> Result<BTreeSet<u64>, ClusterError> {
-        let rows = self.rows("volume chunks -o json", &[volume])?;
-        // `pflex volume chunks` lists each replica as SERVER/DEVICE.
-        let on = format!("{server}/");
-        let is_there = |copy: &serde_json::Value| copy.as_str().is_some_and(|copy| copy.starts_with(&on));
-        let held =
-            rows.iter().filter(|row| row["in_sync"].as_array().is_some_and(|copies| copies.iter().any(is_there)));
-        Ok(held.filter_map(|row| row["chunk"].as_u64()).collect())
-    }
-
-    fn rows(&self, subcommand: &str, more: &[&str]) -> Result<Vec<serde_json::Value>, ClusterError> {
-        serde_json::from_str(&self.expect(subcommand, more)?)
-            .map_err(|error| failed(format!("read {subcommand}"))(error.into()))
-    }
-
-    /// Checks the cluster's health with `status --check`.
-    ///
-    /// # Errors
-    /// The command's output, if the cluster is not healthy.
-    pub fn health(&self) -> Result<(), ClusterError> {
-        self.expect("status --check --timeout 5s", &[]).map(drop)
-    }
-
-    /// Waits until the cluster is healthy, for at most `limit` or until `stop` returns true.
-    ///
-    /// # Errors
-    /// The last failed health check.
-    pub fn wait_until_healthy(&self, limit: Duration, stop: &dyn Fn() -> bool) -> Result<(), ClusterError> {
-        self.wait_for(limit, || self.health(), stop)
-    }
-
-    /// Polls `probe` until it succeeds, for at most `limit` or until `stop` returns true.
-    fn wait_for(
-        &self,
-        limit: Duration,
-        probe: impl Fn() -> Result<(), ClusterError>,
-        stop: &dyn Fn() -> bool,
-    ) -> Result<(), ClusterError> {
-        let started = Instant::now();
-        loop {
-            match probe() {
-                Ok(()) => return Ok(()),
-                Err(error) if started.elapsed() > limit || stop() => return Err(error),
-                Err(_) => thread::sleep(POLL_INTERVAL),
-            }
-        }
+    fn pflex_up(&self) -> Result<(), ClusterError> {
+        let ClusterSpec { mdm, sds, sdc, dir, otlp, .. } = &self.spec;
+        let (offset, timeout) = (self.port_offset, UP_TIMEOUT.as_secs());
+        let up =
+            format!("up --timeout {timeout}s --port-offset {offset} --no-mgmt --mdm {mdm} --sds {sds} --sdc {sdc}");
+        let dir = dir.display().to_string();
+        let mut flags = vec!["--dir", &dir];
+        flags.extend(otlp.iter().flat_map(|url| ["--otlp", url]));
+        let mut command = Command::new(&self.spec.pflex);
+        self.daemon_environment(&mut command);
+        output_of(command, &up, &flags).map(drop)
     }
 
     /// Keeps the test cluster's data and logs, which are otherwise deleted when the cluster is dropped.
@@ -398,37 +199,20 @@ impl Cluster {
     /// # Errors
     /// If the command cannot be run or exits with an error.
     pub fn expect(&self, subcommand: &str, more: &[&str]) -> Result<String, ClusterError> {
-        let output = self.pflex(subcommand, more).map_err(failed(format!("run pflex {subcommand}")))?;
-        if output.status.success() {
-            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-        }
-        // `status --check` reports problems on stdout.
-        let messages =
-            [&output.stderr[..], &output.stdout[..]].map(|text| String::from_utf8_lossy(text).trim().to_owned());
-        Err(ClusterError::Command {
-            command: [&[subcommand], more].concat().join(" "),
-            status: output.status.code(),
-            stderr: messages.join("\n").trim().to_owned(),
-        })
-    }
-
-    fn pflex(&self, subcommand: &str, more: &[&str]) -> io::Result<Output> {
-        self.admin().0.args(subcommand.split_whitespace()).args(more).stdin(Stdio::null()).output()
+        output_of(self.admin().0, subcommand, more)
     }
 
     /// Returns a handle with which another thread can run `pflex` commands against the test cluster.
     pub fn admin(&self) -> Admin {
         let mut command = self.binary(|| self.admin_host());
         self.environment(&mut command);
-        if self.network.is_some() {
-            command.env("PFLEX_MDM", self.members());
-        }
+        command.env("PFLEX_MDM", self.mdm_seeds().join(","));
         Admin(command)
     }
 
     /// Returns the host that runs admin commands, which is numbered after the hosts of all daemons.
     fn admin_host(&self) -> Host {
-        Host(self.processes().len() as u8)
+        Host(self.all_slots().len() as u8)
     }
 
     /// Returns a command for the `pflex` binary, which runs on `host` if processes have their own hosts.
@@ -450,8 +234,14 @@ impl Cluster {
         }
     }
 
-    fn find(&self, process: Process) -> Option<process_signals::Running> {
-        process_signals::Running::find(&self.process_dir(process).join("pid"), &self.config_file(process))
+    /// Adds the telemetry settings. Admin commands get none: each would wait for its export before it exits.
+    fn daemon_environment(&self, command: &mut Command) {
+        self.environment(command);
+        let Some(url) = &self.spec.otlp else { return };
+        // The caller's endpoints for single signals would take precedence over the URL.
+        let is_setting = |name: &str| name.starts_with("OTEL_") && !name.ends_with("_ENDPOINT");
+        command.envs(std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_setting)));
+        command.env("OTEL_EXPORTER_OTLP_ENDPOINT", url);
     }
 
     /// Returns the directory with a process's configuration, data and log.
@@ -467,27 +257,6 @@ impl Cluster {
     /// Returns a process's log file.
     pub fn log_file(&self, process: Process) -> PathBuf {
         self.process_dir(process).join("log")
-    }
-
-    /// Returns the id of a running process.
-    pub fn pid(&self, process: Process) -> Option<u32> {
-        self.find(process)?;
-        fs::read_to_string(self.process_dir(process).join("pid")).ok()?.trim().parse().ok()
-    }
-
-    fn last_lines(&self, process: Process) -> String {
-        let log = fs::read(self.log_file(process)).unwrap_or_default();
-        let log = String::from_utf8_lossy(&log).into_owned();
-        let lines: Vec<_> = log.lines().rev().take(LAST_LINES).collect();
-        lines.into_iter().rev().collect::<Vec<_>>().join("\n")
-    }
-
-    fn is_our_child(&self, process: Process) -> bool {
-        self.children.iter().any(|(child, _)| *child == process)
-    }
-
-    fn reap(&mut self) {
-        self.children.retain_mut(|(_, child)| matches!(child.try_wait(), Ok(None)));
     }
 
     /// Returns the directory with the test cluster's data and logs.
@@ -512,4 +281,20 @@ impl Drop for Cluster {
             eprintln!("warning: remove {}: {error}", self.spec.dir.display());
         }
     }
+}
+
+/// Runs `pflex` with these arguments and returns its stdout.
+fn output_of(mut command: Command, subcommand: &str, more: &[&str]) -> Result<String, ClusterError> {
+    command.args(subcommand.split_whitespace()).args(more).stdin(Stdio::null());
+    let output = command.output().map_err(failed(format!("run pflex {subcommand}")))?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    // `status --check` reports problems on stdout.
+    let messages = [&output.stderr[..], &output.stdout[..]].map(|text| String::from_utf8_lossy(text).trim().to_owned());
+    Err(ClusterError::Command {
+        command: [&[subcommand], more].concat().join(" "),
+        status: output.status.code(),
+        stderr: messages.join("\n").trim().to_owned(),
+    })
 }

@@ -5,17 +5,14 @@ use std::{
     fmt::Write as _,
     fs,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
-use super::{Cluster, ClusterError, Process, Role, default_ports, failed};
+use super::{Cluster, ClusterError, OtlpRelay, Process, Role, UP_TIMEOUT, default_ports, failed};
 use crate::{
     nemesis::Link,
     network::{Host, Network, Rule},
 };
 
-/// Timeout for the cluster to come up. Generous, because builds may be running on the same machine.
-const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(300);
 const SOCKET: &str = "nbd";
 /// The size of each device. The file is sparse, so it uses only the space that is written.
 const DEVICE_BYTES: u64 = 4 << 30;
@@ -24,8 +21,13 @@ impl Cluster {
     /// Creates a simulated host (a network namespace) for each process and bootstraps the test cluster on them.
     pub(super) fn bootstrap_on_hosts(&mut self) -> Result<(), ClusterError> {
         let processes = self.processes();
-        let names = processes.iter().map(ToString::to_string).chain(["admin".to_owned()]).collect();
-        self.network = Some(Network::create(names)?);
+        let names = self.all_slots().iter().map(ToString::to_string).chain(["admin".to_owned()]).collect();
+        let network = Network::create(names)?;
+        if let Some(url) = &self.spec.otlp {
+            let hosts: Vec<_> = self.all_slots().into_iter().map(|process| self.host(process)).collect();
+            self.otlp_relay = Some(OtlpRelay::start(url, &network, &hosts)?);
+        }
+        self.network = Some(network);
         let cluster = random_uuid()?;
         for &process in &processes {
             let dir = self.process_dir(process);
@@ -46,29 +48,15 @@ impl Cluster {
             self.start_one(one)?;
         }
         // Wait for all devices: a new pool places its PGs on the devices that exist at that time.
-        self.wait_for(
-            BOOTSTRAP_TIMEOUT,
-            || match self.expect("device list -o name", &[]) {
-                Ok(devices) if devices.lines().count() == of(Role::Sds).count() => Ok(()),
-                Ok(devices) => Err(failed(format!("wait for all devices, not only: {devices}"))(
-                    std::io::ErrorKind::TimedOut.into(),
-                )),
-                Err(error) => Err(error),
-            },
-            &|| false,
-        )?;
-        self.expect("pool create default --domain default", &[])?;
-        self.wait_until_healthy(BOOTSTRAP_TIMEOUT, &|| false)
-    }
-
-    /// Starts the test cluster's stopped processes on their simulated hosts, and waits until it is healthy.
-    pub(super) fn up_on_hosts(&mut self) -> Result<(), ClusterError> {
-        for process in self.processes() {
-            if self.find(process).is_none() {
-                self.start_one(process)?;
+        self.wait_while_running(UP_TIMEOUT, || match self.expect("device list -o name", &[]) {
+            Ok(devices) if devices.lines().count() == of(Role::Sds).count() => Ok(()),
+            Ok(devices) => {
+                Err(failed(format!("wait for all devices, not only: {devices}"))(std::io::ErrorKind::TimedOut.into()))
             }
-        }
-        self.wait_until_healthy(BOOTSTRAP_TIMEOUT, &|| false)
+            Err(error) => Err(error),
+        })?;
+        self.expect("pool create default --domain default", &[])?;
+        self.wait_while_running(UP_TIMEOUT, || self.health())
     }
 
     /// Breaks these links, and heals all others.
@@ -98,17 +86,12 @@ impl Cluster {
     }
 
     pub(super) fn host(&self, process: Process) -> Host {
-        host(process, &self.processes())
+        host(process, &self.all_slots())
     }
 
     /// Returns an SDC's NBD unix socket, which is reachable from outside the network namespaces.
     pub(super) fn nbd_socket(&self, index: u32) -> PathBuf {
         self.process_dir(Process { role: Role::Sdc, index }).join(SOCKET)
-    }
-
-    /// Returns the MDM addresses in the format of `PFLEX_MDM`.
-    pub(super) fn members(&self) -> String {
-        members(&self.processes()).join(",")
     }
 }
 

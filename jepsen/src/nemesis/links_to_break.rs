@@ -142,6 +142,7 @@ impl NetworkFault {
             PacketAction::Refused => "reject".to_owned(),
             PacketAction::Reset => "reset".to_owned(),
             PacketAction::Lost { percent } => format!("lose {percent} %"),
+            PacketAction::LargeDropped => "drop large packets".to_owned(),
         };
         let port = self.port.map(|port| format!(" of port {port}")).unwrap_or_default();
         let with = self.peers;

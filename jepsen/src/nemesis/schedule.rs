@@ -151,7 +151,18 @@ impl Schedule {
         }
     }
 
+    /// Returns the next random network fault, for callers that want no other kind.
+    pub fn next_network_fault(&mut self) -> (NetworkFault, Target) {
+        let sds = self.random.random_range(0..self.sds);
+        self.random_links(sds)
+    }
+
     fn network_fault(&mut self, sds: u32) -> ScheduledFault {
+        let (fault, target) = self.random_links(sds);
+        self.schedule_fault(Fault::Network(fault), target)
+    }
+
+    fn random_links(&mut self, sds: u32) -> (NetworkFault, Target) {
         let server = |index| Process { role: Role::Sds, index: index % self.sds };
         let other = server(sds + 1);
         let sdc = Target::Sdc(self.random.random_range(0..self.sdcs));
@@ -180,13 +191,13 @@ impl Schedule {
                 };
                 let target =
                     *[Target::All, Target::Sds(sds), Target::Leader].choose(&mut self.random).expect("not empty");
-                return self.schedule_fault(Fault::Network(partition), target);
+                return (partition, target);
             }
         };
         // No `PacketAction::Reset`: TCP resets are indistinguishable from a dead process, and the product makes no
         // promise there.
         let action = if self.random.random_bool(0.25) { PacketAction::Refused } else { PacketAction::Dropped };
-        self.schedule_fault(Fault::Network(NetworkFault { peers, direction, port, action }), target)
+        (NetworkFault { peers, direction, port, action }, target)
     }
 }
 

@@ -12,13 +12,16 @@ mod nftables_rules;
 
 use std::{
     ffi::OsStr,
+    fs::File,
     io::{self, Write as _},
+    os::fd::AsFd as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
 use namespace_cleanup::{Guard, Run};
 pub use nftables_rules::{Host, PacketAction, Rule};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// The host name of the network namespace that routes between the test network's hosts.
 const ROUTER: &str = "router";
@@ -89,8 +92,13 @@ impl Network {
     /// The reason why it does not.
     pub fn is_allowed() -> Result<(), NetworkError> {
         let network = Self::create(vec!["a".to_owned(), "b".to_owned()])?;
-        let actions =
-            [PacketAction::Dropped, PacketAction::Refused, PacketAction::Reset, PacketAction::Lost { percent: 50 }];
+        let actions = [
+            PacketAction::Dropped,
+            PacketAction::Refused,
+            PacketAction::Reset,
+            PacketAction::Lost { percent: 50 },
+            PacketAction::LargeDropped,
+        ];
         let rule = |action| Rule { from: Host(0), to: Host(1), port: Some(1), action };
         network.set_rules(&actions.map(rule))
     }
@@ -118,6 +126,8 @@ impl Network {
             );
             run_with_input(tool("ip").args(["-n", &self.run.namespace(name), "-batch", "-"]), &own)?;
         }
+        // By default the router would send one ICMP error per second to a host, and silently drop other rejected packets.
+        run_with_input(self.inside(ROUTER, "tee").arg("/proc/sys/net/ipv4/icmp_ratemask"), "0")?;
         run_with_input(self.inside(ROUTER, "tee").arg("/proc/sys/net/ipv4/ip_forward"), "1")
     }
 
@@ -131,6 +141,14 @@ impl Network {
     /// If the kernel rejects the rules; the previous rules then stay in effect.
     pub fn set_rules(&self, rules: &[Rule]) -> Result<(), NetworkError> {
         run_with_input(self.inside(ROUTER, "nft").args(["-f", "-"]), &nftables_rules::table(rules))
+    }
+
+    /// Delivers a host's packets for all addresses outside the test network to that host itself.
+    ///
+    /// # Errors
+    /// If the route cannot be added.
+    pub fn capture_outside_traffic(&self, host: Host) -> Result<(), NetworkError> {
+        run_with_input(self.command(host, "ip").args(["-batch", "-"]), "route add local default dev lo table main\n")
     }
 
     /// Returns a command that runs `program` on `host`. `nsenter` execs the program, so the child's pid is the
@@ -150,6 +168,14 @@ impl Network {
         command.arg(format!("--net={}", namespace.display())).arg("--").arg(program);
         command
     }
+}
+
+/// Moves the calling thread to the host with this [`Network::namespace_file`].
+///
+/// # Errors
+/// If the network namespace cannot be entered.
+pub fn enter(namespace_file: &Path) -> io::Result<()> {
+    Ok(move_into_link_name_space(File::open(namespace_file)?.as_fd(), Some(LinkNameSpaceType::Network))?)
 }
 
 /// Returns a command for a system administration tool, adding the `sbin` directories that `PATH` may lack.

@@ -7,6 +7,9 @@ pub(super) const NETWORK: &str = "10.77.0.0/24";
 /// The address of the test network's router, as seen from every simulated host.
 pub(super) const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 1, 1);
 const TABLE: &str = "inet jepsen";
+/// The largest packet that passes an MTU black hole. It must be below the links' MTU of 1,500: with segmentation offload
+/// the router sees many segments as one packet, and may drop that only if each full segment is too large as well.
+const BLACK_HOLE_MTU: u16 = 1_400;
 
 /// A host of the test network, counted from 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -34,6 +37,8 @@ pub enum PacketAction {
         /// The probability, in percent, that the simulated lossy link drops a packet.
         percent: u8,
     },
+    /// Drop only large packets, silently: an MTU black hole. Connections open, but stall at their first full segment.
+    LargeDropped,
 }
 
 /// A firewall rule for one direction of a link, optionally limited to one service.
@@ -61,6 +66,7 @@ pub(super) fn table(rules: &[Rule]) -> String {
             PacketAction::Refused => "reject".to_owned(),
             PacketAction::Reset => "meta l4proto tcp reject with tcp reset".to_owned(),
             PacketAction::Lost { percent } => format!("numgen random mod 100 < {percent} drop"),
+            PacketAction::LargeDropped => format!("meta length > {BLACK_HOLE_MTU} drop"),
         };
         let services = match rule.port {
             None => vec![String::new()],

@@ -126,6 +126,18 @@ fn a_lossy_link_loses_a_share() {
     assert!((10..=90).contains(&arrived), "{arrived} of 100 arrived");
 }
 
+#[test]
+fn a_black_hole_drops_only_large_packets() {
+    let Some((network, mut a, mut b)) = two_hosts() else { return };
+    let large = "x".repeat(1_450);
+    a.send("send", B, &large);
+    assert!(b.next_line().starts_with("xxx"));
+    network.set_rules(&[Rule { from: A, to: B, port: None, action: PacketAction::LargeDropped }]).unwrap();
+    a.send("send", B, &large);
+    a.send("send", B, "small");
+    assert_eq!(b.next_line(), "small");
+}
+
 fn exists(namespace: &str) -> bool {
     Path::new(NAMESPACES).join(namespace).exists()
 }

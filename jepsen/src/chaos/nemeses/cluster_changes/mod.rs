@@ -1,3 +1,47 @@
-use super::NemesisKind;
+//! Nemeses that do what operators and their hosts do to a cluster: replace, restart, restore, and set clocks.
 
-pub(super) const KINDS: &[NemesisKind] = &[];
+mod clock;
+mod late_return;
+mod membership;
+mod restore;
+mod rolling_restart;
+
+use super::{NemesisKind, process_and_network::steps::Stateless};
+
+pub(super) const KINDS: &[NemesisKind] = &[
+    NemesisKind {
+        name: "membership",
+        description: "replaces, adds and removes MDMs, and sometimes kills the leader meanwhile",
+        needs_hosts: false,
+        unavailable: || None,
+        create: |_| Ok(Box::new(Stateless(membership::round))),
+    },
+    NemesisKind {
+        name: "clock",
+        description: "makes one daemon's wall clock jump by seconds to days, and back",
+        needs_hosts: false,
+        unavailable: || clock::library().err().map(|error| error.to_string()),
+        create: clock::create,
+    },
+    NemesisKind {
+        name: "rolling-restart",
+        description: "restarts every daemon in turn with SIGTERM, as an upgrade does",
+        needs_hosts: false,
+        unavailable: || None,
+        create: |_| Ok(Box::new(Stateless(rolling_restart::round))),
+    },
+    NemesisKind {
+        name: "late-return",
+        description: "keeps a server down until its replicas were rebuilt on the others",
+        needs_hosts: false,
+        unavailable: || None,
+        create: |_| Ok(Box::new(Stateless(late_return::round))),
+    },
+    NemesisKind {
+        name: "restore",
+        description: "destroys all MDMs, and restores them from a backup",
+        needs_hosts: false,
+        unavailable: || None,
+        create: |_| Ok(Box::new(Stateless(restore::round))),
+    },
+];

@@ -1,3 +1,44 @@
-use super::NemesisKind;
+//! Nemeses that kill or pause processes, or break the links between them.
 
-pub(super) const KINDS: &[NemesisKind] = &[];
+mod bad_link;
+mod network;
+mod process;
+pub(super) mod steps;
+
+use std::sync::OnceLock;
+
+use super::NemesisKind;
+use crate::network::Network;
+use steps::Stateless;
+
+/// Declares a nemesis that needs no preparation, from the function that runs one round.
+macro_rules! kind {
+    ($name:literal, $round:path, needs_hosts: $hosts:literal, $description:literal) => {
+        NemesisKind {
+            name: $name,
+            description: $description,
+            needs_hosts: $hosts,
+            unavailable: if $hosts { hosts_unavailable } else { || None },
+            create: |_| Ok(Box::new(Stateless($round))),
+        }
+    };
+}
+
+pub(super) const KINDS: &[NemesisKind] = &[
+    kind!("kill-leader", process::kill_leader, needs_hosts: false, "kills the MDM leader"),
+    kind!("pause-leader", process::pause_leader, needs_hosts: false, "freezes the MDM leader"),
+    kind!("kill", process::kill, needs_hosts: false, "kills a server, a client, a minority of the MDMs, or several"),
+    kind!("pause", process::pause, needs_hosts: false, "freezes a server, a client, a minority of the MDMs, or several"),
+    kind!("kill-all", process::kill_all, needs_hosts: false, "kills all processes at once"),
+    kind!("partition", network::partition, needs_hosts: true, "drops, rejects or loses packets on random links"),
+    kind!("partition-leader", network::partition_leader, needs_hosts: true, "drops the MDM leader's packets"),
+    kind!("reject-leader", network::reject_leader, needs_hosts: true, "makes a live leader look dead to the other MDMs"),
+    kind!("bad-link", bad_link::round, needs_hosts: true, "breaks one follower's link, which must cause no election"),
+    kind!("large-packets", network::large_packets, needs_hosts: true, "drops one host's large packets (MTU black hole)"),
+];
+
+fn hosts_unavailable() -> Option<String> {
+    static REASON: OnceLock<Option<String>> = OnceLock::new();
+    let reason = |error| format!("it needs root and network namespaces ({error})");
+    REASON.get_or_init(|| Network::is_allowed().err().map(reason)).clone()
+}

@@ -1,0 +1,105 @@
+//! Steps that several nemeses share. Those that change something write a note to the journal.
+
+use std::{ops::Range, time::Duration};
+
+use rand::{RngExt as _, seq::IndexedRandom as _};
+
+use crate::{
+    chaos::nemeses::{Nemesis, Round},
+    cluster::{Cluster, ClusterError, Process, Role},
+};
+
+/// Timeout for a step that the cluster must complete. Generous: only a step that never completes is a failure.
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(240);
+
+/// A nemesis that keeps nothing between its rounds.
+pub(crate) struct Stateless(pub(crate) fn(&mut Round<'_>) -> Result<(), ClusterError>);
+
+impl Nemesis for Stateless {
+    fn round(&mut self, round: &mut Round<'_>) -> Result<(), ClusterError> {
+        self.0(round)
+    }
+}
+
+/// Waits until there is a leader, and returns it with its term.
+pub(crate) fn leader_and_term(cluster: &Cluster) -> Result<(Process, u64), ClusterError> {
+    cluster.wait_while_running(STEP_TIMEOUT, || cluster.leader_and_term())
+}
+
+/// Waits until there is a leader, and returns it.
+pub(crate) fn leader(cluster: &Cluster) -> Result<Process, ClusterError> {
+    leader_and_term(cluster).map(|(leader, _)| leader)
+}
+
+/// Returns one of `items`, which must not be empty.
+pub(crate) fn pick<T: Copy>(round: &mut Round<'_>, items: &[T]) -> T {
+    *items.choose(round.random).expect("there is something to choose from")
+}
+
+/// Returns a random process of this role.
+pub(crate) fn any(round: &mut Round<'_>, role: Role) -> Process {
+    pick(round, &round.cluster.processes_of(role))
+}
+
+/// Returns a random MDM other than `leader`.
+pub(crate) fn follower(round: &mut Round<'_>, leader: Process) -> Process {
+    let mut mdms = round.cluster.processes_of(Role::Mdm);
+    mdms.retain(|mdm| *mdm != leader);
+    pick(round, &mdms)
+}
+
+/// Returns the leader, a follower, a server or a client, with equal probability.
+pub(crate) fn any_victim(round: &mut Round<'_>) -> Result<Process, ClusterError> {
+    let leader = leader(round.cluster)?;
+    let candidates = [leader, follower(round, leader), any(round, Role::Sds), any(round, Role::Sdc)];
+    Ok(pick(round, &candidates))
+}
+
+/// Waits for a random number of milliseconds.
+pub(crate) fn hold_ms(round: &mut Round<'_>, range: Range<u64>) {
+    let duration = Duration::from_millis(round.random.random_range(range));
+    round.hold(duration);
+}
+
+/// Kills a process with SIGKILL.
+pub(crate) fn kill(round: &mut Round<'_>, process: Process) -> Result<(), ClusterError> {
+    round.journal.note(format!("kill {process}"));
+    round.cluster.kill(process)
+}
+
+/// Starts a stopped process, without waiting until it serves.
+pub(crate) fn start(round: &mut Round<'_>, process: Process) -> Result<(), ClusterError> {
+    round.journal.note(format!("start {process}"));
+    round.cluster.start_one(process)
+}
+
+/// Runs `restart`, which stops and starts these processes, and waits until the cluster has noticed their return. Before
+/// that it may still report the health that it had before.
+pub(crate) fn restarting(
+    round: &mut Round<'_>,
+    processes: &[Process],
+    restart: impl FnOnce(&mut Round<'_>) -> Result<(), ClusterError>,
+) -> Result<(), ClusterError> {
+    let before = round.cluster.wait_while_running(STEP_TIMEOUT, || incarnations(round.cluster, processes))?;
+    restart(round)?;
+    let cluster = &*round.cluster;
+    cluster.wait_while_running(STEP_TIMEOUT, || {
+        for mdm in processes.iter().filter(|process| process.role == Role::Mdm) {
+            cluster.expect("cluster status --stale --timeout 5s --mdm", &[&cluster.mdm_address(*mdm).to_string()])?;
+        }
+        match incarnations(cluster, processes)?.into_iter().find(|device| before.contains(device)) {
+            Some((server, _)) => Err(ClusterError::Unexpected(format!("{server} did not register after its restart"))),
+            None => Ok(()),
+        }
+    })
+}
+
+/// Returns the servers among `processes`, each with the incarnation of its device.
+fn incarnations(cluster: &Cluster, processes: &[Process]) -> Result<Vec<(Process, Option<u64>)>, ClusterError> {
+    let devices = cluster.rows("device list -o json --timeout 5s", &[])?;
+    let of = |server: &Process| {
+        let device = devices.iter().find(|device| device["sds"] == server.to_string())?;
+        Some((*server, device["incarnation"].as_u64()))
+    };
+    Ok(processes.iter().filter_map(of).collect())
+}
