@@ -1,3 +1,46 @@
-use super::NemesisKind;
+//! The disk nemeses. All but `damaged-blocks` need root, to give each MDM and server a file system of its own.
 
-pub(super) const KINDS: &[NemesisKind] = &[];
+mod damaged_blocks;
+mod device_file;
+mod disks;
+mod file_system;
+mod full_disk;
+mod power_cut;
+mod slow_disk;
+mod victims;
+
+use std::{
+    io, thread,
+    time::{Duration, Instant},
+};
+
+use super::NemesisKind;
+use crate::cluster::ClusterError;
+
+pub(super) const KINDS: &[NemesisKind] = &[full_disk::KIND, slow_disk::KIND, power_cut::KIND, damaged_blocks::KIND];
+
+/// Timeout for every wait of a disk nemesis. Generous: only a step that never ends is a failure.
+const TIMEOUT: Duration = Duration::from_secs(180);
+
+/// Returns a function that wraps the cause of a failed step.
+fn failed<E: Into<Box<dyn std::error::Error + Send + Sync>>>(
+    what: impl Into<String>,
+) -> impl FnOnce(E) -> ClusterError {
+    move |cause| ClusterError::Io { what: what.into(), source: io::Error::other(cause) }
+}
+
+/// Polls `is_done` until it returns true. Fails on its first error, or after [`TIMEOUT`].
+fn wait_until(
+    what: &str,
+    interval: Duration,
+    mut is_done: impl FnMut() -> Result<bool, ClusterError>,
+) -> Result<(), ClusterError> {
+    let started = Instant::now();
+    while !is_done()? {
+        if started.elapsed() > TIMEOUT {
+            return Err(failed(format!("wait until {what}"))(format!("timed out after {} s", TIMEOUT.as_secs())));
+        }
+        thread::sleep(interval);
+    }
+    Ok(())
+}

@@ -1,0 +1,134 @@
+//! Finds, damages and restores blocks in a server's device file, without knowing the server's metadata.
+
+use std::{
+    fs::{File, OpenOptions},
+    io,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+};
+
+use rand::{Rng, RngExt as _};
+use rustix::{
+    fs::{SeekFrom, seek},
+    io::Errno,
+};
+
+use super::failed;
+use crate::cluster::{Cluster, ClusterError, Process};
+
+pub(super) const BLOCK_BYTES: usize = 4096;
+/// A device file consists of units of this size. The first holds the superblock, and the others hold volume data.
+pub(super) const UNIT_BYTES: u64 = 1 << 20;
+
+/// A block of a device file, with its content when it was read.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Block {
+    offset: u64,
+    pub(super) content: Vec<u8>,
+}
+
+/// The data file of a device. The journal is in another file.
+pub(super) struct DeviceFile(File);
+
+/// Returns the path of a server's only device, whose name depends on how the cluster was set up.
+pub(super) fn path(cluster: &Cluster, server: Process) -> Result<PathBuf, ClusterError> {
+    let mut paths = ["device", "device0"].into_iter().map(|name| cluster.process_dir(server).join(name));
+    paths.find(|path| path.exists()).ok_or_else(|| failed(format!("find the device of {server}"))("no such file"))
+}
+
+impl DeviceFile {
+    pub(super) fn open(path: &Path) -> io::Result<Self> {
+        OpenOptions::new().read(true).write(true).open(path).map(Self)
+    }
+
+    /// Returns a random block from each written extent of each data unit, unless it is all zeros.
+    pub(super) fn sample(&self, random: &mut impl Rng) -> io::Result<Vec<Block>> {
+        let (mut blocks, mut end) = (Vec::new(), UNIT_BYTES);
+        loop {
+            let start = match seek(&self.0, SeekFrom::Data(end)) {
+                Err(Errno::NXIO) => return Ok(blocks),
+                start => start? / BLOCK_BYTES as u64 * BLOCK_BYTES as u64,
+            };
+            // The server may have freed the extent since it was found.
+            end = seek(&self.0, SeekFrom::Hole(start))?.max(start + 1).next_multiple_of(BLOCK_BYTES as u64);
+            end = end.min((start + 1).next_multiple_of(UNIT_BYTES));
+            let offset = random.random_range(start..end) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
+            let content = self.read(offset)?;
+            if content != [0; BLOCK_BYTES] {
+                blocks.push(Block { offset, content });
+            }
+        }
+    }
+
+    /// Replaces a block with `new`, unless its content has changed since it was read. Returns whether it did.
+    ///
+    /// The server must be paused: a write of its own between the comparison and the replacement would be lost.
+    pub(super) fn replace(&self, old: &Block, new: &Block) -> io::Result<bool> {
+        let is_unchanged = self.read(old.offset)? == old.content;
+        if is_unchanged {
+            self.0.write_all_at(&new.content, new.offset)?;
+        }
+        Ok(is_unchanged)
+    }
+
+    pub(super) fn sync(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+
+    fn read(&self, offset: u64) -> io::Result<Vec<u8>> {
+        let mut content = vec![0; BLOCK_BYTES];
+        self.0.read_exact_at(&mut content, offset).map(|()| content)
+    }
+}
+
+impl Block {
+    /// Returns this block with a run of bytes changed: one byte, a sector, or all.
+    pub(super) fn damaged(&self, random: &mut impl Rng) -> Self {
+        let length = [1, 512, BLOCK_BYTES][random.random_range(0..3)];
+        let start = random.random_range(0..BLOCK_BYTES / length) * length;
+        let mut damaged = self.clone();
+        damaged.content[start..start + length].iter_mut().for_each(|byte| *byte ^= random.random_range(1..=u8::MAX));
+        damaged
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng as _;
+    use rand_chacha::ChaCha8Rng;
+
+    use super::*;
+
+    /// Returns a device with a superblock, a hole, a unit of zeros, and two units filled with their numbers, 3 and 4.
+    fn device() -> DeviceFile {
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(8 * UNIT_BYTES).unwrap();
+        for (unit, byte) in [(0, 9), (2, 0), (3, 3), (4, 4)] {
+            file.write_all_at(&vec![byte; UNIT_BYTES as usize], unit * UNIT_BYTES).unwrap();
+        }
+        DeviceFile(file)
+    }
+
+    #[test]
+    fn only_written_data_is_sampled() {
+        let blocks = device().sample(&mut ChaCha8Rng::seed_from_u64(1)).unwrap();
+        let found: Vec<_> = blocks.iter().map(|block| (block.offset / UNIT_BYTES, block.content[0])).collect();
+        assert_eq!(found, [(3, 3), (4, 4)]);
+    }
+
+    #[test]
+    fn damage_is_undone_only_where_the_server_has_not_written_since() {
+        let (device, mut random) = (device(), ChaCha8Rng::seed_from_u64(1));
+        let blocks = device.sample(&mut random).unwrap();
+        let damaged: Vec<_> = blocks.iter().map(|block| block.damaged(&mut random)).collect();
+        for (block, damaged) in blocks.iter().zip(&damaged) {
+            assert!(device.replace(block, damaged).unwrap());
+            assert_ne!(device.read(block.offset).unwrap(), block.content);
+        }
+        device.0.write_all_at(&[7; BLOCK_BYTES], blocks[0].offset).unwrap();
+        assert!(!device.replace(&damaged[0], &blocks[0]).unwrap());
+        assert!(device.replace(&damaged[1], &blocks[1]).unwrap());
+        assert_eq!(device.read(blocks[0].offset).unwrap(), [7; BLOCK_BYTES]);
+        assert_eq!(device.read(blocks[1].offset).unwrap(), blocks[1].content);
+    }
+}

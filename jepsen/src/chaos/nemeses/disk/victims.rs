@@ -1,0 +1,47 @@
+//! Chooses the processes whose disks a round hurts.
+
+use rand::seq::IndexedRandom as _;
+
+use super::super::Round;
+use crate::cluster::{ClusterError, Process, Role};
+
+/// The victims of one round. Nemeses take these in a fixed order, so that a few rounds cover all of them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Victims {
+    Leader,
+    Follower,
+    Server,
+    LeaderAndServer,
+    /// Every MDM and server.
+    All,
+}
+
+impl Victims {
+    pub(super) fn choose(self, round: &mut Round<'_>) -> Result<Vec<Process>, ClusterError> {
+        let (all, leader) = (round.cluster.processes(), leader(round)?);
+        let mut one_of = |role| -> Vec<Process> {
+            let candidates: Vec<_> = all.iter().copied().filter(|it| it.role == role && *it != leader).collect();
+            candidates.choose(round.random).copied().into_iter().collect()
+        };
+        Ok(match self {
+            Self::Leader => vec![leader],
+            Self::Follower => one_of(Role::Mdm),
+            Self::Server => one_of(Role::Sds),
+            Self::LeaderAndServer => [vec![leader], one_of(Role::Sds)].concat(),
+            Self::All => all.iter().copied().filter(|process| process.role != Role::Sdc).collect(),
+        })
+    }
+}
+
+/// Returns the leader, after waiting for an election that may be in progress.
+fn leader(round: &Round<'_>) -> Result<Process, ClusterError> {
+    round.cluster.leader().or_else(|_| {
+        round.cluster.wait_until_healthy(super::TIMEOUT, round.stop)?;
+        round.cluster.leader()
+    })
+}
+
+/// Lists processes for a note in the journal.
+pub(super) fn names(processes: &[Process]) -> String {
+    processes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
