@@ -2,11 +2,18 @@
 //!
 //! Exit status: 0 if the run passed, 1 if it failed, was interrupted or could not be carried out, 2 for a usage error.
 
-use std::{fs, path::PathBuf, process::ExitCode, sync::atomic::Ordering, time::Duration};
+use std::{
+    fmt::Display,
+    fs, io,
+    path::{Path, PathBuf},
+    process::ExitCode,
+    sync::atomic::Ordering,
+    time::Duration,
+};
 
 use clap::Parser;
 use pflex_jepsen::{
-    chaos::{self, Options, nemeses, report, workloads},
+    chaos::{self, Options, Verdict, nemeses, report, workloads},
     command_line::{seed_from_clock, stop_on_signal},
 };
 
@@ -18,11 +25,11 @@ const NO_NEMESIS: &str = "none";
 #[command(name = "chaos", after_help = catalog())]
 struct Args {
     /// The binary to test.
-    #[arg(long)]
-    pflex: PathBuf,
+    #[arg(long, required_unless_present = "report")]
+    pflex: Option<PathBuf>,
     /// A new or empty directory for the cluster and the report.
-    #[arg(long)]
-    dir: PathBuf,
+    #[arg(long, required_unless_present = "report")]
+    dir: Option<PathBuf>,
     /// How long to inject faults, such as 90s, 5m or 1h. Each nemesis gets at least one round.
     #[arg(long, default_value = "3m", value_parser = parse_time)]
     time: Duration,
@@ -41,10 +48,16 @@ struct Args {
     /// Send the cluster's traces, metrics and logs to this OTLP endpoint.
     #[arg(long, value_name = "URL")]
     otlp: Option<String>,
+    /// Only write the report of the finished run in this directory again.
+    #[arg(long, value_name = "DIR", exclusive = true)]
+    report: Option<PathBuf>,
 }
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    if let Some(dir) = &args.report {
+        return exit_status(report::saved_verdict(dir).and_then(|verdict| print_report(dir, &verdict)));
+    }
     let mut skipped = Vec::new();
     let options = match options(&args, &mut skipped) {
         Ok(options) => options,
@@ -64,10 +77,19 @@ fn main() -> ExitCode {
         if stop.load(Ordering::Relaxed) {
             verdict.failures.push("the run was interrupted, so liveness was not checked".to_owned());
         }
-        println!("{}", report::write(&options.dir, &verdict)?);
-        Ok(verdict.problems().is_empty())
+        Ok(print_report(&options.dir, &verdict)?)
     });
-    match reported {
+    exit_status(reported)
+}
+
+/// Writes and prints the report, and returns whether the run passed.
+fn print_report(dir: &Path, verdict: &Verdict) -> io::Result<bool> {
+    println!("{}", report::write(dir, verdict)?);
+    Ok(verdict.problems().is_empty())
+}
+
+fn exit_status(passed: Result<bool, impl Display>) -> ExitCode {
+    match passed {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -78,8 +100,9 @@ fn main() -> ExitCode {
 }
 
 fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, String> {
-    if fs::read_dir(&args.dir).is_ok_and(|mut entries| entries.next().is_some()) {
-        return Err(format!("{} is not empty; give another --dir", args.dir.display()));
+    let (pflex, dir) = args.pflex.clone().zip(args.dir.clone()).expect("clap requires both without --report");
+    if fs::read_dir(&dir).is_ok_and(|mut entries| entries.next().is_some()) {
+        return Err(format!("{} is not empty; give another --dir", dir.display()));
     }
     let workloads = select("workload", &workloads::ALL, &args.workload, |kind| (kind.name, kind.unavailable), skipped)?;
     let nemeses = match args.nemesis == [NO_NEMESIS] {
@@ -87,8 +110,8 @@ fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, 
         false => select("nemesis", &nemeses::all(), &args.nemesis, |kind| (kind.name, kind.unavailable), skipped)?,
     };
     Ok(Options {
-        pflex: args.pflex.clone(),
-        dir: args.dir.clone(),
+        pflex,
+        dir,
         seed: args.seed.unwrap_or_else(seed_from_clock),
         time: args.time,
         mdms: args.mdms.parse().expect("clap allows only 3 and 5"),

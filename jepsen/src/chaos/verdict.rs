@@ -1,9 +1,11 @@
 //! The result of a chaos run.
 
+use serde::{Deserialize, Serialize};
+
 use super::workloads::Checked;
 
 /// Everything that a run found.
-#[derive(Clone, Default, Debug)]
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub struct Verdict {
     /// The command that repeats the run's choices, though not its timing.
     pub command: String,

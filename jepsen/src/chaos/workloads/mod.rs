@@ -10,6 +10,8 @@ mod revocation;
 
 use std::{path::PathBuf, sync::Arc};
 
+use serde::{Deserialize, Serialize};
+
 use super::{MetadataGate, journal::Journal};
 use crate::cluster::Access;
 
@@ -55,7 +57,7 @@ pub trait Workload: Send {
 }
 
 /// The result of a workload's checker.
-#[derive(Clone, Default, Debug)]
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub struct Checked {
     /// The number of operations checked. A workload that checked none fails the run.
     pub operations: u64,
