@@ -18,7 +18,7 @@ use std::{
 };
 
 use pflex_common::{
-    mdm::{CallTimeouts, MdmError},
+    mdm::{CallTimeouts, LeaderSearch, MdmError},
     monotonic_and_log_time::{LogTimeFollower, MonotonicTime},
 };
 use pflex_proto::{
@@ -30,7 +30,6 @@ use pflex_proto::{
         tokens_client::TokensClient,
     },
 };
-use rand::RngExt as _;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -55,10 +54,6 @@ const PADDING_BYTES: usize = 2_000;
 /// Interval between checks whether the data threads have confirmed a newer cluster map. Unmapping a volume waits for
 /// that confirmation.
 const CONFIRM_POLL: Duration = Duration::from_millis(20);
-/// Initial back-off between attempts to find the MDM leader. It grows and is jittered, so that hundreds of reconnecting
-/// servers do not slow the election.
-const MIN_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_millis(300);
 /// Timeout for fetching the keys that verify IO tokens from the MDM.
 const KEYS_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
 
@@ -95,10 +90,10 @@ pub(super) async fn run(server: Arc<Server>) {
 }
 
 async fn stream_with_retry(server: Arc<Server>) {
-    let (mut keys, mut pause) = (Vec::new(), MIN_BACKOFF);
+    let (mut keys, mut search) = (Vec::new(), LeaderSearch::for_stream(&server.client));
     loop {
         let (endpoint, connection) = server.client.leader_guess();
-        let error = match run_stream(&server, connection, &mut keys, &mut pause).await {
+        let error = match run_stream(&server, connection, &mut keys, || search.record_success(&endpoint)).await {
             Ok(()) => Status::unavailable("the MDM closed the heartbeat stream"),
             Err(error) => error,
         };
@@ -107,10 +102,7 @@ async fn stream_with_retry(server: Arc<Server>) {
             server.takeover.declare(error.message().to_owned());
             return;
         }
-        server.client.report_not_leader(&endpoint, &error);
-        let jittered = pause.mul_f64(rand::rng().random_range(0.5..1.5));
-        tokio::time::sleep(jittered).await;
-        pause = (pause * 2).min(MAX_BACKOFF);
+        tokio::time::sleep(search.record_failure(&endpoint, &error)).await;
     }
 }
 
@@ -125,7 +117,7 @@ async fn run_stream(
     server: &Arc<Server>,
     connection: pflex_common::mdm::Connection,
     keys: &mut Vec<u32>,
-    pause: &mut Duration,
+    mut on_reply: impl FnMut(),
 ) -> Result<(), Status> {
     let mut client = LivenessClient::new(connection.clone());
     let (heartbeats, queue) = mpsc::channel(4);
@@ -149,7 +141,7 @@ async fn run_stream(
                 "the heartbeat reply is too old: this process was paused or the network is slow",
             ));
         }
-        *pause = MIN_BACKOFF;
+        on_reply();
         answered.record(beat_sent_ms);
         server.log_time.observe(term, LogTime(log_time_ms), at);
         for device in server.devices().iter() {

@@ -3,94 +3,20 @@
 use std::{sync::Arc, time::Duration};
 
 use pflex_proto::{
-    grpc_error_status::{self, Reason},
     ids::{ClusterGeneration, Revision},
-    pb::{ComponentKind, MapUpdate, WatchReply, WatchRequest, map_client::MapClient, watch_reply::Event},
+    pb::{ComponentKind, MapUpdate, WatchReply, watch_reply::Event},
     pg_config::MalformedMessage,
 };
-use rand::RngExt as _;
 use tokio::sync::watch;
-use tonic::Status;
 
-use super::ClusterMap;
-use crate::display::format_duration;
+use super::{ClusterMap, StreamError, UpdateSink, stream_updates};
 use crate::{mdm::MdmClient, shutdown::Shutdown};
 
-/// Stream idle timeout. MDMs send a message every second, so a silent one is stuck and the next is tried.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Initial timeout for opening a map stream, short so that an unreachable MDM costs little. It doubles with each
-/// consecutive timeout, so a slow MDM eventually succeeds.
-const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Minimum delay before asking the next MDM for cluster map updates, after a stream has ended.
-const MIN_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// Interval between searches of the cluster map for host names that are not in the DNS cache yet.
 const PREFETCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Receives each new version of the cluster map; holds `None` until the first arrives.
 pub type Watcher = watch::Receiver<Option<Arc<ClusterMap>>>;
-
-/// Why the stream of map updates from one MDM ended.
-#[derive(Debug, thiserror::Error)]
-enum StreamError {
-    #[error("{}", .0.message())]
-    Status(#[from] Status),
-    #[error("the MDM sent nothing for {}", format_duration(*.0))]
-    IdleTimeout(Duration),
-    #[error("ended")]
-    Ended,
-    #[error("the MDM sent a malformed cluster map")]
-    Malformed(#[from] MalformedMessage),
-    #[error("the MDM is behind: it has revision {theirs} of the cluster map, this process has {ours}")]
-    Behind { theirs: Revision, ours: Revision },
-    #[error("cluster map updates out of order: revision {theirs} after {ours}")]
-    OutOfOrder { theirs: Revision, ours: Revision },
-    #[error("the MDM belongs to another cluster")]
-    OtherCluster,
-    #[error(
-        "the MDM has cluster generation {theirs}, but this process has seen generation {ours}; the MDM predates a \
-         restore from backup"
-    )]
-    OlderGeneration { theirs: ClusterGeneration, ours: ClusterGeneration },
-}
-
-impl StreamError {
-    /// Returns whether this stream error requires a full cluster map rather than incremental updates.
-    fn needs_full_map(&self) -> bool {
-        match self {
-            // This MDM has compacted the missing map updates. Another may have them, but a full map is always correct.
-            Self::Status(status) if grpc_error_status::reason(status) == Some(Reason::Compacted) => true,
-            // There is no telling which map updates are missing, so a full map is needed.
-            Self::Malformed(_) | Self::OutOfOrder { .. } => true,
-            Self::Status(_)
-            | Self::IdleTimeout(_)
-            | Self::Ended
-            | Self::Behind { .. }
-            | Self::OtherCluster
-            | Self::OlderGeneration { .. } => false,
-        }
-    }
-
-    fn pause(&self) -> Duration {
-        let requested = match self {
-            Self::Status(status) => {
-                grpc_error_status::retry_after_ms(status).map_or(Duration::ZERO, Duration::from_millis)
-            }
-            _ => Duration::ZERO,
-        };
-        // Jitter avoids a thundering herd on the next MDM.
-        requested.max(MIN_BACKOFF).min(MAX_BACKOFF).mul_f64(rand::rng().random_range(0.5..1.5))
-    }
-}
-
-/// How a stream of cluster map updates begins.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum StartMode {
-    /// Resume from the current map's revision, or fetch a full map if there is none.
-    Resume,
-    /// Fetch a full cluster map. Stays in effect across failed MDMs until one arrives.
-    FullMap,
-}
 
 /// Watches the cluster map until `shutdown`, failing over between MDMs. An MDM that is behind the map already seen is
 /// rejected (safety rule S18).
@@ -108,26 +34,11 @@ pub fn watch_from(
 ) -> Watcher {
     let (sender, receiver) = watch::channel(known.map(Arc::new));
     tokio::spawn(async move {
-        let follow = async {
-            let (mut begin, mut open_timeout) = (StartMode::Resume, OPEN_TIMEOUT);
-            loop {
-                let (endpoint, connection) = client.any_member();
-                let stream = Stream { mdms: &client, component: (kind, id), sender: &sender };
-                let Err(error) = stream.follow(MapClient::new(connection), &mut begin, &mut open_timeout).await;
-                tracing::debug!(%endpoint, %error, "the stream of cluster map updates ended; trying the next MDM");
-                if let StreamError::Status(status) = &error {
-                    client.report_refusal(&endpoint, status);
-                }
-                if error.needs_full_map() {
-                    begin = StartMode::FullMap;
-                }
-                tokio::time::sleep(error.pause()).await;
-            }
-        };
+        let publisher = MapPublisher { mdms: &client, sender: &sender };
         tokio::select! {
             () = shutdown.cancelled() => {}
             () = sender.closed() => {}
-            () = follow => {}
+            () = stream_updates(&client, kind, id, &publisher) => {}
             () = client.persist_history() => {}
             () = prefetch_names(&client, &sender) => {}
         }
@@ -149,50 +60,29 @@ async fn prefetch_names(client: &MdmClient, map: &watch::Sender<Option<Arc<Clust
     }
 }
 
-/// One stream of cluster map updates from one MDM.
-struct Stream<'a> {
+/// Builds each new version of the cluster map from the MDMs' messages, and publishes it.
+struct MapPublisher<'a> {
     mdms: &'a MdmClient,
-    component: (ComponentKind, u32),
     sender: &'a watch::Sender<Option<Arc<ClusterMap>>>,
 }
 
-impl Stream<'_> {
-    async fn follow(
-        &self,
-        client: MapClient<crate::mdm::Connection>,
-        begin: &mut StartMode,
-        open_timeout: &mut Duration,
-    ) -> Result<std::convert::Infallible, StreamError> {
-        // A full map holds 131,072 volumes at the limit; tonic's default of 4 MiB would not.
-        let mut client = client.max_decoding_message_size(1 << 30);
-        let (from_revision, cluster_generation) = match *begin {
-            StartMode::Resume => self.sender.borrow().as_ref().map_or((0, 0), |map| (map.revision.0, map.generation.0)),
-            StartMode::FullMap => (0, 0),
-        };
-        let (kind, id) = self.component;
-        let request = WatchRequest { from_revision, kind: kind.into(), id, cluster_generation };
-        let timeout = std::mem::replace(open_timeout, (*open_timeout * 2).min(IDLE_TIMEOUT));
-        let opened = tokio::time::timeout(timeout, client.watch(request))
-            .await
-            .map_err(|_| StreamError::IdleTimeout(timeout))?;
-        *open_timeout = OPEN_TIMEOUT;
-        let mut stream = opened?.into_inner();
-        loop {
-            let next = tokio::time::timeout(IDLE_TIMEOUT, stream.message()).await;
-            let next = next.map_err(|_| StreamError::IdleTimeout(IDLE_TIMEOUT))?;
-            let WatchReply { event, updates, reached } = next?.ok_or(StreamError::Ended)?;
-            let is_full = matches!(event, Some(Event::Full(_)));
-            self.handle_event(event).await?;
-            if is_full {
-                *begin = StartMode::Resume;
-            }
-            self.apply(updates)?;
-            if let Some((map, point)) = self.sender.borrow().as_ref().zip(reached) {
-                self.mdms.observe_history(map.generation, &point);
-            }
-        }
+impl UpdateSink for MapPublisher<'_> {
+    fn position(&self) -> Option<(ClusterGeneration, Revision)> {
+        self.sender.borrow().as_ref().map(|map| (map.generation, map.revision))
     }
 
+    async fn receive(&self, reply: WatchReply) -> Result<(), StreamError> {
+        let WatchReply { event, updates, reached } = reply;
+        self.handle_event(event).await?;
+        self.apply(updates)?;
+        if let Some((map, point)) = self.sender.borrow().as_ref().zip(reached) {
+            self.mdms.observe_history(map.generation, &point);
+        }
+        Ok(())
+    }
+}
+
+impl MapPublisher<'_> {
     async fn handle_event(&self, event: Option<Event>) -> Result<(), StreamError> {
         let known = self.sender.borrow().clone();
         match event {
@@ -253,8 +143,11 @@ fn with_updates(known: &ClusterMap, updates: Vec<MapUpdate>) -> Result<ClusterMa
 #[cfg(test)]
 mod tests {
     use futures::{StreamExt as _, stream};
-    use pflex_proto::pb;
-    use tonic::{Request, Response};
+    use pflex_proto::{
+        grpc_error_status,
+        pb::{self, WatchRequest},
+    };
+    use tonic::{Request, Response, Status};
 
     use super::*;
     use crate::net::{self, Endpoint};

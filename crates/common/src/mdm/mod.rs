@@ -4,6 +4,7 @@
 //! [`MdmClient::write`] is for calls that do: each gets one [`RequestId`], the same on every retry, so that the MDM
 //! executes it once however often it arrives (safety rule S17).
 
+pub(crate) mod backoff;
 mod call_metadata;
 mod client;
 mod error;
@@ -13,6 +14,6 @@ mod retry_policy;
 mod rollback_detection;
 
 pub use call_metadata::Connection;
-pub use client::{CallTimeouts, MdmClient};
+pub use client::{CallTimeouts, LeaderSearch, MdmClient};
 pub use error::MdmError;
 pub use pflex_proto::pb::RequestId;

@@ -12,6 +12,9 @@ use super::{
 
 /// Connection limit of a control or management port, used only by operators, consoles, probes and the MDM.
 const DEFAULT_MAX_CONNECTIONS: usize = 512;
+/// The kernel lowers the listen backlog to `net.core.somaxconn`. Thousands of processes connect at once after an MDM
+/// dies. Tokio's backlog of 128 would overflow, and TCP resends a dropped SYN only after a second.
+const BACKLOG: i32 = i32::MAX;
 
 /// Failure to bind a port.
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +45,12 @@ pub enum ListenError {
 /// # Errors
 /// See [`ListenError`].
 pub async fn listen(plane: &'static str, endpoint: &Endpoint) -> Result<TcpListener, ListenError> {
-    TcpListener::bind(endpoint.to_string()).await.map_err(|source| {
+    let listener = TcpListener::bind(endpoint.to_string()).await.and_then(|listener| {
+        // A second `listen` only changes the backlog.
+        rustix::net::listen(&listener, BACKLOG)?;
+        Ok(listener)
+    });
+    listener.map_err(|source| {
         let endpoint = endpoint.clone();
         match source.kind() {
             io::ErrorKind::AddrInUse => ListenError::InUse { plane, endpoint },
@@ -64,6 +72,18 @@ pub fn incoming_with_limits(listener: TcpListener, limits: ConnectionLimits, tls
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_burst_of_connections_waits_in_the_backlog() {
+        let limit = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap().trim().parse::<usize>().unwrap();
+        let listener = listen("data", &Endpoint::new("127.0.0.1", 0)).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        // Nothing is accepted, so a connection beyond the backlog would never be established.
+        for n in 0..limit.min(300) {
+            let connected = std::net::TcpStream::connect_timeout(&address, std::time::Duration::from_secs(30));
+            assert!(connected.is_ok(), "connection {n}: {connected:?}");
+        }
+    }
 
     #[tokio::test]
     async fn the_error_names_a_port_that_is_in_use() {

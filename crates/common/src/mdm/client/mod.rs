@@ -1,5 +1,7 @@
 //! The MDM client, which finds the Raft leader and follows it.
 
+mod leader_search;
+
 use std::{
     collections::HashMap,
     path::{Path, PathBuf},
@@ -24,6 +26,7 @@ use tonic::{
     transport::Channel,
 };
 
+pub use self::leader_search::LeaderSearch;
 use super::{
     MdmError,
     call_metadata::{CallMetadata, Connection},
@@ -39,9 +42,11 @@ use crate::{
     telemetry::rpc::InstrumentedChannel,
 };
 
-/// Initial back-off after all MDMs have failed; doubles up to [`MAX_BACKOFF`]. An election takes 0.5 to 1.5 s.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
-const MAX_BACKOFF: Duration = Duration::from_millis(250);
+/// The pause after an overloaded MDM's reply that specifies none.
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(20);
+/// How long the search for the leader skips an MDM that did not answer: about one election. Each attempt on a frozen
+/// leader costs a whole timeout.
+const SKIP_UNREACHABLE_FOR: Duration = Duration::from_secs(1);
 
 /// The overall and per-attempt timeouts of a call to the MDMs.
 #[derive(Clone, Copy, Debug)]
@@ -95,6 +100,8 @@ struct State {
     generation: ClusterGeneration,
     channels: HashMap<Endpoint, Channel>,
     leader: Option<Endpoint>,
+    /// The MDM that most recently failed to answer, and when.
+    unreachable: Option<(Endpoint, Instant)>,
     token: Option<MetadataValue<Ascii>>,
     next_index: usize,
     /// An MDM session in which a request will never be answered. The MDM may drop stored replies only below the oldest
@@ -361,7 +368,7 @@ impl MdmClient {
         let mut state = self.state();
         let endpoint = match &state.leader {
             Some(leader) => leader.clone(),
-            None => state.next_member(),
+            None => state.next_reachable_member(),
         };
         let connection = state.connection(&endpoint, timeout, self.history_position(), self.tls());
         (endpoint, connection)
@@ -370,9 +377,11 @@ impl MdmClient {
     /// Records that `endpoint` failed or is not the leader, and follows any leader hint in `error`.
     pub fn report_not_leader(&self, endpoint: &Endpoint, error: &Status) {
         self.shared.history.log_refusal(endpoint, error);
-        let hinted = grpc_error_status::leader_hint(error).and_then(|hint| hint.address?.parse().ok());
         let mut state = self.state();
-        match hinted {
+        if grpc_error_status::reason(error).is_none() {
+            state.unreachable = Some((endpoint.clone(), Instant::now()));
+        }
+        match hinted_leader(error) {
             Some(leader) if leader != *endpoint => state.leader = Some(leader),
             _ if state.leader.as_ref() == Some(endpoint) => state.leader = None,
             _ => {}
@@ -402,13 +411,13 @@ impl MdmClient {
 
     async fn retry_loop(&self, timeouts: CallTimeouts, kind: CallKind, call: &Attempt<'_>) -> Result<(), MdmError> {
         let started = Instant::now();
-        let mut pause = INITIAL_BACKOFF;
+        let mut search = LeaderSearch::for_call(self);
         let mut ambiguous = false;
         let mut last = None;
         let mut silent = 0_u32;
         let mut asked = Vec::new();
         let mut leaderless = false;
-        for attempt in 1_usize.. {
+        loop {
             let left = timeouts.deadline.saturating_sub(started.elapsed());
             if left.is_zero() {
                 break;
@@ -435,7 +444,7 @@ impl MdmClient {
             if matches!(error.code(), tonic::Code::DeadlineExceeded | tonic::Code::Cancelled) {
                 silent = (silent + 1).min(MAX_TIMEOUT_DOUBLINGS);
             }
-            let failure_kind = classify(&error, INITIAL_BACKOFF);
+            let failure_kind = classify(&error, OVERLOAD_PAUSE);
             // Once an earlier attempt may have been executed, "session expired" no longer means "not executed".
             let expired_after_ambiguous =
                 ambiguous && grpc_error_status::reason(&error) == Some(Reason::SessionExpired);
@@ -456,19 +465,14 @@ impl MdmClient {
                     continue;
                 }
             }
-            let hinted = grpc_error_status::leader_hint(&error).is_some_and(|hint| hint.address.is_some());
             if grpc_error_status::reason(&error) == Some(Reason::NotLeader) {
-                leaderless = !hinted;
+                leaderless = hinted_leader(&error).is_none();
             }
-            self.report_not_leader(&endpoint, &error);
+            let pause = search.record_failure(&endpoint, &error);
             asked = union(asked, &[endpoint]);
             last = Some(Box::new(error));
-            // Follow a leader hint immediately; after a full round without one, back off to allow an election.
-            if !hinted && attempt.is_multiple_of(self.members().len().max(1)) {
-                self.add_configured_members();
-                let jittered = pause.mul_f64(rand::rng().random_range(0.5..1.0));
-                tokio::time::sleep(jittered.min(timeouts.deadline.saturating_sub(started.elapsed()))).await;
-                pause = (pause * 2).min(MAX_BACKOFF);
+            if !pause.is_zero() {
+                tokio::time::sleep(pause.min(timeouts.deadline.saturating_sub(started.elapsed()))).await;
             }
         }
         let waited = started.elapsed();
@@ -495,7 +499,7 @@ impl MdmClient {
         }
     }
 
-    /// Adds the configured MDMs back to the list after a round in which all learned ones failed.
+    /// Adds the configured MDMs back to the list, when the learned ones yield no leader.
     fn add_configured_members(&self) {
         let mut state = self.state();
         let known = std::mem::take(&mut state.members);
@@ -517,6 +521,11 @@ fn load_members(members_file: &Path) -> Vec<Endpoint> {
     String::from_utf8_lossy(&bytes).lines().filter_map(|line| line.parse().ok()).collect()
 }
 
+/// Returns the address of the leader that an MDM's error names.
+fn hinted_leader(error: &Status) -> Option<Endpoint> {
+    grpc_error_status::leader_hint(error)?.address?.parse().ok()
+}
+
 fn union(mut members: Vec<Endpoint>, more: &[Endpoint]) -> Vec<Endpoint> {
     for endpoint in more {
         if !members.contains(endpoint) {
@@ -531,6 +540,15 @@ impl State {
     fn next_member(&mut self) -> Endpoint {
         self.next_index = self.next_index.wrapping_add(1);
         self.members[self.next_index % self.members.len()].clone()
+    }
+
+    /// Like [`Self::next_member`], but skips an MDM that has just failed to answer, unless it is the only one.
+    fn next_reachable_member(&mut self) -> Endpoint {
+        let next = self.next_member();
+        match &self.unreachable {
+            Some((member, at)) if *member == next && at.elapsed() < SKIP_UNREACHABLE_FOR => self.next_member(),
+            Some(_) | None => next,
+        }
     }
 
     fn connection(
