@@ -225,7 +225,7 @@ bench-auth: setup build ## cost of authorization per IO; builds a second binary 
 bench-telemetry: setup build ## cost of exporting traces, metrics and logs, for 4 KiB requests
 	@scripts/bench/bench-telemetry.sh $(ARGS)
 
-bench-mdm: build ## MDMs compared with etcd: writes, reads, failover, 100,000 volumes, 2,560 components
+bench-mdm: $(BUILD_UNLESS_GIVEN) ## MDMs compared with etcd: writes, reads, failover, 100,000 volumes, 2,560 components
 	@scripts/build/setup.sh peers
 	@cargo build --locked --profile $(PROFILE) --package pflex-bench
 	@BENCH_MDM=$${BENCH_MDM:-$(abspath $(TARGET_DIR))/$(PROFILE_DIR)/bench-mdm} scripts/bench/bench-mdm.sh --rounds 3 $(ARGS)

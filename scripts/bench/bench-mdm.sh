@@ -3,33 +3,50 @@
 # with 1, 64 and 256 clients, and the write gap when the leader is killed or shut down. Then, for pflex only: 100,000
 # volumes in 1,000 pools, and 512 servers with 2,048 clients that send heartbeats and renew tokens, in steady state and
 # during leadership transfer and failover.
-# usage: bench-mdm.sh [--seconds 8] [--rounds 1] [--kills 20] [--volumes 100000] [--pools 1000] [--sds 512] [--sdc 2048] [--no-etcd] [PART...]
-#   PART     load, failover, shutdown, fill, fleet; all of them if none is named
+# usage: bench-mdm.sh [OPTION...] [PART...]
+#   PART     load, failover, frozen, shutdown, fill, fleet; all of them if none is named
 #            writes: only the writes of load, and the empty calls that show what gRPC alone allows
-#   --rounds   of load, in which the systems take turns; it prints medians
-#   --no-etcd  measures only pflex
+#            elections: counts the elections under writes while busy loops occupy every core
+#            table: failover, frozen, fleet and elections, which are the rows of the failover table
+#   --seconds 8, --rounds 1     of load, in which the systems take turns; it prints medians
+#   --kills 50, --freezes 10, --shutdowns 10
+#   --attempt-ms MS             of failover and frozen: the same timeout per attempt for both systems' clients
+#   --minutes 30, --hogs N      of elections; two busy loops per core by default
+#   --volumes 100000, --pools 1000                  of fill
+#   --sds 512, --sdc 2048, --fleet-kills 2          of fleet
+#   --no-etcd                   measures only pflex
+# PFLEX=BINARY names the MDMs' build. The clients are those of the benchmark program, BENCH_MDM.
 # Compare only results of the same run: machines are shared and noisy.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 
 pflex=${PFLEX:-$target_dir/release/pflex}
 bench=${BENCH_MDM:-$(dirname "$pflex")/bench-mdm}
-seconds=8 rounds=1 kills=20 volumes=100000 pools=1000 sds=512 sdc=2048 systems='pflex etcd' parts=()
+[ -n "${BENCH_MDM:-}" ] || [ -x "$bench" ] || bench=$target_dir/release/bench-mdm
+seconds=8 rounds=1 kills=50 freezes=10 shutdowns=10 minutes=30 hogs=$((2 * $(nproc))) attempt=()
+volumes=100000 pools=1000 sds=512 sdc=2048 fleet_kills=2 systems='pflex etcd' parts=()
 while [ $# -gt 0 ]; do
   case $1 in
     --seconds) seconds=$2; shift 2 ;;
     --rounds) rounds=$2; shift 2 ;;
     --kills) kills=$2; shift 2 ;;
+    --freezes) freezes=$2; shift 2 ;;
+    --shutdowns) shutdowns=$2; shift 2 ;;
+    --attempt-ms) attempt=(--attempt-ms "$2"); shift 2 ;;
+    --minutes) minutes=$2; shift 2 ;;
+    --hogs) hogs=$2; shift 2 ;;
+    --fleet-kills) fleet_kills=$2; shift 2 ;;
     --volumes) volumes=$2; shift 2 ;;
     --pools) pools=$2; shift 2 ;;
     --sds) sds=$2; shift 2 ;;
     --sdc) sdc=$2; shift 2 ;;
     --no-etcd) systems=pflex; shift ;;
-    load | writes | failover | shutdown | fill | fleet) parts+=("$1"); shift ;;
-    *) die "unknown argument $1; usage: $(sed -n 's/^# usage: //p' "$0")" ;;
+    load | writes | failover | frozen | shutdown | fill | fleet | elections) parts+=("$1"); shift ;;
+    table) parts+=(failover frozen fleet elections); shift ;;
+    *) die "unknown argument $1; $(sed -n '/^# usage: /,/^# PFLEX/s/^# //p' "$0")" ;;
   esac
 done
-[ ${#parts[@]} -gt 0 ] || parts=(load failover shutdown fill fleet)
+[ ${#parts[@]} -gt 0 ] || parts=(load failover frozen shutdown fill fleet)
 for program in "$pflex" "$bench"; do [ -x "$program" ] || die "$program is missing: run 'make bench-mdm'"; done
 [ "$systems" = pflex ] || has etcd || die "etcd is missing: 'make setup' installs etcd-server and etcd-client; or --no-etcd"
 
@@ -80,7 +97,8 @@ pflex_configs() {
   done | awk -v dir="$scratch" '/^cluster/ { k++ } { print > (dir "/pflex" k ".toml") }'
 }
 pflex_leader() { "$pflex" cluster status -o json --timeout 5s | jq -er '.leader | select(. > 0)'; }
-pflex_whole() { "$pflex" cluster status -o json --timeout 5s | jq -e '[.members[] | select(.state == "up" and .lag < 100)] | length == 3'; }
+pflex_whole() { "$pflex" cluster status -o json --timeout 5s | jq -e '[.members[] | select(.state == "up" and .lag < 10)] | length == 3'; }
+pflex_term() { "$pflex" cluster status -o json --timeout 30s | jq -e .term; }
 # pflex_has K REVISION: that member has applied the revision.
 pflex_has() { "$pflex" --mdm "127.0.0.1:$(client_port pflex "$1")" cluster status --stale -o json --timeout 2s | jq -e ".revision >= $2"; }
 pflex_ready() { pflex_leader && "$pflex" domain create default --if-not-exists && "$pflex" pool create default --domain default --if-not-exists; }
@@ -94,6 +112,7 @@ etcd_command() {
 }
 etcd_status() { ETCDCTL_API=3 etcdctl --endpoints "$(at etcd)" endpoint status -w json 2>/dev/null; }
 etcd_leader() { etcd_status | jq -er '[to_entries[] | select(.value.Status.leader == .value.Status.header.member_id)][0].value.Endpoint' | member_of etcd; }
+etcd_term() { etcd_status | jq -e '[.[].Status.raftTerm] | max'; }
 etcd_whole() { [ "$(etcd_status | jq length)" = 3 ] && ETCDCTL_API=3 etcdctl --endpoints "$(at etcd)" endpoint health >/dev/null 2>&1; }
 etcd_ready() { etcd_whole; }
 member_of() { local endpoint k; read -r endpoint; for k in 1 2 3; do [ "${endpoint##*:}" != "$(client_port "$1" $k)" ] || echo $k; done; }
@@ -110,9 +129,10 @@ start_all() {
 }
 # Three simulated servers that only send heartbeats, so that volumes can be placed.
 start_servers() {
+  : >"$scratch/fleet.log"
   "$bench" fleet --at "$PFLEX_MDM" --sds 3 --sdc 0 --seconds 86400 >/dev/null 2>>"$scratch/fleet.log" &
   pids[fleet]=$!
-  wait_for 30 "three storage servers" grep -q 'are there' "$scratch/fleet.log" || die "the simulated storage servers did not register"
+  wait_for 30 "three storage servers" grep -q 'registered in' "$scratch/fleet.log" || die "the simulated storage servers did not register"
 }
 stop_all() {
   local name
@@ -160,15 +180,100 @@ compare_one() {
   done
 }
 
-part_failover() { leader_goes KILL "$kills" killed; }
+# table_row WHAT PFLEX [ETCD [RATIO]]: adds a row to the failover table, which is printed at the end.
+table_row() { printf '%-68s %16s %9s %6s\n' "$1" "$2" "${3:--}" "${4:--}" >>"$scratch/table"; }
+wait_until_healthy() { wait_for 60 "$1 to be healthy" "$1_whole" || die "$1 is not healthy after a member returned"; }
+# percentile PERCENT KEY FILE: by nearest rank, so p99 of fewer than 100 samples is their maximum.
+percentile() { jq -s "map(.$2) | sort | .[[(length * $1 / 100 | ceil) - 1, 0] | max]" "$3"; }
+
+part_failover() { failovers "$kills" killed; }
+part_frozen() { failovers "$freezes" frozen --freeze; }
+
+# failovers TIMES WORD [--freeze]: the systems take turns. The old leaders return only after both turns, so that no
+# member starts during a measurement.
+failovers() {
+  local times=$1 word=$2 n system percent ours theirs; shift 2
+  local -A leaders
+  rm -f "$scratch"/failovers.*
+  for ((n = 0; n < times; n++)); do
+    for system in $systems; do wait_until_healthy "$system"; done
+    for system in $systems; do
+      leaders[$system]=$("${system}_leader")
+      # The shell's notice of a killed child is dropped.
+      { "$bench" failover --system "$system" --at "$(at "$system")" --pid "${pids[$system${leaders[$system]}]}" \
+        "${attempt[@]}" "$@" >>"$scratch/failovers.$system" 2>"$scratch/error"; } 2>/dev/null ||
+        die "writes to $system failed: $(cat "$scratch/error")"
+    done
+    for system in $systems; do
+      if [ "$word" = frozen ]; then
+        kill -CONT "${pids[$system${leaders[$system]}]}"
+      else
+        wait "${pids[$system${leaders[$system]}]}" 2>/dev/null || true
+        start "$system" "${leaders[$system]}"
+      fi
+    done
+  done
+  for system in $systems; do
+    wait_until_healthy "$system"
+    printf '%-6s leader %s %d times: ms until the next acknowledged write: %s\n' "$system" "$word" "$times" \
+      "$(jq -rs 'map(.next_write_ms) | sort | join(" ")' "$scratch/failovers.$system")"
+    printf '       until all three clients have one: p50 %d ms, p99 %d ms\n' \
+      "$(percentile 50 all_clients_ms "$scratch/failovers.$system")" "$(percentile 99 all_clients_ms "$scratch/failovers.$system")"
+  done
+  for percent in 50 99; do
+    ours=$(percentile $percent next_write_ms "$scratch/failovers.pflex")
+    theirs=$([ "$systems" = pflex ] || percentile $percent next_write_ms "$scratch/failovers.etcd")
+    table_row "leader $word $times times, to the next acknowledged write, p$percent" "$ours ms" "${theirs:+$theirs ms}" "$(ratio "$ours" "${theirs:-0}")"
+  done
+}
+
+# Both systems run at once, so they see the same host. Every election raises the term, even one that nobody wins.
+part_elections() {
+  local system n duration
+  local -A before raised
+  duration=$(jq -n "$minutes * 60 | ceil")
+  for system in $systems; do wait_until_healthy "$system"; before[$system]=$("${system}_term"); done
+  for ((n = 0; n < hogs; n++)); do
+    sha256sum /dev/zero &
+    pids[hog$n]=$!
+  done
+  for system in $systems; do
+    "$bench" gap --system "$system" --at "$(at "$system")" --clients 8 --seconds "$duration" >"$scratch/busy.$system" 2>&1 &
+    pids[writer-$system]=$!
+  done
+  for system in $systems; do
+    wait "${pids[writer-$system]}" || die "writes to $system failed: $(cat "$scratch/busy.$system")"
+    unset "pids[writer-$system]"
+  done
+  for ((n = 0; n < hogs; n++)); do kill_member hog $n; unset "pids[hog$n]"; done
+  for system in $systems; do
+    n=$("${system}_term")
+    raised[$system]=$((n - ${before[$system]}))
+    printf '%-6s beside %d busy loops for %s min: term %d, then %d; %s\n' "$system" "$hogs" "$minutes" "${before[$system]}" "$n" \
+      "$(jq -r '"\(.writes) writes, at most \(.longest_gap_ms) ms apart"' "$scratch/busy.$system")"
+  done
+  table_row "needless elections in $minutes min on a busy host" "${raised[pflex]}" "${raised[etcd]:-}"
+}
+
 # Includes as many control rounds without a shutdown, to show the machine's own noise.
-part_shutdown() { leader_goes TERM $(((kills + 1) / 2)) 'shut down' alone; }
+part_shutdown() {
+  local system n
+  for system in $systems; do
+    rm -f "$scratch"/gaps.*
+    for ((n = 0; n < shutdowns; n++)); do
+      gap "$system" 0
+      gap "$system" TERM
+    done
+    gaps_of "$system" 'shut down' TERM
+    gaps_of "$system" 'left alone' 0
+  done
+}
 
 # gap SYSTEM SIGNAL: prints the longest time in ms between two acknowledged writes while the leader gets SIGNAL and starts
 # again; with SIGNAL 0 it is left alone.
 gap() {
   local system=$1 signal=$2 leader writer
-  wait_for 60 "$system to be healthy" "${system}_whole" || die "$system is not healthy after a member restarted"
+  wait_until_healthy "$system"
   leader=$("${system}_leader")
   "$bench" gap --system "$system" --at "$(at "$system")" --clients 3 --seconds 6 >"$scratch/gap" 2>&1 &
   writer=$!
@@ -182,19 +287,6 @@ gap() {
   field .longest_gap_ms "$(tail -n 1 "$scratch/gap")" >>"$scratch/gaps.$signal"
 }
 
-# leader_goes SIGNAL TIMES WORDS [alone]
-leader_goes() {
-  local signal=$1 times=$2 words=$3 alone=${4:-} system n
-  for system in $systems; do
-    rm -f "$scratch"/gaps.*
-    for ((n = 0; n < times; n++)); do
-      [ -z "$alone" ] || gap "$system" 0
-      gap "$system" "$signal"
-    done
-    gaps_of "$system" "$words" "$signal"
-    [ -z "$alone" ] || gaps_of "$system" 'left alone' 0
-  done
-}
 # gaps_of SYSTEM WORDS SIGNAL
 gaps_of() {
   sort -n "$scratch/gaps.$3" | awk -v who="$1" -v words="$2" '{ gap[NR] = $1 } END {
@@ -230,10 +322,10 @@ part_fleet() {
   all="${pids[pflex$leader]}"
   for k in 1 2 3; do [ "$k" = "$leader" ] || all+=",${pids[pflex$k]}"; done
   : >"$scratch/fleet.log"
-  "$bench" fleet --at "$PFLEX_MDM" --sds "$sds" --sdc "$sdc" --seconds 45 --pids "$all" --transfers 1 --kills 2 \
+  "$bench" fleet --at "$PFLEX_MDM" --sds "$sds" --sdc "$sdc" --seconds 45 --pids "$all" --transfers 1 --kills "$fleet_kills" \
     >"$scratch/fleet.json" 2>>"$scratch/fleet.log" &
   pids[fleet]=$!; fleet=$!
-  for n in 1 2; do
+  for ((n = 1; n <= fleet_kills; n++)); do
     wait_for 900 "the fleet to be ready for a leader kill" fleet_asks "$n" "$fleet" || die "the fleet did not settle"
     kill -0 "$fleet" 2>/dev/null || break
     leader=$(pflex_leader)
@@ -252,6 +344,8 @@ part_fleet() {
     "$(field .reports "$line")" "$(field .renewals "$line")" "$(field .map_updates "$line")" "$(field .map_messages "$line")" \
     "$(field .failures "$line")" "$(rss_mib "${pids[pflex$leader]}")"
   field '.changes[] | "  \(.how): all heartbeats back after \(.beats_back_ms) ms, all maps after \(.maps_back_ms) ms, \(.tries_in_vain) failed attempts; \(.commands) commands (\(.renewals) renewals), events \(.events), \(.servers_not_alive) servers not active, \(.full_maps) full maps, \(.map_updates) updates in \(.map_messages) messages"' "$line"
+  table_row "$sds servers and $sdc clients, until all are connected again" \
+    "$(field '[.changes[] | select(.how == "kill") | [.beats_back_ms, .maps_back_ms] | max] | "\(min) to \(max) ms"' "$line")"
 }
 
 printf '%s cores, %s GiB memory; pflex %s%s\n' "$(nproc)" "$(awk '/^MemTotal/ { printf "%d", $2 / 1048576 }' /proc/meminfo)" \
@@ -259,14 +353,20 @@ printf '%s cores, %s GiB memory; pflex %s%s\n' "$(nproc)" "$(awk '/^MemTotal/ { 
 running=''
 for part in "${parts[@]}"; do
   case $part in
-    load | writes | failover | shutdown)
-      [ -n "$running" ] || for system in $systems; do start_all "$system"; done
+    load | writes | failover | frozen | shutdown | elections)
+      if [ -z "$running" ]; then
+        stop_all pflex
+        for system in $systems; do start_all "$system"; done
+      fi
       running=both ;;
     fill | fleet) # a fresh cluster, so that earlier parts do not affect the results
       for system in $systems; do stop_all "$system"; done
-      : >"$scratch/fleet.log"
       start_all pflex
       running='' ;;
   esac
   "part_$part"
 done
+if [ -f "$scratch/table" ]; then
+  printf '\n%-68s %16s %9s %6s\n' failover pflex etcd ratio
+  cat "$scratch/table"
+fi

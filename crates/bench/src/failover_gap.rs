@@ -1,6 +1,6 @@
-//! Measures the cost of a leader's death: the longest time in which no client's write was acknowledged.
+//! Measures the longest time in which no client's write was acknowledged.
 //!
-//! The script kills the leader while this runs. Clients start at different members; each has its own connections and
+//! The script disturbs the cluster meanwhile. Clients start at different members; each has its own connections and
 //! finds the new leader by itself, as a cluster's components would. They pause between writes, because a saturated
 //! machine has gaps of its own.
 
@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use crate::{LoadArgs, pflex_or_etcd_client::Client};
 
 /// Delay between a benchmark client's writes, far shorter than the failover gap that is measured.
-const PAUSE: Duration = Duration::from_millis(5);
+pub(crate) const PAUSE: Duration = Duration::from_millis(5);
 
 /// The acknowledged writes of all benchmark clients together.
 struct Acknowledged {

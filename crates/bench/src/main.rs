@@ -1,15 +1,17 @@
 //! `bench-mdm`: generates load on a Raft group of metadata managers, or the same load on etcd.
 //!
-//! It neither starts nor kills processes: `scripts/bench/bench-mdm.sh` does, and calls this program for each figure.
+//! It starts no processes: `scripts/bench/bench-mdm.sh` does, and calls this program for each figure.
 //! Every command prints one JSON object on one line.
 //!
 //! Reading order: `pflex_or_etcd_client` (the operations on either system), `closed_loop_load` (clients that each have
-//! one operation in flight), `latency`, `failover_gap` (the cost of a leader's death), `bulk_create` (many objects),
-//! `fleet` (many servers and clients that send heartbeats and renew tokens).
+//! one operation in flight), `latency`, `failover_time` (the cost of a leader's death), `failover_gap` (the longest
+//! stall of writes), `bulk_create` (many objects), `fleet` (many servers and clients that send heartbeats and renew
+//! tokens).
 
 mod bulk_create;
 mod closed_loop_load;
 mod failover_gap;
+mod failover_time;
 mod fleet;
 mod latency;
 mod pflex_or_etcd_client;
@@ -54,6 +56,8 @@ enum Command {
     Empty(LoadArgs),
     /// Writes for a while and prints the longest time between two acknowledgements.
     Gap(LoadArgs),
+    /// Kills or freezes the leader under writes, and prints the time until the next acknowledged write.
+    Failover(failover_time::FailoverArgs),
     /// Creates pools and volumes as fast as possible.
     Fill(bulk_create::FillArgs),
     /// Simulated storage servers and clients that send heartbeats and health reports, watch the map and renew tokens.
@@ -86,6 +90,7 @@ async fn main() -> anyhow::Result<()> {
         Command::Reads(load) => closed_loop_load::run(closed_loop_load::Kind::Read, &load, args.at).await?,
         Command::Empty(load) => closed_loop_load::run(closed_loop_load::Kind::Empty, &load, args.at).await?,
         Command::Gap(load) => failover_gap::run(&load, args.at).await?,
+        Command::Failover(failover) => failover_time::run(&failover, args.at).await?,
         Command::Fill(fill) => bulk_create::run(&fill, args.at).await?,
         Command::Fleet(fleet) => fleet::run(&fleet, args.at).await?,
     };

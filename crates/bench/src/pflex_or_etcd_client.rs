@@ -25,12 +25,10 @@ mod etcd {
 
 use etcd::{PutRequest, RangeRequest, kv_client::KvClient};
 
-/// Attempts are short, so that a client whose MDM died asks another one soon.
-const RETRY_POLICY: CallTimeouts =
-    CallTimeouts { deadline: Duration::from_secs(20), attempt: Duration::from_millis(1_000) };
-/// Timeout for one attempt on etcd, the same as on pflex.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
-const PAUSE: Duration = Duration::from_millis(20);
+/// The timeouts of the command line and the daemons, with a longer deadline.
+pub(crate) const DEFAULT_TIMEOUTS: CallTimeouts = CallTimeouts::within(Duration::from_secs(20));
+/// The pause between attempts on etcd, the shortest that the pflex client makes.
+const PAUSE: Duration = Duration::from_millis(10);
 /// Size of an etcd value, about that of a volume's row in the MDM's database.
 const VALUE: usize = 64;
 
@@ -60,11 +58,16 @@ impl Client {
 
     /// Performs one benchmark write on the MDM or etcd, retrying until it is acknowledged.
     pub(crate) async fn write(&mut self) -> anyhow::Result<()> {
+        self.write_within(DEFAULT_TIMEOUTS).await
+    }
+
+    /// Like [`Self::write`], with other timeouts.
+    pub(crate) async fn write_within(&mut self, timeouts: CallTimeouts) -> anyhow::Result<()> {
         match self {
             Self::Pflex { client, names, turn } => {
                 let (name, new_name) = (names[*turn].clone(), names[1 - *turn].clone());
                 client
-                    .write(RETRY_POLICY, |connection, request| {
+                    .write(timeouts, |connection, request| {
                         let rename =
                             RenameRequest { request: Some(request), name: name.clone(), new_name: new_name.clone() };
                         async move { AdminClient::new(connection).rename_volume(rename).await }
@@ -74,7 +77,7 @@ impl Client {
             }
             Self::Etcd { members, turn, key } => {
                 let put = PutRequest { key: key.clone().into(), value: vec![b'x'; VALUE] };
-                retry(members, turn, |member| {
+                retry(members, turn, timeouts, |member| {
                     let put = put.clone();
                     async move { KvClient::new(member).put(put).await.map(drop) }
                 })
@@ -90,13 +93,15 @@ impl Client {
         match self {
             Self::Pflex { client, .. } => {
                 client
-                    .read(RETRY_POLICY, |member| async move { HealthClient::new(member).check(check()).await })
+                    .read(DEFAULT_TIMEOUTS, |member| async move { HealthClient::new(member).check(check()).await })
                     .await?;
                 Ok(())
             }
             Self::Etcd { members, turn, .. } => {
-                retry(members, turn, |member| async move { HealthClient::new(member).check(check()).await.map(drop) })
-                    .await
+                retry(members, turn, DEFAULT_TIMEOUTS, |member| async move {
+                    HealthClient::new(member).check(check()).await.map(drop)
+                })
+                .await
             }
         }
     }
@@ -107,7 +112,7 @@ impl Client {
             Self::Pflex { client, names, turn } => {
                 let name = names[*turn].clone();
                 let found = client
-                    .read(RETRY_POLICY, |connection| {
+                    .read(DEFAULT_TIMEOUTS, |connection| {
                         let list = ListRequest { stale: false, name: name.clone() };
                         async move { AdminClient::new(connection).list_volumes(list).await }
                     })
@@ -116,7 +121,7 @@ impl Client {
             }
             Self::Etcd { members, turn, key } => {
                 let range = RangeRequest { key: key.clone().into(), serializable: false };
-                retry(members, turn, |member| {
+                retry(members, turn, DEFAULT_TIMEOUTS, |member| {
                     let range = range.clone();
                     async move { KvClient::new(member).range(range).await.map(drop) }
                 })
@@ -134,12 +139,12 @@ async fn make_volume(client: &MdmClient, names: &[String; 2]) -> anyhow::Result<
             let list = ListRequest { stale: false, name: name.clone() };
             async move { AdminClient::new(connection).list_volumes(list).await }
         };
-        if client.read(RETRY_POLICY, list).await.is_ok() {
+        if client.read(DEFAULT_TIMEOUTS, list).await.is_ok() {
             return Ok(name.clone());
         }
     }
     client
-        .write(RETRY_POLICY, |connection, request| {
+        .write(DEFAULT_TIMEOUTS, |connection, request| {
             let create = CreateVolumeRequest {
                 request: Some(request),
                 name: names[0].clone(),
@@ -153,7 +158,7 @@ async fn make_volume(client: &MdmClient, names: &[String; 2]) -> anyhow::Result<
 }
 
 /// Calls the current etcd member, moving on to the next one after each failure, until the deadline.
-async fn retry<F, Fut>(members: &[Channel], turn: &mut usize, call: F) -> anyhow::Result<()>
+async fn retry<F, Fut>(members: &[Channel], turn: &mut usize, timeouts: CallTimeouts, call: F) -> anyhow::Result<()>
 where
     F: Fn(Channel) -> Fut,
     Fut: Future<Output = Result<(), tonic::Status>>,
@@ -161,12 +166,12 @@ where
     let started = tokio::time::Instant::now();
     loop {
         let member = members[*turn % members.len()].clone();
-        let error = match tokio::time::timeout(ATTEMPT_TIMEOUT, call(member)).await {
+        let error = match tokio::time::timeout(timeouts.attempt, call(member)).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "no answer in time".to_owned(),
         };
-        anyhow::ensure!(started.elapsed() < RETRY_POLICY.deadline, "etcd: {error}");
+        anyhow::ensure!(started.elapsed() < timeouts.deadline, "etcd: {error}");
         *turn += 1;
         tokio::time::sleep(PAUSE).await;
     }

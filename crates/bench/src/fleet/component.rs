@@ -1,45 +1,54 @@
 //! One simulated storage server or client of the MDM load benchmark, and its periodic requests.
+//!
+//! It finds the leader and resumes its map watch with the daemons' own code. It keeps only the revision of the map,
+//! because thousands of copies would not fit into one process.
 
 use std::{
-    sync::atomic::Ordering,
+    sync::atomic::{AtomicU64, Ordering},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::Context as _;
 use pflex_common::{
-    mdm::{CallTimeouts, MdmClient},
+    map::{self, StreamError, UpdateSink},
+    mdm::{CallTimeouts, Connection, LeaderSearch, MdmClient},
     net::{Endpoint, TlsContext},
 };
-use pflex_proto::pb::{
-    self, Access, Addresses, Beat, ComponentKind, CreateSdcRequest, CreateSdsRequest, CreateVolumeRequest, DeviceBeat,
-    HealthReport, IssueTokensRequest, MapVolumeRequest, RegisterRequest, RegisteredDevice, WatchRequest,
-    admin_client::AdminClient, discovery_client::DiscoveryClient, liveness_client::LivenessClient,
-    map_client::MapClient, tokens_client::TokensClient,
+use pflex_proto::{
+    grpc_error_status,
+    ids::{ClusterGeneration, Revision},
+    pb::{
+        self, Access, Addresses, Beat, ComponentKind, CreateSdcRequest, CreateSdsRequest, CreateVolumeRequest,
+        DeviceBeat, HealthReport, IssueTokensRequest, MapVolumeRequest, RegisterRequest, RegisteredDevice, WatchReply,
+        admin_client::AdminClient, discovery_client::DiscoveryClient, liveness_client::LivenessClient,
+        tokens_client::TokensClient, watch_reply::Event,
+    },
 };
-use rand::RngExt as _;
 use tokio::{
     sync::{mpsc, watch},
-    time::MissedTickBehavior,
+    time::{Instant, MissedTickBehavior},
 };
 use tokio_stream::wrappers::ReceiverStream;
 use uuid::Uuid;
 
-use super::{
-    RETRY_POLICY, SPREAD,
-    request_and_stream_stats::{Counts, Streams},
-};
+use super::request_and_stream_stats::{Counts, Streams};
 
 /// Bytes of each simulated device: enough for any number of volumes.
 const DEVICE_BYTES: u64 = 1 << 50;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+const HEARTBEAT_PADDING_BYTES: usize = 2_000;
+/// The daemons' timeout for a health report or a token renewal.
+const REQUEST_TIMEOUTS: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
+/// The delay before a client repeats a failed health report.
+const REPORT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
 /// Timeouts for creating and registering a component. They are long because a small machine is busy with all the other
 /// components, and retries would only add load.
 const REGISTRATION_POLICY: CallTimeouts =
     CallTimeouts { deadline: Duration::from_secs(600), attempt: Duration::from_secs(20) };
-/// MDM members send something every second; one that is silent for this long is stuck.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A server's timeout for the reply to a heartbeat.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
 const STEPS: u32 = 128;
 
 /// One simulated storage server or client process.
@@ -123,11 +132,17 @@ impl Component {
     }
 
     /// Runs the component forever. Servers send heartbeats at once, or they would be declared down. The other requests
-    /// start, staggered, once the whole fleet has registered, because the benchmark measures the steady state.
-    pub(super) async fn run(&self, counts: &Counts, streams: &Streams, mut all_registered: watch::Receiver<bool>) {
+    /// start, staggered over `spread`, once the whole fleet has registered, because the benchmark measures the steady state.
+    pub(super) async fn run(
+        &self,
+        counts: &Counts,
+        streams: &Streams,
+        spread: Duration,
+        mut all_registered: watch::Receiver<bool>,
+    ) {
         let later = async {
             if all_registered.wait_for(|all_registered| *all_registered).await.is_ok() {
-                tokio::time::sleep(SPREAD.mul_f64(f64::from(self.n % STEPS) / f64::from(STEPS))).await;
+                tokio::time::sleep(spread.mul_f64(f64::from(self.n % STEPS) / f64::from(STEPS))).await;
                 tokio::join!(self.report(counts), self.renew(counts), self.watch(counts, streams));
             }
         };
@@ -138,55 +153,63 @@ impl Component {
         if self.kind != ComponentKind::Sds {
             return;
         }
-        let mut pause = Backoff::default();
+        let mut search = LeaderSearch::for_stream(&self.client);
         loop {
             let (endpoint, connection) = self.client.leader_guess();
-            if let Err(error) = self.stream_heartbeats(connection, counts, streams, &mut pause).await {
-                counts.record_failure(&self.name, "beats", &error.message());
-                streams.record_break();
-                self.client.report_not_leader(&endpoint, &error);
-            }
-            pause.wait().await;
+            let on_reply = |term| {
+                counts.heartbeats.fetch_add(1, Ordering::Relaxed);
+                streams.record_heartbeat(self.n, term);
+                search.record_success(&endpoint);
+            };
+            let Err(error) = self.stream_heartbeats(connection, on_reply).await;
+            counts.record_failure(&self.name, "heartbeats", &error.message());
+            streams.record_break();
+            tokio::time::sleep(search.record_failure(&endpoint, &error)).await;
         }
     }
 
+    /// Sends heartbeats on one stream until it fails, and passes the Raft term of each reply to `on_reply`.
     async fn stream_heartbeats(
         &self,
-        connection: pflex_common::mdm::Connection,
-        counts: &Counts,
-        streams: &Streams,
-        pause: &mut Backoff,
-    ) -> Result<(), tonic::Status> {
+        connection: Connection,
+        mut on_reply: impl FnMut(u64),
+    ) -> Result<std::convert::Infallible, tonic::Status> {
         let (sender, receiver) = mpsc::channel(1);
-        let heartbeat = Beat {
+        let mut heartbeat = Beat {
             sds_id: self.id,
+            padding: vec![0; HEARTBEAT_PADDING_BYTES],
             process_id: self.process.clone(),
             devices: vec![DeviceBeat { device_id: self.device, incarnation: self.incarnation, ..Default::default() }],
             ..Default::default()
         };
-        let closed = |_| tonic::Status::unavailable("the stream ended");
-        let silent = |_| tonic::Status::deadline_exceeded("the leader is not responding");
-        sender.send(heartbeat.clone()).await.map_err(closed)?;
+        let ended = || tonic::Status::unavailable("the stream ended");
+        let silent = || tonic::Status::deadline_exceeded("the leader is not responding");
+        let mut request = tonic::Request::new(ReceiverStream::new(receiver));
+        request.metadata_mut().insert(grpc_error_status::SDS_ID, self.id.into());
         let mut client = LivenessClient::new(connection);
-        let opening = client.beats(ReceiverStream::new(receiver)).timed();
-        let mut replies = opening.await.map_err(silent)??.into_inner();
+        let opened = tokio::time::timeout(REPLY_TIMEOUT, client.beats(request)).await;
+        let mut replies = opened.map_err(|_| silent())??.into_inner();
+        let mut reply_due = Instant::now() + REPLY_TIMEOUT;
         let mut tick = paced(HEARTBEAT_INTERVAL);
-        while let Some(reply) = replies.message().timed().await.map_err(silent)?? {
-            counts.heartbeats.fetch_add(1, Ordering::Relaxed);
-            streams.record_heartbeat(self.n, reply.term);
-            pause.reset();
-            tick.tick().await;
-            let heartbeat =
-                Beat { applied_revision: reply.revision, log_time_ms: reply.log_time_ms, ..heartbeat.clone() };
-            sender.send(heartbeat).await.map_err(closed)?;
+        loop {
+            // A server reads replies all the time, so it notices a broken stream between two heartbeats.
+            tokio::select! {
+                _ = tick.tick() => sender.send(heartbeat.clone()).await.map_err(|_| ended())?,
+                reply = replies.message() => {
+                    let reply = reply?.ok_or_else(ended)?;
+                    on_reply(reply.term);
+                    (heartbeat.applied_revision, heartbeat.log_time_ms) = (reply.revision, reply.log_time_ms);
+                    reply_due = Instant::now() + REPLY_TIMEOUT;
+                }
+                () = tokio::time::sleep_until(reply_due) => return Err(silent()),
+            }
         }
-        Ok(())
     }
 
+    /// Sends health reports: a server every 10 s, a client as often as the leader asks.
     async fn report(&self, counts: &Counts) {
-        let mut tick = paced(REPORT_INTERVAL);
+        let mut promised_ms = 0;
         loop {
-            tick.tick().await;
             let metrics = ["reads", "writes", "read_bytes", "written_bytes", "uptime_ms"];
             let report = HealthReport {
                 kind: self.kind.into(),
@@ -194,16 +217,26 @@ impl Component {
                 name: self.name.clone(),
                 process_id: self.process.clone(),
                 metrics: metrics.map(|name| pb::Metric { name: name.into(), value: 1.0 }).to_vec(),
+                next_ms: promised_ms,
                 ..HealthReport::default()
             };
             let call = |connection| {
                 let report = report.clone();
                 async move { LivenessClient::new(connection).report(report).await }
             };
-            match self.client.read(RETRY_POLICY, call).await {
+            let outcome = self.client.read(REQUEST_TIMEOUTS, call).await;
+            match &outcome {
                 Ok(_) => drop(counts.reports.fetch_add(1, Ordering::Relaxed)),
-                Err(error) => counts.record_failure(&self.name, "a report", &error),
+                Err(error) => counts.record_failure(&self.name, "a report", error),
             }
+            let requested = outcome.as_ref().map_or(0, |reply| reply.next_ms);
+            promised_ms = if Duration::from_millis(requested) < REPORT_INTERVAL { requested } else { 0 };
+            let next = match outcome {
+                Ok(_) if promised_ms > 0 => Duration::from_millis(promised_ms),
+                Err(_) if self.kind == ComponentKind::Sdc => REPORT_RETRY_INTERVAL,
+                Ok(_) | Err(_) => REPORT_INTERVAL,
+            };
+            tokio::time::sleep(next).await;
         }
     }
 
@@ -225,7 +258,7 @@ impl Component {
                 };
                 async move { TokensClient::new(connection).issue(issue).await }
             };
-            match self.client.write(RETRY_POLICY, call).await {
+            match self.client.write(REQUEST_TIMEOUTS, call).await {
                 Ok(reply) if reply.tokens.len() == 1 => drop(counts.renewals.fetch_add(1, Ordering::Relaxed)),
                 Ok(_) => counts.record_failure(&self.name, "a renewal", &"no token was issued"),
                 Err(error) => counts.record_failure(&self.name, "a renewal", &error),
@@ -233,78 +266,52 @@ impl Component {
         }
     }
 
-    /// Watches the cluster map, keeping only its revision.
     async fn watch(&self, counts: &Counts, streams: &Streams) {
-        let (mut from_revision, mut pause) = (0, Backoff::default());
-        loop {
-            if let Err(error) = self.watch_one(&mut from_revision, counts, streams, &mut pause).await {
-                counts.record_failure(&self.name, "the watch", &error.message());
-                streams.set_watching(self.kind, self.n, false);
+        let (generation, revision) = (AtomicU64::new(0), AtomicU64::new(0));
+        let sink = RevisionSink { component: self, counts, streams, generation, revision };
+        map::stream_updates(&self.client, self.kind, self.id, &sink).await;
+    }
+}
+
+/// Counts a component's cluster map updates, and keeps only their revision.
+struct RevisionSink<'a> {
+    component: &'a Component,
+    counts: &'a Counts,
+    streams: &'a Streams,
+    generation: AtomicU64,
+    /// 0 before the first full map.
+    revision: AtomicU64,
+}
+
+impl UpdateSink for RevisionSink<'_> {
+    fn position(&self) -> Option<(ClusterGeneration, Revision)> {
+        let revision = self.revision.load(Ordering::Relaxed);
+        (revision > 0).then(|| (ClusterGeneration(self.generation.load(Ordering::Relaxed)), Revision(revision)))
+    }
+
+    async fn receive(&self, reply: WatchReply) -> Result<(), StreamError> {
+        match reply.event {
+            Some(Event::Full(map)) => {
+                self.generation.store(map.cluster_generation, Ordering::Relaxed);
+                self.revision.store(map.revision, Ordering::Relaxed);
+                self.counts.full_maps.fetch_add(1, Ordering::Relaxed);
             }
-            pause.wait().await;
+            // The watcher is still queued for a full map, so it does not count as connected.
+            Some(Event::Progress(progress)) if progress.revision == 0 => return Ok(()),
+            Some(Event::Progress(_)) | None => {}
         }
-    }
-
-    async fn watch_one(
-        &self,
-        from_revision: &mut u64,
-        counts: &Counts,
-        streams: &Streams,
-        pause: &mut Backoff,
-    ) -> Result<(), tonic::Status> {
-        let (_, connection) = self.client.any_member();
-        let mut client = MapClient::new(connection).max_decoding_message_size(1 << 30);
-        let request =
-            WatchRequest { from_revision: *from_revision, kind: self.kind.into(), id: self.id, ..Default::default() };
-        let silent = |_| tonic::Status::deadline_exceeded("the MDM is not responding");
-        let mut stream = client.watch(request).timed().await.map_err(silent)??.into_inner();
-        while let Some(reply) = stream.message().timed().await.map_err(silent)?? {
-            if let Some(pb::watch_reply::Event::Full(map)) = reply.event {
-                *from_revision = map.revision;
-                counts.full_maps.fetch_add(1, Ordering::Relaxed);
-            }
-            if let Some(newest) = reply.updates.last() {
-                *from_revision = newest.revision;
-                counts.messages.fetch_add(1, Ordering::Relaxed);
-                counts.updates.fetch_add(reply.updates.len() as u64, Ordering::Relaxed);
-            }
-            streams.set_watching(self.kind, self.n, true);
-            pause.reset();
+        if let Some(newest) = reply.updates.last() {
+            self.revision.store(newest.revision, Ordering::Relaxed);
+            self.counts.messages.fetch_add(1, Ordering::Relaxed);
+            self.counts.updates.fetch_add(reply.updates.len() as u64, Ordering::Relaxed);
         }
-        Err(tonic::Status::unavailable("the stream ended"))
-    }
-}
-
-/// Adds to a future the timeout that real servers and clients use.
-trait Timed: Future + Sized {
-    fn timed(self) -> tokio::time::Timeout<Self> {
-        tokio::time::timeout(IDLE_TIMEOUT, self)
-    }
-}
-
-impl<F: Future> Timed for F {}
-
-/// Exponential backoff with jitter, so that thousands of components that lost the same MDM do not reconnect at once.
-struct Backoff(Duration);
-
-const MIN_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_millis(300);
-
-impl Default for Backoff {
-    fn default() -> Self {
-        Self(MIN_BACKOFF)
-    }
-}
-
-impl Backoff {
-    async fn wait(&mut self) {
-        let jittered = self.0.mul_f64(rand::rng().random_range(0.5..1.5));
-        tokio::time::sleep(jittered).await;
-        self.0 = (self.0 * 2).min(MAX_BACKOFF);
+        self.streams.set_watching(self.component.kind, self.component.n, true);
+        Ok(())
     }
 
-    fn reset(&mut self) {
-        *self = Self::default();
+    fn disconnected(&self, error: &StreamError) {
+        self.counts.record_failure(&self.component.name, "the watch", error);
+        self.streams.set_watching(self.component.kind, self.component.n, false);
     }
 }
 

@@ -1,6 +1,6 @@
 //! A fleet of simulated storage servers and clients that puts an idle cluster's load on the metadata managers: a
-//! heartbeat per second from each server, a token renewal every 15 s from each client, and from both a health report
-//! every 10 s and a map watch. No data is served.
+//! heartbeat per second from each server, a token renewal every 15 s from each client, and from both health reports
+//! and a map watch. No data is served.
 //!
 //! Prints the CPU time that each MDM member used meanwhile, and then the cost of leader changes.
 //!
@@ -37,9 +37,9 @@ use self::{
 const RETRY_POLICY: CallTimeouts = CallTimeouts::within(Duration::from_secs(60));
 /// Number of simulated servers and clients that register with the MDM concurrently.
 const CONCURRENT_REGISTRATIONS: usize = 64;
-/// The simulated components start spread over this time to avoid load peaks: each map watch begins with a full cluster
-/// map, and this one process has to receive them all.
-const SPREAD: Duration = Duration::from_secs(60);
+/// The simulated components start spread over this time per component to avoid load peaks: each map watch begins with a
+/// full cluster map, and this one process has to receive them all.
+const SPREAD_PER_COMPONENT: Duration = Duration::from_millis(24);
 /// Extra wait before measuring, after every simulated component has the cluster map.
 const SETTLE: Duration = Duration::from_secs(5);
 /// Timeout for all heartbeat and map streams to come up; beyond it the MDMs are considered broken.
@@ -71,6 +71,7 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
     let counts = Arc::new(Counts::default());
     let streams = Arc::new(Streams::new(args.sds, args.sdc));
     let started = Instant::now();
+    let spread = SPREAD_PER_COMPONENT * (args.sds + args.sdc);
     let mut fleet = JoinSet::new();
     let mut arriving = JoinSet::new();
     let permits = Arc::new(Semaphore::new(CONCURRENT_REGISTRATIONS));
@@ -90,12 +91,13 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
         while let Some(component) = arriving.join_next().await {
             let component = component.context("a registration task failed")??;
             let (counts, streams, all_registered) = (counts.clone(), streams.clone(), all_registered.clone());
-            fleet.spawn(async move { component.run(&counts, &streams, all_registered).await });
+            fleet.spawn(async move { component.run(&counts, &streams, spread, all_registered).await });
         }
     }
     let arrival = started.elapsed();
     eprintln!("{} servers and {} clients registered in {arrival:.1?}", args.sds, args.sdc);
     registered_sender.send_replace(true);
+    tokio::time::sleep(spread).await;
     settle(&streams).await?;
     let (begin, used_before, term) = (Instant::now(), processor_times(&args.pids)?, streams.term());
     let before = counts.since(&CountsSnapshot::default());
@@ -124,7 +126,6 @@ pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<S
 
 /// Waits until all simulated servers and clients have their MDM streams up and the startup load has passed.
 async fn settle(streams: &Streams) -> anyhow::Result<()> {
-    tokio::time::sleep(SPREAD).await;
     let begun = Instant::now();
     while streams.count_without_watch() > 0 || streams.count_without_heartbeat_after(0) > 0 {
         anyhow::ensure!(
