@@ -1,0 +1,107 @@
+//! Runs `pflex` commands as operations of the journal.
+
+use std::{os::unix::process::CommandExt as _, process::Command};
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{Client, Halt};
+use crate::chaos::journal::Outcome;
+
+const EXIT_NOT_FOUND: i32 = 3;
+/// Longer than most faults, and short enough that a nemesis does not wait long for the metadata gate.
+const COMMAND_TIMEOUT: &str = "20s";
+
+/// A `pflex` command that did not succeed.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("pflex {words}: {message}")]
+pub(crate) struct CliError {
+    status: Option<i32>,
+    words: String,
+    message: String,
+}
+
+impl CliError {
+    /// Whether the command was refused: usage, not found, conflict or not allowed. After any other failure it may have
+    /// taken effect, or may do so later.
+    pub(crate) fn is_refusal(&self) -> bool {
+        matches!(self.status, Some(2..=5))
+    }
+}
+
+/// A row of `volume list` or `snapshot list`.
+#[derive(Clone, Debug, Deserialize)]
+pub(crate) struct ListedVolume {
+    pub(crate) name: String,
+    pub(crate) size_bytes: u64,
+    pub(crate) pool: Option<String>,
+    pub(crate) mapped_to: Vec<String>,
+}
+
+impl Client {
+    /// Runs a command, split at whitespace, without entering the metadata gate. Returns its stdout.
+    pub(crate) fn run(&self, operation: &str, words: &str) -> Result<String, CliError> {
+        self.run_with(self.context.access.command(), operation, words)
+    }
+
+    /// Like [`Self::run`], for a `pflex` command that the caller has prepared.
+    pub(crate) fn run_with(&self, mut command: Command, operation: &str, words: &str) -> Result<String, CliError> {
+        // In its own process group, the command survives a Ctrl-C, so the workload can still finish cleanly.
+        command.args(words.split_whitespace()).args(["--timeout", COMMAND_TIMEOUT]).process_group(0);
+        let invoke = self.invoke(operation, json!(words));
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+        let (status, message) = match command.output() {
+            Ok(output) if output.status.success() => {
+                self.complete(invoke, Outcome::Ok, Value::Null);
+                return Ok(text(&output.stdout));
+            }
+            Ok(output) => (output.status.code(), text(&output.stderr)),
+            Err(error) => (None, error.to_string()),
+        };
+        let error = CliError { status, words: words.to_owned(), message };
+        self.complete(invoke, if error.is_refusal() { Outcome::Fail } else { Outcome::Unknown }, json!(error.message));
+        Err(error)
+    }
+
+    /// Runs a command that changes metadata.
+    pub(crate) fn change(&self, operation: &str, words: &str) -> Result<String, CliError> {
+        let _open = self.context.gate.enter();
+        self.run(operation, words)
+    }
+
+    /// Runs a command that removes something, which may be gone already.
+    pub(crate) fn remove(&self, operation: &str, words: &str) -> Result<(), CliError> {
+        match self.change(operation, words) {
+            Err(error) if error.status != Some(EXIT_NOT_FOUND) => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Lists the snapshots and volumes whose names begin with `prefix`. The two lists are not read atomically.
+    pub(crate) fn list(&self, prefix: &str) -> Result<Vec<ListedVolume>, Halt> {
+        let mut listed = Vec::new();
+        for words in ["snapshot list -o json", "volume list -o json"] {
+            let text = self.phase.retry(|| self.run("list", words))?;
+            let rows: Vec<ListedVolume> =
+                serde_json::from_str(&text).map_err(|error| Halt::GaveUp(format!("pflex {words}: {error}")))?;
+            listed.extend(rows.into_iter().filter(|row| row.name.starts_with(prefix)));
+        }
+        Ok(listed)
+    }
+
+    /// Unmaps and deletes the snapshots and volumes whose names begin with `prefix`.
+    pub(crate) fn delete_all(&self, prefix: &str) -> Result<(), Halt> {
+        let delete = |ListedVolume { name, mapped_to, .. }: &ListedVolume| {
+            for sdc in mapped_to {
+                // The deletion decides: an unmap also fails if it took effect while a server is unreachable.
+                drop(self.remove("unmap", &format!("volume unmap {name} {sdc} --yes")));
+            }
+            let noun = if name.contains('@') { "snapshot" } else { "volume" };
+            self.remove("delete", &format!("{noun} delete {name} --yes"))
+        };
+        while let Err(error) = self.list(prefix)?.iter().try_for_each(delete) {
+            self.phase.back_off(error)?;
+        }
+        Ok(())
+    }
+}
