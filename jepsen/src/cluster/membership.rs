@@ -1,8 +1,8 @@
 //! Creates and destroys MDMs for membership changes and restores.
 //!
 //! An MDM's name stands for its slot: a host, its ports and a directory. A replacement reuses a slot under a new Raft
-//! id, so any number of changes need only one spare slot. Callers end with the initial slots, which therefore stay valid
-//! as the seed list of all daemons and commands.
+//! id, so any number of changes need only one spare slot. Callers end with the initial slots, which therefore stay
+//! valid as the seed list of all daemons and commands.
 
 use std::{fs, io, net::SocketAddr, path::Path};
 

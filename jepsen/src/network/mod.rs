@@ -126,7 +126,7 @@ impl Network {
             );
             run_with_input(tool("ip").args(["-n", &self.run.namespace(name), "-batch", "-"]), &own)?;
         }
-        // By default the router would send one ICMP error per second to a host, and silently drop other rejected packets.
+        // By default the router would send one ICMP error per second to a host, and silently drop the rest.
         run_with_input(self.inside(ROUTER, "tee").arg("/proc/sys/net/ipv4/icmp_ratemask"), "0")?;
         run_with_input(self.inside(ROUTER, "tee").arg("/proc/sys/net/ipv4/ip_forward"), "1")
     }

@@ -7,8 +7,8 @@ pub(super) const NETWORK: &str = "10.77.0.0/24";
 /// The address of the test network's router, as seen from every simulated host.
 pub(super) const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 1, 1);
 const TABLE: &str = "inet jepsen";
-/// The largest packet that passes an MTU black hole. It must be below the links' MTU of 1,500: with segmentation offload
-/// the router sees many segments as one packet, and may drop that only if each full segment is too large as well.
+/// The largest packet that passes an MTU black hole. It must be below the links' MTU of 1,500: with segmentation
+/// offload the router sees many segments as one packet, and may drop that only if each full segment is too large too.
 const BLACK_HOLE_MTU: u16 = 1_400;
 
 /// A host of the test network, counted from 0.

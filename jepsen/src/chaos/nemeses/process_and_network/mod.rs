@@ -27,18 +27,18 @@ macro_rules! kind {
 pub(super) const KINDS: &[NemesisKind] = &[
     kind!("kill-leader", process::kill_leader, needs_hosts: false, "kills the MDM leader"),
     kind!("pause-leader", process::pause_leader, needs_hosts: false, "freezes the MDM leader"),
-    kind!("kill", process::kill, needs_hosts: false, "kills a server, a client, a minority of the MDMs, or several"),
-    kind!("pause", process::pause, needs_hosts: false, "freezes a server, a client, a minority of the MDMs, or several"),
+    kind!("kill", process::kill, needs_hosts: false, "kills a server, a client, a minority of MDMs, or several"),
+    kind!("pause", process::pause, needs_hosts: false, "freezes a server, a client, a minority of MDMs, or several"),
     kind!("kill-all", process::kill_all, needs_hosts: false, "kills all processes at once"),
     kind!("partition", network::partition, needs_hosts: true, "drops, rejects or loses packets on random links"),
     kind!("partition-leader", network::partition_leader, needs_hosts: true, "drops the MDM leader's packets"),
-    kind!("reject-leader", network::reject_leader, needs_hosts: true, "makes a live leader look dead to the other MDMs"),
+    kind!("reject-leader", network::reject_leader, needs_hosts: true, "makes a live leader look dead to its followers"),
     kind!("bad-link", bad_link::round, needs_hosts: true, "breaks one follower's link, which must cause no election"),
-    kind!("large-packets", network::large_packets, needs_hosts: true, "drops one host's large packets (MTU black hole)"),
+    kind!("large-packets", network::large_packets, needs_hosts: true, "drops a host's large packets (MTU black hole)"),
 ];
 
 fn hosts_unavailable() -> Option<String> {
     static REASON: OnceLock<Option<String>> = OnceLock::new();
-    let reason = |error| format!("it needs root and network namespaces ({error})");
+    let reason = |error| format!("it needs root and network namespaces ({error})").replace('\n', "; ");
     REASON.get_or_init(|| Network::is_allowed().err().map(reason)).clone()
 }
