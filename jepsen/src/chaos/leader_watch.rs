@@ -13,7 +13,7 @@ use std::{
 };
 
 use super::{
-    grpc::{MAX_MDMS, MdmClient, messages::Empty},
+    grpc::{MAX_MDMS, MdmClient, find_mdm, messages::Empty},
     journal::{Event, Journal},
 };
 use crate::cluster::{Access, Process};
@@ -32,9 +32,9 @@ impl LeaderWatch {
     pub(super) fn start(access: &Access, journal: &Arc<Journal>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let leader = Arc::new(Mutex::new(Leader { mdm: None, confirmed: Instant::now() }));
-        let spawn = |slot| {
+        let spawn = |index| {
             let (access, journal, stop, leader) = (access.clone(), journal.clone(), stop.clone(), leader.clone());
-            thread::spawn(move || poll(slot, &access, &journal, &leader, &stop))
+            thread::spawn(move || poll(index, &access, &journal, &leader, &stop))
         };
         Self { threads: (0..MAX_MDMS).map(spawn).collect(), stop }
     }
@@ -68,15 +68,15 @@ impl Leader {
     }
 }
 
-/// Polls whichever MDM is at position `slot` of the current members.
-fn poll(slot: usize, access: &Access, journal: &Journal, leader: &Mutex<Leader>, stop: &AtomicBool) {
+/// Polls the MDM with this process index, whenever the cluster has one.
+fn poll(index: u32, access: &Access, journal: &Journal, leader: &Mutex<Leader>, stop: &AtomicBool) {
     let mut client = match MdmClient::new(access) {
         Ok(client) => client,
         Err(error) => return journal.note(format!("cannot watch the leader: {error}")),
     };
     while !stop.load(Ordering::Relaxed) {
         let sent = Instant::now();
-        if let Some(&(mdm, address)) = access.mdms().get(slot) {
+        if let Some((mdm, address)) = find_mdm(access, index) {
             let served = client.call::<Empty>(address, "Admin/ListDomains", Empty {}, TIMEOUT).is_ok();
             let mut leader = leader.lock().expect("no code panics while it holds this lock");
             if leader.observe(mdm, sent, served) {

@@ -14,10 +14,15 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::cluster::Access;
+use crate::cluster::{Access, Process};
 
-/// The most MDMs that a run has at once: five voters, and two that join or leave.
-pub(super) const MAX_MDMS: usize = 7;
+/// The bound on the MDMs' process indexes: five voters, and spares for membership changes.
+pub(super) const MAX_MDMS: u32 = 7;
+
+/// Returns the MDM with this process index and its address, if the cluster has it now.
+pub(super) fn find_mdm(access: &Access, index: u32) -> Option<(Process, SocketAddr)> {
+    access.mdms().into_iter().find(|(mdm, _)| mdm.index == index)
+}
 
 /// One thread's connection to one MDM at a time.
 pub(super) struct MdmClient {

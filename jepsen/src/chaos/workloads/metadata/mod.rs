@@ -102,10 +102,10 @@ fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
         let (shared, mut random) = (Arc::clone(&shared), ChaCha8Rng::seed_from_u64(seeds.random()));
         thread::spawn(move || match number.checked_sub(WRITERS) {
             None => Writer::new(&shared, number).map(|mut writer| writer.run(&mut random)),
-            Some(slot) => reader::run(&shared, number, slot as usize, &mut random),
+            Some(index) => reader::run(&shared, number, index, &mut random),
         })
     };
-    let threads = (0..WRITERS + MAX_MDMS as u32).map(spawn).collect();
+    let threads = (0..WRITERS + MAX_MDMS).map(spawn).collect();
     Ok(Box::new(Metadata { shared, threads }))
 }
 

@@ -13,16 +13,16 @@ use super::{
     linearizability::Ending,
     model::{Reply, Request},
 };
-use crate::chaos::grpc::{CallError, MdmClient};
+use crate::chaos::grpc::{CallError, MdmClient, find_mdm};
 
 /// Short, so that a frozen leader resumes with a read that was sent after its successor's first changes.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Reads from whichever MDM is at position `slot` of the current members, until the workload is stopped.
-pub(super) fn run(shared: &Shared, number: u32, slot: usize, random: &mut ChaCha8Rng) -> io::Result<()> {
+/// Reads from the MDM with this process index, whenever the cluster has one, until the workload is stopped.
+pub(super) fn run(shared: &Shared, number: u32, index: u32, random: &mut ChaCha8Rng) -> io::Result<()> {
     let mut client = MdmClient::new(&shared.access)?;
     while shared.wait_for_tick(random) {
-        let Some(&(process, mdm)) = shared.access.mdms().get(slot) else { continue };
+        let Some((process, mdm)) = find_mdm(&shared.access, index) else { continue };
         let request = if random.random_ratio(1, 3) { Request::ListLabels } else { Request::ListVolumes };
         let operation = shared.recorder.invoke(number, request, json!({ "mdm": process.to_string() }));
         let result = Attempt { client: &mut client, mdm, timeout: TIMEOUT }.send(request, None, &shared.clients);
