@@ -1,6 +1,6 @@
 //! The report of a chaos run: tables for the terminal, a page, a picture, and the history in Jepsen's format.
 //!
-//! One pass over the journal writes the [`edn`] history and builds a [`summary`], whose size depends on the number of
+//! One pass over the journal writes the EDN history and builds a summary, whose size depends on the number of
 //! rounds but not on that of operations. Everything else is rendered from the summary and the verdict. The times in a
 //! report never affect the verdict.
 
@@ -53,7 +53,7 @@ pub fn write(dir: &Path, verdict: &Verdict) -> io::Result<String> {
     Ok(terminal::render(&summary, verdict, &dir.join(PAGE)))
 }
 
-/// Returns the verdict that [`write`] saved, with which the report of a finished run can be written again.
+/// Returns the verdict that [`write()`] saved, with which the report of a finished run can be written again.
 ///
 /// # Errors
 /// If the directory has no readable verdict.

@@ -4,7 +4,7 @@ use super::{
     EDN, TIMELINE, VERDICT, chart, stall_chart,
     summary::Summary,
     tables::{self, Table},
-    text::{clock, counted, escape, precise_clock, truncate},
+    text::{counted, escape, precise_clock, truncate},
     timeline,
 };
 use crate::chaos::{
@@ -24,15 +24,15 @@ const TIMELINE_NOTE: &str = "Point at a fault to see its steps. Block IO is the 
     metadata writes are the <code>metadata</code> workload without its reads. A latency is a wait, as defined below, \
     and is drawn where it ends.";
 const STALL_NOTE: &str = "A <b>wait</b> lasts from a client's request until that client next gets an answer, so it \
-    includes errors, reconnections and retries, and the time for which the client's own SDC is down. A command that \
-    the MDM rejects is answered; an IO error is no answer. A round's <b>stall</b> is the whole length of the longest \
-    wait that overlaps the round, from its first fault until the cluster is healthy. Each dot is a round, and the \
-    line marks the median.";
+    includes errors, timeouts, reconnections and retries, and any time for which the client's own SDC is down. A \
+    command that the MDM rejects is answered; an IO error is no answer. A round's <b>stall</b> is the whole length \
+    of the longest wait that overlaps the round, from its first fault until the cluster is healthy. Each dot is a \
+    round, and the line marks the median.";
 const UNKNOWN_NOTE: &str = "An operation of unknown outcome got no answer, so it may take effect at any later time, \
     or never. The checkers allow for both.";
 const NEMESIS_NOTE: &str = "Operations (of all workloads) and leader changes are counted from a round's first fault \
     until the cluster is healthy. The time to healthy starts when the faults have been undone. p50 and max are over \
-    the rounds. No time affects the verdict, except the timeouts of the liveness checks.";
+    the rounds. These times do not affect the verdict.";
 
 pub(super) fn render(summary: &Summary, verdict: &Verdict) -> String {
     let (word, reason) = tables::conclusion(summary, verdict);
@@ -55,11 +55,12 @@ pub(super) fn render(summary: &Summary, verdict: &Verdict) -> String {
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
          <title>{word}: pflex chaos run</title>\n<style>\n{chart_style}{STYLE}</style>\n</head>\n<body>\n\
          <h1><span class=\"{word}\">{word}</span> {reason}</h1>\n\
-         <p>Chaos run of {length} (minutes:seconds) on {cluster}.</p>\n\
+         <p>Chaos run of {minutes} min {seconds} s on {cluster}.</p>\n\
          <p class=\"note\">This command repeats the run's choices, though not its timing:</p>\n\
          <pre class=\"command\">{command}</pre>\n<p>{links}</p>\n{sections}</body>\n</html>\n",
         chart_style = chart::STYLE,
-        length = clock(summary.end_us),
+        minutes = summary.end_us / 60_000_000,
+        seconds = summary.end_us / 1_000_000 % 60,
         cluster = escape(&verdict.cluster),
         command = escape(&verdict.command),
         links = links.join(" · "),

@@ -15,7 +15,7 @@ use crate::chaos::Verdict;
 
 const LABEL: &str = "Timeline of faults, leaders, throughput and latency";
 const MARGIN: f64 = 16.0;
-const TITLE_HEIGHT: f64 = 32.0;
+const TITLE_HEIGHT: f64 = 38.0;
 const ROW_HEIGHT: f64 = 15.0;
 const THROUGHPUT_HEIGHT: f64 = 56.0;
 const LATENCY_HEIGHT: f64 = 100.0;
@@ -23,8 +23,8 @@ const LATENCY_HEIGHT: f64 = 100.0;
 const MIN_BAR_WIDTH: f64 = 1.0;
 /// With more rounds, shading them in every lane would only add stripes.
 const MAX_SHADED_ROUNDS: usize = 60;
-/// Membership changes may bring any number of MDMs; the later ones share a row.
-const MAX_LEADER_ROWS: usize = 8;
+/// Membership changes may bring any number of MDMs; they then take the rows in turn.
+const MAX_LEADER_ROWS: usize = 7;
 /// The size of all tooltips together, which keeps the page of a long run small.
 const TOOLTIP_CHARS: usize = 150_000;
 const MAX_TIME_TICKS: u64 = 13;
@@ -108,15 +108,23 @@ impl<'a> Timeline<'a> {
             let spans = name.as_ref().map_or(&mut leaderless, |name| terms.entry((name.len(), name)).or_default());
             spans.push((*from_us, to_us));
         }
-        let mut rows: Vec<_> = terms.into_iter().map(|((_, name), spans)| (name, "bar leader", spans)).collect();
-        if rows.len() > MAX_LEADER_ROWS {
-            let others = rows.drain(MAX_LEADER_ROWS - 1..).flat_map(|(_, _, spans)| spans).collect();
-            rows.push(("other MDMs", "bar leader", others));
+        let mut rows: Vec<(String, &str, Vec<_>)> = Vec::new();
+        for (index, ((_, name), spans)) in terms.into_iter().enumerate() {
+            let Some((label, _, shared)) = rows.get_mut(index % MAX_LEADER_ROWS) else {
+                rows.push((name.to_owned(), "bar leader", spans));
+                continue;
+            };
+            shared.extend(spans);
+            match index / MAX_LEADER_ROWS {
+                1 => *label += &format!(", {name}"),
+                2 => *label += ", …",
+                _ => {}
+            }
         }
-        rows.push(("no leader", "bar error", leaderless));
+        rows.push(("no leader".to_owned(), "bar error", leaderless));
         let top = self.lane("MDM leader", rows.len() as f64 * ROW_HEIGHT, &[]);
         for (index, (name, class, spans)) in rows.into_iter().enumerate() {
-            let y = self.row(top, index, name);
+            let y = self.row(top, index, &name);
             self.bars(class, y, spans.into_iter());
         }
     }
@@ -177,13 +185,13 @@ impl<'a> Timeline<'a> {
     /// Starts a lane with a title and a legend of classes and labels. Returns the top of its plot.
     fn lane(&mut self, title: &str, height: f64, legend: &[(&str, &str)]) -> f64 {
         let top = self.y + TITLE_HEIGHT;
-        self.canvas.text("title", LEFT, top - 11.0, title);
+        self.canvas.text("title", LEFT, top - 13.0, title);
         let mut x = RIGHT;
         for (class, label) in legend.iter().rev() {
             // SVG cannot measure text, so this assumes a wide font.
             x -= 7.0 * label.len() as f64 + 32.0;
-            self.canvas.path(class, [horizontal((x + 10.0, x + 26.0), top - 11.0)]);
-            self.canvas.text("", x + 32.0, top - 11.0, label);
+            self.canvas.path(class, [horizontal((x + 10.0, x + 26.0), top - 13.0)]);
+            self.canvas.text("", x + 32.0, top - 13.0, label);
         }
         self.y = top + height;
         self.lanes.push((top, self.y));
