@@ -6,7 +6,11 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{monotonic_and_log_time::wall_ms, shutdown::Shutdown, telemetry::logs::Reporter};
+use pflex_common::{
+    monotonic_and_log_time::{MAX_QUORUM_ACK_AGE, wall_ms},
+    shutdown::Shutdown,
+    telemetry::logs::Reporter,
+};
 use pflex_proto::{
     grpc_error_status::{self, LeaderHint, Reason},
     ids::{ClientId, ClientSequence, ClusterId, LogTime, Revision},
@@ -34,9 +38,9 @@ use crate::{
     state::State,
 };
 
-/// How long a request waits out a leadership transfer. An election after a crash takes longer; the client should then
-/// try other MDMs.
-const TRANSFER_WAIT: Duration = Duration::from_millis(300);
+/// How long a request waits out a leadership transfer or the election after a leader's crash. An election by timeout
+/// takes longer; the client should then try other MDMs.
+const ELECTION_WAIT: Duration = Duration::from_millis(300);
 /// The initial backoff, doubled on each retry, while a new leader waits for a quorum to acknowledge its first append.
 const QUORUM_ACK_BACKOFF: Duration = Duration::from_millis(3);
 
@@ -233,7 +237,7 @@ impl Api {
             Some(_) | None => Command::internal(wall_ms(), body),
         };
         let command = EncodedCommand::from(command);
-        let (deadline, mut backoff) = (Instant::now() + TRANSFER_WAIT, QUORUM_ACK_BACKOFF);
+        let (deadline, mut backoff) = (Instant::now() + ELECTION_WAIT, QUORUM_ACK_BACKOFF);
         let outcome = loop {
             auth_deadline_middleware::check_deadline()?;
             match self.0.group.propose(command.clone()).await {
@@ -280,12 +284,15 @@ impl Api {
         if stale {
             return Ok(self.0.group.read_stale(f));
         }
-        let (deadline, mut backoff) = (Instant::now() + TRANSFER_WAIT, QUORUM_ACK_BACKOFF);
+        let (deadline, mut backoff) = (Instant::now() + ELECTION_WAIT, QUORUM_ACK_BACKOFF);
         loop {
             auth_deadline_middleware::check_deadline()?;
             match self.0.group.read_barrier().await {
                 Ok(()) => return Ok(self.0.group.read_stale(f)),
-                Err(ReadError::NotLeader { leader: None, .. }) => {
+                // openraft keeps naming a dead leader until the election begins.
+                Err(ReadError::NotLeader { leader, .. })
+                    if leader.is_none() || self.0.group.leader().get().leader.is_none() =>
+                {
                     self.wait_for_election(deadline, &mut backoff).await?
                 }
                 Err(error) => return Err(error::from_read(error)),
@@ -302,6 +309,25 @@ impl Api {
     /// Returns the term if this MDM is the leader and in contact with a quorum; otherwise a not-leader error.
     pub(crate) fn require_leader(&self) -> Result<u64, Status> {
         self.0.group.leader_term().ok_or_else(|| self.not_leader())
+    }
+
+    /// Like [`require_leader`](Self::require_leader), but first waits for an election in progress, so that servers and
+    /// clients need not poll for its result.
+    pub(crate) async fn await_leader(&self) -> Result<u64, Status> {
+        if let Some(term) = self.0.group.leader_term() {
+            return Ok(term);
+        }
+        // An MDM that has lost contact with the quorum would only keep the caller from trying the others.
+        if self.0.group.since_quorum_contact() < MAX_QUORUM_ACK_AGE {
+            let elected = async {
+                let view = self.0.group.leader().wait_for(|view| view.leader.is_some()).await;
+                if let Some(view) = view.ok().filter(|view| view.is_leader) {
+                    self.0.liveness.wait_for_reset(view.term).await;
+                }
+            };
+            drop(tokio::time::timeout(ELECTION_WAIT, elected).await);
+        }
+        self.require_leader()
     }
 
     /// Like [`require_leader`](Self::require_leader), but also requires an applied entry of the current term: until

@@ -20,9 +20,12 @@ use super::{
     slow_disks::DiskLatency,
     tracker::{ParsedHeartbeat, ProcessStatus, RegisteredSds, ScanResult, Thresholds, Tracker},
 };
-use crate::state::{
-    DeviceReports, State,
-    model::{DeviceFaults, Settings},
+use crate::{
+    state::{
+        DeviceReports, State,
+        model::{DeviceFaults, Settings},
+    },
+    watch_read_without_guard::Watched,
 };
 
 /// Identifies one heartbeat stream, to distinguish it from earlier streams of the same SDS.
@@ -41,6 +44,8 @@ struct Inner {
     next_stream: AtomicU64,
     /// Incremented on every server heartbeat, to wake those who wait for servers to apply a map revision.
     heartbeats: watch::Sender<u64>,
+    /// The last Raft term for which the tracker was reset.
+    reset_term: watch::Sender<u64>,
 }
 
 impl Default for Liveness {
@@ -50,6 +55,7 @@ impl Default for Liveness {
             usage: Mutex::default(),
             next_stream: AtomicU64::new(1),
             heartbeats: watch::channel(0).0,
+            reset_term: watch::channel(0).0,
         }))
     }
 }
@@ -155,8 +161,15 @@ impl Liveness {
         self.0.heartbeats.subscribe()
     }
 
-    pub(crate) fn reset(&self) {
+    pub(crate) fn reset(&self, term: u64) {
         self.tracker().reset();
+        self.0.reset_term.send_replace(term);
+    }
+
+    /// Waits for the [`reset`](Self::reset) for the leadership of `term`, which discards earlier heartbeats.
+    pub(crate) async fn wait_for_reset(&self, term: u64) {
+        // The wait cannot fail: the sender lives as long as `self`.
+        drop(Watched::from(self.0.reset_term.subscribe()).wait_for(|reset| *reset >= term).await);
     }
 
     pub(crate) fn to_probe(&self) -> Vec<(SdsId, ProcessId)> {

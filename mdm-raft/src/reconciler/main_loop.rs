@@ -49,8 +49,8 @@ pub async fn run(cluster: ClusterId, group: RaftGroup, liveness: Liveness, repor
     let work = async {
         let mut leader = group.leader();
         while let Ok(term) = leader.wait_for(|view| view.is_leader).await.map(|view| view.term) {
-            liveness.reset();
             reports.reset();
+            liveness.reset(term);
             let worker = Reconciler {
                 cluster,
                 group: group.clone(),

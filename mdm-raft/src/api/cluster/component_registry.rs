@@ -45,6 +45,8 @@ impl Discovery for Api {
             }
         }
         if request.kind() == ComponentKind::Sds {
+            // Only the Raft leader receives the servers' heartbeats, which reveal a duplicate server.
+            self.await_leader().await?;
             self.reject_duplicate_server(&request)?;
         }
         if request.introduce {
@@ -124,8 +126,6 @@ impl Api {
     /// heartbeat stream ends with it, and a leader that has no heartbeats yet accepts a process at the same address as
     /// the successor.
     fn reject_duplicate_server(&self, request: &RegisterRequest) -> Result<(), Status> {
-        // Only the Raft leader receives the servers' heartbeats, which reveal a duplicate server.
-        self.require_leader()?;
         let name = request.name.as_str();
         let known = self.read_local(|state| {
             let sds = state.sds_registering_as(name)?;

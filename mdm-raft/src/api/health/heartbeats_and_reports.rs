@@ -48,7 +48,7 @@ impl LivenessService for Api {
     type BeatsStream = ReceiverStream<Result<BeatReply, Status>>;
 
     async fn beats(&self, request: Request<Streaming<Beat>>) -> Result<Response<Self::BeatsStream>, Status> {
-        let term = self.require_leader()?;
+        let term = self.await_leader().await?;
         if let Some(sds) =
             request.metadata().get(grpc_error_status::SDS_ID).and_then(|id| id.to_str().ok()?.parse().ok())
         {
@@ -73,7 +73,7 @@ impl LivenessService for Api {
     }
 
     async fn report(&self, request: Request<HealthReport>) -> Result<Response<HealthReportReply>, Status> {
-        let term = self.require_leader()?;
+        let term = self.await_leader().await?;
         let arrived = wall_ms();
         let report = request.into_inner();
         match report.kind() {
@@ -131,7 +131,7 @@ impl LivenessService for Api {
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveReply>, Status> {
-        self.require_leader()?;
+        self.await_leader().await?;
         let LeaveRequest { sds_id, process_id } = request.into_inner();
         self.check_caller_identity(ProcessRole::Sds, sds_id)?;
         let process = ProcessId::from_slice(&process_id).map_err(|why| {

@@ -12,6 +12,7 @@ use std::{
 
 use pflex_proto::{
     grpc_error_status::{self, Reason},
+    ids::Revision,
     mdm_history_position::{HistoryPosition, LeadershipMark},
 };
 use tonic::{Status, metadata::MetadataMap};
@@ -28,9 +29,6 @@ const MAX_LISTED: usize = 4;
 /// How long a caller that was refused for having seen newer metadata is remembered. It retries within seconds unless it
 /// has found the right MDMs or exited.
 const RETENTION: Duration = Duration::from_secs(10);
-
-/// No other leader can have been elected if a majority has responded within this time.
-const MIN_ELECTION_TIME: Duration = Duration::from_millis(300);
 
 /// Whether this MDM's metadata history contains the revision that a caller has seen.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -49,6 +47,8 @@ pub(crate) struct RollbackDetector {
     /// The newest caller's revision that was found in this MDM's history. Revisions up to it from the same leadership
     /// are accepted without locking the state, which may be busy applying.
     verified: Mutex<HistoryPosition>,
+    /// The lowest revision beyond this MDM's log that a caller has seen, and when a caller first reported it.
+    ahead: Mutex<Option<(Revision, Instant)>>,
 }
 
 impl RollbackDetector {
@@ -58,6 +58,14 @@ impl RollbackDetector {
 
     fn verified(&self) -> MutexGuard<'_, HistoryPosition> {
         self.verified.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that a caller has seen `revision`, beyond a log that ends at `last_log`. Returns a revision in between
+    /// and a time by which that one was committed.
+    fn committed_ahead(&self, revision: Revision, last_log: u64, now: Instant) -> (Revision, Instant) {
+        let mut ahead = self.ahead.lock().unwrap_or_else(PoisonError::into_inner);
+        let earlier = ahead.filter(|(earlier, _)| last_log < earlier.get() && *earlier <= revision);
+        *ahead.insert(earlier.unwrap_or((revision, now)))
     }
 
     fn record_refusal(&self, who: &str, point: HistoryPosition, now: Instant) {
@@ -146,11 +154,13 @@ impl Api {
                     });
                     return if began_since { HistoryCheck::Present } else { HistoryCheck::Undecided };
                 }
-                // A lagging member or a deposed leader may just not have the newest revisions yet. A leader with a
-                // current majority has every committed entry.
-                let is_leader =
-                    self.require_leader().is_ok() && self.group().since_quorum_contact() < MIN_ELECTION_TIME;
-                if is_leader { HistoryCheck::Missing } else { HistoryCheck::Undecided }
+                // A lagging member or a deposed leader may just not have the newest revisions yet. Only a leader that
+                // a quorum confirms after the caller's report must have them (safety rule S27).
+                let (revision, reported_at) =
+                    self.rollback_detector().committed_ahead(point.revision, last_log.unwrap_or(0), Instant::now());
+                let is_missing = self.group().is_confirmed_since(reported_at)
+                    && self.group().status().last_log.is_none_or(|last| last < revision.get());
+                if is_missing { HistoryCheck::Missing } else { HistoryCheck::Undecided }
             }
         }
     }
@@ -183,5 +193,21 @@ impl Api {
                  are no newer files, run `pflex cluster backup FILE` and `pflex cluster restore FILE`; if the MDMs \
                  were initialised again, use `pflex cluster restore --from-servers`"
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_revision_is_dated_by_the_first_report_that_the_log_still_lacks() {
+        let (detector, start) = (RollbackDetector::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let report = |revision, last_log, seconds| detector.committed_ahead(Revision(revision), last_log, at(seconds));
+        assert_eq!(report(20, 10, 0), (Revision(20), at(0)));
+        assert_eq!(report(25, 10, 1), (Revision(20), at(0)), "retries and later revisions do not restart the wait");
+        assert_eq!(report(15, 10, 2), (Revision(15), at(2)));
+        assert_eq!(report(25, 15, 3), (Revision(25), at(3)), "the earlier report was explained by lag");
     }
 }

@@ -4,6 +4,8 @@
 //! elect a new leader, while the old one would keep answering SDS heartbeats and issuing log time stamps. So outside
 //! openraft a member counts as leader only while a quorum acknowledges it.
 
+use std::{sync::atomic::Ordering, time::Instant};
+
 use openraft::{Instant as _, Raft, vote::RaftLeaderId as _};
 use pflex_common::monotonic_and_log_time::MAX_QUORUM_ACK_AGE;
 
@@ -59,6 +61,15 @@ impl Group {
         }
     }
 
+    /// Whether this MDM is the leader and a quorum has acknowledged a message that it sent after `since`. Its log then
+    /// has every entry that was committed by that time. A recent acknowledgement alone does not show that, because an
+    /// election may take only milliseconds (safety rule S27).
+    pub fn is_confirmed_since(&self, since: Instant) -> bool {
+        let elapsed = since.elapsed();
+        matches!(QuorumState::from_raft(&self.0.raft),
+            QuorumState::Acknowledged { left, .. } if MAX_QUORUM_ACK_AGE.saturating_sub(left) <= elapsed)
+    }
+
     /// Whether an entry of `term` or later is applied here, and with it everything that earlier leaders acknowledged.
     pub fn has_applied_term(&self, term: u64) -> bool {
         let applied = pick(&self.0.raft.data_metrics(), |metrics| metrics.last_applied);
@@ -70,6 +81,8 @@ impl Group {
     pub(super) fn quorum_lost_term(&self) -> Option<u64> {
         match QuorumState::from_raft(&self.0.raft) {
             QuorumState::QuorumLost { term } => Some(term),
+            // The heartbeats that confirm a read would keep the followers from electing a leader that can hear them.
+            QuorumState::Elected { term } if self.0.is_silent.load(Ordering::Relaxed) => Some(term),
             QuorumState::NotLeader | QuorumState::Elected { .. } | QuorumState::Acknowledged { .. } => None,
         }
     }

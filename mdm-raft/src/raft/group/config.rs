@@ -6,18 +6,20 @@ use openraft::SnapshotPolicy;
 use pflex_common::net::TlsContext;
 use pflex_proto::ids::{ClusterId, MdmId};
 
-use super::propose::MAX_PROPOSALS;
+use super::{propose::MAX_PROPOSALS, quorum_loss_silence::Silence};
 use crate::raft::{abort_on_store_failure::FatalHook, network::fault_injection::FaultInjector};
 
 const HEARTBEAT_MS: u64 = 100;
 /// openraft waits for a leader lease, as long as the maximum election timeout, before the election timeout starts. So a
-/// dead leader is replaced 800 to 1,000 ms after its last heartbeat. Timeouts of 500 to 800 ms measured up to 1.6 s,
+/// frozen leader is replaced 800 to 1,000 ms after its last heartbeat. Timeouts of 500 to 800 ms measured up to 1.6 s,
 /// which leaves too little time for the retries of a client that must be served within 2 s.
 const ELECTION_MIN_MS: u64 = 300;
 const ELECTION_MAX_MS: u64 = 500;
 /// A leader that lost its quorum falls silent for this long at a time, so that its followers may elect. Must be above
 /// twice the longest election timeout.
 const QUORUM_LOSS_PROBE_MS: u64 = 2_000;
+/// How long an early election waits for a voter that is slow to answer or to notice the leader's death.
+const PEER_WAIT_MS: u64 = 50;
 const INSTALL_SNAPSHOT_MS: u64 = 10 * 60 * 1_000;
 /// Raft log entries between two Raft snapshots. A snapshot flushes every RocksDB table, which a busy cluster should not
 /// do every second. The price is a longer log: startup verifies all of it, but applies only what `state.db` lacks.
@@ -72,6 +74,18 @@ impl GroupConfig {
         }
     }
 
+    pub(super) const fn peer_wait(&self) -> Duration {
+        Duration::from_millis(PEER_WAIT_MS + self.extra_election_ms / 10)
+    }
+
+    pub(super) const fn silence(&self) -> Silence {
+        let extra = 2 * self.extra_election_ms;
+        Silence {
+            after: Duration::from_millis(ELECTION_MAX_MS + ELECTION_MIN_MS + extra),
+            period: Duration::from_millis(QUORUM_LOSS_PROBE_MS + extra),
+        }
+    }
+
     pub(super) fn openraft(&self) -> Result<openraft::Config, openraft::ConfigError> {
         let kept = KEPT_ENTRIES.min(self.snapshot_after / 2);
         let config = openraft::Config {
@@ -80,7 +94,8 @@ impl GroupConfig {
             election_timeout_min: ELECTION_MIN_MS + self.extra_election_ms,
             election_timeout_max: ELECTION_MAX_MS + self.extra_election_ms,
             enable_pre_vote: Some(true),
-            quorum_loss_probe_interval: Some(QUORUM_LOSS_PROBE_MS + 2 * self.extra_election_ms),
+            // `quorum_loss_silence` does this instead.
+            quorum_loss_probe_interval: None,
             // A restarted leader must win a new election, because it may have lost its commit index, which is not
             // synced to disk.
             enable_leader_restore: Some(false),

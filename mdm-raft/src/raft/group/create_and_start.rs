@@ -17,15 +17,15 @@ use tokio::{net::TcpListener, runtime::Runtime, sync::Semaphore, task::JoinHandl
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Group, GroupConfig, Inner, batcher::Batcher, disk_reserve_task, election_eligibility::Elections,
-    finish_joint_consensus, leader_and_members_watch, shutdown,
+    Group, GroupConfig, Inner, batcher::Batcher, disk_reserve_task, early_election::EarlyElection,
+    election_eligibility::Elections, finish_joint_consensus, leader_and_members_watch, quorum_loss_silence, shutdown,
 };
 use crate::raft::{
     DiskSpace, SpaceLevel, durable_fs,
     log_store::LogStore,
     network::{
-        PeerFactory, PeerService, own_removal_tracker::RemovalNotice, quorum_contact::QuorumContact,
-        stale_disk_vote_guard::RollbackCheck,
+        PeerFactory, PeerService, leader_check::LeaderCheck, leader_streams::LeaderStreams,
+        own_removal_tracker::RemovalNotice, quorum_contact::QuorumContact, stale_disk_vote_guard::RollbackCheck,
     },
     state_store::StateStore,
     store_error::StoreError,
@@ -141,12 +141,19 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
 
     let stop = CancellationToken::new();
     let quorum_contact = QuorumContact::new(Instant::now());
+    let check = LeaderCheck {
+        me: config.node,
+        raft: raft.clone(),
+        streams: LeaderStreams::default(),
+        removal: removal.clone(),
+        rollback_check: rollback_check.clone(),
+    };
     let service = PeerService::new(
         identity,
-        raft.clone(),
+        check.clone(),
         snapshots.clone(),
         config.fault_injector.clone(),
-        (quorum_contact.clone(), removal.clone(), rollback_check.clone()),
+        quorum_contact.clone(),
         shared.clone(),
     );
     let is_secured = {
@@ -173,13 +180,26 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
             tracing::error!("the Raft port failed: {error}");
         }
     });
-    let (leader, members) =
-        leader_and_members_watch::watch(&raft, runtime.handle(), stop.clone(), config.fatal.clone());
+    let (leader, members) = leader_and_members_watch::watch(
+        &raft,
+        check.streams.watch(),
+        runtime.handle(),
+        stop.clone(),
+        config.fatal.clone(),
+    );
     // These probes omit this MDM's last log id, so a peer that has not applied this MDM's addition may report it as
     // removed. A separate `RemovalNotice` discards such reports.
-    let peers = PeerFactory::new(identity, config.fault_injector.clone(), RemovalNotice::default(), &config.tls);
-    let elections = Elections::new(raft.clone(), shared.clone(), (removal.clone(), rollback_check.clone()), peers);
+    let peers = || PeerFactory::new(identity, config.fault_injector.clone(), RemovalNotice::default(), &config.tls);
+    let elections = Elections::new(raft.clone(), shared.clone(), (removal.clone(), rollback_check.clone()), peers());
     runtime.handle().spawn(elections.run(stop.clone()));
+    runtime.handle().spawn(EarlyElection { check, peers: peers(), peer_wait: config.peer_wait() }.run(stop.clone()));
+    let is_silent = Arc::default();
+    runtime.handle().spawn(quorum_loss_silence::run(
+        raft.clone(),
+        config.silence(),
+        Arc::clone(&is_silent),
+        stop.clone(),
+    ));
     let proposals = config.proposals;
     let tasks = runtime.handle().clone();
     let batcher = Batcher::start(raft.clone(), &tasks);
@@ -194,6 +214,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         leader,
         members,
         quorum_contact,
+        is_silent,
         removal,
         rollback_check,
         syncs,

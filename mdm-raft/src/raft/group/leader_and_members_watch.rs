@@ -8,7 +8,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::check_quorum::QuorumState;
 use crate::{
-    raft::{abort_on_store_failure::FatalHook, openraft_types::TypeConfig, state_store::StateStore},
+    raft::{
+        abort_on_store_failure::FatalHook, network::leader_streams::StreamState, openraft_types::TypeConfig,
+        state_store::StateStore,
+    },
     watch_read_without_guard::{Watched, pick},
 };
 
@@ -28,7 +31,8 @@ pub struct LeaderInfo {
 pub struct LeaderView {
     /// The highest Raft term that this MDM has seen.
     pub term: u64,
-    /// The latest Raft term's leader, once known. This MDM is named only while a quorum acknowledges it.
+    /// The latest Raft term's leader, once known, unless it appears to be down. This MDM is named only while a quorum
+    /// acknowledges it.
     pub leader: Option<LeaderInfo>,
     /// Whether this MDM is the leader and a quorum acknowledges it.
     pub is_leader: bool,
@@ -49,6 +53,7 @@ pub struct Members {
 /// stops its core task on any storage error, and the process would otherwise only appear to be alive.
 pub(super) fn watch(
     raft: &Raft<TypeConfig, StateStore>,
+    mut streams: Watched<StreamState>,
     runtime: &Handle,
     stop: CancellationToken,
     fatal: FatalHook,
@@ -78,6 +83,8 @@ pub(super) fn watch(
             if leader.is_some() && last_led_term.replace(term) != Some(term) {
                 leaderships += 1;
             }
+            let is_down = streams.get_and_update().is_down(&seen.vote);
+            let leader = leader.filter(|_| !is_down);
             let view = LeaderView { term, is_leader, leader, leaderships };
             sender.send_if_modified(|current| {
                 let changed = *current != view;
@@ -94,6 +101,7 @@ pub(super) fn watch(
             };
             let changed = tokio::select! {
                 changed = metrics.changed() => changed,
+                Ok(()) = streams.changed() => Ok(()),
                 () = quorum_changed => Ok(()),
             };
             if changed.is_err() {

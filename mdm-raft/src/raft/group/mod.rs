@@ -9,6 +9,7 @@ mod check_quorum;
 mod config;
 mod create_and_start;
 mod disk_reserve_task;
+mod early_election;
 mod election_eligibility;
 mod finish_joint_consensus;
 mod leader_and_members_watch;
@@ -16,13 +17,14 @@ mod linearizable_read;
 mod membership;
 mod own_membership_status;
 mod propose;
+mod quorum_loss_silence;
 mod shutdown;
 
 use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU64, AtomicUsize},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize},
     },
 };
 
@@ -78,6 +80,8 @@ struct Inner {
     leader: Watched<LeaderView>,
     members: Watched<Members>,
     quorum_contact: QuorumContact,
+    /// Set while this MDM, as a leader without a quorum, sends no heartbeats (`quorum_loss_silence`).
+    is_silent: Arc<AtomicBool>,
     removal: RemovalNotice,
     rollback_check: RollbackCheck,
     syncs: SyncCounter,

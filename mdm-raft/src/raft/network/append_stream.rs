@@ -315,6 +315,13 @@ mod tests {
             Err(Status::unimplemented(""))
         }
 
+        async fn check_leader(
+            &self,
+            _: Request<pb::CheckLeaderRequest>,
+        ) -> Result<Response<pb::CheckLeaderReply>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
         async fn transfer_leader(
             &self,
             _: Request<pb::TransferLeaderRequest>,

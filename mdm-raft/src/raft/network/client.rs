@@ -24,7 +24,7 @@ use tonic::{Code, Response, Status, transport::Channel};
 
 use super::{
     APPEND_DEADLINE, CONNECT_DEADLINE, MESSAGE_BYTES, SNAPSHOT_PART_BYTES, append_stream,
-    fault_injection::FaultInjector, own_removal_tracker::RemovalNotice,
+    fault_injection::FaultInjector, leader_check::LeaderReport, own_removal_tracker::RemovalNotice,
 };
 use crate::{
     pb::pflex::mdm::raft::v1::{self as pb, raft_peer_client::RaftPeerClient},
@@ -181,7 +181,7 @@ impl Peer {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        if self.fault_injector.is_partitioned() {
+        if self.fault_injector.is_partitioned() || self.fault_injector.rejects(self.target) {
             return Err(Self::partition_error());
         }
         let client = self.client.clone();
@@ -340,6 +340,26 @@ impl RaftNetworkV2<TypeConfig> for Peer {
 }
 
 impl Peer {
+    /// Asks the peer whether `leader` is down.
+    pub(in crate::raft) async fn check_leader(&self, leader: &Vote, deadline: Duration) -> RpcResult<LeaderReport> {
+        let request =
+            pb::CheckLeaderRequest { ends: Some(self.ends.clone()), leader: Some(record_codec::vote_to_pb(leader)) };
+        let call = |mut client: Client| async move { client.check_leader(request).await };
+        let pb::CheckLeaderReply { term, is_down, last_log } = self.call(RPCTypes::Vote, deadline, call).await?;
+        Ok(LeaderReport { term, is_down, last_log: last_log.map(record_codec::log_id_from_pb) })
+    }
+
+    /// Whether the peer's Raft port at `address` refuses connections. A timeout is no evidence of its death.
+    pub(in crate::raft) async fn refuses_connections(&self, address: &str, deadline: Duration) -> bool {
+        if self.fault_injector.rejects(self.target) {
+            return true;
+        }
+        let endpoint = address.parse::<Endpoint>().ok().filter(|_| !self.fault_injector.is_partitioned());
+        let Some(endpoint) = endpoint else { return false };
+        let connected = tokio::time::timeout(deadline, endpoint.connect()).await;
+        matches!(connected, Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused)
+    }
+
     fn transfer_reply(&self, reply: pb::TransferLeaderReply) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         use pb::transfer_leader_reply::{LogNotFlushed, Result as Reply, VoteChanged};
         let vote =

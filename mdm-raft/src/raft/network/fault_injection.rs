@@ -1,12 +1,14 @@
-//! Fault injection for tests: partitions a member from all others, or fails its snapshot installation.
+//! Fault injection for tests: partitions a member from all others or from one, or fails its snapshot installation.
 
 use std::{
     io,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
 };
+
+use pflex_proto::ids::MdmId;
 
 /// Number of steps of a Raft snapshot installation after which a failure can be injected.
 pub const INSTALL_STEPS: u32 = 4;
@@ -18,6 +20,8 @@ pub struct FaultInjector(Arc<Faults>);
 #[derive(Default, Debug)]
 struct Faults {
     partitioned: AtomicBool,
+    /// The id of the peer whose traffic is rejected; 0 disables the fault.
+    rejected: AtomicU64,
     /// The step of a Raft snapshot installation after which to inject a failure; 0 disables the fault.
     install_fails_at: AtomicU32,
     partition_in_joint_consensus: AtomicBool,
@@ -29,9 +33,19 @@ impl FaultInjector {
         self.0.partitioned.store(true, Ordering::Relaxed);
     }
 
+    /// Rejects this MDM's Raft traffic to and from `peer`, as a firewall does that resets connections.
+    pub fn reject(&self, peer: MdmId) {
+        self.0.rejected.store(peer.get(), Ordering::Relaxed);
+    }
+
     /// Ends the injected network partition, so that this MDM's Raft traffic flows again.
     pub fn heal(&self) {
         self.0.partitioned.store(false, Ordering::Relaxed);
+        self.0.rejected.store(0, Ordering::Relaxed);
+    }
+
+    pub(in crate::raft) fn rejects(&self, peer: MdmId) -> bool {
+        peer.get() != 0 && self.0.rejected.load(Ordering::Relaxed) == peer.get()
     }
 
     pub(in crate::raft) fn is_partitioned(&self) -> bool {

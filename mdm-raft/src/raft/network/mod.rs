@@ -8,6 +8,8 @@
 mod append_stream;
 mod client;
 pub mod fault_injection;
+pub(in crate::raft) mod leader_check;
+pub(in crate::raft) mod leader_streams;
 pub(in crate::raft) mod own_removal_tracker;
 pub(in crate::raft) mod quorum_contact;
 mod server;

@@ -22,8 +22,9 @@ use pflex_proto::ids::MdmId;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    MESSAGE_BYTES, SERVE_DEADLINE, SNAPSHOT_IDLE, fault_injection::FaultInjector, own_removal_tracker::RemovalNotice,
-    quorum_contact::QuorumContact, stale_disk_vote_guard::RollbackCheck,
+    MESSAGE_BYTES, SERVE_DEADLINE, SNAPSHOT_IDLE, fault_injection::FaultInjector, leader_check::LeaderCheck,
+    leader_streams::LeaderStreams, own_removal_tracker::RemovalNotice, quorum_contact::QuorumContact,
+    stale_disk_vote_guard::RollbackCheck,
 };
 use crate::{
     pb::pflex::mdm::raft::v1::{
@@ -54,6 +55,7 @@ struct PeerValidator {
     quorum_contact: QuorumContact,
     removal: RemovalNotice,
     rollback_check: RollbackCheck,
+    leader_streams: LeaderStreams,
     /// The applied cluster metadata, which lists the removed MDMs whose Raft requests are refused.
     state: SharedState,
     /// The identity in the TLS certificate of the calling Raft peer, if it has one.
@@ -64,6 +66,7 @@ struct PeerValidator {
 pub(in crate::raft) struct PeerService {
     validator: PeerValidator,
     raft: Raft<TypeConfig, StateStore>,
+    leader_check: LeaderCheck,
     snapshots: Arc<SnapshotStore>,
     // Receive one Raft snapshot at a time; two would only compete for the disk.
     receiving: tokio::sync::Mutex<()>,
@@ -77,7 +80,9 @@ impl PeerValidator {
 
     /// Refuses a request whose sender or recipient is not the expected member and store (safety rule S18).
     fn check(&self, ends: Option<&pb::Ends>) -> Result<(), Status> {
-        if self.fault_injector.is_partitioned() {
+        if self.fault_injector.is_partitioned()
+            || ends.is_some_and(|ends| self.fault_injector.rejects(MdmId(ends.from)))
+        {
             return Err(Status::unavailable("this MDM is partitioned by fault injection (a test feature)"));
         }
         let refuse = |what: String| Err(Status::failed_precondition(what));
@@ -166,7 +171,7 @@ impl PeerValidator {
         requests: Streaming<pb::AppendRequest>,
         refused: Arc<OnceLock<Status>>,
     ) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static {
-        futures::stream::unfold((self, requests, None), move |(validator, mut requests, mut ends)| {
+        futures::stream::unfold((self, requests, None, None), move |(validator, mut requests, mut ends, mut open)| {
             let refused = refused.clone();
             async move {
                 let rpc = async {
@@ -178,10 +183,11 @@ impl PeerValidator {
                     validator.check_leader(ends.as_ref())?;
                     let append = append_request(request)?;
                     validator.record_committed(&append);
+                    open.get_or_insert_with(|| validator.leader_streams.open(append.vote));
                     Ok(Some(append))
                 };
                 match rpc.await {
-                    Ok(rpc) => rpc.map(|rpc| (rpc, (validator, requests, ends))),
+                    Ok(rpc) => rpc.map(|rpc| (rpc, (validator, requests, ends, open))),
                     Err(status) => {
                         // Storing why the Raft append stream is refused cannot fail: it is set only once.
                         drop(refused.set(status));
@@ -196,12 +202,13 @@ impl PeerValidator {
 impl PeerService {
     pub(in crate::raft) fn new(
         identity: StoreIdentity,
-        raft: Raft<TypeConfig, StateStore>,
+        leader_check: LeaderCheck,
         snapshots: Arc<SnapshotStore>,
         fault_injector: FaultInjector,
-        (quorum_contact, removal, rollback_check): (QuorumContact, RemovalNotice, RollbackCheck),
+        quorum_contact: QuorumContact,
         state: SharedState,
     ) -> RaftPeerServer<Self> {
+        let LeaderCheck { raft, streams: leader_streams, removal, rollback_check, .. } = leader_check.clone();
         let validator = PeerValidator {
             identity,
             raft: raft.clone(),
@@ -209,10 +216,11 @@ impl PeerService {
             quorum_contact,
             removal,
             rollback_check,
+            leader_streams,
             state,
             caller: None,
         };
-        let service = Self { validator, raft, snapshots, receiving: tokio::sync::Mutex::new(()) };
+        let service = Self { validator, raft, leader_check, snapshots, receiving: tokio::sync::Mutex::new(()) };
         RaftPeerServer::new(service).max_decoding_message_size(MESSAGE_BYTES).max_encoding_message_size(MESSAGE_BYTES)
     }
     /// Returns the log id of the applied membership if it excludes the caller and the caller's log ends before it. A
@@ -243,7 +251,8 @@ impl PeerService {
     async fn refuse_during_rollback_check(&self, request: &pb::VoteRequest) -> Result<Option<pb::VoteReply>, Status> {
         let last = pick(&self.raft.metrics(), |seen| seen.last_log_index);
         let theirs = request.last_log.map(|last| last.index);
-        // In a leadership transfer the old leader has chosen a candidate with a complete log.
+        // In a leadership transfer the old leader has chosen a candidate with a complete log. In an early election the
+        // candidate has the longest log of a quorum whose members have all passed this check.
         if request.leadership_transfer || !self.validator.rollback_check.must_refuse_vote(last, theirs) {
             return Ok(None);
         }
@@ -290,6 +299,7 @@ impl RaftPeer for PeerService {
         validator.check_leader(request.ends.as_ref())?;
         let append = append_request(request)?;
         self.validator.record_committed(&append);
+        let _open = self.validator.leader_streams.open(append.vote);
         let response = within(SERVE_DEADLINE, self.raft.append_entries(append)).await?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.validator.record_leader_contact();
@@ -354,6 +364,17 @@ impl RaftPeer for PeerService {
         }
         let response = within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request)?)).await?;
         Ok(Response::new(vote_reply(response)))
+    }
+
+    async fn check_leader(
+        &self,
+        request: Request<pb::CheckLeaderRequest>,
+    ) -> Result<Response<pb::CheckLeaderReply>, Status> {
+        let (validator, request) = (self.validator.for_request(&request), request.into_inner());
+        validator.check(request.ends.as_ref())?;
+        let report = within(SERVE_DEADLINE, self.leader_check.report(vote(request.leader)?)).await?;
+        let last_log = report.last_log.as_ref().map(record_codec::log_id_to_pb);
+        Ok(Response::new(pb::CheckLeaderReply { term: report.term, is_down: report.is_down, last_log }))
     }
 
     async fn install_snapshot(

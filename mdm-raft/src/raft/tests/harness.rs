@@ -164,18 +164,23 @@ impl Cluster {
     /// Starts three members with long election timeouts, so that the first stays leader. With default timeouts a stall
     /// of half a second can cause an election.
     pub(super) async fn with_stable_leader(snapshot_after: u64) -> Self {
+        Self::with_stable_leader_of(3, snapshot_after).await
+    }
+
+    /// Like [`with_stable_leader`](Self::with_stable_leader), for any number of members.
+    pub(super) async fn with_stable_leader_of(members: u64, snapshot_after: u64) -> Self {
         // Grow from one member: a first election among three may fail, and would be repeated only after a minute.
         let first = Member::with_long_election_timeout(1, snapshot_after).await;
         let group = first.group().clone();
         group.bootstrap([(MdmId(1), first.node())].into()).await.unwrap();
         let mut cluster = Self(vec![first]);
         cluster.propose(bootstrap()).await;
-        for node in 2..=3 {
+        for node in 2..=members {
             let member = Member::with_long_election_timeout(node, snapshot_after).await;
             group.add_learner(MdmId(node), member.node(), Some(TIMEOUT)).await.unwrap();
             cluster.0.push(member);
         }
-        group.change_voters((1..=3).map(MdmId).collect()).await.unwrap();
+        group.change_voters((1..=members).map(MdmId).collect()).await.unwrap();
         cluster
     }
 

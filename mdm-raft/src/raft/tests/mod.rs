@@ -2,6 +2,7 @@
 
 mod catch_up;
 mod crash;
+mod early_election;
 mod five_members;
 mod format_compatibility;
 pub(super) mod harness;

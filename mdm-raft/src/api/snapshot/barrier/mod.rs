@@ -68,7 +68,7 @@ impl CutsService for Api {
     type FollowStream = ReceiverStream<Result<LayersOrder, Status>>;
 
     async fn follow(&self, request: Request<Streaming<LayersReport>>) -> Result<Response<Self::FollowStream>, Status> {
-        let term = self.require_leader()?;
+        let term = self.await_leader().await?;
         let mut reports = request.into_inner();
         let Some(Report::Hello(hello)) = reports.message().await?.and_then(|first| first.report) else {
             return Err(grpc_error_status::status(
