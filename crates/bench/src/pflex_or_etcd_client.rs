@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use pflex_common::{
     mdm::{CallTimeouts, MdmClient},
     net::{Endpoint, TlsContext},
@@ -157,19 +158,21 @@ async fn make_volume(client: &MdmClient, names: &[String; 2]) -> anyhow::Result<
     Ok(names[0].clone())
 }
 
-/// Calls the current etcd member, moving on to the next one after each failure, until the deadline.
+/// Calls the current etcd member, moving on to the next one after each failure or timeout, until the deadline. An
+/// attempt that timed out stays in flight and may still succeed, so a short timeout cannot starve a slow etcd.
 async fn retry<F, Fut>(members: &[Channel], turn: &mut usize, timeouts: CallTimeouts, call: F) -> anyhow::Result<()>
 where
     F: Fn(Channel) -> Fut,
     Fut: Future<Output = Result<(), tonic::Status>>,
 {
     let started = tokio::time::Instant::now();
+    let mut in_flight = FuturesUnordered::new();
     loop {
-        let member = members[*turn % members.len()].clone();
-        let error = match tokio::time::timeout(timeouts.attempt, call(member)).await {
-            Ok(Ok(())) => return Ok(()),
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => "no answer in time".to_owned(),
+        in_flight.push(call(members[*turn % members.len()].clone()));
+        let error = match tokio::time::timeout(timeouts.attempt, in_flight.next()).await {
+            Ok(Some(Ok(()))) => return Ok(()),
+            Ok(Some(Err(error))) => error.to_string(),
+            Ok(None) | Err(_) => "no answer in time".to_owned(),
         };
         anyhow::ensure!(started.elapsed() < timeouts.deadline, "etcd: {error}");
         *turn += 1;

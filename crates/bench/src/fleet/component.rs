@@ -132,7 +132,8 @@ impl Component {
     }
 
     /// Runs the component forever. Servers send heartbeats at once, or they would be declared down. The other requests
-    /// start, staggered over `spread`, once the whole fleet has registered, because the benchmark measures the steady state.
+    /// start, staggered over `spread`, once the whole fleet has registered, because the benchmark measures the steady
+    /// state.
     pub(super) async fn run(
         &self,
         counts: &Counts,
