@@ -1,4 +1,4 @@
-//! Changes of the Raft group's members. Each round gives one MDM a new store and a new id, in one of four ways.
+//! Changes of the Raft group's members. Each round gives one MDM a new store and a new id, in one of five ways.
 
 use std::thread;
 
@@ -21,15 +21,20 @@ pub(super) fn round(round: &mut Round<'_>) -> Result<(), ClusterError> {
     let leader = steps::leader(round.cluster)?;
     let candidates = [leader, steps::follower(round, leader)];
     let (mdm, spare) = (steps::pick(round, &candidates), round.cluster.spare_mdm());
-    match round.random.random_range(0..4) {
-        // An MDM has lost its disk.
-        0 => {
+    match round.random.random_range(0..5) {
+        0 => remove(round, mdm).and_then(|()| add(round, mdm)),
+        1 => replace(round, mdm, spare).and_then(|()| replace(round, spare, mdm)),
+        // In the next two the MDM has lost its disk. Its address can be reused only after its removal.
+        2 => {
             let old = destroy(round, mdm)?;
-            let new = create(round, mdm)?;
-            change(round, &format!("replace-node {old} {new}"))
+            change(round, &format!("remove-node {old} --yes"))?;
+            add(round, mdm)
         }
-        1 => remove(round, mdm).and_then(|()| add(round, mdm)),
-        2 => replace(round, mdm, spare).and_then(|()| replace(round, spare, mdm)),
+        3 => {
+            let (old, new) = (destroy(round, mdm)?, create(round, spare)?);
+            change(round, &format!("replace-node {old} {new}"))?;
+            replace(round, spare, mdm)
+        }
         _ => {
             add(round, spare)?;
             remove(round, mdm)?;
