@@ -73,6 +73,8 @@ pub(super) struct Collector {
     pub(super) signal: Signal,
     /// The OTLP collector's URL as configured. gRPC uses only its scheme, host and port.
     pub(super) endpoint: Uri,
+    /// The socket's path if the URL is `unix://PATH`. `endpoint` is then `http://localhost`.
+    pub(super) unix_socket: Option<String>,
     /// The path and query to which `http/protobuf` posts this signal.
     pub(super) http_path: String,
     /// `None` if no variable names the protocol and the URL suggests HTTP. The exporter then detects the protocol,
@@ -104,6 +106,9 @@ impl Collector {
 
     /// Returns the collector's URL for the log: without user, password and query, which may be secret.
     pub(super) fn url_for_log(&self) -> String {
+        if let Some(path) = &self.unix_socket {
+            return format!("unix://{path}");
+        }
         let (scheme, path) = (self.endpoint.scheme_str().unwrap_or_default(), self.endpoint.path());
         format!("{scheme}://{}{}", self.host_and_port(), path.trim_end_matches('/'))
     }
@@ -209,8 +214,9 @@ impl Reader<'_> {
         }
         let endpoint_variable = self.name_for_signal(signal, "ENDPOINT");
         let insecure = self.get_for_signal(signal, "INSECURE").is_some_and(|value| is_true(&value));
-        let Some(endpoint) = with_scheme(endpoint, insecure).parse().ok().filter(|url: &Uri| url.host().is_some())
-        else {
+        let unix_socket = endpoint.strip_prefix("unix://").map(str::to_owned);
+        let url = if unix_socket.is_some() { "http://localhost".to_owned() } else { with_scheme(endpoint, insecure) };
+        let Some(endpoint) = url.parse().ok().filter(|url: &Uri| url.host().is_some()) else {
             self.warnings.push(format!("{endpoint_variable} is not a valid URL; no {} are sent", signal.name()));
             return None;
         };
@@ -240,6 +246,7 @@ impl Reader<'_> {
             signal,
             http_path: http_path(&endpoint, (endpoint_variable == "OTEL_EXPORTER_OTLP_ENDPOINT").then_some(signal)),
             endpoint,
+            unix_socket,
             protocol,
             protocol_variable: self.name_for_signal(signal, "PROTOCOL"),
             headers: self.headers(signal),

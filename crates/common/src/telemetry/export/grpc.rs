@@ -33,7 +33,11 @@ pub(super) struct GrpcTransport(Channel);
 
 impl GrpcTransport {
     pub(super) fn new(collector: &Collector, tls: Option<&TlsFiles>) -> Result<Self, TlsError> {
-        let mut endpoint = Endpoint::from(collector.endpoint.clone())
+        let endpoint = match &collector.unix_socket {
+            Some(path) => Endpoint::from_shared(format!("unix://{path}")).expect("tonic takes any socket path"),
+            None => Endpoint::from(collector.endpoint.clone()),
+        };
+        let mut endpoint = endpoint
             .connect_timeout(collector.timeout)
             // Keepalives detect a collector that vanished without closing the connection.
             .http2_keep_alive_interval(collector.timeout)

@@ -18,7 +18,7 @@ use prost::Message as _;
 use rustls::pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
+    net::{TcpStream, UnixStream},
 };
 use tokio_rustls::TlsConnector;
 
@@ -75,6 +75,9 @@ impl HttpTransport {
     }
 
     async fn connect(&self, collector: &Collector) -> std::io::Result<Connection> {
+        if let Some(path) = &collector.unix_socket {
+            return handshake(UnixStream::connect(path).await?).await;
+        }
         // A URL has brackets around an IPv6 address.
         let host = collector.endpoint.host().unwrap_or_default().trim_matches(['[', ']']);
         let port = collector.endpoint.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });

@@ -95,6 +95,16 @@ async fn a_detected_protocol_is_grpc_wherever_grpc_works() {
 }
 
 #[tokio::test]
+async fn a_collector_on_a_unix_socket_is_reached_by_both_protocols() {
+    for (speaks, protocol, path) in [(Speaks::Grpc, "", GRPC_PATH), (Speaks::Http, "http/protobuf", "/v1/metrics")] {
+        let dir = tempfile::tempdir().unwrap();
+        let collector = ScriptedCollector::start_on_socket(speaks, &dir.path().join("otlp"));
+        export(&mut client(&collector.url, protocol, &[])).await.unwrap();
+        assert_eq!(paths(&collector), [path]);
+    }
+}
+
+#[tokio::test]
 async fn an_outage_of_a_grpc_collector_does_not_change_the_detected_protocol() {
     let outage = vec![reply(502, &[], ""), grpc_reply(Status::unavailable("starting"))];
     let collector = ScriptedCollector::start(Speaks::Both, None, outage).await;

@@ -18,7 +18,7 @@ use hyper::{
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpListener,
+    net::{TcpListener, UnixListener},
 };
 use tokio_rustls::TlsAcceptor;
 
@@ -75,6 +75,15 @@ impl ScriptedCollector {
                 }));
             }
         }));
+        collector
+    }
+
+    /// Starts a collector on a Unix socket, for one connection.
+    pub(super) fn start_on_socket(speaks: Speaks, path: &std::path::Path) -> Self {
+        let (listener, url) = (UnixListener::bind(path).unwrap(), format!("unix://{}", path.display()));
+        let collector = Self { url, speaks, script: Arc::default(), received: Arc::default() };
+        let serving = collector.clone();
+        drop(tokio::spawn(async move { serving.serve(listener.accept().await.unwrap().0, false).await }));
         collector
     }
 
