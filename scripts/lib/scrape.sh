@@ -29,11 +29,24 @@ CONFIG
   wait_for 30 "series of all seven processes" answers "$scraped" 'count(up{job="pflex"} == 1) == 7'
 }
 
-# receiver_start ADDRESS: starts a Prometheus that scrapes nothing and receives OTLP at /api/v1/otlp.
+receiver_url=''
+
+# receiver_start ADDRESS RELAY-ADDRESS: starts a Prometheus that scrapes nothing, and sets receiver_url to the URL at
+# which it takes metrics by http/protobuf. Debian builds Prometheus without its OTLP receiver. With such a build, vmagent
+# relays each sample by remote write, so that the queries still run on Prometheus's engine.
+# shellcheck disable=SC2034  # the sourcing script reads receiver_url
 receiver_start() {
-  local dir=$cluster_dir/receiver enable=--enable-feature=otlp-write-receiver
-  if [[ $(prometheus --help 2>&1) == *web.enable-otlp-receiver* ]]; then enable=--web.enable-otlp-receiver; fi
+  local dir=$cluster_dir/receiver enable=--web.enable-otlp-receiver
   mkdir "$dir"
+  receiver_url=http://$1/api/v1/otlp/v1/metrics
+  if [[ $(prometheus --help 2>&1) != *web.enable-otlp-receiver* ]]; then
+    say "telemetry: this Prometheus has no OTLP receiver, so vmagent relays the samples"
+    enable=--web.enable-remote-write-receiver receiver_url=http://$2/opentelemetry/v1/metrics
+    vmagent -httpListenAddr="$2" -opentelemetry.usePrometheusNaming -remoteWrite.url="http://$1/api/v1/write" \
+      -remoteWrite.relabelConfig="$root/deploy/prometheus/otlp-relabel.yml" -remoteWrite.forcePromProto \
+      -remoteWrite.queues=1 -remoteWrite.tmpDataPath="$dir/relay" 2>"$dir/relay.log" & started+=($!)
+    wait_for 30 vmagent curl -sf "http://$2/health"
+  fi
   prometheus --config.file=/dev/null --storage.tsdb.path="$dir/data" --web.listen-address="$1" "$enable" \
     2>"$dir/log" & started+=($!)
   wait_for 30 "the receiving Prometheus" curl -sf "http://$1/-/ready"

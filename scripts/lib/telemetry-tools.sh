@@ -6,11 +6,12 @@ tools=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/telemetry
 debian_release=trixie # the first whose VictoriaMetrics accepts OTLP; its binaries also run on bookworm
 rotel_version=0.0.1a15 schema_version=13.2.3 typescript_version=5.9.3
 
-# telemetry_tools: puts prometheus, promtool, victoria-metrics and rotel-agent on the PATH.
+# telemetry_tools: puts prometheus, promtool, victoria-metrics, vmagent and rotel-agent on the PATH.
 telemetry_tools() {
   local name absent=()
   PATH=$PATH:$tools/bin:$tools/rotel/rotel
-  for name in prometheus promtool victoria-metrics; do has "$name" || absent+=("$name"); done
+  for name in prometheus promtool; do has "$name" || absent+=("$name"); done
+  if ! has victoria-metrics || ! has vmagent; then absent+=(victoria-metrics); fi
   if [ ${#absent[@]} -gt 0 ]; then debian_packages "${absent[@]}"; fi
   has rotel-agent || wheel_of_rotel
 }
@@ -36,6 +37,7 @@ CONFIG
   for name in "$@"; do
     dpkg-deb -x "$dir/$name"_*.deb "$dir/$name"
     mv "$dir/$name/usr/bin/$name" "$tools/bin/"
+    if [ "$name" = victoria-metrics ]; then mv "$dir/$name/usr/bin/vmagent" "$tools/bin/"; fi
   done
   rm -r "$dir"
 }

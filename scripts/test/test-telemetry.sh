@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests dashboards and alerts against a real cluster under load with injected faults, on three stores. One Prometheus
 # scrapes the cluster. The cluster pushes its metrics at the default interval: first by gRPC through a collector to
-# VictoriaMetrics, then by http/protobuf straight to a second Prometheus. Every panel and alert query must return data
+# VictoriaMetrics, then by http/protobuf to a second Prometheus. Every panel and alert query must return data
 # from each store, and each fault must trigger its alerts and annotations. The overview dashboard is rendered as an SVG.
 # test-alerts.sh runs first and covers the remaining alerts.
 # usage: test-telemetry.sh [PICTURE]      default: telemetry.svg beside the build. As root a disk fails, too.
@@ -118,9 +118,9 @@ expect_data "VictoriaMetrics, by gRPC through a collector" "$victoria"
 kill "$load"
 wait "$load" || true
 "$pflex" down --dir "$cluster_dir" >/dev/null
-receiver_start "$pushed"
+receiver_start "$pushed" 127.0.0.1:$((8429 + offset))
 export OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf OTEL_EXPORTER_OTLP_COMPRESSION=gzip
-export OTEL_EXPORTER_OTLP_METRICS_ENDPOINT=http://$pushed/api/v1/otlp/v1/metrics
+export OTEL_EXPORTER_OTLP_METRICS_ENDPOINT=$receiver_url
 export OTEL_EXPORTER_OTLP_ENDPOINT=http://$collector_http
 cluster_up --otlp "$OTEL_EXPORTER_OTLP_ENDPOINT"
 if [ "$(id -u)" = 0 ]; then failing_disk_add sds1 || die "sds1 has no second disk"; fi
