@@ -54,7 +54,7 @@ settings! {
     HealthDown = "health.down_ms", 60_000, 20_000..=3_600_000,
         "a component is down after this long without a health report";
     ClockTolerance = "clock.tolerance_ms", 2_000, 0..=3_600_000,
-        "warn if a component's wall clock differs from the leader's by more than this; 0: warn of any difference";
+        "warn if a component's wall clock differs from the leader's by more than this; 0: never warn";
     HealthSample = "health.sample_ms", 60_000, 0..=3_600_000,
         "interval between samples of health and cluster metrics (at least 10 s); 0: no samples";
     ReadmissionMost = "readmission.most_ms", 300_000, 0..=3_600_000,
