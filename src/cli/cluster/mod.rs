@@ -243,7 +243,8 @@ pub(super) enum Verb {
         dry_run: bool,
     },
     /// Replace an MDM, running or not, with a new one in one step.
-    #[command(after_help = "Use this to bring back an MDM that lost its disk, under a new id.\n\n\
+    #[command(after_help = "Use this to bring back an MDM that lost its disk, under a new id and at a new \
+        address. To keep the address, use remove-node and then add-node.\n\n\
         Example:\n  pflex cluster replace-node 2 4 10.0.0.4:8001")]
     ReplaceNode {
         /// The id of the MDM to remove.

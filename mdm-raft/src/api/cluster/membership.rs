@@ -203,7 +203,10 @@ impl Api {
             }
             let node = self.identify_node(request).await?;
             if let Some((other, _)) = group.members.iter().find(|(_, member)| shares_address_or_store(member, &node)) {
-                return Err(precondition_error(format!("MDM {other} has the same address or store as MDM {id}")));
+                return Err(precondition_error(format!(
+                    "MDM {other} has the same address or store as MDM {id}; give another address, or first run \
+                     `pflex cluster remove-node {other}` and then `pflex cluster add-node`"
+                )));
             }
             let what = format!("MDM {id} is being added at {}", node.api_address);
             self.record_members(group, Some((id, node.store)), None, what).await?;
