@@ -24,6 +24,16 @@ pub(super) fn pause_leader(round: &mut Round<'_>) -> Result<(), ClusterError> {
     pause_these(round, &[leader])
 }
 
+pub(super) fn kill_server(round: &mut Round<'_>) -> Result<(), ClusterError> {
+    let server = steps::any(round, Role::Sds);
+    kill_these(round, &[server])
+}
+
+pub(super) fn pause_server(round: &mut Round<'_>) -> Result<(), ClusterError> {
+    let server = steps::any(round, Role::Sds);
+    pause_these(round, &[server])
+}
+
 pub(super) fn kill(round: &mut Round<'_>) -> Result<(), ClusterError> {
     let victims = victims(round)?;
     kill_these(round, &victims)
