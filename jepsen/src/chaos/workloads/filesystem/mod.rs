@@ -133,9 +133,6 @@ impl Load {
     /// Attaches the volume through `sdc`, and checks the file system and all files.
     fn verify(&self, model: &Model, sdc: u32) -> Result<(), Halt> {
         let phase = &self.client.phase;
-        if phase.is_aborted() {
-            return Err(Halt::Aborted);
-        }
         phase.retry(|| self.service.detach())?;
         let device = phase.retry(|| self.service.attach(sdc))?;
         self.record("fsck", Value::Null, || ext4::fsck(&device))?;

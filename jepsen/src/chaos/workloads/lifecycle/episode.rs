@@ -151,7 +151,11 @@ impl<'a> Episode<'a> {
             let expected = self.model.blocks(name);
             let error = match Disk::open(self.client, &sdc, name) {
                 Ok(disk) if disk.blocks() == expected => return Ok(disk),
-                Ok(disk) => format!("{} exports {name} with {} blocks, expected {expected}", sdc.0, disk.blocks()),
+                Ok(disk) => {
+                    // An SDC may lag behind, but the MDM may not.
+                    expect_listing(self.client, &self.prefix, &[&self.model.listing()])?;
+                    format!("{} exports {name} with {} blocks, expected {expected}", sdc.0, disk.blocks())
+                }
                 Err(error) => error,
             };
             self.client.phase.back_off(error)?;

@@ -82,11 +82,12 @@ impl Phase {
 
     /// Repeats `attempt` until it succeeds. There is no timeout while faults are being injected.
     pub(crate) fn retry<T, E: Display>(&self, mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, Halt> {
-        loop {
+        while !self.is_aborted() {
             match attempt() {
                 Ok(value) => return Ok(value),
                 Err(error) => self.back_off(error)?,
             }
         }
+        Err(Halt::Aborted)
     }
 }
