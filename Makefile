@@ -172,9 +172,11 @@ acceptance: setup build ## kill processes under load and measure IO stalls (abou
 errands: setup build ## run random operator tasks for an hour and verify `pflex status` throughout (root)
 	@scripts/test/errands.py $(ARGS)
 
-# Also takes MDMS=5, SEED=N and OTLP=URL; ARGS=--help lists the workloads and nemeses.
+# Also takes MDMS=5, SEED=N and OTLP=URL; ARGS=--help lists the workloads and nemeses. Naming the package pflex makes
+# the harness share its build of the dependencies.
 chaos: setup $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and check it; NEMESIS=, WORKLOAD= and TIME= select
-	@cargo run --quiet --locked --profile $(PROFILE) --package pflex-jepsen --bin chaos -- --pflex $(PFLEX) \
+	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-jepsen --bin chaos
+	@$(TARGET_DIR)/$(PROFILE_DIR)/chaos --pflex $(PFLEX) \
 	  --dir $(TARGET_DIR)/chaos/$$(date +%Y%m%d-%H%M%S) $(if $(NEMESIS),--nemesis "$(NEMESIS)") \
 	  $(if $(WORKLOAD),--workload "$(WORKLOAD)") $(if $(SEED),--seed "$(SEED)") $(if $(TIME),--time "$(TIME)") \
 	  $(if $(MDMS),--mdms "$(MDMS)") $(if $(OTLP),--otlp "$(OTLP)") $(ARGS)
@@ -227,7 +229,7 @@ bench-telemetry: setup build ## cost of exporting traces, metrics and logs, for 
 
 bench-mdm: $(BUILD_UNLESS_GIVEN) ## MDMs compared with etcd: writes, reads, failover, 100,000 volumes, 2,560 components
 	@scripts/build/setup.sh peers
-	@cargo build --locked --profile $(PROFILE) --package pflex-bench
+	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-bench --bin bench-mdm
 	@BENCH_MDM=$${BENCH_MDM:-$(abspath $(TARGET_DIR))/$(PROFILE_DIR)/bench-mdm} scripts/bench/bench-mdm.sh --rounds 3 $(ARGS)
 
 bench-console: setup build ## console with 1,000 volumes and 200 viewers: first load, CPU, time to show a fault
