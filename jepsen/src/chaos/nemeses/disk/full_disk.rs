@@ -2,14 +2,14 @@
 //!
 //! First the MDM's reserve is left alone: the MDM must keep running, and `pflex status` must report it. Then the filler
 //! takes every byte. If a write to its store fails then, an MDM exits and a server takes its device out of service, and
-//! the operator has to restart them. The nemesis does so, but only if the log gives the lack of space as the cause.
+//! the operator has to restart them. The nemesis does so, but only if they give the lack of space as the cause.
 
 use std::{
     cell::RefCell,
-    fs::{self, File},
-    io::{Read as _, Seek as _, SeekFrom},
+    fs,
     rc::Rc,
-    time::Duration,
+    thread,
+    time::{Duration, Instant},
 };
 
 use rand::RngExt as _;
@@ -17,6 +17,7 @@ use serde_json::Value;
 
 use super::{
     super::{Nemesis, NemesisKind, Round},
+    TIMEOUT,
     disks::Disks,
     failed,
     file_system::FileSystem,
@@ -39,6 +40,8 @@ pub(super) const KIND: NemesisKind = NemesisKind {
 const ORDER: [Victims; 4] = [Victims::LeaderAndServer, Victims::Follower, Victims::Server, Victims::Leader];
 /// The free space at which an MDM must report a full disk, and which lasts until it has released its reserve.
 const NEARLY_FULL_BYTES: u64 = 8 << 20;
+/// How the product quotes ENOSPC when a store fails.
+const NO_SPACE: &str = "No space left";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the file system stays completely full, in poll intervals. Each takes the space that was freed meanwhile.
 const FULL_POLLS: std::ops::Range<u32> = 8..20;
@@ -54,8 +57,6 @@ impl Nemesis for FullDisk {
         disks.update(round.cluster)?;
         let victims = ORDER[self.rounds % ORDER.len()].choose(round)?;
         self.rounds += 1;
-        let log_length = |victim: &Process| fs::metadata(round.cluster.log_file(*victim)).map_or(0, |log| log.len());
-        let mut to_watch: Vec<_> = victims.iter().map(|victim| (*victim, log_length(victim))).collect();
 
         for mdm in victims.iter().filter(|victim| victim.role == Role::Mdm) {
             round.journal.note(format!("fill the disk of {mdm}, except for its reserve"));
@@ -73,21 +74,32 @@ impl Nemesis for FullDisk {
         round.journal.note("free the space");
         victims.iter().try_for_each(|victim| disks.of(*victim).free())?;
 
-        // A failure may show only after the space is back, so the victims are watched until the cluster is healthy.
-        let mut health = Ok(());
-        let healed = wait_until("the cluster is healthy after the space was freed", POLL_INTERVAL, || {
-            health = round.cluster.health();
-            let is_due = |(victim, from): &mut (Process, u64)| needs_restart(round.cluster, *victim, *from);
-            let due: Vec<_> = to_watch.extract_if(.., is_due).collect();
-            due.iter().try_for_each(|(victim, _)| restart(round, *victim))?;
-            let has_crashed = victims.iter().any(|victim| round.cluster.pid(*victim).is_none());
-            // The caller reports a crash.
-            Ok(due.is_empty() && (health.is_ok() || has_crashed))
-        });
-        healed.map_err(|error| match health {
-            Ok(()) => error,
-            Err(status) => failed(error.to_string())(status),
-        })
+        restart_failed(round, &victims)
+    }
+}
+
+/// Restarts the victims whose store ran out of space. That may show late, so it watches until the cluster is healthy.
+fn restart_failed(round: &mut Round<'_>, victims: &[Process]) -> Result<(), ClusterError> {
+    let started = Instant::now();
+    loop {
+        let health = round.cluster.health();
+        let has_exited = victims.iter().any(|victim| round.cluster.pid(*victim).is_none());
+        let due: Vec<_> = victims.iter().filter(|victim| needs_restart(round.cluster, **victim)).collect();
+        for victim in &due {
+            round.journal.note(format!("restart {victim}, whose store ran out of space"));
+            if victim.role == Role::Sds {
+                round.cluster.kill(**victim)?;
+            }
+            round.cluster.start_one(**victim)?;
+        }
+        // The caller reports an exit that has another cause.
+        if due.is_empty() && (health.is_ok() || has_exited) {
+            return Ok(());
+        }
+        if started.elapsed() > TIMEOUT {
+            return health.and(Err(failed("restart the victims")("their stores keep failing")));
+        }
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -96,23 +108,13 @@ fn reports_full_mdm(status: &Value) -> bool {
     reasons.any(|reason| reason["why"].as_str().is_some_and(|why| why.contains("its store is full")))
 }
 
-/// Whether a process has stopped serving, and has logged a lack of space after offset `log_from` of its log.
-fn needs_restart(cluster: &Cluster, process: Process, log_from: u64) -> bool {
-    let mut log = Vec::new();
-    let read = File::open(cluster.log_file(process))
-        .and_then(|mut file| file.seek(SeekFrom::Start(log_from)).and_then(|_| file.read_to_end(&mut log)));
-    if read.is_err() || !String::from_utf8_lossy(&log).contains("No space left") {
-        return false;
+/// Whether a lack of space has stopped an MDM, or has taken a server's device out of service.
+fn needs_restart(cluster: &Cluster, process: Process) -> bool {
+    if process.role == Role::Mdm {
+        let log = || fs::read_to_string(cluster.log_file(process)).unwrap_or_default();
+        return cluster.pid(process).is_none() && log().lines().last().is_some_and(|line| line.contains(NO_SPACE));
     }
-    let is_down = |device: &Value| device["sds"] == process.to_string() && device["in_service"] == false;
-    cluster.pid(process).is_none()
-        || query::<Vec<Value>>(cluster, "device list").is_ok_and(|devices| devices.iter().any(is_down))
-}
-
-fn restart(round: &mut Round<'_>, process: Process) -> Result<(), ClusterError> {
-    round.journal.note(format!("restart {process}, whose store ran out of space"));
-    match round.cluster.kill(process) {
-        Ok(()) | Err(ClusterError::NotRunning(_)) => round.cluster.start_one(process),
-        Err(error) => Err(error),
-    }
+    // The server itself knows of the failure before the MDMs do.
+    let devices: Vec<Value> = query(cluster, &format!("device stats --sds {process}")).unwrap_or_default();
+    devices.iter().any(|device| device["why"].as_str().is_some_and(|why| why.contains(NO_SPACE)))
 }

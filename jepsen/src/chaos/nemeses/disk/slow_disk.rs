@@ -20,7 +20,7 @@ use crate::cluster::ClusterError;
 
 pub(super) const KIND: NemesisKind = NemesisKind {
     name: "slow-disk",
-    description: "stalls the writes of an MDM or a server, repeatedly or for longer than the failure timeouts",
+    description: "stalls the disk writes of an MDM or a server, for up to 8 s",
     needs_hosts: false,
     unavailable: FileSystem::unavailable,
     create: |cluster| Ok(Box::new(SlowDisk { disks: Disks::shared(cluster)?, rounds: 0 })),
