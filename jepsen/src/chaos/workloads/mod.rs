@@ -7,6 +7,7 @@ mod lifecycle;
 mod metadata;
 mod registers;
 mod revocation;
+mod support;
 
 use std::{path::PathBuf, sync::Arc};
 

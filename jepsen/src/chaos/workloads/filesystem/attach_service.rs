@@ -5,7 +5,7 @@ use std::{fs::File, path::PathBuf, process::Command};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{
-    super::lifecycle::support::{CliError, Client},
+    super::support::{CliError, Client},
     VOLUME,
 };
 

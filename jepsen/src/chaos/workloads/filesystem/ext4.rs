@@ -26,7 +26,7 @@ use rustix::{
 };
 
 use super::{
-    super::lifecycle::support::{BLOCK, encode},
+    super::support::{BLOCK, encode},
     model::Operation,
 };
 

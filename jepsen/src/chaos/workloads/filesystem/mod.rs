@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 
 use super::{
     Checked, Context, Workload, WorkloadKind,
-    lifecycle::support::{Client, Halt, decode},
+    support::{Client, Halt, decode},
 };
 use crate::chaos::journal::Outcome;
 

@@ -9,10 +9,10 @@ use rand::{RngExt as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
+    super::support::{Client, Disk, Halt, ListedVolume},
     NAME, POOLS,
     model::{Listing, MAX_BLOCKS, Model, is_snapshot},
     step::{self, Change, Step},
-    support::{Client, Disk, Halt, ListedVolume},
 };
 
 const STEPS: u32 = 60;

@@ -7,7 +7,6 @@
 mod episode;
 mod model;
 mod step;
-pub(super) mod support;
 #[cfg(test)]
 mod tests;
 
@@ -16,9 +15,11 @@ use std::thread::{self, JoinHandle};
 use episode::Episode;
 use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
-use support::{Client, ExtraDaemon, Halt};
 
-use super::{Checked, Context, Workload, WorkloadKind};
+use super::{
+    Checked, Context, Workload, WorkloadKind,
+    support::{Client, ExtraDaemon, Halt},
+};
 use crate::cluster::Role;
 
 pub(super) const KIND: WorkloadKind = WorkloadKind {

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use super::{step::Change, support::BLOCK};
+use super::{super::support::BLOCK, step::Change};
 
 /// The size limit of a volume: three chunks.
 pub(super) const MAX_BLOCKS: u64 = 768;

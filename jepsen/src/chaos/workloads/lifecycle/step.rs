@@ -9,9 +9,9 @@ use rand::{
 use rand_chacha::ChaCha8Rng;
 
 use super::{
+    super::support::BLOCK,
     POOLS,
     model::{MAX_BLOCKS, Model, is_snapshot},
-    support::BLOCK,
 };
 
 /// No step adds volumes or snapshots once an episode has this many.

@@ -6,9 +6,9 @@ use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
 
 use super::{
+    super::support::{BLOCK, decode, encode},
     model::{MAX_BLOCKS, Model},
     step::{self, Change, Step},
-    support::{BLOCK, decode, encode},
 };
 
 /// Returns a model with the volume `v`, whose three blocks hold 1.

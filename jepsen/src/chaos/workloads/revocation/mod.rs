@@ -21,7 +21,7 @@ use round::{Method, Round};
 
 use super::{
     Checked, Context, Workload, WorkloadKind,
-    lifecycle::support::{Client, ExtraDaemon, Halt},
+    support::{Client, ExtraDaemon, Halt},
 };
 use crate::{cluster::Role, nbd::Address};
 

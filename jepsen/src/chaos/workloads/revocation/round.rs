@@ -13,7 +13,7 @@ use std::{
 use rustix::process::Signal;
 
 use super::{
-    super::lifecycle::support::{Client, Disk, ExtraDaemon, Halt},
+    super::support::{Client, Disk, ExtraDaemon, Halt},
     checker::{History, Io},
     stream::Stream,
 };

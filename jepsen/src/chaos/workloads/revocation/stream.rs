@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{
-    super::lifecycle::support::{Disk, Halt},
+    super::support::{Disk, Halt},
     checker::{Io, IoKind},
 };
 
