@@ -94,9 +94,11 @@ mod tests {
         Status::unavailable("connection refused")
     }
 
-    /// Returns the number of attempts before each of the first 20 pauses, if the MDMs fail with `answer`.
+    /// Returns the number of attempts before each of the first 20 pauses, if MDM 1 was the leader and the MDMs
+    /// now fail with `answer`.
     fn round_lengths(members: u16, answer: impl Fn(u16) -> Status) -> Vec<u16> {
         let client = client(members);
+        client.state().leader = Some(mdm(1));
         let mut search = LeaderSearch::for_call(&client);
         let mut pauses = || {
             let (endpoint, _) = client.leader_guess();
@@ -118,7 +120,7 @@ mod tests {
     async fn redirects_to_a_dead_leader_are_not_followed_in_a_loop() {
         for members in 2..=5 {
             let rounds = round_lengths(members, |port| if port == 1 { unreachable() } else { redirect(Some(1)) });
-            assert!(rounds.iter().all(|attempts| *attempts <= 2), "{members} members: {rounds:?}");
+            assert_eq!(rounds, [2; 20], "{members} members");
         }
     }
 
