@@ -47,7 +47,8 @@ pub(super) fn make_store(
         .map_err(|error| StoreError::Damaged { path: dir.into(), what: error.to_string() })?;
     let membership = StoredMembership::new(Some(last), membership);
     let layered = state.has_layers();
-    let position = AppliedPosition { last_applied: Some(last), revision, log_time, membership, layered };
+    let position =
+        AppliedPosition { last_applied: Some(last), revision, map_revision: revision, log_time, membership, layered };
     let database = StateStore::create_with(dir, identity, state, &position)?;
     // The Raft log does not contain the metadata restored from a backup, so new MDMs need a Raft snapshot.
     let snapshots = SnapshotStore::open(dir, identity.cluster)?;

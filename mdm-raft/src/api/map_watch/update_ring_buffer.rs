@@ -116,8 +116,9 @@ impl MapFeed {
     pub fn start(group: RaftGroup, shutdown: Shutdown) -> Self {
         // Subscribe before reading the revision, so that an update in between is seen twice rather than missed.
         let mut committed = group.subscribe();
-        let (complete_after, ()) = group.read_stale(|_| ());
-        let feed = Self::starting_at(complete_after);
+        // Start at the last map change, not at the last command. Otherwise every watcher that is up to date would have
+        // to fetch a full map from a restarted MDM.
+        let feed = Self::starting_at(group.map_revision());
         let task = feed.clone();
         tokio::spawn(async move {
             loop {

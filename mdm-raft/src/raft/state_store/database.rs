@@ -45,6 +45,8 @@ pub(in crate::raft) struct AppliedPosition {
     pub(in crate::raft) last_applied: Option<LogId>,
     /// The index of the last command; below `last_applied` when blank or membership entries followed.
     pub(in crate::raft) revision: Revision,
+    /// No command after this revision changed the cluster map.
+    pub(in crate::raft) map_revision: Revision,
     pub(in crate::raft) log_time: LogTime,
     pub(in crate::raft) membership: StoredMembership,
     /// The metadata has rows of snapshot trees or snapshot barriers, which require on-disk format 2.
@@ -318,6 +320,7 @@ fn position_to_pb(position: &AppliedPosition, cluster: ClusterId) -> pb::Applied
         cluster: cluster.as_bytes().to_vec(),
         last_applied: position.last_applied.as_ref().map(record_codec::log_id_to_pb),
         revision: position.revision.get(),
+        map_revision: Some(position.map_revision.get()),
         log_time_ms: position.log_time.get(),
         membership: Some(record_codec::stored_membership_to_pb(&position.membership)),
     }
@@ -328,6 +331,7 @@ fn position_from_pb(applied: pb::Applied) -> Result<AppliedPosition, RecordError
         layered: applied.format > FORMAT_WITHOUT_LAYERS,
         last_applied: applied.last_applied.map(record_codec::log_id_from_pb),
         revision: Revision(applied.revision),
+        map_revision: Revision(applied.map_revision.unwrap_or(applied.revision)),
         log_time: LogTime(applied.log_time_ms),
         membership: record_codec::stored_membership_from_pb(applied.membership.unwrap_or_default())?,
     })
@@ -337,6 +341,15 @@ fn position_from_pb(applied: pb::Applied) -> Result<AppliedPosition, RecordError
 mod tests {
     use super::*;
     use crate::raft::tests::harness::identity;
+
+    #[test]
+    fn a_position_without_a_map_revision_assumes_that_its_last_command_changed_the_map() {
+        let position = AppliedPosition { revision: Revision(9), map_revision: Revision(4), ..Default::default() };
+        let stored = position_to_pb(&position, identity(1).cluster);
+        let of_release_0_3 = pb::Applied { map_revision: None, ..stored.clone() };
+        assert_eq!(position_from_pb(stored).unwrap().map_revision, Revision(4));
+        assert_eq!(position_from_pb(of_release_0_3).unwrap().map_revision, Revision(9));
+    }
 
     #[test]
     fn buffered_rows_are_written_with_their_position_when_due_checkpointed_or_closed() {

@@ -67,7 +67,7 @@ impl SharedState {
     pub(super) fn new(state: State, position: &AppliedPosition, database: Arc<StateDatabase>) -> Self {
         Self(Arc::new(Shared {
             generation: AtomicU64::new(generation_of(&state)),
-            map_revision: AtomicU64::new(position.revision.get()),
+            map_revision: AtomicU64::new(position.map_revision.get()),
             state: RwLock::new(Versioned { state, revision: position.revision }),
             clock: Mutex::new(LogClock::new(position.log_time, Instant::now())),
             database: Mutex::new(database),

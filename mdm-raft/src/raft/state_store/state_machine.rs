@@ -216,6 +216,7 @@ fn apply_entry(
             let applied = state.apply(revision, position.log_time, &proposal.command);
             effects.rows.extend(applied.rows);
             if !applied.events.is_empty() {
+                position.map_revision = revision;
                 effects.committed.push(Committed::Changed { revision, events: applied.events.into() });
             }
             Some(applied.outcome)

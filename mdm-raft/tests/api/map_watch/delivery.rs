@@ -271,6 +271,24 @@ async fn an_evicted_revision_is_reported_with_the_oldest_available() {
     cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_mdm_resumes_a_watcher_that_has_missed_no_update() {
+    let cluster = Cluster::start(1).await;
+    cluster.create_domain("e").await.unwrap();
+    let api = cluster.members.lock().unwrap()[0].api();
+    let mut history = History::default();
+    history.record(open(&api, 0).await.unwrap().message().await.unwrap().unwrap());
+    // A rejected command raises the revision, but leaves the map as it is.
+    cluster.create_domain("e").await.unwrap_err();
+    cluster.stop_leader().await;
+    cluster.restart(0);
+    while let Err(error) = open(&api, history.newest).await {
+        assert_ne!(grpc_error_status::reason(&error), Some(Reason::Compacted), "{error:?}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    cluster.stop().await;
+}
+
 /// Returns the CPU time in ms of the threads whose name begins with `part`, or of all other threads if `is` is false.
 fn cpu_ms(part: &str, is: bool) -> u64 {
     let mut ticks = 0;
