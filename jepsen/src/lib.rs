@@ -1,11 +1,15 @@
 //! Jepsen-style fault injection: runs a workload against a cluster of real `pflex` daemons, injects faults, and checks
 //! the results.
 //!
-//! This crate shares no code with the product and drives the cluster only through its command line and NBD port, so no
-//! shared bug can mask itself. Reading order: [`history`] (the recorded events), [`workload`] with [`nbd`] (the
-//! clients), [`nemesis`] with [`cluster`] and [`network`] (fault injection), [`checker`] (linearizability),
-//! [`partitions`] (expected behaviour under network partitions), [`snapshots`] (a second workload with its own
-//! checker), and [`run`], which combines them.
+//! This crate shares no code with the product and drives the cluster only through its command line, its gRPC API and
+//! its NBD port, so no shared bug can mask itself. It has two commands:
+//!
+//! - `chaos` runs all workloads under all kinds of fault; start at [`chaos`].
+//! - `jepsen` runs the block workload under chosen faults or [`partitions`], optionally with [`snapshots`]; start at
+//!   [`run`].
+//!
+//! Both use [`cluster`] and [`network`] (the system under test), [`nemesis`] (schedules of faults), and [`workload`]
+//! with [`nbd`], [`history`] and [`checker`] (block registers and their linearizability).
 //!
 //! The consistency checkers never use timestamps, only the order in which events were recorded.
 

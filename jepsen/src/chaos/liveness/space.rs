@@ -1,7 +1,8 @@
 //! Deletes all volumes and snapshots, and checks that no pool and no device still uses space.
 //!
 //! A cluster that was restored from a backup keeps some garbage for a day, by design: stale replicas, and volumes whose
-//! deletion a server missed. There, the devices may keep as much as they held beyond their volumes before the deletion.
+//! deletion a server missed. There, the devices may keep as much as they held beyond their volumes before the deletion,
+//! and the pools count part of that as used.
 
 use std::{thread, time::Duration};
 
@@ -28,8 +29,15 @@ struct Named {
 struct Pool {
     name: String,
     copies: u64,
-    /// The space of one replica of the pool's volumes.
+    /// The space of one replica of the pool's data.
     used_bytes: u64,
+}
+
+#[derive(PartialEq, Deserialize)]
+struct Volume {
+    pool: String,
+    /// The space of one replica of the volume and its snapshots.
+    allocated_bytes: u64,
 }
 
 #[derive(PartialEq, Deserialize)]
@@ -43,6 +51,7 @@ struct Device {
 struct Usage {
     pools: Vec<Pool>,
     devices: Vec<Device>,
+    volumes: Vec<Volume>,
 }
 
 pub(super) fn check(cluster: &Cluster) -> Result<(), String> {
@@ -64,7 +73,11 @@ fn delete_all(cluster: &Cluster) -> Result<(), String> {
 }
 
 fn usage(cluster: &Cluster) -> Result<Usage, String> {
-    Ok(Usage { pools: query(cluster, "pool list")?, devices: query(cluster, "device stats")? })
+    Ok(Usage {
+        pools: query(cluster, "pool list")?,
+        devices: query(cluster, "device stats")?,
+        volumes: query(cluster, "volume list")?,
+    })
 }
 
 /// Returns the usage once it has stopped changing, because the figures of pools lag behind those of devices.
@@ -79,7 +92,11 @@ fn settled_usage(cluster: &Cluster) -> Result<Usage, String> {
 impl Usage {
     /// Returns the space on devices that belongs to no replica of a volume.
     fn garbage_bytes(&self) -> u64 {
-        self.device_bytes().saturating_sub(self.pools.iter().map(|pool| pool.copies * pool.used_bytes).sum())
+        let live_bytes = |pool: &Pool| {
+            let volumes = self.volumes.iter().filter(|volume| volume.pool == pool.name);
+            pool.copies * volumes.map(|volume| volume.allocated_bytes).sum::<u64>()
+        };
+        self.device_bytes().saturating_sub(self.pools.iter().map(live_bytes).sum())
     }
 
     fn device_bytes(&self) -> u64 {
@@ -87,7 +104,7 @@ impl Usage {
     }
 }
 
-/// Accepts the usage if the pools are empty, every server reports, and the devices hold at most `garbage` bytes in all.
+/// Accepts the usage if every server reports, and neither the devices together nor any pool use more than `garbage`.
 fn judge(usage: &Usage, servers: &[String], garbage: u64) -> Result<(), String> {
     judge_all("server", servers, |server| {
         let reports = usage.devices.iter().any(|device| device.sds == *server);
@@ -102,7 +119,7 @@ fn judge(usage: &Usage, servers: &[String], garbage: u64) -> Result<(), String> 
         _ => format!("{why}; only {garbage} bytes in all are garbage that a restored cluster may keep"),
     })?;
     judge_all("pool", &usage.pools, |Pool { name, used_bytes, .. }| {
-        (*used_bytes > 0).then(|| format!("pool {name} still uses {used_bytes} bytes"))
+        (*used_bytes > garbage).then(|| format!("pool {name} still uses {used_bytes} bytes"))
     })
 }
 
@@ -115,6 +132,7 @@ mod tests {
         Usage {
             pools: vec![Pool { name: "p".to_owned(), copies: 2, used_bytes: pool }],
             devices: (1..).zip(devices).map(device).collect(),
+            volumes: Vec::new(),
         }
     }
 
@@ -138,8 +156,10 @@ mod tests {
 
     #[test]
     fn a_restored_cluster_may_keep_only_its_earlier_garbage() {
-        let garbage = sample(32, &[32, 37]).garbage_bytes();
-        assert_eq!(judge(&sample(0, &[0, 5]), &servers(), garbage), Ok(()));
+        let volumes = vec![Volume { pool: "p".to_owned(), allocated_bytes: 32 }];
+        let garbage = Usage { volumes, ..sample(37, &[32, 37]) }.garbage_bytes();
+        assert_eq!(judge(&sample(5, &[0, 5]), &servers(), garbage), Ok(()));
+        assert!(judge(&sample(6, &[0, 5]), &servers(), garbage).is_err());
         assert!(judge(&sample(0, &[1, 5]), &servers(), garbage).unwrap_err().contains("only 5 bytes"));
     }
 }
