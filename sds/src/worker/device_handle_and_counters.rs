@@ -172,7 +172,7 @@ impl DeviceCounters {
         let mut current = self.resync_error.lock().unwrap_or_else(PoisonError::into_inner);
         if *current != error {
             if let Some(why) = &error {
-                tracing::warn!(why, "resync is stuck; retrying with backoff");
+                tracing::warn!("{why}");
             }
             *current = error;
         }

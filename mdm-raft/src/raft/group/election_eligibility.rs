@@ -103,10 +103,10 @@ impl Elections {
         if self.last_query.is_some_and(|queried_at| now.duration_since(queried_at) < QUERY_INTERVAL) {
             return true;
         }
-        // Log no rollback error for an MDM that has just joined and so has no Raft log yet.
+        // Only a warning: any MDM that was down is behind. One that has just joined has no Raft log yet.
         if self.last_query.is_none() && seen.last_log_index.is_some() {
-            tracing::error!(
-                "this MDM's files are older than the cluster: its log ends at entry {}, but the cluster \
+            tracing::warn!(
+                "this MDM is behind the cluster: its log ends at entry {}, but the cluster \
                      reached {committed}; while another MDM may have the missing entries, this one will not lead or \
                      vote for an MDM without them",
                 seen.last_log_index.unwrap_or(0)

@@ -38,11 +38,15 @@ impl LeaderCheck {
         // report of a dead leader has the final log, and all members rank the candidates alike.
         let has_evidence = self.streams.watch().get().is_down(&leader);
         let me = self.me;
-        let state = self.raft.with_raft_state(move |state| {
+        // Callers are often cancelled, which `with_raft_state` would log as an error.
+        let (sender, state) = tokio::sync::oneshot::channel();
+        let request = self.raft.external_request(move |state| {
             let is_voter = state.membership_state.effective().membership().voter_ids().any(|id| id == me);
-            (*state.vote_ref(), state.server_state.is_leader(), is_voter, state.log_ids.last().copied())
+            let last_log = state.log_ids.last().copied();
+            let _ = sender.send((*state.vote_ref(), state.server_state.is_leader(), is_voter, last_log));
         });
-        let (vote, is_leader, is_voter, last_log) = state.await?;
+        request.await?;
+        let (vote, is_leader, is_voter, last_log) = state.await.map_err(|_| Fatal::Stopped)?;
         let term = vote.leader_id().term();
         let is_down = if leader.leader_id().voted_for == me {
             !is_leader && term == leader.leader_id().term()
