@@ -38,7 +38,8 @@ raises() {
 ended() { ! alerts | tr ' ' '\n' | grep -qvx -e '' -e PflexRequestsFail -e PflexWritesSlow; }
 mended() {
   wait_for 60 "status --check" "$pflex" status --check || die "the cluster did not recover"
-  wait_for 90 "the alerts to resolve" ended || die "alerts still firing: $(alerts)"
+  # PflexGroupsStuck has a two-minute window.
+  wait_for 150 "the alerts to resolve" ended || die "alerts still firing: $(alerts)"
 }
 
 # Corrupts the first block of file $1 on every disk that stores it. Fails until two disks do.

@@ -117,7 +117,7 @@ expect_data "VictoriaMetrics, by gRPC through a collector" "$victoria"
 # Prometheus takes only metrics, so traces and logs go to the collector's HTTP port.
 kill "$load"
 wait "$load" || true
-"$pflex" down --dir "$cluster_dir" >/dev/null
+"$pflex" down --dir "$cluster_dir" >>"$cluster_dir/up.log" 2>&1 || die "the cluster did not stop"
 receiver_start "$pushed" 127.0.0.1:$((8429 + offset))
 export OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf OTEL_EXPORTER_OTLP_COMPRESSION=gzip
 export OTEL_EXPORTER_OTLP_METRICS_ENDPOINT=$receiver_url
