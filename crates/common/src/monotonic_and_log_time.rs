@@ -39,8 +39,8 @@ impl MonotonicTime {
 /// deposed leader that is unaware of it therefore stops at most this long after its successor's first command: a
 /// majority accepted that command, and those members reject the old leader.
 ///
-/// Followers start an election after 0.8 to 1 s of silence, and the new leader gives servers 3 s to reconnect. A
-/// shorter period would drive servers away from a merely slow leader; a longer one would use up more of the 3 s.
+/// A successor may be elected at once (safety rule S27), and gives servers 3 s to reconnect. A shorter period would
+/// drive servers away from a merely slow leader; a longer one would use up more of the 3 s.
 pub const MAX_QUORUM_ACK_AGE: Duration = Duration::from_secs(1);
 
 /// Milliseconds since 1970 in UTC as RFC 3339.

@@ -52,10 +52,10 @@ pub(super) async fn run(
     let mut checked_at = Instant::now();
     loop {
         let (is_leader, vote) = pick(&role, |seen| (seen.state.is_leader(), seen.vote));
-        let (acked, matched) = pick(&raft.data_metrics(), |seen| (seen.last_quorum_acked, seen.replication.clone()));
-        // The answer to an append that waited for a slow disk is too old to renew the lease, but shows that answers
-        // arrive. A new vote also restarts the wait.
-        let progress = Some((vote, matched));
+        let (acked, applied) = pick(&raft.data_metrics(), |seen| (seen.last_quorum_acked, seen.last_applied));
+        // The answer to an append that waited for a slow disk is too old to renew the lease, but its commit shows that
+        // a quorum answers. A new vote also restarts the wait.
+        let progress = Some((vote, applied));
         // Nor can a leader expect answers for a time in which its process was paused.
         let was_paused = std::mem::replace(&mut checked_at, Instant::now()).elapsed() > silence.after / 2;
         if progress != last_progress || was_paused {

@@ -117,17 +117,20 @@ async fn a_follower_redirects_to_the_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clean_shutdown_transfers_leadership_first() {
-    // These members would start an election only after the test has given up, so a new leader proves the transfer.
+    // These members' election timers never fire, so only a transfer can end the term while its leader runs.
     let mut cluster = Cluster::with_stable_leader(10_000).await;
     cluster.propose(domain("before")).await;
     cluster.wait_for_domain("before").await;
     let leader = cluster.leader().await;
     let began = Instant::now();
     let group = cluster.0[leader].group.take().unwrap();
+    let view = group.leader();
+    let term = view.get().term;
     let (_, ()) = tokio::join!(group.shutdown(), async {
         cluster.propose(domain("after")).await;
         println!("writes again {} ms after the leader was told to stop", began.elapsed().as_millis());
     });
+    assert!(view.get().term > term, "the member stopped before a successor's term had begun");
     cluster.wait_for_domain("after").await;
     cluster.stop().await;
 }

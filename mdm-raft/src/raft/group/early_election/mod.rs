@@ -35,6 +35,8 @@ use decision::{Decision, Poll};
 /// one another, but a broken link may last for days.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
+/// A shorter connection does not reset that pause. During a snapshot transfer the only streams are single heartbeats.
+const MIN_CONNECTED: Duration = Duration::from_millis(50);
 
 /// The task that starts an election as soon as a quorum has evidence of the leader's death.
 pub(super) struct EarlyElection {
@@ -48,9 +50,13 @@ impl EarlyElection {
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut streams = self.check.streams.watch();
         let watch = async {
+            let (mut connected_at, mut since) = (Instant::now(), Instant::now());
             while let Ok(closed) = streams.wait_for(|state| state.disconnected_leader().is_some()).await {
+                if connected_at.elapsed() > MIN_CONNECTED {
+                    since = Instant::now();
+                }
                 let replace = async {
-                    self.replace_leader(closed).await;
+                    self.replace_leader(closed, since).await;
                     std::future::pending::<()>().await;
                 };
                 tokio::select! {
@@ -58,16 +64,16 @@ impl EarlyElection {
                     _ = streams.wait_for(|state| state.opened != closed.opened) => {}
                     () = replace => {}
                 }
+                connected_at = Instant::now();
             }
         };
         stop.run_until_cancelled(watch).await;
     }
 
-    /// Returns when an election has begun, here or elsewhere, or Raft has stopped.
-    async fn replace_leader(&mut self, closed: StreamState) -> Option<()> {
+    /// Returns when an election has begun, here or elsewhere, or Raft has stopped. The probes slow down from `since`.
+    async fn replace_leader(&mut self, closed: StreamState, since: Instant) -> Option<()> {
         let leader = closed.disconnected_leader()?;
         let id = leader.leader_id().voted_for;
-        let since = Instant::now();
         while !self.is_down(leader, self.timeout(since)).await? {
             pause(since).await;
         }
