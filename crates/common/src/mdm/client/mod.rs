@@ -470,7 +470,10 @@ impl MdmClient {
             }
             let pause = search.record_failure(&endpoint, &error);
             asked = union(asked, &[endpoint]);
-            last = Some(Box::new(error));
+            // A redirect would hide why the leader itself failed.
+            if last.is_none() || hinted_leader(&error).is_none() {
+                last = Some(Box::new(error));
+            }
             if !pause.is_zero() {
                 tokio::time::sleep(pause.min(timeouts.deadline.saturating_sub(started.elapsed()))).await;
             }
