@@ -99,6 +99,8 @@ impl Client {
         };
         let responds = match self.send(other, &payload::encode(&(), self.collector.gzip)).await {
             Ok(_) | Err(Failure::Grpc { .. }) => true,
+            // A proxy that refuses the credentials does so for either protocol.
+            Err(Failure::Http { status, .. }) if matches!(status.as_u16(), 401 | 403) => false,
             Err(failure @ Failure::Http { .. }) => other == Protocol::Http && !failure.is_retryable(),
             Err(Failure::Connection(_) | Failure::Timeout(_) | Failure::WrongProtocol { .. }) => false,
         };

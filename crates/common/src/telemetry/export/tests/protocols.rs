@@ -130,6 +130,13 @@ async fn the_wrong_protocol_is_named_with_its_remedy() {
 }
 
 #[tokio::test]
+async fn credentials_that_a_proxy_refuses_are_not_called_the_wrong_protocol() {
+    let collector = ScriptedCollector::start(Speaks::Both, None, vec![reply(401, &[], ""), reply(401, &[], "")]).await;
+    let failure = export(&mut client(&collector.url, "grpc", &[])).await.unwrap_err();
+    assert!(!matches!(failure, Failure::WrongProtocol { .. }), "{failure}");
+}
+
+#[tokio::test]
 async fn a_collector_that_closes_or_hangs_is_not_called_the_wrong_protocol() {
     let (closing, hanging) = (TcpListener::bind("127.0.0.1:0").await, TcpListener::bind("127.0.0.1:0").await);
     let (closing, hanging) = (closing.unwrap(), hanging.unwrap());
