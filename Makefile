@@ -172,11 +172,12 @@ acceptance: setup build ## kill processes under load and measure IO stalls (abou
 errands: setup build ## run random operator tasks for an hour and verify `pflex status` throughout (root)
 	@scripts/test/errands.py $(ARGS)
 
-# Also takes MDMS=5, SEED=N and OTLP=URL; ARGS=--help lists the workloads and nemeses. Naming the package pflex makes
-# the harness share its build of the dependencies.
-chaos: setup $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and check it; NEMESIS=, WORKLOAD= and TIME= select
+# Also takes MDMS=5, SEED=N, OTLP=URL and SUDO=sudo; ARGS=--help lists the workloads and nemeses. Naming the package
+# pflex makes the harness share its build of the dependencies.
+chaos: rocksdb $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and check it; NEMESIS=, WORKLOAD= and TIME= select
+	@scripts/build/setup.sh chaos || echo "chaos: the faults that need these packages will be skipped"
 	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-jepsen --bin chaos
-	@$(TARGET_DIR)/$(PROFILE_DIR)/chaos --pflex $(PFLEX) \
+	@$(SUDO) $(TARGET_DIR)/$(PROFILE_DIR)/chaos --pflex $(PFLEX) \
 	  --dir $(TARGET_DIR)/chaos/$$(date +%Y%m%d-%H%M%S) $(if $(NEMESIS),--nemesis "$(NEMESIS)") \
 	  $(if $(WORKLOAD),--workload "$(WORKLOAD)") $(if $(SEED),--seed "$(SEED)") $(if $(TIME),--time "$(TIME)") \
 	  $(if $(MDMS),--mdms "$(MDMS)") $(if $(OTLP),--otlp "$(OTLP)") $(ARGS)

@@ -6,6 +6,7 @@
 #   check             shellcheck, for `make check`
 #   check-python      Python with venv, for ruff and mypy
 #   deb, deploy, fio  for `make deb`, `make test-deploy` and `make fio-engine`
+#   chaos             the tools of the faults that need root, and libfaketime
 #   all               for the tests, the demo and the benchmarks; the following sets include it
 #   peers             the systems that `make bench-mdm` compares against
 #   telemetry         the package clients with which `make test-telemetry` fetches its tools
@@ -50,23 +51,25 @@ if [ "${1:-all}" = deploy ]; then
   python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 fi
 if [[ ! ${1:-all} =~ ^(build|check|check-python|deb|deploy|fio)$ ]]; then
+  tool mke2fs e2fsprogs
+  tool mkfs.xfs xfsprogs
+  tool mount mount
+  tool faketime faketime
+  tool ip iproute2
+  tool nft nftables
+fi
+if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|deb|deploy|fio)$ ]]; then
   tool jq jq
   tool curl curl
   tool fio fio
-  tool mke2fs e2fsprogs
-  tool mkfs.xfs xfsprogs
   tool mkfs.btrfs btrfs-progs
-  tool mount mount
   tool openssl openssl
-  tool faketime faketime
   tool nbdcopy libnbd-bin
   tool nbdkit nbdkit
   tool qemu-img qemu-utils
   tool qemu-storage-daemon qemu-utils
   tool python3 python3
   python3 -m pip --version >/dev/null 2>&1 || missing+=(python3-pip)
-  tool ip iproute2
-  tool nft nftables
   tool chromium chromium
   tool chromedriver chromium-driver
 fi
@@ -173,7 +176,7 @@ if [ "${1:-all}" = kernel-images ]; then
 fi
 
 has cargo || die "cargo is missing: install rustup (https://rustup.rs); it fetches the compiler that rust-toolchain.toml names"
-if [[ ! ${1:-all} =~ ^(build|check|check-python|deb|deploy|fio)$ ]]; then
+if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|deb|deploy|fio)$ ]]; then
   axe_core
   nginx_binary
 fi
