@@ -54,8 +54,8 @@ struct Configuration {
     linearized: BTreeSet<u64>,
 }
 
-impl Linearizability {
-    pub(super) fn new() -> Self {
+impl Default for Linearizability {
+    fn default() -> Self {
         Self {
             backlog: VecDeque::new(),
             endings: BTreeMap::new(),
@@ -65,7 +65,9 @@ impl Linearizability {
             ended: false,
         }
     }
+}
 
+impl Linearizability {
     /// Returns the number of answered operations that were checked.
     pub(super) fn checked(&self) -> u64 {
         self.checked

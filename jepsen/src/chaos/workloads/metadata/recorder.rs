@@ -1,6 +1,9 @@
 //! Gives the clients' operations to the journal and to the checker, in the same order, and collects the findings.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex, MutexGuard},
+};
 
 use serde_json::{Value, json};
 
@@ -14,8 +17,8 @@ use crate::chaos::{
     workloads::Checked,
 };
 
-/// One bug can fail every resend; the first findings are enough to diagnose it.
-const MAX_FINDINGS: usize = 10;
+/// The first findings are enough for a diagnosis.
+const MAX_FINDINGS: usize = 20;
 
 /// The history of the workload, shared by its clients.
 pub(super) struct Recorder {
@@ -32,9 +35,12 @@ pub(super) struct Answered {
     pub(super) reply: Reply,
 }
 
+#[derive(Default)]
 struct Progress {
     checker: Linearizability,
     findings: Vec<Finding>,
+    /// The kinds of change whose resend got another reply. One bug can fail every resend, so each is reported once.
+    repeated: BTreeSet<&'static str>,
     changes: u64,
     reads: u64,
     resends: u64,
@@ -42,11 +48,7 @@ struct Progress {
 
 impl Recorder {
     pub(super) fn new(journal: Arc<Journal>) -> Self {
-        let checker = Linearizability::new();
-        Self {
-            journal,
-            progress: Mutex::new(Progress { checker, findings: Vec::new(), changes: 0, reads: 0, resends: 0 }),
-        }
+        Self { journal, progress: Mutex::default() }
     }
 
     /// Records that `client` is about to send a new request, and returns the operation's journal index.
@@ -83,7 +85,7 @@ impl Recorder {
         self.journal_ending(operation, ending);
         let Ending::Answered(reply) = ending else { return };
         self.lock().resends += 1;
-        if *reply != first.reply {
+        if *reply != first.reply && self.lock().repeated.insert(first.request.operation()) {
             self.report(Finding::Violation(format!(
                 "not exactly once: operation {}, {:?}, returned {:?}, but its resend {operation} returned {reply:?}",
                 first.operation, first.request, first.reply

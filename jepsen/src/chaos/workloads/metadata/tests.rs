@@ -28,7 +28,7 @@ fn listed(id: u64) -> Reply {
 
 /// Checks a history of steps. The operations of one step are concurrent, and complete in the given order.
 fn check(steps: &[&[(Request, Reply)]]) -> Result<(), Finding> {
-    let (mut checker, mut first) = (Linearizability::new(), 0);
+    let (mut checker, mut first) = (Linearizability::default(), 0);
     for step in steps {
         (first..).zip(*step).for_each(|(operation, (request, _))| checker.invoke(operation, *request));
         for (operation, (_, reply)) in (first..).zip(*step) {
@@ -71,7 +71,7 @@ fn a_stale_read_is_a_violation() {
 
 #[test]
 fn a_read_that_goes_back_during_a_change_is_a_violation() {
-    let mut checker = Linearizability::new();
+    let mut checker = Linearizability::default();
     checker.invoke(0, CREATE);
     for (operation, reply) in [(1, listed(1)), (2, Reply::Volumes(Vec::new()))] {
         checker.invoke(operation, Request::ListVolumes);
@@ -109,7 +109,7 @@ fn only_one_of_two_exclusive_mappings_succeeds() {
 
 #[test]
 fn a_refused_change_that_takes_effect_is_a_violation() {
-    let mut checker = Linearizability::new();
+    let mut checker = Linearizability::default();
     checker.invoke(0, CREATE);
     assert_eq!(checker.complete(0, Ending::NotExecuted("not-leader".to_owned())), Ok(()));
     checker.invoke(1, Request::ListVolumes);
@@ -118,9 +118,9 @@ fn a_refused_change_that_takes_effect_is_a_violation() {
 
 #[test]
 fn a_resend_must_get_the_first_reply() {
-    let recorder = recorder();
     let first = Answered { operation: 0, request: CREATE, reply: Reply::Volume(1) };
-    for (reply, violations) in [(Reply::Volume(1), 0), (Reply::Volume(2), 1), (rejected(ALREADY_EXISTS), 2)] {
+    for (reply, violations) in [(Reply::Volume(1), 0), (Reply::Volume(2), 1), (rejected(ALREADY_EXISTS), 1)] {
+        let recorder = recorder();
         recorder.complete_resend(recorder.invoke_resend(0, &first), &first, &Ending::Answered(reply));
         assert_eq!(recorder.checked().violations.len(), violations);
     }
@@ -149,7 +149,7 @@ fn a_history_beyond_a_bound_is_inconclusive() {
     let too_concurrent = check(&[&[(CREATE, Reply::Volume(1))], &step]);
     assert!(matches!(too_concurrent, Err(Finding::Inconclusive(_))), "{too_concurrent:?}");
 
-    let mut checker = Linearizability::new();
+    let mut checker = Linearizability::default();
     (0..=MAX_BACKLOG as u64).for_each(|operation| checker.invoke(operation, Request::ListVolumes));
     let too_long = checker.complete(1, Ending::NotExecuted(String::new()));
     assert!(matches!(too_long, Err(Finding::Inconclusive(_))), "{too_long:?}");
@@ -160,7 +160,7 @@ fn a_history_beyond_a_bound_is_inconclusive() {
 fn a_long_contended_history_stays_within_the_bounds() {
     const OPERATIONS: u64 = 20_000;
     let mut random = ChaCha8Rng::seed_from_u64(1);
-    let (mut service, mut checker) = (State::default(), Linearizability::new());
+    let (mut service, mut checker) = (State::default(), Linearizability::default());
     let mut clients: [Option<(u64, Request, Option<Reply>)>; 9] = Default::default();
     for now in 1.. {
         let number = random.random_range(0..clients.len());
