@@ -12,7 +12,7 @@ use std::{
 use pflex_jepsen::{
     checker::{self, Finding},
     history::{ProcessId, Recorder},
-    workload::{BLOCK_BYTES, Load, Workload, read_all},
+    workload::{BLOCK_BYTES, Load, Workload, read_all, write_all},
 };
 
 /// The number of the write or read at which the bug triggers: late enough that all blocks have been written.
@@ -20,6 +20,7 @@ const BUG_AT: u64 = 300;
 /// The workload runs until the deliberately buggy NBD server has served this many writes.
 const WRITES: u64 = 600;
 const BLOCKS: u64 = 4;
+const EIO: u8 = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Bug {
@@ -34,6 +35,8 @@ enum Bug {
     Misplaced,
     /// Planted bug: the mock server replays a write later, over whatever the block holds by then.
     Twice,
+    /// Planted bug: the mock server fails every write.
+    Unwritable,
 }
 
 struct Disk {
@@ -72,7 +75,9 @@ impl Disk {
                 self.again = Some((at, data.to_vec()));
                 (at, BLOCK_BYTES)
             }
-            Bug::None | Bug::Lost | Bug::Stale | Bug::Torn | Bug::Misplaced | Bug::Twice => (at, BLOCK_BYTES),
+            Bug::None | Bug::Lost | Bug::Stale | Bug::Torn | Bug::Misplaced | Bug::Twice | Bug::Unwritable => {
+                (at, BLOCK_BYTES)
+            }
         };
         let whole = at..at + BLOCK_BYTES;
         self.before[whole.clone()].copy_from_slice(&self.data[whole]);
@@ -112,7 +117,11 @@ fn serve_one(mut stream: TcpStream, disk: &Mutex<Disk>) -> Result<()> {
             1 => {
                 let mut data = [0; BLOCK_BYTES];
                 stream.read_exact(&mut data)?;
-                disk.lock().expect("no panic").write(at, &data);
+                let mut disk = disk.lock().expect("no panic");
+                match disk.bug {
+                    Bug::Unwritable => reply[7] = EIO,
+                    _ => disk.write(at, &data),
+                }
             }
             _ => {}
         }
@@ -128,10 +137,8 @@ fn take_data(stream: &mut TcpStream) -> Result<Vec<u8>> {
     Ok(data)
 }
 
-/// Runs the workload against a server with this bug, and returns the checkers' findings.
-fn findings(bug: Bug) -> Vec<Finding> {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let recorder = Arc::new(Recorder::create(&dir.path().join("history.jsonl")).expect("a file"));
+/// Starts a server with this bug, and returns a workload's parameters for it.
+fn start_server(bug: Bug) -> (Load, Arc<Mutex<Disk>>) {
     let mut load = Load {
         servers: Vec::new(),
         export: "v".into(),
@@ -145,6 +152,14 @@ fn findings(bug: Bug) -> Vec<Finding> {
     let disk = Disk { bug, data: vec![0; size], before: vec![0; size], reads: 0, writes: 0, again: None };
     let disk = Arc::new(Mutex::new(disk));
     load.servers = vec![serve(Arc::clone(&disk)).into()];
+    (load, disk)
+}
+
+/// Runs the workload against a server with this bug, and returns the checkers' findings.
+fn findings(bug: Bug) -> Vec<Finding> {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let recorder = Arc::new(Recorder::create(&dir.path().join("history.jsonl")).expect("a file"));
+    let (load, disk) = start_server(bug);
     let workload = Workload::start(&load, &recorder);
     while disk.lock().expect("no panic").writes < WRITES || disk.lock().expect("no panic").reads < BUG_AT {
         thread::yield_now();
@@ -195,4 +210,18 @@ fn a_misplaced_write_is_caught() {
 #[test]
 fn a_write_executed_twice_is_caught() {
     assert_caught(Bug::Twice, |finding| matches!(finding, Finding::Stale { .. }));
+}
+
+#[test]
+fn the_final_writes_catch_a_failed_and_a_lost_write() {
+    let passes = |bug| {
+        let dir = tempfile::tempdir().unwrap();
+        let recorder = Recorder::create(&dir.path().join("history.jsonl")).unwrap();
+        let (load, disk) = start_server(bug);
+        disk.lock().unwrap().writes = BUG_AT - 1;
+        let written = write_all(&load, &load.servers[0], ProcessId(8), &recorder);
+        read_all(&load, &load.servers[0], ProcessId(9), &recorder).unwrap();
+        written.is_ok() && checker::check(&recorder.events().unwrap()).unwrap().findings.is_empty()
+    };
+    assert_eq!([Bug::None, Bug::Unwritable, Bug::Lost].map(passes), [true, false, false]);
 }

@@ -16,7 +16,7 @@ use std::{
 };
 
 use crate::{
-    history::{Action, Block, ProcessId, Record, What},
+    history::{Action, Block, ProcessId, Record, Value, What},
     nbd::{Address, NbdClient, NbdError},
 };
 use client::Client;
@@ -127,6 +127,26 @@ pub fn read(
         recorder.record(match &outcome {
             Ok(()) => What::Ok { op, content: Some(stamp::read(load.seed, block, &data)) },
             Err(error) => What::Fail { op, why: error.to_string() },
+        });
+        outcome?;
+    }
+    Ok(())
+}
+
+/// Writes a new value to every block through `server`, and records the writes under `process`. The values are those
+/// of one more client, so a history may have only one such call.
+///
+/// # Errors
+/// At the first write that is not acknowledged.
+pub fn write_all(load: &Load, server: &Address, process: ProcessId, recorder: &impl Record) -> Result<(), NbdError> {
+    let mut connection = NbdClient::open(server.clone(), &load.export, load.timeout)?;
+    for block in (0..load.blocks).map(Block) {
+        let value = Value::for_client(u64::from(load.clients) + 1, block.0 + 1);
+        let op = recorder.invoke(process, block, Action::Write(value));
+        let outcome = connection.write(Load::offset(block), &stamp::write(load.seed, block, value), false);
+        recorder.record(match &outcome {
+            Ok(()) => What::Ok { op, content: None },
+            Err(error) => What::Unknown { op, why: error.to_string() },
         });
         outcome?;
     }

@@ -29,7 +29,7 @@ const CLIENTS: u32 = 8;
 const BLOCKS: u64 = 48;
 /// Gives about 200 operations per second from all clients.
 const MAX_THINK_TIME: Duration = Duration::from_millis(75);
-/// The client of the final reads.
+/// The client of the final reads and writes.
 const LAST_READER: ProcessId = ProcessId(u32::MAX);
 
 struct Registers {
@@ -62,14 +62,27 @@ impl Workload for Registers {
     fn finish(self: Box<Self>, healthy: bool) -> Checked {
         let Self { load, recorder, clients } = *self;
         clients.stop();
-        let unreadable = if healthy { final_reads(&load, &recorder) } else { Vec::new() };
+        let failures = if healthy { final_io(&load, &recorder) } else { Vec::new() };
         let events = recorder.take_events();
         let mut checked = check(&events);
-        checked.violations.extend(unreadable);
+        checked.violations.extend(failures);
         if events.len() == MAX_EVENTS {
             checked.inconclusive.push(format!("only the first {MAX_EVENTS} events were checked; use a shorter run"));
         }
         checked
+    }
+}
+
+/// Reads, writes and again reads every block, and returns the failures. A history in which every write failed is
+/// linearizable, so these writes must succeed. They follow the first reads, because they would hide a lost write.
+fn final_io(load: &Load, recorder: &JournalRecorder) -> Vec<String> {
+    let failures = final_reads(load, recorder);
+    if !failures.is_empty() {
+        return failures;
+    }
+    match workload::write_all(load, &load.servers[0], LAST_READER, recorder) {
+        Ok(()) => final_reads(load, recorder),
+        Err(error) => vec![format!("the final writes through sdc1 failed on a healthy cluster: {error}")],
     }
 }
 

@@ -77,6 +77,7 @@ fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
         client: client.clone(),
         own_sdc: Arc::clone(&own_sdc),
         has_lost_approval: false,
+        unchecked: Unchecked::all(),
         checked: Checked::default(),
     };
     let rounds = thread::spawn(move || {
@@ -103,11 +104,31 @@ impl Workload for Revocation {
     }
 }
 
+/// The methods that have had no checked round. A round whose command fails checks nothing, so without this a command
+/// that always fails would pass.
+struct Unchecked(Vec<Method>);
+
+impl Unchecked {
+    fn all() -> Self {
+        Self(vec![Method::Unmap, Method::MapReadOnly, Method::RevokeClient])
+    }
+
+    fn remove(&mut self, method: Method) {
+        self.0.retain(|other| *other != method);
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let problem = |method: &Method| format!("no round of {} could be checked", method.operation());
+        self.0.iter().map(problem).collect()
+    }
+}
+
 struct Rounds {
     client: Client,
     own_sdc: Arc<ExtraDaemon>,
     /// Whether an `sdc approve` had an unknown outcome, and so may still undo a later `sdc revoke`.
     has_lost_approval: bool,
+    unchecked: Unchecked,
     checked: Checked,
 }
 
@@ -115,9 +136,9 @@ impl Rounds {
     fn run(&mut self) -> Result<(), Halt> {
         let (mut random, mut kinds) = (ChaCha8Rng::seed_from_u64(self.client.context.seed), ROUNDS);
         for number in 0.. {
-            // If faults have spoilt every round of a short run, one more runs on the healthy cluster.
+            // A method without a checked round gets more rounds on the healthy cluster.
             let phase = &self.client.phase;
-            let needs_round = self.checked.operations == 0 && !phase.is_aborted() && !phase.is_overdue();
+            let needs_round = !self.unchecked.0.is_empty() && !phase.is_aborted() && !phase.is_overdue();
             if !(phase.is_running() || needs_round) || self.checked.violations.len() >= MAX_VIOLATIONS {
                 break;
             }
@@ -125,6 +146,9 @@ impl Rounds {
                 kinds.shuffle(&mut random);
             }
             let (method, victim) = kinds[number % kinds.len()];
+            if !phase.is_running() && !self.unchecked.0.contains(&method) {
+                continue;
+            }
             if let Err(halt) = self.check_round(number, method, victim) {
                 halt.report(&mut self.checked);
             }
@@ -136,6 +160,9 @@ impl Rounds {
                 })?;
             }
             thread::sleep(ROUND_INTERVAL);
+        }
+        if !self.client.phase.is_aborted() {
+            self.checked.inconclusive.extend(self.unchecked.problems());
         }
         Ok(())
     }
@@ -151,14 +178,31 @@ impl Rounds {
         if method == Method::RevokeClient && self.has_lost_approval && self.is_approved()? {
             return Ok(());
         }
+        self.unchecked.remove(method);
         self.checked.operations += history.ios.chunk_by(|a, b| a.invoked == b.invoked).count() as u64;
         history.check().map_err(|why| {
-            Halt::Violation(format!("`{}` returned at index {}, but {why}", round.command().1, history.revoked_at))
+            Halt::Violation(format!("`{}` returned at index {}, but {why}", round.command(), history.revoked_at))
         })
     }
 
     fn is_approved(&self) -> Result<bool, Halt> {
         let text = self.client.phase.retry(|| self.client.run("list", &format!("sdc show {OWN_SDC} -o json")))?;
         Ok(serde_json::from_str::<serde_json::Value>(&text).is_ok_and(|sdc| sdc["approved"] == true))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_method_needs_a_checked_round() {
+        let mut unchecked = Unchecked::all();
+        assert!(ROUNDS.iter().all(|(method, _)| unchecked.0.contains(method)));
+        unchecked.remove(Method::Unmap);
+        unchecked.remove(Method::RevokeClient);
+        assert_eq!(unchecked.problems(), ["no round of revoke-write could be checked"]);
+        unchecked.remove(Method::MapReadOnly);
+        assert!(unchecked.problems().is_empty());
     }
 }

@@ -34,6 +34,17 @@ pub(super) enum Method {
     RevokeClient,
 }
 
+impl Method {
+    /// Returns the revoking operation's name in the journal.
+    pub(super) fn operation(self) -> &'static str {
+        match self {
+            Self::Unmap => "revoke-unmap",
+            Self::MapReadOnly => "revoke-write",
+            Self::RevokeClient => "revoke-client",
+        }
+    }
+}
+
 pub(super) struct Round<'a> {
     pub(super) client: &'a Client,
     pub(super) volume: String,
@@ -87,13 +98,13 @@ impl Round<'_> {
         Ok(Some(History { revoked_at, may_read: self.method == Method::MapReadOnly, ios }))
     }
 
-    /// Returns the revoking operation's name in the journal, and its command.
-    pub(super) fn command(&self) -> (&'static str, String) {
+    /// Returns the revoking command.
+    pub(super) fn command(&self) -> String {
         let (volume, sdc) = (&self.volume, &self.victim.0);
         match self.method {
-            Method::Unmap => ("revoke-unmap", format!("volume unmap {volume} {sdc} --yes")),
-            Method::MapReadOnly => ("revoke-write", format!("volume map {volume} {sdc} --access ro")),
-            Method::RevokeClient => ("revoke-client", format!("sdc revoke {sdc}")),
+            Method::Unmap => format!("volume unmap {volume} {sdc} --yes"),
+            Method::MapReadOnly => format!("volume map {volume} {sdc} --access ro"),
+            Method::RevokeClient => format!("sdc revoke {sdc}"),
         }
     }
 
@@ -120,8 +131,7 @@ impl Round<'_> {
         if let Some(victim) = self.pause {
             victim.signal(Signal::STOP);
         }
-        let (operation, words) = self.command();
-        self.client.run(operation, &words).ok()?;
+        self.client.run(self.method.operation(), &self.command()).ok()?;
         Some(self.client.last_completion())
     }
 
