@@ -3,6 +3,8 @@
 use std::{
     collections::BTreeSet,
     fs::{self, OpenOptions},
+    io,
+    path::Path,
     process::Stdio,
     thread,
     time::{Duration, Instant},
@@ -165,17 +167,9 @@ impl Cluster {
         crashed.into_iter().map(|process| (process, self.last_lines(process))).collect()
     }
 
-    /// Returns the panic messages in the logs of the test cluster's daemons.
+    /// Returns the panic messages in the logs of all daemons that ever ran, including the workloads' own.
     pub fn panics(&self) -> Vec<String> {
-        let mut found = Vec::new();
-        for process in self.all_slots() {
-            let log = fs::read(self.log_file(process)).unwrap_or_default();
-            let log = String::from_utf8_lossy(&log);
-            found.extend(
-                log.lines().filter(|line| line.contains("panicked at")).map(|line| format!("{process}: {line}")),
-            );
-        }
-        found
+        panics_in(self.dir()).unwrap_or_else(|error| vec![format!("cannot search the logs for panics: {error}")])
     }
 
     pub(super) fn find(&self, process: Process) -> Option<process_signals::Running> {
@@ -201,5 +195,35 @@ impl Cluster {
 
     fn reap(&mut self) {
         self.children.retain_mut(|(_, child)| matches!(child.try_wait(), Ok(None)));
+    }
+}
+
+/// Returns the panic messages in every `*/log` of `dir`, each with the name of its directory.
+fn panics_in(dir: &Path) -> io::Result<Vec<String>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let log = fs::read(entry.path().join("log")).unwrap_or_default();
+        let log = String::from_utf8_lossy(&log);
+        let panics = log.lines().filter(|line| line.contains("panicked at"));
+        found.extend(panics.map(|line| format!("{}: {line}", entry.file_name().display())));
+    }
+    found.sort();
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panic_of_a_workloads_own_daemon_is_found() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, log) in [("sds1", "ready\n"), ("lifecycle-sds", "ready\nthread 'io' panicked at a.rs:1\n")] {
+            fs::create_dir(dir.path().join(name)).unwrap();
+            fs::write(dir.path().join(name).join("log"), log).unwrap();
+        }
+        fs::write(dir.path().join("backup"), "").unwrap();
+        assert_eq!(panics_in(dir.path()).unwrap(), ["lifecycle-sds: thread 'io' panicked at a.rs:1"]);
     }
 }
