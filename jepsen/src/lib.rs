@@ -13,6 +13,9 @@
 //!
 //! The consistency checkers never use timestamps, only the order in which events were recorded.
 
+// These macros panic on a closed terminal; see `command_line::print_note`.
+#![cfg_attr(not(test), warn(clippy::print_stderr, clippy::print_stdout))]
+
 pub mod chaos;
 pub mod checker;
 pub mod cluster;

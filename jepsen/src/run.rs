@@ -10,6 +10,7 @@ use std::{
 use crate::{
     checker::{self, HistoryError, Report},
     cluster::{Cluster, ClusterError, ClusterSpec, Process, Role},
+    command_line::print_note,
     history::{ProcessId, Recorder},
     nbd::NbdClient,
     nemesis::{Nemesis, Round, Schedule},
@@ -136,7 +137,8 @@ impl fmt::Display for RunReport {
         let word = if self.passed() { "linearizable" } else { "FAILED" };
         write!(
             f,
-            "{word}: {} operations ({} reads, {} writes, {} writes unknown, {} failed), {} rounds of faults, longest {} ms",
+            "{word}: {} operations ({} reads, {} writes, {} writes unknown, {} failed), {} rounds of faults, \
+             longest {} ms",
             report.operations,
             report.reads,
             report.writes,
@@ -221,7 +223,7 @@ fn inject_and_check(
     let injected = injected.and_then(|()| {
         let Faults::Checks { checks, stall_limit } = &config.faults else { return Ok(()) };
         for check in checks.iter().take_while(|_| !stop()) {
-            eprintln!("{}: {}", check.name, check.description);
+            print_note(format!("{}: {}", check.name, check.description));
             let outcome = ScenarioContext::run(*check, &mut nemesis, recorder, &load, stop, *stall_limit)?;
             outcomes.push(outcome);
             count += 1;

@@ -7,14 +7,13 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
     process::ExitCode,
-    sync::atomic::Ordering,
     time::Duration,
 };
 
 use clap::Parser;
 use pflex_jepsen::{
     chaos::{self, Options, Verdict, nemeses, report, workloads},
-    command_line::{seed_from_clock, stop_on_signal},
+    command_line::{INTERRUPTED, is_interrupted, print_note, print_result, seed_from_clock, stop_on_signal},
 };
 
 /// The value of `--nemesis` for a run without faults.
@@ -62,29 +61,30 @@ fn main() -> ExitCode {
     let options = match options(&args, &mut skipped) {
         Ok(options) => options,
         Err(why) => {
-            eprintln!("error: {why}");
+            print_note(format!("error: {why}"));
             return ExitCode::from(2);
         }
     };
     let command = repeat_command(&options);
-    eprintln!("{command}");
+    print_note(&command);
     for (name, why) in &skipped {
-        eprintln!("skipping {name}: {why}");
+        print_note(format!("skipping {name}: {why}"));
     }
-    let stop = stop_on_signal();
-    let reported = chaos::run(&options, &|| stop.load(Ordering::Relaxed)).and_then(|mut verdict| {
+    stop_on_signal(&INTERRUPTED);
+    let reported = chaos::run(&options, &is_interrupted).and_then(|mut verdict| {
         (verdict.command, verdict.skipped) = (command, skipped);
-        if stop.load(Ordering::Relaxed) {
-            verdict.failures.push("the run was interrupted, so liveness was not checked".to_owned());
+        if is_interrupted() {
+            verdict.failures.push("the run was interrupted, so its final checks are incomplete".to_owned());
         }
         Ok(print_report(&options.dir, &verdict)?)
     });
-    exit_status(reported)
+    let context = if is_interrupted() { "the run was interrupted: " } else { "" };
+    exit_status(reported.map_err(|error| format!("{context}{error}")))
 }
 
 /// Writes and prints the report, and returns whether the run passed.
 fn print_report(dir: &Path, verdict: &Verdict) -> io::Result<bool> {
-    println!("{}", report::write(dir, verdict)?);
+    print_result(report::write(dir, verdict)?);
     Ok(verdict.problems().is_empty())
 }
 
@@ -93,7 +93,7 @@ fn exit_status(passed: Result<bool, impl Display>) -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("error: {error}");
+            print_note(format!("error: {error}"));
             ExitCode::FAILURE
         }
     }

@@ -3,15 +3,23 @@
 //! Exit status: 0 if the run passed, 1 if a guarantee was violated or the run could not be carried out, 2 for a usage
 //! error.
 
-use std::{path::PathBuf, process::ExitCode, sync::atomic::Ordering, time::Duration};
+use std::{
+    path::PathBuf,
+    process::ExitCode,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use clap::Parser;
 use pflex_jepsen::{
-    command_line::{seed_from_clock, stop_on_signal},
+    command_line::{print_note, print_result, seed_from_clock, stop_on_signal},
     partitions::{SCENARIOS, Scenario},
     run::{Config, Faults, HISTORY, check_history_file, run},
     snapshots::Method,
 };
+
+/// Not `INTERRUPTED`: after a signal this command still waits for the cluster to heal, and does its final reads.
+static STOP: AtomicBool = AtomicBool::new(false);
 
 /// Starts a cluster, reads and writes a volume while processes are killed and paused, and checks that the history is
 /// linearizable.
@@ -86,11 +94,11 @@ fn main() -> ExitCode {
         (Some(history), ..) => check_history_file(history),
         (None, Some(pflex), Some(dir)) => {
             if dir.join(HISTORY).exists() {
-                eprintln!("error: {} already contains a run; give another --dir", dir.display());
+                print_note(format!("error: {} already contains a run; give another --dir", dir.display()));
                 return ExitCode::from(2);
             }
             let seed = args.seed.unwrap_or_else(seed_from_clock);
-            eprintln!("seed {seed}");
+            print_note(format!("seed {seed}"));
             let config = Config {
                 pflex: pflex.clone(),
                 dir: dir.clone(),
@@ -106,18 +114,18 @@ fn main() -> ExitCode {
                 verify_each_replica: args.check.is_empty(),
                 snapshots: args.snapshots.then_some(Method::Group),
             };
-            let stop = stop_on_signal();
-            run(&config, &|| stop.load(Ordering::Relaxed))
+            stop_on_signal(&STOP);
+            run(&config, &|| STOP.load(Ordering::Relaxed))
         }
         (None, ..) => unreachable!("the command line requires both"),
     };
     match outcome {
         Ok(verdict) => {
-            println!("{verdict}");
+            print_result(&verdict);
             if verdict.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
         }
         Err(error) => {
-            eprintln!("error: {error}");
+            print_note(format!("error: {error}"));
             ExitCode::FAILURE
         }
     }

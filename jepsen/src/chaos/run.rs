@@ -21,6 +21,7 @@ use super::{
 };
 use crate::{
     cluster::{Cluster, ClusterError, ClusterSpec},
+    command_line::print_note,
     run::RunError,
 };
 
@@ -126,15 +127,22 @@ fn run_on(
     let mut random = ChaCha8Rng::seed_from_u64(options.seed);
     let mut round = Round { cluster, random: &mut random, journal: &journal, gate: &context.gate, stop };
     let healthy = match inject(&mut round, nemeses, options.time, &mut verdict.failures) {
+        // An interrupt fails the round's waits, and may leave its fault in place until the cluster is removed.
+        result if stop() => {
+            journal.note(result.map_or_else(|why| format!("interrupted: {why}"), |()| "interrupted".to_owned()));
+            false
+        }
         Ok(()) => true,
         Err(why) => {
             verdict.failures.push(why);
             save_status(cluster, dir);
-            // Without this, blocked clients would wait for their timeouts.
-            cluster.kill_all()?;
             false
         }
     };
+    if !healthy {
+        // Without this, blocked clients would wait for their timeouts.
+        cluster.kill_all()?;
+    }
     journal.note("the faults are over");
     verdict.workloads = finish(running, healthy);
     if healthy && !stop() {
@@ -166,7 +174,7 @@ fn inject(
             if (round.stop)() || (pass > 0 && started.elapsed() > time) {
                 return Ok(());
             }
-            eprintln!("{:>5} s  {name}", started.elapsed().as_secs());
+            print_note(format!("{:>5} s  {name}", started.elapsed().as_secs()));
             round.journal.record(Event::FaultBegin { nemesis: (*name).to_owned() });
             let result = nemesis.round(round);
             round.journal.record(Event::FaultEnd);
@@ -184,9 +192,9 @@ fn recover(round: &mut Round<'_>, failures: &mut Vec<String>) -> Result<(), Clus
         if report_crashes(round.cluster, round.journal, failures) {
             round.cluster.up()?;
         }
-        match round.cluster.wait_until_healthy(Duration::from_secs(1), &|| false) {
+        match round.cluster.wait_until_healthy(Duration::from_secs(1), round.stop) {
             Ok(()) => break,
-            Err(error) if started.elapsed() > RECOVERY_TIMEOUT => return Err(error),
+            Err(error) if started.elapsed() > RECOVERY_TIMEOUT || (round.stop)() => return Err(error),
             Err(_) => {}
         }
     }
@@ -220,7 +228,7 @@ fn save_status(cluster: &Cluster, dir: &Path) {
     };
     let text = ["status", "cluster status", "health", "device list", "event list"].map(output).concat();
     if let Err(error) = fs::write(dir.join("status.txt"), text) {
-        eprintln!("warning: cannot save the cluster's status: {error}");
+        print_note(format!("warning: cannot save the cluster's status: {error}"));
     }
 }
 

@@ -34,7 +34,10 @@ use error::failed;
 use otlp_relay::OtlpRelay;
 pub use process_signals::{Process, Role};
 
-use crate::network::{Host, Network};
+use crate::{
+    command_line::print_note,
+    network::{Host, Network},
+};
 
 /// Timeout for the cluster to come up. Generous, because builds may be running on the same machine.
 const UP_TIMEOUT: Duration = Duration::from_secs(300);
@@ -182,7 +185,8 @@ impl Cluster {
         let up =
             format!("up --timeout {timeout}s --port-offset {offset} --no-mgmt --mdm {mdm} --sds {sds} --sdc {sdc}");
         let dir = dir.display().to_string();
-        let mut flags = vec!["--dir", &dir];
+        // A journal grows with its device, and the disk nemeses copy it.
+        let mut flags = vec!["--dir", &dir, "--device-size", "4GiB"];
         flags.extend(otlp.iter().flat_map(|url| ["--otlp", url]));
         let mut command = Command::new(&self.spec.pflex);
         self.daemon_environment(&mut command);
@@ -268,7 +272,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if let Err(error) = self.kill_all() {
-            eprintln!("warning: {error}");
+            print_note(format!("warning: {error}"));
         }
         // `kill_all` misses a process that has not written its pid file yet.
         for (_, child) in &mut self.children {
@@ -276,9 +280,9 @@ impl Drop for Cluster {
             drop(child.wait());
         }
         if self.keep || thread::panicking() {
-            eprintln!("logs and data of the cluster are in {}", self.spec.dir.display());
+            print_note(format!("logs and data of the cluster are in {}", self.spec.dir.display()));
         } else if let Err(error) = fs::remove_dir_all(&self.spec.dir) {
-            eprintln!("warning: remove {}: {error}", self.spec.dir.display());
+            print_note(format!("warning: remove {}: {error}", self.spec.dir.display()));
         }
     }
 }

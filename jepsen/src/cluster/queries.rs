@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{Cluster, ClusterError, Process, Role, failed};
-use crate::nbd::Address;
+use crate::{command_line::is_interrupted, nbd::Address};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -101,7 +101,7 @@ impl Cluster {
         self.wait_for(limit, || self.health(), stop)
     }
 
-    /// Polls `probe` until it succeeds, for at most `limit` or until `stop` returns true.
+    /// Polls `probe` until it succeeds, for at most `limit`, or until `stop` returns true or the run is interrupted.
     pub(super) fn wait_for<T>(
         &self,
         limit: Duration,
@@ -112,7 +112,7 @@ impl Cluster {
         loop {
             match probe() {
                 Ok(value) => return Ok(value),
-                Err(error) if started.elapsed() > limit || stop() => return Err(error),
+                Err(error) if started.elapsed() > limit || stop() || is_interrupted() => return Err(error),
                 Err(_) => thread::sleep(POLL_INTERVAL),
             }
         }

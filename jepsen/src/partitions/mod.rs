@@ -34,7 +34,8 @@ const SHORT: Duration = Duration::from_secs(6);
 pub const SCENARIOS: [Scenario; 9] = [
     Scenario {
         name: "raft-links",
-        description: "the leader loses only its Raft links: a new leader is elected, no server goes down, and IO continues",
+        description: "the leader loses only its Raft links: a new leader is elected, no server goes down, and IO \
+             continues",
         run: |scene| raft_links(scene, PacketAction::Dropped),
     },
     Scenario {
@@ -52,13 +53,14 @@ pub const SCENARIOS: [Scenario; 9] = [
     },
     Scenario {
         name: "data-rejected",
-        description: "a firewall rejects the data port between two servers: no server is declared down, and IO continues",
+        description: "a firewall rejects the data port between two servers: no server is declared down, and IO \
+             continues",
         run: data_rejected,
     },
     Scenario {
         name: "client-reaches-one",
-        description: "a client reaches one server of three: IO continues where that server has a replica, and status names \
-             the client",
+        description: "a client reaches one server of three: IO continues where that server has a replica, and status \
+             names the client",
         run: client_reaches_one,
     },
     Scenario {
@@ -68,12 +70,14 @@ pub const SCENARIOS: [Scenario; 9] = [
     },
     Scenario {
         name: "minority",
-        description: "the leader and a server are partitioned from the rest: the majority elects a leader and serves IO",
+        description: "the leader and a server are partitioned from the rest: the majority elects a leader and \
+             serves IO",
         run: minority,
     },
     Scenario {
         name: "client-in-minority",
-        description: "a client is partitioned with the leader and a server: its IO stalls without an error, and then resumes",
+        description: "a client is partitioned with the leader and a server: its IO stalls without an error, and \
+             then resumes",
         run: client_in_minority,
     },
 ];

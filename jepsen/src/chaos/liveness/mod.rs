@@ -15,38 +15,49 @@ use std::{
 use serde::de::DeserializeOwned;
 
 use super::journal::Journal;
-use crate::cluster::{Cluster, Process, Role};
+use crate::{
+    cluster::{Cluster, Process, Role},
+    command_line::is_interrupted,
+};
 
 /// Timeout for each wait. The slowest legitimate step is garbage collection, with its grace period of a minute.
 const TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-type Check = fn(&Cluster) -> Result<(), String>;
+/// A check that passes only with a tolerance returns what it tolerated, which is added to its name.
+type Check = fn(&Cluster) -> Result<Option<String>, String>;
 
 /// The checks in order. The first leaves a mapped volume with data, so that the others never run on an empty cluster.
 const CHECKS: [(&str, Check); 4] = [
-    ("every component follows the map", map::check),
-    ("every unmap returns", unmap::check),
-    ("a scrub ends clean", scrub::check),
+    ("every component follows the map", |cluster| map::check(cluster).map(|()| None)),
+    ("every unmap returns", |cluster| unmap::check(cluster).map(|()| None)),
+    ("a scrub ends clean", |cluster| scrub::check(cluster).map(|()| None)),
     ("deleting everything frees its space", space::check),
 ];
 
 /// Runs the checks on the healed cluster, and deletes all volumes. Returns each check's name and result.
+/// An interrupt omits the checks that had not ended.
 pub fn check(cluster: &Cluster, journal: &Journal) -> Vec<(String, Result<(), String>)> {
     let run = |(name, check): (&str, Check)| {
         journal.note(format!("liveness check: {name}"));
-        (name.to_owned(), check(cluster))
+        match check(cluster) {
+            Ok(Some(tolerated)) => {
+                journal.note(format!("the check tolerated {tolerated}"));
+                (format!("{name}, except {tolerated}"), Ok(()))
+            }
+            result => (name.to_owned(), result.map(drop)),
+        }
     };
-    CHECKS.map(run).into()
+    CHECKS.into_iter().map(run).take_while(|_| !is_interrupted()).collect()
 }
 
-/// Repeats `attempt` until it succeeds. Returns its last error after [`TIMEOUT`].
+/// Repeats `attempt` until it succeeds. Returns its last error after [`TIMEOUT`], or if the run is interrupted.
 fn eventually<T>(mut attempt: impl FnMut() -> Result<T, String>) -> Result<T, String> {
     let started = Instant::now();
     loop {
         match attempt() {
             Err(why) if started.elapsed() > TIMEOUT => return Err(format!("after {} s, {why}", TIMEOUT.as_secs())),
-            Err(_) => thread::sleep(POLL_INTERVAL),
+            Err(_) if !is_interrupted() => thread::sleep(POLL_INTERVAL),
             done => return done,
         }
     }

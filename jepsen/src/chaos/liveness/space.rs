@@ -54,12 +54,16 @@ struct Usage {
     volumes: Vec<Volume>,
 }
 
-pub(super) fn check(cluster: &Cluster) -> Result<(), String> {
+/// Returns a description of the garbage that was tolerated, if any.
+pub(super) fn check(cluster: &Cluster) -> Result<Option<String>, String> {
     let restored = query::<Status>(cluster, "cluster status")?.generation > 1;
     let garbage = if restored { settled_usage(cluster)?.garbage_bytes() } else { 0 };
     eventually(|| delete_all(cluster))?;
     let servers: Vec<_> = processes(cluster, Role::Sds).iter().map(ToString::to_string).collect();
-    eventually(|| judge(&usage(cluster)?, &servers, garbage))
+    eventually(|| {
+        let usage = usage(cluster)?;
+        judge(&usage, &servers, garbage).map(|()| usage.describe_rest())
+    })
 }
 
 /// Deletes the volumes before their snapshots, so that a snapshot is the last user of its tree's data.
@@ -97,6 +101,12 @@ impl Usage {
             pool.copies * volumes.map(|volume| volume.allocated_bytes).sum::<u64>()
         };
         self.device_bytes().saturating_sub(self.pools.iter().map(live_bytes).sum())
+    }
+
+    /// Describes the space that is still used after the deletion, if any.
+    fn describe_rest(&self) -> Option<String> {
+        let bytes = self.pools.iter().map(|pool| pool.used_bytes).fold(self.device_bytes(), u64::max);
+        (bytes > 0).then(|| format!("{bytes} bytes of earlier garbage, which a restored cluster may keep"))
     }
 
     fn device_bytes(&self) -> u64 {
@@ -145,6 +155,13 @@ mod tests {
         assert_eq!(judge(&sample(0, &[0, 0]), &servers(), 0), Ok(()));
         assert_eq!(judge(&sample(0, &[0, 9]), &servers(), 0).unwrap_err(), "device 2 of sds2 still uses 9 bytes");
         assert_eq!(judge(&sample(9, &[0, 0]), &servers(), 0).unwrap_err(), "pool p still uses 9 bytes");
+    }
+
+    #[test]
+    fn tolerated_space_is_described() {
+        assert_eq!(sample(0, &[0, 0]).describe_rest(), None);
+        assert!(sample(0, &[2, 5]).describe_rest().unwrap().starts_with("7 bytes"));
+        assert!(sample(3, &[0, 0]).describe_rest().unwrap().starts_with("3 bytes"));
     }
 
     #[test]

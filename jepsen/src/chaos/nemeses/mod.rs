@@ -58,7 +58,7 @@ pub struct Round<'a> {
     pub journal: &'a Journal,
     /// Lets the nemesis suspend all changes of metadata.
     pub gate: &'a MetadataGate,
-    /// Whether the run was interrupted. Waits end early then, but faults are still undone.
+    /// Whether the run was interrupted. Waits end early or fail then, and the clean-up ends any remaining fault.
     pub stop: &'a dyn Fn() -> bool,
 }
 

@@ -52,8 +52,8 @@ pub struct Context {
 pub trait Workload: Send {
     /// Stops the clients, reads the final state, and checks the history. Afterwards nothing is attached or open.
     ///
-    /// Called when the faults are over. If the cluster did not recover, all its processes have been killed and
-    /// `healthy` is false: the workload then only checks the history that it has.
+    /// Called when the faults are over. If the cluster did not recover or the run was interrupted, all processes have
+    /// been killed and `healthy` is false: the workload then only checks the history that it has.
     fn finish(self: Box<Self>, healthy: bool) -> Checked;
 }
 

@@ -4,9 +4,13 @@
 //! the run is killed. The loop device detaches itself after the unmount. The image file stays.
 
 use std::{
+    cell::Cell,
     fs::{self, File, OpenOptions},
     io,
-    os::{fd::AsFd as _, unix::process::CommandExt as _},
+    os::{
+        fd::AsFd as _,
+        unix::{fs::MetadataExt as _, process::CommandExt as _},
+    },
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::Duration,
@@ -18,7 +22,7 @@ use rustix::{
 };
 
 use super::{failed, wait_until};
-use crate::cluster::ClusterError;
+use crate::{cluster::ClusterError, command_line::print_note};
 
 /// The guard's script. `$1` is the mount point, and `$2` the directory of the daemon that uses it. The daemon would
 /// outlive a killed run and keep the loop device busy; its command line shows that its pid was not reused.
@@ -44,6 +48,8 @@ pub(super) struct FileSystem {
     mount_point: PathBuf,
     image: PathBuf,
     guard: Child,
+    /// The loop device of the latest mount, as `st_dev`.
+    device: Cell<Option<u64>>,
 }
 
 /// Blocks all writes to a file system until it is dropped.
@@ -72,7 +78,7 @@ impl FileSystem {
         guard.args(["-c", REMOVE, "guard"]).args([mount_point, daemon_dir]);
         guard.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         let guard = guard.spawn().map_err(failed("start the guard of a file system"))?;
-        let this = Self { mount_point: mount_point.to_owned(), image, guard };
+        let this = Self { mount_point: mount_point.to_owned(), image, guard, device: Cell::new(None) };
         let options = ["-q", "-b", "4096", "-m", "0", "-N", "4096", "-J", "size=16", "-E", "lazy_journal_init=1"];
         this.run(tool("mkfs.ext4").args(options).arg(&this.image))?;
         this.mount()?;
@@ -81,6 +87,19 @@ impl FileSystem {
 
     pub(super) fn path(&self) -> &Path {
         &self.mount_point
+    }
+
+    /// Returns the mount point if the file system is still mounted there. After an unmount by someone else, the path
+    /// is on the host's file system, which no fault may hit.
+    fn mounted_path(&self) -> Result<&Path, ClusterError> {
+        match self.device.get() == Some(self.device_at_path()?) {
+            true => Ok(self.path()),
+            false => Err(failed(self.to_string())("is no longer the mount point of its loop device")),
+        }
+    }
+
+    fn device_at_path(&self) -> Result<u64, ClusterError> {
+        fs::metadata(self.path()).map(|metadata| metadata.dev()).map_err(failed(format!("stat {self}")))
     }
 
     /// Unmounts the file system and deletes its image.
@@ -97,9 +116,10 @@ impl FileSystem {
 
     /// Allocates all free space but `leave` bytes. Calling it again takes what has been freed since.
     pub(super) fn fill(&self, leave: u64) -> Result<(), ClusterError> {
+        let path = self.mounted_path()?;
         let fill = || -> io::Result<()> {
-            let filler = OpenOptions::new().append(true).create(true).open(self.path().join(FILLER))?;
-            let space = statvfs(self.path())?;
+            let filler = OpenOptions::new().append(true).create(true).open(path.join(FILLER))?;
+            let space = statvfs(path)?;
             let excess = (space.f_bavail * space.f_frsize).saturating_sub(leave) / BLOCK_BYTES * BLOCK_BYTES;
             if excess == 0 {
                 return Ok(());
@@ -119,13 +139,13 @@ impl FileSystem {
     }
 
     pub(super) fn freeze(&self) -> Result<Frozen<'_>, ClusterError> {
-        self.run(tool("fsfreeze").arg("--freeze").arg(self.path())).map(|_| Frozen(self))
+        self.run(tool("fsfreeze").arg("--freeze").arg(self.mounted_path()?)).map(|_| Frozen(self))
     }
 
     /// Discards all data and metadata that is only in memory. Nothing works until [`Self::power_on`].
     pub(super) fn power_off(&self) -> Result<(), ClusterError> {
         // Without `-f`, the shutdown does not commit the journal.
-        self.run(tool("xfs_io").args(["-x", "-c", "shutdown"]).arg(self.path())).map(drop)
+        self.run(tool("xfs_io").args(["-x", "-c", "shutdown"]).arg(self.mounted_path()?)).map(drop)
     }
 
     /// Mounts the file system again, which replays its journal. No file on it may be open.
@@ -143,7 +163,9 @@ impl FileSystem {
     }
 
     fn mount(&self) -> Result<(), ClusterError> {
-        self.run(tool("mount").args(["-t", "ext4", "-o", MOUNT_OPTIONS]).args([&self.image, self.path()])).map(drop)
+        self.run(tool("mount").args(["-t", "ext4", "-o", MOUNT_OPTIONS]).args([&self.image, self.path()]))?;
+        self.device.set(Some(self.device_at_path()?));
+        Ok(())
     }
 
     /// Runs a command and returns its stdout. The command holds the guard's pipe open, so that a mount or a freeze
@@ -174,8 +196,9 @@ impl Drop for FileSystem {
 
 impl Drop for Frozen<'_> {
     fn drop(&mut self) {
-        if let Err(error) = self.0.run(tool("fsfreeze").arg("--unfreeze").arg(self.0.path())) {
-            eprintln!("warning: {error}");
+        let thaw = |path| self.0.run(tool("fsfreeze").arg("--unfreeze").arg(path));
+        if let Err(error) = self.0.mounted_path().and_then(thaw) {
+            print_note(format!("warning: {error}"));
         }
     }
 }
@@ -247,6 +270,18 @@ mod tests {
         assert_eq!(file.write_all(&[1; 8192]).unwrap_err().kind(), io::ErrorKind::StorageFull);
         disk.free().unwrap();
         file.write_all(&[1; 8192]).unwrap();
+    }
+
+    #[test]
+    fn no_fault_is_injected_after_an_outside_unmount() {
+        let dir = tempfile::tempdir().unwrap();
+        // Stands in for the host's file system, which a failure of this test must not hurt.
+        let Some(host) = create(dir.path()) else { return };
+        let disk = create(host.path()).unwrap();
+        disk.run(tool("umount").arg("--lazy").arg(disk.path())).unwrap();
+        for result in [disk.fill(0), disk.freeze().map(drop), disk.power_off()] {
+            assert!(result.unwrap_err().to_string().contains("no longer the mount point"));
+        }
     }
 
     #[test]

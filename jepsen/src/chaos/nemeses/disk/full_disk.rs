@@ -93,7 +93,7 @@ fn restart_failed(round: &mut Round<'_>, victims: &[Process]) -> Result<(), Clus
             round.cluster.start_one(**victim)?;
         }
         // The caller reports an exit that has another cause.
-        if due.is_empty() && (health.is_ok() || has_exited) {
+        if (round.stop)() || (due.is_empty() && (health.is_ok() || has_exited)) {
             return Ok(());
         }
         if started.elapsed() > TIMEOUT {

@@ -15,7 +15,7 @@ use std::{
 };
 
 use super::NemesisKind;
-use crate::cluster::ClusterError;
+use crate::{cluster::ClusterError, command_line::is_interrupted};
 
 pub(super) const KINDS: &[NemesisKind] = &[full_disk::KIND, slow_disk::KIND, power_cut::KIND, damaged_blocks::KIND];
 
@@ -29,7 +29,7 @@ fn failed<E: Into<Box<dyn std::error::Error + Send + Sync>>>(
     move |cause| ClusterError::Io { what: what.into(), source: io::Error::other(cause) }
 }
 
-/// Polls `is_done` until it returns true. Fails on its first error, or after [`TIMEOUT`].
+/// Polls `is_done` until it returns true. Fails on its first error, if the run is interrupted, or after [`TIMEOUT`].
 fn wait_until(
     what: &str,
     interval: Duration,
@@ -37,6 +37,9 @@ fn wait_until(
 ) -> Result<(), ClusterError> {
     let started = Instant::now();
     while !is_done()? {
+        if is_interrupted() {
+            return Err(failed(format!("wait until {what}"))("interrupted"));
+        }
         if started.elapsed() > TIMEOUT {
             return Err(failed(format!("wait until {what}"))(format!("timed out after {} s", TIMEOUT.as_secs())));
         }

@@ -1,5 +1,5 @@
-//! `slow-disk`: delays the writes and syncs of a process by freezing its file system. Reads are not delayed. The cluster
-//! must recover by itself.
+//! `slow-disk`: delays the writes and syncs of a process by freezing its file system. Reads are not delayed. The
+//! cluster must recover by itself.
 
 use std::{
     cell::RefCell,

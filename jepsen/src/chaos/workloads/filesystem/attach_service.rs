@@ -8,6 +8,7 @@ use super::{
     super::support::{CliError, Client},
     VOLUME,
 };
+use crate::command_line::print_note;
 
 /// The service that attaches the workload's volume. `pflex volume attach` starts its process.
 #[derive(Debug)]
@@ -66,7 +67,9 @@ impl Drop for AttachService {
         match self.force_detach() {
             Ok(()) => self.kill(),
             // Killing the service now would leave a device whose IO waits forever.
-            Err(error) => eprintln!("warning: {error}; repeat it with PFLEX_ATTACH_ROOT={}", self.root.display()),
+            Err(error) => {
+                print_note(format!("warning: {error}; repeat it with PFLEX_ATTACH_ROOT={}", self.root.display()))
+            }
         }
     }
 }

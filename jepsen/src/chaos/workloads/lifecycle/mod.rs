@@ -50,7 +50,8 @@ fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
     let server = ExtraDaemon::start(&client, Role::Sds, SERVER, |dir| {
         let path = dir.join("device");
         format!(
-            "[[device]]\npath = {path:?}\nsize_bytes = \"1GiB\"\npool = {OWN_POOL:?}\nsparse = true\nallow_thin = true\n"
+            "[[device]]\npath = {path:?}\nsize_bytes = \"1GiB\"\npool = {OWN_POOL:?}\n\
+             sparse = true\nallow_thin = true\n"
         )
     })?;
     let episodes = thread::spawn({

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::chaos::workloads::Checked;
+use crate::{chaos::workloads::Checked, command_line::is_interrupted};
 
 /// How long a workload may take to finish on the healthy cluster.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(240);
@@ -30,7 +30,7 @@ pub(crate) enum Halt {
     Violation(String),
     /// A step still failed long after the faults were over.
     GaveUp(String),
-    /// The cluster did not recover, which the run reports itself.
+    /// The cluster did not recover or the run was interrupted, which the run reports itself.
     Aborted,
 }
 
@@ -57,7 +57,7 @@ impl Phase {
     }
 
     pub(crate) fn is_aborted(&self) -> bool {
-        self.aborted.load(Ordering::SeqCst)
+        self.aborted.load(Ordering::SeqCst) || (!self.is_running() && is_interrupted())
     }
 
     /// Whether the time to finish has run out.
