@@ -177,7 +177,8 @@ errands: setup build ## run random operator tasks for an hour and verify `pflex 
 chaos: rocksdb $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and check it; NEMESIS=, WORKLOAD= and TIME= select
 	@scripts/build/setup.sh chaos || echo "chaos: the faults that need these packages will be skipped"
 	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-jepsen --bin chaos
-	@$(SUDO) $(TARGET_DIR)/$(PROFILE_DIR)/chaos --pflex $(PFLEX) \
+	@$(SUDO) env OTEL_METRIC_EXPORT_INTERVAL=$${OTEL_METRIC_EXPORT_INTERVAL:-5000} \
+	  $(TARGET_DIR)/$(PROFILE_DIR)/chaos --pflex $(PFLEX) \
 	  --dir $(TARGET_DIR)/chaos/$$(date +%Y%m%d-%H%M%S) $(if $(NEMESIS),--nemesis "$(NEMESIS)") \
 	  $(if $(WORKLOAD),--workload "$(WORKLOAD)") $(if $(SEED),--seed "$(SEED)") $(if $(TIME),--time "$(TIME)") \
 	  $(if $(MDMS),--mdms "$(MDMS)") $(if $(OTLP),--otlp "$(OTLP)") $(ARGS)
