@@ -145,7 +145,7 @@ async fn all_watchers_get_the_same_updates_once_and_in_order_across_leader_chang
         created.push(name);
         assert!(created.len() < MAX_TEST_DOMAINS, "the watchers do not receive enough updates");
     }
-    goal.store(cluster.status().await.revision - 1, Ordering::Release);
+    goal.store(cluster.status().await.revision, Ordering::Release);
     // Make one more map change, so that watchers pass the goal even if the last commands did not change the map.
     cluster.create_domain("after").await.unwrap();
 
