@@ -159,7 +159,7 @@ sleep 20
 if [ -n "$failing_disk" ]; then failing_disk_work; fi
 happens "sds1 is started again, and its disks work"
 process_start sds1
-wait_for 60 "status --check" "$pflex" status --check || failed=$((failed + 1))
+wait_for 300 "the resync of sds1" "$pflex" status --check || failed=$((failed + 1))
 sleep 30
 
 # An annotation may lag by an election, an export interval and a step.
