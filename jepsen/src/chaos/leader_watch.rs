@@ -55,7 +55,7 @@ struct Leader {
 }
 
 impl Leader {
-    /// Takes in whether `mdm` served a read that was sent at `sent`, and returns whether the leader changed.
+    /// Records whether `mdm` served a read that was sent at `sent`, and returns whether the leader changed.
     fn observe(&mut self, mdm: Process, sent: Instant, served: bool) -> bool {
         let before = self.mdm;
         // A leader that froze before it replied must not replace its successor when it resumes.

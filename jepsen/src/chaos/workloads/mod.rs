@@ -36,7 +36,7 @@ pub struct WorkloadKind {
 /// What a workload is given.
 #[derive(Clone, Debug)]
 pub struct Context {
-    /// The way to the cluster, which has at least two SDCs.
+    /// Access to the cluster, which has at least two SDCs.
     pub access: Access,
     /// The run's journal, which must get every operation.
     pub journal: Arc<Journal>,

@@ -56,7 +56,7 @@ pub(super) async fn run(
         // The answer to an append that waited for a slow disk is too old to renew the lease, but its commit shows that
         // a quorum answers. A new vote also restarts the wait.
         let progress = Some((vote, applied));
-        // Nor can a leader expect answers for a time in which its process was paused.
+        // A leader cannot expect answers for the time in which its process was paused.
         let was_paused = std::mem::replace(&mut checked_at, Instant::now()).elapsed() > silence.after / 2;
         if progress != last_progress || was_paused {
             (last_progress, progressed_at) = (progress, Instant::now());

@@ -16,7 +16,7 @@ pub(super) fn round(round: &mut Round<'_>) -> Result<(), ClusterError> {
     let server = steps::any(round, Role::Sds);
     let run = |cluster: &Cluster, command| cluster.wait_while_running(STEP_TIMEOUT, || cluster.expect(command, &[]));
     run(round.cluster, SHORTEN_DELAYS)?;
-    // A server that was rebuilt away in an earlier round may not have received new replicas yet.
+    // A server whose replicas were rebuilt elsewhere in an earlier round may not have received new replicas yet.
     round.cluster.wait_while_running(STEP_TIMEOUT, || match replicas_on(round.cluster, server)? {
         0 => Err(ClusterError::Unexpected(format!("{server} is in service, but receives no replicas"))),
         _ => Ok(()),

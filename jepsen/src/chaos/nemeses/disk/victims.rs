@@ -1,4 +1,4 @@
-//! Chooses the processes whose disks a round hurts.
+//! Chooses the processes whose disks get a round's fault.
 
 use rand::seq::IndexedRandom as _;
 

@@ -16,7 +16,7 @@ pub(super) const MAX_BACKLOG: usize = 400_000;
 
 /// What a client learned of its operation.
 #[derive(Clone, Debug)]
-pub(super) enum Ending {
+pub(super) enum Completion {
     Answered(Reply),
     /// The operation certainly had no effect, and observed nothing.
     NotExecuted(String),
@@ -35,7 +35,7 @@ pub(super) enum Finding {
 pub(super) struct Linearizability {
     /// The events not checked yet. An invocation waits here until its operation has ended.
     backlog: VecDeque<Event>,
-    endings: BTreeMap<u64, Ending>,
+    endings: BTreeMap<u64, Completion>,
     open: BTreeMap<u64, (Request, Reply)>,
     configurations: HashSet<Configuration>,
     checked: u64,
@@ -85,7 +85,7 @@ impl Linearizability {
     }
 
     /// Checks as much of the history as has become known. After a finding the state is unknown, so checking ends.
-    pub(super) fn complete(&mut self, operation: u64, ending: Ending) -> Result<(), Finding> {
+    pub(super) fn complete(&mut self, operation: u64, ending: Completion) -> Result<(), Finding> {
         if self.ended {
             return Ok(());
         }
@@ -98,9 +98,9 @@ impl Linearizability {
         while let Some(&event) = self.backlog.front() {
             match event {
                 Event::Invoke(operation, request) => match self.endings.remove(&operation) {
-                    Some(Ending::Answered(reply)) => drop(self.open.insert(operation, (request, reply))),
-                    Some(Ending::NotExecuted(_)) => {}
-                    Some(Ending::Unknown(why)) => {
+                    Some(Completion::Answered(reply)) => drop(self.open.insert(operation, (request, reply))),
+                    Some(Completion::NotExecuted(_)) => {}
+                    Some(Completion::Unknown(why)) => {
                         return Err(Finding::Inconclusive(format!(
                             "the history after operation {operation} was not checked: its outcome is unknown ({why})"
                         )));

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::{
     Shared,
     api::Attempt,
-    linearizability::Ending,
+    linearizability::Completion,
     model::{Reply, Request},
 };
 use crate::chaos::grpc::{CallError, MdmClient, find_mdm};
@@ -31,12 +31,12 @@ pub(super) fn run(shared: &Shared, number: u32, index: u32, random: &mut ChaCha8
     Ok(())
 }
 
-/// Returns the ending of a read, which has no effect even if its reply was lost.
-pub(super) fn ending(result: Result<Reply, CallError>) -> Ending {
+/// Returns the completion of a read, which has no effect even if its reply was lost.
+pub(super) fn ending(result: Result<Reply, CallError>) -> Completion {
     match result {
-        Ok(reply) => Ending::Answered(reply),
+        Ok(reply) => Completion::Answered(reply),
         // No state of the model gives this reply, so the checker reports it.
-        Err(error @ CallError::Rejected { .. }) => Ending::Answered(Reply::Rejected(error.to_string())),
-        Err(CallError::NotExecuted { why, .. } | CallError::Unknown(why)) => Ending::NotExecuted(why),
+        Err(error @ CallError::Rejected { .. }) => Completion::Answered(Reply::Rejected(error.to_string())),
+        Err(CallError::NotExecuted { why, .. } | CallError::Unknown(why)) => Completion::NotExecuted(why),
     }
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{
     KIND,
-    linearizability::{Ending, Finding, Linearizability},
+    linearizability::{Completion, Finding, Linearizability},
     model::{Reply, Request},
 };
 use crate::chaos::{
@@ -59,10 +59,10 @@ impl Recorder {
         operation
     }
 
-    pub(super) fn complete(&self, operation: u64, ending: Ending) {
+    pub(super) fn complete(&self, operation: u64, ending: Completion) {
         let mut progress = self.lock();
         self.journal_ending(operation, &ending);
-        if let Ending::Answered(reply) = &ending {
+        if let Completion::Answered(reply) = &ending {
             progress.changes += u64::from(reply.is_change());
             progress.reads += u64::from(matches!(reply, Reply::Volumes(_) | Reply::Labels(_)));
         }
@@ -81,9 +81,9 @@ impl Recorder {
     }
 
     /// Checks that a resend got the first reply.
-    pub(super) fn complete_resend(&self, operation: u64, first: &Answered, ending: &Ending) {
+    pub(super) fn complete_resend(&self, operation: u64, first: &Answered, ending: &Completion) {
         self.journal_ending(operation, ending);
-        let Ending::Answered(reply) = ending else { return };
+        let Completion::Answered(reply) = ending else { return };
         self.lock().resends += 1;
         if *reply != first.reply && self.lock().repeated.insert(first.request.operation()) {
             self.report(Finding::Violation(format!(
@@ -122,11 +122,11 @@ impl Recorder {
     }
 
     /// A rejection counts as `Ok`, because it observes the state as a read does.
-    fn journal_ending(&self, operation: u64, ending: &Ending) {
+    fn journal_ending(&self, operation: u64, ending: &Completion) {
         let (outcome, value) = match ending {
-            Ending::Answered(reply) => (Outcome::Ok, json!(reply)),
-            Ending::NotExecuted(why) => (Outcome::Fail, json!(why)),
-            Ending::Unknown(why) => (Outcome::Unknown, json!(why)),
+            Completion::Answered(reply) => (Outcome::Ok, json!(reply)),
+            Completion::NotExecuted(why) => (Outcome::Fail, json!(why)),
+            Completion::Unknown(why) => (Outcome::Unknown, json!(why)),
         };
         self.journal.complete(operation, outcome, value);
     }

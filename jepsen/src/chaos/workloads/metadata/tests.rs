@@ -7,7 +7,7 @@ use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
 
 use super::{
-    linearizability::{Ending, Finding, Linearizability, MAX_BACKLOG},
+    linearizability::{Completion, Finding, Linearizability, MAX_BACKLOG},
     model::{ALREADY_EXISTS, IN_USE, ListedVolume, NOT_FOUND, Reply, Request, State},
     recorder::{Answered, Recorder},
     writer::random_change,
@@ -32,7 +32,7 @@ fn check(steps: &[&[(Request, Reply)]]) -> Result<(), Finding> {
     for step in steps {
         (first..).zip(*step).for_each(|(operation, (request, _))| checker.invoke(operation, *request));
         for (operation, (_, reply)) in (first..).zip(*step) {
-            checker.complete(operation, Ending::Answered(reply.clone()))?;
+            checker.complete(operation, Completion::Answered(reply.clone()))?;
         }
         first += step.len() as u64;
     }
@@ -75,9 +75,9 @@ fn a_read_that_goes_back_during_a_change_is_a_violation() {
     checker.invoke(0, CREATE);
     for (operation, reply) in [(1, listed(1)), (2, Reply::Volumes(Vec::new()))] {
         checker.invoke(operation, Request::ListVolumes);
-        assert_eq!(checker.complete(operation, Ending::Answered(reply)), Ok(()));
+        assert_eq!(checker.complete(operation, Completion::Answered(reply)), Ok(()));
     }
-    assert_violation(checker.complete(0, Ending::Answered(Reply::Volume(1))), 2);
+    assert_violation(checker.complete(0, Completion::Answered(Reply::Volume(1))), 2);
 }
 
 #[test]
@@ -111,9 +111,9 @@ fn only_one_of_two_exclusive_mappings_succeeds() {
 fn a_refused_change_that_takes_effect_is_a_violation() {
     let mut checker = Linearizability::default();
     checker.invoke(0, CREATE);
-    assert_eq!(checker.complete(0, Ending::NotExecuted("not-leader".to_owned())), Ok(()));
+    assert_eq!(checker.complete(0, Completion::NotExecuted("not-leader".to_owned())), Ok(()));
     checker.invoke(1, Request::ListVolumes);
-    assert_violation(checker.complete(1, Ending::Answered(listed(1))), 1);
+    assert_violation(checker.complete(1, Completion::Answered(listed(1))), 1);
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn a_resend_must_get_the_first_reply() {
     let first = Answered { operation: 0, request: CREATE, reply: Reply::Volume(1) };
     for (reply, violations) in [(Reply::Volume(1), 0), (Reply::Volume(2), 1), (rejected(ALREADY_EXISTS), 1)] {
         let recorder = recorder();
-        recorder.complete_resend(recorder.invoke_resend(0, &first), &first, &Ending::Answered(reply));
+        recorder.complete_resend(recorder.invoke_resend(0, &first), &first, &Completion::Answered(reply));
         assert_eq!(recorder.checked().violations.len(), violations);
     }
 }
@@ -138,7 +138,7 @@ fn an_unresolved_change_is_inconclusive() {
     let recorder = recorder();
     let operation = recorder.invoke(0, CREATE, Value::Null);
     assert!(recorder.checked().inconclusive[0].contains("never ended"));
-    recorder.complete(operation, Ending::Unknown("no reply".to_owned()));
+    recorder.complete(operation, Completion::Unknown("no reply".to_owned()));
     assert!(recorder.checked().inconclusive[0].contains("its outcome is unknown"));
 }
 
@@ -151,7 +151,7 @@ fn a_history_beyond_a_bound_is_inconclusive() {
 
     let mut checker = Linearizability::default();
     (0..=MAX_BACKLOG as u64).for_each(|operation| checker.invoke(operation, Request::ListVolumes));
-    let too_long = checker.complete(1, Ending::NotExecuted(String::new()));
+    let too_long = checker.complete(1, Completion::NotExecuted(String::new()));
     assert!(matches!(too_long, Err(Finding::Inconclusive(_))), "{too_long:?}");
 }
 
@@ -175,7 +175,7 @@ fn a_long_contended_history_stays_within_the_bounds() {
                 Some((operation, request, Some(service.execute(request, now).unwrap_or_else(rejected))))
             }
             Some((operation, _, Some(reply))) => {
-                assert_eq!(checker.complete(operation, Ending::Answered(reply)), Ok(()));
+                assert_eq!(checker.complete(operation, Completion::Answered(reply)), Ok(()));
                 None
             }
         };

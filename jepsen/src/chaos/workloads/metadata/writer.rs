@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{
     CLIENTS, NAMES, Shared,
     leader_client::LeaderClient,
-    linearizability::{Ending, Finding},
+    linearizability::{Completion, Finding},
     model::{Reply, Request},
     recorder::Answered,
 };
@@ -95,7 +95,7 @@ impl<'a> Writer<'a> {
         let operation = self.shared.recorder.invoke(self.number, request, json!(request));
         let ending = self.send(request, id);
         self.shared.recorder.complete(operation, ending.clone());
-        let Ending::Answered(reply) = ending else { return None };
+        let Completion::Answered(reply) = ending else { return None };
         let window = &mut self.session.as_mut()?.window;
         window.push_back((id, Answered { operation, request, reply }));
         if window.len() > RESEND_WINDOW {
@@ -110,7 +110,7 @@ impl<'a> Writer<'a> {
         let operation = self.shared.recorder.invoke_resend(self.number, first);
         let ending = self.send(first.request, id);
         self.shared.recorder.complete_resend(operation, first, &ending);
-        matches!(ending, Ending::Answered(_))
+        matches!(ending, Completion::Answered(_))
     }
 
     fn read(&mut self, request: Request) -> Option<()> {
@@ -124,31 +124,31 @@ impl<'a> Writer<'a> {
     }
 
     /// Sends a change until its outcome is known. The caller holds the gate.
-    fn send(&mut self, request: Request, id: RequestId) -> Ending {
+    fn send(&mut self, request: Request, id: RequestId) -> Completion {
         let shared = self.shared;
         match self.client.call(|| shared.is_past_deadline(), |attempt| attempt.send(request, Some(id), &shared.clients))
         {
-            Ok(reply) => Ending::Answered(reply),
+            Ok(reply) => Completion::Answered(reply),
             Err(CallError::Rejected { reason, .. }) if reason == "session-expired" => self.replace_session(),
             // No state of the model gives this reply, so the checker reports it.
-            Err(error @ CallError::Rejected { .. }) => Ending::Answered(Reply::Rejected(error.to_string())),
-            Err(CallError::NotExecuted { why, .. }) => Ending::NotExecuted(why),
-            Err(CallError::Unknown(why)) => Ending::Unknown(why),
+            Err(error @ CallError::Rejected { .. }) => Completion::Answered(Reply::Rejected(error.to_string())),
+            Err(CallError::NotExecuted { why, .. }) => Completion::NotExecuted(why),
+            Err(CallError::Unknown(why)) => Completion::Unknown(why),
         }
     }
 
-    /// Replaces a session that the MDMs no longer know, and returns the ending of the request that found this out.
+    /// Replaces a session that the MDMs no longer know, and returns the completion of the request that found this out.
     ///
     /// Only a restore may drop a session. The gate keeps restores out of a request's attempts, so none of them was
     /// executed.
-    fn replace_session(&mut self) -> Ending {
+    fn replace_session(&mut self) -> Completion {
         let old = self.session.take();
         while self.session.is_none() && !self.shared.is_past_deadline() {
             self.session = self.open_session();
         }
         match old.zip(self.session.as_ref()) {
             Some((old, new)) if new.generation > old.generation => {
-                return Ending::NotExecuted("a restore dropped the session".to_owned());
+                return Completion::NotExecuted("a restore dropped the session".to_owned());
             }
             Some((old, _)) => self.shared.recorder.report(Finding::Violation(format!(
                 "not exactly once: the MDMs lost session {} of client {}, although they were not restored",
@@ -156,7 +156,7 @@ impl<'a> Writer<'a> {
             ))),
             None => {}
         }
-        Ending::Unknown("the session expired".to_owned())
+        Completion::Unknown("the session expired".to_owned())
     }
 
     fn open_session(&mut self) -> Option<Session> {

@@ -1,7 +1,7 @@
 //! Decides whether this member starts an early election, from the voters' reports on the leader. Pure.
 //!
-//! A *witness* is a voter that reports the leader as down. The candidate is the witness with the longest log, and among
-//! equals the one with the lowest id. So the witnesses agree on one candidate, and each of them can vote for it.
+//! A voter *confirms* if it reports the leader as down. The candidate is the confirming voter with the longest log, and
+//! among equals the one with the lowest id. So they all agree on one candidate, and each of them can vote for it.
 
 use std::{
     cmp::Reverse,
@@ -29,8 +29,8 @@ pub(super) struct Poll<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Decision {
     /// Start an election now.
-    Stand,
-    /// Poll again: there is no quorum of witnesses yet, or another witness is the candidate.
+    Campaign,
+    /// Poll again: no quorum has confirmed yet, or another voter is the candidate.
     Wait,
     /// An election has already begun, and a second one would disrupt it.
     Superseded,
@@ -41,14 +41,14 @@ impl Poll<'_> {
         if self.reports.values().any(|report| report.term > self.term) {
             return Decision::Superseded;
         }
-        let witnesses = || self.reports.iter().filter(|(_, report)| report.is_down);
+        let confirming = || self.reports.iter().filter(|(_, report)| report.is_down);
         let is_majority =
-            |voters: &BTreeSet<MdmId>| witnesses().filter(|(id, _)| voters.contains(id)).count() > voters.len() / 2;
-        let candidate = witnesses().max_by_key(|(id, report)| (report.last_log, Reverse(**id))).map(|(id, _)| *id);
-        // A voter that is about to become a witness may be the better candidate, and would split the vote.
-        let is_settled = self.has_waited || witnesses().count() == self.reports.len();
+            |voters: &BTreeSet<MdmId>| confirming().filter(|(id, _)| voters.contains(id)).count() > voters.len() / 2;
+        let candidate = confirming().max_by_key(|(id, report)| (report.last_log, Reverse(**id))).map(|(id, _)| *id);
+        // A voter that is about to confirm may be the better candidate, and would split the vote.
+        let is_settled = self.has_waited || confirming().count() == self.reports.len();
         if self.voters.iter().all(is_majority) && candidate == Some(self.me) && is_settled {
-            Decision::Stand
+            Decision::Campaign
         } else {
             Decision::Wait
         }
@@ -72,16 +72,16 @@ mod tests {
         LeaderReport { is_down: false, ..down(index) }
     }
 
-    /// Returns the members that stand if each of them sees these reports.
+    /// Returns the members that campaign if each of them sees these reports.
     fn candidates(voters: &[&[u64]], reports: &[(u64, LeaderReport)], has_waited: bool) -> Vec<u64> {
         let voters: Vec<BTreeSet<_>> = voters.iter().map(|ids| ids.iter().copied().map(MdmId).collect()).collect();
         let reports: BTreeMap<_, _> = reports.iter().map(|(id, report)| (MdmId(*id), *report)).collect();
         let decide = |me| Poll { me, term: TERM, voters: &voters, reports: &reports, has_waited }.decide();
-        reports.keys().filter(|me| decide(**me) == Decision::Stand).map(|me| me.get()).collect()
+        reports.keys().filter(|me| decide(**me) == Decision::Campaign).map(|me| me.get()).collect()
     }
 
     #[test]
-    fn the_witness_with_the_longest_log_and_then_the_lowest_id_stands() {
+    fn the_confirming_voter_with_the_longest_log_and_then_the_lowest_id_campaigns() {
         assert_eq!(candidates(THREE, &[(2, down(9)), (3, down(9))], false), [2]);
         assert_eq!(candidates(THREE, &[(2, down(8)), (3, down(9))], false), [3]);
         let older_term = LeaderReport { last_log: Some(log_id(TERM - 1, 20)), ..down(0) };
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_minority_of_witnesses_starts_no_election() {
+    fn a_minority_of_confirming_voters_starts_no_election() {
         assert!(candidates(THREE, &[(2, down(9)), (3, up(9))], true).is_empty());
         assert!(candidates(THREE, &[(2, down(9))], true).is_empty(), "an earlier release does not answer");
         assert!(candidates(FIVE, &[(2, down(9)), (3, down(9)), (4, up(9)), (5, up(9))], true).is_empty());

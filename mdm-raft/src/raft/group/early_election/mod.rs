@@ -2,7 +2,7 @@
 //!
 //! 1. A follower whose append streams from the leader have all closed probes the leader. The leader is *down* if its
 //!    Raft port refuses connections, or if it answers that it no longer leads, as after a restart.
-//! 2. The follower then polls the other voters. If a quorum has the same evidence, one of them stands (`decision`).
+//! 2. The follower then polls the other voters. If a quorum has the same evidence, one of them campaigns (`decision`).
 //! 3. That member starts the election of a leadership transfer, in which voters ignore the old leader's lease.
 //!
 //! The evidence may be false, because a firewall can reject connections to a live leader. It only decides when an
@@ -82,7 +82,7 @@ impl EarlyElection {
         let since = Instant::now();
         loop {
             match self.poll(leader, since).await? {
-                Decision::Stand => break,
+                Decision::Campaign => break,
                 Decision::Wait => pause(since).await,
                 Decision::Superseded => return None,
             }
