@@ -113,8 +113,8 @@ pub async fn stream_updates(client: &MdmClient, kind: ComponentKind, id: u32, si
 enum StartMode {
     /// Resume from the current map's revision, or fetch a full map if there is none.
     Resume,
-    /// Resume, although one MDM lacks the updates. A restarted MDM has none from before its start; the others probably
-    /// do, and hundreds of full maps would delay a failover by seconds.
+    /// Resume at another MDM. A restarted MDM has no updates from before its start, but the others probably have them,
+    /// and hundreds of full maps would delay a failover by seconds.
     ResumeElsewhere { attempts_left: usize },
     /// Fetch a full cluster map. Stays in effect across failed MDMs until one arrives.
     FullMap,

@@ -22,10 +22,10 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// For a call, which somebody waits for.
+    /// For a unary call, whose latency includes the pause.
     pub(crate) const CALL: Self = Self { min_pause: Duration::from_millis(10), failing_since: None };
-    /// For a stream. Thousands break at once when an MDM dies, and must not slow the election, which takes about this
-    /// long.
+    /// For a stream. Thousands break at once when an MDM dies, and must not slow the election, which takes up to
+    /// about 100 ms.
     pub(crate) const STREAM: Self = Self { min_pause: Duration::from_millis(100), failing_since: None };
 
     /// Records a failure, and returns the time since the first one.
