@@ -181,14 +181,14 @@ impl Joining for Api {
     async fn renew(&self, request: Request<pb::RenewRequest>) -> Result<Response<pb::Certificates>, Status> {
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let member = request.extensions().get::<Peer>().and_then(Peer::identity).copied();
-        // Linearizable, so that a deposed leader signs nothing for a process that its successor has removed (safety
-        // rule S27).
-        self.read(false, |_| ()).await?;
         let unnamed = || {
             let what = "certificate renewal requires a certificate issued by the cluster CA";
             self.audit_denial(&Caller::current().address, grpc_error_status::status(Reason::NotAllowed, what))
         };
         let member = member.ok_or_else(unnamed)?;
+        // Linearizable, so that a deposed leader signs nothing for a process that its successor has removed (safety
+        // rule S27).
+        self.read(false, |_| ()).await?;
         if self.read_local(|state| state.process_name(member.role, member.id)).is_none() {
             let what = format!(
                 "cannot renew the certificate of {} #{}: it was removed from the cluster",
