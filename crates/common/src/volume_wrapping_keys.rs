@@ -96,6 +96,14 @@ impl KeyRing {
         if mode & 0o077 != 0 {
             return Err(KeyError::Mode { path: path.to_owned(), mode });
         }
+        Self::parse(&text, path)
+    }
+
+    /// Parses the text of a key file. Errors call it `path`.
+    ///
+    /// # Errors
+    /// See [`KeyError`].
+    pub fn parse(text: &str, path: &Path) -> Result<Self, KeyError> {
         let malformed = |line| KeyError::Malformed { path: path.to_owned(), line };
         let mut keys = Vec::new();
         for (number, line) in (1..).zip(text.lines()) {

@@ -7,7 +7,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use pflex_common::attach::{SOCKET_FILE, encode, message_length};
-use pflex_proto::pb::{AttachSocketReply, AttachSocketRequest, IdentifyClient, attach_socket_request::Request};
+use pflex_proto::pb::{
+    AttachSocketReply, AttachSocketRequest, FindData, IdentifyClient, attach_socket_request::Request,
+};
 use prost::Message;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{Mode, OFlags};
@@ -16,6 +18,8 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
 /// How long a query waits. A starting SDC accepts connections, but answers only once it has the cluster map.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Long enough for a failover of the storage servers that answer.
+const FIND_DATA_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Asks the SDC for its name and cluster.
 ///
@@ -31,6 +35,14 @@ pub fn identify(client_dir: &Path) -> io::Result<AttachSocketReply> {
 /// If the SDC is not running or does not answer.
 pub fn lookup(client_dir: &Path, volume: &str) -> io::Result<AttachSocketReply> {
     query(client_dir, Request::Lookup(volume.to_owned()))
+}
+
+/// Asks the storage servers, through the SDC, how many bytes of a volume from `offset` hold no data.
+///
+/// # Errors
+/// If the SDC is not running or does not answer.
+pub fn find_data(client_dir: &Path, volume_id: u64, offset: u64) -> io::Result<AttachSocketReply> {
+    Ok(call(client_dir, Request::FindData(FindData { volume_id, offset }), FIND_DATA_TIMEOUT, None)?.0)
 }
 
 pub(crate) fn query(client_dir: &Path, request: Request) -> io::Result<AttachSocketReply> {

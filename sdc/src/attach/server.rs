@@ -10,7 +10,7 @@ use std::{fs, io};
 use pflex_common::attach::{SOCKET_FILE, encode, message_length, with_socket_path};
 use pflex_proto::ids::{ClusterId, VolumeId};
 use pflex_proto::pb::{
-    AttachRefusal, AttachSocketReply, AttachSocketRequest, AttachmentRef, MappedVolumeInfo, OpenAttachment,
+    AttachRefusal, AttachSocketReply, AttachSocketRequest, AttachmentRef, FindData, MappedVolumeInfo, OpenAttachment,
     attach_refusal::Kind, attach_socket_request::Request,
 };
 use prost::Message as _;
@@ -32,7 +32,7 @@ use super::{
     refusal,
 };
 use crate::{
-    block::{Export, ExportInfo},
+    block::{BlockBackend as _, ByteRange, Export, ExportInfo, ExtentState},
     daemon::MappedVolume,
     nbd::{self, Budget, ConnectionError, ServerLimits, server::ACCEPT_RETRY},
 };
@@ -75,6 +75,7 @@ pub(crate) struct AttachServer {
 struct Answer {
     volume: Option<MappedVolumeInfo>,
     opened: Option<Box<Opened>>,
+    blank_bytes: u64,
 }
 
 impl AttachServer {
@@ -137,12 +138,12 @@ impl AttachServer {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(invalid(&error.to_string())),
             Err(error) => return Err(error),
         };
-        let (Answer { volume, opened }, refusal) = match answer {
+        let (Answer { volume, opened, blank_bytes }, refusal) = match answer {
             Ok(answer) => (answer, None),
             Err(refusal) => (Answer::default(), Some(refusal)),
         };
-        let reply =
-            AttachSocketReply { client: self.client.clone(), cluster_id: self.cluster.clone(), volume, refusal };
+        let (client, cluster_id) = (self.client.clone(), self.cluster.clone());
+        let reply = AttachSocketReply { client, cluster_id, volume, refusal, blank_bytes };
         timeout(MESSAGE_TIMEOUT, write_all(socket, &encode(&reply))).await??;
         Ok(opened)
     }
@@ -150,10 +151,16 @@ impl AttachServer {
     async fn answer(&self, request: AttachSocketRequest, socket: &SharedSocket) -> Result<Answer, AttachRefusal> {
         match request.request.ok_or_else(|| invalid("it is unknown to this release"))? {
             Request::Identify(_) => {}
-            Request::Lookup(volume) => return Ok(Answer { volume: Some(self.lookup(&volume).await?), opened: None }),
+            Request::Lookup(volume) => {
+                return Ok(Answer { volume: Some(self.lookup(&volume).await?), ..Answer::default() });
+            }
+            Request::FindData(find) => {
+                return Ok(Answer { blank_bytes: self.blank_bytes(find).await?, ..Answer::default() });
+            }
             Request::Open(open) => {
                 let opened = self.open(open, socket).await?;
-                return Ok(Answer { volume: Some(self.volume_info(&opened.mapped)), opened: Some(opened) });
+                let volume = Some(self.volume_info(&opened.mapped));
+                return Ok(Answer { volume, opened: Some(opened), ..Answer::default() });
             }
             Request::Describe(reference) => self.attachments.describe(volume_of(&reference)?, &reference),
             Request::Release(reference) => self.attachments.release(volume_of(&reference)?, &reference.id).await,
@@ -169,6 +176,20 @@ impl AttachServer {
         volumes.cipher_with_reload(&mapped).await.map_err(no_key)?;
         let long_wait = volumes.engine().find_volume(mapped.spec.id).and_then(|volume| volume.statistics().long_wait());
         Ok(MappedVolumeInfo { waiting: long_wait.map(|(_, why)| why).unwrap_or_default(), ..self.volume_info(&mapped) })
+    }
+
+    /// Returns the length of the hole that starts at the offset.
+    async fn blank_bytes(&self, FindData { volume_id, offset }: FindData) -> Result<u64, AttachRefusal> {
+        let (volumes, volume) = (self.attachments.volumes(), format!("id:{volume_id}"));
+        let unmapped = || not_mapped(&volume, volumes.is_authoritative());
+        let mapped = volumes.lookup(&volume).ok_or_else(unmapped)?;
+        let length = mapped.info.size.0.checked_sub(offset).filter(|length| *length > 0);
+        let length = length.ok_or_else(|| invalid("the offset is beyond the end of the volume"))?;
+        // No data is read, so the volume's key is not needed.
+        let (backend, _session) = volumes.backend(&mapped, None).ok_or_else(unmapped)?;
+        let extents = backend.extents(ByteRange::new(offset, length), 1).await;
+        let extents = extents.map_err(|error| refusal(Kind::Retry, error.to_string()))?;
+        Ok(extents.first().filter(|extent| extent.state == ExtentState::Hole).map_or(0, |hole| hole.length.0))
     }
 
     async fn open(&self, open: OpenAttachment, socket: &SharedSocket) -> Result<Box<Opened>, AttachRefusal> {
@@ -199,6 +220,7 @@ impl AttachServer {
             other_readers,
             other_writers,
             waiting: String::new(),
+            wrapped_key: mapped.wrapped_key.to_vec(),
         }
     }
 

@@ -45,7 +45,7 @@ pub(crate) struct MappedVolume {
     /// Cancelled when `identity`, or the size or access mode in `info`, is outdated, and with `ended`.
     pub(crate) outdated: CancellationToken,
     /// The volume's wrapped data key; empty if it is unencrypted.
-    wrapped_key: Arc<[u8]>,
+    pub(crate) wrapped_key: Arc<[u8]>,
 }
 
 /// Orders cluster maps, also across a restore of the MDMs.
