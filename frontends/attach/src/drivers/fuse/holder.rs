@@ -17,6 +17,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, Signal, WaitId, WaitIdOptions};
 use uuid::Uuid;
 
+use super::host_cgroup::leave_container_cgroup;
 use crate::{lock, sdc_socket::wait};
 
 /// The holders' pids by attachment. `/proc` is searched once; a pid is checked before it is used.
@@ -44,6 +45,7 @@ impl Holder {
         let holder = rustix::process::pidfd_open(pid, PidfdFlags::empty()).map(|process| Self { id, process });
         // Fail now, not after a restart, if this process may not take the files back.
         let holder = holder.map_err(io::Error::from).and_then(|holder| holder.files().map(|_| holder));
+        let holder = holder.and_then(|holder| leave_container_cgroup(pid).map(|()| holder));
         if holder.is_ok() {
             lock(&PIDS).insert(id, pid);
         } else {

@@ -5,6 +5,7 @@
 //! volume, and the loop device's size limit gives the size.
 
 mod holder;
+mod host_cgroup;
 mod journal;
 mod protocol;
 mod queue;
