@@ -34,13 +34,14 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ),
     ("pflex-client", &["pflex-proto", "pflex-common", "pflex-credentials", "pflex-sdc"]),
     ("pflex-ublk", &["pflex-common", "pflex-sdc", "pflex-client"]),
+    ("pflex-csi", &["pflex-proto", "pflex-common", "pflex-attach"]),
     ("pflex-bench", &["pflex-proto", "pflex-common"]),
     // The linearizability checker may use no product crate: sharing code would share its bugs too.
     ("pflex-jepsen", &[]),
 ];
 
 /// Crates that `pflex` may have only as dev-dependencies.
-const TESTS_MAY_DEPEND_ON: [&str; 3] = ["pflex-jepsen", "pflex-client", "pflex-ublk"];
+const TESTS_MAY_DEPEND_ON: [&str; 4] = ["pflex-jepsen", "pflex-client", "pflex-csi", "pflex-ublk"];
 
 /// Each crate's normal, dev and build dependencies, by name.
 type Graph = BTreeMap<String, Vec<String>>;

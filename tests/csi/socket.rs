@@ -1,0 +1,1 @@
+//! What both plugins do on their socket.
