@@ -1,8 +1,8 @@
 //! The connection to the MDMs, for the controller and the operator.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
-use pflex_common::mdm::MdmClient;
+use pflex_common::mdm::{CallTimeouts, MdmClient};
 use pflex_common::net::{Endpoint, TlsContext, tls_context::TlsMode};
 use pflex_proto::auth::bearer::Bearer;
 
@@ -42,3 +42,56 @@ impl ClusterOptions {
         Ok(client)
     }
 }
+
+/// Long enough for an election, and short enough that Kubernetes shows the cause before its own timeout.
+pub(crate) const TIMEOUTS: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
+
+/// Sends a read-only RPC to the leader: `mdm_read!(mdm, AdminClient.list_pools(request))`.
+macro_rules! mdm_read {
+    ($mdm:expr, $client:ident . $method:ident ($request:expr)) => {{
+        let request = $request;
+        $mdm.read($crate::cluster::TIMEOUTS, |connection| {
+            let request = Clone::clone(&request);
+            async move { $client::new(connection).$method(request).await }
+        })
+        .await
+    }};
+}
+
+/// Sends a mutating RPC exactly once, and fills in its request id:
+/// `mdm_write!(mdm, AdminClient.create_volume(request))`.
+macro_rules! mdm_write {
+    ($mdm:expr, $client:ident . $method:ident ($request:expr)) => {
+        $crate::cluster::mdm_write!($mdm, $client.$method($request), $crate::cluster::TIMEOUTS)
+    };
+    ($mdm:expr, $client:ident . $method:ident ($request:expr), $timeouts:expr) => {{
+        let request = $request;
+        $mdm.write($timeouts, |connection, id| {
+            let mut request = Clone::clone(&request);
+            request.request = Some(id);
+            async move { $client::new(connection).$method(request).await }
+        })
+        .await
+    }};
+}
+
+/// Returns all rows of a paged list of the `Lists` service: `mdm_list!(mdm, sds(ListRequest::default()))`.
+macro_rules! mdm_list {
+    ($mdm:expr, $rows:ident ($request:expr)) => {{
+        let request = $request;
+        $mdm.read($crate::cluster::TIMEOUTS, |connection| {
+            let request = Clone::clone(&request);
+            async move {
+                let mut lists = pflex_proto::pb::lists_client::ListsClient::new(connection);
+                let (mut pages, mut rows) = (lists.$rows(request).await?.into_inner(), Vec::new());
+                while let Some(page) = pages.message().await? {
+                    rows.extend(page.$rows);
+                }
+                Ok::<_, tonic::Status>(tonic::Response::new(rows))
+            }
+        })
+        .await
+    }};
+}
+
+pub(crate) use {mdm_list, mdm_read, mdm_write};
