@@ -1,16 +1,27 @@
+# To use binaries that are already built, name an image that has /pflex and /pflex-csi.
+ARG BINARIES=build
+
 FROM rust:1.95.0-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/root/.cache/pflex \
     --mount=type=cache,target=/src/target \
-    make build && strip -o /pflex target/release/pflex
+    make build csi && strip -o /pflex target/release/pflex && strip -o /pflex-csi target/release/pflex-csi
+
+# hadolint ignore=DL3006
+FROM ${BINARIES} AS binaries
 
 FROM debian:bookworm-slim
+# The CSI node plugin formats and mounts volumes, and the attach service loads kernel modules.
+# hadolint ignore=DL3008
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends \
+        ca-certificates e2fsprogs kmod libstdc++6 mount util-linux xfsprogs \
+    && rm -rf /var/lib/apt/lists/*
 # New volumes take their owner from these directories.
 RUN install -d -o 65532 -g 65532 /var/lib/pflex /var/lib/pflex-join
-COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
-COPY --from=build /pflex /usr/bin/pflex
+COPY --from=binaries /pflex /pflex-csi /usr/bin/
 COPY deploy/container/pflex-container /usr/bin/pflex-container
 USER 65532:65532
 ENV HOME=/var/lib/pflex
