@@ -1,6 +1,6 @@
 apiVersion: v2
 name: pflex
-description: Software-defined block storage, served over NBD
+description: Software-defined block storage, with a CSI driver
 type: application
 version: 0.4.0
 appVersion: 0.4.0

@@ -2,7 +2,10 @@
 {{- $own := get $.Values $role }}
 {{- $labels := include "pflex.labels" (list $ $role) }}
 {{- $nbd := $own.nbd | default dict }}
-{{- $devices := until (int (dig "devices" "count" 0 $own)) }}
+{{- $devices := until (eq $role "sds" | ternary (include "pflex.deviceCount" $ | int) 0) }}
+{{- $holdsData := has $role (list "mdm" "sds") }}
+{{- $operator := include "pflex.hasOperator" $ }}
+{{- $runsOperator := and $operator (eq $role "mdm") }}
 {{- $apart := dict "topologyKey" $.Values.topologyKey "labelSelector" (dict "matchLabels" (fromJson $labels)) }}
 ---
 apiVersion: apps/v1
@@ -12,22 +15,34 @@ metadata:
   labels: {{ $labels }}
 spec:
   serviceName: {{ $.Release.Name }}-{{ $role }}
-  replicas: {{ $own.replicas }}
+  replicas: {{ include "pflex.replicas" (list $ $role) }}
   # After a power loss no MDM is ready until a majority is running.
   podManagementPolicy: Parallel
-  # The operator restarts these pods: a server is ready before its replicas are in sync, and restarting a client
-  # interrupts applications.
-  updateStrategy: { type: {{ has $role (list "sds" "sdc") | ternary "OnDelete" "RollingUpdate" }} }
+  # A rolling update ignores disruption budgets, so the operator evicts MDMs and servers instead. Restarting an NBD
+  # client interrupts applications, so the administrator picks the moment.
+  updateStrategy: { type: {{ eq $role "mgmt" | ternary "RollingUpdate" "OnDelete" }} }
+  {{- if $.Values.nodes }}
+  # The claims go with the chart's PersistentVolumes. The data stays on the nodes, where a new installation finds it.
+  persistentVolumeClaimRetentionPolicy: { whenDeleted: Delete, whenScaled: Delete }
+  {{- end }}
   minReadySeconds: 10
   selector:
     matchLabels: {{ $labels }}
   template:
     metadata:
       labels: {{ $labels }}
+      annotations: { kubectl.kubernetes.io/default-container: {{ $role }} }
     spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      imagePullSecrets: {{ toJson $.Values.image.pullSecrets }}
+      {{- include "pflex.pod" $ | nindent 6 }}
+      {{- if $runsOperator }}
+      serviceAccountName: {{ $.Release.Name }}-operator
+      {{- end }}
+      {{- if and $operator $holdsData }}
+      readinessGates: [{ conditionType: pflex.io/redundant }]
+      {{- end }}
+      {{- with $own.priorityClassName | default (and $holdsData (include "pflex.priorityClass" $)) }}
+      priorityClassName: {{ . | quote }}
+      {{- end }}
       nodeSelector: {{ $own.nodeSelector | default dict | toJson }}
       tolerations: {{ $own.tolerations | default list | toJson }}
       affinity:
@@ -38,17 +53,20 @@ spec:
           preferredDuringSchedulingIgnoredDuringExecution: [{ weight: 100, podAffinityTerm: {{ toJson $apart }} }]
           {{- end }}
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
+        {{- include "pflex.user" . | nindent 8 }}
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: { type: RuntimeDefault }
         {{- if $devices }}
-        # The group `disk`, which block volumes belong to.
-        supplementalGroups: [6]
+        supplementalGroups: [{{ dig "devices" "group" 6 $own | int }}]
         {{- end }}
       initContainers:
+        {{- if $.Values.nodes }}
+        - name: own
+          args: [own, /var/lib/pflex]
+          {{- include "pflex.ownContainer" (list $ $own.resources) | nindent 10 }}
+          volumeMounts:
+            - { name: state, mountPath: /var/lib/pflex }
+        {{- end }}
         - name: join
           args: [join, {{ $role }}]
           {{- include "pflex.container" (list $ $role) | nindent 10 }}
@@ -88,9 +106,24 @@ spec:
             - { name: device{{ . }}, devicePath: /dev/pflex{{ . }} }
             {{- end }}
           {{- end }}
+        {{- if $runsOperator }}
+        # No probe: the MDM must run whatever happens to the operator.
+        - name: operator
+          {{- include "pflex.operatorContainer" $ | nindent 10 }}
+          volumeMounts:
+            - { name: state, mountPath: /var/lib/pflex, readOnly: true }
+            - {{ include "pflex.tokenMount" $ }}
+        {{- end }}
       volumes:
+        # The operator's token replaces one of the same name that was made by hand.
         - name: join
-          secret: { secretName: {{ $.Release.Name }}-join, optional: true }
+          projected:
+            sources:
+              - secret: { name: {{ $.Release.Name }}-join, optional: true }
+              - secret: { name: {{ $.Release.Name }}-join-{{ $role }}, optional: true }
+        {{- if $runsOperator }}
+        - {{- include "pflex.tokenVolume" $ | nindent 10 }}
+        {{- end }}
         {{- with $nbd.tlsSecret }}
         - name: nbd-tls
           secret:
@@ -103,11 +136,11 @@ spec:
   volumeClaimTemplates:
     - metadata: { name: state }
       spec:
-        {{- include "pflex.claim" $own.state | nindent 8 }}
+        {{- include "pflex.claim" (list $ $own.state) | nindent 8 }}
     {{- range $devices }}
     - metadata: { name: device{{ . }} }
       spec:
         volumeMode: Block
-        {{- include "pflex.claim" $own.devices | nindent 8 }}
+        {{- include "pflex.claim" (list $ $own.devices) | nindent 8 }}
     {{- end }}
 {{- end }}
