@@ -25,6 +25,9 @@ fn main() -> ExitCode {
         Command::Node(_) => "pflex-csi-node",
         Command::Operator(_) => "pflex-operator",
     });
+    if let Command::Node(options) = &command {
+        telemetry::set_attribute(telemetry::INSTANCE, &options.client_name);
+    }
     match run(command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
