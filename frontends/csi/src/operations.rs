@@ -64,14 +64,24 @@ mod tests {
         }
     }
 
+    /// Lets the call and all tasks of this single-threaded runtime get as far as they can.
+    async fn assert_waits(mut call: impl Future + Unpin) {
+        for _ in 0..10 {
+            assert!(poll!(&mut call).is_pending());
+            tokio::task::yield_now().await;
+        }
+    }
+
     #[tokio::test]
     async fn calls_with_one_key_run_in_order_and_do_not_delay_other_keys() {
         let (operations, finished) = (Operations::default(), Finished::default());
         let (release, released) = oneshot::channel();
         let mut first = Box::pin(operations.run("a", finished.clone().after(released, "first")));
         let mut later = ["second", "third"].map(|name| Box::pin(operations.run("a", finished.clone().at_once(name))));
-        assert!(poll!(&mut first).is_pending() && poll!(&mut later[0]).is_pending());
-        assert!(poll!(&mut later[1]).is_pending());
+        assert!(poll!(&mut first).is_pending());
+        for call in &mut later {
+            assert_waits(call).await;
+        }
         operations.run("b", finished.clone().at_once("other")).await.unwrap();
         release.send(()).unwrap();
         assert!(join_all(later.into_iter().rev()).await.iter().all(Result::is_ok));
@@ -86,7 +96,7 @@ mod tests {
         assert!(poll!(Box::pin(operations.run("a", finished.clone().after(released, "started")))).is_pending());
         assert!(poll!(Box::pin(operations.run("a", finished.clone().at_once("waiting")))).is_pending());
         let mut repeated = Box::pin(operations.run("a", finished.clone().at_once("repeated")));
-        assert!(poll!(&mut repeated).is_pending());
+        assert_waits(&mut repeated).await;
         operations.run("b", finished.clone().at_once("other")).await.unwrap();
         release.send(()).unwrap();
         repeated.await.unwrap();

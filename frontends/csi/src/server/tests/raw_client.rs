@@ -20,6 +20,7 @@ const GOAWAY: u8 = 7;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 const TABLE_BYTES: usize = 4096;
+const ENTRY_OVERHEAD_BYTES: usize = 32;
 const FIRST_DYNAMIC_INDEX: usize = 62;
 
 /// An authority, and its encoding as a literal that is added to the table.
@@ -87,11 +88,15 @@ impl RawClient {
             return if index < 0x7f { vec![0x80 | index] } else { vec![0xff, index - 0x7f] };
         }
         self.table.push_front(entry);
-        while self.table.iter().map(|(name, value)| name.len() + value.len() + 32).sum::<usize>() > TABLE_BYTES {
+        while self.table_bytes() > TABLE_BYTES {
             self.table.pop_back();
         }
         let plain = [&[0x40, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat();
         literal.map_or(plain, <[u8]>::to_vec)
+    }
+
+    fn table_bytes(&self) -> usize {
+        self.table.iter().map(|(name, value)| name.len() + value.len() + ENTRY_OVERHEAD_BYTES).sum()
     }
 
     async fn send(&mut self, kind: u8, flags: u8, payload: &[u8]) {
@@ -107,9 +112,10 @@ async fn every_authority_is_served_while_the_header_table_fills_and_evicts() {
     let server = Running::start(options(&dir), NEVER).await;
     for authority in HOSTS.into_iter().chain(PATHS) {
         let mut client = RawClient::connect(&server.options.socket).await;
-        // Fillers of many lengths make the client refer to its oldest entry when the table is exactly full.
-        for call in 0..500 {
-            let filler = format!("{call:0width$}", width = 60 + call % 53);
+        for call in 0..100 {
+            // Fill the table exactly, so that the next call's oldest index fails if the server's entries are larger.
+            let free = TABLE_BYTES.saturating_sub(client.table_bytes() + ENTRY_OVERHEAD_BYTES + "filler".len());
+            let filler = format!("{call:0width$}", width = if (2..100).contains(&free) { free } else { 50 });
             assert!(client.call(authority, &filler).await, "call {call} with {}", authority.0);
         }
     }
