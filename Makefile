@@ -17,7 +17,9 @@ PROFILE_DIR := $(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 USE_PGO := $(filter 1,$(PGO))
 # The attach tests build nothing if the caller names a binary.
 BUILD_UNLESS_GIVEN := $(if $(PFLEX),,build)
+CSI_UNLESS_GIVEN := $(if $(PFLEX_CSI),,csi)
 export PFLEX ?= $(abspath $(TARGET_DIR)/$(if $(USE_PGO),pgo,$(PROFILE_DIR))/pflex)
+export PFLEX_CSI ?= $(abspath $(TARGET_DIR)/$(PROFILE_DIR)/pflex-csi)
 ARGS ?=
 PEER ?=
 
@@ -47,7 +49,7 @@ clean: ## remove build output (the cached RocksDB library is kept)
 	@cargo clean --quiet
 
 ##@ Build
-.PHONY: build rocksdb library fio-engine ublk deb metrics-page
+.PHONY: build rocksdb library fio-engine ublk csi deb metrics-page
 
 build: rocksdb $(if $(USE_PGO),setup) ## build the pflex binary; PGO=1 takes longer and produces a faster one
 ifdef USE_PGO
@@ -74,6 +76,11 @@ fio-engine: library ## build fio-pflex.so, an IO engine for the installed fio
 
 ublk: setup-build ## build pflex-ublk, which attaches a volume as a block device
 	@cargo build --locked --profile $(PROFILE) --package pflex-ublk --features kernel
+
+# Built together with pflex, so that both share one build of their dependencies.
+csi: rocksdb ## build pflex-csi, the Kubernetes driver and operator
+	@echo "csi: compiling pflex-csi ($(PROFILE))"
+	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-csi --bin pflex --bin pflex-csi
 
 deb: library ## build the Debian packages (program and library, debug symbols) in target/deb
 	@scripts/build/setup.sh deb
@@ -119,7 +126,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 
 ##@ Test
 .PHONY: test test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
-.PHONY: test-attach test-kernel test-libvirt chaos partitions fuzz
+.PHONY: test-attach test-kernel test-kubernetes test-libvirt chaos partitions fuzz
 
 test: setup check ## run what CI runs: `make check` and all tests
 	@echo "test: all crates"
@@ -151,6 +158,11 @@ test-attach: $(BUILD_UNLESS_GIVEN) ## test mounted volumes through kills, an out
 test-kernel: $(BUILD_UNLESS_GIVEN) ## the same in virtual machines: nbd on Linux 6.1, ublk on Linux 6.12 (root)
 	@scripts/build/setup.sh $(if $(KERNEL),kernel,kernel-images)
 	@scripts/test/test-kernel.sh $(ARGS)
+
+# Also takes PFLEX=BINARY, PFLEX_CSI=BINARY, KUBERNETES=DIRECTORY and LAB=DIRECTORY; ARGS=--help lists the steps.
+test-kubernetes: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## test the chart and the CSI driver on two Kubernetes nodes (root); SIDECARS=DIRECTORY
+	@scripts/build/setup.sh kubernetes
+	@scripts/test/kubernetes/run.py $(ARGS)
 
 test-libvirt: ## validate the XML in docs/libvirt.md against libvirt's schema
 	@scripts/build/setup.sh libvirt

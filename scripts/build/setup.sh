@@ -7,6 +7,7 @@
 #   check-python      Python with venv, for ruff and mypy
 #   deb, deploy, fio  for `make deb`, `make test-deploy` and `make fio-engine`
 #   chaos             the tools of the faults that need root, and libfaketime
+#   kubernetes        the container runtime, the image builder and etcd of `make test-kubernetes`
 #   all               for the tests, the demo and the benchmarks; the following sets include it
 #   peers             the systems that `make bench-mdm` compares against
 #   telemetry         the package clients with which `make test-telemetry` fetches its tools
@@ -58,7 +59,7 @@ if [[ ! ${1:-all} =~ ^(build|check|check-python|deb|deploy|fio)$ ]]; then
   tool ip iproute2
   tool nft nftables
 fi
-if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|deb|deploy|fio)$ ]]; then
+if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|deb|deploy|fio|kubernetes)$ ]]; then
   tool jq jq
   tool curl curl
   tool fio fio
@@ -77,6 +78,11 @@ if [ "${1:-all}" = peers ]; then
   tool etcd etcd-server
   tool etcdctl etcd-client
 fi
+if [ "${1:-all}" = kubernetes ]; then
+  for package in buildah conntrack containerd git iptables jq mmdebstrap openssl python3 runc; do tool $package $package; done
+  tool etcd etcd-server
+  [ -x /usr/lib/cni/bridge ] || missing+=(containernetworking-plugins)
+fi
 if [ "${1:-all}" = libvirt ]; then tool xmllint libxml2-utils; fi
 qemu_from_backports=false
 if [[ ${1:-all} =~ ^kernel(-images)?$ ]]; then
@@ -87,6 +93,8 @@ if [[ ${1:-all} =~ ^kernel(-images)?$ ]]; then
     tool qemu-system-x86_64 qemu-system-x86
   fi
   tool depmod kmod
+fi
+if [[ ${1:-all} =~ ^(kernel|kernel-images|kubernetes)$ ]]; then
   if ! has busybox || ldd "$(command -v busybox)" &>/dev/null; then missing+=(busybox-static); fi
 fi
 if [ "${1:-all}" = telemetry ]; then
@@ -176,7 +184,7 @@ if [ "${1:-all}" = kernel-images ]; then
 fi
 
 has cargo || die "cargo is missing: install rustup (https://rustup.rs); it fetches the compiler that rust-toolchain.toml names"
-if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|deb|deploy|fio)$ ]]; then
+if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|deb|deploy|fio|kubernetes)$ ]]; then
   axe_core
   nginx_binary
 fi

@@ -1,0 +1,1 @@
+../attach/process.py
