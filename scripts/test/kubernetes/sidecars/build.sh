@@ -9,4 +9,4 @@ here=$(dirname "$0")
 context=$(mktemp -d)
 trap 'rm -rf "$context"' EXIT
 cp "$here"/{Dockerfile,*.py,*.proto} "$root"/frontends/csi/proto/{controller,identity,types}.proto "$context"
-buildah "${@:3}" build --isolation chroot --pull-never --layers --build-arg "BASE=$1" --tag "$2" "$context"
+buildah build --isolation chroot --pull-never --layers --build-arg "BASE=$1" --tag "$2" "${@:3}" "$context"

@@ -86,9 +86,12 @@ class Controller:
     def watch(self) -> None:
         while leading.wait():
             try:
-                # A watch without a resource version starts with all existing objects.
-                with send("GET", f"{self.resource}?watch=1&timeoutSeconds=600", timeout=660) as events:
-                    for event in map(json.loads, events):
+                # Version 0 starts with all cached objects. Without a version, the API server first waits for its
+                # cache to be current, which times out on a quiet resource with Debian 12's etcd.
+                with send("GET", f"{self.resource}?watch=1&resourceVersion=0&timeoutSeconds=600", timeout=660) as lines:
+                    for event in map(json.loads, lines):
+                        if event["type"] == "ERROR":
+                            raise Failure(event["object"]["message"])
                         if event["type"] in ("ADDED", "MODIFIED"):
                             metadata = event["object"]["metadata"]
                             self.enqueue(path(self.resource, metadata["name"], metadata.get("namespace", "")))
@@ -155,9 +158,9 @@ def reference(item: Json) -> Json:
 
 
 def warn(item: Json, reason: str, message: str) -> None:
-    event = {"metadata": {"generateName": "sidecar."}, "involvedObject": reference(item), "lastTimestamp": now()}
+    event = {"metadata": {"generateName": "sidecar."}, "involvedObject": reference(item), "firstTimestamp": now()}
     target = path("api/v1/events", namespace=item["metadata"].get("namespace", "default"))
-    call("POST", target, event | {"type": "Warning", "reason": reason, "message": message})
+    call("POST", target, event | {"lastTimestamp": now(), "type": "Warning", "reason": reason, "message": message})
 
 
 def now() -> str:
