@@ -11,6 +11,11 @@ from lab import ROOT, Host, eventually, run, say
 from load import Load
 
 CHART = f"pflex '{ROOT}/deploy/helm/pflex' --namespace storage"
+# The operator and the CSI driver need Kubernetes, so the pods here join by hand.
+BY_HAND = "operator.enabled=false,csi.enabled=false"
+NODES = "mdm.replicas=1,nodes[0].name=a,nodes[0].devices={/dev/sdb},nodes[1].name=b,nodes[1].devices={/dev/sdb}"
+# What `helm upgrade --reuse-values` leaves out after release 0.3.0.
+REUSED = ",".join(f"{key}=null" for key in "nodes external operator pool csi client storageClass snapshotClass sds.devices.group".split())
 UID = re.search(r"^USER (\d+)", (ROOT / "Dockerfile").read_text(), re.M)[1]
 
 
@@ -78,17 +83,22 @@ def compose(lab):
 
 def helm(lab):
     run(f"helm lint --strict '{ROOT}/deploy/helm/pflex'")
-    run(f"helm template {CHART} --set mdm.replicas=2", 1)
+    for values, complaint in (("mdm.replicas=2", "replicas"), ("csi.kubletDir=/k", "kubletDir"), ("pool.copies=4", "4 copies"),
+                              ("external.mdm={a:8001}", "external.secret"), (f"{NODES},nodes[1].name=a", "listed twice"),
+                              ("storageClass.default=true", "its own class")):
+        assert complaint in run(f"helm template {CHART} --set '{values}' 2>&1", 1), values
     version = run(f"'{os.environ['PFLEX']}' --version").split()[1]
     for values in ("mdm.replicas=3", "sdc.nbd.tlsSecret=nbd,antiAffinity=preferred,env.PFLEX_LOG=warn,mdm.state.storageClass=fast",
-                   "sdc.nbd.insecure=true,sds.devices.count=2,listen=[::]"):
+                   f"{NODES},storageClass.keySecret=key,csi.secretNamespaces={{app}}", REUSED,
+                   "external.mdm={a:8001},external.secret=user,external.adminSecret=admin",
+                   f"sdc.nbd.insecure=true,sds.devices.count=2,listen=[::],{BY_HAND}"):
         rendered = run(f"helm template {CHART} --set '{values}' | tee '{lab.dir}/chart.yaml'")
         run(f"kubernetes-validate --strict '{lab.dir}/chart.yaml'")
         assert f"pflex:{version}" in rendered, "the chart's appVersion is not the program's"
 
     sets = [one for one in yaml.safe_load_all(rendered) if one and one["kind"] == "StatefulSet"]
     pods = {pod.name: pod for pod in (Pod(lab, one, number) for one in sets for number in range(one["spec"]["replicas"]))}
-    first, notes = pods["pflex-mdm-0"], run(f"helm install {CHART} --dry-run=client").split("NOTES:")[1]
+    first, notes = pods["pflex-mdm-0"], run(f"helm install {CHART} --set {BY_HAND} --dry-run=client").split("NOTES:")[1]
     invite, *others = re.findall(r"exec pflex-mdm-0 -- ([^|\n]*)", notes)
 
     def apply(secret):
@@ -122,7 +132,7 @@ class Pod(Container):
         expand = lambda text: re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], text)
         for variable in self.main["env"]:
             env[variable["name"]] = expand(variable.get("value", name))
-        secrets = {volume["name"]: volume["secret"]["secretName"] for volume in pod["volumes"]}
+        secrets = {volume["name"]: volume["projected"]["sources"][0]["secret"]["name"] for volume in pod["volumes"]}
         volumes = [(secrets.get(mount["name"], name), mount["mountPath"], mount.get("readOnly", False)) for mount in init["volumeMounts"]]
         super().__init__(lab, name, env, volumes, pod["securityContext"].get("supplementalGroups", ()),
                          disks=[device["devicePath"] for device in self.main.get("volumeDevices", ())],

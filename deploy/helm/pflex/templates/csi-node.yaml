@@ -66,7 +66,7 @@ spec:
             - { name: socket, mountPath: /csi }
             - { name: kubelet, mountPath: {{ quote $kubelet }}, mountPropagation: Bidirectional }
             - { name: attach, mountPath: {{ $dir }}/attach }
-            - { name: client, mountPath: {{ $dir }}/client, readOnly: true }
+            - { name: client, mountPath: {{ $dir }}/client }
             - { name: state, mountPath: {{ $dir }}/node }
             - { name: keys, mountPath: {{ $keys }} }
             - { name: dev, mountPath: /dev }
