@@ -1,0 +1,237 @@
+//! The operator's loop: reads the pods and the cluster, and runs each task. One task's failure does not stop the others.
+
+use std::{
+    collections::{HashMap, HashSet},
+    fs,
+    time::{Duration, Instant, SystemTime},
+};
+
+use pflex_common::mdm::MdmClient;
+use pflex_proto::pb::{ClusterStatusRequest, cluster_client::ClusterClient};
+
+use super::{
+    Options, api_key,
+    error::{Error, ProblemLog, Warnings},
+    first_pool::FirstPool,
+    join_tokens,
+    kubernetes::Kubernetes,
+    mdm_replacement,
+    objects::{Pod, Role},
+    readiness_gate, removed_nodes,
+    rolling_update::{self, Step},
+    view::View,
+};
+use crate::cluster::mdm_read;
+
+/// The pause between passes while a pod is joining, unready or outdated.
+const BUSY_PAUSE: Duration = Duration::from_secs(1);
+/// The pause otherwise. It bounds how long a readiness gate lags behind a failure.
+const IDLE_PAUSE: Duration = Duration::from_secs(2);
+/// How often Secrets are checked while no pod is joining.
+const SECRET_INTERVAL: Duration = Duration::from_secs(15);
+/// How often all client pods are listed, which is expensive with many nodes. Other passes list only the pending ones.
+const CLIENT_INTERVAL: Duration = Duration::from_secs(60);
+/// No pod is evicted on the basis of an older view.
+const MAX_VIEW_AGE: Duration = Duration::from_secs(10);
+
+/// What the operator remembers between passes. None of it is needed for safety.
+pub(super) struct Reconciler {
+    options: Options,
+    kubernetes: Kubernetes,
+    /// The client, with the modification times of the credentials from which it was made.
+    mdm: Option<(MdmClient, Vec<Option<SystemTime>>)>,
+    problems: ProblemLog,
+    stages: Stages,
+    client_stages: Stages,
+    first_pool: FirstPool,
+    is_in_charge: bool,
+    /// The roles whose Secret may have entries.
+    joining_roles: HashSet<Role>,
+    secrets_due: Instant,
+    clients_due: Instant,
+}
+
+/// When each pod was first seen in its current stage.
+#[derive(Default)]
+struct Stages(HashMap<String, Instant>);
+
+impl Stages {
+    /// Sets [`Pod::seen_for`], and forgets all other pods.
+    fn measure(&mut self, pods: &mut [Pod], now: Instant) {
+        let earlier = std::mem::take(&mut self.0);
+        for pod in pods {
+            let since = earlier.get(&pod.stage()).copied().unwrap_or(now);
+            pod.seen_for = now.duration_since(since);
+            self.0.insert(pod.stage(), since);
+        }
+    }
+}
+
+impl Reconciler {
+    pub(super) fn new(options: Options, kubernetes: Kubernetes) -> Self {
+        Self {
+            options,
+            kubernetes,
+            mdm: None,
+            problems: ProblemLog::default(),
+            stages: Stages::default(),
+            client_stages: Stages::default(),
+            first_pool: FirstPool::default(),
+            is_in_charge: false,
+            joining_roles: HashSet::new(),
+            secrets_due: Instant::now(),
+            clients_due: Instant::now(),
+        }
+    }
+
+    /// Never returns.
+    pub(super) async fn run(mut self) {
+        loop {
+            let outcome = self.pass().await;
+            let pause = if matches!(outcome, Ok(true)) { BUSY_PAUSE } else { IDLE_PAUSE };
+            self.problems.report("manage the release", outcome.map(|_| Warnings::new()));
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Returns whether work is pending.
+    async fn pass(&mut self) -> Result<bool, Error> {
+        let (mdm, started) = (self.connect().await?, Instant::now());
+        let Some(view) = self.observe(&mdm).await? else { return Ok(false) };
+        let are_secrets_due = Instant::now() >= self.secrets_due;
+        let mut is_busy = false;
+        if self.options.member_of_pod {
+            if are_secrets_due {
+                match join_tokens::record_cluster_id(&self.kubernetes, &self.options, &view).await {
+                    Err(wrong_cluster @ Error::Setup(_)) => return Err(wrong_cluster),
+                    outcome => self.problems.report("record the cluster's id", outcome.map(|()| Warnings::new())),
+                }
+            }
+            is_busy = self.manage_mdms_and_servers(&mdm, &view, started).await;
+            for role in [Role::Mdm, Role::Sds, Role::Sdc, Role::Mgmt] {
+                self.manage_tokens(&mdm, &view, role, &view.pods, are_secrets_due).await;
+            }
+        }
+        if are_secrets_due {
+            let mut outcome = Ok(Warnings::new());
+            if self.options.csi_secret {
+                outcome = api_key::reconcile(&self.kubernetes, &mdm, &self.options).await;
+            }
+            if outcome.is_ok() {
+                self.secrets_due = started + SECRET_INTERVAL;
+            }
+            self.problems.report("provide the CSI controller's API key", outcome);
+        }
+        self.manage_clients(&mdm, &view, are_secrets_due).await?;
+        Ok(is_busy || !self.joining_roles.is_empty())
+    }
+
+    /// Returns the MDM client, which is a new one if a certificate or the API key has been renewed.
+    async fn connect(&mut self) -> Result<MdmClient, Error> {
+        let cluster = &self.options.cluster;
+        let certificates =
+            cluster.tls.iter().flat_map(|dir| ["ca-cert.pem", "server-cert.pem"].map(|name| dir.join(name)));
+        let files = certificates.chain(cluster.key_file.clone());
+        let times: Vec<_> = files.map(|file| fs::metadata(file).and_then(|file| file.modified()).ok()).collect();
+        if let Some((mdm, _)) = self.mdm.as_ref().filter(|(_, known)| *known == times) {
+            return Ok(mdm.clone());
+        }
+        let mdm = cluster.client("kubernetes operator").await.map_err(Error::Setup)?;
+        self.mdm = Some((mdm.clone(), times));
+        Ok(mdm)
+    }
+
+    /// Returns `None` if another operator is in charge.
+    async fn observe(&mut self, mdm: &MdmClient) -> Result<Option<View>, Error> {
+        let mut view = View::default();
+        if self.options.member_of_pod {
+            view.pods = self.kubernetes.pods(&self.options.selector("mdm,sds,sdc,mgmt"), "").await?;
+            self.stages.measure(&mut view.pods, Instant::now());
+        }
+        view.status = mdm_read!(mdm, ClusterClient.status(ClusterStatusRequest::default()))?;
+        if !self.options.member_of_pod {
+            return Ok(Some(view));
+        }
+        let no_certificate = || Error::Setup("--tls must be the `tls` directory of this pod's MDM".to_owned());
+        let is_in_charge = view.is_in_charge(mdm.tls().process_identity().ok_or_else(no_certificate)?.id);
+        if std::mem::replace(&mut self.is_in_charge, is_in_charge) != is_in_charge {
+            tracing::info!("this operator is now {}", if is_in_charge { "in charge" } else { "on standby" });
+            (self.secrets_due, self.clients_due) = (Instant::now(), Instant::now());
+        }
+        if !is_in_charge {
+            return Ok(None);
+        }
+        view.mdms = self.kubernetes.stateful_set(&format!("{}-mdm", self.options.release)).await?;
+        view.servers = self.kubernetes.stateful_set(&format!("{}-sds", self.options.release)).await?;
+        view.degraded_servers = readiness_gate::read_degraded_servers(mdm, &view.status).await?;
+        Ok(Some(view))
+    }
+
+    /// Returns whether work is pending.
+    async fn manage_mdms_and_servers(&mut self, mdm: &MdmClient, view: &View, observed: Instant) -> bool {
+        // The pool comes before the gates, so that it exists when `helm install --wait` returns.
+        if let Some(pool) = &self.options.pool {
+            let outcome = self.first_pool.reconcile(mdm, view, pool, self.options.pool_copies).await;
+            self.problems.report("create the first pool", outcome);
+        }
+        self.problems.report("set a readiness gate", readiness_gate::reconcile(&self.kubernetes, view).await);
+        let step = rolling_update::next_step(view);
+        let is_busy = !matches!(step, Step::Done) || view.pods.iter().any(|pod| !pod.is_ready());
+        if observed.elapsed() < MAX_VIEW_AGE {
+            self.problems.report("replace an outdated pod", rolling_update::reconcile(&self.kubernetes, step).await);
+        }
+        self.problems.report("replace an MDM that lost its volume", mdm_replacement::reconcile(mdm, view).await);
+        is_busy
+    }
+
+    async fn manage_tokens(&mut self, mdm: &MdmClient, view: &View, role: Role, pods: &[Pod], is_due: bool) {
+        let joining: Vec<_> = pods.iter().filter(|pod| pod.role() == Some(role) && pod.is_joining()).collect();
+        let was_joining = self.joining_roles.remove(&role);
+        if !joining.is_empty() {
+            self.joining_roles.insert(role);
+        }
+        if is_due || was_joining || !joining.is_empty() {
+            let outcome = join_tokens::reconcile(&self.kubernetes, mdm, &self.options, view, role, &joining).await;
+            self.problems.report(&format!("provide the join tokens of {} pods", role.name()), outcome);
+        }
+    }
+
+    async fn manage_clients(&mut self, mdm: &MdmClient, view: &View, are_secrets_due: bool) -> Result<(), Error> {
+        let lists_all = Instant::now() >= self.clients_due;
+        let fields = if lists_all { "" } else { "status.phase=Pending" };
+        let mut pods = self.kubernetes.pods(&self.options.selector("client"), fields).await?;
+        let now = Instant::now();
+        self.client_stages.measure(&mut pods, now);
+        if lists_all {
+            let (kubernetes, time) = (&self.kubernetes, view.status.log_time_ms);
+            let outcome = removed_nodes::reconcile(kubernetes, mdm, &self.options, &pods, time).await;
+            self.problems.report("remove the clients of deleted nodes", outcome);
+            // After its node has restarted, a pod can be joining without being pending.
+            let hidden = pods.iter().any(|pod| pod.is_joining() && pod.status.phase != "Pending");
+            self.clients_due = if hidden { now } else { now + CLIENT_INTERVAL };
+        }
+        self.manage_tokens(mdm, view, Role::Client, &pods, are_secrets_due).await;
+        if self.joining_roles.contains(&Role::Client) {
+            // A new client must get its labels even if its node is short-lived.
+            self.clients_due = self.clients_due.min(now + SECRET_INTERVAL);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::testing::pod, *};
+
+    #[test]
+    fn a_new_container_or_pod_is_timed_from_when_it_was_first_seen() {
+        let (mut stages, start) = (Stages::default(), Instant::now());
+        let mut pods = [0, 1, 2].map(|number| pod(Role::Sds, number));
+        stages.measure(&mut pods, start);
+        pods[1].status.container_statuses[0].id = "restarted".into();
+        pods[2].metadata.uid = "recreated".into();
+        stages.measure(&mut pods, start + Duration::from_secs(5));
+        assert_eq!(pods.map(|pod| pod.seen_for.as_secs()), [5, 0, 0]);
+        assert_eq!(stages.0.len(), 3);
+    }
+}

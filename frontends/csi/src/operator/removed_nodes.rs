@@ -1,0 +1,171 @@
+//! Removes the clients of deleted nodes from the cluster.
+//!
+//! Each client is labelled with its node and with this installation while its pod exists. Other clients are never
+//! removed: several Kubernetes clusters may share a storage cluster, and none knows the others' nodes.
+
+use std::collections::{HashMap, HashSet};
+
+use pflex_common::mdm::MdmClient;
+use pflex_proto::{
+    grpc_error_status::Reason,
+    pb::{
+        DeleteRequest, EntityKind, ListPropertiesRequest, ListRequest, PropertiesRow, SdcRow, SetLabelsRequest,
+        admin_client::AdminClient, properties_client::PropertiesClient,
+    },
+};
+
+use super::{
+    Options,
+    error::{Error, Warnings},
+    join_tokens::{client_name, secret_name},
+    kubernetes::Kubernetes,
+    objects::{Pod, Role},
+    view::is_down,
+};
+use crate::cluster::{mdm_list, mdm_read, mdm_write};
+
+const OWNER_LABEL: &str = "kubernetes-release";
+const NODE_LABEL: &str = "kubernetes-node";
+/// Keeps a pass short when many nodes come or go at once.
+const MAX_CHANGES: usize = 128;
+
+/// Which clients belong to this installation, and when they may go.
+struct Policy<'a> {
+    owner: &'a str,
+    prefix: &'a str,
+    /// In log time.
+    down_before_ms: u64,
+}
+
+/// Clients are given by id, each with the name of its node.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Plan<'a> {
+    label: Vec<(u32, &'a str)>,
+    remove_if_node_is_gone: Vec<(u32, &'a str)>,
+    warnings: Warnings,
+}
+
+fn plan<'a>(policy: &Policy<'_>, pods: &'a [Pod], clients: &[SdcRow], properties: &'a [PropertiesRow]) -> Plan<'a> {
+    let is_ours = |row: &&PropertiesRow| row.labels.get(OWNER_LABEL).is_some_and(|owner| owner == policy.owner);
+    let nodes: HashMap<u64, &str> = properties
+        .iter()
+        .filter(is_ours)
+        .filter_map(|row| Some((row.id, row.labels.get(NODE_LABEL)?.as_str())))
+        .collect();
+    let ids: HashMap<&str, u32> =
+        clients.iter().filter_map(|row| row.sdc.as_ref()).map(|sdc| (sdc.name.as_str(), sdc.id)).collect();
+    let mut plan = Plan::default();
+    for pod in pods.iter().filter(|pod| pod.has_joined()) {
+        let (name, node) = (client_name(policy.prefix, pod), pod.spec.node_name.as_str());
+        match ids.get(name.as_str()) {
+            Some(&id) if nodes.get(&u64::from(id)) != Some(&node) => plan.label.push((id, node)),
+            Some(_) => {}
+            None => plan.warnings.push(format!(
+                "node {node} has the state of a client, but the cluster has no client {name}; to join again, empty \
+                 the client's directory on that node and delete pod {}",
+                pod.name()
+            )),
+        }
+    }
+    let with_pod: HashSet<&str> = pods.iter().map(|pod| pod.spec.node_name.as_str()).collect();
+    for client in clients.iter().filter(|row| row.volumes == 0).filter_map(|row| row.component.as_ref()) {
+        let is_gone = is_down(client) && client.since_log_ms <= policy.down_before_ms;
+        if let Some(&node) = nodes.get(&u64::from(client.id))
+            && is_gone
+            && client.name.starts_with(policy.prefix)
+            && !with_pod.contains(node)
+        {
+            plan.remove_if_node_is_gone.push((client.id, node));
+        }
+    }
+    plan
+}
+
+/// `pods` are all the release's client pods.
+pub(super) async fn reconcile(
+    kubernetes: &Kubernetes,
+    mdm: &MdmClient,
+    options: &Options,
+    pods: &[Pod],
+    log_time_ms: u64,
+) -> Result<Warnings, Error> {
+    // The uid of one of its objects distinguishes this installation from others of the same name.
+    let owner = match kubernetes.secret(&secret_name(options, Role::Client)).await {
+        Err(error) if error.is_disabled() && pods.is_empty() => return Ok(Warnings::new()),
+        secret => format!("{}/{}/{:.8}", options.namespace, options.release, secret?.metadata.uid),
+    };
+    let clients = mdm_list!(mdm, sdcs(ListRequest::default()))?;
+    let kind = EntityKind::Sdc.into();
+    let properties = mdm_read!(mdm, PropertiesClient.list(ListPropertiesRequest { kind, ..Default::default() }))?.rows;
+    let down_before_ms = log_time_ms.saturating_sub(options.remove_clients_after.saturating_mul(1_000));
+    let policy = Policy { owner: &owner, prefix: &options.client_name_prefix, down_before_ms };
+    let plan = plan(&policy, pods, &clients, &properties);
+    for (id, node) in plan.label.into_iter().take(MAX_CHANGES) {
+        let labels = [(OWNER_LABEL.to_owned(), owner.clone()), (NODE_LABEL.to_owned(), node.to_owned())].into();
+        let request = SetLabelsRequest { request: None, kind, name: format!("id:{id}"), labels };
+        mdm_write!(mdm, PropertiesClient.set_labels(request))?;
+    }
+    let mut removed = 0;
+    for (id, node) in plan.remove_if_node_is_gone {
+        if removed == MAX_CHANGES || kubernetes.has_node(node).await? {
+            continue;
+        }
+        removed += 1;
+        match mdm_write!(mdm, AdminClient.delete_sdc(DeleteRequest { request: None, name: format!("id:{id}") })) {
+            Ok(_) => tracing::info!("removed the client of the deleted node {node}"),
+            Err(error) if matches!(error.reason(), Some(Reason::NotFound | Reason::InUse)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(plan.warnings)
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::pb::{Component, Sdc};
+
+    use super::{super::testing::pod, *};
+
+    const POLICY: Policy<'static> = Policy { owner: "us", prefix: "k8s-", down_before_ms: 100 };
+
+    fn down_client() -> SdcRow {
+        let name = "k8s-node1".to_owned();
+        SdcRow {
+            sdc: Some(Sdc { id: 1, name: name.clone(), ..Sdc::default() }),
+            component: Some(Component { id: 1, name, status: "DOWN".into(), since_log_ms: 100, ..Default::default() }),
+            ..SdcRow::default()
+        }
+    }
+
+    fn labelled(owner: &str) -> [PropertiesRow; 1] {
+        let labels = [(OWNER_LABEL.into(), owner.into()), (NODE_LABEL.into(), "node1".into())].into();
+        [PropertiesRow { id: 1, labels, ..PropertiesRow::default() }]
+    }
+
+    #[test]
+    fn a_client_is_labelled_once_its_pod_has_joined() {
+        let mut pods = [pod(Role::Client, 1)];
+        assert_eq!(plan(&POLICY, &pods, &[down_client()], &[]).label, [(1, "node1")]);
+        assert_eq!(plan(&POLICY, &pods, &[down_client()], &labelled("us")), Plan::default());
+        assert_eq!(plan(&POLICY, &pods, &[], &[]).warnings.len(), 1, "the node of a removed client has returned");
+        pods[0].status.init_container_statuses.clear();
+        assert_eq!(plan(&POLICY, &pods, &[down_client()], &[]), Plan::default());
+    }
+
+    #[test]
+    fn only_our_own_unused_client_that_has_long_been_down_is_removed() {
+        let is_removed = |properties: &[PropertiesRow], change: fn(&mut u32, &mut Component)| {
+            let mut client = down_client();
+            change(&mut client.volumes, client.component.as_mut().unwrap());
+            plan(&POLICY, &[], &[client], properties).remove_if_node_is_gone == [(1, "node1")]
+        };
+        let ours = labelled("us");
+        assert!(is_removed(&ours, |_, _| {}));
+        assert!(!is_removed(&[], |_, _| {}));
+        assert!(!is_removed(&labelled("them"), |_, _| {}));
+        assert!(!is_removed(&ours, |volumes, _| *volumes = 1));
+        assert!(!is_removed(&ours, |_, client| client.status = "STALE".into()));
+        assert!(!is_removed(&ours, |_, client| client.since_log_ms = 101));
+        assert!(!is_removed(&ours, |_, client| client.name = "renamed".into()));
+    }
+}
