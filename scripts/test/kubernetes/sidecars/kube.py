@@ -25,6 +25,14 @@ SNAPSHOTS = "apis/snapshot.storage.k8s.io/v1/volumesnapshots"
 SNAPSHOT_CLASSES = "apis/snapshot.storage.k8s.io/v1/volumesnapshotclasses"
 FINALIZER = "test.pflex.io/sidecar"
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+# The reasons of warning events, and how their messages begin.
+FAILURES = {
+    "ProvisioningFailed": "failed to provision volume",
+    "VolumeFailedDelete": "failed to delete volume",
+    "VolumeResizeFailed": "failed to expand volume",
+    "VolumeModifyFailed": "failed to modify volume",
+    "SnapshotFailed": "failed to create or delete snapshot",
+}
 LEASE_SECONDS = 15
 MAX_RETRY_SECONDS = 8
 
@@ -123,7 +131,7 @@ class Controller:
                 print(f"{target}: {type(error).__name__}: {error}", flush=True)
                 if item and self.failure_reason:
                     with suppress(Failure, OSError):
-                        warn(item, self.failure_reason, str(error))
+                        warn(item, self.failure_reason, f"{FAILURES[self.failure_reason]}: {error}")
                 time.sleep(delay)
                 delay = min(2 * delay, MAX_RETRY_SECONDS)
                 self.enqueue(target)

@@ -74,7 +74,9 @@ def resize(driver: Driver, claim: Json) -> None:
     if response.get("nodeExpansionRequired"):
         kube.patch(CLAIMS, claim, status=resize_status("NodeResizePending", "FileSystemResizePending"))
     else:
-        kube.patch(CLAIMS, claim, status={**capacity, "allocatedResourceStatuses": None, "conditions": None})
+        finished = {**capacity, "allocatedResourceStatuses": None, "conditions": None}
+        annotations = {"volume.kubernetes.io/node-expansion-not-required": "true"}
+        kube.patch(CLAIMS, claim, metadata={"annotations": annotations}, status=finished)
 
 
 def resize_status(state: str, condition: str) -> Json:
