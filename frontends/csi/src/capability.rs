@@ -74,6 +74,14 @@ impl Capability {
         Ok(Self { mount: Some(Mount { file_system, options: mount.mount_flags.clone() }), mode })
     }
 
+    /// Like [`Self::parse`], for a list that must not be empty.
+    pub(crate) fn parse_all(capabilities: &[VolumeCapability]) -> Result<Vec<Self>, Status> {
+        if capabilities.is_empty() {
+            return Err(Status::invalid_argument("the request has no volume capabilities"));
+        }
+        capabilities.iter().map(|capability| Self::parse(Some(capability))).collect()
+    }
+
     pub(crate) const fn is_read_only(&self) -> bool {
         matches!(self.mode, Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly)
     }

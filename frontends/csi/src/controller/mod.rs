@@ -1,7 +1,30 @@
 //! The CSI controller plugin.
+//!
+//! It has no state of its own. Each call reads from the cluster what is already done and does the rest, so a repeated
+//! call completes one that was interrupted between any two steps.
+
+mod connection;
+mod create;
+mod error;
+mod fence;
+mod group;
+mod labels;
+mod listing;
+mod lookup;
+mod parameters;
+mod pool;
+mod publish;
+mod service;
+mod size;
+mod snapshot;
+mod volume;
+
+use std::sync::Arc;
 
 use pflex_common::shutdown::Shutdown;
+use tonic::service::Routes;
 
+use crate::pb::{controller_server::ControllerServer, group_controller_server::GroupControllerServer};
 use crate::{cluster::ClusterOptions, server::ServerOptions};
 
 /// The options of `pflex-csi controller`.
@@ -20,5 +43,8 @@ pub struct Options {
 /// # Errors
 /// If the socket cannot be opened.
 pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), String> {
-    crate::server::serve(&options.server, tonic::service::Routes::default(), shutdown).await
+    let service = Arc::new(service::Service::new(options.cluster));
+    let routes = Routes::new(ControllerServer::from_arc(Arc::clone(&service)))
+        .add_service(GroupControllerServer::from_arc(service));
+    crate::server::serve(&options.server, routes, shutdown).await
 }

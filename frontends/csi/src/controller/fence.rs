@@ -1,0 +1,118 @@
+//! Fencing: waits until no server accepts IO for a removed mapping (safety rule S20).
+//!
+//! That is when every server has confirmed the revocation, or when the last IO token has expired. The cluster reports
+//! this wait only to the request that removes the mapping, so the label [`FENCE`] keeps it for later calls:
+//!
+//! | value | meaning |
+//! |---|---|
+//! | none | every mapping that the driver removed is fenced |
+//! | [`UNMAPPING`] | set before an unmap; if the mapping is gone, it was removed at an unknown time |
+//! | a number | the log time by which the tokens have expired |
+//!
+//! One label serves all nodes, because the wait for a later revocation covers the earlier ones.
+
+use std::time::Duration;
+
+use pflex_common::display::format_duration;
+use pflex_proto::pb::{
+    self, admin_client::AdminClient, cluster_client::ClusterClient, properties_client::PropertiesClient,
+};
+use tonic::{Code, Status};
+
+use super::error::{if_found, to_status};
+use super::labels::{FENCE, Labels};
+use super::{connection::Cluster, lookup::by_id};
+use crate::cluster::{mdm_read, mdm_write};
+
+const UNMAPPING: &str = "unmapping";
+/// The MDM's `REVOKED_WITHIN_MS`: no IO token is valid for longer after its revocation.
+const REVOKED_WITHIN_MS: u64 = 70_000;
+/// The MDM answers at once while it waits only for servers that are down.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Removes the volume's mappings to these clients, and waits until they are fenced.
+pub(super) async fn unmap(cluster: &Cluster, volume: &pb::Volume, clients: &[u32]) -> Result<(), Status> {
+    record(cluster, volume, UNMAPPING.to_owned()).await?;
+    let mut last = None;
+    for client in clients {
+        let request = pb::UnmapVolumeRequest { request: None, volume: by_id(volume.id), sdc: by_id(*client) };
+        last = if_found(mdm_write!(cluster.mdm, AdminClient.unmap_volume(request)))?;
+    }
+    match last {
+        Some(reply) if reply.pending_until_log_ms == 0 => record(cluster, volume, String::new()).await,
+        Some(reply) => wait(cluster, volume, Some(reply.pending_until_log_ms), reply.log_time_ms).await,
+        // Another request removed the mapping a moment ago.
+        None => wait(cluster, volume, None, log_time(cluster).await?).await,
+    }
+}
+
+/// Completes the wait that an earlier call left unfinished, if the volume's `labels` show one.
+pub(super) async fn join(cluster: &Cluster, volume: &pb::Volume, labels: &Labels) -> Result<(), Status> {
+    let Some(value) = labels.get(FENCE) else { return Ok(()) };
+    wait(cluster, volume, value.parse().ok(), log_time(cluster).await?).await
+}
+
+/// Waits for the servers, at most until the log time `until`. `now` must have been read after the unmap.
+async fn wait(cluster: &Cluster, volume: &pb::Volume, until: Option<u64>, now: u64) -> Result<(), Status> {
+    let until = deadline(until, now);
+    let left = Duration::from_millis(until.saturating_sub(now));
+    let expiry = tokio::time::Instant::now() + left;
+    if !left.is_zero() {
+        record(cluster, volume, until.to_string()).await?;
+        if let Ok(confirmed) = tokio::time::timeout_at(expiry, confirmation(cluster, volume, left)).await {
+            confirmed?;
+        }
+    }
+    record(cluster, volume, String::new()).await
+}
+
+/// A recorded deadline can lie beyond the bound if log time went back, after a restore from a backup.
+fn deadline(recorded: Option<u64>, now: u64) -> u64 {
+    recorded.unwrap_or(u64::MAX).min(now.saturating_add(REVOKED_WITHIN_MS))
+}
+
+/// Returns when every server has confirmed all revocations up to now.
+async fn confirmation(cluster: &Cluster, volume: &pb::Volume, left: Duration) -> Result<(), Status> {
+    let mut request = pb::AwaitRevocationRequest { volume_id: volume.id, revision: 0 };
+    loop {
+        let reply = mdm_read!(cluster.mdm, PropertiesClient.await_revocation(request)).map_err(to_status)?;
+        if reply.waiting_for.is_empty() {
+            return Ok(());
+        }
+        if request.revision == 0 {
+            tracing::warn!(
+                "volume {} is not fenced yet: waiting for {} to confirm, or {} until the last IO token expires",
+                volume.name,
+                reply.waiting_for.join(", "),
+                format_duration(left)
+            );
+        }
+        request.revision = reply.revision;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn record(cluster: &Cluster, volume: &pb::Volume, value: String) -> Result<(), Status> {
+    match cluster.set_labels(volume.id, [(FENCE.to_owned(), value)].into()).await {
+        // The volume was deleted meanwhile, so no other node will use it.
+        Err(status) if status.code() == Code::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+async fn log_time(cluster: &Cluster) -> Result<u64, Status> {
+    let status = mdm_read!(cluster.mdm, ClusterClient.status(pb::ClusterStatusRequest { stale: false }));
+    Ok(status.map_err(to_status)?.log_time_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deadline_is_kept_and_an_unknown_or_impossible_one_becomes_the_bound() {
+        assert_eq!(deadline(Some(5_000), 1_000), 5_000);
+        assert_eq!(deadline(None, 1_000), 71_000);
+        assert_eq!(deadline(Some(900_000), 1_000), 71_000);
+    }
+}

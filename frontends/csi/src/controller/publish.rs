@@ -1,0 +1,89 @@
+//! Publishing maps a volume to a node's client; unpublishing unmaps it and fences the node.
+
+use pflex_proto::pb::{self, Access, properties_client::PropertiesClient};
+use tonic::Status;
+
+use super::lookup::{Kind, by_id};
+use super::{connection::Cluster, error::to_status, fence, parameters::Limits};
+use crate::pb::{self as csi, volume_capability::access_mode::Mode};
+use crate::{capability::Capability, cluster::mdm_write, handle::required};
+
+pub(super) async fn publish(
+    cluster: Cluster,
+    request: csi::ControllerPublishVolumeRequest,
+) -> Result<csi::ControllerPublishVolumeResponse, Status> {
+    let node = required("node id", &request.node_id)?;
+    let capability = Capability::parse(request.volume_capability.as_ref())?;
+    let read_only = request.readonly || capability.is_read_only();
+    let access = if read_only { Access::ReadOnly } else { Access::ReadWrite };
+    let volume = cluster.get(Kind::Volume, &request.volume_id).await?;
+    let client = cluster.client(node.to_owned()).await?.ok_or_else(|| {
+        Status::not_found(format!("the pflex cluster has no client {node}; check the client's pod on that node"))
+    })?;
+    let existing = volume.mappings.iter().find(|mapping| mapping.sdc_id == client.id);
+    if existing.is_some_and(|mapping| mapping.access() != access) {
+        let actual = if read_only { "read-write" } else { "read-only" };
+        return Err(Status::already_exists(format!(
+            "volume {} is already published {actual} to node {node}; unpublish it first",
+            volume.name
+        )));
+    }
+    let mut others = volume.mappings.iter().filter(|mapping| mapping.sdc_id != client.id);
+    if let Some(other) = others.find(|other| excludes(&capability, access, other.access())) {
+        return Err(Status::failed_precondition(format!(
+            "volume {} is published to node {}, and its access mode does not allow node {node} as well; stop the pod \
+             on the first node, or taint that node as out of service if it is lost",
+            volume.name,
+            cluster.node_id(other.sdc_id).await?
+        )));
+    }
+    let labels = cluster.labels(volume.id).await?;
+    let limits = Limits::from_labels(&volume.name, &labels)?;
+    fence::join(&cluster, &volume, &labels).await?;
+    if existing.is_none() {
+        let request = pb::MapVolumeIfRequest {
+            request: None,
+            volume: by_id(volume.id),
+            sdc: by_id(client.id),
+            access: access.into(),
+            iops_limit: limits.iops,
+            bandwidth_limit: limits.bandwidth,
+            exclusive: !capability.is_multi_node(),
+            exists: Some(false),
+        };
+        mdm_write!(cluster.mdm, PropertiesClient.map_volume_if(request)).map_err(to_status)?;
+    }
+    let publish_context = [("readOnly".to_owned(), read_only.to_string())].into();
+    Ok(csi::ControllerPublishVolumeResponse { publish_context })
+}
+
+/// Returns when no server accepts the node's IO. Without a node id, that holds for all nodes.
+pub(super) async fn unpublish(
+    cluster: Cluster,
+    request: csi::ControllerUnpublishVolumeRequest,
+) -> Result<csi::ControllerUnpublishVolumeResponse, Status> {
+    let done = csi::ControllerUnpublishVolumeResponse {};
+    let Some(handle) = Kind::Volume.handle(&request.volume_id)? else { return Ok(done) };
+    if handle.cluster != cluster.id {
+        // The node may still be writing to it.
+        return Err(Status::not_found(cluster.describe_foreign(Kind::Volume, &request.volume_id)));
+    }
+    let Some(volume) = cluster.named(handle.reference()).await? else { return Ok(done) };
+    let mut clients: Vec<u32> = volume.mappings.iter().map(|mapping| mapping.sdc_id).collect();
+    if !request.node_id.is_empty() {
+        let client = cluster.client(request.node_id).await?.map(|client| client.id);
+        clients.retain(|id| Some(*id) == client);
+    }
+    if clients.is_empty() {
+        fence::join(&cluster, &volume, &cluster.labels(volume.id).await?).await?;
+    } else {
+        fence::unmap(&cluster, &volume, &clients).await?;
+    }
+    Ok(done)
+}
+
+/// Whether a mapping to another node forbids a new one with this capability and access.
+fn excludes(capability: &Capability, access: Access, other: Access) -> bool {
+    let are_both_writers = access == Access::ReadWrite && other == Access::ReadWrite;
+    !capability.is_multi_node() || (capability.mode == Mode::MultiNodeSingleWriter && are_both_writers)
+}

@@ -1,0 +1,142 @@
+//! The calls that delete, expand, modify or check an existing volume.
+
+use pflex_proto::pb::{self, admin_client::AdminClient};
+use tonic::Status;
+
+use super::error::{if_found, to_status};
+use super::lookup::{Kind, by_id};
+use super::parameters::{Class, Limits};
+use super::size::{self, SizeRange};
+use super::{connection::Cluster, pool::Pools};
+use crate::{capability::Capability, cluster::mdm_write, pb as csi};
+
+pub(super) async fn delete(
+    cluster: Cluster,
+    request: csi::DeleteVolumeRequest,
+) -> Result<csi::DeleteVolumeResponse, Status> {
+    if let Some(volume) = cluster.find_to_delete(Kind::Volume, &request.volume_id).await? {
+        remove(&cluster, volume.id).await?;
+    }
+    Ok(csi::DeleteVolumeResponse {})
+}
+
+pub(super) async fn expand(
+    cluster: Cluster,
+    request: csi::ControllerExpandVolumeRequest,
+) -> Result<csi::ControllerExpandVolumeResponse, Status> {
+    if request.capacity_range.unwrap_or_default() == csi::CapacityRange::default() {
+        return Err(Status::invalid_argument("the request has no capacity range"));
+    }
+    let range = SizeRange::parse(request.capacity_range)?;
+    let capability = request.volume_capability.as_ref().map(|one| Capability::parse(Some(one))).transpose()?;
+    let volume = cluster.get(Kind::Volume, &request.volume_id).await?;
+    let bytes = range.choose(volume.size_bytes, (volume.size_bytes, "the volume, which cannot shrink,"))?;
+    if bytes > volume.size_bytes {
+        Pools::read(&cluster).await?.of(&volume)?.check_not_full()?;
+    }
+    Ok(csi::ControllerExpandVolumeResponse {
+        capacity_bytes: size::signed(grow(&cluster, volume, bytes).await?.size_bytes),
+        // Also for a raw block volume, so that the claim shows the new size only when the device has it. A read-only
+        // file system cannot grow.
+        node_expansion_required: !capability.is_some_and(|one| one.is_read_only() && one.mount.is_some()),
+    })
+}
+
+/// Changes the limits of the volume's future and present mappings.
+pub(super) async fn modify(
+    cluster: Cluster,
+    request: csi::ControllerModifyVolumeRequest,
+) -> Result<csi::ControllerModifyVolumeResponse, Status> {
+    let limits = Limits::parse(&request.mutable_parameters)?;
+    let volume = cluster.get(Kind::Volume, &request.volume_id).await?;
+    cluster.set_labels(volume.id, limits.to_labels()).await?;
+    for mapping in volume.mappings.iter().filter(|_| limits.iops.or(limits.bandwidth).is_some()) {
+        let request = pb::LimitMappingRequest {
+            request: None,
+            volume: by_id(volume.id),
+            sdc: by_id(mapping.sdc_id),
+            iops_limit: limits.iops,
+            bandwidth_limit: limits.bandwidth,
+        };
+        if_found(mdm_write!(cluster.mdm, AdminClient.limit_mapping(request)))?;
+    }
+    Ok(csi::ControllerModifyVolumeResponse {})
+}
+
+pub(super) async fn validate(
+    cluster: Cluster,
+    request: csi::ValidateVolumeCapabilitiesRequest,
+) -> Result<csi::ValidateVolumeCapabilitiesResponse, Status> {
+    let csi::ValidateVolumeCapabilitiesRequest {
+        volume_id,
+        volume_context,
+        volume_capabilities,
+        parameters,
+        mutable_parameters,
+    } = request;
+    // A missing field is an error; a use that the driver does not support is an answer.
+    let is_complete = |one: &csi::VolumeCapability| one.access_mode.is_some() && one.access_type.is_some();
+    let capabilities = match Capability::parse_all(&volume_capabilities) {
+        Err(status) if volume_capabilities.is_empty() || !volume_capabilities.iter().all(is_complete) => {
+            return Err(status);
+        }
+        parsed => parsed,
+    };
+    let volume = cluster.get(Kind::Volume, &volume_id).await?;
+    let objection = match (capabilities, Class::parse(&parameters, &mutable_parameters)) {
+        (Err(status), _) | (_, Err(status)) => Some(status.message().to_owned()),
+        (Ok(capabilities), Ok(class)) => {
+            let (minimum, needed_by) = size::minimum(&capabilities);
+            let encrypted = class.encrypted.unwrap_or(!volume.wrapped_key.is_empty());
+            class_difference(&volume, &Pools::read(&cluster).await?, class.pool.as_deref(), encrypted)?
+                .or_else(|| (volume.size_bytes < minimum).then(|| format!("it is too small for {needed_by}")))
+        }
+    };
+    let confirmed = csi::validate_volume_capabilities_response::Confirmed {
+        volume_context,
+        volume_capabilities,
+        parameters,
+        mutable_parameters,
+    };
+    Ok(csi::ValidateVolumeCapabilitiesResponse {
+        confirmed: objection.is_none().then_some(confirmed),
+        message: objection.map(|why| format!("volume {}: {why}", volume.name)).unwrap_or_default(),
+    })
+}
+
+/// Converts a volume for a response. It has no context, so that a static PersistentVolume needs only its handle.
+pub(super) fn describe(cluster: &Cluster, volume: &pb::Volume) -> csi::Volume {
+    let (volume_id, capacity_bytes) = (cluster.handle(volume.id), size::signed(volume.size_bytes));
+    csi::Volume { volume_id, capacity_bytes, ..csi::Volume::default() }
+}
+
+/// Describes how a volume's pool or encryption differs from a StorageClass's. Without `pool`, any pool will do.
+pub(super) fn class_difference(
+    volume: &pb::Volume,
+    pools: &Pools,
+    pool: Option<&str>,
+    encrypted: bool,
+) -> Result<Option<String>, Status> {
+    let actual = &pools.of(volume)?.name;
+    Ok(match (pool.filter(|pool| pool != actual), volume.wrapped_key.is_empty(), encrypted) {
+        (Some(pool), ..) => Some(format!("it is in pool {actual}, and the StorageClass uses pool {pool}")),
+        (None, true, true) => Some("it is not encrypted, and the StorageClass is".to_owned()),
+        (None, false, false) => Some("it is encrypted, and the StorageClass is not".to_owned()),
+        (None, ..) => None,
+    })
+}
+
+/// Grows a volume to `size_bytes`, unless it is that large.
+pub(super) async fn grow(cluster: &Cluster, volume: pb::Volume, size_bytes: u64) -> Result<pb::Volume, Status> {
+    if volume.size_bytes >= size_bytes {
+        return Ok(volume);
+    }
+    let request = pb::ResizeVolumeRequest { request: None, name: by_id(volume.id), size_bytes };
+    mdm_write!(cluster.mdm, AdminClient.resize_volume(request)).map_err(to_status)
+}
+
+/// Deletes a volume or snapshot, if it still exists. The cluster refuses while it is mapped or protected.
+pub(super) async fn remove(cluster: &Cluster, volume: u64) -> Result<(), Status> {
+    let request = pb::DeleteRequest { request: None, name: by_id(volume) };
+    if_found(mdm_write!(cluster.mdm, AdminClient.delete_volume(request))).map(drop)
+}
