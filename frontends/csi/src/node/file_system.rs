@@ -1,0 +1,106 @@
+//! Checks, mounts and grows ext4 and XFS.
+
+use tonic::Status;
+use tracing::{info, warn};
+
+use super::{Volume, device::Device, record::Record, tools::Output};
+use crate::capability::FileSystem;
+
+impl Volume {
+    /// Replays the journal of an unmounted ext4, repairs what is safe to repair, and grows it to the device's size.
+    /// Unlike online growth, that needs no CAP_SYS_RESOURCE.
+    pub(super) async fn check_and_grow_ext4(&self, device: &Device) -> Result<(), Status> {
+        self.e2fsck("-p", device).await?;
+        if self.ext4_can_grow(device).await? {
+            // `resize2fs` insists on a full check.
+            self.e2fsck("-fp", device).await?;
+            self.tools.run("resize2fs", &[&device.path]).await?;
+            info!(device = device.path, "ext4 was grown to the size of the volume");
+        }
+        Ok(())
+    }
+
+    pub(super) async fn mount_staging_path(
+        &self,
+        record: &Record,
+        file_system: FileSystem,
+        device: &Device,
+    ) -> Result<(), Status> {
+        // A clone has the UUID of its source. A clone of a mounted volume also has a journal to replay, which a
+        // read-only device does not allow.
+        let required: &[&str] = match (file_system, record.access.read_only) {
+            (FileSystem::Ext4, false) => &[],
+            (FileSystem::Ext4, true) => &["ro", "noload"],
+            (FileSystem::Xfs, false) => &["nouuid"],
+            (FileSystem::Xfs, true) => &["ro", "nouuid", "norecovery"],
+        };
+        let requested = record.access.mount_options.iter().map(String::as_str);
+        let options: Vec<_> = ["defaults"].into_iter().chain(requested).chain(required.iter().copied()).collect();
+        let arguments = ["-t", file_system.name(), "-o", &options.join(","), &device.path, &record.staging_path];
+        self.mount(&arguments).await.map_err(|status| {
+            Status::internal(format!("{}; check the mountOptions and the node's kernel log", status.message()))
+        })
+    }
+
+    /// Grows a mounted file system to the device's size, unless it has that size.
+    pub(super) async fn grow_online(&self, record: &Record, device: &Device) -> Result<(), Status> {
+        match record.file_system() {
+            Some(FileSystem::Xfs) => self.tools.run("xfs_growfs", &["-d", &record.staging_path]).await.map(drop),
+            Some(FileSystem::Ext4) if self.ext4_can_grow(device).await? => {
+                let output = self.tools.output("resize2fs", &[&device.path]).await?;
+                if output.status.success() {
+                    Ok(())
+                } else if output.text.contains("Permission denied") {
+                    Err(Status::failed_precondition(
+                        "the kernel refuses to grow the mounted ext4, which needs CAP_SYS_RESOURCE and a file system \
+                         without errors; it grows when all its pods on this node are stopped and started again",
+                    ))
+                } else {
+                    Err(Status::internal(output.failure()))
+                }
+            }
+            Some(FileSystem::Ext4) | None => Ok(()),
+        }
+    }
+
+    async fn e2fsck(&self, flags: &str, device: &Device) -> Result<(), Status> {
+        let output = self.tools.output("e2fsck", &[flags, &device.path]).await?;
+        match output.status.code() {
+            Some(0) => {}
+            Some(1..=3) => warn!(device = device.path, output = output.text, "e2fsck has repaired the file system"),
+            _ => {
+                let remedy = "if the file system is damaged, take a snapshot and run e2fsck on the volume by hand";
+                return Err(Status::failed_precondition(format!("{}; {remedy}", output.failure())));
+            }
+        }
+        Ok(())
+    }
+
+    async fn ext4_can_grow(&self, device: &Device) -> Result<bool, Status> {
+        let superblock = self.tools.output("dumpe2fs", &["-h", &device.path]).await?;
+        has_room(&superblock, device.size()?).ok_or_else(|| Status::internal(superblock.failure()))
+    }
+}
+
+/// Whether the volume is mounted so that its file system can be changed.
+pub(super) fn is_writable(record: &Record) -> bool {
+    let mut options = record.access.mount_options.iter().flat_map(|options| options.split(','));
+    !record.access.read_only && options.rfind(|option| matches!(*option, "ro" | "rw")) != Some("ro")
+}
+
+/// Whether ext4 can use more of the device. It leaves out a last block group that is too small for its own metadata.
+fn has_room(superblock: &Output, device_bytes: u64) -> Option<bool> {
+    /// Two bitmaps, a superblock, and the 50 data blocks that e2fsprogs demands.
+    const FIXED_BLOCKS: u64 = 53;
+    const DESCRIPTOR_BYTES: u64 = 64;
+    let number = |key| superblock.field(key, ':')?.parse::<u64>().ok();
+    let (blocks, block_bytes) = (number("Block count")?, number("Block size").filter(|size| *size > 0)?);
+    let group_blocks = number("Blocks per group").filter(|blocks| *blocks > 0)?;
+    let unused = (device_bytes / block_bytes).saturating_sub(blocks);
+    if !blocks.saturating_sub(number("First block")?).is_multiple_of(group_blocks) {
+        return Some(unused > 0);
+    }
+    let descriptors = ((blocks / group_blocks + 1) * DESCRIPTOR_BYTES).div_ceil(block_bytes);
+    let tables = number("Inode blocks per group")? + number("Reserved GDT blocks").unwrap_or(0);
+    Some(unused >= FIXED_BLOCKS + descriptors + tables)
+}

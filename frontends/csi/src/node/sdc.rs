@@ -1,0 +1,109 @@
+//! What the plugin asks this node's client (SDC).
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt};
+use pflex_attach::sdc_socket;
+use pflex_common::volume_wrapping_keys::{NO_KEY, is_key_refusal};
+use pflex_proto::pb::{AttachSocketReply, MappedVolumeInfo, attach_refusal::Kind};
+use tonic::Status;
+
+use super::{Deadline, blocking};
+use crate::handle::Handle;
+
+/// How long a new mapping may take to reach the client, or the client to restart.
+const MAPPING_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most that one `find_data` request covers.
+const FIND_DATA_BYTES: u64 = 1 << 30;
+/// The `find_data` requests in flight for one volume.
+const PARALLEL_REQUESTS: usize = 4;
+
+/// The client's data directory, which has its socket.
+pub(super) struct Sdc(PathBuf);
+
+/// What the client knows about a volume.
+pub(super) enum Lookup {
+    Mapped(MappedVolumeInfo),
+    /// The volume is mapped and encrypted, and none of the client's keys opens it.
+    NeedsKey,
+    /// The client has a current cluster map, and the volume is not in it. The text says why.
+    NotMapped(String),
+}
+
+impl Sdc {
+    pub(super) const fn new(dir: PathBuf) -> Self {
+        Self(dir)
+    }
+
+    pub(super) async fn lookup(&self, handle: Handle) -> Result<Lookup, Status> {
+        let reply = self.ask(move |dir| sdc_socket::lookup(dir, &handle.reference())).await?;
+        let (client, cluster) = (&reply.client, &reply.cluster_id);
+        if *cluster != handle.cluster.to_string() {
+            let remedy = "check the PersistentVolume's volumeHandle";
+            return Ok(Lookup::NotMapped(format!("client {client} belongs to another cluster ({cluster}); {remedy}")));
+        }
+        let Some(refusal) = reply.refusal else {
+            return reply.volume.map(Lookup::Mapped).ok_or_else(|| Status::internal("the client's reply is empty"));
+        };
+        match refusal.kind() {
+            Kind::Retry => Err(Status::unavailable(refusal.message)),
+            Kind::NotMapped => Ok(Lookup::NotMapped(format!(
+                "it does not exist, or is not mapped to client {client}; check its VolumeAttachment"
+            ))),
+            Kind::Permanent if is_key_refusal(&refusal.message) && !refusal.message.contains(NO_KEY) => {
+                Ok(Lookup::NeedsKey)
+            }
+            Kind::Permanent => Err(Status::failed_precondition(refusal.message)),
+        }
+    }
+
+    /// Waits until the client knows the volume. Returns `None` if it lacks the volume's key.
+    pub(super) async fn wait_for_mapping(&self, handle: Handle) -> Result<Option<MappedVolumeInfo>, Status> {
+        let deadline = Deadline::after(MAPPING_TIMEOUT);
+        loop {
+            let error = match self.lookup(handle).await {
+                Ok(Lookup::Mapped(volume)) => return Ok(Some(volume)),
+                Ok(Lookup::NeedsKey) => return Ok(None),
+                Ok(Lookup::NotMapped(why)) => Status::not_found(why),
+                Err(status) if status.code() == tonic::Code::Unavailable => status,
+                Err(status) => return Err(status),
+            };
+            if !deadline.wait().await {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Whether the storage servers confirm that no part of the volume holds data.
+    pub(super) async fn is_blank(&self, volume: &MappedVolumeInfo) -> Result<bool, Status> {
+        let (id, size) = (volume.volume_id, volume.size_bytes);
+        let starts = futures::stream::iter((0..size.div_ceil(FIND_DATA_BYTES)).map(|index| index * FIND_DATA_BYTES));
+        let ranges = starts.map(|start| self.is_range_blank(id, start, size.min(start + FIND_DATA_BYTES)));
+        ranges.buffer_unordered(PARALLEL_REQUESTS).try_all(std::future::ready).await
+    }
+
+    async fn is_range_blank(&self, id: u64, mut offset: u64, end: u64) -> Result<bool, Status> {
+        while offset < end {
+            let reply = self.ask(move |dir| sdc_socket::find_data(dir, id, offset)).await?;
+            if let Some(refusal) = reply.refusal {
+                return Err(Status::unavailable(format!("cannot find out whether it is blank: {}", refusal.message)));
+            }
+            if reply.blank_bytes == 0 {
+                return Ok(false);
+            }
+            offset = offset.saturating_add(reply.blank_bytes);
+        }
+        Ok(true)
+    }
+
+    async fn ask(
+        &self,
+        call: impl FnOnce(&Path) -> io::Result<AttachSocketReply> + Send + 'static,
+    ) -> Result<AttachSocketReply, Status> {
+        let dir = self.0.clone();
+        let silent = |error| format!("the pflex client of this node does not answer ({error}); check its pod");
+        blocking(move || call(&dir).map_err(|error| Status::unavailable(silent(error)))).await
+    }
+}
