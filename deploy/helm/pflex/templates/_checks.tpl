@@ -8,7 +8,7 @@
 
 {{- if include "pflex.isExternal" . }}
 {{- if not $csi }}{{ fail "external.mdm: with csi.enabled=false there is nothing to install" }}{{ end }}
-{{- if $values.nodes }}{{ fail "nodes: an external cluster has its own servers; remove nodes or external.mdm" }}{{ end }}
+{{- if $values.nodes }}{{ fail "nodes: an external cluster has its own; remove nodes or external.mdm" }}{{ end }}
 {{- if not $values.external.secret }}
 {{- fail "external.secret is empty; name a Secret with the entries ca-cert.pem and api-key" }}
 {{- end }}
