@@ -45,7 +45,17 @@ impl ProblemLog {
     /// Logs the problems that are new. `task` completes the sentence "cannot ...".
     pub(super) fn report(&mut self, task: &str, outcome: Result<Warnings, Error>) {
         for message in self.news(task, outcome) {
-            tracing::warn!("{message}");
+            tracing::warn!(target: "pflex_csi::operator", "{message}");
+        }
+    }
+
+    /// Like [`Self::report`], for a task whose findings are normal.
+    pub(super) fn report_progress(&mut self, task: &str, outcome: Result<Vec<String>, Error>) {
+        if outcome.is_err() {
+            return self.report(task, outcome);
+        }
+        for message in self.news(task, outcome) {
+            tracing::info!(target: "pflex_csi::operator", "{message}");
         }
     }
 

@@ -47,6 +47,7 @@ pub(super) struct Reconciler {
     is_in_charge: bool,
     /// The roles whose Secret may have entries.
     joining_roles: HashSet<Role>,
+    joining_clients: usize,
     secrets_due: Instant,
     clients_due: Instant,
 }
@@ -79,6 +80,7 @@ impl Reconciler {
             first_pool: FirstPool::default(),
             is_in_charge: false,
             joining_roles: HashSet::new(),
+            joining_clients: 0,
             secrets_due: Instant::now(),
             clients_due: Instant::now(),
         }
@@ -178,7 +180,8 @@ impl Reconciler {
         let step = rolling_update::next_step(view);
         let is_busy = !matches!(step, Step::Done) || view.pods.iter().any(|pod| !pod.is_ready());
         if observed.elapsed() < MAX_VIEW_AGE {
-            self.problems.report("replace an outdated pod", rolling_update::reconcile(&self.kubernetes, step).await);
+            self.problems
+                .report_progress("replace an outdated pod", rolling_update::reconcile(&self.kubernetes, step).await);
         }
         self.problems.report("replace an MDM that lost its volume", mdm_replacement::reconcile(mdm, view).await);
         is_busy
@@ -211,9 +214,10 @@ impl Reconciler {
             self.clients_due = if hidden { now } else { now + CLIENT_INTERVAL };
         }
         self.manage_tokens(mdm, view, Role::Client, &pods, are_secrets_due).await;
-        if self.joining_roles.contains(&Role::Client) {
+        let joining = pods.iter().filter(|pod| pod.is_joining()).count();
+        if std::mem::replace(&mut self.joining_clients, joining) > joining {
             // A new client must get its labels even if its node is short-lived.
-            self.clients_due = self.clients_due.min(now + SECRET_INTERVAL);
+            self.clients_due = self.clients_due.min(now + IDLE_PAUSE);
         }
         Ok(())
     }

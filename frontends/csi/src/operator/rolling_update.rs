@@ -3,7 +3,7 @@
 use pflex_proto::pb::ComponentKind;
 
 use super::{
-    error::{Error, Warnings},
+    error::Error,
     kubernetes::Kubernetes,
     objects::{Pod, REVISION_LABEL, Role},
     readiness_gate,
@@ -83,7 +83,8 @@ fn cluster_obstacle(view: &View) -> Option<String> {
     is_degraded.then(|| "placement groups are degraded; see `pflex pg list --unhealthy`".to_owned())
 }
 
-pub(super) async fn reconcile(kubernetes: &Kubernetes, step: Step<'_>) -> Result<Warnings, Error> {
+/// Returns what the update is waiting for.
+pub(super) async fn reconcile(kubernetes: &Kubernetes, step: Step<'_>) -> Result<Vec<String>, Error> {
     match step {
         Step::Done => {}
         Step::Wait(obstacle) => return Ok(vec![format!("the rolling update is waiting: {obstacle}")]),
@@ -99,7 +100,7 @@ pub(super) async fn reconcile(kubernetes: &Kubernetes, step: Step<'_>) -> Result
             tracing::info!("deleted the outdated pod {}, which was down", pod.name());
         }
     }
-    Ok(Warnings::new())
+    Ok(Vec::new())
 }
 
 #[cfg(test)]
