@@ -84,3 +84,8 @@ async fn unpublish_waits_for_a_frozen_server_also_in_a_new_driver() {
     assert_eq!(label(&cluster, "db", FENCE), None);
     driver.publish(&id, "sdc2", mode).await.unwrap();
 }
+
+#[test]
+fn the_driver_waits_as_long_as_the_mdm_would() {
+    assert_eq!(pflex_csi::controller::REVOKED_WITHIN_MS, pflex_mdm::state::object_limit_constants::REVOKED_WITHIN_MS);
+}

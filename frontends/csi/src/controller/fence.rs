@@ -26,7 +26,7 @@ use crate::cluster::{mdm_read, mdm_write};
 
 const UNMAPPING: &str = "unmapping";
 /// The MDM's `REVOKED_WITHIN_MS`: no IO token is valid for longer after its revocation.
-const REVOKED_WITHIN_MS: u64 = 70_000;
+pub const REVOKED_WITHIN_MS: u64 = 70_000;
 /// The MDM answers at once while it waits only for servers that are down.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use pflex_common::shutdown::Shutdown;
 use tonic::service::Routes;
 
+pub use self::fence::REVOKED_WITHIN_MS;
 use crate::pb::{controller_server::ControllerServer, group_controller_server::GroupControllerServer};
 use crate::{cluster::ClusterOptions, server::ServerOptions};
 
