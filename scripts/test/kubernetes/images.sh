@@ -14,6 +14,8 @@ shift 3
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/kubernetes
 base=docker.io/library/debian:bookworm-slim
 mkdir -p "$images" "$cache"
+exec 9>"$cache/lock"
+flock 9
 context=$(mktemp -d "$cache/context.XXXXXX")
 trap 'rm -rf "$context"' EXIT
 
@@ -98,5 +100,7 @@ if ! is_current pflex "$pflex" "$pflex_csi" "$root/Dockerfile" "$root"/deploy/co
   buildah copy --quiet "$container" "$context"/{pflex,pflex-csi} / >/dev/null
   buildah commit --quiet --rm "$container" localhost/binaries >/dev/null
   build pflex --layers --build-arg BINARIES=localhost/binaries <"$root/Dockerfile"
+  # An interrupted build leaves its containers.
+  buildah rm --all >/dev/null
   buildah rmi --prune >/dev/null
 fi

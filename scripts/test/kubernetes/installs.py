@@ -183,6 +183,8 @@ def old_chart(main: Release) -> str:
 
     old = running(release, "mdm") | running(release, "sds")
     release.helm("upgrade", values | release.driver_values())
+    # As the chart's notes say: the first new MDM pod brings the operator.
+    kube.delete("Pod", "old-mdm-2")
     wait_for_rollout(release, old)
     require(release.pflex("status")["cluster_id"] == cluster, "the upgrade has made a new cluster")
     use_once(release)
