@@ -150,7 +150,6 @@ clusterDomain: cluster.local
 volumePluginDir: $HOME/flex
 imageGCHighThresholdPercent: 100
 evictionHard: { memory.available: 100Mi }
-localStorageCapacityIsolation: false
 END
   daemon kubelet --config kubelet.yaml --kubeconfig "$KUBECONFIG" --node-ip "$address" --housekeeping-interval 60s
   daemon kube-proxy --kubeconfig "$KUBECONFIG" --proxy-mode nftables --cluster-cidr 10.89.0.0/16 \

@@ -185,4 +185,5 @@ if __name__ == "__main__":
     except Failure as failure:
         sys.exit(f"error: {failure}")
     except KeyboardInterrupt:
+        traceback.print_exc()
         sys.exit(130)

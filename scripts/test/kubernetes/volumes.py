@@ -214,7 +214,7 @@ def bad_claims(release: Release) -> str:
         "huge": ("OutOfRange",),
         "shared": ("InvalidArgument", "Block"),
     }
-    messages = {name: kube.warning(name, "failed to provision") for name in expected}
+    messages = {name: kube.warning(name, "rpc error") for name in expected}
     (release.lab.logs / "bad-claims.txt").write_text("".join(f"{name}: {text}\n" for name, text in messages.items()))
     for name, words in expected.items():
         require(all(word in messages[name] for word in words), f"{name} lacks one of {words}: {messages[name]}")
