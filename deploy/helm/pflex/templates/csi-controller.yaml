@@ -1,7 +1,6 @@
 {{- if include "pflex.hasCsi" . }}
 {{- $csi := .Values.csi }}
 {{- $labels := include "pflex.labels" (list . "csi-controller") }}
-{{- $gates := "ReleaseLeaderElectionOnExit=true" }}
 {{- /* The provisioner and the resizer turn VolumeAttributesClass on by themselves where Kubernetes has it. */}}
 {{- $sidecars := dict "provisioner" (list "--worker-threads=64" "--default-fstype=ext4" "--extra-create-metadata") }}
 {{- $_ := set $sidecars "attacher" (list "--worker-threads=64" "--default-fstype=ext4") }}
@@ -69,7 +68,8 @@ spec:
             - --leader-election
             - --leader-election-namespace={{ $.Release.Namespace }}
             - --leader-election-retry-period=2s
-            - --feature-gates={{ $gates }}{{ if $groups }},CSIVolumeGroupSnapshot=true{{ end }}
+            {{- /* With both gates, the snapshotter v8.4.0 hangs after SIGTERM and keeps its lease until it is killed. */}}
+            - --feature-gates={{ if $groups }}CSIVolumeGroupSnapshot{{ else }}ReleaseLeaderElectionOnExit{{ end }}=true
             {{- toYaml $arguments | nindent 12 }}
           volumeMounts:
             - { name: socket, mountPath: /csi }
