@@ -68,7 +68,7 @@ spec:
             - --leader-election
             - --leader-election-namespace={{ $.Release.Namespace }}
             - --leader-election-retry-period=2s
-            {{- /* With both gates, the snapshotter v8.4.0 hangs after SIGTERM and keeps its lease until it is killed. */}}
+            {{- /* With both gates, the snapshotter v8.4.0 hangs after SIGTERM, and keeps its lease. */}}
             - --feature-gates={{ if $groups }}CSIVolumeGroupSnapshot{{ else }}ReleaseLeaderElectionOnExit{{ end }}=true
             {{- toYaml $arguments | nindent 12 }}
           volumeMounts:
