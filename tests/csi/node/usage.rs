@@ -128,6 +128,9 @@ fn clones_of_a_mounted_volume_are_mounted_beside_it_and_grown() {
         node.stage(&reader).unwrap();
         let pod = node.publish(&reader, "pod", false).unwrap();
         assert_eq!(fs::create_dir(pod.join("new")).unwrap_err().kind(), ErrorKind::ReadOnlyFilesystem);
+        assert_eq!(node.expand(&reader, mib(320), 0).unwrap(), mib(320));
+        node.host.expect(0, &format!("volume resize {kind}-reader --size 640MiB"));
+        refused(node.expand(&reader, mib(640), 0), Code::FailedPrecondition, "read-only");
         node.unpublish(&reader, &pod).unwrap();
         [source, large, reader].iter().for_each(|claim| node.unstage(claim).unwrap());
     }

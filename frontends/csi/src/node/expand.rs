@@ -5,9 +5,7 @@ use std::time::Duration;
 use pflex_common::display::size::format_size;
 use tonic::Status;
 
-use super::{
-    Deadline, Volume, attachments::RESTAGE, device::Device, file_system::is_writable, mounts::MountTable, sdc::Lookup,
-};
+use super::{Deadline, Volume, attachments::RESTAGE, device::Device, mounts::MountTable, sdc::Lookup};
 use crate::handle::Handle;
 
 /// How long a new size may take to reach the kernel; normally that takes under 2 s.
@@ -28,10 +26,8 @@ impl Volume {
             self.grow_read_only_device(&record).await?;
         } else if MountTable::read()?.at(&record.staging_path).is_none_or(|mount| mount.device != device.number) {
             return Err(Status::not_found(format!("it is not mounted at {}; {RESTAGE}", record.staging_path)));
-        } else if is_writable(&record) {
-            self.grow_online(&record, &device).await?;
         } else {
-            return Err(Status::failed_precondition("it is mounted read-only; it grows at its next read-write mount"));
+            self.grow_online(&record, &device).await?;
         }
         Ok(size)
     }

@@ -44,23 +44,40 @@ impl Volume {
 
     /// Grows a mounted file system to the device's size, unless it has that size.
     pub(super) async fn grow_online(&self, record: &Record, device: &Device) -> Result<(), Status> {
-        match record.file_system() {
-            Some(FileSystem::Xfs) => self.tools.run("xfs_growfs", &["-d", &record.staging_path]).await.map(drop),
-            Some(FileSystem::Ext4) if self.ext4_can_grow(device).await? => {
-                let output = self.tools.output("resize2fs", &[&device.path]).await?;
-                if output.status.success() {
-                    Ok(())
-                } else if output.text.contains("Permission denied") {
-                    Err(Status::failed_precondition(
-                        "the kernel refuses to grow the mounted ext4, which needs CAP_SYS_RESOURCE and a file system \
-                         without errors; it grows when all its pods on this node are stopped and started again",
-                    ))
-                } else {
-                    Err(Status::internal(output.failure()))
-                }
+        let (program, can_grow, arguments) = match record.file_system() {
+            Some(FileSystem::Ext4) => ("resize2fs", self.ext4_can_grow(device).await?, vec![device.path.as_str()]),
+            Some(FileSystem::Xfs) => {
+                ("xfs_growfs", self.xfs_can_grow(record, device).await?, vec!["-d", &record.staging_path])
             }
-            Some(FileSystem::Ext4) | None => Ok(()),
+            None => return Ok(()),
+        };
+        if !can_grow {
+            return Ok(());
+        } else if !is_writable(record) {
+            return Err(Status::failed_precondition("it is mounted read-only; it grows at its next read-write mount"));
         }
+        let output = self.tools.output(program, &arguments).await?;
+        if output.status.success() {
+            info!(device = device.path, "the file system was grown to the size of the volume");
+            Ok(())
+        } else if output.text.contains("Permission denied to resize") {
+            Err(Status::failed_precondition(
+                "the kernel refuses to grow the mounted ext4, which needs CAP_SYS_RESOURCE and a file system without \
+                 errors; it grows when all its pods on this node are stopped and started again",
+            ))
+        } else {
+            Err(Status::internal(output.failure()))
+        }
+    }
+
+    async fn xfs_can_grow(&self, record: &Record, device: &Device) -> Result<bool, Status> {
+        let geometry = self.tools.output("xfs_growfs", &["-n", &record.staging_path]).await?;
+        // The line reads `data = bsize=4096 blocks=81920, imaxpct=25`.
+        let line = geometry.text.lines().find(|line| line.starts_with("data ")).unwrap_or_default();
+        let number = |key| line.split([' ', ',']).find_map(|word| word.strip_prefix(key)?.parse::<u64>().ok());
+        let (block_bytes, blocks) =
+            number("bsize=").zip(number("blocks=")).ok_or_else(|| Status::internal(geometry.failure()))?;
+        Ok(device.size()?.checked_div(block_bytes) > Some(blocks))
     }
 
     async fn e2fsck(&self, flags: &str, device: &Device) -> Result<(), Status> {

@@ -1,6 +1,6 @@
 //! Adds the keys of staged volumes to the client's key file, and removes them again.
 //!
-//! A line that the plugin has added reads `KEY # volumes: ID ID ...`, and stays while it names a volume. The file itself
+//! A line that the plugin has added reads `KEY # volumes: ID ID ...`, and stays while it names a volume. The file
 //! thus says who needs a key, and no key is stored anywhere else. Other lines are never changed.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,7 +2,7 @@
 //!
 //! A read-only bind mount of a device node does not stop writes to the device, so read-only targets get a read-only
 //! loop device on top of it. The loop device is recognised by its size limit: a random number, far above any volume's
-//! size, that is recorded before the device is created. Unlike a device number, that cannot come to mean another device.
+//! size, that is recorded before the device is created. Unlike a device number, it is never reused.
 
 use tonic::Status;
 

@@ -37,7 +37,7 @@ pub(super) struct Stage {
 impl Volume {
     pub(super) async fn stage(self, request: Stage) -> Result<(), Status> {
         let Err(status) = self.try_stage(&request).await else { return Ok(()) };
-        // After UNAVAILABLE the kubelet repeats the call or unstages. After most errors it assumes that nothing is left.
+        // After UNAVAILABLE the kubelet repeats the call or unstages. After most errors it expects nothing left.
         let undone = match self.node.records.load(self.id)? {
             None => self.node.key_file.remove(self.id),
             Some(record) if record.is_staged || record.handle() != request.handle => Ok(()),

@@ -1,9 +1,9 @@
 //! Runs the programs that work on a volume.
 //!
-//! Whatever can wait for a device's IO runs in a child: such a wait cannot be interrupted, and in a thread it would keep
-//! a killed plugin from exiting. A child can therefore outlive the plugin. Its output goes to a file that is locked
-//! with `flock`, so it holds the lock until it exits, and the next plugin waits for it. Unlike a pipe, the file also
-//! lets it finish.
+//! Whatever can wait for a device's IO runs in a child: such a wait cannot be interrupted, and in a thread it would
+//! keep a killed plugin from exiting. A child can therefore outlive the plugin. Its output goes to a file that is
+//! locked with `flock`, so it holds the lock until it exits, and the next plugin waits for it. Unlike a pipe, the file
+//! also lets it finish.
 
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::FileExt;
