@@ -125,6 +125,8 @@ fn clones_of_a_mounted_volume_are_mounted_beside_it_and_grown() {
         // Its journal needs a replay, which a read-only device does not allow.
         let reader = node.map(&format!("{kind}-reader"), "--wait --access ro", kind);
         let reader = Claim { mode: Mode::MultiNodeReaderOnly, ..reader };
+        refused(node.stage(&reader), Code::FailedPrecondition, "journal");
+        let reader = Claim { options: vec!["norecovery".into()], ..reader };
         node.stage(&reader).unwrap();
         let pod = node.publish(&reader, "pod", false).unwrap();
         assert_eq!(fs::create_dir(pod.join("new")).unwrap_err().kind(), ErrorKind::ReadOnlyFilesystem);
@@ -132,7 +134,12 @@ fn clones_of_a_mounted_volume_are_mounted_beside_it_and_grown() {
         node.host.expect(0, &format!("volume resize {kind}-reader --size 640MiB"));
         refused(node.expand(&reader, mib(640), 0), Code::FailedPrecondition, "read-only");
         node.unpublish(&reader, &pod).unwrap();
-        [source, large, reader].iter().for_each(|claim| node.unstage(claim).unwrap());
+        [&source, &large, &reader].into_iter().for_each(|claim| node.unstage(claim).unwrap());
+
+        let replayed = Claim { mode: Mode::MultiNodeReaderOnly, ..large };
+        node.stage(&replayed).unwrap();
+        assert_eq!(read_data(&replayed.staging), "source");
+        node.unstage(&replayed).unwrap();
     }
     node.assert_clean();
 }

@@ -26,20 +26,21 @@ impl Volume {
         file_system: FileSystem,
         device: &Device,
     ) -> Result<(), Status> {
-        // A clone has the UUID of its source. A clone of a mounted volume also has a journal to replay, which a
-        // read-only device does not allow.
-        let required: &[&str] = match (file_system, record.access.read_only) {
-            (FileSystem::Ext4, false) => &[],
-            (FileSystem::Ext4, true) => &["ro", "noload"],
-            (FileSystem::Xfs, false) => &["nouuid"],
-            (FileSystem::Xfs, true) => &["ro", "nouuid", "norecovery"],
-        };
+        // A clone has the UUID of its source.
+        let required = [(file_system == FileSystem::Xfs).then_some("nouuid"), record.access.read_only.then_some("ro")];
         let requested = record.access.mount_options.iter().map(String::as_str);
-        let options: Vec<_> = ["defaults"].into_iter().chain(requested).chain(required.iter().copied()).collect();
+        let options: Vec<_> = ["defaults"].into_iter().chain(requested).chain(required.into_iter().flatten()).collect();
         let arguments = ["-t", file_system.name(), "-o", &options.join(","), &device.path, &record.staging_path];
-        self.mount(&arguments).await.map_err(|status| {
-            Status::internal(format!("{}; check the mountOptions and the node's kernel log", status.message()))
-        })
+        let Err(status) = self.mount(&arguments).await else { return Ok(()) };
+        if record.access.read_only && status.message().to_lowercase().contains("read-only") {
+            // Skipping the replay by default would silently hide data that applications have synced.
+            return Err(Status::failed_precondition(
+                "its journal needs a replay, as in any copy of a mounted volume, and the volume is read-only; mount it \
+                 read-write once, or copy the source while it is unmounted, or add `norecovery` to the mountOptions \
+                 and accept that recent writes are missing",
+            ));
+        }
+        Err(Status::internal(format!("{}; check the mountOptions and the node's kernel log", status.message())))
     }
 
     /// Grows a mounted file system to the device's size, unless it has that size.
