@@ -135,11 +135,12 @@ class Kube:
         require(status in (200, 201, 429), f"the eviction of {pod}: {status} {text}")
         return status != 429
 
-    def warning(self, name: str, *words: str) -> str:
+    def warning(self, kind: str, name: str, *words: str) -> str:
         """Waits for a warning about an object that contains these words."""
+        uid = self.get(kind, name)["metadata"]["uid"]
 
         def matching() -> str | None:
-            events = self._call("GET", "Event", f"?fieldSelector=involvedObject.name={name},type=Warning")["items"]
+            events = self._call("GET", "Event", f"?fieldSelector=involvedObject.uid={uid},type=Warning")["items"]
             return next((event["message"] for event in events if all(word in event["message"] for word in words)), None)
 
         return until(f"a warning about {name} with {words}", matching)

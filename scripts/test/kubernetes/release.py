@@ -72,14 +72,15 @@ class Release:
         return [pod for pod in pods if not node or field(pod, "spec.nodeName") == node]
 
     def pflex(self, *arguments: object) -> Any:
-        """Runs the CLI in an MDM's pod, and returns its JSON."""
+        """Runs the CLI in an MDM's pod, and returns its JSON, if it prints any."""
 
         def running() -> list[Object]:
             pods = [pod for pod in self.pods("mdm") if not field(pod, "metadata.deletionTimestamp")]
             return [pod for pod in pods if has_condition(pod, "ContainersReady")]
 
         pod = until("a ready MDM", running)[0]["metadata"]["name"]
-        return json.loads(self.kube.execute(pod, "pflex", *arguments, "-o", "json", "--timeout=2m", container="mdm"))
+        output = self.kube.execute(pod, "pflex", *arguments, "-o", "json", "--timeout=2m", container="mdm")
+        return json.loads(output or "null")
 
     def volume(self, claim: str) -> Object:
         return dict(self.pflex("volume", "show", self.kube.get("PersistentVolumeClaim", claim)["spec"]["volumeName"]))

@@ -95,11 +95,17 @@ def block(release: Release) -> str:
 
 
 def read_only(release: Release) -> str:
-    """Two nodes read a ReadOnlyMany claim, restored from a snapshot of a mounted file system. Neither can write."""
+    """Two nodes read a ReadOnlyMany claim, and neither can write. One whose journal needs a replay is refused."""
     kube = release.kube
     claim(kube, "source")
-    acked = Pod.create(kube, "source", "node1", "source", writes=True).progresses().acked()
-    claim(kube, "readers", mode="ReadOnlyMany", dataSource=snapshot(kube, "source", "source"))
+    source = Pod.create(kube, "source", "node1", "source", writes=True).progresses()
+    claim(kube, "dirty", mode="ReadOnlyMany", dataSource=snapshot(kube, "mounted", "source"))
+    Pod.create(kube, "dirty", "node2", "dirty")
+    kube.warning("Pod", "dirty", "MountDevice", "journal")
+    acked = source.acked()
+    source.delete()
+    until("the source to be unmapped", lambda: not release.volume("source")["mappings"], 2)
+    claim(kube, "readers", mode="ReadOnlyMany", dataSource=snapshot(kube, "unmounted", "source"))
     for pod in [Pod.create(kube, node.name, node.name, "readers") for node in release.lab.nodes]:
         require(pod.running().check() >= acked, f"{pod.name} lacks acknowledged writes")
         require("Read-only file system" in kube.shell(pod.name, "touch /data/new")[1], f"{pod.name} can write")
@@ -117,7 +123,7 @@ def single_pod(release: Release) -> str:
     first.run("load write /data1/load first 9")
     require(Pod.create(kube, "beside", "node2", "node").running().check() == 9, "the pods see different data")
     second = Pod.create(kube, "second", "node2", "pod", writes=True)
-    kube.warning("second", "ReadWriteOncePod")
+    kube.warning("Pod", "second", "ReadWriteOncePod")
     acked = first.progresses().acked()
     first.delete()
     require(second.progresses().numbers("resumed")[0] >= acked, "acknowledged writes are missing")
@@ -186,7 +192,7 @@ def encryption(release: Release) -> str:
 
     kube.patch("Secret", "key", stringData={"key": secrets.token_hex(32)})
     pod = Pod.create(kube, "wrong", "node1", "secret")
-    message = kube.warning("wrong", "MountDevice", "key")
+    message = kube.warning("Pod", "wrong", "MountDevice", "key")
     require(field(kube.get("Pod", "wrong"), "status.phase") == "Pending", "the pod runs with a wrong key")
     kube.patch("Secret", "key", stringData={"key": key})
     require(pod.running().check() >= acked, "acknowledged writes are missing")
@@ -214,7 +220,7 @@ def bad_claims(release: Release) -> str:
         "huge": ("OutOfRange",),
         "shared": ("InvalidArgument", "Block"),
     }
-    messages = {name: kube.warning(name, "rpc error") for name in expected}
+    messages = {name: kube.warning(CLAIM, name, "rpc error") for name in expected}
     (release.lab.logs / "bad-claims.txt").write_text("".join(f"{name}: {text}\n" for name, text in messages.items()))
     for name, words in expected.items():
         require(all(word in messages[name] for word in words), f"{name} lacks one of {words}: {messages[name]}")
