@@ -1,8 +1,10 @@
-//! A frozen server may accept the IO of an unpublished node, until it thaws or 70 s have passed.
+//! A frozen server may accept the IO of an unpublished node, until it thaws or 70 s have passed. Fencing waits for
+//! that only while the server's replicas count.
 
-use std::{fmt::Debug, time::Duration};
+use std::{fmt::Debug, thread, time::Duration};
 
 use pflex_csi::pb::volume_capability::access_mode::Mode;
+use pflex_jepsen::nbd::NbdClient;
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
@@ -13,7 +15,9 @@ const FENCE: &str = "csi.fence";
 /// Longer than one wait of the MDM for the servers. On a slow machine a call that must not return only takes longer.
 const OBSERVATION: Duration = Duration::from_secs(2);
 /// Generous, yet less than a whole wait for the tokens to expire.
-const PROMPTLY: Duration = Duration::from_secs(45);
+pub(super) const PROMPTLY: Duration = Duration::from_secs(45);
+/// Enough chunks that each of two servers is the primary of several.
+const CHUNKS: u64 = 32;
 
 /// Abandons a call after checking that it waits for the fence of `volume`. Returns the deadline that it has recorded.
 async fn expect_to_wait(cluster: &Cluster, volume: &str, call: impl Future<Output: Debug>) -> u64 {
@@ -32,7 +36,7 @@ async fn expect_to_wait(cluster: &Cluster, volume: &str, call: impl Future<Outpu
     }
 }
 
-async fn wait_for_condition(driver: &Driver, id: &str, abnormal: bool) -> String {
+pub(super) async fn wait_for_condition(driver: &Driver, id: &str, abnormal: bool) -> String {
     let polling = async {
         loop {
             let condition = driver.status(id).await.unwrap().volume_condition.unwrap();
@@ -46,9 +50,10 @@ async fn wait_for_condition(driver: &Driver, id: &str, abnormal: bool) -> String
 }
 
 #[tokio::test]
-async fn unpublish_waits_for_a_frozen_server_also_in_a_new_driver() {
+async fn unpublish_waits_for_a_frozen_server_with_the_only_copy_also_in_a_new_driver() {
     let (cluster, mode) = (Cluster::start(), Mode::SingleNodeWriter);
     cluster.expect(0, "sdc add sdc2");
+    cluster.expect(0, "pool set-copies default 1 --yes --wait");
     let driver = Driver::start(&cluster, 1);
     let (id, other) = (driver.volume("db").await, driver.volume("other").await);
     driver.publish(&id, "sdc1", mode).await.unwrap();
@@ -83,6 +88,67 @@ async fn unpublish_waits_for_a_frozen_server_also_in_a_new_driver() {
     driver.unpublish(&id, "sdc1").await.unwrap();
     assert_eq!(label(&cluster, "db", FENCE), None);
     driver.publish(&id, "sdc2", mode).await.unwrap();
+}
+
+/// Opens the volume `db` on the client with this number.
+fn open(cluster: &Cluster, client: u16) -> NbdClient {
+    io::eventually("the export", || NbdClient::open(cluster.at(7995 + 10 * client), "db", io::TIMEOUT).ok())
+}
+
+/// Returns the first block of each chunk.
+fn content(disk: &mut NbdClient) -> Vec<Vec<u8>> {
+    let read = |chunk| {
+        let mut block = io::block(0);
+        disk.read(chunk * io::MIB, &mut block).unwrap();
+        block
+    };
+    (0..CHUNKS).map(read).collect()
+}
+
+#[tokio::test]
+async fn unpublish_does_not_wait_for_a_replaced_server_whose_late_writes_are_undone() {
+    let (cluster, mode) = (Cluster::start_with("--mdm 1 --sds 2 --sdc 2"), Mode::SingleNodeWriter);
+    let (initial, late, new) = (io::block(1), io::block(2), io::block(3));
+    let driver = Driver::start(&cluster, 1);
+    let id = driver.create(request("db", GIB)).await.unwrap().volume_id;
+    driver.publish(&id, "sdc1", mode).await.unwrap();
+    let mut idle = open(&cluster, 1);
+    (0..CHUNKS).for_each(|chunk| idle.write(chunk * io::MIB, &initial, true).unwrap());
+    let connections: Vec<_> = (0..CHUNKS).map(|_| open(&cluster, 1)).collect();
+    wait_for_condition(&driver, &id, false).await;
+
+    // The node of sdc1 and sds2 freezes with writes in flight. The MDM pauses, so that none is resent to sds1 before.
+    cluster.signal("mdm1", Signal::STOP);
+    cluster.signal("sds2", Signal::STOP);
+    let write = |(chunk, mut disk): (u64, NbdClient)| {
+        let late = late.clone();
+        thread::spawn(move || disk.write(chunk * io::MIB, &late, true))
+    };
+    let writes: Vec<_> = (0..).zip(connections).map(write).collect();
+    sleep(Duration::from_millis(500)).await;
+    cluster.signal("sdc1", Signal::STOP);
+    cluster.signal("mdm1", Signal::CONT);
+
+    timeout(PROMPTLY, driver.unpublish(&id, "sdc1")).await.unwrap().unwrap();
+    assert_eq!(label(&cluster, "db", FENCE), None);
+    driver.publish(&id, "sdc2", mode).await.unwrap();
+    let mut disk = open(&cluster, 2);
+    let mut expected = content(&mut disk);
+    let held: Vec<_> = (0..expected.len()).filter(|chunk| expected[*chunk] == initial).collect();
+    assert!(held.len() > 1, "sds2 is the primary of some chunks");
+    // The resync must undo the late writes both in chunks that were written since and in the others.
+    disk.write(held[0] as u64 * io::MIB, &new, true).unwrap();
+    expected[held[0]] = new;
+
+    cluster.signal("sds2", Signal::CONT);
+    cluster.signal("sdc1", Signal::CONT);
+    let outcomes: Vec<_> = writes.into_iter().map(|write| write.join().unwrap()).collect();
+    assert!(held.iter().all(|chunk| outcomes[*chunk].is_err()), "{outcomes:?}");
+    idle.write(0, &late, true).unwrap_err();
+    wait_for_condition(&driver, &id, false).await;
+    assert!(content(&mut disk) == expected, "the volume changed after the fence");
+    cluster.kill("sds1");
+    assert!(content(&mut disk) == expected, "the replica on sds2 differs");
 }
 
 #[test]

@@ -4,6 +4,7 @@
 
 mod driver;
 mod fencing;
+mod full_pool;
 mod interruptions;
 mod lists;
 mod publishing;

@@ -1,7 +1,8 @@
-//! Fencing: waits until no server accepts IO for a removed mapping (safety rule S20).
+//! Fencing: waits until the client of a removed mapping can no longer change the volume (safety rule S20).
 //!
-//! That is when every server has confirmed the revocation, or when the last IO token has expired. The cluster reports
-//! this wait only to the request that removes the mapping, so the label [`FENCE`] keeps it for later calls:
+//! That is when every server has confirmed the revocation or has left all PGs ([`super::fence_exemption`] says why that
+//! suffices), or when the last IO token has expired. The cluster reports this wait only to the request that removes the
+//! mapping, so the label [`FENCE`] keeps it for later calls:
 //!
 //! | value | meaning |
 //! |---|---|
@@ -17,11 +18,12 @@ use pflex_common::display::format_duration;
 use pflex_proto::pb::{
     self, admin_client::AdminClient, cluster_client::ClusterClient, properties_client::PropertiesClient,
 };
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::error::{if_found, to_status};
 use super::labels::{FENCE, Labels};
-use super::{connection::Cluster, lookup::by_id};
+use super::{connection::Cluster, fence_exemption::are_exempt, lookup::by_id};
 use crate::cluster::{mdm_read, mdm_write};
 
 const UNMAPPING: &str = "unmapping";
@@ -29,6 +31,8 @@ const UNMAPPING: &str = "unmapping";
 pub const REVOKED_WITHIN_MS: u64 = 70_000;
 /// The MDM answers at once while it waits only for servers that are down.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A check for exempt servers makes the MDM visit every PG, and all volumes of a lost node wait at once.
+const EXEMPTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Removes the volume's mappings to these clients, and waits until they are fenced.
 pub(super) async fn unmap(cluster: &Cluster, volume: &pb::Volume, clients: &[u32]) -> Result<(), Status> {
@@ -56,7 +60,7 @@ pub(super) async fn join(cluster: &Cluster, volume: &pb::Volume, labels: &Labels
 async fn wait(cluster: &Cluster, volume: &pb::Volume, until: Option<u64>, now: u64) -> Result<(), Status> {
     let until = deadline(until, now);
     let left = Duration::from_millis(until.saturating_sub(now));
-    let expiry = tokio::time::Instant::now() + left;
+    let expiry = Instant::now() + left;
     if !left.is_zero() {
         record(cluster, volume, until.to_string()).await?;
         if let Ok(confirmed) = tokio::time::timeout_at(expiry, confirmation(cluster, volume, left)).await {
@@ -71,23 +75,34 @@ fn deadline(recorded: Option<u64>, now: u64) -> u64 {
     recorded.unwrap_or(u64::MAX).min(now.saturating_add(REVOKED_WITHIN_MS))
 }
 
-/// Returns when every server has confirmed all revocations up to now.
+/// Returns when every server that is not exempt has confirmed all revocations up to now.
 async fn confirmation(cluster: &Cluster, volume: &pb::Volume, left: Duration) -> Result<(), Status> {
     let mut request = pb::AwaitRevocationRequest { volume_id: volume.id, revision: 0 };
+    let (mut exempt, mut next_check, mut has_warned) = (Vec::new(), Instant::now(), false);
     loop {
         let reply = mdm_read!(cluster.mdm, PropertiesClient.await_revocation(request)).map_err(to_status)?;
-        if reply.waiting_for.is_empty() {
+        if reply.waiting_for.iter().all(|server| exempt.contains(server)) {
             return Ok(());
         }
-        if request.revision == 0 {
+        request.revision = reply.revision;
+        if Instant::now() >= next_check {
+            if are_exempt(cluster, &reply.waiting_for).await? {
+                // The other servers must also have the map in which these have left. A PG needs no activation after a
+                // replica move, so nothing else shows that its members have received that map.
+                (exempt, request.revision) = (reply.waiting_for, 0);
+                continue;
+            }
+            next_check = Instant::now() + EXEMPTION_INTERVAL;
+        }
+        if !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(
-                "volume {} is not fenced yet: waiting for {} to confirm, or {} until the last IO token expires",
+                "volume {} is not fenced yet: waiting for {} to confirm or to leave all placement groups, or {} until \
+                 the last IO token expires",
                 volume.name,
                 reply.waiting_for.join(", "),
                 format_duration(left)
             );
         }
-        request.revision = reply.revision;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -7,6 +7,7 @@ mod connection;
 mod create;
 mod error;
 mod fence;
+mod fence_exemption;
 mod group;
 mod labels;
 mod listing;

@@ -57,7 +57,7 @@ pub(super) async fn publish(
     Ok(csi::ControllerPublishVolumeResponse { publish_context })
 }
 
-/// Returns when no server accepts the node's IO. Without a node id, that holds for all nodes.
+/// Returns when the node can no longer change the volume. Without a node id, that holds for all nodes.
 pub(super) async fn unpublish(
     cluster: Cluster,
     request: csi::ControllerUnpublishVolumeRequest,
