@@ -94,6 +94,9 @@ impl Wanted {
             return Err(conflict(&why));
         }
         let recorded = cluster.labels(volume.id).await?.remove(SOURCE);
+        // Another driver may have grown and finished the volume meanwhile, so its size is read after the label.
+        let deleted = || Status::aborted(format!("volume {} has just been deleted; try again", self.name));
+        let volume = cluster.named(by_id(volume.id)).await?.ok_or_else(deleted)?;
         let has_same_source = match &recorded {
             Some(recorded) => *recorded == self.source_label(cluster)?,
             None if !volume.mappings.is_empty() => return Err(conflict("the driver did not create it")),
