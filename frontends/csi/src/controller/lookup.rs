@@ -3,7 +3,7 @@
 use std::fmt;
 
 use pflex_proto::ids::VolumeId;
-use pflex_proto::pb::{ListRequest, Sdc, Volume, admin_client::AdminClient};
+use pflex_proto::pb::{ListRequest, Sdc, SdcRow, Volume, admin_client::AdminClient};
 use tonic::Status;
 use uuid::Uuid;
 
@@ -104,8 +104,13 @@ impl Cluster {
 
     /// Returns the client with this name or `id:N`.
     pub(super) async fn client(&self, name: String) -> Result<Option<Sdc>, Status> {
+        Ok(self.client_row(name).await?.and_then(|row| row.sdc))
+    }
+
+    /// Like [`Self::client`], with the client's status and counters.
+    pub(super) async fn client_row(&self, name: String) -> Result<Option<SdcRow>, Status> {
         let reply = mdm_read!(self.mdm, AdminClient.list_sdcs(ListRequest { stale: false, name }));
-        Ok(if_found(reply)?.and_then(|mut reply| reply.sdcs.pop()?.sdc))
+        Ok(if_found(reply)?.and_then(|mut reply| reply.sdcs.pop()))
     }
 
     /// Returns a client's name, which is its node's id.

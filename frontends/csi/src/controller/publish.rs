@@ -1,5 +1,6 @@
 //! Publishing maps a volume to a node's client; unpublishing unmaps it and fences the node.
 
+use pflex_common::attach::MAX_ATTACHMENTS;
 use pflex_proto::pb::{self, Access, properties_client::PropertiesClient};
 use tonic::Status;
 
@@ -17,7 +18,8 @@ pub(super) async fn publish(
     let read_only = request.readonly || capability.is_read_only();
     let access = if read_only { Access::ReadOnly } else { Access::ReadWrite };
     let volume = cluster.get(Kind::Volume, &request.volume_id).await?;
-    let client = cluster.client(node.to_owned()).await?.ok_or_else(|| {
+    let row = cluster.client_row(node.to_owned()).await?;
+    let (client, mapped) = row.and_then(|row| Some((row.sdc?, row.volumes))).ok_or_else(|| {
         Status::not_found(format!("the pflex cluster has no client {node}; check the client's pod on that node"))
     })?;
     let existing = volume.mappings.iter().find(|mapping| mapping.sdc_id == client.id);
@@ -36,6 +38,9 @@ pub(super) async fn publish(
             volume.name,
             cluster.node_id(other.sdc_id).await?
         )));
+    }
+    if existing.is_none() {
+        check_attachment_limit(node, mapped)?;
     }
     let labels = cluster.labels(volume.id).await?;
     let limits = Limits::from_labels(&volume.name, &labels)?;
@@ -82,8 +87,31 @@ pub(super) async fn unpublish(
     Ok(done)
 }
 
+/// Concurrent calls can pass together. The node's attach service then refuses the excess.
+fn check_attachment_limit(node: &str, mapped: u32) -> Result<(), Status> {
+    if (mapped as usize) < MAX_ATTACHMENTS {
+        return Ok(());
+    }
+    Err(Status::resource_exhausted(format!(
+        "node {node} has {mapped} volumes, and can attach at most {MAX_ATTACHMENTS}; run the pod on another node"
+    )))
+}
+
 /// Whether a mapping to another node forbids a new one with this capability and access.
 fn excludes(capability: &Capability, access: Access, other: Access) -> bool {
     let are_both_writers = access == Access::ReadWrite && other == Access::ReadWrite;
     !capability.is_multi_node() || (capability.mode == Mode::MultiNodeSingleWriter && are_both_writers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_gets_as_many_volumes_as_it_can_attach() {
+        let check = |mapped| check_attachment_limit("node", mapped).map_err(|status| status.code());
+        let limit = u32::try_from(MAX_ATTACHMENTS).unwrap();
+        assert_eq!(check(limit - 1), Ok(()));
+        assert_eq!(check(limit), Err(tonic::Code::ResourceExhausted));
+    }
 }
