@@ -156,7 +156,7 @@ def add_local_volumes(release: Release) -> None:
 
 
 def old_chart(main: Release) -> str:
-    """A cluster of the previous release's chart, set up by hand, is upgraded, keeps its data and serves claims."""
+    """A cluster of the previous release's chart, set up by hand, is upgraded, keeps its volume and serves claims."""
     kube, release = main.kube, Release(main.kube, "old")
     release.uninstall()
     add_local_volumes(release)
@@ -172,12 +172,13 @@ def old_chart(main: Release) -> str:
     members = ["mdm:old-mdm-1", "mdm:old-mdm-2", "sdc:old-sdc-0", *(f"sds:old-sds-{index}" for index in range(3))]
     script = 'kubectl exec old-mdm-0 -- pflex-container secret old-join "$@" | kubectl apply -f -'
     run("bash", "-o", "pipefail", "-c", script, "-", *members)
+    kube.patch("Secret", "old-join", metadata={"labels": {"app.kubernetes.io/instance": release.name}})
     for member in members:
         # A change of the pod makes the kubelet read the Secret now, and not within a minute or two.
         kube.patch("Pod", member.partition(":")[2], metadata={"annotations": {"test": "refresh"}})
     release.wait_until_ready()
     release.pflex("pool", "create", "mine", "--domain", "default")
-    release.pflex("volume", "create", "kept", "--size", "1GiB")
+    release.pflex("volume", "create", "kept", "--size", "1GiB", "--pool", "mine")
     release.wait_until_healthy()
     cluster = release.pflex("status")["cluster_id"]
 
@@ -201,7 +202,7 @@ def external(main: Release) -> str:
     mdm, tls = f"{OUTSIDE_ADDRESS}:8001", directory / "mdm" / "tls"
 
     def pflex(*arguments: object) -> str:
-        return run(binary, *arguments, "--mdm", mdm, "--tls", tls, "--timeout=2m")
+        return run("env", f"PFLEX_TLS={tls}", binary, *arguments, "--mdm", mdm, "--timeout=2m")
 
     release.uninstall()
     cgroup.remove()

@@ -18,11 +18,12 @@ from workload import Pod, claim
 CALLS = ("CreateVolume", "ControllerPublishVolume", "NodeStageVolume", "NodePublishVolume")
 ROUNDS = 5
 MANY = 50
+STATUS_PERIOD_SECONDS = 10
 
 
-def call_seconds(release: Release) -> Counter[str]:
+def call_seconds(release: Release) -> dict[str, float]:
     """Returns the total time that the plugins have spent in each of CALLS."""
-    totals: Counter[str] = Counter()
+    totals = dict.fromkeys(CALLS, 0.0)
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     for pod in release.pods("csi-controller") + release.pods("csi-node", "node2"):
         plugin = next(container for container in pod["spec"]["containers"] if container["name"] == "plugin")
@@ -31,7 +32,7 @@ def call_seconds(release: Release) -> Counter[str]:
             text = response.read().decode()
         for method, value in re.findall(r'^rpc_server_call_duration_seconds_sum\{.*/(\w+)".*\} (\S+)$', text, re.M):
             if method in CALLS:
-                totals[method] += float(value)  # type: ignore[assignment]
+                totals[method] += float(value)
     return totals
 
 
@@ -55,7 +56,7 @@ def memory(release: Release) -> str:
     return f"{sizes.total() >> 10} MiB ({parts})"
 
 
-def start(release: Release, names: list[str]) -> tuple[list[float], Counter[str]]:
+def start(release: Release, names: list[str]) -> tuple[list[float], dict[str, float]]:
     """Returns each pod's time from the first claim until it runs, and the driver's time in each call."""
     before, started = call_seconds(release), time.monotonic()
     for name in names:
@@ -70,18 +71,23 @@ def start(release: Release, names: list[str]) -> tuple[list[float], Counter[str]
         return len(seconds) == len(names)
 
     until("the pods to run", all_run, 0.1 if len(names) == 1 else 1)
-    calls = call_seconds(release) - before
-    require(set(calls) == set(CALLS), f"the plugins' metrics have only {list(calls)}")
+    calls = {call: total - before[call] for call, total in call_seconds(release).items()}
+    require(all(calls.values()), f"the plugins' metrics lack calls: {calls}")
     return list(seconds.values()), calls
 
 
 def one(release: Release) -> str:
     """Measures the time from one claim to its running pod, and the driver's share."""
-    rounds = [start(release, [f"one{index}"]) for index in range(ROUNDS)]
-    total = statistics.median(seconds[0] for seconds, _ in rounds)
-    share = statistics.median(calls.total() for _, calls in rounds)
+    rounds = []
+    for index in range(ROUNDS):
+        rounds.append(start(release, [f"one{index}"]))
+        # The kubelet mounts a volume only after its next status report, so the rounds are spread over that period.
+        time.sleep(index * STATUS_PERIOD_SECONDS / ROUNDS)
+    totals = sorted(seconds[0] for seconds, _ in rounds)
+    share = statistics.median(sum(calls.values()) for _, calls in rounds)
     parts = ", ".join(f"{call} {statistics.median(calls[call] for _, calls in rounds):.3f}" for call in CALLS)
-    return f"median of {ROUNDS}: {total:.1f} s, the driver {share:.2f} s ({parts})"
+    spread = f"{totals[0]:.1f} to {totals[-1]:.1f}"
+    return f"median of {ROUNDS}: {statistics.median(totals):.1f} s ({spread}), the driver {share:.2f} s ({parts})"
 
 
 def many(release: Release) -> str:
@@ -92,8 +98,9 @@ def many(release: Release) -> str:
     at_rest = memory(release)
     seconds, calls = start(release, [f"many{index}" for index in range(MANY)])
     require(len(release.lab.node2.volume_mounts()) == 2 * MANY, "not every volume is staged and published")
+    parts = ", ".join(f"{call} {calls[call] / MANY:.2f}" for call in CALLS)
     return (
         f"median {statistics.median(seconds):.0f} s, last {max(seconds):.0f} s, "
-        f"the driver {calls.total() / MANY:.1f} s per claim; "
+        f"the driver {sum(calls.values()) / MANY:.1f} s per claim ({parts}); "
         f"memory at rest {at_rest}, with {MANY} volumes {memory(release)}"
     )

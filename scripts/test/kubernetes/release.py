@@ -18,7 +18,7 @@ SIDECARS = {
 }
 IMAGE = {"repository": "localhost/pflex", "tag": "test", "pullPolicy": "Never"}
 # The defaults would not fit on one small node.
-SMALL = {"resources": {"requests": {"cpu": "100m", "memory": "64Mi"}}}
+SMALL = {"resources": {"requests": {"cpu": "10m", "memory": "64Mi"}}}
 DISK_BYTES = 16 << 30
 DISK_GROUP = 6
 
@@ -32,7 +32,7 @@ class Release:
 
     def driver_values(self) -> Object:
         images = {role: program if self.has_real_sidecars else "stand-in" for role, program in SIDECARS.items()}
-        csi = {
+        csi: Object = {
             "images": {role: f"localhost/{image}:test" for role, image in images.items()},
             "modulesDir": "",
             "secretNamespaces": ["default"],
@@ -128,12 +128,11 @@ class Release:
             self.kube.delete_all(kind, TEST_LABEL)
 
     def wait_until_nothing_is_left(self) -> None:
-        for kind in ("volume", "snapshot"):
-            until(f"each {kind} to go", lambda kind=kind: not self.pflex(kind, "list"), 2)
-        for node in self.lab.nodes:
-            if node.is_running():
-                until(f"{node.name}'s mounts to go", lambda node=node: not node.volume_mounts())
-                until(f"{node.name}'s attachments to go", lambda node=node: not node.attachment_ids())
+        nodes = [node for node in self.lab.nodes if node.is_running()]
+        until("the volumes to go", lambda: not self.pflex("volume", "list"), 2)
+        until("the snapshots to go", lambda: not self.pflex("snapshot", "list"), 2)
+        until("the mounts to go", lambda: not any(node.volume_mounts() for node in nodes))
+        until("the attachments to go", lambda: not any(node.attachment_ids() for node in nodes))
 
     def attached_devices(self) -> dict[int, str]:
         """Returns the loop devices of all attachments, and those that the kubelets have put over them."""

@@ -86,8 +86,7 @@ def block(release: Release) -> str:
         require(pod.check("/dev/data") == turn * 50, f"{pod.name} does not see the other node's writes")
         pod.run(f"load write /dev/data {pod.name} 50")
     expand(kube, "shared", "2Gi")
-    for pod in pods:
-        until("the new size", lambda pod=pod: int(pod.run("blockdev --getsize64 /dev/data")) == 2 << 30, 2)
+    until("the new size", lambda: all(int(pod.run("blockdev --getsize64 /dev/data")) == 2 << 30 for pod in pods), 2)
     pods[0].delete()
     until("one mapping to go", lambda: release.volume("shared")["mapped_to"] == ["k8s-node2"], 2)
     pods[1].run("load write /dev/data node2 50")
