@@ -1,7 +1,15 @@
 //! Runs `pflex` commands as operations of the journal.
 
-use std::{os::unix::process::CommandExt as _, process::Command};
+use std::{
+    io,
+    os::unix::process::CommandExt as _,
+    process::{Command, Output, Stdio},
+    sync::mpsc::{self, RecvTimeoutError},
+    thread,
+    time::Duration,
+};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -11,6 +19,7 @@ use crate::chaos::journal::Outcome;
 const EXIT_NOT_FOUND: i32 = 3;
 /// Longer than most faults, and short enough that a nemesis does not wait long for the metadata gate.
 const COMMAND_TIMEOUT: &str = "20s";
+const ABORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A `pflex` command that did not succeed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -39,18 +48,29 @@ pub(crate) struct ListedVolume {
 }
 
 impl Client {
-    /// Runs a command, split at whitespace, without entering the metadata gate. Returns its stdout.
+    /// Runs a command, split at whitespace, without entering the metadata gate. Returns its stdout. The command
+    /// is killed if the workload is aborted, because it would wait for a dead cluster until its timeout.
     pub(crate) fn run(&self, operation: &str, words: &str) -> Result<String, CliError> {
-        self.run_with(self.context.access.command(), operation, words)
+        self.execute(self.context.access.command(), operation, words, &|| self.phase.is_aborted())
     }
 
-    /// Like [`Self::run`], for a `pflex` command that the caller has prepared.
-    pub(crate) fn run_with(&self, mut command: Command, operation: &str, words: &str) -> Result<String, CliError> {
+    /// Like [`Self::run`], for a `pflex` command that the caller has prepared. It is never killed, so it can clean up.
+    pub(crate) fn run_with(&self, command: Command, operation: &str, words: &str) -> Result<String, CliError> {
+        self.execute(command, operation, words, &|| false)
+    }
+
+    fn execute(
+        &self,
+        mut command: Command,
+        operation: &str,
+        words: &str,
+        abort: &dyn Fn() -> bool,
+    ) -> Result<String, CliError> {
         // In its own process group, the command survives a Ctrl-C, so the workload can still finish cleanly.
         command.args(words.split_whitespace()).args(["--timeout", COMMAND_TIMEOUT]).process_group(0);
         let invoke = self.invoke(operation, json!(words));
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        let (status, message) = match command.output() {
+        let (status, message) = match output_unless(command, abort) {
             Ok(output) if output.status.success() => {
                 self.complete(invoke, Outcome::Ok, Value::Null);
                 return Ok(text(&output.stdout));
@@ -103,5 +123,25 @@ impl Client {
             self.phase.back_off(error)?;
         }
         Ok(())
+    }
+}
+
+/// Like [`Command::output`], but kills the command once `abort` returns true.
+fn output_unless(mut command: Command, abort: &dyn Fn() -> bool) -> io::Result<Output> {
+    let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let pid = Pid::from_child(&child);
+    let (sender, receiver) = mpsc::sync_channel(1);
+    // Polling for the exit would record it late, which weakens the checks of what follows a command.
+    thread::spawn(move || sender.send(child.wait_with_output()));
+    loop {
+        match receiver.recv_timeout(ABORT_POLL_INTERVAL) {
+            Err(RecvTimeoutError::Timeout) if abort() => {
+                // The signal fails only if the command has just exited.
+                kill_process(pid, Signal::KILL).ok();
+                return receiver.recv().map_err(io::Error::other)?;
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+            result => return result.map_err(io::Error::other)?,
+        }
     }
 }
