@@ -185,10 +185,12 @@ errands: setup build ## run random operator tasks for an hour and verify `pflex 
 	@scripts/test/errands.py $(ARGS)
 
 # Also takes MDMS=5, SEED=N, OTLP=URL and SUDO=sudo; ARGS=--help lists the workloads and nemeses. Naming the package
-# pflex makes the harness share its build of the dependencies.
+# pflex makes the harness share its build of the dependencies. The runs' parent directory is created without sudo, so
+# that later runs without root can write to it.
 chaos: rocksdb $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and check it; NEMESIS=, WORKLOAD= and TIME= select
 	@scripts/build/setup.sh chaos || echo "chaos: the faults that need these packages will be skipped"
 	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-jepsen --bin chaos
+	@mkdir -p $(TARGET_DIR)/chaos
 	@$(SUDO) env OTEL_METRIC_EXPORT_INTERVAL=$${OTEL_METRIC_EXPORT_INTERVAL:-5000} \
 	  $(TARGET_DIR)/$(PROFILE_DIR)/chaos --pflex $(PFLEX) \
 	  --dir $(TARGET_DIR)/chaos/$$(date +%Y%m%d-%H%M%S) $(if $(NEMESIS),--nemesis "$(NEMESIS)") \

@@ -3,16 +3,18 @@
 //! Exit status: 0 if the run passed, 1 if it failed, was interrupted or could not be carried out, 2 for a usage error.
 
 use std::{
+    env,
     fmt::Display,
     fs, io,
     path::{Path, PathBuf},
-    process::ExitCode,
+    process::{Command, ExitCode},
     time::Duration,
 };
 
 use clap::Parser;
 use pflex_jepsen::{
     chaos::{self, Options, Verdict, nemeses, report, workloads},
+    cluster::probe_otlp_endpoint,
     command_line::{INTERRUPTED, is_interrupted, print_note, print_result, seed_from_clock, stop_on_signal},
 };
 
@@ -65,10 +67,14 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let command = repeat_command(&options);
+    let sudo_caller = sudo_caller();
+    let command = repeat_command(&options, sudo_caller.is_some());
     print_note(&command);
     for (name, why) in &skipped {
         print_note(format!("skipping {name}: {why}"));
+    }
+    if let Some(Err(why)) = options.otlp.as_deref().map(probe_otlp_endpoint) {
+        print_note(format!("warning: cannot connect to the OTLP endpoint ({why}); telemetry is lost until it is up"));
     }
     stop_on_signal(&INTERRUPTED);
     let reported = chaos::run(&options, &is_interrupted).and_then(|mut verdict| {
@@ -78,8 +84,25 @@ fn main() -> ExitCode {
         }
         Ok(print_report(&options.dir, &verdict)?)
     });
+    if let Some(owner) = sudo_caller {
+        change_owner(&options.dir, &owner);
+    }
     let context = if is_interrupted() { "the run was interrupted: " } else { "" };
     exit_status(reported.map_err(|error| format!("{context}{error}")))
+}
+
+/// Returns `UID:GID` of the user who started this process as root with `sudo`.
+fn sudo_caller() -> Option<String> {
+    let id = |name| env::var(name).ok()?.parse::<u32>().ok();
+    rustix::process::geteuid().is_root().then_some(format!("{}:{}", id("SUDO_UID")?, id("SUDO_GID")?))
+}
+
+/// Gives a run's files to `owner`, who could otherwise not delete them, not even with `make clean`.
+fn change_owner(dir: &Path, owner: &str) {
+    let status = Command::new("chown").args(["-R", "-h", owner, "--"]).arg(dir).status();
+    if !status.is_ok_and(|status| status.success()) {
+        print_note(format!("warning: some files in {} still belong to root", dir.display()));
+    }
 }
 
 /// Writes and prints the report, and returns whether the run passed.
@@ -109,6 +132,7 @@ fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, 
         true => Vec::new(),
         false => select("nemesis", &nemeses::all(), &args.nemesis, |kind| (kind.name, kind.unavailable), skipped)?,
     };
+    fs::create_dir_all(&dir).map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
     Ok(Options {
         pflex,
         dir,
@@ -150,11 +174,12 @@ fn select<T: Copy>(
 }
 
 /// Returns the `make` command that repeats a run. It names every selection, because the defaults depend on the machine.
-fn repeat_command(options: &Options) -> String {
+fn repeat_command(options: &Options, with_sudo: bool) -> String {
     let workloads: Vec<_> = options.workloads.iter().map(|kind| kind.name).collect();
     let nemeses: Vec<_> = options.nemeses.iter().map(|kind| kind.name).collect();
     format!(
-        "make chaos SEED={} TIME={}s MDMS={} WORKLOAD={} NEMESIS={}",
+        "make chaos {}SEED={} TIME={}s MDMS={} WORKLOAD={} NEMESIS={}",
+        if with_sudo { "SUDO=sudo " } else { "" },
         options.seed,
         options.time.as_secs(),
         options.mdms,

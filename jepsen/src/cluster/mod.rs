@@ -32,6 +32,7 @@ pub use admin_cli_runner::Admin;
 pub use error::ClusterError;
 use error::failed;
 use otlp_relay::OtlpRelay;
+pub use otlp_relay::probe_otlp_endpoint;
 pub use process_signals::{Process, Role};
 
 use crate::{

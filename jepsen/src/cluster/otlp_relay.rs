@@ -6,7 +6,7 @@
 
 use std::{
     io,
-    net::{self, Ipv4Addr},
+    net::{self, Ipv4Addr, ToSocketAddrs as _},
     path::Path,
     sync::Arc,
     thread,
@@ -26,6 +26,7 @@ use crate::network::{self, Host, Network};
 /// The most connections per host. A daemon needs one for each of the three signals.
 const MAX_CONNECTIONS: usize = 32;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const DNS_PORT: u16 = 53;
 const DNS_HEADER_BYTES: usize = 12;
 
@@ -50,6 +51,22 @@ impl OtlpRelay {
         }
         Ok(Self { _runtime: runtime })
     }
+}
+
+/// Checks that the endpoint accepts connections. Other URLs than those that the relay supports are left to the daemons.
+///
+/// # Errors
+/// If the host has no address that accepts a connection.
+pub fn probe_otlp_endpoint(url: &str) -> io::Result<()> {
+    let Ok(endpoint) = endpoint(url) else { return Ok(()) };
+    let mut last_error = io::Error::other("the host has no address");
+    for address in endpoint.to_socket_addrs()? {
+        match net::TcpStream::connect_timeout(&address, PROBE_TIMEOUT) {
+            Ok(_) => return Ok(()),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
 }
 
 /// Returns a URL's host and port.
@@ -128,6 +145,18 @@ mod tests {
         assert_eq!(endpoint("https://otlp.example/otlp").unwrap(), ("otlp.example".to_owned(), 443));
         assert_eq!(endpoint("http://192.0.2.1:4318").unwrap(), ("192.0.2.1".to_owned(), 4318));
         assert!(endpoint("collector:4317").is_err());
+    }
+
+    #[test]
+    fn the_probe_fails_until_the_endpoint_listens() {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        let _context = runtime.enter();
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let url = format!("http://{}/otlp", socket.local_addr().unwrap());
+        assert_eq!(probe_otlp_endpoint(&url).unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        let _listener = socket.listen(1).unwrap();
+        probe_otlp_endpoint(&url).unwrap();
     }
 
     #[test]

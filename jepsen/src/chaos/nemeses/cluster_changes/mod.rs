@@ -18,7 +18,7 @@ pub(super) const KINDS: &[NemesisKind] = &[
     },
     NemesisKind {
         name: "clock",
-        description: "makes one daemon's wall clock jump by seconds to days, and back",
+        description: "makes the wall clocks of the leader and another daemon jump, and return",
         needs_hosts: false,
         unavailable: || clock::library().err().map(|error| error.to_string()),
         create: clock::create,

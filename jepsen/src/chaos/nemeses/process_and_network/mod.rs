@@ -41,6 +41,9 @@ pub(super) const KINDS: &[NemesisKind] = &[
 
 fn hosts_unavailable() -> Option<String> {
     static REASON: OnceLock<Option<String>> = OnceLock::new();
-    let reason = |error| format!("it needs root and network namespaces ({error})").replace('\n', "; ");
+    let reason = |error| match rustix::process::geteuid().is_root() {
+        true => format!("it needs network namespaces and nftables ({error})").replace('\n', "; "),
+        false => "it needs root".to_owned(),
+    };
     REASON.get_or_init(|| Network::is_allowed().err().map(reason)).clone()
 }

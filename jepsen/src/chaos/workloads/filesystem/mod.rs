@@ -33,7 +33,7 @@ use crate::chaos::journal::Outcome;
 
 pub(super) const KIND: WorkloadKind = WorkloadKind {
     name: NAME,
-    description: "ext4 on an attached volume: no IO error, no lost fsync, and a clean e2fsck (needs root)",
+    description: "ext4 on an attached volume: no IO error, no lost fsync, a clean e2fsck (root)",
     unavailable,
     start,
 };

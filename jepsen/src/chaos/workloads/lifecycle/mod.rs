@@ -24,7 +24,7 @@ use crate::cluster::Role;
 
 pub(super) const KIND: WorkloadKind = WorkloadKind {
     name: NAME,
-    description: "snapshots, clones, restores, resizes, moves and trims, against a model of the content",
+    description: "snapshots, clones, restores, resizes, moves and trims match a model",
     unavailable: || None,
     start,
 };

@@ -39,7 +39,7 @@ use crate::{
 
 pub(super) const KIND: WorkloadKind = WorkloadKind {
     name: "metadata",
-    description: "changes and reads of volumes through gRPC are linearizable, and take effect exactly once",
+    description: "gRPC changes and reads of volumes are linearizable and take effect exactly once",
     unavailable: || None,
     start,
 };

@@ -27,7 +27,7 @@ use crate::{cluster::Role, nbd::Address};
 
 pub(super) const KIND: WorkloadKind = WorkloadKind {
     name: NAME,
-    description: "no IO succeeds or lands after an unmap, a read-only mapping or `sdc revoke` has returned",
+    description: "no IO succeeds or lands after an unmap, a read-only mapping or `sdc revoke`",
     unavailable: || None,
     start,
 };
