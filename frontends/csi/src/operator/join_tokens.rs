@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use pflex_common::mdm::MdmClient;
+use pflex_common::{display::size::format_size, mdm::MdmClient};
 use pflex_proto::{
     auth::join_token::JoinToken,
     ids::ClusterId,
@@ -130,19 +130,36 @@ pub(super) fn secret_name(options: &Options, role: Role) -> String {
     format!("{}-join-{}", options.release, role.name())
 }
 
-/// Records the cluster's id in the MDMs' Secret. Fails with [`Error::Setup`] if that has another cluster's id.
+/// Records the cluster's id in the MDMs' Secret. Fails with [`Error::Setup`] if the release has two clusters.
 pub(super) async fn record_cluster_id(kubernetes: &Kubernetes, options: &Options, view: &View) -> Result<(), Error> {
     let id = ClusterId::from_slice(&view.status.cluster_id).map_err(|error| Error::Setup(error.to_string()))?;
-    let secret = kubernetes.secret(&secret_name(options, Role::Mdm)).await?;
-    match secret.text(CLUSTER_ID) {
-        None => kubernetes.change_secret(&secret, &[(CLUSTER_ID.into(), Some(id.to_string()))].into()).await.map(drop),
-        Some(recorded) if recorded.trim() == id.to_string() => Ok(()),
-        Some(recorded) => Err(Error::Setup(format!(
-            "this MDM belongs to cluster {id}, but Secret {} names cluster {recorded}; empty this pod's volume, or \
-             remove the entry {CLUSTER_ID} if that cluster is gone",
+    let (id, secret) = (id.to_string(), kubernetes.secret(&secret_name(options, Role::Mdm)).await?);
+    let recorded = secret.text(CLUSTER_ID);
+    if let Some(evidence) = other_cluster(view, &id, recorded.as_deref()) {
+        // Either cluster may be the one with the data, so the message must not advise emptying this MDM's volume.
+        return Err(Error::Setup(format!(
+            "this MDM belongs to cluster {id}, with {} provisioned, but {evidence}; find the cluster that has your \
+             volumes with `pflex volume list` in each MDM's pod, and put its id into the entry {CLUSTER_ID} of Secret \
+             {}; only then replace the other cluster's MDMs",
+            format_size(view.status.provisioned_bytes),
             secret.metadata.name
-        ))),
+        )));
     }
+    if recorded.is_none() {
+        kubernetes.change_secret(&secret, &[(CLUSTER_ID.into(), Some(id))].into()).await?;
+    }
+    Ok(())
+}
+
+/// Returns the evidence of a second cluster. A first MDM bootstraps one if it has lost its volume and the Secret is
+/// empty, as after a reinstallation.
+fn other_cluster(view: &View, id: &str, recorded: Option<&str>) -> Option<String> {
+    if let Some(recorded) = recorded.map(str::trim) {
+        return (recorded != id).then(|| format!("the release's cluster is recorded as {recorded}"));
+    }
+    let is_foreign = |pod: &&Pod| pod.role() == Some(Role::Mdm) && pod.has_joined() && view.member_in(pod).is_none();
+    let pod = view.pods.iter().find(is_foreign).filter(|_| view.status.members.len() == 1)?;
+    Some(format!("the MDM in pod {} is not a member", pod.name()))
 }
 
 /// Makes the Secret of `role` hold a usable token for each of its `joining` pods, and no other.
@@ -279,6 +296,19 @@ mod tests {
         let plan = plan(&healthy(), &[], "", &entries, &tokens);
         assert_eq!(plan.remove_entries, ["1", "2", "3", "4", "5"]);
         assert_eq!(plan.delete_tokens, [1, 3]);
+    }
+
+    #[test]
+    fn a_lone_mdm_does_not_claim_a_release_whose_other_mdms_have_state() {
+        let mut view = healthy();
+        assert_eq!(other_cluster(&view, "a", None), None);
+        assert!(other_cluster(&view, "a", Some("b")).is_some());
+        view.status.members.truncate(1);
+        assert!(other_cluster(&view, "a", None).is_some());
+        assert_eq!(other_cluster(&view, "a", Some("a\n")), None, "the others are being added");
+        view.stop("r-mdm-1");
+        view.stop("r-mdm-2");
+        assert_eq!(other_cluster(&view, "a", None), None, "a new installation");
     }
 
     #[test]

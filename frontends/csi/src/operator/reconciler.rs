@@ -171,7 +171,7 @@ impl Reconciler {
 
     /// Returns whether work is pending.
     async fn manage_mdms_and_servers(&mut self, mdm: &MdmClient, view: &View, observed: Instant) -> bool {
-        // The pool comes before the gates, so that it exists when `helm install --wait` returns.
+        // The pool comes before the gates, so that it exists once all servers are ready.
         if let Some(pool) = &self.options.pool {
             let outcome = self.first_pool.reconcile(mdm, view, pool, self.options.pool_copies).await;
             self.problems.report("create the first pool", outcome);
