@@ -1,4 +1,4 @@
-//! The operator's loop: reads the pods and the cluster, and runs each task. One task's failure does not stop the others.
+//! The operator's loop: reads the pods and the cluster, and runs each task even if another has failed.
 
 use std::{
     collections::{HashMap, HashSet},
