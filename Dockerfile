@@ -7,7 +7,7 @@ COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/root/.cache/pflex \
     --mount=type=cache,target=/src/target \
-    make build csi && strip -o /pflex target/release/pflex && strip -o /pflex-csi target/release/pflex-csi
+    make csi && strip -o /pflex target/release/pflex && strip -o /pflex-csi target/release/pflex-csi
 
 # hadolint ignore=DL3006
 FROM ${BINARIES} AS binaries

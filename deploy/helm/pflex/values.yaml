@@ -10,8 +10,8 @@ image:
 
 # Store everything on these nodes, with no other StorageClass. Each entry is one server, and replaces `sds.replicas` and
 # `sds.devices.count`. The first entries also hold the MDMs and the console. Add entries only at the end.
-#   - name: node1                  # the node's label kubernetes.io/hostname
-#     devices: [/dev/nvme1n1]      # blank disks, equally many in each entry
+#   - name: node1                          # the node's label kubernetes.io/hostname
+#     devices: [/dev/disk/by-id/nvme-a]    # blank disks under stable names, equally many in each entry
 nodes: []
 
 # Install only the CSI driver, for a cluster that runs elsewhere.
@@ -93,10 +93,11 @@ csi:
   controller:
     replicas: 2
     resources: { requests: { cpu: 20m, memory: 32Mi } }
+  # For the pods on each node, and the default for MDMs, servers and the controller.
+  priorityClassName: system-node-critical
   # The remaining values are for the pod on each node.
   nodeSelector: {}
   tolerations: [{ operator: Exists }]
-  priorityClassName: system-node-critical
   # The plugin's /health and /metrics, at the node's address.
   metricsPort: 8705
   # Set no memory limit for `attach`: the kernel needs that container to write dirty pages.

@@ -20,6 +20,7 @@
 {{- fail "operator.enabled=false: the CSI driver gets its API key from the operator; set csi.enabled=false too" }}
 {{- end }}
 {{- include "pflex.checkNodes" . }}
+{{- include "pflex.checkShrinking" . }}
 {{- $servers := include "pflex.replicas" (list . "sds") | int }}
 {{- if and ($values.pool).name (gt (int $values.pool.copies) $servers) }}
 {{- fail (printf "pool.copies: %d copies need as many servers, and there are %d" (int $values.pool.copies) $servers) }}
@@ -41,6 +42,19 @@
 {{- if ne $value (dig $label $value ($values.csi.nodeSelector | default dict)) }}
 {{- fail (printf "client.nodeSelector and csi.nodeSelector disagree on %s, so no node would run both" $label) }}
 {{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Scaling down ignores the disruption budgets. */}}
+{{- define "pflex.checkShrinking" -}}
+{{- range $role := list "mdm" "sds" }}
+{{- $name := printf "%s-%s" $.Release.Name $role }}
+{{- $old := ((lookup "apps/v1" "StatefulSet" $.Release.Namespace $name).spec).replicas | int }}
+{{- $new := include "pflex.replicas" (list $ $role) | int }}
+{{- if lt $new (eq $role "mdm" | ternary (add1 (div $old 2)) (sub $old 1)) }}
+{{- $remedy := printf "remove them from pflex, then run `kubectl scale statefulset %s --replicas=%d`" $name $new }}
+{{- fail (printf "%s would lose %d of its %d pods at once, which can stop IO; %s" $name (sub $old $new) $old $remedy) }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -59,9 +59,9 @@ mgmt: { health: https, ports: { https: 5000 } }
 {{- end }}
 {{- end }}
 
-{{/* The default priority class of the pods on which all claims depend. */}}
+{{/* The default priority class of the pods on which all claims depend. They must stop after the workloads. */}}
 {{- define "pflex.priorityClass" -}}
-{{ if include "pflex.hasCsi" . }}{{ .Release.Name }}-storage{{ end }}
+{{ if include "pflex.hasCsi" . }}{{ .Values.csi.priorityClassName }}{{ end }}
 {{- end }}
 
 {{/* The release's directory on each node. */}}

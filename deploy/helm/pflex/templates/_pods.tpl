@@ -77,6 +77,10 @@ env:
   - { name: PFLEX_FOUNDER, value: "{{ $release }}-mdm-0" }
   - { name: PFLEX_TLS, value: /var/lib/pflex/data/tls }
   - { name: PFLEX_MDM, value: {{ include "pflex.mdmAddresses" $top | quote }} }
+  {{- if and $values.nodes (eq $role "mdm") (gt (int $values.mdm.replicas) 1) }}
+  # After a reinstallation no Secret says that the cluster exists, and the first node may have lost its state.
+  - { name: PFLEX_PEER_WAIT, value: "20" }
+  {{- end }}
   {{- if eq $role "sds" }}
   - name: PFLEX_DEVICES
     value: "{{ range until (include "pflex.deviceCount" $top | int) }}/dev/pflex{{ . }} {{ end }}"

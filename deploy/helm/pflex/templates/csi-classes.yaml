@@ -12,13 +12,6 @@ spec:
   volumeLifecycleModes: [Persistent]
   # The provisioner publishes capacity only for topology segments, and every node reaches every volume.
   storageCapacity: false
----
-# The highest priority below the system classes, which some platforms reserve for kube-system.
-apiVersion: scheduling.k8s.io/v1
-kind: PriorityClass
-metadata: { name: {{ include "pflex.priorityClass" . }}, labels: {{ $labels }} }
-value: 1000000000
-description: Storage that other pods depend on.
 {{- with $class := .Values.storageClass }}
 {{- if .create }}
 {{- $parameters := dict }}

@@ -11,8 +11,8 @@
 {{- range $volume, $path := $paths }}
 {{- $claim := printf "%s-%s-%s-%d" $volume $.Release.Name $role $number }}
 {{- $name := printf "%s-%s" $.Release.Namespace $claim }}
-{{- if and $.Release.IsInstall ((lookup "v1" "PersistentVolume" "" $name).metadata).deletionTimestamp }}
-{{- fail (printf "PersistentVolume %s of the previous installation is still being deleted; try again shortly" $name) }}
+{{- if ((lookup "v1" "PersistentVolume" "" $name).metadata).deletionTimestamp }}
+{{- fail (printf "PersistentVolume %s is being deleted; try again when it and claim %s are gone" $name $claim) }}
 {{- end }}
 ---
 apiVersion: v1

@@ -23,7 +23,8 @@ spec:
   updateStrategy: { type: {{ eq $role "mgmt" | ternary "RollingUpdate" "OnDelete" }} }
   {{- if $.Values.nodes }}
   # The claims go with the chart's PersistentVolumes. The data stays on the nodes, where a new installation finds it.
-  persistentVolumeClaimRetentionPolicy: { whenDeleted: Delete, whenScaled: Delete }
+  # A volume does not bind to a recreated claim, so `kubectl scale` must keep the claims.
+  persistentVolumeClaimRetentionPolicy: { whenDeleted: Delete, whenScaled: Retain }
   {{- end }}
   minReadySeconds: 10
   selector:
