@@ -143,3 +143,41 @@ fn after_a_reboot_the_bare_staging_directory_is_not_published() {
     eventually("the record of the other volume is removed", || node.records().is_empty().then_some(()));
     node.assert_clean();
 }
+
+#[test]
+fn without_its_records_the_plugin_still_unmounts_and_detaches() {
+    let Some(mut node) = Node::start() else { return };
+    let [active, stale] = ["active", "stale"].map(|name| node.create(name, "16MiB", "ext4"));
+    let pods = [&active, &stale].map(|claim| {
+        node.stage(claim).unwrap();
+        node.publish(claim, &claim.name, false).unwrap()
+    });
+    fs::write(pods[0].join("data"), "not synced").unwrap();
+    node.kill_plugin();
+    fs::remove_dir_all(node.path("state")).unwrap();
+    node.force_detach(&stale);
+    node.restart_plugin();
+
+    for (claim, pod) in [&active, &stale].into_iter().zip(&pods) {
+        node.unpublish(claim, pod).unwrap();
+        node.unstage(claim).unwrap();
+    }
+    node.assert_clean();
+    node.stage(&active).unwrap();
+    assert_eq!(read_data(&active.staging), "not synced");
+}
+
+#[test]
+fn a_stale_target_is_covered_even_if_the_first_attempt_fails() {
+    let Some(node) = Node::start() else { return };
+    let claim = node.create("db", "16MiB", "ext4");
+    node.stage(&claim).unwrap();
+    let pod = node.publish(&claim, "pod", false).unwrap();
+    node.replace_tool("mount", "[ -e failed ] && exec $REAL \"$@\"; touch failed; exit 1");
+    node.force_detach(&claim);
+    eventually("the volume is removed", || node.records().is_empty().then_some(()));
+    assert!(node.path("failed").exists());
+    assert_eq!(write_data(&pod, "on the node's disk").unwrap_err().kind(), ErrorKind::ReadOnlyFilesystem);
+    node.unpublish(&claim, &pod).unwrap();
+    node.assert_clean();
+}

@@ -10,7 +10,7 @@ use super::{
     fixture::{Claim, Mode, Node, mount_column, read_data, refused, write_data},
     host::{has_block, open_direct, sh, size_of, write_block},
 };
-use crate::kit::io::MIB;
+use crate::kit::io::{MIB, eventually};
 
 const fn mib(count: i64) -> i64 {
     count << 20
@@ -70,6 +70,33 @@ fn file_systems_are_staged_published_measured_and_grown() {
         assert_eq!(node.expand(&any, mib(640), 0).unwrap(), mib(640));
         node.unstage(&any).unwrap();
     }
+}
+
+#[test]
+fn ext4_grows_offline_only_if_the_kernel_refuses_to_grow_it_online() {
+    let Some(node) = Node::start() else { return };
+    let claim = node.create("db", "16MiB", "ext4");
+    node.stage(&claim).unwrap();
+    write_data(&claim.staging, "kept").unwrap();
+    // The client may only be late, and the kubelet takes OUT_OF_RANGE as final.
+    refused(node.expand(&claim, mib(64), 0), Code::Unavailable, "not 64 MiB");
+    node.unstage(&claim).unwrap();
+    node.host.expect(0, "volume resize db --size 64MiB");
+    let is_64_mib = |volume: pflex_proto::pb::MappedVolumeInfo| volume.size_bytes == 64 * MIB;
+    let lookup = || pflex_attach::sdc_socket::lookup(&node.client_dir(), "db").ok()?.volume;
+    eventually("the client has the new size", || lookup().is_some_and(is_64_mib).then_some(()));
+
+    for (online, calls) in [("exit 0", "online\n"), ("echo Permission denied to resize; exit 1", "online\noffline\n")] {
+        let if_mounted = format!("if findmnt --source $1; then echo online >>calls; {online}; fi");
+        node.replace_tool("resize2fs", &format!("{if_mounted}; echo offline >>calls; exec $REAL $1"));
+        node.stage(&claim).unwrap();
+        assert_eq!(fs::read_to_string(node.path("calls")).unwrap(), calls);
+        assert_eq!(total_bytes(&node, &claim) > mib(32), calls.contains("offline"));
+        assert_eq!(read_data(&claim.staging), "kept");
+        fs::remove_file(node.path("calls")).unwrap();
+        node.unstage(&claim).unwrap();
+    }
+    node.assert_clean();
 }
 
 #[test]

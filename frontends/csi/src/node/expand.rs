@@ -45,11 +45,9 @@ impl Volume {
                 return Ok(size);
             } else if !deadline.wait().await {
                 let (has, wanted) = (format_size(size), format_size(required.max(volume_size)));
-                return Err(if volume_size < required {
-                    Status::out_of_range(format!("it has {has}, not {wanted}; expand it in the cluster first"))
-                } else {
-                    Status::unavailable(format!("its device still has {has}, not {wanted}; see `pflex status`"))
-                });
+                // Not OUT_OF_RANGE, which the kubelet takes as final: the client's cluster map may be out of date.
+                let message = format!("its device still has {has}, not {wanted}; see `pflex status`");
+                return Err(Status::unavailable(message));
             }
         }
     }

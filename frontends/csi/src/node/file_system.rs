@@ -1,23 +1,39 @@
 //! Checks, mounts and grows ext4 and XFS.
 
-use tonic::Status;
+use tonic::{Code, Status};
 use tracing::{info, warn};
 
-use super::{Volume, device::Device, record::Record, tools::Output};
+use super::{
+    Volume,
+    device::Device,
+    mounts::{MountTable, drop_leaked_mounts},
+    record::Record,
+    tools::Output,
+};
 use crate::capability::FileSystem;
 
 impl Volume {
-    /// Replays the journal of an unmounted ext4, repairs what is safe to repair, and grows it to the device's size.
-    /// Unlike online growth, that needs no CAP_SYS_RESOURCE.
-    pub(super) async fn check_and_grow_ext4(&self, device: &Device) -> Result<(), Status> {
-        self.e2fsck("-p", device).await?;
-        if self.ext4_can_grow(device).await? {
+    /// Replays the journal of an unmounted ext4, and repairs what is safe to repair.
+    pub(super) async fn check_ext4(&self, device: &Device) -> Result<(), Status> {
+        self.e2fsck("-p", device).await
+    }
+
+    /// Grows a writable file system that was just mounted. Offline growth needs no CAP_SYS_RESOURCE, but is the last
+    /// resort: it has no journal, so an interruption can damage the file system.
+    pub(super) async fn grow_at_stage(&self, record: &Record, device: &Device) -> Result<(), Status> {
+        match self.grow_online(record, device).await {
+            Err(refused) if refused.code() == Code::FailedPrecondition => {}
+            outcome => return outcome,
+        }
+        self.unmount(&record.staging_path, false).await?;
+        drop_leaked_mounts(&record.staging_path);
+        if !MountTable::read()?.has_device(device.number) {
             // `resize2fs` insists on a full check.
             self.e2fsck("-fp", device).await?;
             self.tools.run("resize2fs", &[&device.path]).await?;
-            info!(device = device.path, "ext4 was grown to the size of the volume");
+            info!(device = device.path, "ext4 was grown offline to the size of the volume");
         }
-        Ok(())
+        self.mount_staging_path(record, FileSystem::Ext4, device).await
     }
 
     pub(super) async fn mount_staging_path(
@@ -43,7 +59,8 @@ impl Volume {
         Err(Status::internal(format!("{}; check the mountOptions and the node's kernel log", status.message())))
     }
 
-    /// Grows a mounted file system to the device's size, unless it has that size.
+    /// Grows a mounted file system to the device's size, unless it has that size. FAILED_PRECONDITION means that it
+    /// is read-only, or an ext4 that can only grow offline.
     pub(super) async fn grow_online(&self, record: &Record, device: &Device) -> Result<(), Status> {
         let (program, can_grow, arguments) = match record.file_system() {
             Some(FileSystem::Ext4) => ("resize2fs", self.ext4_can_grow(device).await?, vec![device.path.as_str()]),
@@ -61,7 +78,7 @@ impl Volume {
         if output.status.success() {
             info!(device = device.path, "the file system was grown to the size of the volume");
             Ok(())
-        } else if output.text.contains("Permission denied to resize") {
+        } else if program == "resize2fs" && output.text.contains("Permission denied to resize") {
             Err(Status::failed_precondition(
                 "the kernel refuses to grow the mounted ext4, which needs CAP_SYS_RESOURCE and a file system without \
                  errors; it grows when all its pods on this node are stopped and started again",

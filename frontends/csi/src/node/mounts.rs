@@ -87,6 +87,17 @@ pub(super) fn remove_mount_point(path: &str) -> Result<(), Status> {
     }
 }
 
+/// A container that binds the host's root without propagation, as monitoring agents do, keeps a copy of each mount that
+/// existed at its start. The kernel unmounts such copies when their mount point is removed.
+pub(super) fn drop_leaked_mounts(path: &str) {
+    if let Ok(dir) = std::fs::metadata(path)
+        && std::fs::remove_dir(path).is_ok()
+    {
+        // The directory belongs to the kubelet, which is about to remove it and accepts that it is missing.
+        let _ = std::fs::create_dir(path).and_then(|()| std::fs::set_permissions(path, dir.permissions()));
+    }
+}
+
 impl Volume {
     pub(super) async fn mount(&self, arguments: &[&str]) -> Result<(), Status> {
         self.tools.run("mount", &[&["--no-mtab"], arguments].concat()).await.map(drop)

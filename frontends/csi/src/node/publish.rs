@@ -59,9 +59,9 @@ impl Volume {
     pub(super) async fn unpublish(self, handle: Handle, path: String) -> Result<(), Status> {
         let record = self.node.records.find(handle)?.filter(|record| record.targets.contains_key(&path));
         let Some(mut record) = record else {
-            // What garbage collection or a reboot has left; the path may also be another volume's.
-            if !MountTable::read()?.is_in_use(&path) && !self.node.records.any_has_path(&path)? {
-                self.unmount(&path, true).await?;
+            // What garbage collection, a reboot or a lost record has left; the path may also be another volume's.
+            if !self.node.records.any_has_path(&path)? {
+                self.unmount(&path, !MountTable::read()?.is_in_use(&path)).await?;
                 remove_mount_point(&path)?;
             }
             return Ok(());

@@ -169,14 +169,14 @@ impl Volume {
         record.file_system = Some(file_system.name().to_owned());
         let may_grow = matches!(content, Content::Existing(_)) && is_writable(record);
         if may_grow && file_system == FileSystem::Ext4 && !mounts.has_device(device.number) {
-            self.check_and_grow_ext4(device).await?;
+            self.check_ext4(device).await?;
         }
         if mounted.is_none() {
             create_mount_point(&record.staging_path, false)?;
             self.mount_staging_path(record, file_system, device).await?;
         }
-        if may_grow && file_system == FileSystem::Xfs {
-            self.grow_online(record, device).await?;
+        if may_grow {
+            self.grow_at_stage(record, device).await?;
         }
         Ok(())
     }

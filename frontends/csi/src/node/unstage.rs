@@ -1,5 +1,7 @@
 //! NodeUnstageVolume, and the removal of stale mounts and devices.
 
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::time::Duration;
 
 use pflex_proto::pb::Attachment;
@@ -10,8 +12,8 @@ use super::{
     Deadline, Volume,
     attachments::has_failed,
     device::Device,
-    mounts::{MountTable, remove_mount_point},
-    record::Record,
+    mounts::{MountTable, drop_leaked_mounts, remove_mount_point},
+    record::{Access, Record},
 };
 use crate::handle::Handle;
 
@@ -20,7 +22,11 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Volume {
     pub(super) async fn unstage(self, handle: Handle, path: String) -> Result<(), Status> {
-        if let Some(record) = self.node.records.find(handle)?.filter(|record| record.staging_path == path) {
+        let record = match self.node.records.load(self.id)? {
+            None => self.recover_record(handle, &path).await?,
+            Some(record) => Some(record).filter(|record| record.handle() == handle && record.staging_path == path),
+        };
+        if let Some(record) = record {
             self.remove(&record).await?;
             info!(volume = %handle, path, "volume unstaged");
         }
@@ -49,9 +55,29 @@ impl Volume {
         self.node.records.remove(self.id)
     }
 
+    /// Replaces the lost record of a volume that is mounted at `path`. If the mount stayed, Kubernetes would unmap the
+    /// volume with writes still in the page cache.
+    async fn recover_record(&self, handle: Handle, path: &str) -> Result<Option<Record>, Status> {
+        let Some(mounted) = MountTable::read()?.at(path).map(|mount| mount.device) else { return Ok(None) };
+        if self.node.records.any_has_path(path)? {
+            return Ok(None);
+        }
+        let is_mounted = |device: &str| std::fs::metadata(device).is_ok_and(|node| node.rdev() == mounted);
+        if self.node.attachments.find(self.id).await?.is_some_and(|it| !has_failed(&it) && !is_mounted(&it.device)) {
+            // The mount is of an earlier device, and somebody else has made the attachment.
+            return self.unmount(path, false).await.map(|()| None);
+        }
+        let access = Access { block: false, read_only: false, shared: false, mount_options: Vec::new() };
+        let record = Record::new(handle, path.to_owned(), access);
+        self.node.records.save(&record).await?;
+        Ok(Some(record))
+    }
+
     async fn unmount_all(&self, record: &Record, is_stale: bool) -> Result<(), Status> {
         let mounts = MountTable::read()?;
-        for target in record.targets.keys().filter(|target| mounts.is_in_use(target)) {
+        // An earlier attempt may have ended between the unmount and the placeholder.
+        let is_bare = |target: &str| is_stale && mounts.at(target).is_none() && Path::new(target).is_dir();
+        for target in record.targets.keys().filter(|target| mounts.is_in_use(target) || is_bare(target)) {
             if !is_stale {
                 return Err(Status::failed_precondition(format!("it is still published at {target}")));
             }
@@ -74,16 +100,5 @@ impl Volume {
                 outcome => return outcome,
             }
         }
-    }
-}
-
-/// A container that binds the host's root without propagation, as monitoring agents do, keeps a copy of each mount that
-/// existed at its start. The kernel unmounts such copies when their mount point is removed.
-fn drop_leaked_mounts(path: &str) {
-    if let Ok(dir) = std::fs::metadata(path)
-        && std::fs::remove_dir(path).is_ok()
-    {
-        // The directory belongs to the kubelet, which is about to remove it and accepts that it is missing.
-        let _ = std::fs::create_dir(path).and_then(|()| std::fs::set_permissions(path, dir.permissions()));
     }
 }
