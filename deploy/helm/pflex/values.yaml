@@ -11,7 +11,7 @@ image:
 # Store everything on these nodes, with no other StorageClass. Each entry is one server, and replaces `sds.replicas` and
 # `sds.devices.count`. The first entries also hold the MDMs and the console. Add entries only at the end.
 #   - name: node1                          # the node's label kubernetes.io/hostname
-#     devices: [/dev/disk/by-id/nvme-a]    # blank disks under stable names, equally many in each entry
+#     devices: [/dev/disk/by-path/SLOT]    # blank disks under stable names, equally many in each entry
 nodes: []
 
 # Install only the CSI driver, for a cluster that runs elsewhere.
