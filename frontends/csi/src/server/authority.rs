@@ -170,7 +170,8 @@ mod tests {
     #[test]
     fn every_encoding_of_an_authority_is_replaced_however_the_bytes_arrive() {
         let long = [b"\x7f\x49".as_slice(), &[b'/'; 200]].concat();
-        let cases: [(u8, &[u8], &[u8], &[u8]); 7] = [
+        type Bytes<'a> = &'a [u8];
+        let cases: [(u8, Bytes<'_>, Bytes<'_>, Bytes<'_>); 7] = [
             (0, b"\x83\x86\x41", b"\x02/s", b"\x5f\x01a"),
             (0, b"\x3f\xe1\x1f\x44\x02\x41\x01\x01", &long, b""),
             (0, b"\x11", b"\x89\x60\x88\x33\x04\x41\x97\x41\xc9\xd7", b""),
