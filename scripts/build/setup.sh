@@ -79,7 +79,9 @@ if [ "${1:-all}" = peers ]; then
   tool etcdctl etcd-client
 fi
 if [ "${1:-all}" = kubernetes ]; then
-  for package in buildah conntrack containerd git iptables jq mmdebstrap openssl python3 runc; do tool $package $package; done
+  for package in buildah conntrack containerd git iptables jq mmdebstrap openssl python3 runc; do
+    tool $package $package
+  done
   tool etcd etcd-server
   [ -x /usr/lib/cni/bridge ] || missing+=(containernetworking-plugins)
 fi

@@ -11,7 +11,7 @@ image:
 # Store everything on these nodes, with no other StorageClass. Each entry is one server, and replaces `sds.replicas` and
 # `sds.devices.count`. The first entries also hold the MDMs and the console. Add entries only at the end.
 #   - name: node1                          # the node's label kubernetes.io/hostname
-#     devices: [/dev/disk/by-path/SLOT]    # blank disks under stable names, equally many in each entry
+#     devices: [/dev/disk/by-path/SLOT]    # blank disks under stable names, the same number in each entry
 nodes: []
 
 # Install only the CSI driver, for a cluster that runs elsewhere.
@@ -95,7 +95,7 @@ csi:
     resources: { requests: { cpu: 20m, memory: 32Mi } }
   # For the pods on each node, and the default for MDMs, servers and the controller.
   priorityClassName: system-node-critical
-  # The remaining values are for the pod on each node.
+  # The remaining values of `csi` are for the node plugin's DaemonSet.
   nodeSelector: {}
   tolerations: [{ operator: Exists }]
   # The plugin's /health and /metrics, at the node's address.
@@ -113,7 +113,7 @@ client:
   namePrefix: k8s-
   # Empty: `csi.nodeSelector`. The plugin runs only where a client does.
   nodeSelector: {}
-  # At the node's address. A client from the Debian package uses 8003 to 8005.
+  # Host ports. A client from the Debian package uses 8003 to 8005.
   ports: { control: 8703, management: 8704 }
   resources: { requests: { cpu: 100m, memory: 256Mi } }
 

@@ -38,7 +38,7 @@ impl FileSystem {
 /// How to mount a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Mount {
-    /// `None`: whichever the volume has, and ext4 for a new one.
+    /// `None`: the volume's existing file system, or the node plugin's default for a blank volume.
     pub(crate) file_system: Option<FileSystem>,
     pub(crate) options: Vec<String>,
 }
@@ -64,7 +64,7 @@ impl Capability {
             Some(AccessType::Mount(mount)) => mount,
         };
         if matches!(mode, Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter) {
-            let cause = "nodes that share a writable ext4 or XFS file system destroy it";
+            let cause = "mounting a writable ext4 or XFS file system on several nodes corrupts it";
             return Err(invalid(format!("ReadWriteMany needs `volumeMode: Block`, because {cause}")));
         }
         let file_system = FileSystem::from_name(&mount.fs_type);

@@ -58,7 +58,7 @@ macro_rules! mdm_read {
     }};
 }
 
-/// Sends a mutating RPC exactly once, and fills in its request id:
+/// Sends a mutating RPC with a request id, so that it takes effect at most once despite retries:
 /// `mdm_write!(mdm, AdminClient.create_volume(request))`.
 macro_rules! mdm_write {
     ($mdm:expr, $client:ident . $method:ident ($request:expr)) => {

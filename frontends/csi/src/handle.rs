@@ -15,7 +15,7 @@ pub(crate) struct Handle {
 }
 
 impl Handle {
-    /// Parses a request's field. `None` if the driver never issues such an id, so that nothing can have it.
+    /// Parses a request's field. `None` if the id is malformed, which callers treat as an object that does not exist.
     pub(crate) fn parse(field: &str, text: &str) -> Result<Option<Self>, Status> {
         let parts = required(field, text)?.split_once(':');
         Ok(parts.and_then(|(cluster, id)| {

@@ -7,7 +7,7 @@ const MAX_BYTES: usize = 63;
 /// Hexadecimal digits of the hash that keeps converted names distinct.
 const HASH_DIGITS: usize = 24;
 
-/// Returns `name` if it is valid for a volume or client, and otherwise its valid beginning with a hash of all of it.
+/// Returns `name` if it is valid for a volume or client, and otherwise its valid prefix plus a hash of the name.
 pub(crate) fn object_name(name: &str) -> String {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     let starts_well = name.starts_with(|c: char| c.is_ascii_alphanumeric());

@@ -1,4 +1,4 @@
-//! Runs the calls for one volume one after the other, and each to its end.
+//! Serializes the calls for each volume or snapshot, and runs each to completion.
 //!
 //! Kubernetes cancels a slow call and repeats it. Cancelling must not interrupt `mkfs` or the wait for fencing, so the
 //! work continues in a task. The repeated call waits for that task, and then finds nothing left to do.

@@ -15,7 +15,8 @@ CHART = f"pflex '{ROOT}/deploy/helm/pflex' --namespace storage"
 BY_HAND = "operator.enabled=false,csi.enabled=false"
 NODES = "mdm.replicas=1,nodes[0].name=a,nodes[0].devices={/dev/sdb},nodes[1].name=b,nodes[1].devices={/dev/sdb}"
 # What `helm upgrade --reuse-values` leaves out after release 0.3.0.
-REUSED = ",".join(f"{key}=null" for key in "nodes external operator pool csi client storageClass snapshotClass sds.devices.group".split())
+REUSED = ",".join(f"{key}=null" for key in
+                  "nodes external operator pool csi client storageClass snapshotClass sds.devices.group".split())
 UID = re.search(r"^USER (\d+)", (ROOT / "Dockerfile").read_text(), re.M)[1]
 
 
@@ -83,8 +84,9 @@ def compose(lab):
 
 def helm(lab):
     run(f"helm lint --strict '{ROOT}/deploy/helm/pflex'")
-    for values, complaint in (("mdm.replicas=2", "replicas"), ("csi.kubletDir=/k", "kubletDir"), ("pool.copies=4", "4 copies"),
-                              ("external.mdm={a:8001}", "external.secret"), (f"{NODES},nodes[1].name=a", "listed twice"),
+    for values, complaint in (("mdm.replicas=2", "replicas"), ("csi.kubletDir=/k", "kubletDir"),
+                              ("pool.copies=4", "4 copies"), ("external.mdm={a:8001}", "external.secret"),
+                              (f"{NODES},nodes[1].name=a", "listed twice"),
                               ("storageClass.default=true", "its own class")):
         assert complaint in run(f"helm template {CHART} --set '{values}' 2>&1", 1), values
     version = run(f"'{os.environ['PFLEX']}' --version").split()[1]

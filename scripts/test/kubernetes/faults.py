@@ -14,7 +14,7 @@ OUT_OF_SERVICE = {"key": "node.kubernetes.io/out-of-service", "value": "nodeshut
 
 
 def scenario(release: Release) -> str:
-    """A load on XFS lives through a snapshot, a restore, an expansion, and the deletion of each kind of pod."""
+    """A load on XFS survives a snapshot, a restore, an expansion, and the deletion of each kind of pod."""
     kube = release.kube
     claim(kube, "data", storage_class(kube, "xfs", {"csi.storage.k8s.io/fstype": "xfs"}))
     load = Pod.create(kube, "load", "node2", "data", writes=True).progresses()
@@ -94,12 +94,12 @@ def lose_node(release: Release, cut: Callable[[], None], keeps_writing: bool) ->
 
 
 def node_loss(release: Release) -> str:
-    """node2 loses Kubernetes but keeps writing. After the out-of-service taint it is fenced, and later cleans up."""
+    """node2 loses the API server but keeps writing. The out-of-service taint fences it, and it later cleans up."""
     return lose_node(release, release.lab.node2.disconnect_from_kubernetes, keeps_writing=True)
 
 
 def node_cut(release: Release) -> str:
-    """The same with node2's whole network down, so that its last IO is still pending when it returns."""
+    """Like node-loss, with node2's whole network down, so that its last IO is still pending when it returns."""
     return lose_node(release, release.lab.node2.disconnect, keeps_writing=False)
 
 

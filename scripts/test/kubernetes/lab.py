@@ -89,7 +89,7 @@ class Cgroup:
         return pids
 
     def remove(self) -> None:
-        """Kills its processes first."""
+        """Kills the cgroup's processes, and removes it."""
 
         def is_gone() -> bool:
             for pid in self.pids():
@@ -153,7 +153,7 @@ class Node:
         return run("losetup", "--find", "--show", "--direct-io=on", file)
 
     def enter(self) -> list[str]:
-        """Returns the words that run a command on the node."""
+        """Returns the command prefix that runs a command on the node."""
         pid = (self.directory / "pid").read_text()
         return ["nsenter", "--target", pid, "--net", "--mount", "--uts", "--ipc", "--pid", "--cgroup"]
 

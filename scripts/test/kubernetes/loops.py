@@ -41,7 +41,7 @@ def owned(node: Path | None, attachments: set[str]) -> dict[int, str]:
         or file.removeprefix("/pflex-").removesuffix(" (deleted)") in attachments
     }
     devices = {os.makedev(7, number) for number in own}
-    # Asking about another program's fuse device could block.
+    # An ioctl on another program's fuse device could block.
     others = {number: file for number, file in files.items() if number not in own and not file.startswith("/pflex-")}
     return own | {number: file for number, file in others.items() if backing_device(number) in devices}
 

@@ -91,7 +91,7 @@ def one(release: Release) -> str:
 
 
 def many(release: Release) -> str:
-    """Measures the same for 50 claims at once on one node, and the memory of that node's pods."""
+    """Measures the time to start 50 claims at once on one node, and the memory of that node's pods."""
     for component in ("client", "csi-node"):
         release.kube.delete("Pod", release.pods(component, "node2")[0]["metadata"]["name"])
     release.wait_until_healthy()

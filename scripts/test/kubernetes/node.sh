@@ -29,8 +29,8 @@ mount_cgroups() {
   done
 }
 
-# A /dev of its own keeps the pods from changing the machine's. It does not follow the kernel, so it gets the nodes of
-# loop devices in advance.
+# A private /dev keeps the pods from changing the machine's. The kernel does not populate it, so the loop devices' files
+# are created in advance.
 mount_devices() {
   mkdir /run/dev
   mount -t tmpfs -o mode=755 dev /run/dev
@@ -106,7 +106,8 @@ END
   daemon kube-controller-manager --kubeconfig "$KUBECONFIG" --secure-port 0 --leader-elect=false \
     --service-account-private-key-file accounts.key --root-ca-file certs/apiserver.crt --flex-volume-plugin-dir flex
   daemon kube-scheduler --kubeconfig "$KUBECONFIG" --secure-port 0 --leader-elect=false
-  printf 'cluster.local {\n bind %s\n kubernetes cluster.local {\n kubeconfig %s lab\n }\n}\n' $api "$KUBECONFIG" >Corefile
+  printf 'cluster.local {\n bind %s\n kubernetes cluster.local {\n kubeconfig %s lab\n }\n}\n' \
+    $api "$KUBECONFIG" >Corefile
   daemon coredns -conf Corefile
   if [ -x "$lab/sidecars/snapshot-controller" ]; then
     kubectl create --filename "$lab/sidecars/crds" >/dev/null

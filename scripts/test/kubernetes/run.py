@@ -41,7 +41,7 @@ COMMANDS = {
     "up": "Starts a new lab, runs `install`, `join` and the given steps, and leaves it up. Later runs use it.",
     "down": "Removes the lab.",
     "reload": "Rebuilds the image, upgrades the chart, and restarts the release's pods.",
-    "shell": "Runs the remaining words, or a shell, on node1, with kubectl and helm.",
+    "shell": "Runs the remaining arguments as a command, or a shell, on node1, with kubectl and helm.",
 }
 CONDA_PACKAGES = (
     *(f"kubernetes-{part}=1.34.3" for part in ("server", "node", "client")),

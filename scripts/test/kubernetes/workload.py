@@ -114,7 +114,7 @@ class Pod:
         return words[2], words[3].split(",")
 
     def log(self) -> list[str]:
-        """Reads the node's disk, which also works while the node is cut off."""
+        """Reads the node's disk, which also works while the node is partitioned."""
         files = sorted(self.kube.lab.directory.glob(f"node?/log/pods/*_{self.uid}/load/*.log"))
         return [line for file in files for line in file.read_text().split("\n")[:-1]]
 

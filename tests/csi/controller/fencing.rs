@@ -1,5 +1,5 @@
 //! A frozen server may accept the IO of an unpublished node, until it thaws or 70 s have passed. Fencing waits for
-//! that only while the server's replicas count.
+//! that only while the server has an in-sync or fallback replica.
 
 use std::{fmt::Debug, thread, time::Duration};
 
@@ -117,7 +117,7 @@ async fn unpublish_does_not_wait_for_a_replaced_server_whose_late_writes_are_und
     let connections: Vec<_> = (0..CHUNKS).map(|_| open(&cluster, 1)).collect();
     wait_for_condition(&driver, &id, false).await;
 
-    // The node of sdc1 and sds2 freezes with writes in flight. The MDM pauses, so that none is resent to sds1 before.
+    // The node of sdc1 and sds2 freezes with writes in flight. The MDM pauses, so that none is resent to sds1 first.
     cluster.signal("mdm1", Signal::STOP);
     cluster.signal("sds2", Signal::STOP);
     let write = |(chunk, mut disk): (u64, NbdClient)| {

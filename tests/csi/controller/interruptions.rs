@@ -9,7 +9,7 @@ use tonic::Code;
 use super::driver::*;
 use crate::kit::{Cluster, io};
 
-/// The command line leaves what a driver would that was killed after each step.
+/// Uses the CLI to recreate the state that a killed controller leaves after each step.
 pub(super) async fn unfinished_volumes_are_completed(cluster: &Cluster, driver: &Driver) {
     let (source, unrelated) = (driver.volume("seed").await, driver.volume("other-seed").await);
     for command in [
@@ -38,7 +38,7 @@ pub(super) async fn unfinished_volumes_are_completed(cluster: &Cluster, driver: 
     complete(clone("orphaned", 16 * MIB, &source)).await;
 }
 
-/// Repeats a creation as the provisioner does, after the errors that leave its outcome open.
+/// Repeats a creation as the provisioner does, after each error that leaves its outcome unknown.
 async fn provision(driver: &Driver, request: CreateVolumeRequest) -> Volume {
     let attempts = async {
         loop {

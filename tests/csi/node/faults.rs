@@ -35,7 +35,7 @@ fn mounts_outlive_the_plugin_the_attach_service_and_the_client() {
         move || write_data(&pod, "paused")
     });
     node.restart_attach_service();
-    // The new plugin collects garbage at once, and must not take the paused volume for that.
+    // The new plugin collects garbage at once, and must not collect the paused volume.
     node.restart_plugin();
     assert!(problem(&node, &claim, &pod).unwrap().contains("paused"));
     assert!(node.stats(&claim, &pod).unwrap().usage[0].available > 0 && !writer.is_finished());

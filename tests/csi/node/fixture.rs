@@ -44,7 +44,7 @@ pub(super) struct Claim {
 /// Killed on drop.
 struct Process(Child);
 
-/// The plugin of the other tests, which start this executable again so that they can kill it and replace its tools.
+/// Runs the plugin for the other tests, which re-execute this binary so that they can kill it and replace its tools.
 #[test]
 #[ignore = "not a test"]
 fn plugin_process() {

@@ -78,7 +78,7 @@ fn ext4_grows_offline_only_if_the_kernel_refuses_to_grow_it_online() {
     let claim = node.create("db", "16MiB", "ext4");
     node.stage(&claim).unwrap();
     write_data(&claim.staging, "kept").unwrap();
-    // The client may only be late, and the kubelet takes OUT_OF_RANGE as final.
+    // The client's cluster map may just be out of date, and the kubelet takes OUT_OF_RANGE as final.
     refused(node.expand(&claim, mib(64), 0), Code::Unavailable, "not 64 MiB");
     node.unstage(&claim).unwrap();
     node.host.expect(0, "volume resize db --size 64MiB");
@@ -115,7 +115,7 @@ fn a_block_volume_is_published_read_write_and_read_only_and_grown() {
     node.host.expect(0, "volume resize raw --size 32MiB");
     assert_eq!(node.expand(&claim, mib(32), 0).unwrap(), mib(32));
     assert_eq!([size_of(&writer), size_of(&reader)], [32 * MIB; 2]);
-    // The kubelet asks about a node of its own.
+    // The kubelet passes a device file of its own.
     let device = node.host.attach_root().join("dev/raw").canonicalize().unwrap();
     for path in [&writer, &reader, &device] {
         assert_eq!(node.stats(&claim, path).unwrap().usage[0].total, mib(32));

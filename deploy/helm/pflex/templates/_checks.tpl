@@ -1,4 +1,4 @@
-{{/* Rejects combinations of values, which values.schema.json cannot explain. */}}
+{{/* Rejects invalid combinations of values, with clearer messages than values.schema.json could give. */}}
 {{- define "pflex.checks" -}}
 {{- $values := .Values }}
 {{- $csi := include "pflex.hasCsi" . }}
@@ -8,7 +8,7 @@
 
 {{- if include "pflex.isExternal" . }}
 {{- if not $csi }}{{ fail "external.mdm: with csi.enabled=false there is nothing to install" }}{{ end }}
-{{- if $values.nodes }}{{ fail "nodes: an external cluster has its own; remove nodes or external.mdm" }}{{ end }}
+{{- if $values.nodes }}{{ fail "nodes: not allowed with an external cluster; remove nodes or external.mdm" }}{{ end }}
 {{- if not $values.external.secret }}
 {{- fail "external.secret is empty; name a Secret with the entries ca-cert.pem and api-key" }}
 {{- end }}

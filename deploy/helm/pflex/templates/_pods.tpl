@@ -50,7 +50,7 @@ projected:
 { name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
 {{- end }}
 
-{{/* The kubelet creates host directories for root, and ignores their fsGroup. Takes (list $ RESOURCES). */}}
+{{/* Sets the owner of host directories, to which the kubelet does not apply fsGroup. Takes (list $ RESOURCES). */}}
 {{- define "pflex.ownContainer" -}}
 {{ include "pflex.image" . }}
 securityContext:

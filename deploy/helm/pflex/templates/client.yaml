@@ -3,7 +3,7 @@
 {{- $labels := include "pflex.labels" (list . "client") }}
 {{- $keys := include "pflex.keyDir" . }}
 {{- $operator := include "pflex.hasOperator" . }}
-# Apart from the plugin's DaemonSet, so that the process that talks to the network needs no privileges.
+# Separate from the plugin's DaemonSet, so that the process that talks to the network needs no privileges.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: { name: {{ .Release.Name }}-client, labels: {{ $labels }} }

@@ -25,7 +25,7 @@ spec:
       hostPID: true
       securityContext: { runAsUser: 0, runAsGroup: 0 }
       containers:
-        # No mount of the kubelet's directory here: those processes would pin the workloads' mounts.
+        # No mount of the kubelet's directory here: the holders of fuse devices would pin the workloads' mounts.
         - name: attach
           {{- include "pflex.image" (list . ($csi.resources).attach) | nindent 10 }}
           securityContext: { privileged: true, readOnlyRootFilesystem: true }

@@ -27,10 +27,10 @@ spec:
   persistentVolumeReclaimPolicy: Retain
   {{- if eq $volume "state" }}
   capacity: { storage: {{ $own.state.size | quote }} }
-  # The directory of a `local` volume would have to exist.
+  # Not a `local` volume, whose directory must already exist.
   hostPath: { path: {{ $path }}, type: DirectoryOrCreate }
   {{- else }}
-  # The size only matches the claim's. A server uses the whole disk.
+  # The size is nominal, to match the claim. A server uses the whole disk.
   capacity: { storage: {{ $own.devices.size | quote }} }
   volumeMode: Block
   local: { path: {{ $path | quote }} }

@@ -22,7 +22,7 @@ spec:
   # client interrupts applications, so the administrator picks the moment.
   updateStrategy: { type: {{ eq $role "mgmt" | ternary "RollingUpdate" "OnDelete" }} }
   {{- if $.Values.nodes }}
-  # The claims go with the chart's PersistentVolumes. The data stays on the nodes, where a new installation finds it.
+  # Uninstalling deletes the claims and their PersistentVolumes. The data stays on the nodes for a new installation.
   # A volume does not bind to a recreated claim, so `kubectl scale` must keep the claims.
   persistentVolumeClaimRetentionPolicy: { whenDeleted: Delete, whenScaled: Retain }
   {{- end }}

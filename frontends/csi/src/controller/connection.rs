@@ -1,4 +1,4 @@
-//! The controller's connection to the cluster, which follows the Secret with its credentials.
+//! The controller's connection to the cluster. It is recreated when the credentials in the Secret change.
 
 use pflex_common::{mdm::MdmClient, tls_pem_files::CA_CERTIFICATE};
 use pflex_proto::grpc_error_status::Reason;
@@ -56,7 +56,7 @@ impl Connector {
         let mdm = self.options.client("CSI controller").await.map_err(|why| {
             Status::unavailable(format!(
                 "the driver has no usable credentials for the pflex cluster: {why}; its Secret is filled in shortly \
-                 after the installation, so if this lasts, check the Secret and the operator's log"
+                 after the installation, so if this persists, check the Secret and the operator's log"
             ))
         })?;
         *current = Some((credentials, mdm.clone()));

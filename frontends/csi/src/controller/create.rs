@@ -35,7 +35,7 @@ struct Wanted {
     class: Class,
     keys: Option<KeyRing>,
     range: SizeRange,
-    /// The smallest size for the volume's uses, and what needs it.
+    /// The smallest size that the capabilities allow, and its reason for error messages.
     minimum: (u64, &'static str),
     source: Option<(Kind, String)>,
     owner: Labels,
@@ -94,7 +94,7 @@ impl Wanted {
             return Err(conflict(&why));
         }
         let recorded = cluster.labels(volume.id).await?.remove(SOURCE);
-        // Another driver may have grown and finished the volume meanwhile, so its size is read after the label.
+        // Another controller may have grown and finished the volume meanwhile, so its size is read after the label.
         let deleted = || Status::aborted(format!("volume {} has just been deleted; try again", self.name));
         let volume = cluster.named(by_id(volume.id)).await?.ok_or_else(deleted)?;
         let has_same_source = match &recorded {
@@ -161,8 +161,8 @@ impl Wanted {
         })
     }
 
-    /// Whether an unfinished volume can stem from this request. The cluster records only a clone's volume tree, and the
-    /// source may have been deleted since.
+    /// Whether this request may have created an unfinished volume. The cluster records only a clone's volume tree, and
+    /// the source may have been deleted since.
     async fn may_be_origin_of(&self, cluster: &Cluster, volume: &pb::Volume) -> Result<bool, Status> {
         let is_clone = volume.layer_id != 0;
         let Some((kind, id)) = &self.source else { return Ok(!is_clone) };

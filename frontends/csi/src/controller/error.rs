@@ -4,7 +4,7 @@ use pflex_common::mdm::MdmError;
 use pflex_proto::grpc_error_status::Reason;
 use tonic::{Code, Status};
 
-/// Only the text tells a refusal because of a running snapshot or clone from a lasting one.
+/// Marks the transient rejection while a snapshot or clone is in progress. The MDM has no reason code for it.
 const BUSY: &str = "in progress";
 
 /// UNAVAILABLE and ABORTED tell the sidecars that the call may yet take effect, so that they repeat it even for a

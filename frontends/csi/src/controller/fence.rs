@@ -29,7 +29,7 @@ use crate::cluster::{mdm_read, mdm_write};
 const UNMAPPING: &str = "unmapping";
 /// The MDM's `REVOKED_WITHIN_MS`: no IO token is valid for longer after its revocation.
 pub const REVOKED_WITHIN_MS: u64 = 70_000;
-/// The MDM answers at once while it waits only for servers that are down.
+/// Avoids a busy loop: the MDM does not block the request if all pending servers are down.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A check for exempt servers makes the MDM visit every PG, and all volumes of a lost node wait at once.
 const EXEMPTION_INTERVAL: Duration = Duration::from_secs(1);
@@ -70,7 +70,7 @@ async fn wait(cluster: &Cluster, volume: &pb::Volume, until: Option<u64>, now: u
     record(cluster, volume, String::new()).await
 }
 
-/// A recorded deadline can lie beyond the bound if log time went back, after a restore from a backup.
+/// Caps the deadline at [`REVOKED_WITHIN_MS`] from now, because a restore from a backup can set log time back.
 fn deadline(recorded: Option<u64>, now: u64) -> u64 {
     recorded.unwrap_or(u64::MAX).min(now.saturating_add(REVOKED_WITHIN_MS))
 }

@@ -6,7 +6,7 @@
 //!   confirmation would not prove this, because a server confirms a map before it applies the PGs in it.
 //! - A write on the server's own disk has a version of the old epoch above its watermark, so the resync undoes it
 //!   (S10, S25). Only a forced promotion (S12), which accepts stale data, can bring it back.
-//! - The server becomes a primary again only through a newer map, which has the revocation. So an exemption lasts.
+//! - The server becomes a primary again only through a newer map, which has the revocation. So it stays exempt.
 //!
 //! All pools count, because a volume may be moving between them.
 
@@ -21,7 +21,7 @@ use crate::cluster::{mdm_list, mdm_read};
 /// Whether all of these servers are exempt. Must be called after the unmap.
 pub(super) async fn are_exempt(cluster: &Cluster, names: &[String]) -> Result<bool, Status> {
     let servers = mdm_list!(cluster.mdm, sds(pb::ListRequest::default())).map_err(to_status)?;
-    // The servers' counters usually spare the long list of PGs.
+    // The servers' counters usually avoid listing all PGs.
     if servers.iter().any(|row| row.pgs_in_sync > 0 && row.sds.as_ref().is_some_and(|sds| names.contains(&sds.name))) {
         return Ok(false);
     }
@@ -34,7 +34,7 @@ pub(super) async fn are_exempt(cluster: &Cluster, names: &[String]) -> Result<bo
     Ok(hold_no_complete_replica(names, &servers, &pgs))
 }
 
-/// The two lists are of different moments, so a name or device that `servers` lacks makes the answer `false`.
+/// The two lists are read at different times, so a name or device that `servers` lacks makes the answer `false`.
 fn hold_no_complete_replica(names: &[String], servers: &[pb::SdsRow], pgs: &[pb::Pg]) -> bool {
     let mut unknown: HashSet<&String> = names.iter().collect();
     let mut is_elsewhere = HashMap::new();

@@ -1,4 +1,4 @@
-//! Lists volumes with their nodes and condition, and pages lists.
+//! Lists volumes with their nodes and condition, and paginates lists.
 
 use std::collections::BTreeMap;
 

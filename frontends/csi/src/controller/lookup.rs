@@ -99,7 +99,7 @@ impl Cluster {
     }
 
     pub(super) fn describe_foreign(&self, kind: impl fmt::Display, id: &str) -> String {
-        format!("{kind} {id} belongs to another pflex cluster than the driver's, which is {}", self.id)
+        format!("{kind} {id} belongs to another pflex cluster; the driver's cluster is {}", self.id)
     }
 
     /// Returns the client with this name or `id:N`.

@@ -51,7 +51,7 @@ impl Class {
     pub(super) fn keys(&self, secrets: &Parameters) -> Result<Option<KeyRing>, Status> {
         match (self.encrypted, secrets.get(KEY_ENTRY)) {
             (Some(false), _) | (None, None) => Ok(None),
-            // Whoever supplies a key expects encryption, and must not get plain text unawares.
+            // A key implies that the user expects encryption, so do not silently create an unencrypted volume.
             (None, Some(_)) => Err(Status::invalid_argument(
                 "the StorageClass names a Secret with a key, but lacks the parameter `encrypted`; set it to \"true\"",
             )),
@@ -84,7 +84,7 @@ impl Limits {
     pub(super) fn from_labels(volume: &str, labels: &Labels) -> Result<Self, Status> {
         Self::read(labels, IOPS_LIMIT, BANDWIDTH_LIMIT).map_err(|why| {
             Status::failed_precondition(format!(
-                "volume {volume} has an invalid label, which `pflex label` sets: {why}"
+                "volume {volume} has an invalid label: {why}; correct it with `pflex label set`"
             ))
         })
     }

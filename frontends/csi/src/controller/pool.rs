@@ -27,7 +27,7 @@ impl Pool {
         let unavailable = row.pgs_unavailable + row.pgs_unassigned;
         let affected = |count: u32, state: &str| format!("pool {name} has {count} {state}; see `pflex status`");
         let (abnormal, message) = if unavailable > 0 {
-            (true, affected(unavailable, "unavailable placement groups, whose IO waits"))
+            (true, affected(unavailable, "unavailable placement groups, so IO is paused"))
         } else if self.is_full() {
             (true, self.describe_full())
         } else if row.pgs_degraded > 0 {
@@ -98,7 +98,7 @@ pub(super) async fn capacity(
     let class = Class::parse(&request.parameters, &Default::default())?;
     let pools = Pools::read(&cluster).await?;
     let pool = pools.for_class(&class)?;
-    // The provisioner asks for all uses at once, with a capability that has no access mode.
+    // The provisioner sends a placeholder capability without an access mode, which is ignored.
     let stated = request.volume_capabilities.iter().filter(|one| one.access_mode.is_some_and(|mode| mode.mode != 0));
     let capabilities: Result<Vec<_>, _> = stated.map(|capability| Capability::parse(Some(capability))).collect();
     let unprovisioned = match capabilities.is_ok() && !pool.is_full() {

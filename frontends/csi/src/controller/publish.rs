@@ -70,7 +70,7 @@ pub(super) async fn unpublish(
     let done = csi::ControllerUnpublishVolumeResponse {};
     let Some(handle) = Kind::Volume.handle(&request.volume_id)? else { return Ok(done) };
     if handle.cluster != cluster.id {
-        // The node may still be writing to it.
+        // Success would claim that the node is fenced, but it may still be writing to the volume.
         return Err(Status::not_found(cluster.describe_foreign(Kind::Volume, &request.volume_id)));
     }
     let Some(volume) = cluster.named(handle.reference()).await? else { return Ok(done) };
@@ -87,7 +87,7 @@ pub(super) async fn unpublish(
     Ok(done)
 }
 
-/// Concurrent calls can pass together. The node's attach service then refuses the excess.
+/// Concurrent calls can exceed the limit together. The node's attach service then refuses the excess volumes.
 fn check_attachment_limit(node: &str, mapped: u32) -> Result<(), Status> {
     if (mapped as usize) < MAX_ATTACHMENTS {
         return Ok(());

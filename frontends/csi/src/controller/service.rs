@@ -10,8 +10,8 @@ use super::{create, group, listing, pool, publish, snapshot, volume};
 use crate::pb::{self as csi, controller_server::Controller, group_controller_server::GroupController};
 use crate::{cluster::ClusterOptions, operations::Operations};
 
-/// How long a change is retried while another one is in its way. A volume allows one snapshot or clone at a time, which
-/// takes a fraction of a second, whereas the sidecars' pauses between retries double up to minutes.
+/// How long a change is retried while it conflicts with another. A volume allows one snapshot or clone at a time, which
+/// takes a fraction of a second, whereas the sidecars' exponential backoff grows much longer.
 const RETRY_ABORTED_FOR: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -34,7 +34,7 @@ impl Service {
         call(self.connector.connect().await?, request.into_inner()).await.map(Response::new)
     }
 
-    /// Runs a call to its end, after the earlier ones with this key.
+    /// Runs a call to completion, serialized with the other calls that have this key.
     async fn change<Q, A, F>(&self, key: String, request: Request<Q>, call: fn(Cluster, Q) -> F) -> Reply<A>
     where
         Q: Clone + Send + 'static,

@@ -53,7 +53,7 @@ impl SizeRange {
     }
 }
 
-/// Returns the smallest size that allows all of these uses, and what needs it.
+/// Returns the smallest size that allows all of these capabilities, and its reason for error messages.
 pub(super) fn minimum(capabilities: &[Capability]) -> (u64, &'static str) {
     let mounts = capabilities.iter().filter_map(|capability| capability.mount.as_ref());
     let file_systems = mounts.map(|mount| mount.file_system.unwrap_or(FileSystem::Ext4));

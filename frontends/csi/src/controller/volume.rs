@@ -74,7 +74,7 @@ pub(super) async fn validate(
         parameters,
         mutable_parameters,
     } = request;
-    // A missing field is an error; a use that the driver does not support is an answer.
+    // A missing field is an RPC error. An unsupported capability gets a response without `confirmed`.
     let is_complete = |one: &csi::VolumeCapability| one.access_mode.is_some() && one.access_type.is_some();
     let capabilities = match Capability::parse_all(&volume_capabilities) {
         Err(status) if volume_capabilities.is_empty() || !volume_capabilities.iter().all(is_complete) => {

@@ -1,4 +1,4 @@
-//! What the plugin asks this node's attach service. Each call connects anew, because the service may have restarted.
+//! Requests to this node's attach service. Each call opens a new connection, because the service may have restarted.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -35,12 +35,12 @@ impl Attachments {
         Ok(self.list().await?.into_iter().find(|attachment| attachment.volume_id == id.0))
     }
 
-    /// Returns the attachment that was made for a record, in whichever state.
+    /// Returns the attachment that belongs to a record, even if it has failed.
     pub(super) async fn of(&self, record: &Record) -> Result<Option<Attachment>, Status> {
         Ok(self.find(record.handle().volume).await?.filter(|attachment| record.owns(attachment)))
     }
 
-    /// Like [`Self::of`], but fails unless the attachment's IO runs or will continue.
+    /// Like [`Self::of`], but fails unless the attachment is active or paused.
     pub(super) async fn usable(&self, record: &Record) -> Result<Attachment, Status> {
         let cause = match self.of(record).await? {
             Some(attachment) if !has_failed(&attachment) => return Ok(attachment),
@@ -61,7 +61,7 @@ impl Attachments {
         Ok(self.connect().await?.attach(request).await.map_err(explain)?.into_inner())
     }
 
-    /// Detaches a volume; by force only if its IO fails anyway.
+    /// Detaches a volume, by force only if the attachment has already failed.
     pub(super) async fn detach(&self, attachment: &Attachment) -> Result<(), Status> {
         let request = pb::DetachRequest { volume: attachment.volume.clone(), force: has_failed(attachment) };
         self.connect().await?.detach(request).await.map(drop).map_err(explain)

@@ -123,7 +123,7 @@ pub(super) fn is_writable(record: &Record) -> bool {
     !record.access.read_only && options.rfind(|option| matches!(*option, "ro" | "rw")) != Some("ro")
 }
 
-/// Whether ext4 can use more of the device. It leaves out a last block group that is too small for its own metadata.
+/// Whether ext4 can use more of the device. ext4 omits a last block group that is too small for its own metadata.
 fn has_room(superblock: &Output, device_bytes: u64) -> Option<bool> {
     /// Two bitmaps, a superblock, and the 50 data blocks that e2fsprogs demands.
     const FIXED_BLOCKS: u64 = 53;

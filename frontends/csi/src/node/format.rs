@@ -61,7 +61,7 @@ impl Volume {
         Ok(Content::Created(file_system))
     }
 
-    /// Makes a volume blank again if `mkfs` did not finish. Without the attachment, no node could format it any more.
+    /// Makes a volume blank again if `mkfs` did not finish. A detach voids the marker, so no node could format it.
     pub(super) async fn undo_incomplete_format(&self, record: &Record, device: &Device) -> Result<(), Status> {
         if is_half_formatted(record, device) {
             self.tools.run("blkdiscard", &["--force", &device.path]).await?;
@@ -79,7 +79,7 @@ impl Volume {
         }
     }
 
-    /// Writes as little as possible, which is fast and keeps the volume thin.
+    /// Creates the file system with as few writes as possible, which is fast and keeps the volume thin.
     async fn mkfs(&self, file_system: FileSystem, device: &Device, is_blank: bool) -> Result<(), Status> {
         let path = device.path.as_str();
         let made = match file_system {

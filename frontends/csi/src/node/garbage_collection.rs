@@ -1,7 +1,7 @@
 //! Removes what is left of volumes that were unmapped without being unstaged, as Kubernetes does when a node is lost.
 //!
 //! A volume is removed only if the attach service says that its device has failed or is gone, and the client says that
-//! it is not mapped. Silence proves neither, so a paused volume stays. Attachments without a record are never touched.
+//! it is not mapped. A timeout proves neither, so a paused volume stays. Attachments without a record are ignored.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,7 +53,7 @@ impl Volume {
     }
 }
 
-/// The client and the attach service are away during each restart, which is not worth a warning.
+/// The client and the attach service are unavailable during each restart, which does not merit a warning.
 fn report(id: Option<VolumeId>, outcome: Result<(), Status>) {
     if let Some(status) = outcome.err().filter(|status| status.code() != Code::Unavailable) {
         warn!(volume_id = id.map(|id| id.0), error = status.message(), "cannot remove stale volumes; retrying");

@@ -1,7 +1,7 @@
 //! Adds the keys of staged volumes to the client's key file, and removes them again.
 //!
 //! A line that the plugin has added reads `KEY # volumes: ID ID ...`, and stays while it names a volume. The file
-//! thus says who needs a key, and no key is stored anywhere else. Other lines are never changed.
+//! thus records which volumes need a key, and no key is stored anywhere else. Other lines are never changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -135,7 +135,7 @@ fn read(path: &Path) -> io::Result<Zeroizing<String>> {
     }
 }
 
-/// The file is not synced: it is kept in memory, and after a reboot each volume is staged again.
+/// The file is not synced: it is on a tmpfs, and after a reboot each volume is staged again.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
     let (temporary, dir) = (path.with_extension("new"), std::fs::metadata(path.with_file_name("."))?);
     let _ = std::fs::remove_file(&temporary);
@@ -169,7 +169,7 @@ mod tests {
         file.remove(VolumeId(2)).unwrap();
         assert!(!has(7) && file.ids().unwrap().is_empty());
 
-        // The unused key takes one place.
+        // The placeholder key counts towards the limit.
         (1..MAX_KEYS).for_each(|number| file.add(VolumeId(number as u64), &secret(number)).unwrap());
         assert_eq!(file.add(VolumeId(99), &secret(99)).unwrap_err().code(), tonic::Code::ResourceExhausted);
         file.add(VolumeId(99), &secret(1)).unwrap();

@@ -85,7 +85,7 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), String> {
     crate::server::serve(&options.server, Routes::new(NodeServer::new(service::Service(node))), shutdown).await
 }
 
-/// What all calls share.
+/// The state that all calls share.
 struct Node {
     id: String,
     default_file_system: FileSystem,
@@ -127,7 +127,7 @@ impl Node {
 struct Deadline(Instant);
 
 impl Deadline {
-    /// It adds to the start time of a pod.
+    /// Short, because each wait adds to a pod's startup time.
     const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
     fn after(timeout: Duration) -> Self {

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{capability::FileSystem, handle::Handle};
 
-/// The most targets of one volume, which bounds its record. A node runs 110 pods by default.
+/// The maximum number of targets of one volume, which bounds its record. A node runs 110 pods by default.
 const MAX_TARGETS: usize = 4096;
 
 /// A validated NodePublishVolume request.
@@ -45,7 +45,7 @@ impl Volume {
         }
         record.targets.insert(path.clone(), *target);
         self.node.records.save(&record).await?;
-        // A placeholder may be there.
+        // Remove the placeholder of a stale mount, if there is one.
         self.unmount(path, true).await?;
         create_mount_point(path, request.block)?;
         let bound = self.bind(&mut record, &device, &request).await;
@@ -59,7 +59,7 @@ impl Volume {
     pub(super) async fn unpublish(self, handle: Handle, path: String) -> Result<(), Status> {
         let record = self.node.records.find(handle)?.filter(|record| record.targets.contains_key(&path));
         let Some(mut record) = record else {
-            // What garbage collection, a reboot or a lost record has left; the path may also be another volume's.
+            // Clean up after garbage collection, a reboot or a lost record, unless another volume uses the path.
             if !self.node.records.any_has_path(&path)? {
                 self.unmount(&path, !MountTable::read()?.is_in_use(&path)).await?;
                 remove_mount_point(&path)?;

@@ -1,4 +1,4 @@
-//! What the plugin has staged: `VOLUME-ID.json` in the state directory, replaced atomically.
+//! The records of staged volumes: `VOLUME-ID.json` in the state directory, replaced atomically.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -85,7 +85,7 @@ impl Record {
         self.boot_id == *BOOT_ID
     }
 
-    /// Whether the plugin made this attachment of the volume.
+    /// Whether this attachment of the volume counts as the plugin's, which are not persistent and own no mapping.
     pub(super) fn owns(&self, attachment: &Attachment) -> bool {
         self.is_of_this_boot() && !attachment.persistent && !attachment.owns_mapping
     }
@@ -155,7 +155,7 @@ impl Records {
     }
 }
 
-/// It is read once, because a later failure to read it would look like a reboot.
+/// The kernel's boot id. It is read once, because a later read error would look like a reboot.
 static BOOT_ID: LazyLock<String> =
     LazyLock::new(|| std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned());
 

@@ -1,4 +1,4 @@
-//! What the plugin asks this node's client (SDC).
+//! Requests to this node's client (SDC).
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use crate::handle::Handle;
 
 /// How long a new mapping may take to reach the client, or the client to restart.
 const MAPPING_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most that one `find_data` request covers.
+/// The maximum range of one `find_data` request.
 const FIND_DATA_BYTES: u64 = 1 << 30;
 /// The `find_data` requests in flight for one volume.
 const PARALLEL_REQUESTS: usize = 4;
@@ -88,7 +88,7 @@ impl Sdc {
         while offset < end {
             let reply = self.ask(move |dir| sdc_socket::find_data(dir, id, offset)).await?;
             if let Some(refusal) = reply.refusal {
-                return Err(Status::unavailable(format!("cannot find out whether it is blank: {}", refusal.message)));
+                return Err(Status::unavailable(format!("cannot check whether it is blank: {}", refusal.message)));
             }
             if reply.blank_bytes == 0 {
                 return Ok(false);

@@ -147,7 +147,7 @@ impl pb::node_server::Node for Service {
 }
 
 fn handle(volume_id: &str) -> Result<Handle, Status> {
-    let unknown = || Status::not_found(format!("there is no volume {volume_id:?}; an id reads CLUSTER-ID:VOLUME-ID"));
+    let unknown = || Status::not_found(format!("there is no volume {volume_id:?}; expected CLUSTER-ID:VOLUME-ID"));
     Handle::parse("volume id", volume_id)?.ok_or_else(unknown)
 }
 

@@ -21,7 +21,7 @@ use crate::{capability::FileSystem, handle::Handle};
 
 /// How long a call waits for a paused attachment to become active, or to turn out to be stale.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A lookup makes the client reload its key file, but a periodic reload of the previous file can overtake that.
+/// A lookup makes the client reload its key file, but a periodic reload of the old file can race with it.
 const KEY_ATTEMPTS: usize = 3;
 
 /// A validated NodeStageVolume request.
@@ -37,7 +37,7 @@ pub(super) struct Stage {
 impl Volume {
     pub(super) async fn stage(self, request: Stage) -> Result<(), Status> {
         let Err(status) = self.try_stage(&request).await else { return Ok(()) };
-        // After UNAVAILABLE the kubelet repeats the call or unstages. After most errors it expects nothing left.
+        // After UNAVAILABLE the kubelet repeats the call or unstages. After most errors it does no cleanup.
         let undone = match self.node.records.load(self.id)? {
             None => self.node.key_file.remove(self.id),
             Some(record) if record.is_staged || record.handle() != request.handle => Ok(()),
@@ -45,7 +45,7 @@ impl Volume {
             Some(record) => self.remove(&record).await,
         };
         if let Err(error) = undone {
-            warn!(volume = %request.handle, error = error.message(), "cannot remove what a failed stage left");
+            warn!(volume = %request.handle, error = error.message(), "cannot clean up after a failed stage");
         }
         Err(status)
     }

@@ -77,7 +77,7 @@ impl Measuring {
     }
 }
 
-/// Whether `path` is a node of the volume's device: the kubelet asks about its own bind mount of a block volume.
+/// Whether `path` is a device file of the volume: the kubelet passes its own bind mount of a block volume.
 fn is_node_of(record: &Record, device: &str, path: &str) -> bool {
     let number = |path: &str| {
         std::fs::metadata(path).ok().filter(|node| node.file_type().is_block_device()).map(|node| node.rdev())

@@ -1,9 +1,9 @@
-//! Runs the programs that work on a volume.
+//! Runs external programs, such as `mkfs` and `mount`, on a volume.
 //!
-//! Whatever can wait for a device's IO runs in a child: such a wait cannot be interrupted, and in a thread it would
+//! Anything that can block on a device's IO runs in a child: the wait is uninterruptible, and in a thread it would
 //! keep a killed plugin from exiting. A child can therefore outlive the plugin. Its output goes to a file that is
-//! locked with `flock`, so it holds the lock until it exits, and the next plugin waits for it. Unlike a pipe, the file
-//! also lets it finish.
+//! locked with `flock`, so it holds the lock until it exits, and the next plugin waits for it. A pipe would kill the
+//! child with SIGPIPE when the plugin exits.
 
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::FileExt;
@@ -19,7 +19,7 @@ use super::{Deadline, cannot};
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 /// How much of the end of a program's output is read. `dumpe2fs -h` prints about 2 KiB.
 const MAX_OUTPUT_BYTES: u64 = 16 << 10;
-/// How much of that goes into an error. Kubernetes truncates an event at 1 KiB.
+/// How many words of the output an error quotes. Kubernetes truncates an event at 1 KiB.
 const MAX_QUOTED_WORDS: usize = 60;
 
 /// The locked output file of one volume.

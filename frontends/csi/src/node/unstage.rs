@@ -33,7 +33,7 @@ impl Volume {
         Ok(())
     }
 
-    /// Removes everything that this node has of the volume.
+    /// Removes the volume's mounts, device, record and keys from this node.
     pub(super) async fn remove(&self, record: &Record) -> Result<(), Status> {
         self.tear_down(record).await?;
         self.node.key_file.remove(self.id)
@@ -64,7 +64,7 @@ impl Volume {
         }
         let is_mounted = |device: &str| std::fs::metadata(device).is_ok_and(|node| node.rdev() == mounted);
         if self.node.attachments.find(self.id).await?.is_some_and(|it| !has_failed(&it) && !is_mounted(&it.device)) {
-            // The mount is of an earlier device, and somebody else has made the attachment.
+            // The mount is of an earlier device, so the current attachment is not the plugin's.
             return self.unmount(path, false).await.map(|()| None);
         }
         let access = Access { block: false, read_only: false, shared: false, mount_options: Vec::new() };

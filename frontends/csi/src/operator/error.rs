@@ -1,4 +1,4 @@
-//! The errors of the operator's tasks, and a log that reports a lasting problem once.
+//! The errors of the operator's tasks, and a log that reports a persistent problem once.
 
 use std::collections::HashMap;
 
@@ -34,7 +34,7 @@ impl Error {
     }
 }
 
-/// What a task found that needs an administrator, as complete messages.
+/// Problems that need an administrator, as complete messages.
 pub(super) type Warnings = Vec<String>;
 
 /// The problems that each task reported when it last ran.
@@ -49,7 +49,7 @@ impl ProblemLog {
         }
     }
 
-    /// Like [`Self::report`], for a task whose findings are normal.
+    /// Like [`Self::report`], but logs a task's messages at the level INFO. Errors are still warnings.
     pub(super) fn report_progress(&mut self, task: &str, outcome: Result<Vec<String>, Error>) {
         if outcome.is_err() {
             return self.report(task, outcome);

@@ -29,7 +29,7 @@ const CLUSTER_ID: &str = "cluster-id";
 /// The id of the token that a pod was given.
 const TOKEN_ANNOTATION: &str = "pflex.io/join-token";
 const TOKEN_LIFETIME_MS: u64 = 15 * 60_000;
-/// The init container also runs, briefly, in a pod that has its state. Only one that runs for longer has lost it.
+/// The init container also runs, briefly, in a pod that has its state. A longer run means that the state is lost.
 const REJOIN_DELAY: Duration = Duration::from_secs(15);
 /// Keeps a pass short when many nodes start at once.
 const MAX_NEW_TOKENS: usize = 32;
@@ -51,7 +51,7 @@ pub(super) fn client_name(prefix: &str, pod: &Pod) -> String {
     object_name(&format!("{prefix}{}", pod.spec.node_name))
 }
 
-/// `entries` has the id of each entry's token, if the entry is one.
+/// `entries` maps each entry of the Secret to its token's id, or to `None` if it holds no token.
 fn plan<'a>(
     view: &View,
     joining: &[&'a Pod],

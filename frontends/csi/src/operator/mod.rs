@@ -1,7 +1,7 @@
 //! The Kubernetes operator: joins new pods to the cluster, and lets pods restart only while that is safe.
 //!
-//! Each pass of the [`reconciler`] builds a [`view`] of the pods and the cluster. Every task has a pure function that
-//! decides from that view, and a `reconcile` function that carries the decision out.
+//! Each pass of the [`reconciler`] builds a [`view`] of the pods and the cluster. Most tasks have a pure function that
+//! decides from that view, and a `reconcile` function that applies the decision.
 //!
 //! Two operators may act at once around an election. Every change to a Kubernetes object therefore has a precondition,
 //! and every change to the cluster is idempotent or is repaired by a later pass.
@@ -43,8 +43,8 @@ pub struct Options {
     /// A node's client is named with this prefix and the node's name.
     #[arg(long, value_name = "PREFIX")]
     pub client_name_prefix: String,
-    /// Run in an MDM's pod, with its certificate, and act only while that MDM leads. Without this flag the cluster is
-    /// external, and only clients are managed.
+    /// Run in an MDM's pod, with its certificate, and act while that MDM is the leader, or the leader has no operator.
+    /// Without this flag the cluster is external, and only clients are managed.
     #[arg(long, conflicts_with = "key_file", requires = "tls")]
     pub member_of_pod: bool,
     /// Create this pool, unless the cluster has ever had one.

@@ -25,7 +25,7 @@ pub(super) const GATE: &str = "pflex.io/redundant";
 /// An MDM more than this many Raft log entries behind is still catching up, as in `pflex cluster upgrade-check`.
 const MAX_LAG: u64 = 1_024;
 
-/// Returns the message of a true gate, or else of a false one, for the pod of an MDM or server.
+/// Returns the gate's message for the pod of an MDM or server: `Ok` if the condition is true, `Err` if it is false.
 pub(super) fn assess(view: &View, pod: &Pod) -> Result<String, String> {
     if pod.is_terminating() {
         return Err("the pod is terminating".to_owned());
@@ -134,7 +134,7 @@ pub(super) async fn reconcile(kubernetes: &Kubernetes, view: &View) -> Result<Wa
         }
         match kubernetes.set_condition(pod, condition).await {
             Ok(()) => tracing::info!("{GATE} of pod {} is {status}: {message}", pod.name()),
-            // One pod's failure must not leave the others' gates open.
+            // Continue, so that one failed update does not leave other pods wrongly marked as redundant.
             Err(error) => outcome = Err(error),
         }
     }

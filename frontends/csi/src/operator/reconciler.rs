@@ -31,7 +31,7 @@ const IDLE_PAUSE: Duration = Duration::from_secs(2);
 const SECRET_INTERVAL: Duration = Duration::from_secs(15);
 /// How often all client pods are listed, which is expensive with many nodes. Other passes list only the pending ones.
 const CLIENT_INTERVAL: Duration = Duration::from_secs(60);
-/// No pod is evicted on the basis of an older view.
+/// The maximum age of a view from which a pod may be evicted.
 const MAX_VIEW_AGE: Duration = Duration::from_secs(10);
 
 /// What the operator remembers between passes. None of it is needed for safety.
@@ -143,7 +143,7 @@ impl Reconciler {
         Ok(mdm)
     }
 
-    /// Returns `None` if another operator is in charge.
+    /// Reads the pods and the cluster. Returns `None` if this operator is on standby.
     async fn observe(&mut self, mdm: &MdmClient) -> Result<Option<View>, Error> {
         let mut view = View::default();
         if self.options.member_of_pod {
@@ -157,7 +157,7 @@ impl Reconciler {
         let no_certificate = || Error::Setup("--tls must be the `tls` directory of this pod's MDM".to_owned());
         let is_in_charge = view.is_in_charge(mdm.tls().process_identity().ok_or_else(no_certificate)?.id);
         if std::mem::replace(&mut self.is_in_charge, is_in_charge) != is_in_charge {
-            tracing::info!("this operator is now {}", if is_in_charge { "in charge" } else { "on standby" });
+            tracing::info!("this operator is now {}", if is_in_charge { "active" } else { "on standby" });
             (self.secrets_due, self.clients_due) = (Instant::now(), Instant::now());
         }
         if !is_in_charge {

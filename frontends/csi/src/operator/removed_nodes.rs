@@ -29,11 +29,11 @@ const NODE_LABEL: &str = "kubernetes-node";
 /// Keeps a pass short when many nodes come or go at once.
 const MAX_CHANGES: usize = 128;
 
-/// Which clients belong to this installation, and when they may go.
+/// Which clients belong to this installation, and when they may be removed.
 struct Policy<'a> {
     owner: &'a str,
     prefix: &'a str,
-    /// In log time.
+    /// A client must have been down since this log time to be removed.
     down_before_ms: u64,
 }
 

@@ -37,7 +37,7 @@ pub(super) fn next_step(view: &View) -> Step<'_> {
             }
         }
     }
-    // The leader is the last of the MDMs, so that there is one election.
+    // The leader is the last of the MDMs, so that the update causes only one election.
     outdated.sort_by_key(|pod| {
         (pod.role() != Some(Role::Mdm), view.member_in(pod).is_some_and(|member| member.id == view.status.leader))
     });
@@ -66,7 +66,7 @@ pub(super) fn next_step(view: &View) -> Step<'_> {
     }
 }
 
-/// Also covers MDMs and servers outside Kubernetes, which have no readiness gate.
+/// Returns why no pod may restart. Covers MDMs and servers outside Kubernetes too, which have no readiness gate.
 fn cluster_obstacle(view: &View) -> Option<String> {
     let status = &view.status;
     if let Some(member) = status.members.iter().find(|member| !is_up(member) || readiness_gate::is_behind(member)) {
@@ -83,7 +83,7 @@ fn cluster_obstacle(view: &View) -> Option<String> {
     is_degraded.then(|| "placement groups are degraded; see `pflex pg list --unhealthy`".to_owned())
 }
 
-/// Returns what the update is waiting for.
+/// Executes a step. Returns the reason if the update must wait.
 pub(super) async fn reconcile(kubernetes: &Kubernetes, step: Step<'_>) -> Result<Vec<String>, Error> {
     match step {
         Step::Done => {}

@@ -34,8 +34,8 @@ impl View {
         self.status.components.iter().find(|component| component.kind() == kind && component.name == name)
     }
 
-    /// Whether the operator beside MDM `id` is the one to act. That is the leader's. If the leader's pod runs none, as
-    /// during the upgrade from a chart without operators, it is the first that does run.
+    /// Whether the operator beside MDM `id` is the active one, which is normally the leader's. If the leader's pod has
+    /// none, as during the upgrade from a chart without operators, the first running operator by pod name is active.
     pub(super) fn is_in_charge(&self, id: u64) -> bool {
         let has_operator = |member: &&ClusterMember| {
             let runs = self.pod(pod_of(member)).is_some_and(|pod| pod.running("operator").is_some());

@@ -7,7 +7,7 @@
 //! replaces each literal authority with one character. The server's table then gets the same entries in the same order,
 //! none of them larger than the client's. It evicts none earlier, so every index that the client sends stays valid.
 //!
-//! Whatever cannot be parsed passes unchanged, for `h2` to judge.
+//! Frames that cannot be parsed pass unchanged, so that `h2` handles the error.
 
 use std::io;
 
