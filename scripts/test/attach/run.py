@@ -19,6 +19,8 @@ from typing import cast
 
 import steps
 from client import Client, best_effort
+from container import container
+from csi_node import csi
 from endurance import Endurance
 from guest import RemoteServers, run_in_guest
 from kernel_log import KernelLog
@@ -37,10 +39,10 @@ SINGLE_STEPS: dict[str, Callable[..., str]] = {
     function.__name__.replace("_", "-"): function
     for function in (
         *(steps.checker, steps.limits, steps.trim, steps.zeroes, steps.read_only, steps.force, steps.unmap),
-        *(steps.deadline, steps.throttle, steps.flusher, steps.memory, steps.many),
+        *(steps.deadline, steps.throttle, steps.flusher, steps.memory, container, csi, steps.many),
     )
 }
-GUEST_ONLY = ("flusher", "memory")
+GUEST_ONLY = ("flusher", "memory", "container", "csi")
 TARGET_DIR = Path(os.environ.get("CARGO_TARGET_DIR") or Path(__file__).resolve().parents[3] / "target").resolve()
 
 
@@ -59,6 +61,7 @@ def parse_arguments() -> argparse.Namespace:
 
     parser.add_argument("words", nargs="*", metavar="DRIVER|STEP", help="fuse (default), nbd or ublk; steps, or `all`")
     option("--pflex", "PFLEX", Path, TARGET_DIR / "release" / "pflex", "the binary")
+    option("--pflex-csi", "PFLEX_CSI", Path, TARGET_DIR / "release" / "pflex-csi", "the binary for the step `csi`")
     option("--previous", "PREVIOUS", Path, None, "the servers' binary before the upgrade")
     option("--kills", "KILLS", int, 20, "the number of restarts")
     option("--outage", "OUTAGE", float, 180, "the outage in seconds")
@@ -85,6 +88,11 @@ def parse_arguments() -> argparse.Namespace:
     arguments.driver = drivers.pop()
     in_guest = bool(arguments.kernel or arguments.control_port)
     possible = [name for name in described if in_guest or name not in GUEST_ONLY]
+    if arguments.driver == "fuse" and "csi" in words:
+        parser.error("the step `csi` needs `make test-kernel` with nbd or ublk")
+    if arguments.driver == "fuse" and in_guest:
+        # The plugin always takes the best driver that the kernel has.
+        possible.remove("csi")
     if impossible := words.intersection(described).difference(possible):
         parser.error(f"only `make test-kernel` can run: {', '.join(sorted(impossible))}")
     arguments.steps = [name for name in possible if name in words or "all" in words]
@@ -92,7 +100,8 @@ def parse_arguments() -> argparse.Namespace:
         arguments.steps = [name for name in possible if name != "many"]
     if arguments.postgres is None:
         arguments.postgres = not in_guest
-    for file in (arguments.pflex, arguments.previous, arguments.kernel, arguments.script):
+    plugin = arguments.pflex_csi if "csi" in arguments.steps else None
+    for file in (arguments.pflex, plugin, arguments.previous, arguments.kernel, arguments.script):
         if file and not file.is_file():
             parser.error(f"{file} does not exist")
     if os.geteuid() != 0:
@@ -154,6 +163,7 @@ class Runner:
     def _run_single_steps(self) -> None:
         functions = SINGLE_STEPS | {
             "deadline": partial(steps.deadline, kernel_log=self.kernel_log),
+            "csi": partial(csi, binary=self.arguments.pflex_csi),
             "many": partial(steps.many, count=self.arguments.count),
         }
         chosen = [(name, function) for name, function in functions.items() if name in self.arguments.steps]
@@ -237,6 +247,7 @@ def run_on_host(arguments: argparse.Namespace, work: Path) -> bool:
         options = [f"--{name}={getattr(arguments, name)}" for name in ("kills", "outage", "count", "seed")]
         memory = arguments.memory or 384 + (4 * arguments.count if "many" in arguments.steps else 0)
         command = [__file__, *sys.argv[1:], *options, f"--pflex={binary}"]
+        command.append(f"--pflex-csi={arguments.pflex_csi.resolve()}")
         return run_in_guest(servers, arguments.kernel, memory, arguments.cpus, logs, command)
     except Failure as failure:
         print(f"FAIL  {failure}")
