@@ -26,9 +26,12 @@
 {{- fail (printf "pool.copies: %d copies need as many servers, and there are %d" (int $values.pool.copies) $servers) }}
 {{- end }}
 {{- if and $csi .Release.IsInstall $values.storageClass.create $values.storageClass.default (not $values.nodes) }}
-{{- if not (and $values.mdm.state.storageClass $values.sds.state.storageClass $values.sds.devices.storageClass) }}
-{{- $remedy := "set nodes, or the storageClass of mdm.state, sds.state and sds.devices" }}
+{{- range $role := list "mdm" "sds" "sdc" "mgmt" }}
+{{- $own := get $values $role }}
+{{- if and $own.replicas (not (and $own.state.storageClass $values.sds.devices.storageClass)) }}
+{{- $remedy := printf "set nodes, or the storageClass of %s.state and sds.devices" $role }}
 {{- fail (printf "storageClass.default: the cluster cannot store its own data in its own class; %s" $remedy) }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
