@@ -102,7 +102,7 @@ args:
   - --key-file=/etc/pflex/cluster/api-key
   {{- else }}
   - --tls=/var/lib/pflex/data/tls
-  - --member-of-pod
+  - --in-mdm-pod
   {{- with (.Values.pool).name }}
   - --pool={{ . }}
   - --pool-copies={{ $.Values.pool.copies | default 2 }}

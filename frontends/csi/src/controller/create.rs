@@ -18,8 +18,8 @@ pub(super) async fn create(
     cluster: Cluster,
     request: csi::CreateVolumeRequest,
 ) -> Result<csi::CreateVolumeResponse, Status> {
-    let wanted = Wanted::parse(&request)?;
-    let volume = match cluster.named(wanted.name.clone()).await? {
+    let wanted = ValidatedRequest::parse(&request)?;
+    let volume = match cluster.find_by_name(wanted.name.clone()).await? {
         Some(existing) => wanted.resume(&cluster, existing).await?,
         None => wanted.start(&cluster).await?,
     };
@@ -30,7 +30,7 @@ pub(super) async fn create(
 }
 
 /// A validated request.
-struct Wanted {
+struct ValidatedRequest {
     name: String,
     class: Class,
     keys: Option<KeyRing>,
@@ -41,7 +41,7 @@ struct Wanted {
     owner: Labels,
 }
 
-impl Wanted {
+impl ValidatedRequest {
     fn parse(request: &csi::CreateVolumeRequest) -> Result<Self, Status> {
         let name = object_name(required("name", &request.name)?);
         let minimum = size::minimum(&Capability::parse_all(&request.volume_capabilities)?);
@@ -96,7 +96,7 @@ impl Wanted {
         let recorded = cluster.labels(volume.id).await?.remove(SOURCE);
         // Another controller may have grown and finished the volume meanwhile, so its size is read after the label.
         let deleted = || Status::aborted(format!("volume {} has just been deleted; try again", self.name));
-        let volume = cluster.named(by_id(volume.id)).await?.ok_or_else(deleted)?;
+        let volume = cluster.find_by_name(by_id(volume.id)).await?.ok_or_else(deleted)?;
         let has_same_source = match &recorded {
             Some(recorded) => *recorded == self.source_label(cluster)?,
             None if !volume.mappings.is_empty() => return Err(conflict("the driver did not create it")),
@@ -168,7 +168,7 @@ impl Wanted {
         let Some((kind, id)) = &self.source else { return Ok(!is_clone) };
         let handle = kind.handle(id)?.filter(|handle| handle.cluster == cluster.id && handle.volume.0 < volume.id);
         let Some(handle) = handle.filter(|_| is_clone) else { return Ok(false) };
-        let source = cluster.named(handle.reference()).await?;
+        let source = cluster.find_by_name(handle.reference()).await?;
         Ok(source.is_none_or(|source| source.vtree_id == volume.vtree_id && Kind::of(&source) == *kind))
     }
 }

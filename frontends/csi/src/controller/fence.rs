@@ -51,7 +51,7 @@ pub(super) async fn unmap(cluster: &Cluster, volume: &pb::Volume, clients: &[u32
 }
 
 /// Completes the wait that an earlier call left unfinished, if the volume's `labels` show one.
-pub(super) async fn join(cluster: &Cluster, volume: &pb::Volume, labels: &Labels) -> Result<(), Status> {
+pub(super) async fn resume(cluster: &Cluster, volume: &pb::Volume, labels: &Labels) -> Result<(), Status> {
     let Some(value) = labels.get(FENCE) else { return Ok(()) };
     wait(cluster, volume, value.parse().ok(), log_time(cluster).await?).await
 }

@@ -35,7 +35,7 @@ impl Page {
     }
 
     /// Reduces sorted `rows` to this page, and returns the token of the next one, which is empty if there is none.
-    pub(super) fn cut(&self, cluster: &Cluster, rows: &mut Vec<pflex_proto::pb::Volume>) -> String {
+    pub(super) fn truncate(&self, cluster: &Cluster, rows: &mut Vec<pflex_proto::pb::Volume>) -> String {
         rows.retain(|row| row.id > self.after);
         let has_more = rows.len() > self.length;
         rows.truncate(self.length);
@@ -52,7 +52,7 @@ pub(super) async fn list(
     let mut volumes = mdm_list!(cluster.mdm, volumes(ListRequest::default())).map_err(to_status)?;
     volumes.retain(|volume| Kind::of(volume) == Kind::Volume);
     volumes.sort_unstable_by_key(|volume| volume.id);
-    let next_token = page.cut(&cluster, &mut volumes);
+    let next_token = page.truncate(&cluster, &mut volumes);
     let clients = mdm_list!(cluster.mdm, sdcs(ListRequest::default())).map_err(to_status)?;
     let nodes: BTreeMap<_, _> = clients.into_iter().filter_map(|row| row.sdc).map(|sdc| (sdc.id, sdc.name)).collect();
     let pools = Pools::read(&cluster).await?;

@@ -54,7 +54,7 @@ impl Cluster {
     }
 
     /// Returns the volume or snapshot with this name or `id:N`.
-    pub(super) async fn named(&self, name: String) -> Result<Option<Volume>, Status> {
+    pub(super) async fn find_by_name(&self, name: String) -> Result<Option<Volume>, Status> {
         let reply = mdm_read!(self.mdm, AdminClient.list_volumes(ListRequest { stale: false, name }));
         Ok(if_found(reply)?.and_then(|mut reply| reply.volumes.pop()))
     }
@@ -66,7 +66,7 @@ impl Cluster {
         if handle.cluster != self.id {
             return Err(Status::not_found(self.describe_foreign(kind, id)));
         }
-        match self.named(handle.reference()).await? {
+        match self.find_by_name(handle.reference()).await? {
             Some(found) if Kind::of(&found) == kind => Ok(found),
             Some(other) => Err(missing(&format!("the id belongs to {} {}", Kind::of(&other), other.name))),
             None => Err(missing("it was deleted, or never created")),

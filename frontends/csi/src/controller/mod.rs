@@ -8,7 +8,7 @@ mod create;
 mod error;
 mod fence;
 mod fence_exemption;
-mod group;
+mod group_snapshot;
 mod labels;
 mod listing;
 mod lookup;

@@ -44,7 +44,7 @@ pub(super) async fn publish(
     }
     let labels = cluster.labels(volume.id).await?;
     let limits = Limits::from_labels(&volume.name, &labels)?;
-    fence::join(&cluster, &volume, &labels).await?;
+    fence::resume(&cluster, &volume, &labels).await?;
     if existing.is_none() {
         let request = pb::MapVolumeIfRequest {
             request: None,
@@ -73,14 +73,14 @@ pub(super) async fn unpublish(
         // Success would claim that the node is fenced, but it may still be writing to the volume.
         return Err(Status::not_found(cluster.describe_foreign(Kind::Volume, &request.volume_id)));
     }
-    let Some(volume) = cluster.named(handle.reference()).await? else { return Ok(done) };
+    let Some(volume) = cluster.find_by_name(handle.reference()).await? else { return Ok(done) };
     let mut clients: Vec<u32> = volume.mappings.iter().map(|mapping| mapping.sdc_id).collect();
     if !request.node_id.is_empty() {
         let client = cluster.client(request.node_id).await?.map(|client| client.id);
         clients.retain(|id| Some(*id) == client);
     }
     if clients.is_empty() {
-        fence::join(&cluster, &volume, &cluster.labels(volume.id).await?).await?;
+        fence::resume(&cluster, &volume, &cluster.labels(volume.id).await?).await?;
     } else {
         fence::unmap(&cluster, &volume, &clients).await?;
     }

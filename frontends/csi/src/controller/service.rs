@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use super::connection::{Cluster, Connector};
-use super::{create, group, listing, pool, publish, snapshot, volume};
+use super::{create, group_snapshot, listing, pool, publish, snapshot, volume};
 use crate::pb::{self as csi, controller_server::Controller, group_controller_server::GroupController};
 use crate::{cluster::ClusterOptions, operations::Operations};
 
@@ -187,20 +187,20 @@ impl GroupController for Service {
         &self,
         request: Request<csi::CreateVolumeGroupSnapshotRequest>,
     ) -> Reply<csi::CreateVolumeGroupSnapshotResponse> {
-        self.change(name_key(&request.get_ref().name), request, group::create).await
+        self.change(name_key(&request.get_ref().name), request, group_snapshot::create).await
     }
 
     async fn delete_volume_group_snapshot(
         &self,
         request: Request<csi::DeleteVolumeGroupSnapshotRequest>,
     ) -> Reply<csi::DeleteVolumeGroupSnapshotResponse> {
-        self.change(request.get_ref().group_snapshot_id.clone(), request, group::delete).await
+        self.change(request.get_ref().group_snapshot_id.clone(), request, group_snapshot::delete).await
     }
 
     async fn get_volume_group_snapshot(
         &self,
         request: Request<csi::GetVolumeGroupSnapshotRequest>,
     ) -> Reply<csi::GetVolumeGroupSnapshotResponse> {
-        self.read(request, group::get).await
+        self.read(request, group_snapshot::get).await
     }
 }

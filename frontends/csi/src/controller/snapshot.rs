@@ -9,7 +9,7 @@ use tonic::Status;
 use super::error::{if_found, to_status};
 use super::lookup::{Kind, by_id};
 use super::parameters::{check_known, owner_labels};
-use super::{connection::Cluster, group, listing::Page, size, volume};
+use super::{connection::Cluster, group_snapshot, listing::Page, size, volume};
 use crate::cluster::{mdm_read, mdm_write};
 use crate::{handle::required, names::object_name, pb as csi};
 
@@ -22,12 +22,12 @@ pub(super) async fn create(
 ) -> Result<csi::CreateSnapshotResponse, Status> {
     let name = object_name(required("name", &request.name)?);
     required("source volume id", &request.source_volume_id)?;
-    if group::is_member_name(&name) {
+    if group_snapshot::is_member_name(&name) {
         return Err(Status::invalid_argument(format!("names like {name} are reserved for group snapshots")));
     }
     check_known("VolumeSnapshotClass", &request.parameters, &[])?;
     let labels = owner_labels(&request.parameters)?;
-    let snapshot = match cluster.named(name.clone()).await? {
+    let snapshot = match cluster.find_by_name(name.clone()).await? {
         Some(existing) if is_of(&cluster, &existing, &request.source_volume_id) => existing,
         Some(_) => {
             return Err(Status::already_exists(format!(
@@ -50,7 +50,7 @@ pub(super) async fn delete(
     request: csi::DeleteSnapshotRequest,
 ) -> Result<csi::DeleteSnapshotResponse, Status> {
     if let Some(snapshot) = cluster.find_to_delete(Kind::Snapshot, &request.snapshot_id).await? {
-        if group::is_member_name(&snapshot.name) {
+        if group_snapshot::is_member_name(&snapshot.name) {
             return Err(Status::invalid_argument(format!(
                 "snapshot {} is part of a group snapshot; delete the VolumeGroupSnapshot instead",
                 snapshot.name
@@ -85,7 +85,7 @@ pub(super) async fn list(
     } else {
         cluster.find(Kind::Snapshot, &request.snapshot_id).await?.into_iter().filter(is_wanted).collect()
     };
-    let next_token = page.cut(&cluster, &mut snapshots);
+    let next_token = page.truncate(&cluster, &mut snapshots);
     let entry = |snapshot| csi::list_snapshots_response::Entry { snapshot: Some(describe(&cluster, snapshot)) };
     Ok(csi::ListSnapshotsResponse { entries: snapshots.iter().map(entry).collect(), next_token })
 }
@@ -123,7 +123,8 @@ pub(super) fn is_of(cluster: &Cluster, snapshot: &pb::Volume, source: &str) -> b
 
 /// Converts a snapshot for a response.
 pub(super) fn describe(cluster: &Cluster, snapshot: &pb::Volume) -> csi::Snapshot {
-    let group = group::is_member_name(&snapshot.name).then(|| group::handle(cluster, snapshot.taken_by));
+    let group =
+        group_snapshot::is_member_name(&snapshot.name).then(|| group_snapshot::handle(cluster, snapshot.taken_by));
     csi::Snapshot {
         size_bytes: size::signed(snapshot.size_bytes),
         snapshot_id: cluster.handle(snapshot.id),

@@ -28,7 +28,7 @@ impl Attachments {
     pub(super) async fn list(&self) -> Result<Vec<Attachment>, Status> {
         let mut client = self.connect().await?;
         let listed = tokio::time::timeout(LIST_TIMEOUT, client.list(pb::ListAttachmentsRequest {})).await;
-        Ok(listed.map_err(silent)?.map_err(explain)?.into_inner().attachments)
+        Ok(listed.map_err(no_response)?.map_err(explain)?.into_inner().attachments)
     }
 
     pub(super) async fn find(&self, id: VolumeId) -> Result<Option<Attachment>, Status> {
@@ -80,7 +80,7 @@ impl Attachments {
             match pflex_attach::connect(&paths).await {
                 Ok(client) => return Ok(client),
                 Err(_) if deadline.wait().await => {}
-                Err(error) => return Err(silent(error)),
+                Err(error) => return Err(no_response(error)),
             }
         }
     }
@@ -93,12 +93,12 @@ pub(super) fn has_failed(attachment: &Attachment) -> bool {
     attachment.state() == AttachmentState::Failed
 }
 
-fn silent(error: impl std::fmt::Display) -> Status {
+fn no_response(error: impl std::fmt::Display) -> Status {
     let remedy = "check the container `attach` of the node plugin's pod";
     Status::unavailable(format!("the attach service of this node does not answer ({error}); {remedy}"))
 }
 
 /// Turns a broken connection into UNAVAILABLE, after which the kubelet assumes that the call may have had an effect.
 fn explain(status: Status) -> Status {
-    if matches!(status.code(), Code::Unknown | Code::Cancelled) { silent(status.message()) } else { status }
+    if matches!(status.code(), Code::Unknown | Code::Cancelled) { no_response(status.message()) } else { status }
 }

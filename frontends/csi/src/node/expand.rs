@@ -5,13 +5,13 @@ use std::time::Duration;
 use pflex_common::display::size::format_size;
 use tonic::Status;
 
-use super::{Deadline, Volume, attachments::RESTAGE, device::Device, mounts::MountTable, sdc::Lookup};
+use super::{Deadline, LockedVolume, attachments::RESTAGE, device::Device, mounts::MountTable, sdc::Lookup};
 use crate::handle::Handle;
 
 /// How long a new size may take to reach the kernel; normally that takes under 2 s.
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(15);
 
-impl Volume {
+impl LockedVolume {
     /// Returns the device's size. A `limit` of 0 means none.
     pub(super) async fn expand(self, handle: Handle, required: u64, limit: u64) -> Result<u64, Status> {
         let record = self.node.records.find(handle)?.filter(|record| record.is_staged);

@@ -4,15 +4,15 @@ use tonic::{Code, Status};
 use tracing::{info, warn};
 
 use super::{
-    Volume,
+    LockedVolume,
+    commands::Output,
     device::Device,
     mounts::{MountTable, drop_leaked_mounts},
     record::Record,
-    tools::Output,
 };
 use crate::capability::FileSystem;
 
-impl Volume {
+impl LockedVolume {
     /// Replays the journal of an unmounted ext4, and repairs what is safe to repair.
     pub(super) async fn check_ext4(&self, device: &Device) -> Result<(), Status> {
         self.e2fsck("-p", device).await
@@ -30,7 +30,7 @@ impl Volume {
         if !MountTable::read()?.has_device(device.number) {
             // `resize2fs` insists on a full check.
             self.e2fsck("-fp", device).await?;
-            self.tools.run("resize2fs", &[&device.path]).await?;
+            self.commands.run("resize2fs", &[&device.path]).await?;
             info!(device = device.path, "ext4 was grown offline to the size of the volume");
         }
         self.mount_staging_path(record, FileSystem::Ext4, device).await
@@ -74,7 +74,7 @@ impl Volume {
         } else if !is_writable(record) {
             return Err(Status::failed_precondition("it is mounted read-only; it grows at its next read-write mount"));
         }
-        let output = self.tools.output(program, &arguments).await?;
+        let output = self.commands.output(program, &arguments).await?;
         if output.status.success() {
             info!(device = device.path, "the file system was grown to the size of the volume");
             Ok(())
@@ -89,7 +89,7 @@ impl Volume {
     }
 
     async fn xfs_can_grow(&self, record: &Record, device: &Device) -> Result<bool, Status> {
-        let geometry = self.tools.output("xfs_growfs", &["-n", &record.staging_path]).await?;
+        let geometry = self.commands.output("xfs_growfs", &["-n", &record.staging_path]).await?;
         // The line reads `data = bsize=4096 blocks=81920, imaxpct=25`.
         let line = geometry.text.lines().find(|line| line.starts_with("data ")).unwrap_or_default();
         let number = |key| line.split([' ', ',']).find_map(|word| word.strip_prefix(key)?.parse::<u64>().ok());
@@ -99,7 +99,7 @@ impl Volume {
     }
 
     async fn e2fsck(&self, flags: &str, device: &Device) -> Result<(), Status> {
-        let output = self.tools.output("e2fsck", &[flags, &device.path]).await?;
+        let output = self.commands.output("e2fsck", &[flags, &device.path]).await?;
         match output.status.code() {
             Some(0) => {}
             Some(1..=3) => warn!(device = device.path, output = output.text, "e2fsck has repaired the file system"),
@@ -112,7 +112,7 @@ impl Volume {
     }
 
     async fn ext4_can_grow(&self, device: &Device) -> Result<bool, Status> {
-        let superblock = self.tools.output("dumpe2fs", &["-h", &device.path]).await?;
+        let superblock = self.commands.output("dumpe2fs", &["-h", &device.path]).await?;
         has_room(&superblock, device.size()?).ok_or_else(|| Status::internal(superblock.failure()))
     }
 }

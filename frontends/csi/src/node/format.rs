@@ -13,7 +13,7 @@ use pflex_proto::pb::MappedVolumeInfo;
 use tonic::Status;
 use tracing::info;
 
-use super::{Volume, device::Device, record::Record};
+use super::{LockedVolume, device::Device, record::Record};
 use crate::capability::FileSystem;
 
 /// The exit status with which `blkid` says that it has recognised nothing.
@@ -25,7 +25,7 @@ pub(super) enum Content {
     Created(FileSystem),
 }
 
-impl Volume {
+impl LockedVolume {
     /// Finds the volume's file system, or creates it.
     pub(super) async fn find_or_format(
         &self,
@@ -64,14 +64,14 @@ impl Volume {
     /// Makes a volume blank again if `mkfs` did not finish. A detach voids the marker, so no node could format it.
     pub(super) async fn undo_incomplete_format(&self, record: &Record, device: &Device) -> Result<(), Status> {
         if is_half_formatted(record, device) {
-            self.tools.run("blkdiscard", &["--force", &device.path]).await?;
+            self.commands.run("blkdiscard", &["--force", &device.path]).await?;
         }
         Ok(())
     }
 
     /// Returns the type of the file system, partition table or other signature on the device.
     async fn probe(&self, device: &Device) -> Result<Option<String>, Status> {
-        let output = self.tools.output("blkid", &["--probe", "--output", "export", &device.path]).await?;
+        let output = self.commands.output("blkid", &["--probe", "--output", "export", &device.path]).await?;
         let table = output.field("PTTYPE", '=').map(|table| format!("a {table} partition table"));
         match output.status.code() {
             Some(0 | NOTHING_FOUND) => Ok(output.field("TYPE", '=').map(str::to_owned).or(table)),
@@ -86,9 +86,9 @@ impl Volume {
             FileSystem::Ext4 => {
                 let zeros = if is_blank { "assume_storage_prezeroed=1" } else { "lazy_itable_init=1" };
                 let extended = format!("nodiscard,{zeros}");
-                self.tools.run("mkfs.ext4", &["-q", "-F", "-b", "4096", "-m", "0", "-E", &extended, path]).await
+                self.commands.run("mkfs.ext4", &["-q", "-F", "-b", "4096", "-m", "0", "-E", &extended, path]).await
             }
-            FileSystem::Xfs => self.tools.run("mkfs.xfs", &["-q", "-f", "-K", "-s", "size=4096", path]).await,
+            FileSystem::Xfs => self.commands.run("mkfs.xfs", &["-q", "-f", "-K", "-s", "size=4096", path]).await,
         };
         made.map(drop)
     }

@@ -10,7 +10,7 @@ use pflex_proto::ids::VolumeId;
 use tonic::{Code, Status};
 use tracing::{info, warn};
 
-use super::{Node, Volume, attachments::has_failed, sdc::Lookup};
+use super::{LockedVolume, Node, attachments::has_failed, sdc::Lookup};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// How long a round waits for one volume, which may be busy with a call. A removal that has started continues.
@@ -33,14 +33,14 @@ impl Node {
             }
         }
         for id in suspects {
-            let removal = tokio::time::timeout(VOLUME_TIMEOUT, self.change(id, Volume::remove_if_stale));
+            let removal = tokio::time::timeout(VOLUME_TIMEOUT, self.change(id, LockedVolume::remove_if_stale));
             report(Some(id), removal.await.unwrap_or(Ok(())));
         }
         Ok(())
     }
 }
 
-impl Volume {
+impl LockedVolume {
     async fn remove_if_stale(self) -> Result<(), Status> {
         let Some(record) = self.node.records.load(self.id)? else { return self.node.key_file.remove(self.id) };
         if matches!(self.node.sdc.lookup(record.handle()).await?, Lookup::NotMapped(_))

@@ -6,6 +6,7 @@
 //! Reading order: `service` (the RPCs), `stage`, `format`, `publish`, `unstage`, `garbage_collection`.
 
 mod attachments;
+mod commands;
 mod device;
 mod expand;
 mod file_system;
@@ -20,7 +21,6 @@ mod sdc;
 mod service;
 mod stage;
 mod stats;
-mod tools;
 mod unstage;
 
 use std::fmt::Display;
@@ -32,7 +32,7 @@ use pflex_common::shutdown::Shutdown;
 use pflex_proto::ids::VolumeId;
 use tonic::{Status, service::Routes};
 
-use self::{attachments::Attachments, key_file::KeyFile, record::Records, sdc::Sdc, tools::Tools};
+use self::{attachments::Attachments, commands::CommandRunner, key_file::KeyFile, record::Records, sdc::Sdc};
 use crate::{
     capability::FileSystem, names::object_name, operations::Operations, pb::node_server::NodeServer,
     server::ServerOptions,
@@ -79,7 +79,7 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), String> {
         records: Records::open(&options.state_dir).map_err(|error| unusable(&options.state_dir, error))?,
         key_file: KeyFile::new(options.volume_key_file),
         operations: Operations::default(),
-        measuring: stats::Measuring::default(),
+        measuring: stats::StatfsInFlight::default(),
     });
     tokio::spawn(shutdown.clone().run_until_cancelled_owned(Arc::clone(&node).collect_garbage_periodically()));
     crate::server::serve(&options.server, Routes::new(NodeServer::new(service::Service(node))), shutdown).await
@@ -94,14 +94,14 @@ struct Node {
     records: Records,
     key_file: KeyFile,
     operations: Operations,
-    measuring: stats::Measuring,
+    measuring: stats::StatfsInFlight,
 }
 
 /// The exclusive right to change a volume's device, mounts, record and keys.
-struct Volume {
+struct LockedVolume {
     node: Arc<Node>,
     id: VolumeId,
-    tools: Tools,
+    commands: CommandRunner,
 }
 
 impl Node {
@@ -109,12 +109,12 @@ impl Node {
     async fn change<T: Send + 'static, F: Future<Output = Result<T, Status>> + Send>(
         self: &Arc<Self>,
         id: VolumeId,
-        work: impl FnOnce(Volume) -> F + Send + 'static,
+        work: impl FnOnce(LockedVolume) -> F + Send + 'static,
     ) -> Result<T, Status> {
         let (node, output) = (Arc::clone(self), self.records.path(id, "output"));
         let locked = async move {
-            let tools = Tools::lock(&output).await?;
-            let outcome = work(Volume { node, id, tools }).await;
+            let commands = CommandRunner::lock(&output).await?;
+            let outcome = work(LockedVolume { node, id, commands }).await;
             // Not in a destructor: a program that outlives a stopping plugin must keep its lock.
             let _ = std::fs::remove_file(output);
             outcome

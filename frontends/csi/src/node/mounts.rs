@@ -7,7 +7,7 @@ use std::path::Path;
 use tonic::Status;
 use tracing::warn;
 
-use super::{Volume, cannot};
+use super::{LockedVolume, cannot};
 
 const MOUNT_TABLE: &str = "/proc/self/mountinfo";
 /// The source of the empty, read-only file system that replaces a stale mount.
@@ -98,9 +98,9 @@ pub(super) fn drop_leaked_mounts(path: &str) {
     }
 }
 
-impl Volume {
+impl LockedVolume {
     pub(super) async fn mount(&self, arguments: &[&str]) -> Result<(), Status> {
-        self.tools.run("mount", &[&["--no-mtab"], arguments].concat()).await.map(drop)
+        self.commands.run("mount", &[&["--no-mtab"], arguments].concat()).await.map(drop)
     }
 
     /// Binds a directory read-only. A remount does not propagate from the container to the host, so the mount is made
@@ -133,7 +133,7 @@ impl Volume {
         let count = MountTable::read()?.0.iter().filter(|mount| mount.path == path).count();
         let arguments = ["--lazy", "--no-mtab", "--no-canonicalize", path];
         for _ in 0..count {
-            let unmounted = self.tools.run("umount", &arguments[usize::from(!lazy)..]).await;
+            let unmounted = self.commands.run("umount", &arguments[usize::from(!lazy)..]).await;
             // Propagation can list one mount twice.
             if MountTable::read()?.at(path).is_none() {
                 break;

@@ -4,7 +4,7 @@ use tonic::Status;
 use tracing::info;
 
 use super::{
-    Volume,
+    LockedVolume,
     attachments::{RESTAGE, has_failed},
     device::Device,
     mounts::{MountTable, create_mount_point, remove_mount_point},
@@ -16,7 +16,7 @@ use crate::{capability::FileSystem, handle::Handle};
 const MAX_TARGETS: usize = 4096;
 
 /// A validated NodePublishVolume request.
-pub(super) struct Publish {
+pub(super) struct PublishRequest {
     pub(super) handle: Handle,
     pub(super) staging_path: String,
     pub(super) path: String,
@@ -25,9 +25,9 @@ pub(super) struct Publish {
     pub(super) target: Target,
 }
 
-impl Volume {
-    pub(super) async fn publish(self, request: Publish) -> Result<(), Status> {
-        let Publish { handle, staging_path, path, target, .. } = &request;
+impl LockedVolume {
+    pub(super) async fn publish(self, request: PublishRequest) -> Result<(), Status> {
+        let PublishRequest { handle, staging_path, path, target, .. } = &request;
         let not_staged = || Status::failed_precondition(format!("it is not staged at {staging_path}; {RESTAGE}"));
         let record = self.node.records.find(*handle)?;
         let record = record.filter(|record| record.is_staged && record.staging_path == *staging_path);
@@ -78,7 +78,7 @@ impl Volume {
         self.node.records.save(&record).await
     }
 
-    async fn bind(&self, record: &mut Record, device: &Device, request: &Publish) -> Result<(), Status> {
+    async fn bind(&self, record: &mut Record, device: &Device, request: &PublishRequest) -> Result<(), Status> {
         let source = match (request.block, request.target.read_only && !record.access.read_only) {
             (true, true) => self.read_only_device(record, device).await?,
             (true, false) => device.path.clone(),
@@ -90,7 +90,7 @@ impl Volume {
 }
 
 /// Whether the request repeats an earlier one. Fails if it conflicts with how the volume is staged or published.
-fn is_published(record: &Record, request: &Publish) -> Result<bool, Status> {
+fn is_published(record: &Record, request: &PublishRequest) -> Result<bool, Status> {
     let is_compatible = record.access.block == request.block && record.matches(request.file_system);
     if let Some(existing) = record.targets.get(&request.path) {
         let conflict = || Status::already_exists(format!("it is published at {} with other options", request.path));

@@ -6,12 +6,12 @@
 
 use tonic::Status;
 
-use super::{Volume, device::Device, record::Record};
+use super::{LockedVolume, device::Device, record::Record};
 
 /// The lowest tag, in sectors: 1 EiB.
 const MIN_TAG_SECTORS: u64 = 1 << 51;
 
-impl Volume {
+impl LockedVolume {
     /// Returns the path of the volume's read-only loop device, which is created if necessary.
     pub(super) async fn read_only_device(&self, record: &mut Record, device: &Device) -> Result<String, Status> {
         if let Some(existing) = find(record) {
@@ -21,18 +21,18 @@ impl Volume {
         record.read_only_tag = Some(tag);
         self.node.records.save(record).await?;
         let limit = format!("--sizelimit={tag}");
-        self.tools.run("losetup", &["--find", "--read-only", "--direct-io=on", &limit, &device.path]).await?;
+        self.commands.run("losetup", &["--find", "--read-only", "--direct-io=on", &limit, &device.path]).await?;
         find(record).ok_or_else(|| Status::internal("the new loop device is not in /sys/block"))
     }
 
     pub(super) async fn grow_read_only_device(&self, record: &Record) -> Result<(), Status> {
         let Some(device) = find(record) else { return Ok(()) };
-        self.tools.run("losetup", &["--set-capacity", &device]).await.map(drop)
+        self.commands.run("losetup", &["--set-capacity", &device]).await.map(drop)
     }
 
     pub(super) async fn remove_read_only_device(&self, record: &Record) -> Result<(), Status> {
         let Some(device) = find(record) else { return Ok(()) };
-        self.tools.run("losetup", &["--detach", &device]).await.map(drop)
+        self.commands.run("losetup", &["--detach", &device]).await.map(drop)
     }
 }
 

@@ -38,7 +38,7 @@ impl Sdc {
     }
 
     pub(super) async fn lookup(&self, handle: Handle) -> Result<Lookup, Status> {
-        let reply = self.ask(move |dir| sdc_socket::lookup(dir, &handle.reference())).await?;
+        let reply = self.request(move |dir| sdc_socket::lookup(dir, &handle.reference())).await?;
         let (client, cluster) = (&reply.client, &reply.cluster_id);
         if *cluster != handle.cluster.to_string() {
             let remedy = "check the PersistentVolume's volumeHandle";
@@ -86,7 +86,7 @@ impl Sdc {
 
     async fn is_range_blank(&self, id: u64, mut offset: u64, end: u64) -> Result<bool, Status> {
         while offset < end {
-            let reply = self.ask(move |dir| sdc_socket::find_data(dir, id, offset)).await?;
+            let reply = self.request(move |dir| sdc_socket::find_data(dir, id, offset)).await?;
             if let Some(refusal) = reply.refusal {
                 return Err(Status::unavailable(format!("cannot check whether it is blank: {}", refusal.message)));
             }
@@ -98,12 +98,12 @@ impl Sdc {
         Ok(true)
     }
 
-    async fn ask(
+    async fn request(
         &self,
         call: impl FnOnce(&Path) -> io::Result<AttachSocketReply> + Send + 'static,
     ) -> Result<AttachSocketReply, Status> {
         let dir = self.0.clone();
-        let silent = |error| format!("the pflex client of this node does not answer ({error}); check its pod");
-        blocking(move || call(&dir).map_err(|error| Status::unavailable(silent(error)))).await
+        let no_response = |error| format!("the pflex client of this node does not answer ({error}); check its pod");
+        blocking(move || call(&dir).map_err(|error| Status::unavailable(no_response(error)))).await
     }
 }

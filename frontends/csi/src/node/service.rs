@@ -11,9 +11,9 @@ use zeroize::Zeroizing;
 use super::{
     Node,
     mounts::resolve,
-    publish::Publish,
+    publish::PublishRequest,
     record::{Access, Target},
-    stage::Stage,
+    stage::StageRequest,
     stats::signed,
 };
 use crate::capability::Capability;
@@ -41,7 +41,8 @@ impl pb::node_server::Node for Service {
             mount_options: capability.mount.as_ref().map(|mount| mount.options.clone()).unwrap_or_default(),
         };
         let file_system = capability.mount.and_then(|mount| mount.file_system);
-        let stage = Stage { handle, path, access, file_system, key: request.secrets.remove("key").map(Zeroizing::new) };
+        let stage =
+            StageRequest { handle, path, access, file_system, key: request.secrets.remove("key").map(Zeroizing::new) };
         let staged = self.0.change(handle.volume, move |volume| volume.stage(stage)).await;
         reply("stage", handle, staged.map(|()| pb::NodeStageVolumeResponse {}))
     }
@@ -67,7 +68,7 @@ impl pb::node_server::Node for Service {
         if request.staging_target_path.is_empty() {
             return Err(Status::failed_precondition("the request has no staging target path; stage the volume first"));
         }
-        let publish = Publish {
+        let publish = PublishRequest {
             handle,
             staging_path: absolute("staging target path", &request.staging_target_path)?,
             path,

@@ -8,7 +8,7 @@ use tracing::{info, warn};
 use zeroize::Zeroizing;
 
 use super::{
-    Deadline, Volume,
+    Deadline, LockedVolume,
     attachments::has_failed,
     device::Device,
     file_system::is_writable,
@@ -25,7 +25,7 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 const KEY_ATTEMPTS: usize = 3;
 
 /// A validated NodeStageVolume request.
-pub(super) struct Stage {
+pub(super) struct StageRequest {
     pub(super) handle: Handle,
     pub(super) path: String,
     pub(super) access: Access,
@@ -34,8 +34,8 @@ pub(super) struct Stage {
     pub(super) key: Option<Zeroizing<String>>,
 }
 
-impl Volume {
-    pub(super) async fn stage(self, request: Stage) -> Result<(), Status> {
+impl LockedVolume {
+    pub(super) async fn stage(self, request: StageRequest) -> Result<(), Status> {
         let Err(status) = self.try_stage(&request).await else { return Ok(()) };
         // After UNAVAILABLE the kubelet repeats the call or unstages. After most errors it does no cleanup.
         let undone = match self.node.records.load(self.id)? {
@@ -50,7 +50,7 @@ impl Volume {
         Err(status)
     }
 
-    async fn try_stage(&self, request: &Stage) -> Result<(), Status> {
+    async fn try_stage(&self, request: &StageRequest) -> Result<(), Status> {
         let volume = self.unlock(request).await?;
         let (mut record, attachment) = match self.find_current(request).await? {
             Some(current) => current,
@@ -71,7 +71,7 @@ impl Volume {
 
     /// Waits for the mapping, and gives the client the keys of an encrypted volume. The request's own Secret must open
     /// the volume, even if the client already has the key for another claim.
-    async fn unlock(&self, request: &Stage) -> Result<MappedVolumeInfo, Status> {
+    async fn unlock(&self, request: &StageRequest) -> Result<MappedVolumeInfo, Status> {
         let (sdc, key_file) = (&self.node.sdc, &self.node.key_file);
         let wrong_key = || {
             Status::invalid_argument(
@@ -99,7 +99,7 @@ impl Volume {
     }
 
     /// Returns the record and the active attachment of an earlier call with the same arguments. Removes stale ones.
-    async fn find_current(&self, request: &Stage) -> Result<Option<(Record, Attachment)>, Status> {
+    async fn find_current(&self, request: &StageRequest) -> Result<Option<(Record, Attachment)>, Status> {
         let attachment = self.settled_attachment().await?.filter(|attachment| !has_failed(attachment));
         let record = self.node.records.load(self.id)?;
         let (record, attachment) = match (record, attachment) {
@@ -141,7 +141,7 @@ impl Volume {
         }
     }
 
-    async fn attach(&self, request: &Stage) -> Result<(Record, Attachment), Status> {
+    async fn attach(&self, request: &StageRequest) -> Result<(Record, Attachment), Status> {
         if MountTable::read()?.at(&request.path).is_some() {
             return Err(Status::already_exists(format!("something else is mounted at {}", request.path)));
         }

@@ -18,7 +18,7 @@ const STATFS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The volumes with a `statfs` in flight, so that each blocks at most one thread.
 #[derive(Default)]
-pub(super) struct Measuring(Arc<Mutex<BTreeSet<VolumeId>>>);
+pub(super) struct StatfsInFlight(Arc<Mutex<BTreeSet<VolumeId>>>);
 
 impl Node {
     pub(super) async fn stats(&self, handle: Handle, path: &str) -> Result<NodeGetVolumeStatsResponse, Status> {
@@ -57,14 +57,14 @@ impl Node {
     }
 }
 
-impl Measuring {
+impl StatfsInFlight {
     /// The inner error is a problem of the file system.
     async fn statfs(&self, id: VolumeId, path: String) -> Result<Result<StatVfs, String>, Status> {
         let (deadline, running) = (super::Deadline::after(STATFS_TIMEOUT), Arc::clone(&self.0));
-        let silent = || Ok(Err("the file system does not answer".to_owned()));
+        let no_response = || Ok(Err("the file system does not answer".to_owned()));
         while !running.lock().unwrap_or_else(PoisonError::into_inner).insert(id) {
             if !deadline.wait().await {
-                return silent();
+                return no_response();
             }
         }
         let measure = super::blocking(move || {
@@ -73,7 +73,7 @@ impl Measuring {
             running.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
             Ok(stats.map_err(|error| format!("the file system has failed: {error}; {RESTAGE}")))
         });
-        tokio::time::timeout(STATFS_TIMEOUT, measure).await.unwrap_or_else(|_| silent())
+        tokio::time::timeout(STATFS_TIMEOUT, measure).await.unwrap_or_else(|_| no_response())
     }
 }
 

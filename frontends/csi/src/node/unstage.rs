@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 use tracing::info;
 
 use super::{
-    Deadline, Volume,
+    Deadline, LockedVolume,
     attachments::has_failed,
     device::Device,
     mounts::{MountTable, drop_leaked_mounts, remove_mount_point},
@@ -20,7 +20,7 @@ use crate::handle::Handle;
 /// How long a device may stay busy after its unmount. A container that is starting briefly has a copy of all mounts.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Volume {
+impl LockedVolume {
     pub(super) async fn unstage(self, handle: Handle, path: String) -> Result<(), Status> {
         let record = match self.node.records.load(self.id)? {
             None => self.recover_record(handle, &path).await?,

@@ -35,7 +35,7 @@ pub(super) async fn reconcile(kubernetes: &Kubernetes, mdm: &MdmClient, options:
         tracing::info!("stored the cluster's CA certificates in Secret {}", secret.metadata.name);
     }
     if !has_working_key(mdm, &secret).await? {
-        secret = replace_key(kubernetes, mdm, &secret, key_name(&secret, options.member_of_pod)).await?;
+        secret = replace_key(kubernetes, mdm, &secret, key_name(&secret, options.in_mdm_pod)).await?;
     }
     let version = &secret.metadata.resource_version;
     for pod in kubernetes.pods(&options.selector("csi-controller"), "").await? {

@@ -24,7 +24,7 @@ impl Error {
     }
 
     /// Whether the release lacks the object. The chart grants no right to an object that it does not create.
-    pub(super) const fn is_disabled(&self) -> bool {
+    pub(super) const fn is_absent_or_forbidden(&self) -> bool {
         matches!(self, Self::Refused { code: 403 | 404, .. })
     }
 
@@ -44,7 +44,7 @@ pub(super) struct ProblemLog(HashMap<String, Vec<String>>);
 impl ProblemLog {
     /// Logs the problems that are new. `task` completes the sentence "cannot ...".
     pub(super) fn report(&mut self, task: &str, outcome: Result<Warnings, Error>) {
-        for message in self.news(task, outcome) {
+        for message in self.new_messages(task, outcome) {
             tracing::warn!(target: "pflex_csi::operator", "{message}");
         }
     }
@@ -54,12 +54,12 @@ impl ProblemLog {
         if outcome.is_err() {
             return self.report(task, outcome);
         }
-        for message in self.news(task, outcome) {
+        for message in self.new_messages(task, outcome) {
             tracing::info!(target: "pflex_csi::operator", "{message}");
         }
     }
 
-    fn news(&mut self, task: &str, outcome: Result<Warnings, Error>) -> Vec<String> {
+    fn new_messages(&mut self, task: &str, outcome: Result<Warnings, Error>) -> Vec<String> {
         let (keys, messages) = match outcome {
             Err(error) if error.is_conflict() => return Vec::new(),
             Err(error) => {
@@ -82,13 +82,13 @@ mod tests {
     fn a_lasting_problem_is_logged_once_and_again_when_it_returns() {
         let mut log = ProblemLog::default();
         let timeout = |text: &str| Err(Error::Setup(format!("no answer after {text}")));
-        assert_eq!(log.news("read", timeout("10s")), ["cannot read: no answer after 10s"]);
-        assert!(log.news("read", timeout("10.2s")).is_empty());
-        assert_eq!(log.news("write", timeout("10s")).len(), 1);
-        assert_eq!(log.news("read", Ok(vec!["sds-1".into()])), ["sds-1"]);
-        assert_eq!(log.news("read", Ok(vec!["sds-1".into(), "sds-2".into()])), ["sds-2"]);
-        assert_eq!(log.news("read", timeout("10s")).len(), 1);
+        assert_eq!(log.new_messages("read", timeout("10s")), ["cannot read: no answer after 10s"]);
+        assert!(log.new_messages("read", timeout("10.2s")).is_empty());
+        assert_eq!(log.new_messages("write", timeout("10s")).len(), 1);
+        assert_eq!(log.new_messages("read", Ok(vec!["sds-1".into()])), ["sds-1"]);
+        assert_eq!(log.new_messages("read", Ok(vec!["sds-1".into(), "sds-2".into()])), ["sds-2"]);
+        assert_eq!(log.new_messages("read", timeout("10s")).len(), 1);
         let conflict = Error::Refused { request: String::new(), code: 409, message: String::new() };
-        assert!(log.news("read", Err(conflict)).is_empty());
+        assert!(log.new_messages("read", Err(conflict)).is_empty());
     }
 }

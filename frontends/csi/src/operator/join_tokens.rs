@@ -172,7 +172,7 @@ pub(super) async fn reconcile(
     joining: &[&Pod],
 ) -> Result<Warnings, Error> {
     let secret = match kubernetes.secret(&secret_name(options, role)).await {
-        Err(error) if error.is_disabled() && joining.is_empty() => return Ok(Warnings::new()),
+        Err(error) if error.is_absent_or_forbidden() && joining.is_empty() => return Ok(Warnings::new()),
         other => other?,
     };
     if joining.is_empty() && secret.data.keys().all(|entry| entry == CLUSTER_ID) {

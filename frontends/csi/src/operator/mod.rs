@@ -46,9 +46,9 @@ pub struct Options {
     /// Run in an MDM's pod, with its certificate, and act while that MDM is the leader, or the leader has no operator.
     /// Without this flag the cluster is external, and only clients are managed.
     #[arg(long, conflicts_with = "key_file", requires = "tls")]
-    pub member_of_pod: bool,
+    pub in_mdm_pod: bool,
     /// Create this pool, unless the cluster has ever had one.
-    #[arg(long, value_name = "NAME", requires = "member_of_pod")]
+    #[arg(long, value_name = "NAME", requires = "in_mdm_pod")]
     pub pool: Option<String>,
     /// The number of copies of that pool.
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]

@@ -63,8 +63,8 @@ pub(super) struct Pod {
     pub(super) metadata: Metadata,
     pub(super) spec: PodSpec,
     pub(super) status: PodStatus,
-    /// For how long this operator has seen the pod in its current [`stage`](Self::stage). It is measured on one clock,
-    /// unlike the times in the pod's status.
+    /// For how long this operator has seen the pod in its current [`incarnation`](Self::incarnation). It is measured on
+    /// one clock, unlike the times in the pod's status.
     #[serde(skip)]
     pub(super) seen_for: Duration,
 }
@@ -172,7 +172,7 @@ impl Pod {
     }
 
     /// A value that changes when the pod is recreated, starts or stops joining, or gets a new daemon process.
-    pub(super) fn stage(&self) -> String {
+    pub(super) fn incarnation(&self) -> String {
         let daemon = self.daemon().map_or("", |daemon| daemon.id.as_str());
         format!("{} {} {daemon}", self.metadata.uid, self.is_joining())
     }

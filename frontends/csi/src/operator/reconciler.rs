@@ -41,10 +41,10 @@ pub(super) struct Reconciler {
     /// The client, with the modification times of the credentials from which it was made.
     mdm: Option<(MdmClient, Vec<Option<SystemTime>>)>,
     problems: ProblemLog,
-    stages: Stages,
-    client_stages: Stages,
+    first_seen: FirstSeen,
+    clients_first_seen: FirstSeen,
     first_pool: FirstPool,
-    is_in_charge: bool,
+    is_active: bool,
     /// The roles whose Secret may have entries.
     joining_roles: HashSet<Role>,
     joining_clients: usize,
@@ -52,18 +52,18 @@ pub(super) struct Reconciler {
     clients_due: Instant,
 }
 
-/// When each pod was first seen in its current stage.
+/// When each pod was first seen in its current incarnation.
 #[derive(Default)]
-struct Stages(HashMap<String, Instant>);
+struct FirstSeen(HashMap<String, Instant>);
 
-impl Stages {
+impl FirstSeen {
     /// Sets [`Pod::seen_for`], and forgets all other pods.
     fn measure(&mut self, pods: &mut [Pod], now: Instant) {
         let earlier = std::mem::take(&mut self.0);
         for pod in pods {
-            let since = earlier.get(&pod.stage()).copied().unwrap_or(now);
+            let since = earlier.get(&pod.incarnation()).copied().unwrap_or(now);
             pod.seen_for = now.duration_since(since);
-            self.0.insert(pod.stage(), since);
+            self.0.insert(pod.incarnation(), since);
         }
     }
 }
@@ -75,10 +75,10 @@ impl Reconciler {
             kubernetes,
             mdm: None,
             problems: ProblemLog::default(),
-            stages: Stages::default(),
-            client_stages: Stages::default(),
+            first_seen: FirstSeen::default(),
+            clients_first_seen: FirstSeen::default(),
             first_pool: FirstPool::default(),
-            is_in_charge: false,
+            is_active: false,
             joining_roles: HashSet::new(),
             joining_clients: 0,
             secrets_due: Instant::now(),
@@ -102,7 +102,7 @@ impl Reconciler {
         let Some(view) = self.observe(&mdm).await? else { return Ok(false) };
         let are_secrets_due = Instant::now() >= self.secrets_due;
         let mut is_busy = false;
-        if self.options.member_of_pod {
+        if self.options.in_mdm_pod {
             if are_secrets_due {
                 match join_tokens::record_cluster_id(&self.kubernetes, &self.options, &view).await {
                     Err(wrong_cluster @ Error::Setup(_)) => return Err(wrong_cluster),
@@ -146,21 +146,21 @@ impl Reconciler {
     /// Reads the pods and the cluster. Returns `None` if this operator is on standby.
     async fn observe(&mut self, mdm: &MdmClient) -> Result<Option<View>, Error> {
         let mut view = View::default();
-        if self.options.member_of_pod {
+        if self.options.in_mdm_pod {
             view.pods = self.kubernetes.pods(&self.options.selector("mdm,sds,sdc,mgmt"), "").await?;
-            self.stages.measure(&mut view.pods, Instant::now());
+            self.first_seen.measure(&mut view.pods, Instant::now());
         }
         view.status = mdm_read!(mdm, ClusterClient.status(ClusterStatusRequest::default()))?;
-        if !self.options.member_of_pod {
+        if !self.options.in_mdm_pod {
             return Ok(Some(view));
         }
         let no_certificate = || Error::Setup("--tls must be the `tls` directory of this pod's MDM".to_owned());
-        let is_in_charge = view.is_in_charge(mdm.tls().process_identity().ok_or_else(no_certificate)?.id);
-        if std::mem::replace(&mut self.is_in_charge, is_in_charge) != is_in_charge {
-            tracing::info!("this operator is now {}", if is_in_charge { "active" } else { "on standby" });
+        let is_active = view.is_active(mdm.tls().process_identity().ok_or_else(no_certificate)?.id);
+        if std::mem::replace(&mut self.is_active, is_active) != is_active {
+            tracing::info!("this operator is now {}", if is_active { "active" } else { "on standby" });
             (self.secrets_due, self.clients_due) = (Instant::now(), Instant::now());
         }
-        if !is_in_charge {
+        if !is_active {
             return Ok(None);
         }
         view.mdms = self.kubernetes.stateful_set(&format!("{}-mdm", self.options.release)).await?;
@@ -204,7 +204,7 @@ impl Reconciler {
         let fields = if lists_all { "" } else { "status.phase=Pending" };
         let mut pods = self.kubernetes.pods(&self.options.selector("client"), fields).await?;
         let now = Instant::now();
-        self.client_stages.measure(&mut pods, now);
+        self.clients_first_seen.measure(&mut pods, now);
         if lists_all {
             let (kubernetes, time) = (&self.kubernetes, view.status.log_time_ms);
             let outcome = removed_nodes::reconcile(kubernetes, mdm, &self.options, &pods, time).await;
@@ -229,13 +229,13 @@ mod tests {
 
     #[test]
     fn a_new_container_or_pod_is_timed_from_when_it_was_first_seen() {
-        let (mut stages, start) = (Stages::default(), Instant::now());
+        let (mut first_seen, start) = (FirstSeen::default(), Instant::now());
         let mut pods = [0, 1, 2].map(|number| pod(Role::Sds, number));
-        stages.measure(&mut pods, start);
+        first_seen.measure(&mut pods, start);
         pods[1].status.container_statuses[0].id = "restarted".into();
         pods[2].metadata.uid = "recreated".into();
-        stages.measure(&mut pods, start + Duration::from_secs(5));
+        first_seen.measure(&mut pods, start + Duration::from_secs(5));
         assert_eq!(pods.map(|pod| pod.seen_for.as_secs()), [5, 0, 0]);
-        assert_eq!(stages.0.len(), 3);
+        assert_eq!(first_seen.0.len(), 3);
     }
 }

@@ -91,7 +91,7 @@ pub(super) async fn reconcile(
 ) -> Result<Warnings, Error> {
     // The uid of one of its objects distinguishes this installation from others of the same name.
     let owner = match kubernetes.secret(&secret_name(options, Role::Client)).await {
-        Err(error) if error.is_disabled() && pods.is_empty() => return Ok(Warnings::new()),
+        Err(error) if error.is_absent_or_forbidden() && pods.is_empty() => return Ok(Warnings::new()),
         secret => format!("{}/{}/{:.8}", options.namespace, options.release, secret?.metadata.uid),
     };
     let clients = mdm_list!(mdm, sdcs(ListRequest::default()))?;

@@ -36,7 +36,7 @@ impl View {
 
     /// Whether the operator beside MDM `id` is the active one, which is normally the leader's. If the leader's pod has
     /// none, as during the upgrade from a chart without operators, the first running operator by pod name is active.
-    pub(super) fn is_in_charge(&self, id: u64) -> bool {
+    pub(super) fn is_active(&self, id: u64) -> bool {
         let has_operator = |member: &&ClusterMember| {
             let runs = self.pod(pod_of(member)).is_some_and(|pod| pod.running("operator").is_some());
             // The status of a pod on a lost node stays as it was.
@@ -78,24 +78,24 @@ pub(super) fn is_down(component: &Component) -> bool {
 mod tests {
     use super::{super::testing::healthy, *};
 
-    fn in_charge(view: &View) -> Vec<u64> {
-        (1..=4).filter(|id| view.is_in_charge(*id)).collect()
+    fn active(view: &View) -> Vec<u64> {
+        (1..=4).filter(|id| view.is_active(*id)).collect()
     }
 
     #[test]
     fn only_the_leaders_operator_acts() {
         let mut view = healthy();
-        assert_eq!(in_charge(&view), [1]);
+        assert_eq!(active(&view), [1]);
         view.status.leader = 3;
-        assert_eq!(in_charge(&view), [3]);
+        assert_eq!(active(&view), [3]);
     }
 
     #[test]
     fn the_first_operator_acts_while_the_leader_has_none() {
         let mut view = healthy();
         view.pod_mut("r-mdm-0").status.container_statuses.retain(|container| container.name != "operator");
-        assert!(view.is_in_charge(2) && !view.is_in_charge(3));
+        assert!(view.is_active(2) && !view.is_active(3));
         view.status.members[1].state = "unreachable".into();
-        assert!(view.is_in_charge(3));
+        assert!(view.is_active(3));
     }
 }

@@ -30,7 +30,7 @@ pub(super) async fn create(
     }
     check_known("VolumeGroupSnapshotClass", &request.parameters, &[])?;
     let labels = owner_labels(&request.parameters)?;
-    let members = match cluster.named(member_name(name, 1)).await? {
+    let members = match cluster.find_by_name(member_name(name, 1)).await? {
         Some(first) => {
             let members = members(&cluster, first.taken_by).await?;
             let is_listed = |member| sources.iter().any(|source| snapshot::is_of(&cluster, member, source));

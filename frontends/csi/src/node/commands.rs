@@ -23,7 +23,7 @@ const MAX_OUTPUT_BYTES: u64 = 16 << 10;
 const MAX_QUOTED_WORDS: usize = 60;
 
 /// The locked output file of one volume.
-pub(super) struct Tools(File);
+pub(super) struct CommandRunner(File);
 
 /// How a program ended, and what it wrote to stdout and stderr.
 pub(super) struct Output {
@@ -32,7 +32,7 @@ pub(super) struct Output {
     pub(super) text: String,
 }
 
-impl Tools {
+impl CommandRunner {
     pub(super) async fn lock(path: &Path) -> Result<Self, Status> {
         let file = File::options().read(true).append(true).create(true).open(path).map_err(cannot("create", path))?;
         let deadline = Deadline::after(LOCK_TIMEOUT);
