@@ -16,7 +16,7 @@ work='' attachd='' controller='' node=''
 for kind; do [[ $kind =~ ^(ext4|xfs|block)$ ]] || die "unknown volume type '$kind': use ext4, xfs or block"; done
 [ "$(id -u)" = 0 ] || die "attaching and mounting volumes needs root"
 [ -x "$sanity" ] || die "set SIDECARS to a directory that has the binary csi-sanity"
-[ -x "$pflex_csi" ] || die "$pflex_csi is missing: run 'cargo build --release -p pflex-csi'"
+[ -x "$pflex_csi" ] || die "$pflex_csi is missing: run 'make csi'"
 for tool in jq findmnt mkfs.ext4 mkfs.xfs; do has "$tool" || die "$tool is missing"; done
 
 stop() { [ -z "$1" ] || { kill "$1" 2>/dev/null || true; wait "$1" || true; }; }
