@@ -32,7 +32,7 @@ async fn a_full_pool_refuses_new_volumes_until_one_is_deleted() {
     };
     refused(driver.create(request("new", 8 * MIB)).await, code, words);
     refused(driver.create(clone("new", 8 * MIB, &small)).await, code, words);
-    refused(expand(16 * MIB).await, code, words);
+    refused(expand(16 * MIB).await, Code::OutOfRange, words);
     assert!(!exists(&cluster, "new"));
     assert_eq!(call!(driver.get_capacity(GetCapacityRequest {})).unwrap().available_capacity, 0);
     let condition = driver.status(&small).await.unwrap().volume_condition.unwrap();

@@ -103,7 +103,7 @@ pub(super) async fn a_volume_grows_and_never_shrinks(cluster: &Cluster, driver: 
         assert_eq!(expand(&id, required, 0).await.unwrap(), grown);
     }
     refused(expand(&id, MIB, MIB).await, Code::OutOfRange, "cannot shrink");
-    refused(expand(&id, 1_000 * GIB, 0).await, Code::ResourceExhausted, "over-commit");
+    refused(expand(&id, 1_000 * GIB, 0).await, Code::OutOfRange, "over-commit");
     refused(expand(&id, 0, 0).await, Code::InvalidArgument, "capacity range");
     refused(expand("", GIB, 0).await, Code::InvalidArgument, "volume id");
     refused(expand(&foreign(&id), GIB, 0).await, Code::NotFound, "another pflex cluster");

@@ -1,7 +1,7 @@
 //! The calls that delete, expand, modify or check an existing volume.
 
 use pflex_proto::pb::{self, admin_client::AdminClient};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::error::{if_found, to_status};
 use super::lookup::{Kind, by_id};
@@ -32,14 +32,19 @@ pub(super) async fn expand(
     let volume = cluster.get(Kind::Volume, &request.volume_id).await?;
     let bytes = range.choose(volume.size_bytes, (volume.size_bytes, "the volume, which cannot shrink,"))?;
     if bytes > volume.size_bytes {
-        Pools::read(&cluster).await?.of(&volume)?.check_not_full()?;
+        Pools::read(&cluster).await?.of(&volume)?.check_not_full().map_err(as_infeasible)?;
     }
     Ok(csi::ControllerExpandVolumeResponse {
-        capacity_bytes: size::signed(grow(&cluster, volume, bytes).await?.size_bytes),
+        capacity_bytes: size::signed(grow(&cluster, volume, bytes).await.map_err(as_infeasible)?.size_bytes),
         // Also for a raw block volume, so that the claim shows the new size only when the device has it. A read-only
         // file system cannot grow.
         node_expansion_required: !capability.is_some_and(|one| one.is_read_only() && one.mount.is_some()),
     })
+}
+
+/// After RESOURCE_EXHAUSTED the resizer keeps asking for the same size, even if the user lowers the request.
+fn as_infeasible(status: Status) -> Status {
+    if status.code() == Code::ResourceExhausted { Status::out_of_range(status.message()) } else { status }
 }
 
 /// Changes the limits of the volume's future and present mappings.
