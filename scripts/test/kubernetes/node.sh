@@ -152,7 +152,11 @@ volumePluginDir: $HOME/flex
 imageGCHighThresholdPercent: 100
 evictionHard: { memory.available: 100Mi }
 END
-  daemon kubelet --config kubelet.yaml --kubeconfig "$KUBECONFIG" --node-ip "$address" --housekeeping-interval 60s
+  # The kubelet exits if containerd is still starting, so it is restarted as systemd would do.
+  while :; do
+    daemon kubelet --config kubelet.yaml --kubeconfig "$KUBECONFIG" --node-ip "$address" --housekeeping-interval 60s
+    wait $! || sleep 1
+  done &
   daemon kube-proxy --kubeconfig "$KUBECONFIG" --proxy-mode nftables --cluster-cidr 10.89.0.0/16 \
     --conntrack-max-per-core 0 --oom-score-adj 0 --healthz-bind-address 127.0.0.1:10256
 }
