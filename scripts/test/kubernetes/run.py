@@ -31,12 +31,12 @@ STEPS: dict[str, Callable[[Release], str]] = {
     for function in (
         *(installs.install, installs.join, volumes.checker, faults.scenario, volumes.ext4, volumes.clone),
         *(volumes.block, volumes.read_only, volumes.single_pod, volumes.group_snapshot, volumes.limits),
-        *(volumes.encryption, volumes.bad_claims, measures.one, measures.many),
+        *(volumes.encryption, volumes.bad_claims, volumes.refused_expansion, measures.one, measures.many),
         *(faults.node_loss, faults.node_cut, faults.reboot, installs.upgrade, installs.eviction),
         *(installs.old_chart, installs.external, installs.sanity),
     )
 }
-NEED_REAL_SIDECARS = ("group-snapshot", "sanity")
+NEED_REAL_SIDECARS = ("group-snapshot", "refused-expansion", "sanity")
 COMMANDS = {
     "up": "Starts a new lab, runs `install`, `join` and the given steps, and leaves it up. Later runs use it.",
     "down": "Removes the lab.",

@@ -225,3 +225,15 @@ def bad_claims(release: Release) -> str:
         require(all(word in messages[name] for word in words), f"{name} lacks one of {words}: {messages[name]}")
     require(not release.pflex("volume", "list"), "a bad claim has made a volume")
     return f"{len(expected)} claims refused"
+
+
+def refused_expansion(release: Release) -> str:
+    """An expansion beyond the pool's limit is refused, and a smaller one then succeeds."""
+    kube = release.kube
+    claim(kube, "grown")
+    kube.wait(CLAIM, "grown", "status.phase", "Bound")
+    expand(kube, "grown", "100Ti")
+    kube.warning(CLAIM, "grown", "over-commit")
+    expand(kube, "grown", "2Gi")
+    until("the volume to grow", lambda: release.volume("grown")["size_bytes"] == 2 << 30, 2)
+    return "grew to 2 GiB"
