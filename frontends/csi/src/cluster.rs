@@ -4,6 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use pflex_common::mdm::{CallTimeouts, MdmClient};
 use pflex_common::net::{Endpoint, TlsContext, tls_context::TlsMode};
+use pflex_common::tls_pem_files::SERVER_KEY;
 use pflex_proto::auth::bearer::Bearer;
 
 /// How to reach and authenticate to the MDMs.
@@ -25,7 +26,7 @@ impl ClusterOptions {
     pub(crate) async fn client(&self, caller: &str) -> Result<MdmClient, String> {
         let mut tls = TlsContext::plaintext();
         if let Some(dir) = &self.tls {
-            if self.key_file.is_none() && dir.join("server-key.pem").exists() {
+            if self.key_file.is_none() && dir.join(SERVER_KEY).exists() {
                 tls.install(dir, TlsMode::Require).map_err(|error| error.to_string())?;
                 tls = tls.presenting_certificate();
             } else {

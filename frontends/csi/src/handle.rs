@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use pflex_proto::id_in_place_of_name::by_id;
 use pflex_proto::ids::VolumeId;
 use tonic::Status;
 use uuid::Uuid;
@@ -25,7 +26,7 @@ impl Handle {
 
     /// Returns `id:N`, which stands for the volume's name in requests.
     pub(crate) fn reference(self) -> String {
-        format!("id:{}", self.volume.0)
+        by_id(self.volume.0)
     }
 }
 

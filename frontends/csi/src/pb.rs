@@ -3,6 +3,16 @@
 
 tonic::include_proto!("csi.v1");
 
+/// The entry of an encryption Secret that holds the wrapping keys.
+pub(crate) const KEY_ENTRY: &str = "key";
+/// The entry of the publish context that tells the node plugin whether the mapping is read-only.
+pub(crate) const READ_ONLY_ENTRY: &str = "readOnly";
+
+/// Converts a size or count for a CSI message.
+pub(crate) fn signed(count: u64) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
+}
+
 impl std::fmt::Debug for CreateVolumeRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("CreateVolumeRequest").field("name", &self.name).finish_non_exhaustive()

@@ -236,8 +236,8 @@ fn bad_input_and_conflicts_get_the_codes_of_the_specification() {
     refused(node.expand(&claim, mib(4), mib(8)), Code::OutOfRange, "limit");
 
     // Calls for another volume, cluster or path succeed and change nothing.
-    [&other, &foreign].into_iter().for_each(|stranger| node.unpublish(stranger, &pod).unwrap());
-    [&elsewhere, &foreign].into_iter().for_each(|stranger| node.unstage(stranger).unwrap());
+    [&other, &foreign].into_iter().for_each(|volume| node.unpublish(volume, &pod).unwrap());
+    [&elsewhere, &foreign].into_iter().for_each(|volume| node.unstage(volume).unwrap());
     assert_eq!(node.mounts().len(), 2);
     node.unpublish(&claim, &pod).unwrap();
 

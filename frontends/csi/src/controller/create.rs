@@ -3,11 +3,12 @@
 //! The steps are: create or clone, grow a clone, set the labels. A volume without the label [`SOURCE`] is unfinished.
 
 use pflex_common::{display::size::format_size, volume_wrapping_keys::KeyRing};
+use pflex_proto::id_in_place_of_name::by_id;
 use pflex_proto::pb::{self, admin_client::AdminClient, snapshots_client::SnapshotsClient};
 use tonic::{Code, Status};
 
 use super::labels::{Labels, SOURCE};
-use super::lookup::{Kind, by_id};
+use super::lookup::Kind;
 use super::parameters::{Class, owner_labels};
 use super::size::{self, SizeRange};
 use super::{connection::Cluster, error::to_status, pool::Pools, snapshot::BARRIER_TIMEOUTS, volume};

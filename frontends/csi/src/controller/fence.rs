@@ -15,6 +15,7 @@
 use std::time::Duration;
 
 use pflex_common::display::format_duration;
+use pflex_proto::id_in_place_of_name::by_id;
 use pflex_proto::pb::{
     self, admin_client::AdminClient, cluster_client::ClusterClient, properties_client::PropertiesClient,
 };
@@ -23,7 +24,7 @@ use tonic::{Code, Status};
 
 use super::error::{if_found, to_status};
 use super::labels::{FENCE, Labels};
-use super::{connection::Cluster, fence_exemption::are_exempt, lookup::by_id};
+use super::{connection::Cluster, fence_exemption::are_exempt};
 use crate::cluster::{mdm_read, mdm_write};
 
 const UNMAPPING: &str = "unmapping";

@@ -4,11 +4,12 @@
 //! `member1.NAME`, `member2.NAME` and so on. The name is what marks a member, because unlike a label it exists from the
 //! moment of the snapshot.
 
+use pflex_proto::id_in_place_of_name::by_id;
 use pflex_proto::pb::{self, snapshots_client::SnapshotsClient};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::lookup::{Kind, by_id};
+use super::lookup::Kind;
 use super::parameters::{check_known, owner_labels};
 use super::{connection::Cluster, error::if_found, snapshot};
 use crate::{cluster::mdm_write, handle::required, names::object_name, pb as csi};

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use pflex_proto::id_in_place_of_name::by_id;
 use pflex_proto::pb::{EntityKind, ListPropertiesRequest, SetLabelsRequest, properties_client::PropertiesClient};
 use tonic::Status;
 
-use super::{connection::Cluster, error::to_status, lookup::by_id};
+use super::{connection::Cluster, error::to_status};
 use crate::cluster::{mdm_read, mdm_write};
 
 /// What a volume was created from: `none`, `volume:N` or `snapshot:N`. Setting it is the last step of a creation.

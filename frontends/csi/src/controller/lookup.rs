@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use pflex_proto::id_in_place_of_name::by_id;
 use pflex_proto::ids::VolumeId;
 use pflex_proto::pb::{ListRequest, Sdc, SdcRow, Volume, admin_client::AdminClient};
 use tonic::Status;
@@ -35,11 +36,6 @@ impl fmt::Display for Kind {
             Self::Snapshot => "snapshot",
         })
     }
-}
-
-/// Returns `id:N`, which stands for the name of a volume, pool or client in requests.
-pub(super) fn by_id(id: impl Into<u64>) -> String {
-    format!("id:{}", id.into())
 }
 
 impl Cluster {

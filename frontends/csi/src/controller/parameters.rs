@@ -6,6 +6,7 @@ use pflex_common::{input::parse_rate, volume_wrapping_keys::KeyRing};
 use tonic::Status;
 
 use super::labels::{BANDWIDTH_LIMIT, IOPS_LIMIT, Labels};
+use crate::pb::KEY_ENTRY;
 
 type Parameters = BTreeMap<String, String>;
 
@@ -22,8 +23,6 @@ const OWNER_LABELS: [(&str, &str); 6] = [
 ];
 /// The cluster's limit for the value of a label. Kubernetes names are shorter.
 const MAX_LABEL_BYTES: usize = 255;
-/// The entry of the encryption Secret.
-const KEY_ENTRY: &str = "key";
 
 /// The parameters of a StorageClass.
 #[derive(Debug)]

@@ -107,9 +107,9 @@ pub(super) async fn capacity(
     };
     let writable = pool.row.writable_bytes.unwrap_or(pool.row.capacity_bytes.saturating_sub(pool.row.used_bytes));
     Ok(csi::GetCapacityResponse {
-        available_capacity: size::signed(writable.min(unprovisioned)),
-        maximum_volume_size: Some(size::signed(size::round_down(unprovisioned.min(size::MAX_BYTES)))),
-        minimum_volume_size: Some(size::signed(size::minimum(&capabilities.unwrap_or_default()).0)),
+        available_capacity: csi::signed(writable.min(unprovisioned)),
+        maximum_volume_size: Some(csi::signed(size::round_down(unprovisioned.min(size::MAX_BYTES)))),
+        minimum_volume_size: Some(csi::signed(size::minimum(&capabilities.unwrap_or_default()).0)),
     })
 }
 

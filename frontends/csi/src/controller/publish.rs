@@ -1,10 +1,11 @@
 //! Publishing maps a volume to a node's client; unpublishing unmaps it and fences the node.
 
 use pflex_common::attach::MAX_ATTACHMENTS;
+use pflex_proto::id_in_place_of_name::by_id;
 use pflex_proto::pb::{self, Access, properties_client::PropertiesClient};
 use tonic::Status;
 
-use super::lookup::{Kind, by_id};
+use super::lookup::Kind;
 use super::{connection::Cluster, error::to_status, fence, parameters::Limits};
 use crate::pb::{self as csi, volume_capability::access_mode::Mode};
 use crate::{capability::Capability, cluster::mdm_write, handle::required};
@@ -58,7 +59,7 @@ pub(super) async fn publish(
         };
         mdm_write!(cluster.mdm, PropertiesClient.map_volume_if(request)).map_err(to_status)?;
     }
-    let publish_context = [("readOnly".to_owned(), read_only.to_string())].into();
+    let publish_context = [(csi::READ_ONLY_ENTRY.to_owned(), read_only.to_string())].into();
     Ok(csi::ControllerPublishVolumeResponse { publish_context })
 }
 

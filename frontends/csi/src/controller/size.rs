@@ -65,11 +65,6 @@ pub(super) const fn round_down(bytes: u64) -> u64 {
     bytes / BLOCK * BLOCK
 }
 
-/// Converts a size for a CSI message.
-pub(super) fn signed(bytes: u64) -> i64 {
-    i64::try_from(bytes).unwrap_or(i64::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use tonic::Code;

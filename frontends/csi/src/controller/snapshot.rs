@@ -3,13 +3,14 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use pflex_common::mdm::CallTimeouts;
+use pflex_proto::id_in_place_of_name::by_id;
 use pflex_proto::pb::{self, snapshots_client::SnapshotsClient};
 use tonic::Status;
 
 use super::error::{if_found, to_status};
-use super::lookup::{Kind, by_id};
+use super::lookup::Kind;
 use super::parameters::{check_known, owner_labels};
-use super::{connection::Cluster, group_snapshot, listing::Page, size, volume};
+use super::{connection::Cluster, group_snapshot, listing::Page, volume};
 use crate::cluster::{mdm_read, mdm_write};
 use crate::{handle::required, names::object_name, pb as csi};
 
@@ -126,7 +127,7 @@ pub(super) fn describe(cluster: &Cluster, snapshot: &pb::Volume) -> csi::Snapsho
     let group =
         group_snapshot::is_member_name(&snapshot.name).then(|| group_snapshot::handle(cluster, snapshot.taken_by));
     csi::Snapshot {
-        size_bytes: size::signed(snapshot.size_bytes),
+        size_bytes: csi::signed(snapshot.size_bytes),
         snapshot_id: cluster.handle(snapshot.id),
         source_volume_id: cluster.handle(snapshot.snapshot_of),
         creation_time: Some((UNIX_EPOCH + Duration::from_millis(snapshot.created_at_ms)).into()),

@@ -1,10 +1,11 @@
 //! The calls that delete, expand, modify or check an existing volume.
 
+use pflex_proto::id_in_place_of_name::by_id;
 use pflex_proto::pb::{self, admin_client::AdminClient};
 use tonic::{Code, Status};
 
 use super::error::{if_found, to_status};
-use super::lookup::{Kind, by_id};
+use super::lookup::Kind;
 use super::parameters::{Class, Limits};
 use super::size::{self, SizeRange};
 use super::{connection::Cluster, pool::Pools};
@@ -35,7 +36,7 @@ pub(super) async fn expand(
         Pools::read(&cluster).await?.of(&volume)?.check_not_full().map_err(as_infeasible)?;
     }
     Ok(csi::ControllerExpandVolumeResponse {
-        capacity_bytes: size::signed(grow(&cluster, volume, bytes).await.map_err(as_infeasible)?.size_bytes),
+        capacity_bytes: csi::signed(grow(&cluster, volume, bytes).await.map_err(as_infeasible)?.size_bytes),
         // Also for a raw block volume, so that the claim shows the new size only when the device has it. A read-only
         // file system cannot grow.
         node_expansion_required: !capability.is_some_and(|one| one.is_read_only() && one.mount.is_some()),
@@ -111,7 +112,7 @@ pub(super) async fn validate(
 
 /// Converts a volume for a response. It has no context, so that a static PersistentVolume needs only its handle.
 pub(super) fn describe(cluster: &Cluster, volume: &pb::Volume) -> csi::Volume {
-    let (volume_id, capacity_bytes) = (cluster.handle(volume.id), size::signed(volume.size_bytes));
+    let (volume_id, capacity_bytes) = (cluster.handle(volume.id), csi::signed(volume.size_bytes));
     csi::Volume { volume_id, capacity_bytes, ..csi::Volume::default() }
 }
 

@@ -14,11 +14,10 @@ use super::{
     publish::PublishRequest,
     record::{Access, Target},
     stage::StageRequest,
-    stats::signed,
 };
 use crate::capability::Capability;
 use crate::handle::{Handle, required};
-use crate::pb::{self, node_service_capability as capability, volume_capability::access_mode::Mode};
+use crate::pb::{self, node_service_capability as capability, signed, volume_capability::access_mode::Mode};
 
 type Reply<T> = Result<Response<T>, Status>;
 
@@ -41,8 +40,13 @@ impl pb::node_server::Node for Service {
             mount_options: capability.mount.as_ref().map(|mount| mount.options.clone()).unwrap_or_default(),
         };
         let file_system = capability.mount.and_then(|mount| mount.file_system);
-        let stage =
-            StageRequest { handle, path, access, file_system, key: request.secrets.remove("key").map(Zeroizing::new) };
+        let stage = StageRequest {
+            handle,
+            path,
+            access,
+            file_system,
+            key: request.secrets.remove(pb::KEY_ENTRY).map(Zeroizing::new),
+        };
         let staged = self.0.change(handle.volume, move |volume| volume.stage(stage)).await;
         reply("stage", handle, staged.map(|()| pb::NodeStageVolumeResponse {}))
     }
@@ -161,7 +165,7 @@ fn absolute(field: &str, text: &str) -> Result<String, Status> {
 }
 
 fn is_read_only(capability: &Capability, publish_context: &BTreeMap<String, String>) -> bool {
-    capability.is_read_only() || publish_context.get("readOnly").is_some_and(|value| value == "true")
+    capability.is_read_only() || publish_context.get(pb::READ_ONLY_ENTRY).is_some_and(|value| value == "true")
 }
 
 fn reply<T>(action: &str, handle: Handle, outcome: Result<T, Status>) -> Reply<T> {

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::{Node, attachments::RESTAGE, mounts::MountTable, read_only_device, record::Record};
 use crate::handle::Handle;
-use crate::pb::{NodeGetVolumeStatsResponse, VolumeCondition, VolumeUsage, volume_usage::Unit};
+use crate::pb::{NodeGetVolumeStatsResponse, VolumeCondition, VolumeUsage, signed, volume_usage::Unit};
 
 /// `statfs` normally reads only memory, but XFS on some kernels first waits for pending deletions.
 const STATFS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -109,8 +109,4 @@ fn only_total(bytes: u64) -> Vec<VolumeUsage> {
 fn response(usage: Vec<VolumeUsage>, problem: Option<String>) -> NodeGetVolumeStatsResponse {
     let (abnormal, message) = (problem.is_some(), problem.unwrap_or_else(|| "the volume is active".to_owned()));
     NodeGetVolumeStatsResponse { usage, volume_condition: Some(VolumeCondition { abnormal, message }) }
-}
-
-pub(super) fn signed(count: u64) -> i64 {
-    i64::try_from(count).unwrap_or(i64::MAX)
 }

@@ -35,7 +35,7 @@ pub(super) async fn reconcile(kubernetes: &Kubernetes, mdm: &MdmClient, options:
         tracing::info!("stored the cluster's CA certificates in Secret {}", secret.metadata.name);
     }
     if !has_working_key(mdm, &secret).await? {
-        secret = replace_key(kubernetes, mdm, &secret, key_name(&secret, options.in_mdm_pod)).await?;
+        secret = replace_key(kubernetes, mdm, &secret).await?;
     }
     let version = &secret.metadata.resource_version;
     for pod in kubernetes.pods(&options.selector("csi-controller"), "").await? {
@@ -46,7 +46,8 @@ pub(super) async fn reconcile(kubernetes: &Kubernetes, mdm: &MdmClient, options:
     Ok(Warnings::new())
 }
 
-async fn replace_key(kubernetes: &Kubernetes, mdm: &MdmClient, secret: &Secret, name: String) -> Result<Secret, Error> {
+async fn replace_key(kubernetes: &Kubernetes, mdm: &MdmClient, secret: &Secret) -> Result<Secret, Error> {
+    let name = object_name(&secret.metadata.name);
     // This fails if another operator has stored a key meanwhile, which must not be deleted.
     let secret = kubernetes.change_secret(secret, &[(KEY_ENTRY.to_owned(), None)].into()).await?;
     match mdm_write!(mdm, UsersClient.delete_key(DeleteKeyRequest { request: None, name: name.clone() })) {
@@ -60,12 +61,6 @@ async fn replace_key(kubernetes: &Kubernetes, mdm: &MdmClient, secret: &Secret, 
     Ok(secret)
 }
 
-/// Releases of the same name may share an external cluster, and must not replace one another's keys.
-fn key_name(secret: &Secret, owns_cluster: bool) -> String {
-    let name = &secret.metadata.name;
-    object_name(&if owns_cluster { name.clone() } else { format!("{name}-{:.8}", secret.metadata.uid) })
-}
-
 /// Fails if the cluster gives no clear answer, so that an outage does not replace a good key.
 async fn has_working_key(mdm: &MdmClient, secret: &Secret) -> Result<bool, Error> {
     let Some(key) = secret.text(KEY_ENTRY).and_then(|text| text.trim().parse::<Bearer>().ok()) else {
@@ -77,18 +72,5 @@ async fn has_working_key(mdm: &MdmClient, secret: &Secret) -> Result<bool, Error
         Ok(caller) => Ok(matches!(caller.role(), UserRole::Operator | UserRole::Admin)),
         Err(error) if error.reason() == Some(Reason::NotLoggedIn) => Ok(false),
         Err(error) => Err(error.into()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_key_of_an_external_cluster_is_named_after_the_installation() {
-        let mut secret = Secret::default();
-        (secret.metadata.name, secret.metadata.uid) = ("r-csi".into(), "0123abcd-4567".into());
-        assert_eq!(key_name(&secret, true), "r-csi");
-        assert_eq!(key_name(&secret, false), "r-csi-0123abcd");
     }
 }

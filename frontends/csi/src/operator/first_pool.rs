@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use pflex_common::mdm::MdmClient;
+use pflex_proto::id_in_place_of_name::by_id;
 use pflex_proto::pb::{
     CreatePoolRequest, EntityKind, ListPropertiesRequest, ListRequest, SdsRow, SetLabelsRequest,
     admin_client::AdminClient, properties_client::PropertiesClient,
@@ -62,7 +63,7 @@ impl FirstPool {
             }
         };
         let (kind, labels) = (EntityKind::Domain.into(), [(LABEL.to_owned(), pool.name)].into());
-        let request = SetLabelsRequest { request: None, kind, name: format!("id:{}", pool.domain_id), labels };
+        let request = SetLabelsRequest { request: None, kind, name: by_id(pool.domain_id), labels };
         mdm_write!(mdm, PropertiesClient.set_labels(request))?;
         self.is_done = true;
         Ok(Warnings::new())

@@ -54,7 +54,7 @@ pub struct Options {
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
     pub pool_copies: u32,
     /// Keep a working API key and the CA certificates in the Secret RELEASE-csi.
-    #[arg(long)]
+    #[arg(long, requires = "in_mdm_pod")]
     pub csi_secret: bool,
     /// Remove the client of a deleted node once it has been down for this long.
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]

@@ -7,6 +7,7 @@ use std::{
 };
 
 use pflex_common::mdm::MdmClient;
+use pflex_common::tls_pem_files::{CA_CERTIFICATE, SERVER_CERTIFICATE};
 use pflex_proto::pb::{ClusterStatusRequest, cluster_client::ClusterClient};
 
 use super::{
@@ -132,7 +133,7 @@ impl Reconciler {
     async fn connect(&mut self) -> Result<MdmClient, Error> {
         let cluster = &self.options.cluster;
         let certificates =
-            cluster.tls.iter().flat_map(|dir| ["ca-cert.pem", "server-cert.pem"].map(|name| dir.join(name)));
+            cluster.tls.iter().flat_map(|dir| [CA_CERTIFICATE, SERVER_CERTIFICATE].map(|name| dir.join(name)));
         let files = certificates.chain(cluster.key_file.clone());
         let times: Vec<_> = files.map(|file| fs::metadata(file).and_then(|file| file.modified()).ok()).collect();
         if let Some((mdm, _)) = self.mdm.as_ref().filter(|(_, known)| *known == times) {

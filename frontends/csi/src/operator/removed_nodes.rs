@@ -6,6 +6,7 @@
 use std::collections::{HashMap, HashSet};
 
 use pflex_common::mdm::MdmClient;
+use pflex_proto::id_in_place_of_name::by_id;
 use pflex_proto::{
     grpc_error_status::Reason,
     pb::{
@@ -102,7 +103,7 @@ pub(super) async fn reconcile(
     let plan = plan(&policy, pods, &clients, &properties);
     for (id, node) in plan.label.into_iter().take(MAX_CHANGES) {
         let labels = [(OWNER_LABEL.to_owned(), owner.clone()), (NODE_LABEL.to_owned(), node.to_owned())].into();
-        let request = SetLabelsRequest { request: None, kind, name: format!("id:{id}"), labels };
+        let request = SetLabelsRequest { request: None, kind, name: by_id(id), labels };
         mdm_write!(mdm, PropertiesClient.set_labels(request))?;
     }
     let mut removed = 0;
@@ -111,7 +112,7 @@ pub(super) async fn reconcile(
             continue;
         }
         removed += 1;
-        match mdm_write!(mdm, AdminClient.delete_sdc(DeleteRequest { request: None, name: format!("id:{id}") })) {
+        match mdm_write!(mdm, AdminClient.delete_sdc(DeleteRequest { request: None, name: by_id(id) })) {
             Ok(_) => tracing::info!("removed the client of the deleted node {node}"),
             Err(error) if matches!(error.reason(), Some(Reason::NotFound | Reason::InUse)) => {}
             Err(error) => return Err(error.into()),
