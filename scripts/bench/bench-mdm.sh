@@ -7,6 +7,7 @@
 #   PART     load, failover, frozen, shutdown, fill, fleet; all of them if none is named
 #            writes: only the writes of load, and the empty calls that show what gRPC alone allows
 #            elections: counts the elections under writes while busy loops occupy every core
+#            churn: the memory of one MDM while snapshots are created and deleted
 #            table: failover, frozen, fleet and elections, which are the rows of the failover table
 #   --seconds 8, --rounds 1     of load, in which the systems take turns; it prints medians
 #   --kills 50, --freezes 10, --shutdowns 10
@@ -14,6 +15,7 @@
 #   --minutes 30, --hogs N      of elections; two busy loops per core by default
 #   --volumes 100000, --pools 1000                  of fill
 #   --sds 512, --sdc 2048, --fleet-kills 2          of fleet
+#   --operations 400000         of churn
 #   --no-etcd                   measures only pflex
 # PFLEX=BINARY names the MDMs' build. The clients are those of the benchmark program, BENCH_MDM.
 # Compare only results of the same run: machines are shared and noisy.
@@ -24,7 +26,7 @@ pflex=${PFLEX:-$target_dir/release/pflex}
 bench=${BENCH_MDM:-$(dirname "$pflex")/bench-mdm}
 [ -n "${BENCH_MDM:-}" ] || [ -x "$bench" ] || bench=$target_dir/release/bench-mdm
 seconds=8 rounds=1 kills=50 freezes=10 shutdowns=10 minutes=30 hogs=$((2 * $(nproc))) attempt=()
-volumes=100000 pools=1000 sds=512 sdc=2048 fleet_kills=2 systems='pflex etcd' parts=()
+volumes=100000 pools=1000 sds=512 sdc=2048 fleet_kills=2 operations=400000 systems='pflex etcd' parts=()
 while [ $# -gt 0 ]; do
   case $1 in
     --seconds) seconds=$2; shift 2 ;;
@@ -40,8 +42,9 @@ while [ $# -gt 0 ]; do
     --pools) pools=$2; shift 2 ;;
     --sds) sds=$2; shift 2 ;;
     --sdc) sdc=$2; shift 2 ;;
+    --operations) operations=$2; shift 2 ;;
     --no-etcd) systems=pflex; shift ;;
-    load | writes | failover | frozen | shutdown | fill | fleet | elections) parts+=("$1"); shift ;;
+    load | writes | failover | frozen | shutdown | fill | fleet | elections | churn) parts+=("$1"); shift ;;
     table) parts+=(failover frozen fleet elections); shift ;;
     *) die "unknown argument $1; $(sed -n '/^# usage: /,/^# PFLEX/s/^# //p' "$0")" ;;
   esac
@@ -57,11 +60,13 @@ scratch=$(mktemp -d "$target_dir/scratch/bench-mdm.XXXXXX")
 base=21000
 declare -A pids=()
 
+stop_churn() { [ ! -d "$scratch/churn" ] || "$pflex" down --dir "$scratch/churn" >/dev/null 2>&1 || true; }
 finish() {
   local status=$1 name
   trap - EXIT
   for name in "${!pids[@]}"; do kill -KILL "${pids[$name]}" 2>/dev/null || true; done
   wait 2>/dev/null || true
+  stop_churn
   if [ "$status" = 0 ]; then rm -rf "$scratch"; else say "logs and data are in $scratch"; fi
   exit "$status"
 }
@@ -310,6 +315,18 @@ part_fill() {
   begin=$(now_ms); start pflex $other
   wait_for 60 "member $other" pflex_has $other "$revision" || die "member $other did not come back"
   printf 'restart of a member, until it follows again: %s ms, memory then %s MiB\n' $(($(now_ms) - begin)) "$(rss_mib "${pids[pflex$other]}")"
+}
+
+# Snapshots need real storage servers, so this part has a cluster of its own.
+part_churn() {
+  local offset=14000 series
+  "$pflex" up --dir "$scratch/churn" --port-offset $offset --no-mgmt --mdm 1 --sds 2 --sdc 0 --device-size 1GiB \
+    >"$scratch/churn.log" 2>&1 || die "the cluster for churn did not start"
+  series=$("$bench" churn --at "127.0.0.1:$((8001 + offset))" --pid "$(cat "$scratch/churn/mdm1/pid")" \
+    --operations "$operations")
+  stop_churn
+  printf '%10s %13s %14s\n' operations resident_mib anonymous_mib
+  field '.series[] | "\(.operations) \(.resident_mib) \(.anonymous_mib)"' "$series" | xargs printf '%10s %13s %14s\n'
 }
 
 # fleet_asks N PID: the fleet has requested the N-th leader kill, or has exited.

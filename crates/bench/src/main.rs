@@ -6,7 +6,7 @@
 //! Reading order: `pflex_or_etcd_client` (the operations on either system), `closed_loop_load` (clients that each have
 //! one operation in flight), `latency`, `failover_time` (the cost of a leader's death), `failover_gap` (the longest
 //! stall of writes), `bulk_create` (many objects), `fleet` (many servers and clients that send heartbeats and renew
-//! tokens).
+//! tokens), `snapshot_churn` (memory over many operations).
 
 mod bulk_create;
 mod closed_loop_load;
@@ -15,6 +15,7 @@ mod failover_time;
 mod fleet;
 mod latency;
 mod pflex_or_etcd_client;
+mod snapshot_churn;
 
 use std::time::Duration;
 
@@ -62,6 +63,8 @@ enum Command {
     Fill(bulk_create::FillArgs),
     /// Simulated storage servers and clients that send heartbeats and health reports, watch the map and renew tokens.
     Fleet(fleet::FleetArgs),
+    /// Creates and deletes snapshots, and samples an MDM's memory. Needs real storage servers.
+    Churn(snapshot_churn::ChurnArgs),
 }
 
 #[derive(clap::Args, Debug)]
@@ -93,6 +96,7 @@ async fn main() -> anyhow::Result<()> {
         Command::Failover(failover) => failover_time::run(&failover, args.at).await?,
         Command::Fill(fill) => bulk_create::run(&fill, args.at).await?,
         Command::Fleet(fleet) => fleet::run(&fleet, args.at).await?,
+        Command::Churn(churn) => snapshot_churn::run(&churn, args.at).await?,
     };
     println!("{line}");
     Ok(())
