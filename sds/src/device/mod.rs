@@ -18,7 +18,7 @@ mod latency_metrics;
 pub mod raw_disk_claim;
 #[cfg(test)]
 pub mod testing;
-mod thread_pool;
+pub(crate) mod thread_pool;
 mod uring_reads;
 
 use std::{

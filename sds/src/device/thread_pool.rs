@@ -8,38 +8,38 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-use super::{Completion, DeviceError, Op};
+use super::{Completion, Op};
 
 /// Maximum queued jobs per pool. The store keeps far fewer in flight; this only bounds a misbehaving caller.
 const QUEUE_JOBS: usize = 4096;
 
 pub(super) type Job = (Op, Completion);
 
-struct Queue {
-    state: Mutex<State>,
+struct Queue<J> {
+    state: Mutex<State<J>>,
     not_empty: Condvar,
     not_full: Condvar,
 }
 
-struct State {
-    jobs: VecDeque<Job>,
+struct State<J> {
+    jobs: VecDeque<J>,
     closed: bool,
     /// Workers waiting for a job; `blocked` counts blocked submitters. Both avoid needless wake-up system calls.
     idle: usize,
     blocked: usize,
 }
 
-/// A pool of threads for blocking device IO. Dropping it finishes the queued jobs and joins the threads.
-pub(super) struct IoThreadPool {
-    queue: Arc<Queue>,
+/// A pool of threads for blocking IO. Dropping it finishes the queued jobs and joins the threads.
+pub(crate) struct IoThreadPool<J = Job> {
+    queue: Arc<Queue<J>>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl IoThreadPool {
-    pub(super) fn start(
+impl<J: Send + 'static> IoThreadPool<J> {
+    pub(crate) fn start(
         name: &str,
         threads: usize,
-        execute: impl Fn(Job) + Send + Sync + Clone + 'static,
+        execute: impl Fn(J) + Send + Sync + Clone + 'static,
     ) -> io::Result<Self> {
         let queue = Arc::new(Queue {
             state: Mutex::new(State { jobs: VecDeque::new(), closed: false, idle: 0, blocked: 0 }),
@@ -59,16 +59,12 @@ impl IoThreadPool {
         Ok(lane)
     }
 
-    pub(super) fn push(&self, job: Job) {
+    pub(crate) fn push(&self, job: J) {
         let mut state = self.queue.state.lock().unwrap_or_else(PoisonError::into_inner);
-        while state.jobs.len() >= QUEUE_JOBS && !state.closed {
+        while state.jobs.len() >= QUEUE_JOBS {
             state.blocked += 1;
             state = self.queue.not_full.wait(state).unwrap_or_else(PoisonError::into_inner);
             state.blocked -= 1;
-        }
-        if state.closed {
-            drop(state);
-            return (job.1)(Err(DeviceError::Closed));
         }
         state.jobs.push_back(job);
         let wakes = state.idle > 0;
@@ -79,9 +75,9 @@ impl IoThreadPool {
     }
 }
 
-impl Queue {
+impl<J> Queue<J> {
     /// Blocks an IO thread until its next job. Returns `None` once the queue is closed and empty.
-    fn next(&self) -> Option<Job> {
+    fn next(&self) -> Option<J> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             if let Some(job) = state.jobs.pop_front() {
@@ -102,7 +98,7 @@ impl Queue {
     }
 }
 
-impl Drop for IoThreadPool {
+impl<J> Drop for IoThreadPool<J> {
     fn drop(&mut self) {
         self.queue.state.lock().unwrap_or_else(PoisonError::into_inner).closed = true;
         self.queue.not_empty.notify_all();

@@ -24,6 +24,10 @@ impl BlockSet {
         self.0[block as usize / 64] &= !(1 << (block % 64));
     }
 
+    pub(super) const fn toggle(&mut self, block: u16) {
+        self.0[block as usize / 64] ^= 1 << (block % 64);
+    }
+
     pub(super) const fn contains(&self, block: u16) -> bool {
         self.0[block as usize / 64] >> (block % 64) & 1 == 1
     }
@@ -53,7 +57,15 @@ impl BlockSet {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = u16> {
-        (0..BLOCKS_PER_CHUNK as u16).filter(|block| self.contains(*block))
+        let (mut words, mut at) = (self.0, 0);
+        std::iter::from_fn(move || {
+            while *words.get(at)? == 0 {
+                at += 1;
+            }
+            let bit = words[at].trailing_zeros() as usize;
+            words[at] &= words[at] - 1;
+            Some((at * 64 + bit) as u16)
+        })
     }
 
     pub(super) fn from_range(range: BlockRange) -> Self {

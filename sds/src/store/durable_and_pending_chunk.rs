@@ -5,6 +5,7 @@
 //! its journal write completes and during replay.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, VecDeque},
     sync::Arc,
 };
@@ -12,14 +13,14 @@ use std::{
 use bytes::Bytes;
 use pflex_proto::{
     codec::{CodecError, Reader, Wire},
-    ids::{ChunkId, LayerId, PgId, Version},
+    ids::{ChunkId, ChunkIndex, LayerId, PgId, Version, VtreeId},
     sizes_and_chunk_to_pg::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
 };
 
 use super::{
     block_bitmap::{BlockSet, zero_crc, zeros},
     journal::record::{Kind, Record, UnitId, UpperChanges},
-    layers::{BlockMapping, Layers},
+    layers::{BlockMapping, BlockSlot, Layers},
     types::{BlockRange, ChunkState, Ticket},
 };
 
@@ -210,8 +211,8 @@ impl Stable {
         let mut checksums = None;
         if !written.is_empty() {
             let mut all = Box::new([0; BLOCKS_PER_CHUNK as usize]);
-            for block in written.iter() {
-                all[usize::from(block)] = reader.get()?;
+            for (block, checksum) in written.iter().zip(reader.take(4 * written.len())?.as_chunks().0) {
+                all[usize::from(block)] = u32::from_le_bytes(*checksum);
             }
             checksums = Some(all);
         }
@@ -222,9 +223,14 @@ impl Stable {
         Ok((pg, Self { exists: true, version, unsynced, unit, written, checksums, overlay, record, layers }))
     }
 
-    /// Returns the number of the chunk's snapshot layers above the base layer 0.
-    pub(super) fn layers(&self) -> usize {
-        self.layers.as_ref().map_or(0, |layers| layers.all.len())
+    pub(super) const fn state(&self) -> ChunkState {
+        ChunkState::of(self.exists, self.unsynced, self.version)
+    }
+
+    /// Lists the slots of all blocks in layers above 0, by layer and block.
+    pub(super) fn slots(&self) -> Vec<BlockSlot> {
+        let layers = self.layers.iter().flat_map(|layers| &layers.all);
+        layers.flat_map(|layer| layer.mappings()).map(BlockMapping::slot).collect()
     }
 
     /// Returns where each base layer block in `range` is: in memory, on disk, or a hole.
@@ -272,8 +278,6 @@ pub(super) struct Chunk {
     /// layers has pending changes.
     visible: Option<Box<Stable>>,
 }
-
-const _: () = assert!(size_of::<Chunk>() <= 200, "one entry per MiB is kept in memory, so it must stay small");
 
 /// Where a read finds a block's bytes: in memory, on disk, or nowhere (a hole).
 #[derive(Clone, Debug)]
@@ -350,11 +354,7 @@ impl Chunk {
                 Kind::Blocks | Kind::ReplaceOperations | Kind::DropPg => {}
             }
         }
-        match (exists, unsynced) {
-            (false, _) => ChunkState::Absent,
-            (true, true) => ChunkState::Unsynced,
-            (true, false) => ChunkState::At(version),
-        }
+        ChunkState::of(exists, unsynced, version)
     }
 
     /// Returns where each base layer block in `range` is (memory, disk or hole), including pending changes.
@@ -395,11 +395,14 @@ impl Chunk {
         (0..).zip(sources).all(|(block, source)| matches!(source, BlockSource::Hole) || zeroed(block))
     }
 
-    /// Frees the spare capacity of queues and maps: a device has up to a million chunks, and most are idle.
+    /// Frees the spare capacity of queues and maps, because most cached chunks are idle.
     pub(super) fn shrink_to_fit(&mut self) {
         if self.stable.overlay.is_empty() {
             // Replace the map: an emptied `BTreeMap` keeps a node of half a kilobyte.
             self.stable.overlay = BTreeMap::new();
+        }
+        if let Some(layers) = &mut self.stable.layers {
+            layers.shrink_to_fit();
         }
         if self.pending.is_empty() && self.blocked.is_empty() {
             self.pending.shrink_to_fit();
@@ -407,8 +410,14 @@ impl Chunk {
         }
     }
 
-    pub(super) const fn has_visible_copy(&self) -> bool {
-        self.visible.is_some()
+    /// Returns the chunk's state with all pending changes applied.
+    pub(super) fn with_pending(&self) -> Cow<'_, Stable> {
+        if self.visible.is_some() || self.pending.is_empty() {
+            return Cow::Borrowed(self.visible());
+        }
+        let mut all = self.stable.clone();
+        self.pending.iter().for_each(|pending| all.apply(&pending.record, None, 0, &mut Vec::new()));
+        Cow::Owned(all)
     }
 
     /// Whether the chunk was removed and has no pending changes, so that its entry can be dropped.
@@ -442,4 +451,15 @@ pub(super) fn row_key(chunk: ChunkId) -> Vec<u8> {
     key.extend_from_slice(&chunk.layer.0.to_be_bytes());
     key.extend_from_slice(&chunk.index.0.to_be_bytes());
     key
+}
+
+/// The inverse of [`row_key`].
+pub(super) fn chunk_of_key(key: &[u8]) -> Option<ChunkId> {
+    let (vtree, rest) = key.split_first_chunk()?;
+    let (layer, index) = rest.split_first_chunk()?;
+    Some(ChunkId {
+        vtree: VtreeId(u64::from_be_bytes(*vtree)),
+        layer: LayerId(u32::from_be_bytes(*layer)),
+        index: ChunkIndex(u64::from_be_bytes(index.try_into().ok()?)),
+    })
 }

@@ -1,6 +1,6 @@
 //! Formatting and opening. Everything is checked before anything is written: a device that is refused is untouched.
 //!
-//! Opening checks, in order: superblock -> the incarnation that the MDM knows -> generation of `sds_local.db` -> rows
+//! Opening checks, in order: superblock -> the incarnation that the MDM knows -> generation of `sds_local.db` -> index
 //! -> journal replay, which must reach the recorded progress -> consistency. Only then is the incarnation raised and
 //! synced in both superblock copies (safety rule S2), and the store may be used.
 //!
@@ -11,7 +11,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::{Arc, atomic::AtomicBool},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
 };
 
 use pflex_proto::{
@@ -21,22 +21,20 @@ use pflex_proto::{
 };
 
 use super::{
-    Geometry, MetaTable, Store, Superblock,
-    durable_and_pending_chunk::Chunk,
+    Geometry, MemoryBudget, MetaTable, Store, Superblock,
+    chunk_table::paging::Pager,
     error::OpenError,
     journal::{
         checkpoint::{Checkpoint, device_row},
-        replay::{Recovered, codec, inconsistent, pg_of_key},
+        replay::{Recovered, Recovery, codec, inconsistent, pg_of_key},
         ring_format_and_scan::{Position, Ring},
         rollback_detection::ProgressCounters,
     },
-    layers::{BlockMapping, slot_allocator::SlotAllocator},
     meta::{Batch, MetaStore, commit_blocking, pg_configs::PersistedConfig},
     pg_op_ids_and_versions::Pg,
     pg_split::{PoolPgCount, PoolSplits},
     read::ReadPins,
-    space_allocator::UnitAllocator,
-    types::{ChunkState, PgReport},
+    types::PgReport,
     write_pipeline::Pipeline,
 };
 use crate::device::{Device, FileConfig, FileDevice, Label, LatencyMeter, TimedDevice};
@@ -69,13 +67,22 @@ pub struct StoreConfig {
     pub journal_groups: u64,
     /// What to do if the device lacks acknowledged writes.
     pub if_incomplete: IfIncomplete,
+    /// The memory that the store may use beside its index.
+    pub memory: MemoryBudget,
 }
 
 impl StoreConfig {
     /// Returns the parameters for opening a device about which the MDM has reported nothing. A device that lacks
     /// acknowledged writes is refused.
     pub const fn new(cluster: ClusterId, sds: SdsId) -> Self {
-        Self { cluster, sds, registered: Incarnation(0), journal_groups: 0, if_incomplete: IfIncomplete::Refuse }
+        Self {
+            cluster,
+            sds,
+            registered: Incarnation(0),
+            journal_groups: 0,
+            if_incomplete: IfIncomplete::Refuse,
+            memory: MemoryBudget::DEFAULT,
+        }
     }
 }
 
@@ -203,7 +210,7 @@ impl Store {
         meta: Arc<dyn MetaStore>,
         config: StoreConfig,
     ) -> Result<(Self, OpenReport), OpenError> {
-        let (mut superblock, recovered) = match Self::recover(device.as_ref(), meta.as_ref(), &config) {
+        let (mut superblock, mut recovered) = match Self::recover(device.as_ref(), meta.as_ref(), &config) {
             Err(OpenError::Incomplete { superblock, .. })
                 if config.if_incomplete == IfIncomplete::Reinitialize || !may_have_data(&superblock, &config) =>
             {
@@ -219,7 +226,11 @@ impl Store {
         superblock.incarnation = superblock.incarnation.max(config.registered).next();
         superblock.write(device.as_ref())?;
         superblock.complete_label(device.as_ref())?;
-        Self::assemble(device, meta, superblock, recovered, configs, trees)
+        if let Some(slots) = recovered.rebuilt.take() {
+            let Recovered { saved_index, chunks, progress, .. } = &mut recovered;
+            saved_index.save_rebuilt(meta.as_ref(), superblock.uuid, (&chunks.index, &slots), *progress)?;
+        }
+        Ok(Self::assemble(device, meta, superblock, recovered, config.memory, (configs, trees)))
     }
 
     /// Checks the device and recovers its state, without writing.
@@ -257,7 +268,15 @@ impl Store {
                 row.generation, superblock.generation
             )));
         }
-        let recovered = Recovered::load(device, meta, &superblock, row.tail, row.splits)?;
+        let recovered = Recovery {
+            device,
+            meta,
+            superblock: &superblock,
+            tail: row.tail,
+            splits: row.splits,
+            budget: config.memory,
+        }
+        .run()?;
         if recovered.head.sequence < config.journal_groups && !may_be_older {
             return Err(incomplete(format!(
                 "its files are outdated and lack acknowledged writes: the journal of device {id} ends at group \
@@ -283,7 +302,9 @@ impl Store {
         superblock.incarnation = superblock.incarnation.max(config.registered);
         superblock.reinitialized = true;
         clear_rows(meta, &superblock)?;
-        let recovered = Recovered::load(device, meta, &superblock, Position::START, PoolSplits::default())?;
+        let (tail, splits) = (Position::START, PoolSplits::default());
+        let recovered =
+            Recovery { device, meta, superblock: &superblock, tail, splits, budget: config.memory }.run()?;
         Ok((superblock, recovered))
     }
 
@@ -292,17 +313,11 @@ impl Store {
         meta: Arc<dyn MetaStore>,
         superblock: Superblock,
         recovered: Recovered,
-        configs: Vec<(PgId, PersistedConfig)>,
-        trees: Vec<KnownTree>,
-    ) -> Result<(Self, OpenReport), OpenError> {
-        let Recovered { chunks, pgs, splits, dirty, tail, head, next_record, groups, progress } = recovered;
-        let layers = chunks.values().filter_map(|(_, stable)| stable.layers.as_ref()).flat_map(|layers| &layers.all);
-        let (packed, packed_units) =
-            SlotAllocator::new(layers.flat_map(|layer| layer.mappings()).map(BlockMapping::slot))
-                .map_err(|slot| inconsistent(format!("{slot:?} is used twice")))?;
-        let used = chunks.values().filter_map(|(_, stable)| stable.unit).chain(packed_units);
-        let space = UnitAllocator::new(superblock.geometry.units, device.is_thin(), used)
-            .map_err(|unit| inconsistent(format!("{unit:?} is used twice or outside the device")))?;
+        budget: MemoryBudget,
+        (configs, trees): (Vec<(PgId, PersistedConfig)>, Vec<KnownTree>),
+    ) -> (Self, OpenReport) {
+        let Recovered { chunks, saved_index, space, packed, pgs, splits, dirty, tail, head, .. } = recovered;
+        let Recovered { next_record, groups, progress, .. } = recovered;
         let (sender, events) = Self::events();
         let (device, meter) = TimedDevice::new(device);
         let pgs: BTreeMap<_, _> = pgs.into_iter().map(|(id, (record, table))| (id, Pg::new(record, table))).collect();
@@ -311,12 +326,14 @@ impl Store {
             meter,
             meta,
             superblock,
-            chunks: BTreeMap::new(),
+            chunks,
+            pager: Pager::default(),
+            saved_index,
+            budget,
             pgs,
-            splits,
+            splits: splits.clone(),
             space,
             packed,
-            layers: chunks.values().map(|(_, stable)| stable.layers()).sum(),
             moving: 0,
             ring: Ring::new(&superblock.geometry, tail, head),
             dirty,
@@ -328,18 +345,15 @@ impl Store {
             events,
             sender,
             awaits_readers: Arc::new(AtomicBool::new(false)),
-            poison: None,
+            poison: OnceLock::new(),
             poison_reported: false,
         };
-        for (id, (pg, stable)) in chunks {
-            let chunk = Chunk::new(pg, stable);
-            store.pgs.entry(pg).or_default().reindex(id, ChunkState::Absent, chunk.state());
-            store.chunks.insert(id, Box::new(chunk));
-        }
+        store.apply_budget(budget);
+        store.assign_chunks_to_pgs(|pg, chunk| splits.pg_of(pg, chunk));
         let pgs = store.pgs.iter().map(|(id, pg)| pg_report(*id, pg)).collect();
         let pg_count = store.pg_count();
         let reinitialized = superblock.reinitialized;
-        Ok((store, OpenReport { superblock, reinitialized, replayed_groups: groups, pgs, configs, trees, pg_count }))
+        (store, OpenReport { superblock, reinitialized, replayed_groups: groups, pgs, configs, trees, pg_count })
     }
 
     /// Returns the stored state of a PG, or `None` if the store does not have the PG.
@@ -443,10 +457,8 @@ fn device_row_of(meta: &dyn MetaStore, superblock: &Superblock) -> Result<Option
 
 fn clear_rows(meta: &dyn MetaStore, superblock: &Superblock) -> Result<(), OpenError> {
     let mut batch = Batch::default();
-    for table in MetaTable::ALL {
-        for (key, _) in meta.rows(superblock.uuid, table)? {
-            batch.rows.push((table, key, None));
-        }
+    for table in MetaTable::ALL.into_iter().chain([MetaTable::Index]) {
+        batch.clear(meta, superblock.uuid, table)?;
     }
     let row = device_row(superblock.generation, Position::START, &PoolSplits::default());
     batch.rows.push((MetaTable::Devices, Vec::new(), Some(row)));

@@ -1,8 +1,8 @@
 //! The store of one device: superblock, journal ring, data area, and the metadata in `sds_local.db`.
 //!
-//! The store has one owner on one thread and never blocks. A change is visible to reads when the call returns, and
-//! durable when [`Store::poll_durable`] reports it. The owner awaits [`Store::durable`] in its loop, which also drives
-//! background work.
+//! The store has one owner on one thread. It blocks only to read a chunk's row that is neither cached nor prefetched
+//! ([`Store::prefetch`]). A change is visible to reads when the call returns, and durable when [`Store::poll_durable`]
+//! reports it. The owner awaits [`Store::durable`] in its loop, which also drives background work.
 //!
 //! Write path: `Store::apply` validates a change and makes it visible -> it waits in a lane (client or replication
 //! queue) for ring space (S24) -> large data is written directly to unreferenced blocks and synced -> all queued
@@ -19,10 +19,11 @@
 //! PG stands for placement group.
 //!
 //! Reading order: `types`, `error`, `superblock`, `journal`, `durable_and_pending_chunk`, `pg_op_ids_and_versions`,
-//! `space_allocator`, `meta`, `format_and_open`, `mutations`, `write_pipeline`, `read`, `pg_split`; then `layers` for
-//! snapshots.
+//! `space_allocator`, `meta`, `chunk_table`, `format_and_open`, `mutations`, `write_pipeline`, `read`, `pg_split`; then
+//! `layers` for snapshots.
 
 mod block_bitmap;
+mod chunk_table;
 mod durable_and_pending_chunk;
 mod error;
 mod format_and_open;
@@ -33,6 +34,7 @@ mod mutations;
 mod pg_op_ids_and_versions;
 mod pg_split;
 mod read;
+mod release_and_preallocate;
 mod space_allocator;
 mod superblock;
 #[cfg(test)]
@@ -40,11 +42,12 @@ mod testing;
 #[cfg(test)]
 mod tests;
 mod types;
+mod unit_set;
 mod write_pipeline;
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
-    sync::{Arc, atomic::AtomicBool},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
 };
 
 use pflex_proto::{
@@ -55,27 +58,28 @@ use tokio::sync::mpsc;
 
 #[cfg(test)]
 pub use self::meta::MemoryMeta;
-use self::{
-    durable_and_pending_chunk::Chunk,
-    journal::ring_format_and_scan::{Position, Ring},
-    meta::Table as MetaTable,
-    pg_op_ids_and_versions::Pg,
-    pg_split::PoolSplits,
-    space_allocator::UnitAllocator,
-    write_pipeline::{Event, Pipeline},
-};
 pub use self::{
+    chunk_table::{ChunkFilter, ChunkSummary, MemoryBudget},
     error::{ApplyError, MetaError, OpenError, Poison, ReadError},
     format_and_open::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect},
     layers::{
         usage_and_diff::{ChunkStack, VolumeAccumulator},
         write_and_merge::LayerSums,
     },
-    meta::{Batch, Committed, LocalDb, MetaStore, Rows, Table, pg_configs::PersistedConfig},
+    meta::{Batch, Committed, LocalDb, MetaStore, RowRead, Rows, Table, pg_configs::PersistedConfig},
     pg_split::{PoolPgCount, parent_pg},
     read::Read,
     superblock::{Geometry, Superblock},
     types::*,
+};
+use self::{
+    chunk_table::{ChunkTable, paging::Pager, saved_index::SavedIndex},
+    journal::ring_format_and_scan::{Position, Ring},
+    meta::Table as MetaTable,
+    pg_op_ids_and_versions::Pg,
+    pg_split::PoolSplits,
+    space_allocator::UnitAllocator,
+    write_pipeline::{Event, Pipeline},
 };
 use crate::device::{Device, LatencyMeter};
 
@@ -126,14 +130,14 @@ pub struct Store {
     meter: Arc<LatencyMeter>,
     meta: Arc<dyn MetaStore>,
     superblock: Superblock,
-    /// The device's chunks. Boxed because nearly half of the slots in a B-tree's nodes are empty.
-    chunks: BTreeMap<ChunkId, Box<Chunk>>,
+    chunks: ChunkTable,
+    pager: Pager,
+    saved_index: SavedIndex,
+    budget: MemoryBudget,
     pgs: BTreeMap<PgId, Pg>,
     splits: PoolSplits,
     space: UnitAllocator,
     packed: layers::slot_allocator::SlotAllocator,
-    /// Number of snapshot layers above the base layer, summed over all chunks.
-    layers: usize,
     /// Number of blocks that compaction is reading in order to relocate them.
     moving: usize,
     ring: Ring,
@@ -150,8 +154,25 @@ pub struct Store {
     sender: mpsc::UnboundedSender<Event>,
     /// Set while the store waits for reads to finish, so that a finishing read sends an event; see `read`.
     awaits_readers: Arc<AtomicBool>,
-    poison: Option<Poison>,
+    poison: OnceLock<Poison>,
     poison_reported: bool,
+}
+
+impl Store {
+    /// Returns the fatal error if the device is out of service.
+    pub fn poison(&self) -> Option<&Poison> {
+        self.poison.get()
+    }
+
+    /// Poisons the store. IO in flight is abandoned; only the next open can tell whether it became durable.
+    fn fail(&self, during: &'static str, cause: impl std::error::Error + Send + Sync + 'static) {
+        self.poisoned_by(during, cause);
+    }
+
+    /// Like [`Self::fail`], and returns the store's first fatal error.
+    fn poisoned_by(&self, during: &'static str, cause: impl std::error::Error + Send + Sync + 'static) -> Poison {
+        self.poison.get_or_init(|| Poison { during, cause: Arc::new(cause) }).clone()
+    }
 }
 
 /// Progress of removing a PG's replica step by step with [`Store::drop_some`].
@@ -209,6 +230,18 @@ pub struct Stats {
     /// Journal groups made durable since the device was last empty, across restarts. The MDM records this count to
     /// detect outdated device files (safety rule S26).
     pub durable_groups: u64,
+    /// Memory of the resident index of chunks.
+    pub index_bytes: u64,
+    /// Memory of the cached chunk rows.
+    pub cache_bytes: u64,
+    /// The size that the cache of chunk rows may have.
+    pub cache_limit_bytes: u64,
+    /// Prefetches that found their row cached, since the device was opened.
+    pub cache_hits: u64,
+    /// Prefetches that had to read their row.
+    pub cache_misses: u64,
+    /// Rows that the data thread read synchronously because they had not been prefetched.
+    pub blocking_loads: u64,
 }
 
 impl Stats {

@@ -1,13 +1,17 @@
 //! The store's mutating operations. Each change is fully validated before it has any effect (safety rule S4), then made
 //! visible to later reads and listings, and handed to the pipeline that makes it durable.
 
-use std::sync::Arc;
+use std::{
+    ops::Bound,
+    sync::{Arc, atomic::Ordering},
+};
 
 use pflex_proto::ids::{ChunkId, OperationId, PgId, Sequence, Version, VolatilityId, VtreeId};
 
 use super::{
     DirtyKey, DropProgress, Stats, Store,
     block_bitmap::BlockSet,
+    chunk_table::{ChunkFilter, ChunkSummary, end_of_tree},
     durable_and_pending_chunk::{Chunk, Pending, Stable},
     error::ApplyError,
     journal::{
@@ -142,26 +146,23 @@ impl Store {
     /// # Errors
     /// Only when the store is poisoned or the PG is being dropped.
     pub fn trim_volume(&mut self, pg: PgId, vtree: VtreeId) -> Result<Option<Ticket>, ApplyError> {
-        let first = ChunkId { vtree, ..ChunkId::default() };
-        let of_tree = self.chunks.range(first..).take_while(|(chunk, _)| chunk.vtree == vtree);
-        let chunks: Vec<_> = of_tree.filter(|(_, entry)| entry.pg == pg).map(|(chunk, _)| *chunk).collect();
+        let of_tree = self.summaries_of_tree(ChunkId { vtree, ..ChunkId::default() }, ChunkFilter::Pg(pg));
+        let chunks: Vec<_> = of_tree.map(|summary| summary.id).collect();
         self.remove_chunks(pg, &chunks)
     }
 
     /// Removes up to `limit` chunks of a deleted volume tree, in any PG, without tombstones. Returns the number
-    /// removed; 0 means that none are left. Skips unsynced chunks, because a resync is writing them.
+    /// found, including those whose rows are still being read; 0 means that none are left. Skips unsynced chunks,
+    /// because a resync is writing them.
     ///
     /// # Errors
     /// Only when the store is poisoned.
     pub fn trim_tree(&mut self, vtree: VtreeId, limit: usize) -> Result<usize, ApplyError> {
-        let first = ChunkId { vtree, ..ChunkId::default() };
-        let of_tree = self.chunks.range(first..).take_while(|(chunk, _)| chunk.vtree == vtree);
+        let of_tree = self.summaries_of_tree(ChunkId { vtree, ..ChunkId::default() }, ChunkFilter::All);
         let here = |pg: PgId| self.pgs.get(&pg).is_none_or(|pg| !pg.dropping);
-        let synced = of_tree.filter(|(_, entry)| matches!(entry.state(), ChunkState::At(_)) && here(entry.pg));
-        let chunks: Vec<_> = synced.take(limit).map(|(chunk, entry)| (entry.pg, *chunk)).collect();
-        for (pg, chunk) in &chunks {
-            self.remove_chunks(*pg, &[*chunk])?;
-        }
+        let synced = of_tree.filter(|summary| matches!(summary.state, ChunkState::At(_)) && here(summary.pg));
+        let chunks: Vec<_> = synced.take(limit).collect();
+        self.remove_without_blocking(&chunks)?;
         Ok(chunks.len())
     }
 
@@ -180,7 +181,7 @@ impl Store {
     /// # Errors
     /// Only when the store is poisoned or the PG is already being dropped.
     pub fn drop_pg(&mut self, pg: PgId) -> Result<Ticket, ApplyError> {
-        let chunks = self.first_chunks(pg, usize::MAX);
+        let chunks: Vec<_> = self.versions(pg, None).into_iter().map(|entry| entry.chunk).collect();
         self.remove_chunks(pg, &chunks)?;
         self.space.release(pg);
         self.release_blocks(pg, None);
@@ -201,11 +202,19 @@ impl Store {
         if entry.dropping {
             return Ok(DropProgress::Last);
         }
-        let chunks = self.first_chunks(pg, limit);
-        if chunks.is_empty() {
+        if entry.chunks() == 0 {
             return self.drop_pg(pg).map(|_| DropProgress::Last);
         }
-        self.remove_chunks(pg, &chunks).map(|_| DropProgress::Some)
+        // Continue where the last batch ended, because a search from the start passes the chunks of all other PGs.
+        let (from, filter) = (entry.drop_from, ChunkFilter::Pg(pg));
+        let mut chunks: Vec<_> = self.summaries(from.., filter).take(limit.min(entry.chunks())).collect();
+        if chunks.is_empty() {
+            chunks.extend(self.summaries(..from, filter).take(limit));
+        }
+        if let Some((entry, first)) = self.pgs.get_mut(&pg).zip(chunks.first()) {
+            entry.drop_from = first.id;
+        }
+        self.remove_without_blocking(&chunks).map(|()| DropProgress::Some)
     }
 
     /// Purges tombstones with a sequence up to `through`. Every replica of the PG must be past that sequence; a lagging
@@ -214,16 +223,13 @@ impl Store {
     /// # Errors
     /// Only when the store is poisoned or the PG is being dropped.
     pub fn forget_tombstones(&mut self, pg: PgId, through: Sequence) -> Result<Option<Ticket>, ApplyError> {
-        let is_tombstone = |entry: &Chunk| {
-            entry.pg == pg
-                && entry.pending.is_empty()
-                && !entry.claimed
-                && entry.stable.layers.is_none()
-                && !entry.stable.unsynced
-                && entry.stable.version.sequence <= through
+        let is_tombstone = |summary: &ChunkSummary| {
+            let is_idle = || self.chunks.cache.get(&summary.id).is_none_or(|entry| entry.pending.is_empty());
+            let is_old = summary.state.version().is_some_and(|version| version.sequence <= through);
+            !summary.has_unit() && summary.is_plain() && is_old && is_idle()
         };
-        let of_pg = self.chunks.iter().filter(|(_, entry)| is_tombstone(entry));
-        let chunks: Vec<_> = of_pg.map(|(chunk, _)| *chunk).collect();
+        let of_pg = self.summaries(.., ChunkFilter::Pg(pg)).filter(is_tombstone);
+        let chunks: Vec<_> = of_pg.map(|summary| summary.id).collect();
         let mut last = None;
         for chunk in chunks {
             // The chunk's operation ids are still needed to detect retries (safety rule S7).
@@ -234,11 +240,14 @@ impl Store {
         Ok(last)
     }
 
-    /// Returns up to `limit` chunks of a PG, including tombstones and unsynced chunks.
-    fn first_chunks(&self, pg: PgId, limit: usize) -> Vec<ChunkId> {
-        let Some(pg) = self.pgs.get(&pg) else { return Vec::new() };
-        let synced = pg.above(None).map(|(chunk, _)| chunk);
-        pg.unsynced().iter().copied().chain(synced).take(limit).collect()
+    /// Removes those chunks that need no row or have it cached, and reads the rows of the others ahead.
+    fn remove_without_blocking(&mut self, chunks: &[ChunkSummary]) -> Result<(), ApplyError> {
+        for summary in chunks {
+            if summary.is_plain() || self.read_ahead(summary.id) {
+                self.remove_chunks(summary.pg, &[summary.id])?;
+            }
+        }
+        Ok(())
     }
 
     fn remove_chunks(&mut self, pg: PgId, chunks: &[ChunkId]) -> Result<Option<Ticket>, ApplyError> {
@@ -253,7 +262,7 @@ impl Store {
     /// is no space. Idempotent. The reservation lasts until the chunk is written or [`Self::release_reservations`] is
     /// called, and is not persisted. For layers above 0 use [`Self::reserve_blocks`].
     pub fn reserve(&mut self, pg: PgId, chunk: ChunkId, keep: usize) -> bool {
-        self.chunks.get(&chunk).is_some_and(|entry| entry.claimed) || self.space.reserve(pg, chunk, keep)
+        self.has_unit(chunk) || self.space.reserve(pg, chunk, keep)
     }
 
     /// Whether a change of this PG is waiting for journal space. Reads already see such a change, but it may not become
@@ -264,15 +273,12 @@ impl Store {
 
     /// Whether the chunk has a unit (1 MiB extent) of its own, so that writing to it needs no space.
     pub fn has_unit(&self, chunk: ChunkId) -> bool {
-        self.chunks.get(&chunk).is_some_and(|entry| entry.claimed)
+        self.chunks.status(chunk).is_some_and(|(.., has_unit)| has_unit)
     }
 
     /// Whether the store has any chunk of this volume tree.
     pub fn has_chunk_of(&self, vtree: VtreeId) -> bool {
-        self.chunks
-            .range(ChunkId { vtree, ..ChunkId::default() }..)
-            .next()
-            .is_some_and(|(chunk, _)| chunk.vtree == vtree)
+        self.summaries_of_tree(ChunkId { vtree, ..ChunkId::default() }, ChunkFilter::All).next().is_some()
     }
 
     /// Releases a chunk's unused space reservation.
@@ -287,16 +293,18 @@ impl Store {
     }
 
     /// Lists a PG's chunks with a sequence greater than `above` (all if `None`), plus all unsynced chunks. Includes
-    /// tombstones and reflects pending changes.
+    /// tombstones and reflects pending changes. The order is unspecified.
     pub fn versions(&self, pg: PgId, above: Option<Sequence>) -> Vec<ChunkEntry> {
-        let Some(pg) = self.pgs.get(&pg) else { return Vec::new() };
-        let synced = pg.above(above).map(|(chunk, version)| ChunkEntry { chunk, version: Some(version) });
-        synced.chain(pg.unsynced().iter().map(|chunk| ChunkEntry { chunk: *chunk, version: None })).collect()
+        let Some(entry) = self.pgs.get(&pg) else { return Vec::new() };
+        entry.list_above(above).unwrap_or_else(|| {
+            let all = self.summaries(.., ChunkFilter::Pg(pg)).take(entry.chunks()).map(|summary| summary.entry());
+            all.filter(|entry| entry.version.is_none_or(|version| Some(version.sequence) > above)).collect()
+        })
     }
 
     /// Returns a chunk's id and version including pending changes, or `None` if the chunk does not exist.
     pub fn chunk(&self, chunk: ChunkId) -> Option<ChunkEntry> {
-        let state = self.chunks.get(&chunk)?.state();
+        let (_, state, _) = self.chunks.status(chunk)?;
         (state != ChunkState::Absent).then(|| ChunkEntry { chunk, version: state.version() })
     }
 
@@ -327,32 +335,34 @@ impl Store {
         stats.journal_bytes = self.ring.bytes();
         stats.journal_used_bytes = self.ring.used();
         stats.blocks_packed = self.packed.free() as u64;
-        stats.layers = self.layers as u64;
+        stats.layers = self.chunks.index.layers();
         stats.chunks = self.chunks.len() as u64;
         stats.dirty = self.dirty.len() as u64;
         stats.checkpoints = self.checkpoint.completed();
         stats.durable_groups = self.pipeline.folded.sequence;
+        stats.index_bytes = self.chunks.index.bytes() as u64;
+        stats.cache_bytes = self.chunks.cache.bytes() as u64;
+        stats.cache_limit_bytes = self.budget.cache_bytes;
+        (stats.cache_hits, stats.cache_misses) = (self.pager.hits, self.pager.misses);
+        stats.blocking_loads = self.pager.blocking_loads.load(Ordering::Relaxed);
         stats
     }
 
     /// Lists the volume trees that have chunks in this store.
     pub fn vtrees(&self) -> Vec<VtreeId> {
-        let (mut trees, mut from) = (Vec::new(), Some(ChunkId::default()));
-        while let Some((chunk, _)) = from.and_then(|from| self.chunks.range(from..).next()) {
-            trees.push(chunk.vtree);
-            // Skip to the next volume tree: each may have a million chunks.
-            from = chunk.vtree.0.checked_add(1).map(|next| ChunkId { vtree: VtreeId(next), ..ChunkId::default() });
-        }
-        trees
+        let first =
+            |from| self.summaries((from, Bound::Unbounded), ChunkFilter::All).next().map(|first| first.id.vtree);
+        // Skip from tree to tree: each may have millions of chunks.
+        std::iter::successors(first(Bound::Unbounded), |tree| first(Bound::Excluded(end_of_tree(*tree)))).collect()
     }
 
     /// Returns the chunk's visible state, or an error if the chunk belongs to another PG.
     pub(super) fn chunk_state(&self, pg: PgId, chunk: ChunkId) -> Result<ChunkState, ApplyError> {
-        match self.chunks.get(&chunk) {
-            Some(entry) if entry.pg != pg && entry.state() != ChunkState::Absent => {
-                Err(ApplyError::WrongPg { chunk, present: entry.pg, offered: pg })
+        match self.chunks.status(chunk) {
+            Some((present, state, _)) if present != pg && state != ChunkState::Absent => {
+                Err(ApplyError::WrongPg { chunk, present, offered: pg })
             }
-            Some(entry) => Ok(entry.state()),
+            Some((_, state, _)) => Ok(state),
             None => Ok(ChunkState::Absent),
         }
     }
@@ -360,7 +370,7 @@ impl Store {
     /// Entry point of every change: runs the common checks, allocates space if needed, makes the change visible and
     /// queues it for the journal.
     pub(super) fn submit(&mut self, mut record: Record, lane: Lane) -> Result<Ticket, ApplyError> {
-        if let Some(poison) = &self.poison {
+        if let Some(poison) = self.poison() {
             return Err(poison.clone().into());
         }
         if self.pgs.get(&record.pg).is_some_and(|pg| pg.dropping) {
@@ -370,7 +380,10 @@ impl Store {
         if !record.runs.iter().chain(above).all(Run::is_well_formed) {
             return Err(ApplyError::BadRun { chunk: record.chunk });
         }
-        if self.chunks.get(&record.chunk).is_some_and(|entry| entry.is_emptied_by(&record)) {
+        if record.kind.is_chunk_change() && record.kind != Kind::Remove {
+            self.load(record.chunk)?;
+        }
+        if self.chunks.cache.get(&record.chunk).is_some_and(|entry| entry.is_emptied_by(&record)) {
             // The change zeroes the chunk's last data, so rewrite it as zeroing the whole chunk, which frees the
             // chunk's 1 MiB unit.
             record.runs = vec![Run::zeros(BlockRange::WHOLE)];
@@ -382,9 +395,12 @@ impl Store {
         }
         if record.upper.is_some()
             && self.allow_layers().is_err()
-            && let Some(poison) = &self.poison
+            && let Some(poison) = self.poison()
         {
             return Err(poison.clone().into());
+        }
+        if record.kind == Kind::Remove {
+            self.load_for_removal(record.chunk)?;
         }
         if record.kind.is_chunk_change() {
             let slots = self.assign_slots(&mut record)?;
@@ -411,13 +427,15 @@ impl Store {
     /// Allocates a unit (1 MiB extent) for a chunk that gets its first data, or records that the chunk releases its
     /// unit (safety rule S4).
     fn claim_unit(&mut self, record: &mut Record) -> Result<(), ApplyError> {
-        let claimed = self.chunks.get(&record.chunk).is_some_and(|entry| entry.claimed);
+        let claimed = self.chunks.cache.get(&record.chunk).is_some_and(|entry| entry.claimed);
         if record.has_data() && (!claimed || record.empties_chunk()) {
             let taken = self.space.allocate(record.pg, record.chunk);
             record.unit = Some(taken.ok_or(ApplyError::NoSpace { device: self.superblock.uuid })?);
         }
-        let entry =
-            self.chunks.entry(record.chunk).or_insert_with(|| Box::new(Chunk::new(record.pg, Stable::default())));
+        if self.chunks.cache.get(&record.chunk).is_none() {
+            self.chunks.cache.insert(record.chunk, Chunk::new(record.pg, Stable::default()), true);
+        }
+        let entry = self.chunks.cache.get_mut(&record.chunk).expect("the chunk was cached just now");
         entry.pg = record.pg;
         if record.empties_chunk() || record.merges_base_layer() {
             entry.claimed = false;
@@ -430,12 +448,11 @@ impl Store {
     fn make_visible(&mut self, ticket: Ticket, record: &Arc<Record>) {
         let pg = self.pgs.entry(record.pg).or_default();
         pg.visible.apply(record);
-        if let Some(chunk) = self.chunks.get_mut(&record.chunk)
-            && record.kind.is_chunk_change()
+        if record.kind.is_chunk_change()
+            && let Some((old, new)) =
+                self.chunks.push_pending(record.chunk, Pending { ticket, record: Arc::clone(record) })
         {
-            let old = chunk.state();
-            chunk.push_pending(Pending { ticket, record: Arc::clone(record) });
-            pg.reindex(record.chunk, old, chunk.state());
+            pg.reindex(record.chunk, old, new);
         }
     }
 }

@@ -12,7 +12,7 @@ use pflex_proto::{
 
 use super::{
     journal::record::{Kind, MAX_OPERATIONS, Record},
-    types::{ChunkState, Client, Lane, Operation, OperationSnapshot, Ticket},
+    types::{ChunkEntry, ChunkState, Client, Lane, Operation, OperationSnapshot, Ticket},
 };
 
 /// A PG's operation table: the ids of executed client operations, each client's lowest id that may be resent (low-water
@@ -152,6 +152,9 @@ impl Operations {
 }
 
 const ROW_FORMAT: u8 = 1;
+/// How many of a PG's newest chunks are listed by version. Reconciliation asks only for those above the commit
+/// watermark; other requests scan the index.
+const RECENT_CHUNKS: usize = if cfg!(test) { 4 } else { 128 };
 
 /// Returns the higher of two write versions. Sequence numbers continue across PG epochs, so the sequence decides and
 /// the epoch only breaks ties.
@@ -166,8 +169,11 @@ pub(super) struct Pg {
     pub(super) durable: Operations,
     /// Number of the last journal record applied to the PG's durable operation table (`durable`).
     pub(super) record: u64,
-    /// The PG's synced chunks ordered by version (sequence, epoch), to list those written after a given sequence.
-    by_version: BTreeSet<(Sequence, Epoch, ChunkId)>,
+    /// The PG's newest synced chunks, ordered by version: all with a sequence above `floor`, or all if there is none.
+    recent: BTreeSet<(Sequence, Epoch, ChunkId)>,
+    floor: Option<Sequence>,
+    /// The number of the PG's chunks, synced or not.
+    chunks: usize,
     unsynced: BTreeSet<ChunkId>,
     /// Changes not yet reported as durable, in order. The flag is true for those that already are durable.
     outstanding: VecDeque<(Ticket, bool)>,
@@ -177,6 +183,8 @@ pub(super) struct Pg {
     pub(super) lane: Option<Lane>,
     /// The PG's replica is being removed from this device, so it refuses changes.
     pub(super) dropping: bool,
+    /// Where the search for chunks to remove continues; see [`super::Store::drop_some`].
+    pub(super) drop_from: ChunkId,
 }
 
 impl Pg {
@@ -184,34 +192,48 @@ impl Pg {
         Self { visible: table.clone(), durable: table, record, ..Self::default() }
     }
 
-    /// Updates the PG's index of chunks by version when a chunk's visible state changes.
+    /// Forgets all chunks, which the caller then adds again with [`Self::reindex`].
+    pub(super) fn clear_chunks(&mut self) {
+        let floor = self.visible.highest.sequence.0.checked_sub(RECENT_CHUNKS as u64).map(Sequence);
+        (self.recent, self.floor, self.unsynced, self.chunks) = (BTreeSet::new(), floor, BTreeSet::new(), 0);
+    }
+
+    /// Updates the PG's lists of chunks when a chunk's visible state changes.
     pub(super) fn reindex(&mut self, chunk: ChunkId, old: ChunkState, new: ChunkState) {
+        self.chunks = self.chunks + usize::from(new != ChunkState::Absent) - usize::from(old != ChunkState::Absent);
         match old {
-            ChunkState::At(version) => drop(self.by_version.remove(&(version.sequence, version.epoch, chunk))),
+            ChunkState::At(version) => drop(self.recent.remove(&(version.sequence, version.epoch, chunk))),
             ChunkState::Unsynced => drop(self.unsynced.remove(&chunk)),
             ChunkState::Absent => {}
         }
         match new {
-            ChunkState::At(version) => drop(self.by_version.insert((version.sequence, version.epoch, chunk))),
+            ChunkState::At(version) if Some(version.sequence) > self.floor => {
+                self.recent.insert((version.sequence, version.epoch, chunk));
+            }
             ChunkState::Unsynced => drop(self.unsynced.insert(chunk)),
-            ChunkState::Absent => {}
+            ChunkState::At(_) | ChunkState::Absent => {}
+        }
+        if self.recent.len() > RECENT_CHUNKS {
+            self.floor = self.floor.max(self.recent.pop_first().map(|(sequence, ..)| sequence));
         }
     }
 
-    /// Iterates over the synced chunks with a sequence greater than `above`, or over all if `None`.
-    pub(super) fn above(&self, above: Option<Sequence>) -> impl Iterator<Item = (ChunkId, Version)> {
-        let from = above.map_or(Sequence(0), |above| Sequence(above.0.saturating_add(1)));
-        self.by_version
-            .range((from, Epoch(0), ChunkId::default())..)
-            .map(|(sequence, epoch, chunk)| (*chunk, Version { epoch: *epoch, sequence: *sequence }))
+    /// Lists the synced chunks with a sequence greater than `above` (all if `None`), and the unsynced ones. Returns
+    /// `None` if that takes a scan of the index.
+    pub(super) fn list_above(&self, above: Option<Sequence>) -> Option<Vec<ChunkEntry>> {
+        let newer = self.recent.iter().filter(|(sequence, ..)| Some(*sequence) > above);
+        let synced =
+            newer.map(|&(sequence, epoch, chunk)| ChunkEntry { chunk, version: Some(Version { epoch, sequence }) });
+        let unsynced = self.unsynced.iter().map(|&chunk| ChunkEntry { chunk, version: None });
+        (above >= self.floor).then(|| synced.chain(unsynced).collect())
     }
 
     pub(super) const fn unsynced(&self) -> &BTreeSet<ChunkId> {
         &self.unsynced
     }
 
-    pub(super) fn chunks(&self) -> usize {
-        self.by_version.len() + self.unsynced.len()
+    pub(super) const fn chunks(&self) -> usize {
+        self.chunks
     }
 
     pub(super) fn begin(&mut self, ticket: Ticket) {

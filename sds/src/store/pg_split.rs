@@ -221,13 +221,13 @@ impl Store {
         let row = device_row(self.superblock.generation, self.ring.tail, &split);
         rows.push((Table::Devices, Vec::new(), Some(row)));
         let (sender, committed) = oneshot::channel();
-        self.commit(Batch { rows }, Box::new(move |result| drop(sender.send(result))));
+        self.commit(Batch::of(rows), Box::new(move |result| drop(sender.send(result))));
         match committed.await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => self.fail("a metadata commit", error),
             Err(closed) => self.fail("a metadata commit", closed),
         }
-        if let Some(poison) = &self.poison {
+        if let Some(poison) = self.poison() {
             return Err(poison.clone());
         }
         self.splits = split;
@@ -240,7 +240,7 @@ impl Store {
     /// Ready when all submitted changes are durable and no checkpoint is running.
     fn poll_quiesced(&mut self, context: &mut Context<'_>, durable: &mut Vec<Durable>) -> Poll<Result<(), Poison>> {
         loop {
-            if let Some(poison) = &self.poison {
+            if let Some(poison) = self.poison() {
                 return Poll::Ready(Err(poison.clone()));
             }
             match self.poll_durable(context) {
@@ -287,15 +287,15 @@ impl Store {
                 }
             }
         }
-        for (id, chunk) in &mut self.chunks {
-            let (before, now) = (chunk.pg, into.pg_of(chunk.pg, *id));
-            if now != before {
-                let state = chunk.state();
-                chunk.pg = now;
-                self.pgs.entry(before).or_default().reindex(*id, state, ChunkState::Absent);
-                self.pgs.entry(now).or_default().reindex(*id, ChunkState::Absent, state);
-            }
-        }
+        self.assign_chunks_to_pgs(|pg, chunk| into.pg_of(pg, chunk));
+    }
+
+    /// Moves each chunk to the PG that `pg_of` returns for it, and rebuilds the PGs' lists of chunks.
+    pub(super) fn assign_chunks_to_pgs(&mut self, pg_of: impl Fn(PgId, ChunkId) -> PgId) {
+        self.pgs.values_mut().for_each(pg_op_ids_and_versions::Pg::clear_chunks);
+        self.chunks.reassign(pg_of, |summary| {
+            self.pgs.entry(summary.pg).or_default().reindex(summary.id, ChunkState::Absent, summary.state);
+        });
     }
 }
 

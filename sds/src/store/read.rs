@@ -132,10 +132,10 @@ impl Store {
     /// exist reads as zeros without a version.
     pub fn read(&mut self, chunk: ChunkId, range: BlockRange) -> Read {
         let ready = |result| Read::ready(chunk, result);
-        if let Some(poison) = &self.poison {
-            return ready(Err(poison.clone().into()));
+        if let Err(poison) = self.load(chunk) {
+            return ready(Err(poison.into()));
         }
-        let Some(entry) = self.chunks.get(&chunk) else {
+        let Some(entry) = self.chunks.cache.get(&chunk) else {
             let checksums = zero_checksums(usize::from(range.count()));
             return ready(Ok(ReadData { data: zeros(range.bytes()), checksums, version: None }));
         };
@@ -190,11 +190,9 @@ impl Store {
     /// Returns a bitmap, indexed by block in the chunk, of the blocks in `range` that hold data, including pending
     /// changes. The others read as zeros. A poisoned store reports the whole range, because its state is unknown.
     pub fn written(&self, chunk: ChunkId, range: BlockRange) -> [u64; BLOCK_WORDS] {
-        if self.poison.is_some() {
-            return BlockSet::from_range(range).0;
-        }
+        let (None, Ok(row)) = (self.poison(), self.row(chunk)) else { return BlockSet::from_range(range).0 };
         let mut written = BlockSet::default();
-        if let Some(entry) = self.chunks.get(&chunk) {
+        if let Some(entry) = row {
             let sources = entry.sources(range);
             let data = range.blocks().zip(&sources).filter(|(_, source)| !matches!(source, BlockSource::Hole));
             data.for_each(|(block, _)| written.insert(block));
@@ -203,16 +201,15 @@ impl Store {
     }
 
     /// Returns all checksums of a chunk including pending changes, or `None` if the chunk does not exist.
-    pub fn checksums(&self, chunk: ChunkId) -> Option<Checksums> {
-        let entry = self.chunks.get(&chunk)?;
-        let state = entry.state();
-        let blocks = || entry.sources(BlockRange::WHOLE).iter().map(BlockSource::checksum).collect();
-        (state != ChunkState::Absent).then(|| Checksums { version: state.version(), blocks: blocks() })
-    }
-
-    /// Returns the fatal error if the device is out of service.
-    pub const fn poison(&self) -> Option<&Poison> {
-        self.poison.as_ref()
+    ///
+    /// # Errors
+    /// If the chunk's row cannot be read.
+    pub fn checksums(&self, chunk: ChunkId) -> Result<Option<Checksums>, Poison> {
+        let entry = self.row(chunk)?.filter(|entry| entry.state() != ChunkState::Absent);
+        Ok(entry.map(|entry| Checksums {
+            version: entry.state().version(),
+            blocks: entry.sources(BlockRange::WHOLE).iter().map(BlockSource::checksum).collect(),
+        }))
     }
 }
 

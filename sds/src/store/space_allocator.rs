@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{ChunkId, PgId};
 
-use super::{durable_and_pending_chunk::Freed, journal::record::UnitId};
+use super::{durable_and_pending_chunk::Freed, journal::record::UnitId, unit_set::UnitSet};
 
 /// Free 1 MiB units to keep preallocated in the file system beyond the reserved ones. Exceeds the number of chunks
 /// created during one preallocation: the data thread takes 64 requests before it sees the completion.
@@ -40,7 +40,7 @@ pub(super) struct UnitAllocator {
     /// Units that were put to use before the file system had preallocated their space. They are preallocated first.
     used_unbacked: BTreeSet<UnitId>,
     /// Units that were in use when the device was opened, and whose file system space is not known to be preallocated.
-    old: BTreeSet<UnitId>,
+    old: UnitSet,
     /// How many more preallocations may run in the current second for units that were in use at open (`old`).
     old_batches: u32,
     /// The file system preallocation in flight for the device file: first 1 MiB unit and count.
@@ -75,16 +75,15 @@ pub(super) struct Quarantined {
 impl UnitAllocator {
     /// Builds the allocator from the units in use. The error is a unit that is used twice or out of range.
     pub(super) fn new(total: u32, thin: bool, used: impl Iterator<Item = UnitId>) -> Result<Self, UnitId> {
-        let mut taken = vec![false; total as usize];
+        let mut taken = UnitSet::default();
         for unit in used {
-            match taken.get_mut(unit.0 as usize) {
-                Some(slot @ false) => *slot = true,
-                Some(true) | None => return Err(unit),
+            if unit.0 >= total || !taken.insert(unit) {
+                return Err(unit);
             }
         }
-        let units: Vec<_> = (0..total).rev().filter(|unit| !taken[*unit as usize]).map(UnitId).collect();
+        let units: Vec<_> = (0..total).rev().map(UnitId).filter(|unit| !taken.contains(*unit)).collect();
         let (free, unbacked) = if thin { (Vec::new(), units) } else { (units, Vec::new()) };
-        let old = (0..total).filter(|unit| thin && taken[*unit as usize]).map(UnitId).collect();
+        let old = if thin { taken } else { UnitSet::default() };
         Ok(Self { total, free, unbacked, thin, old, batch: BATCH, ..Self::default() })
     }
 
@@ -193,7 +192,7 @@ impl UnitAllocator {
 
     /// Frees a unit (1 MiB extent). `discarded` means that its space was returned to the file system.
     pub(super) fn deallocate(&mut self, unit: UnitId, discarded: bool) {
-        let unbacked = self.used_unbacked.remove(&unit) | self.old.remove(&unit);
+        let unbacked = self.used_unbacked.remove(&unit) | self.old.remove(unit);
         if (discarded || unbacked) && self.thin {
             self.unbacked.push(unit);
             self.retry = true;
@@ -211,8 +210,7 @@ impl UnitAllocator {
         let first = self.used_unbacked.first().copied();
         let short = self.free.len() < self.reserved_count + PREALLOCATE_AHEAD;
         let ahead = if first.is_none() && short { self.unbacked.pop() } else { None };
-        let old =
-            if first.is_none() && ahead.is_none() && self.old_batches > 0 { self.old.first().copied() } else { None };
+        let old = if first.is_none() && ahead.is_none() && self.old_batches > 0 { self.old.first() } else { None };
         self.in_use = ahead.is_none();
         self.old_batches -= u32::from(old.is_some());
         let first = first.or(ahead).or(old)?;
@@ -222,7 +220,7 @@ impl UnitAllocator {
             let next = UnitId(first.0 + count);
             let follows = match (ahead, old) {
                 (Some(_), _) => self.unbacked.pop_if(|unit| *unit == next).is_some(),
-                (None, Some(_)) => self.old.contains(&next),
+                (None, Some(_)) => self.old.contains(next),
                 (None, None) => self.used_unbacked.contains(&next),
             };
             if !follows {
@@ -240,7 +238,7 @@ impl UnitAllocator {
         let units = (first.0..first.0 + count).rev().map(UnitId);
         if done {
             if self.in_use {
-                units.for_each(|unit| _ = self.used_unbacked.remove(&unit) | self.old.remove(&unit));
+                units.for_each(|unit| _ = self.used_unbacked.remove(&unit) | self.old.remove(unit));
             } else {
                 self.free.splice(0..0, units);
             }
@@ -408,7 +406,7 @@ mod tests {
             preallocate(&mut space, 5000);
         }
         assert_eq!((space.old.len(), space.unbackable(), space.available()), (0, 0, 1001));
-        assert!(UnitAllocator::new(3, false, [UnitId(1)].into_iter()).unwrap().old.is_empty());
+        assert!(UnitAllocator::new(3, false, [UnitId(1)].into_iter()).unwrap().old.first().is_none());
     }
 
     #[test]

@@ -234,6 +234,14 @@ pub(super) enum ChunkState {
 }
 
 impl ChunkState {
+    pub(super) const fn of(exists: bool, unsynced: bool, version: Version) -> Self {
+        match (exists, unsynced) {
+            (false, _) => Self::Absent,
+            (true, true) => Self::Unsynced,
+            (true, false) => Self::At(version),
+        }
+    }
+
     /// Returns the chunk's version; `None` for an absent or unsynced chunk.
     pub(super) const fn version(self) -> Option<Version> {
         match self {

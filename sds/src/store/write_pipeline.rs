@@ -20,7 +20,6 @@ use tokio::sync::mpsc;
 use super::{
     DirtyKey, Stats, Store,
     block_bitmap::BlockSet,
-    durable_and_pending_chunk::Freed,
     error::{MetaError, Poison},
     journal::{
         record::{Kind, Record, UnitId},
@@ -48,6 +47,7 @@ pub(super) enum Event {
     Preallocated(Result<(), DeviceError>),
     RelocationRead(Box<Relocation>),
     ReadFinished,
+    RowsRead,
 }
 
 /// A change on its way through the write pipeline to the journal.
@@ -159,8 +159,9 @@ impl Pipeline {
 }
 
 impl Store {
-    /// Drives background work and returns what became durable since the last call. Returns an error once when the
-    /// device goes out of service, and stays pending afterwards so that the owner's loop does not spin.
+    /// Drives background work and returns what became durable since the last call. The list is empty if only a
+    /// prefetch has ended. Returns an error once when the device goes out of service, and stays pending afterwards so
+    /// that the owner's loop does not spin.
     pub fn poll_durable(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<Durable>, Poison>> {
         self.poll_progress(context, false)
     }
@@ -185,14 +186,15 @@ impl Store {
             while let Ok(event) = self.events.try_recv() {
                 self.on_event(event);
             }
-            if self.poison.is_none() && !(gathers && self.may_batch()) {
+            if self.poison().is_none() && !(gathers && self.may_batch()) {
                 self.write_group();
             }
-            if !self.pipeline.completed.is_empty() || (self.may_batch() && !was_gathering) {
+            let has_rows = std::mem::take(&mut self.pager.has_progress);
+            if has_rows || !self.pipeline.completed.is_empty() || (self.may_batch() && !was_gathering) {
                 let completed = std::mem::take(&mut self.pipeline.completed);
                 return Poll::Ready(Ok(completed.into_iter().map(|(pg, through)| Durable { pg, through }).collect()));
             }
-            if let Some(poison) = &self.poison
+            if let Some(poison) = self.poison.get()
                 && !self.poison_reported
             {
                 self.poison_reported = true;
@@ -210,7 +212,7 @@ impl Store {
     /// likely to arrive.
     pub fn may_batch(&self) -> bool {
         let Pipeline { in_flight, journal, last_group, .. } = &self.pipeline;
-        self.poison.is_none() && in_flight.is_none() && !journal.is_empty() && *last_group > 1
+        self.poison().is_none() && in_flight.is_none() && !journal.is_empty() && *last_group > 1
     }
 
     /// [`Self::poll_durable`] as a future. Cancel-safe: what became durable is kept until it is returned.
@@ -231,7 +233,7 @@ impl Store {
         self.advance();
         std::future::poll_fn(|context| {
             loop {
-                if let Some(poison) = &self.poison {
+                if let Some(poison) = self.poison() {
                     return Poll::Ready(Err(poison.clone()));
                 }
                 if self.pipeline.is_idle() && self.dirty.is_empty() && !self.checkpoint.is_active() {
@@ -249,11 +251,11 @@ impl Store {
     }
 
     fn is_clean(&self) -> bool {
-        self.poison.is_none() && self.pipeline.is_idle() && self.dirty.is_empty() && !self.checkpoint.is_active()
+        self.poison().is_none() && self.pipeline.is_idle() && self.dirty.is_empty() && !self.checkpoint.is_active()
     }
 
     fn on_event(&mut self, event: Event) {
-        if self.poison.is_some() {
+        if self.poison().is_some() {
             return;
         }
         match event {
@@ -274,6 +276,7 @@ impl Store {
                 }
             }
             Event::RelocationRead(moving) => self.move_block(*moving),
+            Event::RowsRead => self.receive_rows(),
             Event::ReadFinished | Event::WatermarksCommitted(Ok(())) | Event::ProgressCommitted(Ok(())) => {}
             Event::GroupWritten(Err(error)) => self.fail("a journal write", error),
             Event::Placed(_, Err(error)) => self.fail("a data write", error),
@@ -286,14 +289,9 @@ impl Store {
         self.advance();
     }
 
-    /// Poisons the store. IO in flight is abandoned; only the next open can tell whether it became durable.
-    pub(super) fn fail(&mut self, during: &'static str, cause: impl std::error::Error + Send + Sync + 'static) {
-        self.poison.get_or_insert(Poison { during, cause: Arc::new(cause) });
-    }
-
     /// Starts all background work that can proceed. Idempotent and cheap; runs after each change and each event.
     pub(super) fn advance(&mut self) {
-        if self.poison.is_some() {
+        if self.poison().is_some() {
             return;
         }
         self.awaits_readers.store(false, Ordering::SeqCst);
@@ -307,7 +305,7 @@ impl Store {
 
     /// Returns the journal bytes that a change must leave free for changes of higher priority (S24).
     fn keep_bytes(&self, work: &Work) -> u64 {
-        let share = self.ring.bytes() / 16;
+        let share = self.ring.usable() / 16;
         match work.lane {
             // Changes without data (removals, TRIM, metadata updates) may use the journal's last reserve: they free
             // space.
@@ -328,7 +326,7 @@ impl Store {
                 return;
             }
             let (bytes, keep) = (work.ring_bytes, self.keep_bytes(work));
-            if !self.ring.reserve(bytes, keep) {
+            if self.has_too_many_unsaved_rows() || !self.ring.reserve(bytes, keep) {
                 return self.checkpoint.request();
             }
             let Some(work) = self.pipeline.lanes[lane as usize].pop_front() else { return };
@@ -341,7 +339,7 @@ impl Store {
 
     fn dispatch_in_order(&mut self, work: Work) {
         if work.record.kind.is_chunk_change()
-            && let Some(chunk) = self.chunks.get_mut(&work.record.chunk)
+            && let Some(chunk) = self.chunks.cache.get_mut(&work.record.chunk)
             && (chunk.placing || !chunk.blocked.is_empty())
         {
             return chunk.blocked.push_back(work);
@@ -356,7 +354,7 @@ impl Store {
         let offset = self.superblock.geometry.unit_offset(unit.0) + u64::from(at) * u64::from(BLOCK_SIZE);
         let (sender, ticket) = (self.sender.clone(), work.ticket);
         let data = run.data.iter().cloned().collect();
-        if let Some(chunk) = self.chunks.get_mut(&work.record.chunk) {
+        if let Some(chunk) = self.chunks.cache.get_mut(&work.record.chunk) {
             chunk.placing = true;
         }
         // Only primaries serve reads, so a secondary's data would just push useful pages out of the cache.
@@ -382,7 +380,7 @@ impl Store {
     /// Returns the unit (1 MiB extent) to which a base layer write can safely go, bypassing the journal, if any.
     fn direct_unit(&mut self, work: &Work, run: &Run) -> Option<UnitId> {
         let record = &work.record;
-        let chunk = self.chunks.get(&record.chunk)?;
+        let chunk = self.chunks.cache.get(&record.chunk)?;
         let earlier = || chunk.pending.iter().take_while(|pending| pending.ticket < work.ticket);
         if run.blocks.is_whole() {
             // No durable metadata references a unit allocated for this change, so a direct write to it is safe.
@@ -440,9 +438,9 @@ impl Store {
 
     /// Dispatches the chunk's changes that waited behind a direct write, up to and including the next direct write.
     fn unblock(&mut self, id: ChunkId) {
-        let Some(chunk) = self.chunks.get_mut(&id) else { return };
+        let Some(chunk) = self.chunks.cache.get_mut(&id) else { return };
         chunk.placing = false;
-        while let Some(chunk) = self.chunks.get_mut(&id)
+        while let Some(chunk) = self.chunks.cache.get_mut(&id)
             && !chunk.placing
             && let Some(work) = chunk.blocked.pop_front()
         {
@@ -526,71 +524,14 @@ impl Store {
 
     fn stabilize_chunk(&mut self, work: &Work, placed: Option<UnitId>, number: u64, at: Position) {
         let id = work.record.chunk;
-        let Some(chunk) = self.chunks.get_mut(&id) else { return };
         let mut freed = Vec::new();
-        let layers = chunk.stable.layers();
-        let first = chunk.apply_oldest(placed, number, &mut freed);
-        debug_assert_eq!(first, Some(work.ticket), "changes become durable in call order");
-        self.layers = self.layers + chunk.stable.layers() - layers;
-        if chunk.is_removed() {
-            self.chunks.remove(&id);
-        }
+        self.chunks.change(id, |chunk| {
+            let first = chunk.apply_oldest(placed, number, &mut freed);
+            debug_assert_eq!(first, Some(work.ticket), "changes become durable in call order");
+        });
         self.dirty.mark(DirtyKey::Chunk(id), at);
         let checkpoint = self.checkpoint.current_round();
         self.space.quarantine(freed, checkpoint);
-    }
-
-    /// Makes freed disk space (units and slots) reusable once no checkpoint or read accesses it.
-    fn release_quarantine(&mut self) {
-        let completed = self.checkpoint.completed();
-        let (mut waiting, mut units) = (Vec::new(), 0);
-        for quarantined in std::mem::take(&mut self.space.quarantine) {
-            let Freed { unit, discard, ref slots } = quarantined.freed;
-            #[cfg(test)]
-            if super::tests::is_injected(super::tests::Bug::SkipQuarantine) {
-                if slots.as_ref().is_none_or(|slots| self.packed.deallocate(unit, slots)) {
-                    self.space.deallocate(unit, false);
-                }
-                continue;
-            }
-            if quarantined.checkpoint > completed
-                || self.readers.is_pinned(unit, slots.as_deref(), &self.awaits_readers)
-            {
-                units += usize::from(slots.is_none());
-                waiting.push(quarantined);
-            } else if slots.as_ref().is_some_and(|slots| !self.packed.deallocate(unit, slots)) {
-                // Only some slots were freed; the rest of the 1 MiB unit is in use, so it is not discarded.
-            } else if discard {
-                self.space.discarding += 1;
-                let offset = self.superblock.geometry.unit_offset(unit.0);
-                let sender = self.sender.clone();
-                // A discard that fails costs nothing but space on a sparse file.
-                let done = move |_: Outcome| drop(sender.send(Event::Discarded(unit)));
-                let length = u64::from(pflex_proto::sizes_and_chunk_to_pg::CHUNK_SIZE);
-                self.device.submit(Op::Discard { offset, length }, Box::new(done));
-            } else {
-                self.space.deallocate(unit, false);
-            }
-        }
-        (self.space.quarantine, self.space.quarantined) = (waiting, units);
-        self.update_reserved_units();
-    }
-
-    /// Asks the file system to preallocate the next batch of units, if one is due.
-    fn preallocate(&mut self) {
-        let Some((first, count)) = self.space.next_preallocation() else { return };
-        let geometry = &self.superblock.geometry;
-        let offset = geometry.unit_offset(first.0);
-        let length = u64::from(count) * u64::from(pflex_proto::sizes_and_chunk_to_pg::CHUNK_SIZE);
-        let sender = self.sender.clone();
-        let done = move |outcome: Outcome| drop(sender.send(Event::Preallocated(outcome.map(drop))));
-        self.device.submit(Op::Allocate { offset, length }, Box::new(done));
-    }
-
-    /// Retries preallocation, because the file system may have gained free space. Call about once a second.
-    pub fn retry_preallocation(&mut self) {
-        self.space.allow_retry();
-        self.advance();
     }
 
     /// Creates the channel on which the store receives its IO completion events.

@@ -8,8 +8,8 @@
 //! Incremental: each round handles a bounded amount, so rounds are short and IO continues alongside.
 //!
 //! Lazy: a waiting block or its neighbours are often written again, and those writes then coalesce. So rounds run only
-//! while more than half of the ring is used. The rest is written back while the device is idle, so that a burst finds
-//! an empty ring and a restart has little to replay.
+//! while more than half of the ring is used, or changed rows fill half of the cache. The rest is written back while the
+//! device is idle, so that a burst finds an empty ring and a restart has little to replay.
 //!
 //! Paced: a journal write queues behind earlier disk writes. So a round submits one slice of its blocks at a time, and
 //! the next when that slice has completed. Slices grow only when the ring is nearly full.
@@ -31,6 +31,7 @@ use crate::{
     store::{
         DirtyKey, MetaTable, Store,
         block_bitmap::BlockSet,
+        chunk_table::{ChunkSummary, slot_map::SlotToggles},
         durable_and_pending_chunk::{self, Stable},
         layers::{BlockMapping, BlockSlot, Layer},
         meta::Batch,
@@ -77,6 +78,8 @@ struct ActiveRound {
     in_flight: bool,
     stage: RoundStage,
     rows: Batch,
+    /// The chunks whose rows are in `rows`.
+    chunks: Vec<ChunkId>,
     captured: Vec<(ChunkId, Vec<(u16, u64)>)>,
     /// Like `captured`, for snapshot layers above 0: each 4 KiB slot that the checkpoint writes, with the number of the
     /// journal record that supplied its data.
@@ -189,7 +192,7 @@ impl Store {
         if self.checkpoint.active.is_none() {
             self.start_checkpoint();
         }
-        let slice_blocks = self.checkpoint.slice_blocks(self.ring.used(), self.ring.bytes());
+        let slice_blocks = self.checkpoint.slice_blocks(self.ring.used(), self.ring.usable());
         let Some(active) = &mut self.checkpoint.active else { return };
         if active.stage != RoundStage::Writing {
             return;
@@ -230,10 +233,10 @@ impl Store {
     }
 
     fn start_checkpoint(&mut self) {
-        let (used, bytes) = (self.ring.used(), self.ring.bytes());
+        let (used, bytes) = (self.ring.used(), self.ring.usable());
         let checkpoint = &mut self.checkpoint;
         checkpoint.idle &= used > bytes / 64;
-        let due = checkpoint.is_urgent() || used > bytes / 2;
+        let due = checkpoint.is_urgent() || used > bytes / 2 || self.has_many_unsaved_rows();
         let paused = self.checkpoint.paused && !self.pipeline.has_waiting();
         if !due || paused || self.dirty.is_empty() {
             return;
@@ -245,13 +248,14 @@ impl Store {
             in_flight: false,
             stage: RoundStage::Writing,
             rows: Batch::default(),
+            chunks: Vec::new(),
             captured: Vec::new(),
             slots: Vec::new(),
             tail: self.ring.tail,
         };
-        let mut bytes = 0;
+        let (mut bytes, mut summaries, mut slots) = (0, Vec::new(), SlotToggles::default());
         for _ in 0..ROUND_KEYS {
-            if bytes >= ROUND_BYTES {
+            if bytes + slots.bytes() >= ROUND_BYTES {
                 break;
             }
             match self.dirty.pop_oldest() {
@@ -260,16 +264,20 @@ impl Store {
                     active.rows.rows.push((MetaTable::Pgs, pg_op_ids_and_versions::row_key(id), row));
                 }
                 Some(DirtyKey::Chunk(id)) => {
-                    let chunk = self.chunks.get(&id).filter(|chunk| chunk.stable.exists);
-                    let row = chunk.map(|chunk| chunk.stable.encode_row(chunk.pg));
+                    let (chunk, saved_slots) =
+                        self.chunks.cache.begin_saving(id).expect("a changed chunk stays cached until it is saved");
+                    let row = chunk.stable.exists.then(|| chunk.stable.encode_row(chunk.pg));
                     active.rows.rows.push((MetaTable::Chunks, durable_and_pending_chunk::row_key(id), row));
-                    if let Some(chunk) = chunk {
-                        bytes += active.capture(id, &chunk.stable) + active.capture_layers(id, &chunk.stable);
-                    }
+                    active.chunks.push(id);
+                    summaries.push(ChunkSummary::of(id, chunk.pg, &chunk.stable));
+                    slots.toggle_difference(&saved_slots, &chunk.stable.slots());
+                    bytes += active.capture(id, &chunk.stable) + active.capture_layers(id, &chunk.stable);
                 }
                 None => break,
             }
         }
+        active.rows.toggles = slots.rows().collect();
+        self.saved_index.add_to_batch(&mut active.rows, summaries, &self.chunks.index, self.pipeline.records() - 1);
         self.checkpoint.started += 1;
         self.checkpoint.active = Some(active);
     }
@@ -293,7 +301,7 @@ impl Store {
     pub(in crate::store) fn checkpoint_committed(&mut self) {
         let Some(active) = self.checkpoint.active.take() else { return };
         for (id, blocks) in active.captured {
-            let Some(chunk) = self.chunks.get_mut(&id) else { continue };
+            let Some(chunk) = self.chunks.cache.get_mut(&id) else { continue };
             for (block, record) in blocks {
                 // Keep a block in memory if it was rewritten after the checkpoint collected it: its newer bytes are not
                 // in the data area yet.
@@ -301,10 +309,9 @@ impl Store {
                     chunk.stable.overlay.remove(&block);
                 }
             }
-            chunk.shrink_to_fit();
         }
         for (id, slots) in active.slots {
-            let Some(layers) = self.chunks.get_mut(&id).and_then(|chunk| chunk.stable.layers.as_mut()) else {
+            let Some(layers) = self.chunks.cache.get_mut(&id).and_then(|chunk| chunk.stable.layers.as_mut()) else {
                 continue;
             };
             for (slot, record) in slots {
@@ -312,8 +319,8 @@ impl Store {
                     layers.overlay.remove(&slot);
                 }
             }
-            layers.shrink_to_fit();
         }
+        self.chunks.cache.end_saving(&active.chunks);
         self.ring.tail = active.tail;
         self.checkpoint.completed = self.checkpoint.started;
     }

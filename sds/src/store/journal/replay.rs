@@ -1,10 +1,11 @@
-//! Recovery at open: loads a device's rows from `sds_local.db` and replays the journal over them. Writes nothing.
+//! Recovery at open: loads a device's index and PG rows from `sds_local.db`, and replays the journal over the rows of
+//! the chunks that it changes. Writes nothing.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Bound};
 
 use pflex_proto::{
     codec::CodecError,
-    ids::{ChunkId, ChunkIndex, DeviceUuid, LayerId, PgId, PgIndex, PoolId, VtreeId},
+    ids::{ChunkId, DeviceUuid, PgId, PgIndex, PoolId},
 };
 
 use super::{
@@ -15,18 +16,27 @@ use super::{
 use crate::{
     device::Device,
     store::{
-        DirtyIndex, DirtyKey, MetaTable, Superblock,
-        durable_and_pending_chunk::{self, Stable},
+        ChunkFilter, DirtyIndex, DirtyKey, MemoryBudget, MetaTable, Superblock,
+        block_bitmap::BlockSet,
+        chunk_table::{ChunkTable, saved_index::SavedIndex, slot_map::SlotToggles},
+        durable_and_pending_chunk::{Chunk, Stable, row_key},
         error::OpenError,
+        layers::slot_allocator::SlotAllocator,
         meta::MetaStore,
         pg_op_ids_and_versions::{self, Operations},
         pg_split::PoolSplits,
+        space_allocator::UnitAllocator,
     },
 };
 
 /// A device's state after journal replay.
 pub(crate) struct Recovered {
-    pub(in crate::store) chunks: BTreeMap<ChunkId, (PgId, Stable)>,
+    pub(in crate::store) chunks: ChunkTable,
+    pub(in crate::store) saved_index: SavedIndex,
+    /// The slots of all chunk rows, if the index was rebuilt from the rows and has yet to be saved.
+    pub(in crate::store) rebuilt: Option<SlotToggles>,
+    pub(in crate::store) space: UnitAllocator,
+    pub(in crate::store) packed: SlotAllocator,
     pub(in crate::store) pgs: BTreeMap<PgId, (u64, Operations)>,
     pub(in crate::store) splits: PoolSplits,
     pub(in crate::store) dirty: DirtyIndex,
@@ -37,14 +47,30 @@ pub(crate) struct Recovered {
     pub(in crate::store) progress: ProgressRecord,
 }
 
-impl Recovered {
-    pub(in crate::store) fn load(
-        device: &dyn Device,
-        meta: &dyn MetaStore,
-        superblock: &Superblock,
-        tail: Position,
-        splits: PoolSplits,
-    ) -> Result<Self, OpenError> {
+/// What a device is recovered from.
+pub(in crate::store) struct Recovery<'a> {
+    pub(in crate::store) device: &'a dyn Device,
+    pub(in crate::store) meta: &'a dyn MetaStore,
+    pub(in crate::store) superblock: &'a Superblock,
+    pub(in crate::store) tail: Position,
+    pub(in crate::store) splits: PoolSplits,
+    pub(in crate::store) budget: MemoryBudget,
+}
+
+impl Recovery<'_> {
+    /// Recovers the device with its saved index if that is usable, and otherwise from all chunk rows.
+    pub(in crate::store) fn run(&self) -> Result<Recovered, OpenError> {
+        match self.attempt(true) {
+            Err(error @ (OpenError::Inconsistent { .. } | OpenError::Codec { .. })) => {
+                tracing::warn!(device = %self.superblock.uuid, %error, "checking all chunk rows of the device");
+                self.attempt(false)
+            }
+            recovered => recovered,
+        }
+    }
+
+    fn attempt(&self, trusts_index: bool) -> Result<Recovered, OpenError> {
+        let &Self { device, meta, superblock, tail, .. } = self;
         let identity =
             Identity { uuid: superblock.uuid, generation: superblock.generation, incarnation: superblock.incarnation };
         let mut replay = Replay::new(device, superblock.geometry, &identity, tail)?;
@@ -53,12 +79,15 @@ impl Recovered {
         // has been overwritten.
         let incomplete = |what| OpenError::Incomplete { superblock: Box::new(*superblock), what };
         progress.check_batches(replay.maxima.batches).map_err(incomplete)?;
-        let mut recovered = Self::load_rows(meta, superblock.uuid, tail, splits, progress)?;
+        let mut recovered = self.load_tables(progress, trusts_index)?;
         while let Some(group) = replay.next_group()? {
             recovered.groups += 1;
             let mut payload = group.payload;
             for number in (group.first_record..).take(group.records as usize) {
                 let (record, placed) = Record::decode(&mut payload).map_err(codec("journal record"))?;
+                if record.kind.is_chunk_change() {
+                    recovered.load_chunk(meta, superblock.uuid, record.chunk, record.pg)?;
+                }
                 recovered.replay(&record, placed, number, group.at);
             }
             if !payload.is_empty() {
@@ -70,37 +99,91 @@ impl Recovered {
         }
         progress.check_journal(replay.maxima.group.min(replay.next.sequence - 1)).map_err(incomplete)?;
         recovered.head = replay.next;
-        for (id, (_, stable)) in &recovered.chunks {
-            if stable.unit.is_none() && !stable.written.is_empty() {
-                return Err(inconsistent(format!("chunk {id} has data but no space allocated on the device")));
-            }
-        }
+        (recovered.space, recovered.packed) = self.build_allocators(&recovered)?;
         Ok(recovered)
     }
 
-    fn load_rows(
-        meta: &dyn MetaStore,
-        uuid: DeviceUuid,
-        tail: Position,
-        splits: PoolSplits,
-        progress: ProgressRecord,
-    ) -> Result<Self, OpenError> {
-        let (mut chunks, mut pgs, mut last) = (BTreeMap::new(), BTreeMap::new(), 0);
-        for (key, row) in meta.rows(uuid, MetaTable::Chunks)? {
-            let (pg, stable) = Stable::decode_row(&row).map_err(codec("chunk row"))?;
-            last = stable.record.max(last);
-            let id = chunk_of_key(&key).ok_or_else(|| inconsistent(format!("chunk key {key:?}")))?;
-            chunks.insert(id, (splits.pg_of(pg, id), stable));
-        }
+    fn load_tables(&self, progress: ProgressRecord, trusts_index: bool) -> Result<Recovered, OpenError> {
+        let (meta, uuid) = (self.meta, self.superblock.uuid);
+        let saved = if trusts_index { SavedIndex::load(meta, uuid, progress)? } else { None };
+        let (saved_index, index, rebuilt) = match saved {
+            Some((saved, index)) => (saved, index, None),
+            None => SavedIndex::rebuild(meta, uuid).map(|(saved, index, slots)| (saved, index, Some(slots)))?,
+        };
+        let (mut pgs, mut last) = (BTreeMap::new(), saved_index.last_record().max(self.splits.newest_record()));
         for (key, row) in meta.rows(uuid, MetaTable::Pgs)? {
             let (record, table) = Operations::decode_row(&row).map_err(codec("placement group row"))?;
             last = record.max(last);
             let id = pg_of_key(&key).ok_or_else(|| inconsistent(format!("placement group key {key:?}")))?;
             pgs.insert(id, (record, table));
         }
-        let dirty = DirtyIndex::default();
-        let last = last.max(splits.newest_record());
-        Ok(Self { chunks, pgs, splits, dirty, tail, head: tail, next_record: last + 1, groups: 0, progress })
+        let mut chunks = ChunkTable::new(index);
+        chunks.cache.set_limit(self.budget.cache_bytes);
+        Ok(Recovered {
+            chunks,
+            saved_index,
+            rebuilt,
+            space: UnitAllocator::default(),
+            packed: SlotAllocator::default(),
+            pgs,
+            splits: self.splits.clone(),
+            dirty: DirtyIndex::default(),
+            tail: self.tail,
+            head: self.tail,
+            next_record: last + 1,
+            groups: 0,
+            progress,
+        })
+    }
+
+    /// Finds the free units and slots, and checks that the others are used consistently.
+    fn build_allocators(&self, recovered: &Recovered) -> Result<(UnitAllocator, SlotAllocator), OpenError> {
+        let Recovered { chunks, rebuilt, .. } = recovered;
+        let mut toggles = rebuilt.clone().unwrap_or_default();
+        for (chunk, saved_slots) in chunks.cache.changed() {
+            toggles.toggle_difference(saved_slots, &chunk.stable.slots());
+        }
+        let (mut units, mut free_slots, mut used_slots) = (Vec::new(), Vec::new(), 0);
+        let add = |unit, used: BlockSet| {
+            units.push(unit);
+            used_slots += used.len() as u64;
+            free_slots.extend(Some((unit, used.complement())).filter(|(_, free)| !free.is_empty()));
+        };
+        match rebuilt {
+            Some(_) => toggles.visit(add),
+            None => toggles.visit_over_saved(self.meta, self.superblock.uuid, add)?,
+        }
+        let mut mapped = 0;
+        for summary in chunks.index.range((Bound::Unbounded, Bound::Unbounded), ChunkFilter::All) {
+            if summary.base_blocks > 0 && !summary.has_unit() {
+                return Err(inconsistent(format!(
+                    "chunk {} has data but no space allocated on the device",
+                    summary.id
+                )));
+            }
+            mapped += summary.blocks() - u64::from(summary.base_blocks);
+            units.extend(summary.unit);
+        }
+        // A slot that two chunks use cancels out in the bitmap.
+        if mapped != used_slots {
+            return Err(inconsistent(format!("{mapped} blocks of snapshot layers are stored in {used_slots} slots")));
+        }
+        let space = UnitAllocator::new(self.superblock.geometry.units, self.device.is_thin(), units.into_iter())
+            .map_err(|unit| inconsistent(format!("{unit:?} is used twice or outside the device")))?;
+        Ok((space, SlotAllocator::new(free_slots)))
+    }
+}
+
+impl Recovered {
+    /// Caches a chunk as its row describes it. The index is not consulted, because it may be newer than the row.
+    fn load_chunk(&mut self, meta: &dyn MetaStore, uuid: DeviceUuid, id: ChunkId, pg: PgId) -> Result<(), OpenError> {
+        if self.chunks.cache.get(&id).is_none() {
+            let row = meta.get(uuid, MetaTable::Chunks, &row_key(id))?;
+            let decoded = row.as_deref().map(Stable::decode_row).transpose().map_err(codec("chunk row"))?;
+            let (pg, stable) = decoded.unwrap_or((pg, Stable::default()));
+            self.chunks.cache.insert(id, Chunk::new(pg, stable), false);
+        }
+        Ok(())
     }
 
     /// Replays a journal record as the write pipeline applies a durable one, but skips chunks and PGs whose
@@ -110,14 +193,12 @@ impl Recovered {
         let mut id = record.pg;
         if record.kind.is_chunk_change() {
             id = self.splits.pg_of(record.pg, record.chunk);
-            let (pg, stable) = self.chunks.entry(record.chunk).or_insert((id, Stable::default()));
-            if number > stable.record {
-                *pg = id;
-                stable.apply(record, placed, number, &mut Vec::new());
+            if self.chunks.cache.get(&record.chunk).is_some_and(|chunk| number > chunk.stable.record) {
+                self.chunks.change(record.chunk, |chunk| {
+                    chunk.stable.apply(record, placed, number, &mut Vec::new());
+                    (chunk.pg, chunk.claimed) = (id, chunk.stable.unit.is_some());
+                });
                 self.dirty.mark(DirtyKey::Chunk(record.chunk), at);
-                if !stable.exists {
-                    self.chunks.remove(&record.chunk);
-                }
             }
         }
         if self.splits.get(id.pool).is_some_and(|splits| number < splits.before) && !self.pgs.contains_key(&id) {
@@ -147,19 +228,6 @@ fn load_progress(meta: &dyn MetaStore, superblock: &Superblock) -> Result<Progre
         batches: 0,
         group: 0,
     }))
-}
-
-fn chunk_of_key(key: &[u8]) -> Option<ChunkId> {
-    let (vtree, rest) = key.split_first_chunk()?;
-    let (layer, rest) = rest.split_first_chunk()?;
-    let index = rest.try_into().ok()?;
-    let chunk = ChunkId {
-        vtree: VtreeId(u64::from_be_bytes(*vtree)),
-        layer: LayerId(u32::from_be_bytes(*layer)),
-        index: ChunkIndex(u64::from_be_bytes(index)),
-    };
-    debug_assert_eq!(durable_and_pending_chunk::row_key(chunk), key);
-    Some(chunk)
 }
 
 pub(crate) fn pg_of_key(key: &[u8]) -> Option<PgId> {

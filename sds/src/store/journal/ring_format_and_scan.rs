@@ -56,6 +56,8 @@ pub(crate) struct Identity {
 pub(crate) struct Ring {
     offset: u64,
     bytes: u64,
+    /// How many bytes may be live at once, which bounds the memory of journaled blocks.
+    usable: u64,
     pub(crate) head: Position,
     pub(crate) tail: Position,
     reserved: u64,
@@ -63,7 +65,16 @@ pub(crate) struct Ring {
 
 impl Ring {
     pub(crate) const fn new(geometry: &Geometry, tail: Position, head: Position) -> Self {
-        Self { offset: geometry.journal_offset(), bytes: geometry.journal_bytes, head, tail, reserved: 0 }
+        let bytes = geometry.journal_bytes;
+        Self { offset: geometry.journal_offset(), bytes, usable: bytes, head, tail, reserved: 0 }
+    }
+
+    pub(crate) fn limit_to(&mut self, usable: u64) {
+        self.usable = usable.min(self.bytes);
+    }
+
+    pub(crate) const fn usable(&self) -> u64 {
+        self.usable
     }
 
     pub(crate) const fn bytes(&self) -> u64 {
@@ -78,7 +89,7 @@ impl Ring {
     /// (safety rule S24).
     pub(crate) const fn reserve(&mut self, bytes: u64, keep: u64) -> bool {
         // A journal group never wraps around, so up to one maximum-size group may be wasted at the end of the ring.
-        if self.used() + self.reserved + bytes + keep + MAX_GROUP_BYTES as u64 > self.bytes {
+        if self.used() + self.reserved + bytes + keep + MAX_GROUP_BYTES as u64 > self.usable {
             return false;
         }
         self.reserved += bytes;

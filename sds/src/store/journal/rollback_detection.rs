@@ -22,6 +22,7 @@ use pflex_proto::codec::{CodecError, Reader, Wire as _};
 
 use crate::store::{
     Store,
+    chunk_table::saved_index,
     meta::{Batch, Committed, Table},
     write_pipeline::Event,
 };
@@ -41,7 +42,7 @@ pub(crate) struct ProgressRecord {
 }
 
 impl ProgressRecord {
-    fn encode_row(&self) -> Vec<u8> {
+    pub(crate) fn encode_row(&self) -> Vec<u8> {
         let mut out = vec![ROW_FORMAT];
         [self.generation, self.batches, self.group].iter().for_each(|number| number.encode(&mut out));
         out
@@ -112,6 +113,7 @@ impl Store {
         let batches = self.progress.submitted.fetch_add(1, Ordering::Relaxed) + 1;
         let progress = ProgressRecord { generation: self.superblock.generation, batches, group };
         batch.rows.push((Table::Notes, Vec::new(), Some(progress.encode_row())));
+        batch.rows.push(saved_index::stamp(progress));
         self.progress.recorded_group.store(group, Ordering::Relaxed);
         let committed = Arc::clone(&self.progress.committed);
         let done = move |result: Result<(), _>| {
@@ -126,7 +128,7 @@ impl Store {
     /// Records the journal's position in the metadata database if it has advanced, for rollback detection. Runs about
     /// once a second, from [`Self::housekeeping`].
     pub(in crate::store) fn record_journal_progress(&self) {
-        if self.poison.is_none() && self.durable_group() > self.progress.recorded_group.load(Ordering::Relaxed) {
+        if self.poison().is_none() && self.durable_group() > self.progress.recorded_group.load(Ordering::Relaxed) {
             let sender = self.sender.clone();
             self.commit(Batch::default(), Box::new(move |result| drop(sender.send(Event::ProgressCommitted(result)))));
         }

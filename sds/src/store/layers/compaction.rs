@@ -18,6 +18,7 @@ use crate::{
     device::{DeviceError, Done, Op},
     store::{
         Store,
+        chunk_table::{ChunkFilter, just_before, paging::MAX_READ_AHEAD},
         journal::record::{Kind, Record, UpperChanges},
         types::{BlockRange, ChunkState, Lane, LayerRun, Run},
         write_pipeline::Event,
@@ -56,7 +57,7 @@ impl Store {
 
     /// Runs one compaction step over the chunk stacks after `after`, costing about as much as a scan of `limit` full
     /// stacks. `None` starts a sweep, but only if units are short. Returns the last stack scanned, or `None` when the
-    /// sweep is over.
+    /// sweep is over. Stops early at a stack whose row is still being read.
     pub fn compact_some(&mut self, after: Option<ChunkId>, limit: usize) -> Option<ChunkId> {
         let urgent = self.space.is_below(URGENT_DIVISOR);
         if after.is_none() {
@@ -67,20 +68,19 @@ impl Store {
                 return None;
             }
         }
-        let (mut last, mut moving, mut scanned) = (after, Vec::new(), 0);
-        for _ in 0..if urgent { limit * URGENT_SPEEDUP } else { limit } {
-            if self.moving + moving.len() >= MAX_MOVING || scanned >= limit * UNIT_BLOCKS {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let layered = self.summaries((from, Bound::Unbounded), ChunkFilter::LayerAtLeast(LayerId(1)));
+        let count = if urgent { limit * URGENT_SPEEDUP } else { limit };
+        let stacks: Vec<_> = layered.take(count).map(|summary| summary.id).collect();
+        let mut last = stacks.last().copied().filter(|_| stacks.len() == count);
+        let (mut moving, mut scanned) = (Vec::new(), 0);
+        for (nth, id) in stacks.iter().enumerate() {
+            if self.moving + moving.len() >= MAX_MOVING || scanned >= limit * UNIT_BLOCKS || !self.read_ahead(*id) {
+                stacks[nth..].iter().take(MAX_READ_AHEAD).for_each(|id| _ = self.read_ahead(*id));
+                last = Some(just_before(*id));
                 break;
             }
-            let from = last.map_or(Bound::Unbounded, Bound::Excluded);
-            let (id, entry) = match self.chunks.range((from, Bound::Unbounded)).next() {
-                Some(next) => next,
-                None => {
-                    last = None;
-                    break;
-                }
-            };
-            last = Some(*id);
+            let Some(entry) = self.chunks.cache.get(id) else { continue };
             let layers = entry.stable.layers.iter().flat_map(|layers| &layers.all);
             scanned += layers.clone().map(|layer| layer.mappings().len()).sum::<usize>();
             let mappings = layers.flat_map(|layer| layer.mappings().iter().map(|mapping| (layer.number, *mapping)));
@@ -98,7 +98,7 @@ impl Store {
 
     fn read_to_move(&mut self, stack: ChunkId, layer: LayerId, mapping: BlockMapping) {
         let overlay =
-            self.chunks.get(&stack).and_then(|entry| entry.stable.layers.as_ref()).map(|layers| &layers.overlay);
+            self.chunks.cache.get(&stack).and_then(|entry| entry.stable.layers.as_ref()).map(|layers| &layers.overlay);
         self.moving += 1;
         if let Some(dirty) = overlay.and_then(|overlay| overlay.get(&mapping.slot())) {
             let data = Ok(dirty.data.clone());
@@ -123,7 +123,8 @@ impl Store {
     /// scrub repairs unreadable blocks (safety rule S13).
     pub(in crate::store) fn move_block(&mut self, Relocation { stack, layer, mapping, data }: Relocation) {
         self.moving -= 1;
-        let Some(entry) = self.chunks.get(&stack).filter(|entry| matches!(entry.state(), ChunkState::At(_))) else {
+        let loaded = self.load(stack).ok().and_then(|()| self.chunks.cache.get(&stack));
+        let Some(entry) = loaded.filter(|entry| matches!(entry.state(), ChunkState::At(_))) else {
             return;
         };
         let block = u16::from(mapping.block);

@@ -36,12 +36,12 @@ impl Store {
     /// Reads whole blocks of a chunk as a volume sees them through its snapshot layers (`view`), including all changes
     /// submitted before this call.
     pub fn read_through(&mut self, view: &View, stack: ChunkId, range: BlockRange) -> Read {
-        let Some(entry) = self.chunks.get(&stack).filter(|entry| !is_plain(entry, view, stack, range)) else {
+        if let Err(poison) = self.load(stack) {
+            return Read::ready(stack, Err(poison.into()));
+        }
+        let Some(entry) = self.chunks.cache.get(&stack).filter(|entry| !is_plain(entry, view, stack, range)) else {
             return self.read(stack, range);
         };
-        if let Some(poison) = &self.poison {
-            return Read::ready(stack, Err(poison.clone().into()));
-        }
         let (sources, slots) = visible_sources(entry, view, stack, range);
         let version = entry.state().version();
         let pieces = pieces(&slots);
@@ -80,13 +80,9 @@ impl Store {
     /// Returns a bitmap of the blocks in `range` that have data in a volume's `view` of the snapshot layers; see
     /// [`Self::written`].
     pub fn written_through(&self, view: &View, stack: ChunkId, range: BlockRange) -> [u64; BLOCK_WORDS] {
-        let Some(entry) = self.chunks.get(&stack).filter(|entry| !is_plain(entry, view, stack, range)) else {
-            return self.written(stack, range);
-        };
-        if self.poison.is_some() {
-            return BlockSet::from_range(range).0;
-        }
-        let (sources, _) = visible_sources(entry, view, stack, range);
+        let (None, Ok(row)) = (self.poison(), self.row(stack)) else { return BlockSet::from_range(range).0 };
+        let Some(entry) = row else { return BlockSet::EMPTY.0 };
+        let (sources, _) = visible_sources(&entry, view, stack, range);
         let mut written = BlockSet::EMPTY;
         let data = range.blocks().zip(&sources).filter(|(_, source)| !matches!(source, BlockSource::Hole));
         data.for_each(|(block, _)| written.insert(block));

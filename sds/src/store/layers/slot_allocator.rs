@@ -32,22 +32,10 @@ pub(crate) struct SlotAllocator {
 }
 
 impl SlotAllocator {
-    /// Builds the allocator from the slots in use and returns it with all packed units. The error is a slot that is
-    /// used twice.
-    pub(crate) fn new(used: impl Iterator<Item = BlockSlot>) -> Result<(Self, Vec<UnitId>), BlockSlot> {
-        let mut units: BTreeMap<UnitId, BlockSet> = BTreeMap::new();
-        for slot in used {
-            let taken = units.entry(slot.unit).or_default();
-            if taken.contains(slot.at.into()) {
-                return Err(slot);
-            }
-            taken.insert(slot.at.into());
-        }
-        let (mut packed, all) = (Self::default(), units.keys().copied().collect());
-        for (unit, taken) in units {
-            packed.deallocate(unit, &taken.complement());
-        }
-        Ok((packed, all))
+    /// Builds the allocator from the free slots of the packed units that have any.
+    pub(in crate::store) fn new(free: Vec<(UnitId, BlockSet)>) -> Self {
+        let count = free.iter().map(|(_, slots)| slots.len()).sum();
+        Self { free: free.into_iter().collect(), count, ..Self::default() }
     }
 
     /// Returns the number of free slots, including reserved ones and those of units being compacted.

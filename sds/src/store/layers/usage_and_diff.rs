@@ -1,28 +1,31 @@
-//! Queries on chunk stacks that need no disk IO: the blocks that volumes see and allocate, the differences between two
-//! volumes, and whether layers need merging.
+//! Queries on chunk stacks that need only their rows: the blocks that volumes see and allocate, the differences between
+//! two volumes, and whether layers need merging.
 //!
 //! Results may omit changes to layer 0 that are not durable yet. Closed layers have no such changes.
 
-use std::{collections::HashMap, ops::Bound};
+use std::{borrow::Cow, collections::HashMap};
 
 use pflex_proto::{
     data::BLOCK_WORDS,
-    ids::{ChunkId, LayerId, PgId, VtreeId},
+    ids::{ChunkId, LayerId, PgId},
     layer_tree::{LayerResolution, Tree, View},
     pb::VolumeCensus,
     sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK,
 };
 
-use crate::store::{Store, block_bitmap::BlockSet, durable_and_pending_chunk::Stable, types::BlockRange};
+use crate::store::{
+    Store, block_bitmap::BlockSet, chunk_table::paging::Row, durable_and_pending_chunk::Stable, error::Poison,
+    types::BlockRange,
+};
 
 /// A chunk stack: all layers of one 1 MiB range of a snapshot tree.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct ChunkStack<'a> {
     /// The id of the chunk stack, which is that of its base layer (layer 0) chunk.
     pub id: ChunkId,
     /// The placement group that holds this chunk with all its snapshot layers.
     pub pg: PgId,
-    stable: &'a Stable,
+    stable: Cow<'a, Stable>,
 }
 
 /// Accumulates one volume's space usage over the chunks passed to [`ChunkStack::add_usage`].
@@ -88,21 +91,15 @@ impl VolumeAccumulator {
 }
 
 impl Store {
-    /// Iterates from `from` over the chunk stacks (chunks with their snapshot layers), by tree and offset.
-    pub fn stacks(&self, from: Bound<ChunkId>) -> impl Iterator<Item = ChunkStack<'_>> {
-        let entries = self.chunks.range((from, Bound::Unbounded));
-        entries.map(|(id, entry)| ChunkStack { id: *id, pg: entry.pg, stable: entry.visible() })
-    }
-
-    /// Iterates from `first` over the chunk stacks (chunks with their snapshot layers) of one snapshot tree.
-    pub fn stacks_of_tree(&self, first: ChunkId) -> impl Iterator<Item = ChunkStack<'_>> {
-        let tree: VtreeId = first.vtree;
-        self.stacks(Bound::Included(first)).take_while(move |stack| stack.id.vtree == tree)
-    }
-
     /// Returns the chunk `id` with all its snapshot layers, if the store has it.
-    pub fn stack(&self, id: ChunkId) -> Option<ChunkStack<'_>> {
-        self.stacks(Bound::Included(id)).next().filter(|stack| stack.id == id)
+    ///
+    /// # Errors
+    /// If the chunk's row cannot be read.
+    pub fn stack(&self, id: ChunkId) -> Result<Option<ChunkStack<'_>>, Poison> {
+        Ok(self.row(id)?.filter(|row| !row.is_removed()).map(|row| match row {
+            Row::Cached(chunk) => ChunkStack { id, pg: chunk.pg, stable: Cow::Borrowed(chunk.visible()) },
+            Row::Read(chunk) => ChunkStack { id, pg: chunk.pg, stable: Cow::Owned(chunk.stable) },
+        }))
     }
 }
 
@@ -272,7 +269,7 @@ mod tests {
 
     impl Fixture {
         fn stack(&self) -> ChunkStack<'_> {
-            ChunkStack { id: ChunkId::default(), pg: PgId::default(), stable: &self.stable }
+            ChunkStack { id: ChunkId::default(), pg: PgId::default(), stable: Cow::Borrowed(&self.stable) }
         }
 
         fn apply(&mut self, runs: Vec<Run>, above: Option<UpperChanges>) {

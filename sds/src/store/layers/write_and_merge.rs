@@ -16,8 +16,9 @@ use super::{BlockMapping, BlockSlot};
 use crate::store::{
     Store,
     block_bitmap::BlockSet,
-    durable_and_pending_chunk::{Chunk, Stable},
-    error::ApplyError,
+    chunk_table::{ChunkFilter, end_of_tree, just_before},
+    durable_and_pending_chunk::Stable,
+    error::{ApplyError, Poison},
     journal::record::{Kind, LARGE_BLOCKS, Record, UpperChanges},
     types::{BlockRange, ChunkState, Fix, Lane, LayerRun, OrderedWrite, Run, Ticket},
 };
@@ -90,7 +91,8 @@ impl Store {
         if write.run.data.is_some() || write.chunk.layer == LayerId(0) {
             return self.apply(write);
         }
-        let entry = self.chunks.get(&stack_of(write.chunk));
+        self.load(stack_of(write.chunk))?;
+        let entry = self.chunks.cache.get(&stack_of(write.chunk));
         let below = entry.map(|entry| entry.with_pending().written_below(view, write.chunk.layer, write.chunk.index));
         let below = below.unwrap_or(BlockSet::EMPTY);
         self.apply_over(write, &below)
@@ -128,10 +130,10 @@ impl Store {
 
     /// Whether these blocks of a chunk can be written without allocating space (safety rule S4).
     pub fn is_allocated(&self, chunk: ChunkId, range: BlockRange) -> bool {
-        let Some(entry) = self.chunks.get(&stack_of(chunk)) else { return false };
         if chunk.layer == LayerId(0) {
-            return entry.claimed;
+            return self.has_unit(chunk);
         }
+        let Ok(Some(entry)) = self.row(stack_of(chunk)) else { return false };
         let layer = entry.visible().layers.as_ref().and_then(|layers| layers.find(chunk.layer));
         layer.is_some_and(|layer| range.blocks().all(|block| layer.find(block).is_some()))
     }
@@ -163,7 +165,7 @@ impl Store {
 
     /// Merges layers that `trees` treats as one, in up to `limit` chunk stacks after `after`. Returns the last stack
     /// examined, or `None` at the end. All servers must know the trees (layer rule L11). Skips unsynced stacks and
-    /// those for which `is_excluded` is true.
+    /// those for which `is_excluded` is true. Stops early at a stack whose row is still being read.
     ///
     /// # Errors
     /// Only when the store is poisoned.
@@ -174,45 +176,66 @@ impl Store {
         after: Option<ChunkId>,
         limit: usize,
     ) -> Result<Option<ChunkId>, ApplyError> {
-        let (mut last, mut scanned) = (after, 0);
+        let (mut last, mut scanned, mut candidates) = (after, 0, Vec::new());
         while scanned < limit {
             let from = last.map_or(Bound::Unbounded, Bound::Excluded);
-            let Some((id, entry)) = self.chunks.range((from, Bound::Unbounded)).next() else { return Ok(None) };
-            let Some(tree) = trees(id.vtree).filter(|tree| !tree.retired.is_empty()) else {
-                // Skip the whole volume tree, which may have a million chunks.
-                last = Some(ChunkId { vtree: id.vtree, layer: LayerId(u32::MAX), index: ChunkIndex(u64::MAX) });
-                continue;
-            };
-            (last, scanned) = (Some(*id), scanned + 1);
-            let dropping = self.pgs.get(&entry.pg).is_some_and(|pg| pg.dropping);
-            let merges = merges(tree, entry.visible(), id.index);
-            // Postpone merging the base layer while changes are pending: a write may still move the chunk to another
-            // unit (1 MiB extent).
-            let moves = merges.iter().any(|merge| merge.from == LayerId(0)) && !entry.pending.is_empty();
-            if merges.is_empty()
-                || moves
-                || dropping
-                || is_excluded(entry.pg, *id)
-                || !matches!(entry.state(), ChunkState::At(_))
-            {
-                continue;
+            let mut rest = self.summaries((from, Bound::Unbounded), ChunkFilter::All).peekable();
+            last = rest.peek().map(|first| end_of_tree(first.id.vtree));
+            let Some(ChunkId { vtree, .. }) = last else { break };
+            let Some(tree) = trees(vtree).filter(|tree| !tree.retired.is_empty()) else { continue };
+            for summary in rest.take_while(|summary| summary.id.vtree == vtree).take(limit - scanned) {
+                (last, scanned) = (Some(summary.id), scanned + 1);
+                let may_merge = summary.layers().is_none_or(|all| tree.next_merge(&all, summary.id.index).is_some());
+                let dropping = self.pgs.get(&summary.pg).is_some_and(|pg| pg.dropping);
+                let is_synced = matches!(summary.state, ChunkState::At(_));
+                if may_merge && is_synced && !dropping && !is_excluded(summary.pg, summary.id) {
+                    candidates.push((summary.id, tree));
+                }
             }
-            let mut record = Record::new(Kind::Blocks, entry.pg, *id);
-            record.upper = Some(Box::new(UpperChanges { merges, ..UpperChanges::default() }));
-            self.submit(record, Lane::Replication)?;
         }
-        Ok(last)
+        let mut waiting = None;
+        for (id, tree) in candidates {
+            if self.read_ahead(id) {
+                self.merge_stack(id, tree)?;
+            } else {
+                waiting.get_or_insert(just_before(id));
+            }
+        }
+        Ok(waiting.or(last))
+    }
+
+    /// Merges the layers of one synced chunk stack that `tree` treats as one; see [`Self::merge_some`].
+    ///
+    /// # Errors
+    /// When the store is poisoned or the chunk's PG is being dropped.
+    pub fn merge_stack(&mut self, id: ChunkId, tree: &Tree) -> Result<(), ApplyError> {
+        self.load(id)?;
+        let synced = self.chunks.cache.get(&id).filter(|entry| matches!(entry.state(), ChunkState::At(_)));
+        let Some(entry) = synced else { return Ok(()) };
+        let merges = merges(tree, entry.visible(), id.index);
+        // Postpone merging the base layer while changes are pending: a write may still move the chunk to another unit
+        // (1 MiB extent).
+        let moves = merges.iter().any(|merge| merge.from == LayerId(0)) && !entry.pending.is_empty();
+        if merges.is_empty() || moves {
+            return Ok(());
+        }
+        let mut record = Record::new(Kind::Blocks, entry.pg, id);
+        record.upper = Some(Box::new(UpperChanges { merges, ..UpperChanges::default() }));
+        self.submit(record, Lane::Replication).map(drop)
     }
 
     /// Returns the digests of a chunk's live snapshot layers, including pending changes.
-    pub fn sums(&self, stack: ChunkId, tree: &Tree) -> Vec<LayerSums> {
-        let Some(entry) = self.chunks.get(&stack) else { return Vec::new() };
+    ///
+    /// # Errors
+    /// If the chunk's row cannot be read.
+    pub fn sums(&self, stack: ChunkId, tree: &Tree) -> Result<Vec<LayerSums>, Poison> {
+        let Some(entry) = self.row(stack)? else { return Ok(Vec::new()) };
         let mut all = entry.with_pending();
         let merges = merges(tree, &all, stack.index);
         if !merges.is_empty() {
             let mut record = Record::new(Kind::Blocks, entry.pg, stack);
             record.upper = Some(Box::new(UpperChanges { merges, ..UpperChanges::default() }));
-            all.apply(&record, None, 0, &mut Vec::new());
+            all.to_mut().apply(&record, None, 0, &mut Vec::new());
         }
         let live = |layer| match tree.resolve(layer) {
             LayerResolution::Live(live) => live,
@@ -238,28 +261,24 @@ impl Store {
         let has_entries = |sums: &LayerSums| (sums.written, sums.zeroed) != ([0; BLOCK_WORDS], [0; BLOCK_WORDS]);
         let mut sums: Vec<_> = base.chain(above).filter(has_entries).collect();
         sums.sort_unstable_by_key(|sums| sums.layer);
-        sums
+        Ok(sums)
     }
 
     /// Lists a chunk's snapshot layers in ascending order, including changes that are not durable yet.
-    pub fn layers_of(&self, stack: ChunkId) -> Vec<LayerId> {
-        let Some(entry) = self.chunks.get(&stack) else { return Vec::new() };
-        let all = entry.with_pending();
-        let base = (!all.written.is_empty()).then_some(LayerId(0));
-        base.into_iter().chain(all.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number)).collect()
+    ///
+    /// # Errors
+    /// If the chunk's row cannot be read.
+    pub fn layers_of(&self, stack: ChunkId) -> Result<Vec<LayerId>, Poison> {
+        Ok(self.row(stack)?.map(|entry| entry.with_pending().layer_ids()).unwrap_or_default())
     }
 
     /// Returns the snapshot layer from which a volume with `view` reads a block, and the block's checksum; `None` if
     /// the block reads as zeros.
-    pub fn source_layer(&self, view: &View, stack: ChunkId, block: u16) -> Option<(LayerId, u32)> {
-        let all = self.chunks.get(&stack)?.with_pending();
-        let sees = |layer| block < view.blocks(layer, stack.index);
-        let mut above = all.layers.iter().flat_map(|layers| layers.all.iter().rev()).filter(|layer| sees(layer.number));
-        if let Some(layer) = above.find(|layer| layer.zeroed.contains(block) || layer.find(block).is_some()) {
-            return Some((layer.number, layer.find(block)?.checksum));
-        }
-        let here = all.written.contains(block) && sees(LayerId(0));
-        Some((LayerId(0), all.checksums.filter(|_| here)?[usize::from(block)]))
+    ///
+    /// # Errors
+    /// If the chunk's row cannot be read.
+    pub fn source_layer(&self, view: &View, stack: ChunkId, block: u16) -> Result<Option<(LayerId, u32)>, Poison> {
+        Ok(self.row(stack)?.and_then(|entry| entry.with_pending().source_layer(view, stack.index, block)))
     }
 
     /// Assigns a 4 KiB slot on the device to each block that the journal record writes to a snapshot layer: its
@@ -267,7 +286,7 @@ impl Store {
     pub(in crate::store) fn assign_slots(&mut self, record: &mut Record) -> Result<Vec<BlockSlot>, ApplyError> {
         let Some(above) = record.upper.as_mut().filter(|above| above.slots.is_empty()) else { return Ok(Vec::new()) };
         let no_space = ApplyError::NoSpace { device: self.superblock.uuid };
-        let layers = self.chunks.get(&record.chunk).and_then(|entry| entry.visible().layers.as_ref());
+        let layers = self.chunks.cache.get(&record.chunk).and_then(|entry| entry.visible().layers.as_ref());
         let known = |layer| layers.and_then(|layers| layers.find(layer));
         let data = above.runs.iter().filter(|change| change.run.data.is_some());
         let slots: Vec<_> = data
@@ -333,18 +352,23 @@ impl Store {
     }
 }
 
-impl Chunk {
-    /// Returns a copy of the chunk's state with all pending changes applied.
-    fn with_pending(&self) -> Stable {
-        let mut all = self.visible().clone();
-        if !self.has_visible_copy() {
-            self.pending.iter().for_each(|pending| all.apply(&pending.record, None, 0, &mut Vec::new()));
-        }
-        all
-    }
-}
-
 impl Stable {
+    fn layer_ids(&self) -> Vec<LayerId> {
+        let base = (!self.written.is_empty()).then_some(LayerId(0));
+        base.into_iter().chain(self.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number)).collect()
+    }
+
+    fn source_layer(&self, view: &View, index: ChunkIndex, block: u16) -> Option<(LayerId, u32)> {
+        let sees = |layer| block < view.blocks(layer, index);
+        let mut above =
+            self.layers.iter().flat_map(|layers| layers.all.iter().rev()).filter(|layer| sees(layer.number));
+        if let Some(layer) = above.find(|layer| layer.has_entry(block)) {
+            return Some((layer.number, layer.find(block)?.checksum));
+        }
+        let here = self.written.contains(block) && sees(LayerId(0));
+        Some((LayerId(0), self.checksums.as_ref().filter(|_| here)?[usize::from(block)]))
+    }
+
     /// Returns the blocks with data that `view` would show if `layer` and all layers above it were empty.
     fn written_below(&self, view: &View, layer: LayerId, index: ChunkIndex) -> BlockSet {
         let seen = |layer| BlockRange::new(0, view.blocks(layer, index)).map_or(BlockSet::EMPTY, BlockSet::from_range);
@@ -364,9 +388,7 @@ impl Stable {
 
 /// Returns all merges of snapshot layers that `tree` allows in this chunk, in order.
 fn merges(tree: &Tree, stable: &Stable, index: ChunkIndex) -> Vec<Merge> {
-    let base = (!stable.written.is_empty()).then_some(LayerId(0));
-    let above = stable.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number);
-    let mut present: Vec<_> = base.into_iter().chain(above).collect();
+    let mut present = stable.layer_ids();
     let mut merges = Vec::new();
     while let Some(merge) = tree.next_merge(&present, index) {
         present.retain(|layer| *layer != merge.from);

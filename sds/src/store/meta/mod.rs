@@ -1,10 +1,12 @@
-//! The part of `sds_local.db` that a device store needs: five tables of rows, read whole at open, changed by atomic
-//! synced batches. RocksDB in daemons, a map in memory in crash tests.
+//! The part of `sds_local.db` that a device store needs: tables of rows, changed by atomic synced batches. RocksDB in
+//! daemons, a map in memory in crash tests.
 
 pub(super) mod persist_watermarks_when_idle;
 pub(super) mod pg_configs;
 mod rocksdb_store;
 pub(super) mod snapshot_trees;
+
+use std::ops::Range;
 
 use pflex_proto::ids::DeviceUuid;
 
@@ -27,10 +29,12 @@ pub enum Table {
     /// One progress record for each device (see `journal::rollback_detection`), and one row for each volume tree with
     /// layers (layer rule L13).
     Notes,
+    /// Rows derived from [`Self::Chunks`]; see `chunk_table::saved_index`.
+    Index,
 }
 
 impl Table {
-    /// All tables of the metadata database.
+    /// The tables that have a column family of their own: all but [`Self::Index`].
     pub const ALL: [Self; 5] = [Self::Devices, Self::Pgs, Self::Chunks, Self::Configs, Self::Notes];
 
     /// Returns the name of the metadata table's RocksDB column family.
@@ -42,16 +46,42 @@ impl Table {
             Self::Configs => "configs",
             // Every RocksDB database has this column family, so earlier releases can open the database and ignore these
             // rows.
-            Self::Notes => "default",
+            Self::Notes | Self::Index => "default",
         }
     }
 }
 
-/// An atomic set of updates to the metadata database. A value of `None` deletes the row.
+/// An atomic set of updates to the metadata database. Keys lack the device prefix.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
-    /// The rows to update: table, key without the device prefix, and value.
+    /// Ranges of keys to delete before `rows` are written.
+    pub deleted: Vec<(Table, Range<Vec<u8>>)>,
+    /// The rows to update: table, key and value. A value of `None` deletes the row.
     pub rows: Vec<(Table, Vec<u8>, Option<Vec<u8>>)>,
+    /// Bytes to XOR into rows of [`Table::Index`] that the batch does not change otherwise.
+    pub toggles: Rows,
+}
+
+impl Batch {
+    /// Creates a batch that only writes or deletes single rows.
+    pub const fn of(rows: Vec<(Table, Vec<u8>, Option<Vec<u8>>)>) -> Self {
+        Self { deleted: Vec::new(), rows, toggles: Vec::new() }
+    }
+
+    /// Deletes all of a device's rows in a table, if it has any.
+    pub(super) fn clear(&mut self, meta: &dyn MetaStore, device: DeviceUuid, table: Table) -> Result<(), MetaError> {
+        const BEYOND_ALL_KEYS: [u8; 32] = [u8::MAX; 32];
+        meta.scan(device, table, &[], &mut |_, _| {
+            self.deleted.push((table, Vec::new()..BEYOND_ALL_KEYS.to_vec()));
+            false
+        })
+    }
+}
+
+/// Applies an entry of [`Batch::toggles`] to a row. A row of zeros is not stored.
+pub(super) fn toggled(row: Option<&[u8]>, mut toggles: Vec<u8>) -> Option<Vec<u8>> {
+    toggles.iter_mut().zip(row.unwrap_or_default()).for_each(|(toggle, old)| *toggle ^= old);
+    toggles.iter().any(|byte| *byte != 0).then_some(toggles)
 }
 
 /// Rows of a metadata table: keys without the device prefix, and their values.
@@ -60,13 +90,47 @@ pub type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 /// The callback of a metadata commit. Called once, on any thread, when the batch is durable or has failed.
 pub type Committed = Box<dyn FnOnce(Result<(), MetaError>) + Send>;
 
+/// The callback of an asynchronous read of one row. Called once, on any thread.
+pub type RowRead = Box<dyn FnOnce(Result<Option<Vec<u8>>, MetaError>) + Send>;
+
 /// Durable storage for the metadata rows of devices.
 pub trait MetaStore: Send + Sync + 'static {
-    /// All rows of a table of a device, in key order.
+    /// Passes a device's rows whose key starts with `prefix` to `visit`, in key order, until it returns `false`.
     ///
     /// # Errors
     /// When the database fails.
-    fn rows(&self, device: DeviceUuid, table: Table) -> Result<Rows, MetaError>;
+    fn scan(
+        &self,
+        device: DeviceUuid,
+        table: Table,
+        prefix: &[u8],
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), MetaError>;
+
+    /// All rows of a small table of a device, in key order.
+    ///
+    /// # Errors
+    /// When the database fails.
+    fn rows(&self, device: DeviceUuid, table: Table) -> Result<Rows, MetaError> {
+        let mut rows = Vec::new();
+        self.scan(device, table, &[], &mut |key, value| {
+            rows.push((key.to_vec(), value.to_vec()));
+            true
+        })?;
+        Ok(rows)
+    }
+
+    /// Reads one row, and may wait for a disk.
+    ///
+    /// # Errors
+    /// When the database fails.
+    fn get(&self, device: DeviceUuid, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, MetaError>;
+
+    /// Reads one row on another thread. Blocks at most while a bounded queue is full.
+    fn get_async(&self, device: DeviceUuid, table: Table, key: Vec<u8>, done: RowRead);
+
+    /// Whether recent reads were so fast that [`Self::get`] is cheaper than [`Self::get_async`].
+    fn has_fast_reads(&self) -> bool;
 
     /// Makes a batch durable; batches commit in the order of submission. Blocks at most while a bounded queue is full.
     fn commit(&self, device: DeviceUuid, batch: Batch, done: Committed);

@@ -31,7 +31,7 @@ impl Store {
 
     /// Persists the metadata rows of PGs whose commit watermark is only in memory. Called when the device is idle.
     pub(in crate::store) fn persist_watermarks(&mut self) {
-        if self.dirty_watermarks.is_empty() || self.poison.is_some() {
+        if self.dirty_watermarks.is_empty() || self.poison().is_some() {
             return;
         }
         let mut batch = Batch::default();

@@ -80,20 +80,19 @@ impl Store {
         done: Committed,
     ) {
         let row = |(pg, known): &(PgId, PersistedConfig)| (Table::Configs, row_key(*pg), Some(known.encode_row()));
-        let batch =
-            Batch { rows: configs.iter().map(row).chain(trees.iter().map(super::snapshot_trees::row)).collect() };
+        let batch = Batch::of(configs.iter().map(row).chain(trees.iter().map(super::snapshot_trees::row)).collect());
         self.commit(batch, done);
     }
 
     /// Durably deletes a PG's configuration row and calls `done`; ordered with [`Self::persist_configs`]. Must precede
     /// the removal of the PG's data, so that a partial replica never claims membership (safety rule S19).
     pub fn delete_config(&self, pg: PgId, done: Committed) {
-        let batch = Batch { rows: vec![(Table::Configs, row_key(pg), None)] };
+        let batch = Batch::of(vec![(Table::Configs, row_key(pg), None)]);
         self.commit(batch, done);
     }
 
     /// Poisons the store after `persist_configs` or `delete_config` failed, because the durable state is then unknown.
-    pub fn on_persist_failed(&mut self, error: MetaError) {
+    pub fn on_persist_failed(&self, error: MetaError) {
         self.fail("a metadata commit", error);
     }
 }

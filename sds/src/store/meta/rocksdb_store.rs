@@ -3,34 +3,71 @@
 //!
 //! One thread writes all batches with the WAL synced, so that the data thread never waits for a disk. Batches commit in
 //! submission order. If synced data is missing at the next open ([`SyncMark`]), the database is refused and left
-//! untouched.
+//! untouched. A pool of threads reads chunk rows that are not in the stores' caches.
 
 use std::{
     path::Path,
-    sync::{Arc, mpsc},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+        mpsc,
+    },
     thread::{self, JoinHandle},
+    time::Instant,
 };
 
 use pflex_common::rocksdb_wal_checks::{self, SyncMark};
 use pflex_proto::ids::DeviceUuid;
-use rocksdb::{DB, DBRecoveryMode, IteratorMode, Options, WriteBatch, WriteOptions};
+use rocksdb::{BlockBasedOptions, DB, DBRecoveryMode, Options, ReadOptions, WriteBatch, WriteOptions};
 
-use super::{Batch, Committed, MetaStore, Rows, Table};
-use crate::store::error::MetaError;
+use super::{Batch, Committed, MetaStore, RowRead, Table, toggled};
+use crate::{device::thread_pool::IoThreadPool, store::error::MetaError};
 
 /// Capacity of the metadata database's commit queue. Each device runs only one checkpoint at a time.
 const QUEUE_BATCHES: usize = 256;
 /// Size of RocksDB's write buffer. Each checkpoint rewrites the same rows, so a small one is enough.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
+/// Limit on the write buffers of all column families together.
+const ALL_WRITE_BUFFERS_BYTES: usize = 48 << 20;
+/// Size of a table file. Large files keep the number of open ones below a thousand for 100 TiB of chunks.
+const FILE_BYTES: u64 = 128 << 20;
+/// Threads that read rows, which is also the number of reads that can wait for the disk at once.
+const READER_THREADS: usize = 8;
+/// Reads are fast while they take less than this on average: more than from the page cache, less than from an SSD.
+const FAST_READ_NANOS: u32 = 50_000;
+/// Longer reads count as this long, so that one preemption does not make reads seem slow.
+const LONGEST_SAMPLE_NANOS: u32 = 8 * FAST_READ_NANOS;
+/// Precedes the device's uuid in the keys of [`Table::Index`], so that earlier releases never see those rows. No random
+/// uuid starts with it, because its seventh byte holds its version.
+const INDEX_PREFIX: &[u8] = b"chunks\0";
 
 type Job = (DeviceUuid, Batch, Committed);
 
 /// The server's local metadata database: the RocksDB implementation of `MetaStore`.
 pub struct LocalDb {
-    db: Arc<DB>,
+    reader: Arc<Reader>,
+    readers: IoThreadPool<(Table, Vec<u8>, RowRead)>,
     /// The queue to the thread that commits metadata batches; `None` only during `drop`.
     queue: Option<mpsc::SyncSender<Job>>,
     thread: Option<JoinHandle<()>>,
+}
+
+/// Reads single rows, and measures how long that takes.
+struct Reader {
+    db: Arc<DB>,
+    /// A moving average. Concurrent updates may lose a sample.
+    average_nanos: AtomicU32,
+}
+
+impl Reader {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, MetaError> {
+        let started = Instant::now();
+        let row = self.db.get_cf(family(&self.db, table)?, key).map_err(to_meta_error);
+        let sample = started.elapsed().as_nanos().min(LONGEST_SAMPLE_NANOS.into()) as u32;
+        let average = self.average_nanos.load(Ordering::Relaxed);
+        self.average_nanos.store(average - average / 16 + sample / 16, Ordering::Relaxed);
+        row
+    }
 }
 
 impl LocalDb {
@@ -44,6 +81,9 @@ impl LocalDb {
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
+        options.set_db_write_buffer_size(ALL_WRITE_BUFFERS_BYTES);
+        options.set_target_file_size_base(FILE_BYTES);
+        options.set_block_based_table_factory(&table_options());
         // No compression: some builds of 0.1.0 lack LZ4, RocksDB's default, and must be able to read this database.
         options.set_compression_type(rocksdb::DBCompressionType::None);
         options.set_keep_log_file_num(4);
@@ -68,16 +108,18 @@ impl LocalDb {
                 done(write(&writer, &mark, device, batch));
             }
         };
-        let thread = thread::Builder::new()
-            .name("local-db".into())
-            .spawn(body)
-            .map_err(|error| MetaError { message: error.to_string() })?;
-        Ok(Arc::new(Self { db, queue: Some(queue), thread: Some(thread) }))
+        let no_thread = |error: std::io::Error| MetaError { message: error.to_string() };
+        let reader = Arc::new(Reader { db, average_nanos: 0.into() });
+        let shared = Arc::clone(&reader);
+        let read = move |(table, key, done): (Table, Vec<u8>, RowRead)| done(shared.get(table, &key));
+        let readers = IoThreadPool::start("db-read", READER_THREADS, read).map_err(no_thread)?;
+        let thread = thread::Builder::new().name("local-db".into()).spawn(body).map_err(no_thread)?;
+        Ok(Arc::new(Self { reader, readers, queue: Some(queue), thread: Some(thread) }))
     }
 
     /// Returns the server's RocksDB handle, for code that keeps its own column family in it.
-    pub const fn db(&self) -> &Arc<DB> {
-        &self.db
+    pub fn db(&self) -> &Arc<DB> {
+        &self.reader.db
     }
 }
 
@@ -93,16 +135,34 @@ impl Drop for LocalDb {
 }
 
 impl MetaStore for LocalDb {
-    fn rows(&self, device: DeviceUuid, table: Table) -> Result<Rows, MetaError> {
-        let family = family(&self.db, table)?;
-        let prefix = device.as_bytes();
-        let mut rows = Vec::new();
-        for row in self.db.iterator_cf(family, IteratorMode::From(prefix, rocksdb::Direction::Forward)) {
-            let (key, value) = row.map_err(to_meta_error)?;
-            let Some(rest) = key.strip_prefix(prefix) else { break };
-            rows.push((rest.to_vec(), value.into_vec()));
+    fn scan(
+        &self,
+        device: DeviceUuid,
+        table: Table,
+        prefix: &[u8],
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), MetaError> {
+        let first = full_key(device, table, prefix);
+        let mut options = ReadOptions::default();
+        options.set_iterate_range(rocksdb::PrefixRange(first.as_slice()));
+        let mut rows = self.db().raw_iterator_cf_opt(family(self.db(), table)?, options);
+        rows.seek(&first);
+        while rows.item().is_some_and(|(key, value)| visit(&key[first.len() - prefix.len()..], value)) {
+            rows.next();
         }
-        Ok(rows)
+        rows.status().map_err(to_meta_error)
+    }
+
+    fn get(&self, device: DeviceUuid, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, MetaError> {
+        self.reader.get(table, &full_key(device, table, key))
+    }
+
+    fn get_async(&self, device: DeviceUuid, table: Table, key: Vec<u8>, done: RowRead) {
+        self.readers.push((table, full_key(device, table, &key), done));
+    }
+
+    fn has_fast_reads(&self) -> bool {
+        self.reader.average_nanos.load(Ordering::Relaxed) < FAST_READ_NANOS
     }
 
     fn commit(&self, device: DeviceUuid, batch: Batch, done: Committed) {
@@ -114,11 +174,35 @@ impl MetaStore for LocalDb {
     }
 }
 
+/// Makes a row read cost one disk read: each file's index and Bloom filter are resident, at 4 to 10 bytes per chunk.
+fn table_options() -> BlockBasedOptions {
+    let mut options = BlockBasedOptions::default();
+    // The stores cache decoded rows, and the kernel caches the files.
+    options.disable_cache();
+    options.set_bloom_filter(10.0, false);
+    // Share key prefixes in the index, which otherwise takes 40 bytes per block.
+    options.set_index_block_restart_interval(16);
+    options
+}
+
+fn full_key(device: DeviceUuid, table: Table, key: &[u8]) -> Vec<u8> {
+    [if table == Table::Index { INDEX_PREFIX } else { &[] }, device.as_bytes(), key].concat()
+}
+
 fn write(db: &DB, mark: &SyncMark, device: DeviceUuid, batch: Batch) -> Result<(), MetaError> {
     let mut writes = WriteBatch::default();
-    for (table, key, value) in batch.rows {
-        let family = family(db, table)?;
-        let key = [device.as_bytes().as_slice(), &key].concat();
+    for (table, keys) in batch.deleted {
+        let (from, to) = (full_key(device, table, &keys.start), full_key(device, table, &keys.end));
+        writes.delete_range_cf(family(db, table)?, from, to);
+    }
+    let mut rows = batch.rows;
+    for (key, toggles) in batch.toggles {
+        // Only this thread writes, so the row cannot change between this read and the batch.
+        let row = db.get_cf(family(db, Table::Index)?, full_key(device, Table::Index, &key)).map_err(to_meta_error)?;
+        rows.push((Table::Index, key, toggled(row.as_deref(), toggles)));
+    }
+    for (table, key, value) in rows {
+        let (family, key) = (family(db, table)?, full_key(device, table, &key));
         match value {
             Some(value) => writes.put_cf(family, key, value),
             None => writes.delete_cf(family, key),

@@ -9,7 +9,7 @@ use pflex_proto::ids::DeviceUuid;
 
 use crate::store::{
     error::MetaError,
-    meta::{Batch, Committed, MetaStore, Rows, Table},
+    meta::{Batch, Committed, MetaStore, RowRead, Table, toggled},
 };
 
 /// An in-memory metadata database for tests, which can control when its batches commit.
@@ -23,6 +23,11 @@ struct State {
     rows: BTreeMap<(Table, DeviceUuid, Vec<u8>), Vec<u8>>,
     manual: bool,
     queue: Vec<(DeviceUuid, Batch, Committed)>,
+    manual_reads: bool,
+    /// Asynchronous reads that have fetched their row but not delivered it.
+    reads: Vec<(Result<Option<Vec<u8>>, MetaError>, RowRead)>,
+    failing_reads: bool,
+    chunk_reads: u64,
 }
 
 impl MemoryMeta {
@@ -34,6 +39,33 @@ impl MemoryMeta {
     /// Sets whether metadata batches are queued until [`Self::step`] instead of committing at once.
     pub fn set_manual(&self, manual: bool) {
         self.state().manual = manual;
+    }
+
+    /// Sets whether reads count as slow, and asynchronous ones wait for [`Self::step_read`].
+    pub fn set_manual_reads(&self, manual: bool) {
+        self.state().manual_reads = manual;
+    }
+
+    /// Delivers the oldest waiting read, with the row as it was when the read began; false if none waits.
+    pub fn step_read(&self) -> bool {
+        let mut state = self.state();
+        if state.reads.is_empty() {
+            return false;
+        }
+        let (row, done) = state.reads.remove(0);
+        drop(state);
+        done(row);
+        true
+    }
+
+    /// Sets whether reads of single rows fail.
+    pub fn set_failing_reads(&self, failing: bool) {
+        self.state().failing_reads = failing;
+    }
+
+    /// Returns how many chunk rows have been read, singly or in scans.
+    pub fn chunk_reads(&self) -> u64 {
+        self.state().chunk_reads
     }
 
     /// Returns the number of metadata batches waiting to be committed.
@@ -79,7 +111,15 @@ impl MemoryMeta {
 
 impl State {
     fn write(&mut self, device: DeviceUuid, batch: Batch) {
-        for (table, key, value) in batch.rows {
+        for (table, keys) in batch.deleted {
+            self.rows.retain(|row, _| (row.0, row.1) != (table, device) || !keys.contains(&row.2));
+        }
+        let toggle = |(key, toggles): (Vec<u8>, Vec<u8>)| {
+            let row = self.rows.get(&(Table::Index, device, key.clone()));
+            (Table::Index, key, toggled(row.map(Vec::as_slice), toggles))
+        };
+        let toggled: Vec<_> = batch.toggles.into_iter().map(toggle).collect();
+        for (table, key, value) in batch.rows.into_iter().chain(toggled) {
             match value {
                 Some(value) => drop(self.rows.insert((table, device, key), value)),
                 None => drop(self.rows.remove(&(table, device, key))),
@@ -89,11 +129,39 @@ impl State {
 }
 
 impl MetaStore for MemoryMeta {
-    fn rows(&self, device: DeviceUuid, table: Table) -> Result<Rows, MetaError> {
-        let state = self.state();
-        let of_device = state.rows.range((table, device, Vec::new())..);
-        let rows = of_device.take_while(|((t, d, _), _)| *t == table && *d == device);
-        Ok(rows.map(|((.., key), value)| (key.clone(), value.clone())).collect())
+    fn scan(
+        &self,
+        device: DeviceUuid,
+        table: Table,
+        prefix: &[u8],
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), MetaError> {
+        let State { rows, chunk_reads, .. } = &mut *self.state();
+        for ((of_table, of_device, key), value) in rows.range((table, device, prefix.to_vec())..) {
+            if (*of_table, *of_device) != (table, device) || !key.starts_with(prefix) || !visit(key, value) {
+                break;
+            }
+            *chunk_reads += u64::from(table == Table::Chunks);
+        }
+        Ok(())
+    }
+
+    fn get(&self, device: DeviceUuid, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, MetaError> {
+        let mut state = self.state();
+        if state.failing_reads {
+            return Err(MetaError { message: "injected read error".into() });
+        }
+        state.chunk_reads += u64::from(table == Table::Chunks);
+        Ok(state.rows.get(&(table, device, key.to_vec())).cloned())
+    }
+
+    fn get_async(&self, device: DeviceUuid, table: Table, key: Vec<u8>, done: RowRead) {
+        let row = self.get(device, table, &key);
+        if self.has_fast_reads() { done(row) } else { self.state().reads.push((row, done)) }
+    }
+
+    fn has_fast_reads(&self) -> bool {
+        !self.state().manual_reads
     }
 
     fn commit(&self, device: DeviceUuid, batch: Batch, done: Committed) {

@@ -172,7 +172,7 @@ fn versions_ids_and_states_are_checked() {
     assert_eq!(store.versions(pg(0), None).len(), 3);
     store.write_blocks(pg(0), chunk(0), vec![run(0, 1, 4), run(2, 1, 5)]).unwrap();
     store.set_version(pg(0), chunk(0), Some(version(2))).unwrap();
-    let sums = store.checksums(chunk(0)).unwrap();
+    let sums = store.checksums(chunk(0)).unwrap().unwrap();
     assert_eq!(sums.version, Some(version(2)));
     assert_eq!(sums.blocks[0], run(0, 1, 4).checksums[0]);
     assert_eq!(sums.blocks[1..2], zero_checksums(1));

@@ -171,7 +171,8 @@ impl World {
                 // All submitted changes are durable, whichever PG they belong to after the split.
                 let all = self.durable.values().max().copied().unwrap_or_default();
                 self.durable = (0..into.pg_count).map(|index| (pg(index), all)).collect();
-                let pgs: Vec<_> = self.store.chunks.iter().map(|(id, chunk)| (*id, chunk.pg)).collect();
+                let pgs: Vec<_> =
+                    self.store.summaries(.., ChunkFilter::All).map(|chunk| (chunk.id, chunk.pg)).collect();
                 self.pg_count = into.pg_count;
                 self.splits += 1;
                 return assert!(pgs.into_iter().all(|(id, group)| group == self.pg_of(id)), "each chunk is in its PG");

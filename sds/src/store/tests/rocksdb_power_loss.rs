@@ -44,7 +44,7 @@ fn after_power_loss(seed: u64, lost: bool) -> (tempfile::TempDir, u64) {
             synced = logs(&path);
         }
         let row = (Table::Chunks, number.to_be_bytes().to_vec(), Some(value(number, &mut random)));
-        commit_blocking(db.as_ref(), DEVICE, Batch { rows: vec![row] }).unwrap();
+        commit_blocking(db.as_ref(), DEVICE, Batch::of(vec![row])).unwrap();
     }
     if !lost {
         synced = logs(&path);
@@ -116,7 +116,7 @@ fn a_corrupt_record_type_fails_the_open_without_a_crash() {
     let db = LocalDb::open(&path, &[]).unwrap();
     for number in 0..3_u64 {
         let row = (Table::Chunks, number.to_be_bytes().to_vec(), Some(vec![7; 100]));
-        commit_blocking(db.as_ref(), DEVICE, Batch { rows: vec![row] }).unwrap();
+        commit_blocking(db.as_ref(), DEVICE, Batch::of(vec![row])).unwrap();
     }
     let copy = tempfile::tempdir().unwrap();
     for file in fs::read_dir(&path).unwrap().map(Result::unwrap) {

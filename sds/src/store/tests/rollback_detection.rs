@@ -61,7 +61,7 @@ fn a_local_database_that_is_older_than_its_device_is_refused() {
 #[test]
 fn the_progress_record_detects_the_rollback() {
     let [earlier, now] = earlier_and_now(false);
-    let forgotten = Batch { rows: vec![(Table::Notes, Vec::new(), None)] };
+    let forgotten = Batch::of(vec![(Table::Notes, Vec::new(), None)]);
     now.1.commit(FORMAT.uuid, forgotten, Box::new(|result| result.unwrap()));
     // With its progress record deleted, the device looks like one from a release without rollback detection: journal
     // group 1 precedes the first metadata batch, so its batch count is 0.

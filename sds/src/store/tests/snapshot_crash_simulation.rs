@@ -89,9 +89,9 @@ fn read_through(store: &mut Store, view: &View, stack: ChunkId) -> Vec<u32> {
 /// Asserts that every block of the data area is accounted for exactly once, as used or free.
 fn assert_no_leak(store: &Store) {
     let stats = store.stats();
-    let base_units = store.chunks.values().filter(|chunk| chunk.stable.unit.is_some()).count();
-    let layers = store.chunks.values().filter_map(|chunk| chunk.stable.layers.as_ref()).flat_map(|layers| &layers.all);
-    let held: usize = layers.map(|layer| layer.mappings().len()).sum();
+    let base_units = store.summaries(.., ChunkFilter::All).filter(ChunkSummary::has_unit).count();
+    let slots = |summary: ChunkSummary| store.row(summary.id).unwrap().unwrap().stable.slots().len();
+    let held: usize = store.summaries(.., ChunkFilter::All).map(slots).sum();
     let units = base_units + stats.units_available as usize + stats.units_reserved as usize;
     let blocks = units * usize::from(WHOLE) + held + stats.blocks_packed as usize;
     assert_eq!(
@@ -363,7 +363,7 @@ impl World {
             }
             self.drain();
             let sums = |world: &Self| -> Vec<_> {
-                world.stacks.keys().map(|stack| world.store.sums(*stack, &world.tree)).collect()
+                world.stacks.keys().map(|stack| world.store.sums(*stack, &world.tree).unwrap()).collect()
             };
             let before = sums(&self);
             self.store.merge_some(|_| Some(&self.tree), |_, _| false, None, 100).unwrap();

@@ -70,7 +70,7 @@ impl Writer {
     }
 
     fn stored_bytes(&self) -> u64 {
-        let stacks = self.store.stacks(std::ops::Bound::Unbounded);
+        let stacks = self.store.summaries(.., ChunkFilter::All);
         stacks.map(|stack| stack.blocks()).sum::<u64>() * u64::from(BLOCK_SIZE)
     }
 }

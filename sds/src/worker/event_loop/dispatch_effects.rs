@@ -63,7 +63,8 @@ impl Worker {
                 self.pgs.push(pg, Event::Listed { round, entries });
             }
             Effect::ReadSums { round, chunk, tree } => {
-                let sums = checksums(&self.store, chunk, tree);
+                // A failed store gives no answer: every PG is about to get `StoreFailed`.
+                let Ok(sums) = checksums(&self.store, chunk, tree) else { return };
                 self.pgs.push(pg, Event::SumsRead { round, chunk, sums });
             }
             Effect::ReadDelta { round, chunk, theirs: Sums::Layers(tree, theirs) } => {

@@ -1,4 +1,7 @@
 //! Reads the store for the PGs' replication state machines, and turns the results into their input events.
+//!
+//! If a chunk's row cannot be read, the store is out of service and every PG gets `StoreFailed`. Requests that need the
+//! row's checksums then get no answer.
 
 use std::sync::Arc;
 
@@ -112,7 +115,8 @@ impl DiskReader<'_> {
     /// Reads the blocks whose checksums differ from those of another replica.
     pub(crate) fn read_difference(&mut self, pg: PgId, round: Round, chunk: ChunkId, theirs: Vec<u32>) {
         let version = self.store.chunk(chunk).and_then(|entry| entry.version);
-        let own = self.store.checksums(chunk).map(|sums| sums.blocks).unwrap_or_default();
+        let Ok(own) = self.store.checksums(chunk) else { return };
+        let own = own.map(|sums| sums.blocks).unwrap_or_default();
         match differing_range(&own, &theirs) {
             Some(range) => {
                 let read = self.store.read(chunk, range);
@@ -193,7 +197,7 @@ impl DiskReader<'_> {
     /// Reads a whole chunk for a scrub, run by this device or by another replica. Version, checksums and data are from
     /// the same instant, regardless of concurrent writes.
     pub(crate) fn verify(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
-        let (version, sums) = self.version_and_checksums(chunk);
+        let Ok((version, sums)) = self.version_and_checksums(chunk) else { return };
         let read = self.store.read(chunk, BlockRange::WHOLE);
         let fetched = self.completions.clone();
         tokio::task::spawn_local(async move {
@@ -211,7 +215,7 @@ impl DiskReader<'_> {
 
     /// Reads each block of a chunk separately to find the unreadable ones.
     fn verify_blocks(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
-        let (version, sums) = self.version_and_checksums(chunk);
+        let Ok((version, sums)) = self.version_and_checksums(chunk) else { return };
         let one = |block| Some((block, self.store.read(chunk, BlockRange::new(block, 1)?)));
         let reads: Vec<_> = BlockRange::WHOLE.blocks().filter_map(one).collect();
         let fetched = self.completions.clone();
@@ -229,9 +233,9 @@ impl DiskReader<'_> {
         });
     }
 
-    fn version_and_checksums(&self, chunk: ChunkId) -> (Option<pflex_proto::ids::Version>, Sums) {
-        let stored = self.store.checksums(chunk);
-        stored.map_or((None, Sums::default()), |sums| (sums.version, Sums::Plain(sums.blocks)))
+    fn version_and_checksums(&self, chunk: ChunkId) -> Result<(Option<Version>, Sums), store::Poison> {
+        let stored = self.store.checksums(chunk)?;
+        Ok(stored.map_or((None, Sums::default()), |sums| (sums.version, Sums::Plain(sums.blocks))))
     }
 
     pub(crate) fn on_completion(&mut self, fetched: ReadCompletion) {

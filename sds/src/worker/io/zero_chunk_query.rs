@@ -52,7 +52,7 @@ pub(crate) fn find_zeros(
     let Some(head) = heads.head_for(&env.map, &whole_last, true) else { return Ok(reply) };
     let has_data = |stack| match &head.view {
         None => store.has_unit(stack),
-        Some(view) => store.stack(stack).is_some_and(|stack| stack.first_data(view, 0).is_some()),
+        Some(view) => !store.stack(stack).is_ok_and(|stack| stack.is_none_or(|it| it.first_data(view, 0).is_none())),
     };
     let time = env.time();
     for (nth, chunk) in (0..).zip((io.chunk.index.0..=last).map(chunk)) {

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 
 use super::write_layer_and_barrier_gate::{BarrierAttempt, HeadLayers};
 use crate::{
-    store::Store,
+    store::{ChunkFilter, Store},
     worker::{data_thread_context::Env, pg::table::PgTable},
 };
 
@@ -128,10 +128,11 @@ fn first_data(env: &Env, store: &Store, heads: &HeadLayers, volume: &VolumeInfo,
     let view = map.trees.get(&volume.vtree).map_or_else(|| Tree::new().view(head), |tree| tree.layers.view(head));
     let (index, offset) = locate(ByteOffset(from));
     let is_primary = |pg: &PgId| map.pgs.get(pg).is_some_and(|config| config.primary == Some(env.own.device));
-    let tail = store.stacks_of_tree(ChunkId { vtree: volume.vtree, layer: LayerId(0), index });
+    let tail = store.summaries_of_tree(ChunkId { vtree: volume.vtree, layer: LayerId(0), index }, ChunkFilter::All);
     tail.filter(|stack| is_primary(&stack.pg)).find_map(|stack| {
         let first = if stack.id.index == index { (offset / BLOCK_SIZE) as u16 } else { 0 };
-        let block = stack.first_data(&view, first)?;
+        // A row that cannot be read may have data.
+        let block = store.stack(stack.id).map_or(Some(first), |stack| stack?.first_data(&view, first))?;
         Some(stack.id.index.0 * u64::from(CHUNK_SIZE) + u64::from(block) * u64::from(BLOCK_SIZE))
     })
 }

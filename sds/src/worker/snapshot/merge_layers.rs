@@ -13,7 +13,7 @@ use std::{
 };
 
 use pflex_common::map::ClusterMap;
-use pflex_proto::ids::{ChunkId, ChunkIndex, DeviceId, LayerId, PgId, Revision, VtreeId};
+use pflex_proto::ids::{ChunkId, DeviceId, PgId, Revision, VtreeId};
 
 use super::write_layer_and_barrier_gate::HeadLayers;
 use crate::{
@@ -80,7 +80,7 @@ impl LayerMerger {
             if self.scanning.is_empty() || store.stats().pending_changes >= enough {
                 break;
             }
-            self.merged_to = self.merge_after(store, pgs, self.merged_to, MERGED_PER_TICK, None);
+            self.merged_to = self.merge_next(store, pgs);
             if self.merged_to.is_none() {
                 self.scanning.clear();
             }
@@ -101,32 +101,21 @@ impl LayerMerger {
     /// Merges a chunk stack ahead of a replicated write (layer rule L14). A primary that has already merged the stack
     /// reserves no space for overwriting a merged block, so a replica that lags must merge first.
     pub(crate) fn merge_before_write(&self, store: &mut Store, pgs: &PgTable, stack: ChunkId) {
-        let tree = self.agreed.trees.get(&stack.vtree);
-        if tree.zip(store.stack(stack)).is_some_and(|(tree, found)| found.is_unmerged(&tree.layers)) {
-            let before = match stack.index.0.checked_sub(1) {
-                Some(index) => ChunkId { index: ChunkIndex(index), ..stack },
-                None => ChunkId { vtree: VtreeId(stack.vtree.0.saturating_sub(1)), layer: LayerId(u32::MAX), ..stack },
-            };
-            self.merge_after(store, pgs, Some(before), 1, Some(stack.vtree));
+        let Some(tree) = self.agreed.trees.get(&stack.vtree).filter(|tree| !tree.layers.retired.is_empty()) else {
+            return;
+        };
+        if store.summary(stack).is_some_and(|summary| may_merge(pgs, summary.pg, stack)) {
+            // If this fails, the write fails for the same reason.
+            drop(store.merge_stack(stack, &tree.layers));
         }
     }
 
-    /// Merges the next chunk stacks of tree `only`, or else of the current scan. Returns the last one visited; `None`
-    /// at the end.
-    fn merge_after(
-        &self,
-        store: &mut Store,
-        pgs: &PgTable,
-        after: Option<ChunkId>,
-        limit: usize,
-        only: Option<VtreeId>,
-    ) -> Option<ChunkId> {
+    /// Merges the next chunk stacks of the current scan. Returns the last one visited; `None` at the end.
+    fn merge_next(&self, store: &mut Store, pgs: &PgTable) -> Option<ChunkId> {
         let LayerMerger { agreed, scanning, .. } = self;
-        let wanted = |id: &VtreeId| only.map_or_else(|| scanning.contains(id), |only| only == *id);
-        let trees = |id| agreed.trees.get(&id).filter(|_| wanted(&id)).map(|tree| tree.layers.as_ref());
-        let is_excluded = |pg: PgId, stack| pgs.get(&pg).is_some_and(|replica| !replica.core.may_merge(stack));
+        let trees = |id| agreed.trees.get(&id).filter(|_| scanning.contains(&id)).map(|tree| tree.layers.as_ref());
         // This fails only if the device is out of service, which is reported elsewhere.
-        store.merge_some(trees, is_excluded, after, limit).ok().flatten()
+        store.merge_some(trees, |pg, stack| !may_merge(pgs, pg, stack), self.merged_to, MERGED_PER_TICK).ok().flatten()
     }
 
     /// Reports new snapshot layer trees as applied, once earlier requests have drained (steps 1 and 2). Runs every
@@ -163,4 +152,8 @@ impl LayerMerger {
             self.agreed = agreed;
         }
     }
+}
+
+fn may_merge(pgs: &PgTable, pg: PgId, stack: ChunkId) -> bool {
+    pgs.get(&pg).is_none_or(|replica| replica.core.may_merge(stack))
 }

@@ -17,7 +17,7 @@ use pflex_proto::{
 };
 
 use crate::{
-    store::{ChunkStack, Store, VolumeAccumulator},
+    store::{ChunkFilter, ChunkStack, Store, VolumeAccumulator},
     worker::{
         data_thread_context::Env,
         snapshot::{merge_layers::LayerMerger, write_layer_and_barrier_gate::HeadLayers},
@@ -61,7 +61,8 @@ impl UsageAccounting {
     pub(crate) fn tick(&mut self, env: &Env, store: &Store, heads: &HeadLayers, merger: &mut LayerMerger) {
         let Some(mut scan) = self.running.take().or_else(|| self.begin_scan(env, store, heads)) else { return };
         let mut work = 0;
-        for stack in store.stacks(scan.next) {
+        for summary in store.summaries((scan.next, Bound::Unbounded), ChunkFilter::All) {
+            let Ok(Some(stack)) = store.stack(summary.id) else { return };
             if work >= WORK_PER_TICK {
                 scan.next = Bound::Included(stack.id);
                 self.running = Some(scan);
@@ -123,7 +124,7 @@ impl UsageAccounting {
 impl UsageScan {
     /// Adds one chunk, with all its snapshot layers, to the space usage. Returns the cost against the tick's budget.
     fn add(&mut self, stack: ChunkStack<'_>) -> usize {
-        self.add_to_replica(stack);
+        self.add_to_replica(&stack);
         let (id, is_primary) = (stack.id.vtree, self.primary_pgs.contains(&stack.pg));
         let Some(tree) = self.map.trees.get(&id).cloned() else {
             // A volume tree without snapshot layers has one volume, with the tree's id, unless a volume move took it
@@ -156,7 +157,7 @@ impl UsageScan {
 
     /// Counts a chunk stack toward its PG's replica. The PG is found by hash, because the stack names its old PG for a
     /// while after a PG split.
-    fn add_to_replica(&mut self, stack: ChunkStack<'_>) {
+    fn add_to_replica(&mut self, stack: &ChunkStack<'_>) {
         let is_own = Some(stack.pg.pool) == self.pool;
         let index = is_own.then(|| pg_of(stack.id.vtree, stack.id.index, self.usage.pool_pg_count).0);
         let replica = index.and_then(|index| self.usage.replica_blocks.get_mut(&index));

@@ -24,7 +24,7 @@ use super::copy_round_progress::{CopyStep, MoveRound, NO_SPACE};
 use crate::{
     checksummed_payload::Payload,
     replication::{ClientKey, ClientRead, Event, Extent, Head, Outcome, RequestId, Time},
-    store::Store,
+    store::{ChunkFilter, Poison, Store},
     worker::{
         data_thread_context::Env,
         io::in_flight_requests::is_zeros,
@@ -78,7 +78,7 @@ impl VolumeMoves {
 
     fn list_stacks(&mut self, store: &Store, round: &mut MoveRound) {
         let Some(first) = round.next.take() else { return };
-        for (listed, stack) in store.stacks_of_tree(first).enumerate() {
+        for (listed, stack) in store.summaries_of_tree(first, ChunkFilter::All).enumerate() {
             if round.jobs.len() >= MAX_JOBS || listed >= LISTED_PER_ITERATION {
                 round.next = Some(stack.id);
                 self.has_work |= listed >= LISTED_PER_ITERATION;
@@ -89,7 +89,12 @@ impl VolumeMoves {
                 LayerResolution::Unreferenced | LayerResolution::Newer => None,
             };
             if round.pgs.contains(&stack.pg) {
-                for layer in stack.layers().filter_map(copied).collect::<BTreeSet<LayerId>>() {
+                let Ok(layers) = stack.layers().map_or_else(|| store.layers_of(stack.id), Ok) else {
+                    // The store has failed, so this round must never end.
+                    round.next = Some(stack.id);
+                    return;
+                };
+                for layer in layers.into_iter().filter_map(copied).collect::<BTreeSet<LayerId>>() {
                     round.add(stack.pg, stack.id, CopyStep::Layer(layer));
                 }
             }
@@ -106,7 +111,8 @@ impl VolumeMoves {
             }
             let epoch = cx.pgs.get(&job.pg).and_then(|replica| replica.core.epoch());
             let (Some(step), Some(epoch)) = (job.steps.front().copied(), epoch) else { continue };
-            for (extent, view) in pieces_of(cx.store, &round.part, *stack, step) {
+            let Ok(pieces) = pieces_of(cx.store, &round.part, *stack, step) else { break };
+            for (extent, view) in pieces {
                 let request = cx.requests.next_id();
                 job.in_flight.insert(request);
                 bytes += extent.length;
@@ -247,20 +253,25 @@ fn list_operations(heads: &HeadLayers, pgs: &PgTable, tree: VtreeId, round: &mut
 }
 
 /// Returns the block runs of a copy step, each with the layers to read it through, or `None` for zeros.
-fn pieces_of(store: &Store, part: &Tree, stack: ChunkId, step: CopyStep) -> Vec<(Extent, Option<Arc<View>>)> {
-    match step {
+fn pieces_of(
+    store: &Store,
+    part: &Tree,
+    stack: ChunkId,
+    step: CopyStep,
+) -> Result<Vec<(Extent, Option<Arc<View>>)>, Poison> {
+    Ok(match step {
         CopyStep::TransferOperation(_, layer) => {
             vec![(Extent { offset: 0, length: BLOCK_SIZE }, Some(Arc::new(part.view(layer))))]
         }
         CopyStep::Layer(layer) => {
-            let Some(sums) = store.sums(stack, part).into_iter().find(|sums| sums.layer == layer) else {
-                return Vec::new();
+            let Some(sums) = store.sums(stack, part)?.into_iter().find(|sums| sums.layer == layer) else {
+                return Ok(Vec::new());
             };
             let view = Arc::new(part.layer_view(layer));
             let data = bitmap_to_extents(&sums.written).into_iter().map(|extent| (extent, Some(Arc::clone(&view))));
             data.chain(bitmap_to_extents(&sums.zeroed).into_iter().map(|extent| (extent, None))).collect()
         }
-    }
+    })
 }
 
 impl CopyStep {

@@ -19,7 +19,7 @@ use crate::{
         BlockRun, ChunkDelta, Event, Extent, LayerBlock, LayerSums, LiveLayer, Round, RunContent, Sums, Trees,
         VerifiedChunk,
     },
-    store::{BlockRange, LayerRun, Read, Run, Store},
+    store::{BlockRange, LayerRun, Poison, Read, Run, Store},
     worker::{
         io::store_reads::{DiskReader, ReadCompletion},
         snapshot::write_layer_and_barrier_gate::HeadLayers,
@@ -62,14 +62,14 @@ pub(crate) struct BadBlockSearch {
 }
 
 /// Returns a chunk's local block checksums, for each snapshot layer in use if `tree` is given.
-pub(crate) fn checksums(store: &Store, stack: ChunkId, tree: Option<Arc<Tree>>) -> Sums {
-    match tree {
-        None => Sums::Plain(store.checksums(stack).map(|sums| sums.blocks).unwrap_or_default()),
+pub(crate) fn checksums(store: &Store, stack: ChunkId, tree: Option<Arc<Tree>>) -> Result<Sums, Poison> {
+    Ok(match tree {
+        None => Sums::Plain(store.checksums(stack)?.map(|sums| sums.blocks).unwrap_or_default()),
         Some(tree) => {
-            let layers = layer_sums(store, stack, &tree);
+            let layers = layer_sums(store, stack, &tree)?;
             Sums::Layers(tree, layers)
         }
-    }
+    })
 }
 
 impl DiskReader<'_> {
@@ -82,7 +82,8 @@ impl DiskReader<'_> {
         theirs: &[LayerSums],
     ) {
         let version = self.store.chunk(chunk).and_then(|entry| entry.version);
-        let (differs, more) = truncate_runs(compare(&layer_sums(self.store, chunk, &tree), theirs), MAX_DELTA_BLOCKS);
+        let Ok(own) = layer_sums(self.store, chunk, &tree) else { return };
+        let (differs, more) = truncate_runs(compare(&own, theirs), MAX_DELTA_BLOCKS);
         let mut read = |part: &DifferingRun| {
             (part.content == BlockContent::Data)
                 .then(|| self.store.read_through(&tree.layer_view(part.layer), chunk, part.blocks))
@@ -109,7 +110,7 @@ impl DiskReader<'_> {
         verifies: bool,
     ) {
         let version = self.store.chunk(chunk).and_then(|entry| entry.version);
-        let sums = layer_sums(self.store, chunk, &tree);
+        let Ok(sums) = layer_sums(self.store, chunk, &tree) else { return };
         let remaining_layers = sums.iter().rev().map(|sums| sums.layer).collect();
         let sums = verifies.then(|| Sums::Layers(Arc::clone(&tree), sums));
         let (bad, by_block) = (Vec::new(), false);
@@ -163,7 +164,7 @@ impl DiskReader<'_> {
 }
 
 /// Returns a bitmap of the blocks in which a volume differs from snapshot `since`; all blocks if the snapshot was
-/// just deleted.
+/// just deleted or the store has failed.
 pub(crate) fn changed_blocks(
     store: &Store,
     heads: &mut HeadLayers,
@@ -171,8 +172,10 @@ pub(crate) fn changed_blocks(
     view: Option<&View>,
     since: VolumeId,
 ) -> [u64; BLOCK_WORDS] {
-    let Some((view, base)) = view.zip(heads.view(since)) else { return [u64::MAX; BLOCK_WORDS] };
-    store.stack(stack).map(|stack| stack.differences(view, &base)).unwrap_or_default()
+    let (Some(view), Some(base), Ok(stack)) = (view, heads.view(since), store.stack(stack)) else {
+        return [u64::MAX; BLOCK_WORDS];
+    };
+    stack.map(|stack| stack.differences(view, &base)).unwrap_or_default()
 }
 
 /// Reads blocks of one snapshot layer of a chunk, to send them to another replica.
@@ -188,7 +191,8 @@ pub(crate) fn read_layer(store: &mut Store, live_layer: &LiveLayer, chunk: Chunk
 /// another layer.
 pub(crate) fn can_supply(store: &Store, trees: &Trees, live_layer: &LiveLayer, stack: ChunkId, extent: Extent) -> bool {
     let Some(tree) = &live_layer.tree else { return true };
-    let reads_zeros = |block| store.source_layer(&tree.view(live_layer.layer), stack, block).is_none();
+    let reads_zeros =
+        |block| store.source_layer(&tree.view(live_layer.layer), stack, block).is_ok_and(|it| it.is_none());
     find_stored_block(store, live_layer, stack, extent).is_some()
         || (trees.get(&stack.vtree) == Some(tree)
             && tree.resolve(live_layer.layer) == LayerResolution::Live(live_layer.layer)
@@ -205,27 +209,27 @@ pub(crate) fn find_stored_block(
 ) -> Option<(ChunkId, u32)> {
     let block = u16::try_from(extent.offset / BLOCK_SIZE).ok()?;
     match &live_layer.tree {
-        None => Some((stack, *store.checksums(stack)?.blocks.get(usize::from(block))?)),
+        None => Some((stack, *store.checksums(stack).ok()??.blocks.get(usize::from(block))?)),
         Some(tree) => {
-            let (layer, checksum) = store.source_layer(&tree.layer_view(live_layer.layer), stack, block)?;
+            let (layer, checksum) = store.source_layer(&tree.layer_view(live_layer.layer), stack, block).ok()??;
             Some((ChunkId { layer, ..stack }, checksum))
         }
     }
 }
 
-fn layer_sums(store: &Store, stack: ChunkId, tree: &Tree) -> Vec<LayerSums> {
+fn layer_sums(store: &Store, stack: ChunkId, tree: &Tree) -> Result<Vec<LayerSums>, Poison> {
     let convert_sums = |sums: crate::store::LayerSums| {
         let crate::store::LayerSums { layer, written, zeroed, sums } = sums;
         LayerSums { layer, written, zeroed, sums }
     };
-    store.sums(stack, tree).into_iter().map(convert_sums).collect()
+    Ok(store.sums(stack, tree)?.into_iter().map(convert_sums).collect())
 }
 
 /// Converts a delta into store changes, using the tree that the delta was made with (layer rule L11): a block marked
 /// `Absent` is removed from every layer that counted as the named layer in that tree, whatever was merged since.
-/// Returns `None` for an invalid block range.
+/// Returns `None` for an invalid block range, or if the store has failed.
 pub(crate) fn delta_to_changes(store: &Store, stack: ChunkId, delta: ChunkDelta<Payload>) -> Option<Vec<LayerRun>> {
-    let present = store.layers_of(stack);
+    let present = store.layers_of(stack).ok()?;
     let mut changes = Vec::with_capacity(delta.runs.len());
     for BlockRun { layer, first_block, blocks, content } in delta.runs {
         let blocks = BlockRange::new(first_block, blocks)?;

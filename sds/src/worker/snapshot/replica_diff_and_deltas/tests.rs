@@ -90,7 +90,7 @@ impl TestReplica {
 
     /// Returns the delta that makes `other` equal to this replica.
     async fn delta_for(&mut self, other: &Self, tree: &Arc<Tree>) -> ChunkDelta<Payload> {
-        let theirs = checksums(&other.worker.store, stack(), Some(Arc::clone(tree)));
+        let theirs = checksums(&other.worker.store, stack(), Some(Arc::clone(tree))).unwrap();
         let found = self.execute(Effect::ReadDelta { round: Round(1), chunk: stack(), theirs }).await;
         let Event::DeltaRead { delta: Some(delta), .. } = found else { panic!("{found:?}") };
         delta
@@ -172,7 +172,7 @@ async fn a_delta_is_applied_by_the_tree_that_it_was_made_with() {
         }
         let [primary, other] = &mut replicas;
         other.merge(&without).await;
-        assert_eq!(other.worker.store.layers_of(stack()), [LayerId(0), head]);
+        assert_eq!(other.worker.store.layers_of(stack()).unwrap(), [LayerId(0), head]);
         let delta = primary.delta_for(other, &without).await;
         assert_eq!(delta.runs, [], "no difference under the newer tree");
         // The differing blocks come from a former primary that still has the older snapshot layer tree.
@@ -251,8 +251,8 @@ async fn replicas_that_differ_by_more_than_one_message_converge_in_parts() {
         }
         assert_eq!(parts, 4);
         assert_eq!(
-            checksums(&joiner.worker.store, stack(), Some(Arc::clone(&tree))),
-            checksums(&primary.worker.store, stack(), Some(tree))
+            checksums(&joiner.worker.store, stack(), Some(Arc::clone(&tree))).unwrap(),
+            checksums(&primary.worker.store, stack(), Some(tree)).unwrap()
         );
     })
     .await;

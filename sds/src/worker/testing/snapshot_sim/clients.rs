@@ -294,7 +294,7 @@ impl World {
             let relatives = self.leader.volumes.iter().filter(|(_, other)| other.tree == volume.tree);
             for ((other, base), cell) in relatives.flat_map(|other| (0..CELLS).map(move |cell| (other, cell))) {
                 let (stack, block, nodes) = self.locate(volume, cell);
-                let stack = self.nodes.all[nodes[0]].worker.store.stack(stack);
+                let stack = self.nodes.all[nodes[0]].worker.store.stack(stack).unwrap();
                 let differences =
                     stack.map_or(0, |stack| stack.differences(&self.view_of(volume), &self.view_of(*base))[0]);
                 let (is_listed, differs) =

@@ -1,0 +1,241 @@
+//! Reads chunk rows from `sds_local.db` on demand.
+//!
+//! An operation that finds its row missing from the cache reads it synchronously, so no result depends on what is
+//! cached. To keep the data thread from blocking, the owner prefetches rows before it needs them. A failed read poisons
+//! the store.
+
+use std::{
+    collections::BTreeMap,
+    ops::Deref,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use pflex_proto::ids::ChunkId;
+
+use super::{ChunkSummary, cache, saved_index};
+use crate::store::{
+    MetaTable, Store,
+    durable_and_pending_chunk::{Chunk, Stable, row_key},
+    error::{MetaError, Poison},
+    write_pipeline::Event,
+};
+
+/// Limit on the row reads in flight for background work.
+pub(in crate::store) const MAX_READ_AHEAD: usize = 128;
+/// Limit on their size. Far below [`cache::ARRIVED_BYTES`], so that several scans do not displace one another's rows.
+const MAX_READ_AHEAD_BYTES: usize = cache::ARRIVED_BYTES / 8;
+/// Limit on all row reads in flight. Beyond it, a request reads its row synchronously.
+const MAX_LOADS: usize = 1024;
+
+type RowResult = Result<Option<Vec<u8>>, MetaError>;
+
+/// A chunk's full state: borrowed from the cache, or read for one use.
+pub(in crate::store) enum Row<'a> {
+    Cached(&'a Chunk),
+    Read(Box<Chunk>),
+}
+
+impl Deref for Row<'_> {
+    type Target = Chunk;
+
+    fn deref(&self) -> &Chunk {
+        match self {
+            Self::Cached(chunk) => chunk,
+            Self::Read(chunk) => chunk,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Load {
+    /// Identifies the read. The result of any other read of this chunk may be stale.
+    serial: u64,
+    /// The row's size in the cache if it is read for background work; `None` if a request waits for it.
+    read_ahead_bytes: Option<usize>,
+}
+
+/// The asynchronous row reads in flight, and the cache's counters.
+#[derive(Debug, Default)]
+pub(in crate::store) struct Pager {
+    /// A chunk is removed from here when it enters the cache, so the row that a listed read returns is current.
+    loads: BTreeMap<ChunkId, Load>,
+    last_serial: u64,
+    read_ahead: usize,
+    read_ahead_bytes: usize,
+    /// The results of finished reads: at most one for each read that was started.
+    results: Arc<Mutex<Vec<(ChunkId, u64, RowResult)>>>,
+    /// A read has ended since the owner was last woken.
+    pub(in crate::store) has_progress: bool,
+    pub(in crate::store) hits: u64,
+    pub(in crate::store) misses: u64,
+    pub(in crate::store) blocking_loads: AtomicU64,
+}
+
+impl Pager {
+    fn forget(&mut self, id: ChunkId) -> Option<Load> {
+        let load = self.loads.remove(&id)?;
+        if let Some(bytes) = load.read_ahead_bytes {
+            self.read_ahead -= 1;
+            self.read_ahead_bytes -= bytes;
+        }
+        self.has_progress = true;
+        Some(load)
+    }
+}
+
+impl Store {
+    /// Starts loading the row of a chunk that a request is about to use. Returns `true` if the request need not wait;
+    /// otherwise it should wait while [`Self::is_loading`] is true.
+    pub fn prefetch(&mut self, id: ChunkId) -> bool {
+        if self.chunks.cache.touch(id) {
+            self.pager.hits += 1;
+            return true;
+        }
+        let Some(summary) = self.chunks.index.get(id).filter(|_| self.poison().is_none()) else { return true };
+        self.pager.misses += 1;
+        if self.is_loading(id) {
+            return false;
+        }
+        // A read from the page cache is cheaper than waking a thread for it.
+        if self.meta.has_fast_reads() {
+            let row = self.meta.get(self.superblock.uuid, MetaTable::Chunks, &row_key(id));
+            if let Ok(chunk) = self.decode_row(summary, row) {
+                self.chunks.cache.insert(id, chunk, true);
+            }
+            return true;
+        }
+        self.pager.loads.len() >= MAX_LOADS || self.start_load(id, None)
+    }
+
+    /// Starts loading the row of a chunk for background work, unless too many such reads are in flight. Returns whether
+    /// the chunk can be used now without waiting for a disk.
+    pub fn read_ahead(&mut self, id: ChunkId) -> bool {
+        if self.chunks.cache.get(&id).is_some() || self.poison().is_some() {
+            return true;
+        }
+        let Some(summary) = self.chunks.index.get(id) else { return true };
+        let has_room = self.pager.read_ahead < MAX_READ_AHEAD && self.pager.read_ahead_bytes < MAX_READ_AHEAD_BYTES;
+        has_room && !self.is_loading(id) && self.start_load(id, Some(cache::cached_bytes(&summary)))
+    }
+
+    /// Whether a chunk's row is being read. [`Self::poll_durable`] returns ready when such a read ends.
+    pub fn is_loading(&self, id: ChunkId) -> bool {
+        self.pager.loads.contains_key(&id) && self.poison().is_none()
+    }
+
+    /// Ensures that a chunk is cached if it exists. It stays so until another chunk is loaded or the store is polled.
+    /// Fails if the store is poisoned.
+    pub(in crate::store) fn load(&mut self, id: ChunkId) -> Result<(), Poison> {
+        if let Some(poison) = self.poison() {
+            return Err(poison.clone());
+        }
+        if !self.chunks.cache.touch(id)
+            && let Some(summary) = self.chunks.index.get(id)
+        {
+            let chunk = self.read_row(summary)?;
+            self.insert_loaded(id, chunk);
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::load`], for a chunk whose removal is being submitted. That discards the checksums, so the summary
+    /// of a plain chunk is enough. The removal pins the incomplete state and replaces it before a checkpoint sees it.
+    pub(in crate::store) fn load_for_removal(&mut self, id: ChunkId) -> Result<(), Poison> {
+        if self.chunks.cache.get(&id).is_none()
+            && let Some(summary) = self.chunks.index.get(id).filter(ChunkSummary::is_plain)
+        {
+            let (version, unsynced) = summary.state.version().map_or((Default::default(), true), |at| (at, false));
+            let stable = Stable { exists: true, version, unsynced, unit: summary.unit, ..Stable::default() };
+            self.insert_loaded(id, Chunk::new(summary.pg, stable));
+        }
+        self.load(id)
+    }
+
+    /// Returns a chunk's full state without changing the cache; `None` if the store does not know the chunk.
+    pub(in crate::store) fn row(&self, id: ChunkId) -> Result<Option<Row<'_>>, Poison> {
+        if let Some(chunk) = self.chunks.cache.get(&id) {
+            return Ok(Some(Row::Cached(chunk)));
+        }
+        self.chunks.index.get(id).map(|summary| Ok(Row::Read(Box::new(self.read_row(summary)?)))).transpose()
+    }
+
+    /// Adds the rows of finished reads to the cache.
+    pub(in crate::store) fn receive_rows(&mut self) {
+        let results = std::mem::take(&mut *self.pager.results.lock().unwrap_or_else(PoisonError::into_inner));
+        for (id, serial, row) in results {
+            if self.receive_row(id, serial, row) {
+                self.chunks.cache.keep_arrived(id);
+            }
+        }
+    }
+
+    fn insert_loaded(&mut self, id: ChunkId, chunk: Chunk) {
+        self.pager.forget(id);
+        self.chunks.cache.insert(id, chunk, true);
+    }
+
+    /// Starts an asynchronous read. Returns `true` if it has finished already.
+    fn start_load(&mut self, id: ChunkId, read_ahead_bytes: Option<usize>) -> bool {
+        let pager = &mut self.pager;
+        pager.last_serial += 1;
+        let serial = pager.last_serial;
+        pager.loads.insert(id, Load { serial, read_ahead_bytes });
+        if let Some(bytes) = read_ahead_bytes {
+            pager.read_ahead += 1;
+            pager.read_ahead_bytes += bytes;
+        }
+        let (results, sender) = (Arc::clone(&pager.results), self.sender.clone());
+        let done = move |row| {
+            let mut results = results.lock().unwrap_or_else(PoisonError::into_inner);
+            results.push((id, serial, row));
+            if results.len() == 1 {
+                drop(sender.send(Event::RowsRead));
+            }
+        };
+        self.meta.get_async(self.superblock.uuid, MetaTable::Chunks, row_key(id), Box::new(done));
+        let finished = pager.results.lock().unwrap_or_else(PoisonError::into_inner).pop_if(|last| last.1 == serial);
+        let Some((.., row)) = finished else { return false };
+        let had_progress = pager.has_progress;
+        self.receive_row(id, serial, row);
+        // Nobody waits for this row, so the owner need not be woken.
+        self.pager.has_progress = had_progress;
+        true
+    }
+
+    /// Adds the result of an asynchronous read to the cache. Returns `false` if it is stale or has failed.
+    fn receive_row(&mut self, id: ChunkId, serial: u64, row: RowResult) -> bool {
+        if self.pager.loads.get(&id).is_none_or(|load| load.serial != serial) {
+            return false;
+        }
+        let is_for_request = self.pager.forget(id).is_some_and(|load| load.read_ahead_bytes.is_none());
+        let Some(Ok(chunk)) = self.chunks.index.get(id).map(|summary| self.decode_row(summary, row)) else {
+            return false;
+        };
+        self.chunks.cache.insert(id, chunk, is_for_request);
+        true
+    }
+
+    fn read_row(&self, summary: ChunkSummary) -> Result<Chunk, Poison> {
+        self.pager.blocking_loads.fetch_add(1, Ordering::Relaxed);
+        self.decode_row(summary, self.meta.get(self.superblock.uuid, MetaTable::Chunks, &row_key(summary.id)))
+    }
+
+    /// Decodes a chunk's row and checks it against the index. Poisons the store on failure.
+    fn decode_row(&self, summary: ChunkSummary, row: RowResult) -> Result<Chunk, Poison> {
+        const DURING: &str = "a metadata read";
+        let ChunkSummary { id, pg, .. } = summary;
+        let row = row.map_err(|error| self.poisoned_by(DURING, error))?;
+        let problem = match row.as_deref().map(Stable::decode_row) {
+            Some(Ok((_, stable))) if ChunkSummary::of(id, pg, &stable) == summary => return Ok(Chunk::new(pg, stable)),
+            Some(Ok(_)) => "differs from the chunk index".into(),
+            Some(Err(error)) => format!("is damaged ({error})"),
+            None => "is missing".into(),
+        };
+        // The saved index may be at fault, so the next open rebuilds it and checks every row.
+        self.commit(saved_index::invalidation(), Box::new(drop));
+        Err(self.poisoned_by(DURING, MetaError { message: format!("the row of chunk {id} in sds_local.db {problem}") }))
+    }
+}

@@ -1,0 +1,178 @@
+//! What the store knows about a chunk without reading its row.
+
+use pflex_proto::{
+    ids::{ChunkId, ChunkIndex, Epoch, LayerId, PgId, PgIndex, PoolId, Sequence, Version, VtreeId},
+    sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK,
+};
+
+use crate::store::{
+    durable_and_pending_chunk::Stable,
+    journal::record::UnitId,
+    types::{ChunkEntry, ChunkState},
+};
+
+/// The number of integers in a summary. Their order is part of the saved index's format.
+pub(super) const FIELDS: usize = 14;
+pub(super) const PG_FIELD: usize = 4;
+pub(super) const LAYERS_FIELD: usize = 11;
+pub(super) const TOP_FIELD: usize = 12;
+
+/// The bit of a layer mask that stands for all layers too far below the top layer to have a bit of their own.
+const OLDER: u32 = 31;
+
+/// The resident part of a chunk's metadata: its version, its unit, and the size of its layers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ChunkSummary {
+    /// The id of the chunk stack, which is that of its base layer.
+    pub id: ChunkId,
+    /// The placement group that holds the chunk.
+    pub pg: PgId,
+    pub(in crate::store) state: ChunkState,
+    pub(in crate::store) unit: Option<UnitId>,
+    pub(in crate::store) base_blocks: u16,
+    /// The number of data blocks in all layers above 0, and the number of those layers.
+    pub(super) upper_blocks: u32,
+    pub(super) upper_layers: u32,
+    pub(super) top: LayerId,
+    /// Bit `n` is set if the chunk has the layer `top - n` and that is not layer 0; see also [`OLDER`].
+    pub(super) mask: u32,
+}
+
+/// Selects chunks in [`Store::summaries`](crate::store::Store::summaries).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ChunkFilter {
+    /// Every chunk.
+    All,
+    /// The chunks of one placement group.
+    Pg(PgId),
+    /// The chunks whose top layer is this one or a newer one.
+    LayerAtLeast(LayerId),
+}
+
+impl ChunkFilter {
+    pub(super) fn accepts(self, summary: &ChunkSummary) -> bool {
+        match self {
+            Self::All => true,
+            Self::Pg(pg) => summary.pg == pg,
+            Self::LayerAtLeast(layer) => summary.top >= layer,
+        }
+    }
+}
+
+impl ChunkSummary {
+    pub(in crate::store) fn of(id: ChunkId, pg: PgId, stable: &Stable) -> Self {
+        let upper = stable.layers.as_ref().map_or(&[][..], |layers| &layers.all);
+        let top = upper.last().map_or(LayerId(0), |layer| layer.number);
+        Self {
+            id,
+            pg,
+            state: stable.state(),
+            unit: stable.unit,
+            base_blocks: stable.written.len() as u16,
+            upper_blocks: upper.iter().map(|layer| layer.mappings().len() as u32).sum(),
+            upper_layers: upper.len() as u32,
+            top,
+            mask: upper.iter().fold(0, |mask, layer| mask | 1 << (top.0 - layer.number.0).min(OLDER)),
+        }
+    }
+
+    /// Returns the chunk's id and version, as listed for comparing replicas.
+    pub const fn entry(&self) -> ChunkEntry {
+        ChunkEntry { chunk: self.id, version: self.state.version() }
+    }
+
+    /// Whether the base layer has a unit (1 MiB extent) of its own.
+    pub const fn has_unit(&self) -> bool {
+        self.unit.is_some()
+    }
+
+    /// Whether the chunk has no layer above 0.
+    pub const fn is_plain(&self) -> bool {
+        self.upper_layers == 0
+    }
+
+    /// Returns the number of blocks with data in all layers.
+    pub fn blocks(&self) -> u64 {
+        u64::from(self.base_blocks) + u64::from(self.upper_blocks)
+    }
+
+    /// Returns the device blocks allocated to the chunk. The base layer occupies a whole MiB, however little of it is
+    /// written.
+    pub fn allocated_blocks(&self) -> u64 {
+        u64::from(self.upper_blocks) + if self.has_unit() { BLOCKS_PER_CHUNK.into() } else { 0 }
+    }
+
+    /// Returns the chunk's newest layer, or 0 for a plain chunk.
+    pub const fn top_layer(&self) -> LayerId {
+        self.top
+    }
+
+    /// Whether the chunk may have data or zero markers in `layer`. `false` is always exact.
+    pub fn may_have(&self, layer: LayerId) -> bool {
+        if layer == LayerId(0) {
+            return self.base_blocks > 0;
+        }
+        self.top.0.checked_sub(layer.0).is_some_and(|below| self.mask >> below.min(OLDER) & 1 == 1)
+    }
+
+    /// Returns the chunk's layers in ascending order, or `None` if only its row can tell.
+    pub fn layers(&self) -> Option<Vec<LayerId>> {
+        let base = (self.base_blocks > 0).then_some(LayerId(0));
+        let upper = (0..OLDER).rev().filter(|below| self.mask >> below & 1 == 1);
+        let upper = upper.map(|below| LayerId(self.top.0.wrapping_sub(below)));
+        (self.mask >> OLDER == 0).then(|| base.into_iter().chain(upper).collect())
+    }
+
+    pub(in crate::store) fn exists(&self) -> bool {
+        self.state != ChunkState::Absent
+    }
+
+    pub(super) fn to_fields(self) -> [u64; FIELDS] {
+        let (state, version) = match self.state {
+            ChunkState::Absent => (0, Version::ZERO),
+            ChunkState::Unsynced => (1, Version::ZERO),
+            ChunkState::At(version) => (2, version),
+        };
+        [
+            self.id.vtree.0,
+            self.id.layer.0.into(),
+            self.id.index.0,
+            self.pg.pool.0.into(),
+            self.pg.index.0.into(),
+            state,
+            version.epoch.0,
+            version.sequence.0,
+            self.unit.map_or(0, |unit| u64::from(unit.0) + 1),
+            self.base_blocks.into(),
+            self.upper_blocks.into(),
+            self.upper_layers.into(),
+            self.top.0.into(),
+            self.mask.into(),
+        ]
+    }
+
+    /// Builds a summary from `field`, which returns the integers of [`Self::to_fields`] by position.
+    #[inline]
+    pub(super) fn from_fields(field: impl Fn(usize) -> u64) -> Self {
+        Self {
+            id: Self::id_from_fields(&field),
+            pg: PgId { pool: PoolId(field(3) as u32), index: PgIndex(field(PG_FIELD) as u32) },
+            state: match field(5) {
+                0 => ChunkState::Absent,
+                1 => ChunkState::Unsynced,
+                _ => ChunkState::At(Version { epoch: Epoch(field(6)), sequence: Sequence(field(7)) }),
+            },
+            unit: field(8).checked_sub(1).map(|unit| UnitId(unit as u32)),
+            base_blocks: field(9) as u16,
+            upper_blocks: field(10) as u32,
+            upper_layers: field(LAYERS_FIELD) as u32,
+            top: LayerId(field(TOP_FIELD) as u32),
+            mask: field(13) as u32,
+        }
+    }
+
+    #[inline]
+    pub(super) fn id_from_fields(field: impl Fn(usize) -> u64) -> ChunkId {
+        ChunkId { vtree: VtreeId(field(0)), layer: LayerId(field(1) as u32), index: ChunkIndex(field(2)) }
+    }
+}
