@@ -224,7 +224,8 @@ bench-rebuild: setup build ## rebuild after a permanent server failure, under lo
 bench-snapshots: setup build ## cost of snapshots and clones; ARGS="--ceph-pool rbd" compares with a running Ceph
 	@scripts/bench/bench-snapshots.sh $(ARGS)
 
-bench-store: setup build ## restart time and memory use of a server with 100 GiB of chunks
+bench-store: setup build ## memory, restart time and paged IO of a server with 2 TiB; ARGS="--baseline BINARY" compares
+	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-sds --bin store-fill
 	@scripts/bench/bench-store.sh $(ARGS)
 
 bench-fair: setup build ## fairness among 64 busy volumes on one client: minimum and maximum IOPS

@@ -1,64 +1,208 @@
 #!/usr/bin/env bash
-# Measures a server that stores many chunks: restart time after a clean shutdown and after a kill, and memory use. Two
-# servers with two copies, so each holds all data.
-# usage: bench-store.sh [--chunks-of 50GiB]
-#   --chunks-of  size of each of two volumes. One 4 KiB block is written per 1 MiB chunk, so the tables are as large as
-#                for full volumes. The second volume shows the growth in memory
+# Measures how a storage server's memory and restart time grow with its data, at two sizes ten times apart, and what
+# paging metadata costs 4 KiB random IO. One real server with one copy, through NBD. Needs about 10 GB of disk.
+# usage: bench-store.sh [--size 2TiB] [--memory-limit 224MiB] [--snapshot-blocks 2] [--seconds 2] [--rounds 3]
+#                       [--baseline BINARY]
+#   --size             the larger size
+#   --memory-limit     the server's. The default is the smallest, and gives a cache of 16 MiB
+#   --snapshot-blocks  blocks of each chunk that are rewritten, each after a random one of the 126 snapshots
+#   --baseline         also runs this older build as the server of the smaller store, in alternating turns
+#
+# What is synthetic: `store-fill` writes the chunks and the snapshots' blocks while the server is stopped, through the
+# real store and database, in the order of their offsets. Every row is full (256 checksums), but the data is zeros that
+# are never written, so the device is a sparse file and its journal mostly zeros. The volume and the snapshots are real.
+# For the conversion, `store-fill` deletes the derived tables, which leaves the store as release 0.3.0 writes it.
+#
+# The two IO jobs touch equally many blocks, all with real data: one in each chunk of a wide range, or 32 in each chunk
+# of a range a 32nd as large. The device and the database leave the page cache before each job. A small limit also
+# shortens the journal, so they run without a limit too: that is the figure to compare with the baseline.
 set -euo pipefail
+shopt -s inherit_errexit
 . "$(dirname "$0")/../lib/lib.sh"
 . "$(dirname "$0")/../lib/cluster.sh"
 
-size=50GiB
+size=2TiB memory_limit=224MiB snapshot_blocks=2 seconds=2 rounds=3 baseline=''
 while [ $# -gt 0 ]; do
   case $1 in
-    --chunks-of) size=$2; shift 2 ;;
+    --size) size=$2; shift 2 ;;
+    --memory-limit) memory_limit=$2; shift 2 ;;
+    --snapshot-blocks) snapshot_blocks=$2; shift 2 ;;
+    --seconds) seconds=$2; shift 2 ;;
+    --rounds) rounds=$2; shift 2 ;;
+    --baseline) baseline=$2; shift 2 ;;
     *) die "unknown argument $1 (see the usage in scripts/bench/bench-store.sh)" ;;
   esac
 done
+store_fill=${STORE_FILL:-$(dirname "$pflex")/store-fill}
+[ -x "$store_fill" ] || die "$store_fill is missing: run 'make bench-store'"
+large=$(($(numfmt --from=iec-i "${size%B}") >> 20))
+small=$((large / 10)) snapshots=126
+row_bytes=1100      # a full row on disk; it is larger in the cache
+writes_before_kill=10000
+results=$target_dir/scratch/store-results
+builds=(current ${baseline:+baseline})
 
-chunks=$(($(numfmt --from=iec-i "${size%B}") >> 20))
-memory_kib() { awk '/^VmRSS/ { print $2 }' "/proc/$(process_pid sds1)/status"; }
-rests() { "$pflex" device stats --sds sds1 -o json | jq -e '.[0].journal_percent == 0'; }
-# Prints the memory use once the journal is empty and the allocator has released idle pages (after ten seconds).
-memory_at_rest_kib() { wait_for 300 "the journal to be empty" rests || return; sleep 15; memory_kib; }
-# Succeeds once the server has opened its device, replayed the journal and registered, and its PGs are in sync.
-serves() { "$pflex" device stats --sds sds1 -o json 2>/dev/null | jq -e 'length == 1' && "$pflex" status --check; }
-# Limit the number of writes: fio counts bytes written, not bytes skipped, and would make 256 passes.
-fill() {
-  volume_ready "$1" "$size" || die "the volume cannot be opened"
-  fio --name=fill --ioengine=nbd --uri="$(nbd_uri "$1")" --size="${size%B}" --rw=write:1020k --bs=4k --iodepth=32 \
-    --number_ios="$chunks" >/dev/null
+# record FIGURE VALUE: adds a sample for $build and $chunks. `figure BUILD CHUNKS FIGURE` prints their median.
+record() { echo "$2" >>"$results/$build-$chunks-$1"; }
+figure() { median <"$results/$1-$2-$3"; }
+
+metric() {
+  curl -sf "http://127.0.0.1:$((9200 + port_offset))/metrics" |
+    awk -v name="^$1[{ ]" '$0 ~ name { sum += $NF; n++ } END { if (!n) exit 1; printf "%.0f\n", sum }' ||
+    die "the server has no metric $1"
+}
+job() { fio --name=job --ioengine=nbd --uri="$(nbd_uri data)" --bs=4k --iodepth=32 --randrepeat=0 "$@"; }
+anywhere() { job --size="${chunks}m" --norandommap "$@" >/dev/null; }
+responds() { "$pflex" device stats --sds sds1 -o json | jq -e 'length == 1'; }
+stop() { process_stop sds1; }
+
+# Starts the server with $build, and returns once it has served reads of all PGs. `unlimited` is the current build
+# without a memory limit.
+start() {
+  local config=$cluster_dir/sds1/config.toml
+  sed -i '/^memory_limit/d' "$config"
+  [ "$build" != current ] || sed -i "1i memory_limit = \"$memory_limit\"" "$config"
+  if [ "$build" = baseline ]; then pflex=$baseline process_start sds1; else process_start sds1; fi
+  wait_for 120 "sds1 to respond" responds
+  anywhere --rw=randread --number_ios=512
 }
 
-# start_again HOW: prints milliseconds until the process responds, and until the cluster is healthy.
-start_again() {
-  local start answers
-  start=$(now_ms)
-  process_start sds1
-  wait_for 120 "sds1 to respond" sh -c "'$pflex' device stats --sds sds1 -o json | jq -e 'length == 1'" >/dev/null
-  answers=$(($(now_ms) - start))
-  wait_for 120 "sds1 to be in sync" serves
-  printf '%-34s %8s ms until it responds, %8s ms until all is in sync; then %s KiB\n' "$1" "$answers" \
-    "$(($(now_ms) - start))" "$(memory_kib)"
+# timed_start FIGURE: records the processor time that the server needs until it serves, in ms.
+timed_start() {
+  local fields
+  start
+  read -ra fields < <(sed 's/.*) //' "/proc/$(process_pid sds1)/stat")
+  record "$1" $(((fields[11] + fields[12]) * 1000 / $(getconf CLK_TCK)))
 }
 
-cluster_start store 24000 --sds 2 --device-size 160GiB
-# By default each chunk takes its whole megabyte of the disk.
-for name in sds1 sds2; do
-  process_kill "$name"
-  sed -i '/^\[\[device\]\]/a sparse = true' "$cluster_dir/$name/config.toml"
-done
-cluster_up
-empty=$(memory_kib)
-fill first
-half=$(memory_at_rest_kib)
-fill second
-all=$(memory_at_rest_kib)
-printf '%-34s %8s KiB with nothing stored, %s with %s chunks, %s with %s: %s MiB with a TiB\n' "memory" "$empty" \
-  "$half" "$chunks" "$all" "$((2 * chunks))" "$(((half + (all - half) * ((1 << 20) - chunks) / chunks) / 1024))"
-pid=$(process_pid sds1)
-kill -TERM "$pid"
-wait_for 60 "sds1 to exit" sh -c "! kill -0 $pid 2>/dev/null"
-start_again "restart after a clean shutdown"
-process_kill sds1
-start_again "restart after a kill"
+# memory FIGURE: records the resident memory beside the cache in MiB, after reads that fill the cache. The allocator
+# releases idle pages after ten seconds.
+memory() {
+  local cache=0 resident
+  anywhere --rw=randread --time_based --runtime=2
+  sleep 9
+  [ "$build" = baseline ] || cache=$(metric pflex_sds_cache_usage_bytes)
+  resident=$(awk '/^VmRSS/ { print $2 }' "/proc/$(process_pid sds1)/status")
+  record "$1" $(((resident * 1024 - cache) >> 20))
+  record "$1-cache" $((cache >> 20))
+}
+
+offline() { "$store_fill" "$cluster_dir/sds1/device0" "$cluster_dir/sds1/data/sds_local.db" "$@"; }
+
+# The first start of the current build after the baseline's converts the store, so it is not timed.
+restarts() {
+  start; stop
+  timed_start clean
+  memory plain
+  anywhere --rw=randwrite --number_ios="$writes_before_kill"
+  process_kill sds1
+  wait_for 30 "sds1 to exit" sh -c "! grep -q . /proc/$(cat "$cluster_dir/sds1/pid")/cmdline"
+  timed_start killed
+  stop
+}
+
+# io RW RANGE MIB STRIDE-KIB: records the IOPS of random IO to one block in each stride of the first MiB.
+io() {
+  local file
+  job --rw=read:1020k --size="$3m" --number_ios="$(($3 < narrow ? $3 : narrow))" >/dev/null
+  for file in "$cluster_dir"/sds1/{device0,data/sds_local.db/*.sst}; do
+    # A compaction may have removed the file.
+    dd if="$file" iflag=nocache count=0 status=none 2>/dev/null || true
+  done
+  job --rw="rand$1" --size="$3m" --blockalign="$4k" --norandommap --time_based --runtime="$seconds" \
+    --output-format=json --output="$cluster_dir/job.json" >/dev/null
+  record "$1-$2" "$(sed -n '/^{/,$p' "$cluster_dir/job.json" | jq ".jobs[0].$1.iops | floor")"
+}
+
+paged_io() {
+  local cache wide narrow build=current rw
+  start
+  sleep 2 # the server divides its memory once a second
+  cache=$(metric pflex_sds_cache_limit_bytes)
+  wide=$((10 * cache / row_bytes < chunks ? 10 * cache / row_bytes + 1 : chunks))
+  narrow=$((wide / 32))
+  record times-the-cache "$(awk "BEGIN { printf \"%.1f\", $wide * $row_bytes / $cache }")"
+  # fio counts bytes written, not bytes skipped, and would make many passes without a limit.
+  job --rw=write:1020k --size="${wide}m" --number_ios="$wide" >/dev/null
+  job --rw=write:28k --size="${narrow}m" --number_ios=$((32 * narrow)) >/dev/null
+  stop
+  for _ in $(seq "$rounds"); do
+    for build in unlimited "${builds[@]}"; do
+      start
+      for rw in read write; do
+        io "$rw" narrow "$narrow" 32
+        io "$rw" wide "$wide" 1024
+      done
+      stop
+    done
+  done
+}
+
+# measure CHUNKS BUILD...: runs in a subshell, whose exit removes the cluster.
+measure() (
+  chunks=$1 build=current; shift
+  say "bench-store: $((chunks >> 10)) GiB"
+  cluster_start store 24000 --mdm 1 --sds 1 --device-size "$((chunks * 3 / 2 + 4096))MiB"
+  volume_ready data "${chunks}MiB" || die "the volume cannot be opened"
+  read -r tree volume < <("$pflex" volume show data -o json | jq -r '"\(.vtree_id) \(.id)"')
+  stop
+  # By default the server would allocate each chunk's megabyte of the disk.
+  sed -i '/^\[\[device\]\]/a sparse = true' "$cluster_dir/sds1/config.toml"
+  offline chunks "$tree" "$volume" "$chunks"
+  for build in "$@"; do restarts; done
+  build=current
+  [ "$chunks" = "$large" ] || paged_io
+  start; stop
+  offline forget-index
+  timed_start converted
+
+  for n in $(seq "$snapshots"); do "$pflex" snapshot create "data@s$n" >/dev/null; done
+  stop
+  offline scatter "$tree" "$volume" "$chunks" "$snapshots" "$snapshot_blocks"
+  for build in "$@"; do timed_start layered-clean; memory layered; stop; done
+  build=current
+  start; stop; start
+  for n in $(seq 2 2 "$snapshots"); do "$pflex" snapshot delete "data@s$n" --yes >/dev/null 2>&1; done
+  memory merging
+)
+
+line() { printf '%-58s %10s %10s %14s %10s  %s\n' "$@"; }
+# growth TITLE FIGURE AIM: the figure at both sizes, its growth between them for a TiB, and the baseline's.
+growth() {
+  local at_small at_large before=-
+  at_small=$(figure current "$small" "$2") at_large=$(figure current "$large" "$2")
+  [ ! -e "$results/baseline-$small-$2" ] || before=$(figure baseline "$small" "$2")
+  line "$1" "$at_small" "$at_large" $(((at_large - at_small) * (1 << 20) / (large - small))) "$before" "${3:-}"
+}
+ratio() { awk "BEGIN { printf \"%.2f\", $1 / $2 }"; }
+
+report() {
+  local rw build narrow wide
+  line "memory_limit $memory_limit" "$((small >> 10)) GiB" "$((large >> 10)) GiB" "per added TiB" \
+    "baseline" "aim for a TiB"
+  growth "resident memory beside the cache, MiB" plain 64
+  growth "  the cache, MiB" plain-cache
+  growth "the same with $snapshots snapshots, $snapshot_blocks blocks of each chunk" layered 64
+  growth "the same while half of them are being merged away" merging 64
+  growth "processor time of a restart, ms" clean 300
+  growth "  after a kill, $writes_before_kill writes before it" killed 300
+  growth "  with the snapshots" layered-clean 300
+  growth "  of the one-time conversion" converted
+  echo
+  line "4 KiB random IO at depth 32, IOPS, medians of $rounds" "fits" \
+    "$(figure current "$small" times-the-cache) caches" "ratio" "" "aim"
+  for rw in read write; do
+    for build in unlimited "${builds[@]}"; do
+      narrow=$(figure "$build" "$small" "$rw-narrow") wide=$(figure "$build" "$small" "$rw-wide")
+      line "${rw}s, $build" "$narrow" "$wide" "$(ratio "$wide" "$narrow")" "" \
+        "$([ "$build" != current ] || echo "0.7 or more")"
+    done
+  done
+}
+
+rm -rf "$results"
+mkdir -p "$results"
+measure "$small" "${builds[@]}"
+measure "$large" current
+report
+rm -r "$results"
