@@ -81,6 +81,12 @@ pub enum FrameKind {
     Changes = 19,
     /// The frame carries a changed-block query (`ChangesRequest`) with a single-use IO token.
     ChangesWithToken = 20,
+    /// `data::CandidatesRequest`, only to devices that speak `data::CANDIDATES_SINCE`.
+    Candidates = 21,
+    /// The frame carries a `CandidatesRequest` with a single-use IO token (`data::WithToken`).
+    CandidatesWithToken = 22,
+    /// The frame carries a `data::CandidatesReply`, the chunks of a range that may hold data or may have changed.
+    CandidatesReply = 23,
     /// A message between two replicas of a placement group; the SDS defines its format.
     Replication = 32,
     /// A lease request or grant between two SDSs; the SDS defines it.
@@ -112,6 +118,9 @@ impl FrameKind {
             18 => Self::ZerosReply,
             19 => Self::Changes,
             20 => Self::ChangesWithToken,
+            21 => Self::Candidates,
+            22 => Self::CandidatesWithToken,
+            23 => Self::CandidatesReply,
             32 => Self::Replication,
             33 => Self::Lease,
             34 => Self::Copy,

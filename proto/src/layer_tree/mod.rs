@@ -125,8 +125,9 @@ pub struct Merge {
     pub end: u16,
 }
 
-/// The layers and shrink boundaries of a snapshot tree that one volume or snapshot reads through.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// The layers and shrink boundaries of a snapshot tree that one volume or snapshot reads through. The default sees
+/// nothing.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct View {
     /// The snapshot layers that a volume sees, as inclusive ranges of layer numbers, newest first.
     ranges: Vec<(LayerId, LayerId)>,
@@ -345,6 +346,20 @@ impl View {
         }
         let ends = self.boundaries.iter().filter(|end| end.under > layer);
         ends.map(|end| blocks_before(end.from, chunk)).min().unwrap_or(BLOCKS_PER_CHUNK as u16)
+    }
+
+    /// Returns a layer below which both views see the same [blocks](Self::blocks) of every layer, in all chunks up to
+    /// and including `last`. `None` if that holds for all layers.
+    pub fn lowest_difference(&self, other: &Self, last: ChunkIndex) -> Option<LayerId> {
+        let cuts = |end: &&ShrinkBoundary| blocks_before(end.from, last) < BLOCKS_PER_CHUNK as u16;
+        let is_shared = |end| self.boundaries.contains(end) && other.boundaries.contains(end);
+        if !self.boundaries.iter().chain(&other.boundaries).filter(cuts).all(is_shared) {
+            return Some(LayerId(0));
+        }
+        // Membership changes only where a range starts or ends.
+        let ranges = self.ranges.iter().chain(&other.ranges);
+        let edges = ranges.flat_map(|(first, last)| [*first, LayerId(last.0.saturating_add(1))]);
+        edges.filter(|layer| self.contains(*layer) != other.contains(*layer)).min()
     }
 
     fn contains(&self, layer: LayerId) -> bool {

@@ -206,6 +206,28 @@ fn every_volume_shows_what_was_written_to_it_however_replicas_merge() {
 }
 
 #[test]
+fn two_views_agree_on_all_layers_below_their_lowest_difference() {
+    for seed in 0..50 {
+        let mut world = World::new(seed, Planted::Nothing);
+        (0..80).for_each(|_| world.random_step());
+        let tree = world.trees.last().unwrap();
+        let layers: BTreeSet<_> = world.trees.iter().flat_map(|tree| &tree.live).map(|node| node.layer).collect();
+        let views: Vec<_> = world.volumes.iter().map(|it| tree.view(it.head)).chain([View::default()]).collect();
+        for (one, other) in views.iter().flat_map(|one| views.iter().map(move |other| (one, other))) {
+            for last in 0..CHUNKS {
+                let differs = |layer: &LayerId| {
+                    (0..=last).map(ChunkIndex).any(|chunk| one.blocks(*layer, chunk) != other.blocks(*layer, chunk))
+                };
+                let exact = layers.iter().copied().find(differs);
+                let found = one.lowest_difference(other, ChunkIndex(last));
+                assert!(exact.is_none() || found.is_some() && found <= exact, "seed {seed}: {one:?}, {other:?}");
+                assert!(one.boundaries != other.boundaries || found == exact, "seed {seed}: {one:?}, {other:?}");
+            }
+        }
+    }
+}
+
+#[test]
 fn deleted_clones_and_snapshots_leave_few_records() {
     let mut tree = Tree::new();
     let mut head = LayerId(0);

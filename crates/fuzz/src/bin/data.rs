@@ -10,9 +10,9 @@ use pflex_proto::{
     auth::io_token,
     codec::Wire,
     data::{
-        AllocationReply, AllocationRequest, ChangesRequest, CopyRequest, FlushReply, FlushRequest, Hello, HelloReply,
-        OpenSession, ReadReply, ReadRequest, Refusal, SessionOpened, WithToken, WriteReply, WriteRequest, ZerosReply,
-        ZerosRequest,
+        AllocationReply, AllocationRequest, CandidatesReply, CandidatesRequest, ChangesRequest, CopyRequest,
+        FlushReply, FlushRequest, Hello, HelloReply, OpenSession, ReadReply, ReadRequest, Refusal, SessionOpened,
+        WithToken, WriteReply, WriteRequest, ZerosReply, ZerosRequest,
     },
     frame::{FrameKind, encode_frame_with},
 };
@@ -28,7 +28,7 @@ fn decodes<T: Wire>(bytes: &[u8]) {
 
 fuzz_target!(|bytes: &[u8]| {
     let Some((&[kind, payload], body)) = bytes.split_first_chunk() else { return };
-    match kind % 22 {
+    match kind % 24 {
         0 => decodes::<Hello>(body),
         1 => decodes::<HelloReply>(body),
         2 => decodes::<OpenSession>(body),
@@ -51,6 +51,8 @@ fuzz_target!(|bytes: &[u8]| {
         }
         18 => decodes::<WithToken<ChangesRequest>>(body),
         19 => decodes::<CopyRequest>(body),
+        22 => decodes::<WithToken<CandidatesRequest>>(body),
+        23 => decodes::<CandidatesReply>(body),
         _ => {
             // Build a stream of two data-protocol frames, of which the second may be truncated or corrupted.
             let mut stream = Vec::new();

@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pflex_common::telemetry::trace::{ActiveSpan, Context, Kind};
-use pflex_proto::data::{AllocationReply, Checksums, Refusal, WriteKind, ZerosReply};
-use pflex_proto::ids::{ClusterId, DeviceId, Epoch, OperationId, ProcessId, SdcId, VolatilityId, VolumeId};
+use pflex_proto::data::{AllocationReply, CandidatesReply, Checksums, Refusal, WriteKind, ZerosReply};
+use pflex_proto::ids::{ChunkIndex, ClusterId, DeviceId, Epoch, OperationId, ProcessId, SdcId, VolatilityId, VolumeId};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
@@ -48,6 +48,8 @@ pub enum Operation {
     Changes(VolumeId),
     /// Report which of this many chunks, starting at the request's chunk, are all zeros.
     Zeros(u32),
+    /// Report which chunks, starting at the request's chunk, may hold data or may have changed.
+    Candidates(CandidateQuery),
     /// Write the request's byte range within one chunk.
     Write(Write),
     /// Make the PG's acknowledged writes durable. The id is the one they were acknowledged under; it changes if the PG
@@ -56,6 +58,17 @@ pub enum Operation {
     /// Open a newer IO session at the device, so that no earlier request can execute unless the primary has already
     /// ordered it (safety rule S9).
     Fence,
+}
+
+/// The parameters of a ranged query; see `CandidatesRequest`.
+#[derive(Clone, Copy, Debug)]
+pub struct CandidateQuery {
+    /// The exclusive end of the range.
+    pub end: ChunkIndex,
+    /// The snapshot to compare with; `None` asks for data.
+    pub since: Option<VolumeId>,
+    /// The maximum number of chunks in the reply.
+    pub limit: u32,
 }
 
 /// A write within one chunk.
@@ -100,6 +113,8 @@ pub enum DeviceReply {
     Allocation(AllocationReply),
     /// The chunks that are all zeros; empty if the server's protocol version lacks the query.
     Zeros(ZerosReply),
+    /// One page of a ranged query; it covers no PG if the server's protocol version lacks the query.
+    Candidates(Box<CandidatesReply>),
     /// The write was acknowledged. In a writeback pool, the id identifies the PG's write cache, and changes if that is
     /// lost.
     Written(VolatilityId),

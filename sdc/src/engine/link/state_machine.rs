@@ -16,9 +16,9 @@ use pflex_common::telemetry::trace::Context;
 use pflex_proto::auth::io_token::{SessionKey, TokenKey};
 use pflex_proto::codec::Wire;
 use pflex_proto::data::{
-    AllocationReply, AllocationRequest, CHANGES_SINCE, ChangesRequest, FlushReply, FlushRequest, IoHeader, OpenSession,
-    ReadReply, ReadRequest, Refusal, RefusalCode, SessionOpened, WithToken, WriteReply, WriteRequest, ZEROS_SINCE,
-    ZerosReply, ZerosRequest,
+    AllocationReply, AllocationRequest, CANDIDATES_SINCE, CHANGES_SINCE, CandidatesRequest, ChangesRequest, FlushReply,
+    FlushRequest, IoHeader, OpenSession, ReadReply, ReadRequest, Refusal, RefusalCode, SessionOpened, WithToken,
+    WriteReply, WriteRequest, ZEROS_SINCE, ZerosReply, ZerosRequest,
 };
 use pflex_proto::frame::{
     FrameError, FrameHeader, FrameKind, HEADER_SIZE, TRACES_SINCE, TraceBytes, encode_frame, encode_traced_frame,
@@ -27,7 +27,7 @@ use pflex_proto::ids::{DeviceId, Generation, SessionId, VolumeId};
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::{AttemptError, DeviceReply, Operation, Submission};
+use super::{AttemptError, CandidateQuery, DeviceReply, Operation, Submission};
 use crate::{
     engine::{Generations, pg_routing_table::Routes},
     socket_read_and_writev::Output,
@@ -114,6 +114,8 @@ pub(super) struct LinkState {
     supports_zeros: bool,
     /// Whether the data protocol version negotiated with the device supports changed-block queries.
     supports_changes: bool,
+    /// Whether the data protocol version negotiated with the device supports ranged queries.
+    supports_candidates: bool,
     generations: Arc<Generations>,
     request_timeout: Duration,
     next_request_id: u64,
@@ -137,6 +139,7 @@ impl LinkState {
             supports_traces: version >= TRACES_SINCE,
             supports_zeros: version >= ZEROS_SINCE,
             supports_changes: version >= CHANGES_SINCE,
+            supports_candidates: version >= CANDIDATES_SINCE,
             generations,
             request_timeout,
             next_request_id: 1,
@@ -278,6 +281,15 @@ impl LinkState {
                 );
                 self.output.put(&self.scratch);
             }
+            Operation::Candidates(_) if !self.supports_candidates => {
+                return submission.complete(Ok(DeviceReply::Candidates(Box::default())));
+            }
+            &Operation::Candidates(CandidateQuery { end, since, limit }) => {
+                let kinds = (FrameKind::Candidates, FrameKind::CandidatesWithToken);
+                let message = CandidatesRequest { io, end, since, limit };
+                encode_with_mac(&mut self.scratch, kinds, from, 0, key, message, operation_token);
+                self.output.put(&self.scratch);
+            }
             Operation::Write(write) => {
                 let message = WriteRequest {
                     io,
@@ -357,6 +369,7 @@ impl LinkState {
             }
             FrameKind::AllocationReply => Ok(DeviceReply::Allocation(header.decode::<AllocationReply>(body)?)),
             FrameKind::ZerosReply => Ok(DeviceReply::Zeros(header.decode::<ZerosReply>(body)?)),
+            FrameKind::CandidatesReply => Ok(DeviceReply::Candidates(Box::new(header.decode(body)?))),
             FrameKind::WriteReply => Ok(DeviceReply::Written(header.decode::<WriteReply>(body)?.volatility)),
             FrameKind::FlushReply => Ok(DeviceReply::Flushed(header.decode::<FlushReply>(body)?.volatility)),
             FrameKind::Hello
@@ -372,6 +385,8 @@ impl LinkState {
             | FrameKind::Zeros
             | FrameKind::Changes
             | FrameKind::ChangesWithToken
+            | FrameKind::Candidates
+            | FrameKind::CandidatesWithToken
             | FrameKind::Copy
             | FrameKind::Replication
             | FrameKind::Lease => return Err(ConnectionFault::Unexpected(header.kind)),
@@ -386,6 +401,7 @@ impl LinkState {
                 | (Operation::Read, Ok(DeviceReply::Read(_)))
                 | (Operation::Allocation | Operation::Changes(_), Ok(DeviceReply::Allocation(_)))
                 | (Operation::Zeros(_), Ok(DeviceReply::Zeros(_)))
+                | (Operation::Candidates(_), Ok(DeviceReply::Candidates(_)))
                 | (Operation::Write(_), Ok(DeviceReply::Written(_)))
                 | (Operation::Flush(_), Ok(DeviceReply::Flushed(_))) => true,
                 (_, Ok(_)) => false,

@@ -73,6 +73,7 @@ async fn query_part(
         Ok(
             DeviceReply::Read(_)
             | DeviceReply::Zeros(_)
+            | DeviceReply::Candidates(_)
             | DeviceReply::Done
             | DeviceReply::Written(_)
             | DeviceReply::Flushed(_),

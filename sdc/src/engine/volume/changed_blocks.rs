@@ -57,6 +57,7 @@ impl Volume {
             DeviceReply::Allocation(reply) => Ok((part, reply)),
             DeviceReply::Read(_)
             | DeviceReply::Zeros(_)
+            | DeviceReply::Candidates(_)
             | DeviceReply::Done
             | DeviceReply::Written(_)
             | DeviceReply::Flushed(_) => Err(IoError::Failed("unexpected reply to a changed-block query".to_owned())),

@@ -381,6 +381,7 @@ impl Volume {
                 DeviceReply::Done
                 | DeviceReply::Allocation(_)
                 | DeviceReply::Zeros(_)
+                | DeviceReply::Candidates(_)
                 | DeviceReply::Written(_)
                 | DeviceReply::Flushed(_) => {
                     return Err(IoError::Failed("unexpected reply to a read".to_owned()));

@@ -182,6 +182,7 @@ impl WritePart {
             DeviceReply::Read(_)
             | DeviceReply::Allocation(_)
             | DeviceReply::Zeros(_)
+            | DeviceReply::Candidates(_)
             | DeviceReply::Flushed(_)
             | DeviceReply::Done => Err(IoError::Failed("unexpected reply to a write".to_owned())),
         }

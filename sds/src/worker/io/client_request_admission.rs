@@ -9,8 +9,9 @@ use pflex_proto::{
     auth::io_token,
     codec::Wire,
     data::{
-        AllocationRequest, ChangesRequest, Checksums, FlushReply, FlushRequest, IoHeader, OpenSession, ReadRequest,
-        RefusalCode, SessionOpened, WithToken, WriteKind, WriteRequest, ZerosRequest,
+        AllocationRequest, CandidatesReply, CandidatesRequest, ChangesRequest, Checksums, FlushReply, FlushRequest,
+        IoHeader, OpenSession, ReadRequest, RefusalCode, SessionOpened, WithToken, WriteKind, WriteRequest,
+        ZerosRequest,
     },
     frame::{FrameKind, TraceBytes},
     ids::{ClusterId, LogTime, Member, OperationId, ProcessId, SdcId, VolumeId},
@@ -101,6 +102,7 @@ impl ClientIo {
             FrameKind::Changes | FrameKind::ChangesWithToken => self.on_changes(requests, cx, id, &frame),
             FrameKind::Flush => self.on_flush(requests, cx, id, &frame),
             FrameKind::Zeros => self.on_zeros(requests, cx, id, &frame),
+            FrameKind::Candidates | FrameKind::CandidatesWithToken => self.on_candidates(requests, cx, id, &frame),
             FrameKind::Hello
             | FrameKind::HelloReply
             | FrameKind::SessionOpened
@@ -109,6 +111,7 @@ impl ClientIo {
             | FrameKind::WriteReply
             | FrameKind::FlushReply
             | FrameKind::ZerosReply
+            | FrameKind::CandidatesReply
             | FrameKind::Refusal
             | FrameKind::Copy
             | FrameKind::Replication
@@ -327,6 +330,27 @@ impl ClientIo {
         Ok(())
     }
 
+    fn on_candidates(
+        &mut self,
+        requests: &mut Requests,
+        cx: &mut RequestContext<'_>,
+        id: ConnectionId,
+        frame: &Frame,
+    ) -> Result<(), AdmissionError> {
+        let (request, token): (CandidatesRequest, _) = decode_request(frame)?;
+        let attached_token = token.as_deref().map(|token| (token, OperationId(0)));
+        let (_, authorization) = self.admit(cx.env, id, &request.io, IoIntent::Read, attached_token, frame)?;
+        if let Some(since) = request.since {
+            check_comparable(cx.env, cx.heads, &request.io, since)?;
+        }
+        let reply = CandidatesReply::default();
+        cx.env.counters.reads.fetch_add(1, Relaxed);
+        cx.env.counters.completed.fetch_add(1, Relaxed);
+        requests.token_usage().record_use(cx.env, authorization.token().id, false, 0);
+        cx.connections.push(id, FrameKind::CandidatesReply, frame.header.request_id, &reply, Bytes::new());
+        Ok(())
+    }
+
     fn admit(
         &mut self,
         env: &Env,
@@ -409,6 +433,7 @@ fn decode_request<T: Wire>(frame: &Frame) -> Result<(T, Option<Vec<u8>>), Admiss
             | FrameKind::WriteWithToken
             | FrameKind::AllocationWithToken
             | FrameKind::ChangesWithToken
+            | FrameKind::CandidatesWithToken
     );
     if !has_token {
         return Ok((io_token::decode_unverified(&frame.body).map_err(malformed)?, None));
