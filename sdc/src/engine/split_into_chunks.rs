@@ -31,6 +31,13 @@ pub struct Part {
     pub length: u32,
 }
 
+impl Part {
+    /// Returns the part's bytes within the volume.
+    pub const fn range(self) -> ByteRange {
+        ByteRange::new(self.chunk.index.0 * CHUNK_SIZE as u64 + self.offset as u64, self.length as u64)
+    }
+}
+
 impl Layout {
     /// The placement group of a chunk.
     pub const fn pg_for(self, chunk: ChunkId) -> PgId {

@@ -1,8 +1,9 @@
 //! Block status: asks the primaries which parts of a volume hold data.
 //!
-//! A primary treats the query like a read of the same range, so a reported hole reflects every write acknowledged
-//! before. A chunk whose query fails or times out is reported as data, which is always safe. All queries of a request
-//! share one deadline, as the parts of a read do.
+//! A ranged query finds the chunks that may hold data, and each of those is then queried for its blocks. A primary
+//! treats both like reads, so a reported hole reflects every write acknowledged before. A chunk whose query fails or
+//! times out is reported as data, which is always safe. All queries of a request share one deadline, as the parts of a
+//! read do.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use pflex_proto::sizes_and_chunk_to_pg::BLOCK_SIZE;
 use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
-use super::{AllocationAttempts, Volume};
+use super::{AllocationAttempts, Volume, candidate_chunks::Page};
 use crate::{
     block::{ByteRange, Extent, ExtentState, Extents, IoError},
     engine::{link::DeviceReply, split_into_chunks::Part},
@@ -20,7 +21,7 @@ use crate::{
 
 /// Maximum per-chunk queries to the primaries in flight for one block status or changed-block request.
 pub(super) const MAX_CONCURRENT_QUERIES: usize = 32;
-/// Maximum chunks that one block status request covers (1 GiB). The client gets the rest with further requests.
+/// Maximum per-chunk queries for one block status request. The client gets the rest with further requests.
 pub(super) const MAX_CHUNKS: usize = 1024;
 
 /// Returns up to `max` extents from the start of `range`. They may not cover the whole range.
@@ -30,45 +31,69 @@ pub(super) async fn extents(
     max: usize,
     allowed: Duration,
 ) -> Result<Vec<Extent>, IoError> {
-    let parts = volume.spec().layout.parts(range).take(MAX_CHUNKS);
-    let length: u64 = parts.clone().map(|part| u64::from(part.length)).sum();
     let deadline = Instant::now() + allowed;
-    let answers = stream::iter(parts.map(|part| query_part(volume, part, deadline))).buffered(MAX_CONCURRENT_QUERIES);
+    let page = volume.candidates(range, None, MAX_CHUNKS, allowed).await;
+    let queries = page.parts.clone().into_iter().map(|part| query_part(volume, part, deadline));
+    let answers = stream::iter(queries).buffered(MAX_CONCURRENT_QUERIES);
     pin_mut!(answers);
-    let (mut extents, mut covered) = (Extents::new(max), 0);
-    loop {
-        match timeout_at(deadline, answers.next()).await {
-            Ok(Some(answer)) => {
-                let (part, reply) = answer?;
-                append_extents(&mut extents, part, reply.as_ref());
-                covered += u64::from(part.length);
-            }
-            Ok(None) => break,
-            Err(_elapsed) => {
-                debug!(
-                    volume = %volume.id(), covered, length,
-                    "block status query timed out; reporting the rest of the range as allocated"
-                );
-                extents.push(ExtentState::Data, length - covered);
-                break;
-            }
-        }
+    let (mut extents, mut is_late) = (PageExtents::new(&page, max), false);
+    for part in page.parts {
         if extents.is_full() {
             break;
         }
+        let mut reply = None;
+        if !is_late {
+            match timeout_at(deadline, answers.next()).await {
+                Ok(answer) => reply = answer.transpose()?.flatten(),
+                Err(_elapsed) => {
+                    debug!(
+                        volume = %volume.id(), chunk = %part.chunk,
+                        "block status query timed out; reporting the remaining candidates as allocated"
+                    );
+                    is_late = true;
+                }
+            }
+        }
+        extents.push(part, reply.as_ref());
     }
-    Ok(extents.into_list())
+    Ok(extents.finish())
+}
+
+/// Builds the extents of a page from the replies for its candidates. What lies between them is a hole.
+pub(super) struct PageExtents {
+    extents: Extents,
+    offset: u64,
+    end: u64,
+}
+
+impl PageExtents {
+    pub(super) const fn new(page: &Page, max: usize) -> Self {
+        Self { extents: Extents::new(max), offset: page.range.offset.0, end: page.range.end().0 }
+    }
+
+    pub(super) const fn is_full(&self) -> bool {
+        self.extents.is_full()
+    }
+
+    /// Appends the page's next candidate.
+    pub(super) fn push(&mut self, part: Part, reply: Option<&AllocationReply>) {
+        self.extents.push(ExtentState::Hole, part.range().offset.0 - self.offset);
+        append_extents(&mut self.extents, part, reply);
+        self.offset = part.range().end().0;
+    }
+
+    /// Returns the extents. Every candidate must have been pushed, unless the list is full.
+    pub(super) fn finish(mut self) -> Vec<Extent> {
+        self.extents.push(ExtentState::Hole, self.end - self.offset);
+        self.extents.into_list()
+    }
 }
 
 /// Asks the primary which blocks of a range within one chunk are allocated. The reply is `None` if the query fails.
-async fn query_part(
-    volume: &Volume,
-    part: Part,
-    deadline: Instant,
-) -> Result<(Part, Option<AllocationReply>), IoError> {
+async fn query_part(volume: &Volume, part: Part, deadline: Instant) -> Result<Option<AllocationReply>, IoError> {
     let allowed = deadline.saturating_duration_since(Instant::now());
     match volume.attempt(part, allowed, &mut AllocationAttempts).await {
-        Ok(DeviceReply::Allocation(reply)) => Ok((part, Some(reply))),
+        Ok(DeviceReply::Allocation(reply)) => Ok(Some(reply)),
         Err(error @ (IoError::Unmapped(_) | IoError::ShuttingDown)) => Err(error),
         Ok(
             DeviceReply::Read(_)
@@ -77,20 +102,20 @@ async fn query_part(
             | DeviceReply::Done
             | DeviceReply::Written(_)
             | DeviceReply::Flushed(_),
-        ) => Ok((part, None)),
+        ) => Ok(None),
         Err(error) => {
             debug!(
                 volume = %volume.id(), chunk = %part.chunk, %error,
                 "block status query failed; reporting the range as allocated"
             );
-            Ok((part, None))
+            Ok(None)
         }
     }
 }
 
 /// Appends the extents of a range within one chunk, clipping the first and last block to it. Without the primary's
 /// reply, the whole range is reported as data.
-pub(super) fn append_extents(extents: &mut Extents, part: Part, reply: Option<&AllocationReply>) {
+fn append_extents(extents: &mut Extents, part: Part, reply: Option<&AllocationReply>) {
     let end = part.offset + part.length;
     let Some(reply) = reply else { return extents.push(ExtentState::Data, part.length.into()) };
     for block in part.offset / BLOCK_SIZE..end.div_ceil(BLOCK_SIZE) {

@@ -11,10 +11,10 @@ use pflex_proto::ids::VolumeId;
 
 use super::{
     Attempts, Target, Volume,
-    block_status::{MAX_CHUNKS, MAX_CONCURRENT_QUERIES, append_extents},
+    block_status::{MAX_CHUNKS, MAX_CONCURRENT_QUERIES, PageExtents},
 };
 use crate::{
-    block::{ByteRange, Extent, Extents, IoError},
+    block::{ByteRange, Extent, IoError},
     engine::{
         link::{DeviceReply, Operation},
         split_into_chunks::Part,
@@ -34,17 +34,18 @@ impl Volume {
         max: usize,
         allowed: Duration,
     ) -> Result<Vec<Extent>, IoError> {
-        let parts = self.spec().layout.parts(range).take(MAX_CHUNKS);
+        let page = self.candidates(range, Some(since), MAX_CHUNKS, allowed).await;
+        let mut extents = PageExtents::new(&page, max);
+        let parts = page.parts.into_iter();
         let answers =
             stream::iter(parts.map(|part| self.changes_of(since, part, allowed))).buffered(MAX_CONCURRENT_QUERIES);
         pin_mut!(answers);
-        let mut extents = Extents::new(max);
         while !extents.is_full()
             && let Some((part, reply)) = answers.try_next().await?
         {
-            append_extents(&mut extents, part, Some(&reply));
+            extents.push(part, Some(&reply));
         }
-        Ok(extents.into_list())
+        Ok(extents.finish())
     }
 
     async fn changes_of(

@@ -2,13 +2,14 @@
 //!
 //! Each part of a read or write goes through the same retry loop ([`Volume::attempt`]): find the primary, send,
 //! classify the error, back off, retry. A write also locks its range in the write tracker; see
-//! [`write_lifecycle_and_fencing`]. Block status is queried chunk by chunk; see [`block_status`].
+//! [`write_lifecycle_and_fencing`]. A long range is first narrowed down; see [`candidate_chunks`].
 //!
 //! The unit of atomicity is a 4 KiB block: the primary updates a block atomically, as seen by all clients. A write that
 //! spans blocks or chunks is not atomic. Overlapping writes of this process are serialised as a whole, but another
 //! client may see one part before another, as on any disk.
 
 mod block_status;
+mod candidate_chunks;
 mod changed_blocks;
 mod retry_backoff_and_deadline;
 mod skip_already_zero_chunks;
@@ -24,7 +25,6 @@ use futures::{StreamExt, TryStreamExt, future, stream};
 use pflex_proto::auth::io_token::Rights;
 use pflex_proto::data::WriteKind;
 use pflex_proto::ids::{ByteCount, ByteOffset, DeviceId, Epoch, OperationId, PgId, VolumeId, VtreeId};
-use pflex_proto::sizes_and_chunk_to_pg::CHUNK_SIZE;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
@@ -35,7 +35,7 @@ use super::{
     link::{AttemptError, DeviceReply, Operation, Request},
     persisted_unflushed_pgs::VolatilityIds,
     retry_policy::{RetryDecision, classify},
-    split_into_chunks::{Layout, Part, split_at_block_boundaries, whole_blocks},
+    split_into_chunks::{Layout, Part, whole_blocks},
     tokens::{VolumeAuth, per_io_token_fetcher::Plan},
     write_order_and_op_ids::WriteTracker,
 };
@@ -356,8 +356,7 @@ impl Volume {
             Some(plan) if self.spec().per_io => plan,
             Some(_) | None => return Ok(None),
         };
-        let from = part.chunk.index.0 * u64::from(CHUNK_SIZE) + u64::from(part.offset);
-        let (from, to) = (ByteOffset(from), ByteOffset(from + u64::from(part.length)));
+        let (from, to) = (part.range().offset, part.range().end());
         let requested_at = tokio::time::Instant::now();
         let plan = Plan { volume: self.id, device, operation, rights, from, to };
         let token_result = tokio::time::timeout(backoff.time_left(), self.auth.operation_token(plan)).await;
@@ -560,7 +559,7 @@ impl<G: AdmissionControl> BlockBackend for VolumeBackend<G> {
 
     async fn trim(&self, range: ByteRange, durability: Durability) -> Result<(), IoError> {
         let Some(blocks) = whole_blocks(range) else { return Ok(()) };
-        self.zero(blocks, WriteKind::Trim, durability, self.parts(blocks)).await
+        self.zero(blocks, WriteKind::Trim, durability).await
     }
 
     /// Punches holes for whole blocks, which is faster than writing. Partial blocks, and zeros that must stay
@@ -573,10 +572,7 @@ impl<G: AdmissionControl> BlockBackend for VolumeBackend<G> {
         if keep_provisioned {
             return self.write_parts(range, WriteKind::ZeroNoHole, Bytes::new(), durability, self.parts(range)).await;
         }
-        let layout = self.volume.spec().layout;
-        let count = split_at_block_boundaries(range).map(|piece| layout.parts(piece).len()).sum();
-        let parts = split_at_block_boundaries(range).flat_map(move |piece| layout.parts(piece));
-        self.zero(range, WriteKind::Zero, durability, (count, parts)).await
+        self.zero(range, WriteKind::Zero, durability).await
     }
 
     async fn extents(&self, range: ByteRange, max: usize) -> Result<Vec<Extent>, IoError> {

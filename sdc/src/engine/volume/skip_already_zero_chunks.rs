@@ -1,8 +1,8 @@
 //! TRIM and WRITE_ZEROES that skip chunks which are already zeros (safety rule S13).
 //!
-//! `mkfs` discards a whole volume that was never written. So each device is asked once about all chunks of the range
-//! for which it is the primary, and writes are sent only for chunks that are not zeros. The query is only an
-//! optimisation: a chunk whose state is unknown is written.
+//! `mkfs` discards a whole volume that was never written. So a ranged query finds the chunks that may hold data, each
+//! device is asked which of those are zeros nevertheless, and writes are sent only for the others. The queries are only
+//! an optimisation: a chunk whose state is unknown is written.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,44 +23,63 @@ use crate::{
     block::{ByteRange, Durability, IoError},
     engine::{
         link::{DeviceReply, Operation},
-        split_into_chunks::Part,
+        split_into_chunks::{Part, split_at_block_boundaries},
     },
 };
 
 impl<G: AdmissionControl> VolumeBackend<G> {
-    /// Zeroes a range by punching holes. Like [`Self::write_parts`], but skips chunks that are already zeros, queried
-    /// in batches.
-    pub(super) async fn zero(
-        &self,
-        range: ByteRange,
-        kind: WriteKind,
-        durability: Durability,
-        (count, parts): (usize, impl Iterator<Item = Part>),
-    ) -> Result<(), IoError> {
+    /// Zeroes a range by punching holes. Like [`Self::write_parts`], but skips chunks that are already zeros.
+    pub(super) async fn zero(&self, range: ByteRange, kind: WriteKind, durability: Durability) -> Result<(), IoError> {
         let volume = &self.volume;
         let outcome = async {
-            let (range_lock, allowed) = RangeLock::enter(Arc::clone(volume), range, count, self.deadline).await?;
+            // The range lock excludes this client's overlapping writes, so a chunk found to be zeros counts as zeroed.
+            let (range_lock, allowed) = RangeLock::enter(Arc::clone(volume), range, 1, self.deadline).await?;
             self.admission.admit(0).await?;
-            let mut parts = parts.enumerate();
-            loop {
-                let some: Vec<_> = parts.by_ref().take(MAX_ZEROS_CHUNKS as usize).collect();
-                let (Some((_, first)), Some((_, last))) = (some.first(), some.last()) else { return Ok(()) };
-                let chunks = (first.chunk.index, last.chunk.index);
+            let mut rest = range;
+            while rest.length.0 > 0 {
                 let asked = Instant::now();
-                // The range lock excludes this client's overlapping writes, so a chunk found to be zeros counts as
-                // zeroed.
-                let zeros = ZeroChunks::find(volume, chunks, some.iter().map(|(_, part)| *part), allowed).await;
-                let allowed = allowed.saturating_sub(asked.elapsed());
-                let others = some.into_iter().filter(|(_, part)| !zeros.contains(part.chunk.index));
+                let mut page = volume.candidates(rest, None, MAX_ZEROS_CHUNKS as usize, allowed).await;
+                // The ranged query needs only read access, so the first chunk always takes the path that checks for
+                // write access.
+                if rest == range && page.parts.first().is_none_or(|part| part.range().offset != range.offset) {
+                    page.parts.splice(..0, volume.spec().layout.parts(range).take(1));
+                }
+                rest = ByteRange::new(page.range.end().0, rest.length.0 - page.range.length.0);
+                let parts = not_zeros(volume, &page.parts, asked, allowed).await;
+                if parts.is_empty() {
+                    continue;
+                }
+                let (batch, allowed) = (range_lock.batch(parts.len()), allowed.saturating_sub(asked.elapsed()));
                 let fua = durability == Durability::Stable;
-                let write = |(nth, part)| WritePart::new(&range_lock, nth, part, kind, fua, Bytes::new()).run(allowed);
-                let writes = stream::iter(others.map(write)).buffer_unordered(MAX_CONCURRENT_PARTS);
-                writes.try_for_each(|()| future::ready(Ok(()))).await?;
+                let write = |(nth, part)| WritePart::new(&batch, nth, part, kind, fua, Bytes::new()).run(allowed);
+                let writes = stream::iter(parts.into_iter().enumerate().map(write));
+                writes.buffer_unordered(MAX_CONCURRENT_PARTS).try_for_each(|()| future::ready(Ok(()))).await?;
             }
+            Ok(())
         };
         // Zeroing frees space, so it counts as no bytes written.
         volume.count(outcome.await, &volume.statistics.writes, &volume.statistics.written_bytes, ByteCount(0))
     }
+}
+
+/// Returns the sorted `candidates` that are not known to be zeros, with their partial blocks split off. The queries are
+/// retried until `allowed` after `asked`.
+async fn not_zeros(volume: &Volume, mut candidates: &[Part], asked: Instant, allowed: Duration) -> Vec<Part> {
+    let mut queries = Vec::new();
+    while let Some(first) = candidates.first().map(|part| part.chunk.index) {
+        let count = candidates.partition_point(|part| part.chunk.index.0 - first.0 < MAX_ZEROS_CHUNKS.into());
+        let (parts, later) = candidates.split_at(count);
+        candidates = later;
+        queries.push(async move {
+            let (chunks, allowed) = ((first, parts[count - 1].chunk.index), allowed.saturating_sub(asked.elapsed()));
+            let zeros = ZeroChunks::find(volume, chunks, parts, allowed).await;
+            parts.iter().filter(|part| !zeros.contains(part.chunk.index)).copied().collect::<Vec<_>>()
+        });
+    }
+    let others = stream::iter(queries).buffered(MAX_CONCURRENT_PARTS).concat().await;
+    let layout = volume.spec().layout;
+    let pieces = others.into_iter().flat_map(|part| split_at_block_boundaries(part.range()));
+    pieces.flat_map(|piece| layout.parts(piece)).collect()
 }
 
 /// The chunks known to be zeros already, which a trim or write-zeroes request can skip.
@@ -72,12 +91,7 @@ struct ZeroChunks {
 
 impl ZeroChunks {
     /// Queries which chunks of `parts` are zeros. The parts are sorted and lie within `first..=last`.
-    async fn find(
-        volume: &Volume,
-        (first, last): (ChunkIndex, ChunkIndex),
-        parts: impl Iterator<Item = Part>,
-        allowed: Duration,
-    ) -> Self {
+    async fn find(volume: &Volume, (first, last): (ChunkIndex, ChunkIndex), parts: &[Part], allowed: Duration) -> Self {
         // Skip the query if each operation needs its own IO token: a token per chunk costs more than the write.
         if volume.spec().per_io {
             return Self { first, found: Vec::new() };
@@ -86,7 +100,7 @@ impl ZeroChunks {
         let mut asked: BTreeMap<DeviceId, Part> = BTreeMap::new();
         for part in parts {
             if let Some((_, device)) = volume.primary_of(part.pg) {
-                asked.entry(device).or_insert(part);
+                asked.entry(device).or_insert(*part);
             }
         }
         let queries = asked.into_values().map(|part| async move {

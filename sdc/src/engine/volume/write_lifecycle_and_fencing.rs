@@ -42,6 +42,8 @@ pub(super) struct RangeLock {
     /// Whether a part of the write has waited for space in a full pool. If so, the operation ids are released as soon
     /// as the other parts have finished.
     was_deferred: AtomicBool,
+    /// For a batch, the write that holds the range.
+    whole: Option<Arc<Self>>,
 }
 
 impl RangeLock {
@@ -58,8 +60,14 @@ impl RangeLock {
     ) -> Result<(Arc<Self>, Duration), IoError> {
         let admission = volume.write_tracker.enter(range, parts, &volume.engine.operations);
         let key = admission.first;
-        let mut range_lock =
-            Self { volume, key, first: key, parts: AtomicUsize::new(parts), was_deferred: AtomicBool::new(false) };
+        let mut range_lock = Self {
+            volume,
+            key,
+            first: key,
+            parts: AtomicUsize::new(parts),
+            was_deferred: AtomicBool::new(false),
+            whole: None,
+        };
         let Some(unblocked) = admission.unblocked else { return Ok((Arc::new(range_lock), allowed)) };
         let started = Instant::now();
         let blocked = range_lock.volume.statistics.blocked_writes.enter(started.into_std());
@@ -73,6 +81,16 @@ impl RangeLock {
         drop(blocked);
         range_lock.first = range_lock.volume.write_tracker.reissue_ids(parts, &range_lock.volume.engine.operations);
         Ok((Arc::new(range_lock), allowed.saturating_sub(started.elapsed())))
+    }
+
+    /// Returns a lock for the next `parts` (at least 1) parts of this write, with operation ids of their own. A write
+    /// that is sent in batches uses only these ids, so it needs none for the chunks that it skips.
+    pub(super) fn batch(self: &Arc<Self>, parts: usize) -> Arc<Self> {
+        let volume = Arc::clone(&self.volume);
+        let first = volume.write_tracker.reissue_ids(parts, &volume.engine.operations);
+        volume.write_tracker.release_ids(self.first);
+        let (parts, was_deferred) = (AtomicUsize::new(parts), AtomicBool::new(false));
+        Arc::new(Self { volume, key: self.key, first, parts, was_deferred, whole: Some(Arc::clone(self)) })
     }
 
     /// Records that one per-chunk part of the write has stopped using its operation id.
@@ -94,7 +112,9 @@ impl Drop for RangeLock {
         if self.first != self.key {
             self.volume.write_tracker.release_ids(self.first);
         }
-        self.volume.write_tracker.leave(self.key);
+        if self.whole.is_none() {
+            self.volume.write_tracker.leave(self.key);
+        }
     }
 }
 

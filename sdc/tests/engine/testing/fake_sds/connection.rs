@@ -8,8 +8,9 @@ use bytes::Bytes;
 use pflex_common::frame_io::{Frame, FrameQueue, FrameReader};
 use pflex_proto::auth::io_token::{self, SessionKey};
 use pflex_proto::data::{
-    AllocationReply, Checksums, FlushReply, FlushRequest, Hello, HelloReply, IoHeader, OpenSession, ReadReply,
-    ReadRequest, Refusal, RefusalCode, SessionOpened, WriteKind, WriteRequest, ZerosReply, ZerosRequest,
+    AllocationReply, CandidatesReply, CandidatesRequest, Checksums, FlushReply, FlushRequest, Hello, HelloReply,
+    IoHeader, OpenSession, ReadReply, ReadRequest, Refusal, RefusalCode, SessionOpened, WriteKind, WriteRequest,
+    ZerosReply, ZerosRequest,
 };
 use pflex_proto::frame::FrameKind;
 use pflex_proto::ids::{
@@ -110,6 +111,10 @@ fn request(
         }
         FrameKind::Zeros => {
             let _ = answers.send(zeros(frame, device, &mut shared.lock().unwrap(), sessions));
+            true
+        }
+        FrameKind::Candidates => {
+            let _ = answers.send(candidates(frame, device, &mut shared.lock().unwrap(), sessions));
             true
         }
         other => panic!("a client sent {other:?}"),
@@ -281,6 +286,33 @@ fn zeros(frame: &Frame, device: DeviceId, shared: &mut Shared, sessions: &mut Ha
         }
     }
     Answer::new(FrameKind::ZerosReply, id, &reply, Bytes::new())
+}
+
+fn candidates(
+    frame: &Frame,
+    device: DeviceId,
+    shared: &mut Shared,
+    sessions: &mut HashMap<SessionId, Session>,
+) -> Answer {
+    let CandidatesRequest { io, end, limit, .. } = io_token::decode_unverified(&frame.body).unwrap();
+    assert!(io.range_is_valid());
+    check_session(frame, &io, sessions);
+    shared.candidate_queries += 1;
+    let pg_count = shared.pg_count;
+    let led = shared.configs.values().filter(|config| config.primary == Some(device));
+    let pgs: Vec<_> = led.map(|config| config.pg.index).collect();
+    let is_wanted = |chunk: &&ChunkId| {
+        (io.chunk.index..end).contains(&chunk.index) && pgs.contains(&pg_of(chunk.vtree, chunk.index, pg_count))
+    };
+    let mut chunks: Vec<_> = shared.chunks.keys().filter(is_wanted).map(|chunk| chunk.index).collect();
+    chunks.sort_unstable();
+    let end = chunks.get(limit as usize).copied().unwrap_or(end);
+    chunks.truncate(limit as usize);
+    let mut reply = CandidatesReply { pg_count, pgs, end, chunks };
+    if shared.faults.cover_all_pgs {
+        reply.pgs = shared.configs.keys().map(|pg| pg.index).collect();
+    }
+    Answer::new(FrameKind::CandidatesReply, frame.header.request_id, &reply, Bytes::new())
 }
 
 fn execute(

@@ -56,6 +56,8 @@ pub(crate) struct Faults {
     pub(crate) ignore_fencing: bool,
     /// PLANTED BUG: the fake SDS does not deduplicate retried writes by operation id.
     pub(crate) ignore_operation_ids: bool,
+    /// PLANTED BUG: the reply to a ranged query claims to cover the PGs of other primaries.
+    pub(crate) cover_all_pgs: bool,
 }
 
 /// The state that all fake SDSs share.
@@ -87,6 +89,8 @@ pub(crate) struct Shared {
     pub(crate) protocol_version: u16,
     /// The number of queries for all-zero chunks that the fake SDSs have answered.
     pub(crate) zeros_queries: u64,
+    /// The number of ranged queries that the fake SDSs have answered.
+    pub(crate) candidate_queries: u64,
     /// Every write that the fake SDSs executed: its kind, its length, and whether it was FUA.
     pub(crate) writes: Vec<(WriteKind, u32, bool)>,
     pub(crate) sessions: u64,
@@ -137,6 +141,7 @@ impl FakeCluster {
             requests: 0,
             protocol_version: 1,
             zeros_queries: 0,
+            candidate_queries: 0,
             writes: Vec::new(),
             sessions: 0,
             renewals_refused: 0,
