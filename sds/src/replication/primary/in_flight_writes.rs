@@ -98,6 +98,11 @@ impl<D> WriteWindow<D> {
         self.per_chunk.contains_key(&chunk)
     }
 
+    /// Returns the chunks that have an uncommitted write, in no particular order.
+    pub(crate) fn chunks(&self) -> impl Iterator<Item = ChunkId> {
+        self.per_chunk.keys().copied()
+    }
+
     pub(crate) fn stack_writes(&self, chunk: ChunkId) -> Option<StackWrites> {
         self.per_chunk.get(&chunk).copied()
     }

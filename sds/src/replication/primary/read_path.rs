@@ -9,11 +9,12 @@ use std::{collections::HashMap, sync::Arc};
 use pflex_proto::ids::{ChunkId, Sequence};
 use pflex_proto::layer_tree::View;
 
-use super::Primary;
+use super::{Primary, in_flight_writes::WriteWindow};
 use crate::replication::{
     input_events::ClientRead,
     limits_and_timeouts::MAX_READS,
     output_effects::Effect,
+    pg_replica::{Pg, Role},
     rebuild::resync_source::Resync,
     scrub::block_repair::{RepairResult, RepairSource, Requester},
     shared_role_state::{Cx, ReplicaState},
@@ -88,6 +89,17 @@ impl<D> Reads<D> {
         let mut requests: Vec<_> = reading.chain(self.parked.drain(..).map(|parked| parked.request)).collect();
         requests.sort_unstable();
         requests
+    }
+}
+
+impl<D> Pg<D> {
+    /// Returns the chunks with ordered writes that a read would wait for (S5); none unless this is the primary.
+    pub fn chunks_in_flight(&self) -> impl Iterator<Item = ChunkId> {
+        let window = match &self.role {
+            Role::Primary(primary) => Some(&primary.window),
+            Role::Secondary(_) | Role::Joiner(_) | Role::Outside | Role::NoPrimary => None,
+        };
+        window.into_iter().flat_map(WriteWindow::chunks)
     }
 }
 

@@ -9,9 +9,8 @@ use pflex_proto::{
     auth::io_token,
     codec::Wire,
     data::{
-        AllocationRequest, CandidatesReply, CandidatesRequest, ChangesRequest, Checksums, FlushReply, FlushRequest,
-        IoHeader, OpenSession, ReadRequest, RefusalCode, SessionOpened, WithToken, WriteKind, WriteRequest,
-        ZerosRequest,
+        AllocationRequest, CandidatesRequest, ChangesRequest, Checksums, FlushReply, FlushRequest, IoHeader,
+        OpenSession, ReadRequest, RefusalCode, SessionOpened, WithToken, WriteKind, WriteRequest, ZerosRequest,
     },
     frame::{FrameKind, TraceBytes},
     ids::{ClusterId, LogTime, Member, OperationId, ProcessId, SdcId, VolumeId},
@@ -19,6 +18,7 @@ use pflex_proto::{
 };
 
 use super::{
+    candidate_query::find_candidates,
     in_flight_requests::{RequestContext, Requests},
     pending_requests::{PendingRequest, RequestKind},
     trace_spans::RequestSpan,
@@ -343,7 +343,7 @@ impl ClientIo {
         if let Some(since) = request.since {
             check_comparable(cx.env, cx.heads, &request.io, since)?;
         }
-        let reply = CandidatesReply::default();
+        let reply = find_candidates(cx.env, cx.store, cx.pgs, cx.heads, &request, &authorization)?;
         cx.env.counters.reads.fetch_add(1, Relaxed);
         cx.env.counters.completed.fetch_add(1, Relaxed);
         requests.token_usage().record_use(cx.env, authorization.token().id, false, 0);
@@ -367,7 +367,12 @@ impl ClientIo {
 }
 
 /// Checks that `since` is a frozen snapshot in the volume's tree; a volume can be compared only with those.
-fn check_comparable(env: &Env, heads: &HeadLayers, io: &IoHeader, since: VolumeId) -> Result<(), AdmissionError> {
+pub(crate) fn check_comparable(
+    env: &Env,
+    heads: &HeadLayers,
+    io: &IoHeader,
+    since: VolumeId,
+) -> Result<(), AdmissionError> {
     let fits =
         |map: &ClusterMap| map.volumes.get(&since).map(|base| base.layers.frozen && base.vtree == io.chunk.vtree);
     if fits(&env.map) == Some(false) || env.map.is_deleted(since) {

@@ -1,5 +1,6 @@
 //! The path of a client request: admission, the pending requests, and the reads and writes of the store.
 
+pub(super) mod candidate_query;
 pub(super) mod client_request_admission;
 pub(super) mod in_flight_requests;
 pub(super) mod pending_requests;

@@ -1,26 +1,29 @@
 //! Tells a client which chunks of a range are already zeros (safety rule S13), so that it need not send writes to zero
 //! them.
 //!
-//! One query covers all chunks whose primary is this device, and is answered at once from memory. It changes nothing
-//! and follows the rules of a read, so it needs no ordering and may be duplicated or late.
+//! One query covers all chunks whose primary is this device, and is answered at once from memory: a chunk whose
+//! row would have to be read counts as data. The query changes nothing and follows the rules of a read, so it needs
+//! no ordering and may be duplicated or late.
 
 use pflex_proto::{
     data::{IoHeader, MAX_ZEROS_CHUNKS, RefusalCode, ZerosReply},
     ids::{ChunkId, ChunkIndex, LayerId},
+    layer_tree::View,
     sizes_and_chunk_to_pg::CHUNK_SIZE,
 };
 
+use super::candidate_query::may_have_data;
 use crate::{
     io_authorization::{AdmissionError, Authorization, IoIntent},
     replication::ChunkEntry,
-    store::Store,
+    store::{ChunkSummary, Store},
     worker::{data_thread_context::Env, pg::table::PgTable, snapshot::write_layer_and_barrier_gate::HeadLayers},
 };
 
 /// Returns which of the `chunks` chunks starting at `io.chunk` have their primary here and are zeros.
 pub(crate) fn find_zeros(
     env: &Env,
-    store: &Store,
+    store: &mut Store,
     pgs: &PgTable,
     heads: &mut HeadLayers,
     io: &IoHeader,
@@ -50,21 +53,14 @@ pub(crate) fn find_zeros(
     // If writes to the range are being held, report no zeros: the client then sends the writes, and they wait.
     let whole_last = IoHeader { chunk: chunk(last), offset: 0, length: CHUNK_SIZE, ..*io };
     let Some(head) = heads.head_for(&env.map, &whole_last, true) else { return Ok(reply) };
-    let has_data = |stack| match &head.view {
-        None => store.has_unit(stack),
-        Some(view) => !store.stack(stack).is_ok_and(|stack| stack.is_none_or(|it| it.first_data(view, 0).is_none())),
-    };
     let time = env.time();
     for (nth, chunk) in (0..).zip((io.chunk.index.0..=last).map(chunk)) {
         let chunk = ChunkId { layer: LayerId(0), ..chunk };
-        let replica = env.map.pg_of(volume, chunk.index).and_then(|pg| pgs.get(&pg));
-        let found = || {
-            let entry = store.chunk(chunk)?;
-            Some(ChunkEntry { chunk, version: entry.version })
-        };
-        if let Some(replica) = replica
-            && !has_data(chunk)
-            && replica.core.reads_zeros(time, pgs.leases(), found())
+        let Some(replica) = env.map.pg_of(volume, chunk.index).and_then(|pg| pgs.get(&pg)) else { continue };
+        let summary = store.summary(chunk);
+        let found = summary.map(|summary| ChunkEntry { chunk, version: summary.entry().version });
+        if replica.core.reads_zeros(time, pgs.leases(), found)
+            && summary.is_none_or(|summary| shows_no_data(store, &summary, head.view.as_deref()))
         {
             reply.insert(nth);
         }
@@ -72,8 +68,18 @@ pub(crate) fn find_zeros(
     Ok(reply)
 }
 
+/// Whether a volume with this view is known to read no data from a stored chunk.
+fn shows_no_data(store: &mut Store, summary: &ChunkSummary, view: Option<&View>) -> bool {
+    if !may_have_data(summary, view) {
+        return true;
+    }
+    // Only the row tells whether zero markers hide all data of the lower layers.
+    let Some(view) = view.filter(|_| !summary.is_plain() && store.read_ahead(summary.id)) else { return false };
+    store.stack(summary.id).is_ok_and(|stack| stack.is_none_or(|stack| stack.first_data(view, 0).is_none()))
+}
+
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::{sync::Arc, time::Duration};
 
     use pflex_common::monotonic_and_log_time::MonotonicTime;
@@ -89,10 +95,10 @@ mod tests {
         worker::{event_loop::Worker, io::zero_chunk_query::find_zeros, testing},
     };
 
-    const PG: PgId = PgId { pool: PoolId(1), index: pflex_proto::ids::PgIndex(0) };
+    pub(crate) const PG: PgId = PgId { pool: PoolId(1), index: pflex_proto::ids::PgIndex(0) };
 
     /// Returns a worker that holds the only replica of the test's 8-chunk volume.
-    fn worker() -> Worker {
+    pub(crate) fn worker() -> Worker {
         let (device, meta) = testing::disk();
         let (config, _reports) = testing::config(device, &meta);
         let (_commands, commands) = tokio::sync::mpsc::channel(1);
@@ -103,7 +109,7 @@ mod tests {
         worker
     }
 
-    fn make_primary(worker: &mut Worker) {
+    pub(crate) fn make_primary(worker: &mut Worker) {
         let config = CoreConfig {
             pg: PG,
             epoch: Epoch(1),
@@ -123,7 +129,7 @@ mod tests {
         assert!(worker.pgs[&PG].core.is_serving());
     }
 
-    fn write(worker: &mut Worker, index: u64, sequence: u64, run: Run) {
+    pub(crate) fn write(worker: &mut Worker, index: u64, sequence: u64, run: Run) {
         let client = Client { sdc: pflex_proto::ids::SdcId(3), volume: VolumeId(1) };
         let written = worker.store.apply(OrderedWrite {
             pg: PG,
@@ -138,7 +144,7 @@ mod tests {
         written.unwrap();
     }
 
-    fn chunk(index: u64) -> ChunkId {
+    pub(crate) fn chunk(index: u64) -> ChunkId {
         ChunkId { vtree: VtreeId(1), index: ChunkIndex(index), ..ChunkId::default() }
     }
 
@@ -153,8 +159,15 @@ mod tests {
             offset: 4096,
             length: 4096,
         };
-        let reply =
-            find_zeros(&worker.env, &worker.store, &worker.pgs, &mut worker.heads, &io, chunks, &test_authorization());
+        let reply = find_zeros(
+            &worker.env,
+            &mut worker.store,
+            &worker.pgs,
+            &mut worker.heads,
+            &io,
+            chunks,
+            &test_authorization(),
+        );
         reply.map(|reply| reply.iter().collect()).map_err(|refused| refused.code)
     }
 

@@ -39,7 +39,7 @@ pub(super) const CELLS: usize = 6;
 pub(super) const SIZE: u64 = 3 * CHUNK_SIZE as u64;
 /// The connection id that all simulated clients share.
 pub(super) const CLIENT: ConnectionId = ConnectionId(u64::MAX);
-const SDC: SdcId = SdcId(1);
+pub(super) const SDC: SdcId = SdcId(1);
 
 type Content = [u64; CELLS];
 
@@ -86,6 +86,12 @@ impl Clients {
         std::array::from_fn(|cell| {
             self.blocks.get(&(volume, cell)).and_then(|all| all.last()).map_or(0, |last| last.value)
         })
+    }
+
+    /// Whether a read of the block may return `value` now: it was acknowledged last, or is being written.
+    pub(super) fn may_read(&mut self, volume: VolumeId, cell: usize, value: u64) -> bool {
+        self.content(volume)[cell] == value
+            || self.open_at(volume, cell).is_some_and(|it| it.writes && it.value == value)
     }
 
     pub(super) fn add(&mut self, volume: VolumeId, content: Content) {

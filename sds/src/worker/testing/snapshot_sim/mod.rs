@@ -10,6 +10,7 @@
 mod clients;
 mod mdm_leader;
 mod nodes;
+mod ranged_queries;
 
 use std::time::Duration;
 
@@ -64,6 +65,8 @@ enum Bug {
     RoundEndsEarly,
     /// L17: a volume move does not transfer the ids of executed writes, so a resent write runs twice.
     OperationsNotMoved,
+    /// S13: the reply to a ranged query is taken to cover PGs whose reads the device may not answer.
+    QueryCoversAllPgs,
 }
 
 /// The kind of event that a seed favours. Uniform choices would seldom reach the schedules that break a rule.
@@ -156,6 +159,10 @@ impl World {
         }
         self.send_io();
         self.route_frames()?;
+        // The other injected bugs must be detected by their own checks.
+        if self.step.is_multiple_of(7) && matches!(self.bug, None | Some(Bug::QueryCoversAllPgs)) {
+            self.check_ranged_queries(node)?;
+        }
         self.step_leader()
     }
 
@@ -228,6 +235,7 @@ fn each_injected_bug_is_detected() {
         (Bug::NoHold, Focus::Reshaping),
         (Bug::RoundEndsEarly, Focus::Moves),
         (Bug::OperationsNotMoved, Focus::Moves),
+        (Bug::QueryCoversAllPgs, Focus::Failovers),
     ];
     let is_missed = |(bug, focus): &(Bug, Focus)| {
         let found =
