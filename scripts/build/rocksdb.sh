@@ -1,97 +1,91 @@
 #!/usr/bin/env bash
-# Compiles RocksDB once per machine instead of once per profile, target directory and clone (it takes about six
+# Compiles RocksDB once per machine instead of once per profile, target directory and clone (it takes about four
 # minutes on two cores), and points cargo at the result by an untracked .cargo/config.toml.
 # usage: rocksdb.sh              builds the library if needed and configures cargo to use it
 #        rocksdb.sh --print-dir  only prints the directory of the library
 #
-# The library is built by the crate that links it (librocksdb-sys, at the version in Cargo.lock) with that crate's
-# flags, so it always matches the bindings. Sources are compiled in unity batches, which RocksDB supports (`unity.cc` in
-# its Makefile); compiling file by file takes four times as long because of repeated header parsing. The directory name
-# includes the version and flags, so an upgrade triggers a new build. A lock and an atomic rename make concurrent and
-# interrupted runs safe.
+# The sources are those of the crate that links the library (librocksdb-sys, at the version in Cargo.lock), so they
+# always match the bindings. They are compiled in unity batches, which RocksDB supports (`unity.cc` in its Makefile);
+# compiling file by file takes four times as long because of repeated header parsing. rocksdb-levels.txt says how far
+# each is optimised. The directory name includes the version and features, so an upgrade triggers a new build. A lock
+# and an atomic rename make concurrent and interrupted runs safe.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 
 features=lz4 # as in the workspace's Cargo.toml; checked below
-opt_level=2
-batch_files=11 # about 30 batches: larger ones save little more, and leave cores idle at the end
+batch_bytes=600000 # of source: larger batches save little more, and the compiler would need over 2 GB
+# The options that the crate's build.rs uses on Linux; compare them when the crate is upgraded.
+options=(-std=c++20 -w -fPIC -ffunction-sections -fdata-sections -include cstdint
+  -DLZ4=1 -DNDEBUG=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX -DROCKSDB_PLATFORM_POSIX
+  -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT
+  -DROCKSDB_RANGESYNC_PRESENT)
 
 crate=$(awk '/^name = "librocksdb-sys"$/ { getline; gsub(/version = |"/, ""); print }' "$root/Cargo.lock")
 [ -n "$crate" ] || die "Cargo.lock names no librocksdb-sys"
 grep -qE "^rocksdb = .*default-features = false, features = \[\"$features\"\]" "$root/Cargo.toml" ||
   die "rocksdb's features in Cargo.toml are not [\"$features\"]: change 'features' in scripts/build/rocksdb.sh with them"
 
-key=rocksdb-${crate#*+}-$features-O$opt_level
+key=rocksdb-${crate#*+}-$features-O2
 [ "$(uname -m)" = x86_64 ] || key+=-$(uname -m)
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/pflex
 dir=$cache/$key
 if [ "${1:-}" = --print-dir ]; then echo "$dir"; exit; fi
 
-# Reports progress while process $1 runs, because the compiler prints nothing.
+# Reports progress in directory $2 while process $1 runs, because the compiler prints nothing.
 progress() {
-  local objects total start=$SECONDS
-  total=$(find "$2/crate/rocksdb/batch" -name '*.cc' | wc -l)
+  local compiled total start=$SECONDS
+  total=$(wc -l <"$2/batches")
   while sleep 15 && kill -0 "$1" 2>/dev/null; do
-    objects=$(find "$2/target" -path '*/librocksdb-sys-*/out/*-batch*.o' 2>/dev/null | wc -l)
-    say "rocksdb: $objects of $total batches compiled, $((SECONDS - start)) s"
+    compiled=$(find "$2" -name '*.done' | wc -l)
+    say "rocksdb: $compiled of $total batches compiled, $((SECONDS - start)) s"
   done
 }
 
-# Writes a package that depends only on RocksDB to directory $1; $2 is the dependency's source.
-package() {
-  cat >"$1/Cargo.toml" <<TOML
-[package]
-name = "pflex-rocksdb-build"
-version = "0.0.0"
-edition = "2024"
-[lib]
-path = "lib.rs"
-[dependencies]
-librocksdb-sys = { $2, default-features = false, features = ["$features"] }
-[profile.release]
-opt-level = $opt_level
-debug = false
-[workspace]
-TOML
+# Prints the directory of the sources of crate $1, which cargo downloads if necessary.
+sources_of() {
+  local host manifest
+  host=$(cd "$root" && rustc -vV | awk '/^host: / { print $2 }')
+  manifest=$(cd "$root" && cargo metadata --quiet --locked --format-version 1 --filter-platform "$host" |
+    grep -oE "\"manifest_path\":\"[^\"]*/$1[^\"/]*/Cargo.toml\"" | cut -d '"' -f 4) ||
+    die "cargo metadata does not list the sources of $1"
+  echo "${manifest%/*}"
 }
 
-# Copies the crate's sources to $1/crate and replaces its source list with batches.
-batches() {
-  local host manifest list=$1/crate/rocksdb_lib_sources.txt
-  host=$(cd "$1" && rustc -vV | awk '/^host: / { print $2 }')
-  manifest=$(cd "$1" && cargo metadata --quiet --format-version 1 --filter-platform "$host" |
-    grep -oE '"manifest_path":"[^"]*/librocksdb-sys[^"/]*/Cargo.toml"' | cut -d '"' -f 4) ||
-    die "cargo metadata does not list the sources of librocksdb-sys $crate"
-  cp -R "${manifest%/*}" "$1/crate"
-  mkdir "$1/crate/rocksdb/batch"
+# Groups the sources of the crate in $1 into batches in directory $2, and prints their names, the slowest first.
+write_batches() {
   # The crate uses its own build_version.cc instead of RocksDB's.
-  awk -v files=$batch_files -v dir="$1/crate/rocksdb/" '
-    NF && $1 != "util/build_version.cc" {
-      if (n++ % files == 0) { close(dir batch); batch = sprintf("batch/batch%02d.cc", n / files); print batch }
-      print "#include \"" $1 "\"" >(dir batch)
-    }' "$list" >"$list.new"
-  mv "$list.new" "$list"
+  sed 's|^util/build_version|../build_version|' "$1/rocksdb_lib_sources.txt" |
+    (cd "$1/rocksdb" && xargs stat --format '%n %s') |
+    awk -v limit=$batch_bytes -v dir="$2" '
+      NR == FNR { if (!/^#/) for (i = 2; i <= NF; i++) levels[$i] = $1; next }
+      {
+        prefix = $1
+        while (prefix != "" && !(prefix in levels)) prefix = substr(prefix, 1, length(prefix) - 1)
+        level = prefix == "" ? "O1" : levels[prefix]
+        if (level == "omit") next
+        batch = sprintf("%s-%02d.cc", level, bytes[level] / limit)
+        bytes[level] += $2
+        print "#include \"" $1 "\"" >(dir "/" batch)
+        print batch
+      }' "$root/scripts/build/rocksdb-levels.txt" - | LC_ALL=C sort -u -t - -k 1,1r -k 2
 }
 
 # Without LZ4 a library cannot open the stores that other builds wrote.
 is_complete() { grep -qs LZ4_decompress_safe "$1"; }
 
 build() {
-  local work=$cache/.build-$key archive
+  local work=$cache/.build-$key sources lz4 compiler
   rm -rf "$work"
   mkdir -p "$work" "$dir"
-  # The project's own lock file: the same sources, and nothing new to download.
-  cp "$root/Cargo.lock" "$root/rust-toolchain.toml" "$work/"
-  : >"$work/lib.rs"
-  package "$work" "version = \"=$crate\""
-  batches "$work"
-  package "$work" "path = \"crate\""
-  say "rocksdb: compiling $key, once for this machine; about six minutes on two cores"
-  # The copy is a member of the workspace, so its features come from the command line and not from the package above.
+  sources=$(sources_of librocksdb-sys)
+  lz4=$(sources_of lz4-sys)
+  write_batches "$sources" "$work" >"$work/batches"
+  read -ra compiler <<<"${CXX:-c++} ${CXXFLAGS:-}" # may be several words, such as `ccache g++`
+  say "rocksdb: compiling $key, once for this machine; about four minutes on two cores"
   # A process group of its own, so that stopping this script stops the compilers too.
-  (cd "$work" && exec env -u ROCKSDB_LIB_DIR -u ROCKSDB_STATIC -u RUSTFLAGS -u CARGO_ENCODED_RUSTFLAGS \
-    CXX="$root/scripts/build/rocksdb-cxx.sh" PFLEX_CXX="${CXX:-c++}" CARGO_TARGET_DIR="$work/target" \
-    setsid cargo build --quiet --release --package librocksdb-sys --features $features) >"$work/log" 2>&1 9>&- &
+  (cd "$work" && exec setsid xargs --arg-file batches --max-args 1 --max-procs "${CARGO_BUILD_JOBS:-$(nproc)}" \
+    "$root/scripts/build/rocksdb-batch.sh" "${compiler[@]}" "${options[@]}" \
+    -I "$sources/rocksdb/include" -I "$sources/rocksdb" -I "$lz4/liblz4/lib") >"$work/log" 2>&1 9>&- &
   pid=$! # global, as is reporter: the trap reads them after this function is gone
   progress "$pid" "$work" 9>&- &
   reporter=$!
@@ -99,12 +93,11 @@ build() {
   trap 'exit 130' INT
   trap 'exit 143' TERM
   wait "$pid" || { tail -n 20 "$work/log" >&2; die "RocksDB did not compile; the whole log is $work/log"; }
-  archive=$(find "$work/target" -name librocksdb.a -print -quit)
-  [ -s "$archive" ] || die "RocksDB compiled, but left no librocksdb.a under $work/target"
-  # Add the objects of bisected batches, if any.
-  find "$work/crate/rocksdb/batch" -name '*.o' -exec ar qs "$archive" {} +
-  is_complete "$archive" || die "RocksDB compiled without LZ4; the log is $work/log"
-  strip --strip-debug -o "$dir/.librocksdb.a.new" "$archive"
+  # Many batches contain the same inline functions and templates, and a linker keeps the first copy that it sees.
+  # Joining the objects here, the most optimised first, keeps unoptimised copies off the data path.
+  (cd "$work" && ld --relocatable -o rocksdb.o O2-*.o O1-*.o O0-*.o && ar crs librocksdb.a rocksdb.o)
+  is_complete "$work/librocksdb.a" || die "RocksDB compiled without LZ4; the log is $work/log"
+  strip --strip-debug -o "$dir/.librocksdb.a.new" "$work/librocksdb.a"
   sync "$dir/.librocksdb.a.new"
   mv "$dir/.librocksdb.a.new" "$dir/librocksdb.a"
   rm -rf "$work"
