@@ -11,6 +11,9 @@ MAKEFLAGS += --no-print-directory
 # Outside a login shell, rustup's directory may be missing from PATH.
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
+# Shortens the build of jemalloc, the one dependency that runs make.
+export MAKEFILES := $(CURDIR)/scripts/build/jemalloc.mk
+
 PROFILE ?= release
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 PROFILE_DIR := $(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
@@ -82,6 +85,7 @@ csi: rocksdb ## build pflex-csi, the Kubernetes driver and operator
 	@echo "csi: compiling pflex-csi ($(PROFILE))"
 	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-csi --bin pflex --bin pflex-csi
 
+deb: export CARGO_PROFILE_RELEASE_DEBUG := line-tables-only
 deb: library ## build the Debian packages (program and library, debug symbols) in target/deb
 	@scripts/build/setup.sh deb
 	@scripts/build/deb.sh $(ARGS)
