@@ -179,6 +179,11 @@ impl Sessions {
         Ok(admitted)
     }
 
+    /// Returns whether the session is open on this connection. That authorises nothing.
+    pub(crate) fn is_open(&self, connection: ConnectionId, session: SessionId) -> bool {
+        self.open.contains_key(&(connection, session))
+    }
+
     /// Drops the client sessions and session generations of deleted volumes.
     pub(crate) fn forget_volumes(&mut self, deleted: &impl Fn(VolumeId) -> bool) {
         self.open.retain(|_, session| !deleted(session.volume));

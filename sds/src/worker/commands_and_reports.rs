@@ -14,7 +14,7 @@ use pflex_proto::{
 use tokio::sync::{mpsc, oneshot};
 
 use super::scrub_scheduler::ScrubOrder;
-use crate::replication::Proposal;
+use crate::{replication::Proposal, store::MemoryBudget};
 
 /// An incoming connection whose handshake (`Hello`) named this device and has not been answered yet.
 #[derive(Debug)]
@@ -37,6 +37,8 @@ pub(crate) enum Command {
     LogTime { term: u64, log_time: LogTime, at: MonotonicTime },
     /// The secrets to verify clients' IO tokens with.
     Secrets(Vec<Secret>),
+    /// The device's share of the server's memory limit.
+    Memory(MemoryBudget),
     /// The scrub pass that this device should run; `None` if no pass is running.
     Scrub(Option<ScrubOrder>),
     /// The MDM leader's order to pause or resume IO for a snapshot barrier, and the channel for the answers.

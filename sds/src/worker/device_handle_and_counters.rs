@@ -82,6 +82,20 @@ pub(crate) struct DeviceCounters {
     /// Journal batches made durable since the device was empty, across restarts. The MDM uses this position to detect a
     /// disk that was reverted to an older state (safety rule S26).
     pub(crate) durable_batches: AtomicU64,
+    /// Memory of the resident chunk index.
+    pub(crate) index_bytes: AtomicU64,
+    /// Memory of the cached chunk rows, and its limit.
+    pub(crate) cache_bytes: AtomicU64,
+    pub(crate) cache_limit_bytes: AtomicU64,
+    /// Lookups of chunk rows since the device was opened.
+    pub(crate) cache_hits: AtomicU64,
+    pub(crate) cache_misses: AtomicU64,
+    /// Reads of chunk rows that blocked the data thread, because nothing had prefetched them.
+    pub(crate) blocking_loads: AtomicU64,
+    /// Received frames that wait for a chunk row, or behind a frame that does.
+    pub(crate) held_frames: AtomicU64,
+    /// The age of the oldest read of a chunk row that a frame waits for.
+    row_wait_ms: AtomicU64,
     pub(crate) pgs_primary: AtomicU32,
     pub(crate) pgs_secondary: AtomicU32,
     pub(crate) pgs_joining: AtomicU32,
@@ -138,7 +152,17 @@ impl DeviceCounters {
     /// Returns whether IO is waiting: a client request is pending, or a disk operation is overdue.
     pub(crate) fn is_io_waiting(&self, now: MonotonicTime) -> bool {
         self.waiting.load(Ordering::Relaxed)
+            || self.row_wait() > DISK_SLOW_THRESHOLD
             || self.meter.oldest_in_flight(now).is_some_and(|age| age > DISK_SLOW_THRESHOLD)
+    }
+
+    pub(super) fn set_held_frames(&self, frames: usize, longest_wait: Duration) {
+        self.held_frames.store(frames as u64, Ordering::Relaxed);
+        self.row_wait_ms.store(u64::try_from(longest_wait.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    fn row_wait(&self) -> Duration {
+        Duration::from_millis(self.row_wait_ms.load(Ordering::Relaxed))
     }
 
     /// Returns a count of completed requests and disk operations. If it stands still while IO waits, the device is
@@ -208,8 +232,10 @@ impl DeviceCounters {
     pub(crate) fn failure_reason(&self, now: MonotonicTime) -> Option<String> {
         match self.hung_ms.load(Ordering::Relaxed) {
             0 => self.poison.get().cloned().or_else(|| {
-                let hung = self.meter.oldest_in_flight(now).filter(|age| *age > DISK_HANG_TIMEOUT)?;
-                Some(format!("a disk operation has hung for {}", format_duration(Duration::from_secs(hung.as_secs()))))
+                let disk = self.meter.oldest_in_flight(now).unwrap_or_default();
+                let waits = [("a disk operation", disk), ("a read of sds_local.db", self.row_wait())];
+                let (what, hung) = waits.into_iter().find(|(_, age)| *age > DISK_HANG_TIMEOUT)?;
+                Some(format!("{what} has hung for {}", format_duration(Duration::from_secs(hung.as_secs()))))
             }),
             hung_ms => {
                 Some(format!("its data thread has hung for {}", format_duration(Duration::from_secs(hung_ms / 1000))))
@@ -288,6 +314,19 @@ mod tests {
         assert_eq!(counters.progress(), 1, "the hung operation adds no progress");
         faulty.release();
         assert_eq!((state_after(20_000), counters.progress()), ((false, false), 2));
+    }
+
+    #[test]
+    fn a_hung_read_of_a_chunk_row_is_reported_as_waiting_then_as_failed() {
+        let (counters, now) = (DeviceCounters::default(), MonotonicTime::now());
+        let state_after = |ms| {
+            counters.set_held_frames(1, Duration::from_millis(ms));
+            (counters.is_io_waiting(now), counters.failure_reason(now).is_some())
+        };
+        assert_eq!(
+            [500, 5_000, 20_000, 0].map(state_after),
+            [(false, false), (true, false), (true, true), (false, false)]
+        );
     }
 }
 

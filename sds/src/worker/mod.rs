@@ -19,7 +19,7 @@
 //! **Invariant:** the state of the IO path belongs to this thread alone, so no lock guards it, and no lock is held
 //! across IO. The path is not lock-free: channels, the queue of the disk threads, the disk's latency meter and reads
 //! that span several layers take short locks, as do the status fields of [`DeviceCounters`] once per tick. The loop
-//! itself awaits the disk only to split PGs and to stop.
+//! itself awaits the disk only to split PGs, to stop, and for a chunk row that nothing has prefetched.
 
 mod commands_and_reports;
 mod data_thread_context;

@@ -4,10 +4,11 @@
 pub(super) mod busy_poll;
 pub(super) mod dispatch_effects;
 pub(super) mod group_commit_wait;
+mod held_frames;
 pub(super) mod map_barrier_split_steps;
 
 use std::{
-    future::poll_fn,
+    future::{poll_fn, ready},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -67,6 +68,7 @@ use crate::{
 };
 use busy_poll::BusyPoll;
 use group_commit_wait::GroupCommit;
+use held_frames::{HeldFrames, needed_chunk};
 
 /// Maximum number of network frames that the event loop processes before it checks its other sources.
 const MAX_BATCH: usize = 64;
@@ -100,6 +102,7 @@ pub(super) struct Worker {
     pub(super) deleted_volumes: DeletedVolumeGc,
     pub(super) stale_replicas: StaleReplicaGc,
     receivers: Receivers,
+    held: HeldByInbox,
     busy_poll: BusyPoll,
     last_token_report: MonotonicTime,
     last_gc_scan: MonotonicTime,
@@ -117,6 +120,13 @@ struct Receivers {
     /// arrive one at a time.
     configs_persisted: mpsc::UnboundedReceiver<Result<(), MetaError>>,
     rows_deleted: mpsc::UnboundedReceiver<RowDeleted>,
+}
+
+/// The received frames that wait for chunk rows. Lease frames never wait.
+#[derive(Default)]
+struct HeldByInbox {
+    peers: HeldFrames,
+    clients: HeldFrames,
 }
 
 impl Worker {
@@ -173,6 +183,7 @@ impl Worker {
                 configs_persisted,
                 rows_deleted,
             },
+            held: HeldByInbox::default(),
             busy_poll: BusyPoll::new(config.busy_poll),
             last_token_report: MonotonicTime::now(),
             last_gc_scan: MonotonicTime::now(),
@@ -195,6 +206,10 @@ impl Worker {
             // While the journal is full, stop reading client requests, but keep serving other replicas, so that servers
             // cannot deadlock (safety rule S24).
             let takes_clients = self.store.stats().waiting_changes == 0;
+            let releases_peers = self.held.peers.has_loaded(&self.store);
+            let releases_clients = takes_clients && self.held.clients.has_loaded(&self.store);
+            let receives_peers = self.held.peers.has_capacity();
+            let receives_clients = takes_clients && self.held.clients.has_capacity();
             let gate = self.heads.expires_at().map(|at| at.since(self.env.time()));
             let pause = self.renewal.time_until_round().into_iter().chain(gate).min();
             tokio::select! {
@@ -205,7 +220,11 @@ impl Worker {
                     Some(command) => self.on_command(command),
                 },
                 durable = poll_fn(|context| self.store.poll_batching(context)) => self.on_durable(durable),
-                _ = self.receivers.incoming.peers.recv_many(&mut peer_frames, MAX_BATCH) => self.on_incoming(&mut peer_frames),
+                Some(incoming) = self.receivers.incoming.leases.recv() => self.on_incoming(incoming),
+                () = ready(()), if releases_peers => self.release(|held| &mut held.peers),
+                _ = self.receivers.incoming.peers.recv_many(&mut peer_frames, MAX_BATCH), if receives_peers => {
+                    self.receive(|held| &mut held.peers, &mut peer_frames);
+                }
                 _ = self.receivers.read_completions.recv_many(&mut fetched, MAX_BATCH) => {
                     self.busy_poll.note_event();
                     for fetched in fetched.drain(..) {
@@ -224,8 +243,9 @@ impl Worker {
                 Some(forgotten) = self.receivers.rows_deleted.recv() => {
                     self.stale_replicas.on_row_deleted(&mut self.store, &mut self.pgs, forgotten);
                 }
-                _ = self.receivers.incoming.clients.recv_many(&mut client_frames, MAX_BATCH), if takes_clients => {
-                    self.on_incoming(&mut client_frames);
+                () = ready(()), if releases_clients => self.release(|held| &mut held.clients),
+                _ = self.receivers.incoming.clients.recv_many(&mut client_frames, MAX_BATCH), if receives_clients => {
+                    self.receive(|held| &mut held.clients, &mut client_frames);
                 }
                 _ = tick.tick() => self.on_tick(),
                 () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
@@ -265,6 +285,7 @@ impl Worker {
             Command::Barrier(order, leader) => self.on_barrier_order(&order, leader),
             Command::FindData(query, leader) => answer_data_query(&self.env, &self.store, &self.heads, query, &leader),
             Command::TreesInForce(reported) => self.merger.set_reported_revisions(reported),
+            Command::Memory(budget) => self.store.set_memory_budget(budget),
             Command::Scrub(order) => self.scrub.set_order(order),
             Command::ProposalRejected { pg, expected_epoch } => {
                 self.pgs.push(pg, Event::ProposalRejected { expected_epoch });
@@ -280,31 +301,53 @@ impl Worker {
         }
     }
 
-    fn on_incoming(&mut self, frames: &mut Vec<Incoming>) {
-        for incoming in frames.drain(..) {
-            match incoming {
-                Incoming::Frame(id, frame) => self.on_frame(id, frame),
-                Incoming::Closed(id, error) => {
-                    if error.as_ref().is_none_or(dead_peer_detection::is_closed_by_peer) {
-                        self.dead_peers.suspect(&self.env, &self.connections, id);
-                    }
-                    if let Some(error) = error {
-                        tracing::debug!(
-                            connection = id.0,
-                            error = &error as &dyn std::error::Error,
-                            "data-plane connection ended"
-                        );
-                    }
-                    match self.connections.close(id) {
-                        Some(RemoteEnd::Sdc { .. }) => self.clients.on_closed(id),
-                        Some(remote) => self.links.on_closed(&self.env, &mut self.pgs, id, remote),
-                        None => {}
-                    }
+    /// Handles the messages taken from an inbox, except those that must wait for a chunk row.
+    fn receive(&mut self, held: fn(&mut HeldByInbox) -> &mut HeldFrames, messages: &mut Vec<Incoming>) {
+        for incoming in messages.drain(..) {
+            let chunk = match &incoming {
+                Incoming::Frame(id, frame) => self.connections.get(*id).and_then(|connection| {
+                    needed_chunk(connection.remote, frame, |session| self.clients.sessions().is_open(*id, session))
+                }),
+                Incoming::Closed(..) => None,
+            };
+            if let Some(incoming) = held(&mut self.held).admit(&mut self.store, incoming, chunk) {
+                self.on_incoming(incoming);
+            }
+        }
+    }
+
+    /// Handles a batch of the held messages whose chunk rows have arrived.
+    fn release(&mut self, held: fn(&mut HeldByInbox) -> &mut HeldFrames) {
+        let mut cursor = ConnectionId(0);
+        for _ in 0..MAX_BATCH {
+            let Some(incoming) = held(&mut self.held).release(&mut self.store, &mut cursor) else { return };
+            self.on_incoming(incoming);
+        }
+    }
+
+    fn on_incoming(&mut self, incoming: Incoming) {
+        match incoming {
+            Incoming::Frame(id, frame) => self.on_frame(id, frame),
+            Incoming::Closed(id, error) => {
+                if error.as_ref().is_none_or(dead_peer_detection::is_closed_by_peer) {
+                    self.dead_peers.suspect(&self.env, &self.connections, id);
+                }
+                if let Some(error) = error {
+                    tracing::debug!(
+                        connection = id.0,
+                        error = &error as &dyn std::error::Error,
+                        "data-plane connection ended"
+                    );
+                }
+                match self.connections.close(id) {
+                    Some(RemoteEnd::Sdc { .. }) => self.clients.on_closed(id),
+                    Some(remote) => self.links.on_closed(&self.env, &mut self.pgs, id, remote),
+                    None => {}
                 }
             }
-            // Run the PG state machines after each frame: the next frame may use a session that this one opens.
-            self.run_cores();
         }
+        // Run the PG state machines after each frame: the next frame may use a session that this one opens.
+        self.run_cores();
     }
 
     fn on_frame(&mut self, id: ConnectionId, frame: Frame) {
@@ -418,6 +461,9 @@ impl Worker {
     }
 
     pub(super) fn publish(&mut self) {
+        let (HeldByInbox { peers, clients }, now) = (&self.held, MonotonicTime::now());
+        let longest_wait = peers.longest_wait(&self.store, now).max(clients.longest_wait(&self.store, now));
+        self.env.counters.set_held_frames(peers.count() + clients.count(), longest_wait);
         super::stats::publish_counters::publish(
             &self.env,
             &self.store,

@@ -71,6 +71,10 @@ impl ClientIo {
         env.counters.newest_key.store(newest, Release);
     }
 
+    pub(crate) const fn sessions(&self) -> &Sessions {
+        &self.sessions
+    }
+
     /// Ends the sessions of a closed connection.
     pub(crate) fn on_closed(&mut self, id: ConnectionId) {
         self.sessions.close(id);

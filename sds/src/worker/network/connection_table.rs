@@ -21,6 +21,9 @@ const CLIENT_INBOX_CAPACITY: usize = 256;
 /// Capacity of the queue of frames from other replicas. The queue is separate and has priority, so that a client flood
 /// never delays replication (safety rule S24).
 const PEER_INBOX_CAPACITY: usize = 1024;
+/// Capacity of the queue of lease frames. The queue is separate, so that leases are renewed while replication waits for
+/// chunk rows.
+const LEASE_INBOX_CAPACITY: usize = 256;
 
 /// The kind and identity of a connection's remote end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,6 +65,7 @@ pub(crate) struct Connections {
     dirty: Vec<ConnectionId>,
     client_inbox: mpsc::Sender<Incoming>,
     peer_inbox: mpsc::Sender<Incoming>,
+    lease_inbox: mpsc::Sender<Incoming>,
     /// In the simulator, outgoing frames are collected here instead of being written to sockets.
     #[cfg(test)]
     pub(crate) tap: Option<Vec<crate::worker::testing::snapshot_sim::SentFrame>>,
@@ -72,22 +76,25 @@ pub(crate) struct Connections {
 pub(crate) struct Inboxes {
     pub(crate) clients: mpsc::Receiver<Incoming>,
     pub(crate) peers: mpsc::Receiver<Incoming>,
+    pub(crate) leases: mpsc::Receiver<Incoming>,
 }
 
 impl Connections {
     pub(crate) fn new() -> (Self, Inboxes) {
         let (client_inbox, clients) = mpsc::channel(CLIENT_INBOX_CAPACITY);
         let (peer_inbox, peers) = mpsc::channel(PEER_INBOX_CAPACITY);
+        let (lease_inbox, leases) = mpsc::channel(LEASE_INBOX_CAPACITY);
         let connections = Self {
             open: HashMap::new(),
             next: ConnectionId(1),
             dirty: Vec::new(),
             client_inbox,
             peer_inbox,
+            lease_inbox,
             #[cfg(test)]
             tap: None,
         };
-        (connections, Inboxes { clients, peers })
+        (connections, Inboxes { clients, peers, leases })
     }
 
     /// Starts the reader and sender tasks of a new connection that uses wire protocol `version`.
@@ -102,7 +109,8 @@ impl Connections {
         self.next = ConnectionId(id.0 + 1);
         let inbox = match remote {
             RemoteEnd::Sdc { .. } | RemoteEnd::MoveSource => self.client_inbox.clone(),
-            RemoteEnd::Replication(_) | RemoteEnd::Lease(_) | RemoteEnd::MoveTarget(_) => self.peer_inbox.clone(),
+            RemoteEnd::Replication(_) | RemoteEnd::MoveTarget(_) => self.peer_inbox.clone(),
+            RemoteEnd::Lease(_) => self.lease_inbox.clone(),
         };
         let address = data_connection::peer_ip(&stream);
         let outgoing = connection_tasks::start(id, stream, leftover, inbox);

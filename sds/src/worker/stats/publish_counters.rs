@@ -89,6 +89,12 @@ pub(crate) fn publish(
     counters.journal_pending.store(stats.pending_changes, Ordering::Relaxed);
     counters.journal_blocked.store(stats.waiting_changes, Ordering::Relaxed);
     counters.durable_batches.store(stats.durable_groups, Ordering::Relaxed);
+    counters.index_bytes.store(stats.index_bytes, Ordering::Relaxed);
+    counters.cache_bytes.store(stats.cache_bytes, Ordering::Relaxed);
+    counters.cache_limit_bytes.store(stats.cache_limit_bytes, Ordering::Relaxed);
+    counters.cache_hits.store(stats.cache_hits, Ordering::Relaxed);
+    counters.cache_misses.store(stats.cache_misses, Ordering::Relaxed);
+    counters.blocking_loads.store(stats.blocking_loads, Ordering::Relaxed);
     // Requests held for a snapshot do not count as waiting, or the device would seem stalled (safety rule S23).
     counters.waiting.store(requests.pending().ids().len() > requests.gate().len(), Ordering::Relaxed);
     counters.filesystem_full.store(stats.units_unbacked > 0, Ordering::Relaxed);

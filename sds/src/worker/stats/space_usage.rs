@@ -40,6 +40,14 @@ pub(crate) struct UsageAccounting {
     last_scanned: (Revision, u64),
 }
 
+#[cfg(test)]
+impl UsageAccounting {
+    /// Returns an accounting that never scans, for tests that count reads of chunk rows.
+    pub(crate) fn paused() -> Self {
+        Self { pause_ticks: usize::MAX, ..Self::default() }
+    }
+}
+
 #[derive(Debug)]
 struct UsageScan {
     map: Arc<ClusterMap>,

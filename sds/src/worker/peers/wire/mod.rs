@@ -17,7 +17,10 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK,
 };
 
-pub(in crate::worker) use self::snapshot_layer_fields::{LAYERS_SINCE, LastTrees, is_layered};
+pub(in crate::worker) use self::{
+    peek_chunk::peek_chunk,
+    snapshot_layer_fields::{LAYERS_SINCE, LastTrees, is_layered},
+};
 use crate::{
     checksummed_payload::Payload,
     replication::{
@@ -26,6 +29,7 @@ use crate::{
     },
 };
 
+mod peek_chunk;
 mod snapshot_layer_fields;
 
 /// The first protocol version in which a chunk reservation may use spare space.

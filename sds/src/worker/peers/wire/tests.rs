@@ -170,6 +170,33 @@ fn every_message_arrives_as_sent_and_no_prefix_of_it_is_a_message() {
     }
 }
 
+#[test]
+fn peeking_finds_the_chunk_of_each_message_that_needs_its_row() {
+    let wanted = ChunkId { index: pflex_proto::ids::ChunkIndex(0x0102_0304), ..ChunkId::default() };
+    for mut message in bodies().into_iter().chain(layered_bodies()).map(message) {
+        let chunk = match &mut message.body {
+            Body::Write { write: OrderedWrite { chunk, .. }, .. }
+            | Body::SumsRequest { chunk, .. }
+            | Body::Sums { chunk, .. }
+            | Body::Fix { chunk, .. }
+            | Body::SyncChunk { chunk, .. }
+            | Body::FetchBlocks { chunk, .. }
+            | Body::Blocks { chunk, .. }
+            | Body::Verify { chunk, .. } => Some(chunk),
+            _ => None,
+        };
+        let expected = chunk.map(|chunk| *chunk = wanted).map(|()| wanted);
+        // The second encoding refers to the tree that the first one carries.
+        let mut trees = LastTrees::default();
+        for _ in 0..2 {
+            let mut bytes = Vec::new();
+            encode(&message, &mut trees, &mut bytes);
+            assert_eq!(peek_chunk(&bytes), expected, "{message:?}");
+            assert!((0..bytes.len()).filter_map(|length| peek_chunk(&bytes[..length])).all(|chunk| chunk == wanted));
+        }
+    }
+}
+
 /// Older releases must still understand these messages: the checksum is that of their encoding.
 #[test]
 fn messages_without_layers_keep_their_original_encoding() {
