@@ -51,6 +51,23 @@ pflex_common::instruments! {
     /// Chunks and placement groups with journaled changes that are not checkpointed yet.
     CHECKPOINT_BACKLOG: UpDownCounter = "pflex.sds.checkpoint.backlog", "{row}", ["pflex.device.id"];
 
+    /// The server's `memory_limit`, as configured or by default.
+    MEMORY_LIMIT: UpDownCounter = "pflex.sds.memory.limit", "By", [];
+    /// Memory of the device's resident chunk index.
+    INDEX_USAGE: UpDownCounter = "pflex.sds.index.usage", "By", ["pflex.device.id"];
+    /// Size of the device's metadata cache, which holds checksums and layer maps.
+    CACHE_LIMIT: UpDownCounter = "pflex.sds.cache.limit", "By", ["pflex.device.id"];
+    /// Memory in use by the metadata cache.
+    CACHE_USAGE: UpDownCounter = "pflex.sds.cache.usage", "By", ["pflex.device.id"];
+    /// Lookups in the metadata cache that found the chunk.
+    CACHE_HITS: Counter = "pflex.sds.cache.hits", "{lookup}", ["pflex.device.id"];
+    /// Lookups in the metadata cache that had to read `sds_local.db`.
+    CACHE_MISSES: Counter = "pflex.sds.cache.misses", "{lookup}", ["pflex.device.id"];
+    /// Reads of `sds_local.db` that were not prefetched, and so paused all IO of the device.
+    CACHE_BLOCKING_LOADS: Counter = "pflex.sds.cache.blocking_loads", "{read}", ["pflex.device.id"];
+    /// Received requests that wait for a read of `sds_local.db`, or behind one that does.
+    CACHE_WAITING: UpDownCounter = "pflex.sds.cache.waiting", "{request}", ["pflex.device.id"];
+
     /// Placement groups with a replica on the device, by role: `primary`, `backup` (secondary), or `joining`
     /// (resyncing).
     GROUPS: UpDownCounter = "pflex.sds.group.count", "{group}", ["pflex.device.id", "pflex.role"];
@@ -83,6 +100,7 @@ pub(crate) fn publish(server: &Arc<Server>) -> Observer {
         for device in devices.iter() {
             read(readings, device.own.device, &device.counters);
         }
+        readings.put(&MEMORY_LIMIT, [], saturating_i64(server.memory.plan_for(&devices).limit));
         let failed = devices.iter().filter(|device| device.counters.failure_reason(now).is_some()).count();
         readings.put(&DEVICES, [&"in_service"], saturating_i64(devices.len() - failed));
         readings.put(&DEVICES, [&"out_of_service"], saturating_i64(failed));
@@ -116,6 +134,14 @@ fn read(readings: &mut Readings<'_>, device: DeviceId, counters: &DeviceCounters
     readings.put(&JOURNAL_BLOCKED, [id], level(&counters.journal_blocked));
     readings.put(&CHECKPOINTS, [id], count(&counters.checkpoints));
     readings.put(&CHECKPOINT_BACKLOG, [id], level(&counters.checkpoint_backlog));
+
+    readings.put(&INDEX_USAGE, [id], level(&counters.index_bytes));
+    readings.put(&CACHE_LIMIT, [id], level(&counters.cache_limit_bytes));
+    readings.put(&CACHE_USAGE, [id], level(&counters.cache_bytes));
+    readings.put(&CACHE_HITS, [id], count(&counters.cache_hits));
+    readings.put(&CACHE_MISSES, [id], count(&counters.cache_misses));
+    readings.put(&CACHE_BLOCKING_LOADS, [id], count(&counters.blocking_loads));
+    readings.put(&CACHE_WAITING, [id], level(&counters.held_frames));
 
     readings.put(&GROUPS, [id, &"primary"], pg_count(&counters.pgs_primary));
     readings.put(&GROUPS, [id, &"backup"], pg_count(&counters.pgs_secondary));
@@ -163,6 +189,8 @@ mod tests {
         counters.scrub_mismatches.store(2, Relaxed);
         counters.checkpoints.store(9, Relaxed);
         counters.journal_blocked.store(3, Relaxed);
+        counters.index_bytes.store(640, Relaxed);
+        counters.cache_misses.store(6, Relaxed);
 
         let seen = REGISTRY.snapshot();
         let value = |name: &str, more: &[&str]| {
@@ -181,6 +209,8 @@ mod tests {
         assert_eq!(value("pflex.sds.scrub.found", &["differ"]), 2.0);
         assert_eq!(value("pflex.sds.checkpoint.completed", &[]), 9.0);
         assert_eq!(value("pflex.sds.journal.blocked", &[]), 3.0);
+        assert_eq!(value("pflex.sds.index.usage", &[]), 640.0);
+        assert_eq!(value("pflex.sds.cache.misses", &[]), 6.0);
 
         drop(observer);
         assert!(

@@ -5,10 +5,13 @@ use std::{path::PathBuf, time::Duration};
 use pflex_common::{
     busy_poll::{BUSY_POLL_US, MAX_BUSY_POLL_US},
     display::size::format_size,
+    input::parse_size,
     net::{Endpoint, Port, PortConfig, resolve_ports},
     registration::{is_legal_name, quoted},
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
+
+use super::memory;
 
 /// The configuration file before validation. `name`, `mdm`, `data_dir` and one device are required.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -42,6 +45,10 @@ pub struct ConfigFile {
     /// release 0.2 rejects the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub busy_poll_us: Option<u64>,
+    /// The memory that the server may use, in bytes or as a size like "8GiB". The default follows from the server's
+    /// cgroup and host. Serialised only if set, because release 0.3 rejects the key.
+    #[serde(default, deserialize_with = "size", skip_serializing_if = "Option::is_none")]
+    pub memory_limit: Option<u64>,
     /// The storage devices listed in the server's configuration file.
     #[serde(default)]
     pub device: Vec<DeviceFile>,
@@ -79,6 +86,19 @@ pub struct DeviceFile {
     pub allow_thin: bool,
 }
 
+fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "write a whole number of bytes, or a size in quotes like \"8GiB\"")]
+    enum Size {
+        Bytes(u64),
+        Text(String),
+    }
+    match Size::deserialize(deserializer)? {
+        Size::Bytes(bytes) => Ok(Some(bytes)),
+        Size::Text(text) => parse_size(&text).map(Some).map_err(D::Error::custom),
+    }
+}
+
 fn default_data() -> Endpoint {
     Endpoint::new("127.0.0.1", 9700)
 }
@@ -110,6 +130,7 @@ pub struct SdsConfig {
     pub(crate) control: Port,
     pub(crate) management: Port,
     pub(crate) busy_poll: Duration,
+    pub(crate) memory_limit: Option<u64>,
     pub(crate) devices: Vec<DeviceFile>,
 }
 
@@ -139,6 +160,14 @@ pub enum ConfigError {
     /// The busy-polling time (`busy_poll_us`) in the server's configuration file is too large.
     #[error("`busy_poll_us` is {0}; give at most {MAX_BUSY_POLL_US}")]
     BusyPoll(u64),
+    /// The configured `memory_limit` is too small for the server's devices, even while they are empty.
+    #[error("`memory_limit` is {}; give at least {} for these devices", format_size(*limit), format_size(*minimum))]
+    MemoryLimit {
+        /// The configured limit in bytes.
+        limit: u64,
+        /// The smallest limit for this number of devices.
+        minimum: u64,
+    },
     /// The server's configuration file lists the same device path twice.
     #[error("device {0} is listed twice; remove one")]
     DuplicateDevice(PathBuf),
@@ -171,6 +200,10 @@ impl ConfigFile {
         if busy_poll_us > MAX_BUSY_POLL_US {
             return Err(ConfigError::BusyPoll(busy_poll_us));
         }
+        let minimum = memory::minimum_bytes(self.device.len());
+        if let Some(limit) = self.memory_limit.filter(|limit| *limit < minimum) {
+            return Err(ConfigError::MemoryLimit { limit, minimum });
+        }
         let [data, control, management] = resolve_ports([
             PortConfig { advertised: self.data, listen: self.listen_data },
             PortConfig { advertised: self.control, listen: self.listen_control },
@@ -184,6 +217,7 @@ impl ConfigFile {
             control,
             management,
             busy_poll: Duration::from_micros(busy_poll_us),
+            memory_limit: self.memory_limit,
             devices: self.device,
         })
     }
@@ -218,8 +252,28 @@ mod tests {
             listen_control: None,
             listen_management: None,
             busy_poll_us: None,
+            memory_limit: None,
             device: vec![device("/tmp/x/device0")],
         }
+    }
+
+    #[test]
+    fn the_memory_limit_is_a_number_or_a_size_and_has_a_minimum() {
+        let validate = |limit: &str| {
+            let json = r#"{"name": "s", "mdm": ["127.0.0.1:1"], "data_dir": "/x", "device": [{"path": "/d"}]"#;
+            let file = serde_json::from_str::<ConfigFile>(&format!(r#"{json}, "memory_limit": {limit}}}"#));
+            let config = file.map_err(|error| error.to_string())?.validate().map_err(|error| error.to_string())?;
+            Ok::<_, String>(config.memory_limit)
+        };
+        assert_eq!([validate("1073741824"), validate(r#""1GiB""#)], [Ok(Some(1 << 30)), Ok(Some(1 << 30))]);
+        assert!(validate(r#""224MiB""#).is_ok());
+        assert_eq!(
+            validate(r#""223MiB""#).unwrap_err(),
+            "`memory_limit` is 223 MiB; give at least 224 MiB for these devices"
+        );
+        assert!(validate(r#""much""#).unwrap_err().contains("a size is a number and a unit"));
+        assert!(validate("-1").unwrap_err().contains("a whole number of bytes"));
+        assert!(!serde_json::to_string(&file()).unwrap().contains("memory_limit"), "release 0.3 rejects the key");
     }
 
     #[test]

@@ -428,6 +428,7 @@ mod tests {
             .add_service(pb::tokens_server::TokensServer::new(mdm.clone()));
         let serving = tokio::spawn(serving.serve_with_incoming(net::incoming(listener, &net::TlsContext::plaintext())));
         let server = Arc::new(Server {
+            memory: Default::default(),
             name: "sds1".into(),
             id: pflex_proto::ids::SdsId(1),
             process: Default::default(),

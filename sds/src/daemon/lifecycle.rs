@@ -33,6 +33,7 @@ use super::{
         start_data_thread,
     },
     grpc_ports, health_report_and_stats, heartbeat, mdm_reports,
+    memory::{self, MemoryLimit},
     recovery::map_catalog,
     registration::{self, Registration},
     snapshot_barrier_relay,
@@ -70,10 +71,11 @@ pub(super) async fn serve(
     let addresses = ports.addresses(&config);
     let registration = Registration { config: &config, client: &client, process, addresses, offered_to: 0.into() };
 
+    let memory = MemoryLimit::detect(&config);
     let opened_at = MonotonicTime::now();
     let (cluster, id, devices::Devices { open, refused, meta }, known) = tokio::select! {
         () = shutdown.cancelled() => return Ok(ExitReason::Stopped),
-        opened = open(&registration, &mut identity, without_dir, to_reinitialize) => opened?,
+        opened = open(&registration, &mut identity, without_dir, to_reinitialize, memory) => opened?,
     };
     telemetry::set_attribute(telemetry::CLUSTER, cluster);
     let registration::RegisteredDevices { ids, registered, generation, rows } = known;
@@ -95,6 +97,7 @@ pub(super) async fn serve(
         process,
         client: client.clone(),
         inventory: serving_and_refused_list::DeviceInventory::new(handles, refused),
+        memory,
         started: Instant::now(),
         takeover: Takeover::default(),
         log_time: heartbeat::SharedLogTime::default(),
@@ -211,9 +214,13 @@ async fn open(
     identity: &mut Identity,
     without_dir: Option<devices::Devices>,
     reinitialize: &BTreeSet<DeviceUuid>,
+    memory: MemoryLimit,
 ) -> Result<(ClusterId, SdsId, devices::Devices, registration::RegisteredDevices), SdsError> {
-    let context =
-        devices::OpenContext { to_reinitialize: reinitialize.clone(), ..registration.introduce(identity).await? };
+    let context = devices::OpenContext {
+        to_reinitialize: reinitialize.clone(),
+        memory: Some(memory.budget_at_open(registration.config.devices.len())),
+        ..registration.introduce(identity).await?
+    };
     let devices = match without_dir {
         None => devices::open_all(registration.config, &context).await?,
         Some(refused) => refused,
@@ -250,6 +257,7 @@ fn start_tasks(
     }
     tasks.spawn(hung_data_thread_watchdog::run(Arc::clone(server)));
     tasks.spawn(health_report_and_stats::sample_rates(Arc::clone(server)));
+    tasks.spawn(memory::redistribute(Arc::clone(server)));
     tasks.spawn(data_port::run(Arc::clone(server), data));
     tasks.spawn(heartbeat::run(Arc::clone(server)));
     tasks.spawn(snapshot_barrier_relay::run(Arc::clone(server)));

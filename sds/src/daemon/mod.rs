@@ -14,6 +14,7 @@ mod health_report_and_stats;
 mod heartbeat;
 mod lifecycle;
 mod mdm_reports;
+mod memory;
 mod recovery;
 mod registration;
 mod snapshot_barrier_relay;
@@ -130,6 +131,7 @@ pub(crate) struct Server {
     pub(crate) process: ProcessId,
     pub(crate) client: MdmClient,
     pub(crate) inventory: devices::serving_and_refused_list::DeviceInventory,
+    pub(crate) memory: memory::MemoryLimit,
     pub(crate) started: Instant,
     /// Whether a newer process of this SDS has registered.
     pub(crate) takeover: Takeover,

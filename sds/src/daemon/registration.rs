@@ -96,6 +96,7 @@ impl Registration<'_> {
             removed_below,
             removed_above,
             to_reinitialize: BTreeSet::new(),
+            memory: None,
         })
     }
 

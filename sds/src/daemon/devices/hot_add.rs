@@ -200,8 +200,9 @@ impl HotAdd<'_> {
     /// Warns about configuration changes that a reload does not apply.
     fn warn_unapplied(&self, fresh: &SdsConfig) {
         let of = |config: &SdsConfig| {
-            let SdsConfig { name, mdm, data_dir, data, control, management, busy_poll, devices: _ } = config.clone();
-            (name, mdm, data_dir, data, control, management, busy_poll)
+            let SdsConfig { name, mdm, data_dir, data, control, management, busy_poll, memory_limit, devices: _ } =
+                config.clone();
+            (name, mdm, data_dir, data, control, management, busy_poll, memory_limit)
         };
         if of(fresh) != of(self.config) {
             warn!("a reload only adds devices; the other configuration changes take effect at the next restart");
@@ -236,6 +237,7 @@ impl HotAdd<'_> {
         // Fetch the MDM's device records again, to include devices that have registered since this process started.
         let context = OpenContext {
             to_reinitialize: self.to_reinitialize.clone(),
+            memory: Some(self.server.memory.budget_at_open(self.server.devices().len() + 1)),
             ..self.registration.introduce(self.identity).await?
         };
         let (cluster, sds, wanted) = (context.cluster, context.sds, file.clone());

@@ -24,7 +24,8 @@ use super::{DeviceFile, SdsConfig, SdsError};
 use crate::{
     device::{FileConfig, detect_thin_provisioning, raw_disk_claim},
     store::{
-        self, FormatConfig, IfIncomplete, LocalDb, MetaStore, OpenError, OpenReport, Store, StoreConfig, Superblock,
+        self, FormatConfig, IfIncomplete, LocalDb, MemoryBudget, MetaStore, OpenError, OpenReport, Store, StoreConfig,
+        Superblock,
     },
 };
 
@@ -98,6 +99,8 @@ pub(super) struct OpenContext {
     /// Devices to reinitialise as empty if they lack acknowledged data, because that data was given up or is not
     /// needed.
     pub(super) to_reinitialize: BTreeSet<DeviceUuid>,
+    /// The memory of each device while it is opened; `None` for the store's default.
+    pub(super) memory: Option<MemoryBudget>,
 }
 
 impl OpenContext {
@@ -118,7 +121,9 @@ impl OpenContext {
             true => IfIncomplete::Reinitialize,
             false => IfIncomplete::Refuse,
         };
-        StoreConfig { registered, journal_groups, if_incomplete, ..StoreConfig::new(self.cluster, self.sds) }
+        let default = StoreConfig::new(self.cluster, self.sds);
+        let memory = self.memory.unwrap_or(default.memory);
+        StoreConfig { registered, journal_groups, if_incomplete, memory, ..default }
     }
 }
 
@@ -477,6 +482,7 @@ mod tests {
     pub(super) fn config(dir: &Path, devices: Vec<DeviceFile>) -> SdsConfig {
         SdsConfig {
             busy_poll: std::time::Duration::ZERO,
+            memory_limit: None,
             name: "s".to_owned(),
             mdm: Vec::new(),
             data_dir: dir.join("data"),
