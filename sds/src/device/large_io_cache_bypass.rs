@@ -10,7 +10,7 @@
 use std::{
     collections::BTreeSet,
     fs::{File, OpenOptions},
-    io::{self, IoSliceMut},
+    io::{self, IoSliceMut, Write as _},
     os::unix::fs::{FileExt, OpenOptionsExt},
     path::Path,
     sync::{PoisonError, RwLock},
@@ -22,7 +22,7 @@ use rustix::{
     io::{Errno, ReadWriteFlags, pread, preadv2, retry_on_intr},
 };
 
-use super::{ALIGNMENT, AlignedBuffer, total_len};
+use super::{ALIGNMENT, AlignedBuffer, huge_page::with_huge_page, total_len};
 
 /// Minimum size for direct IO. Each operation blocks a thread, so smaller ones would leave a high-latency disk idle.
 const MIN_DIRECT_BYTES: u64 = 256 << 10;
@@ -60,18 +60,24 @@ impl DirectIo {
     pub(super) fn try_write(&self, offset: u64, pieces: &[Bytes]) -> io::Result<bool> {
         let length = total_len(pieces);
         let Some(file) = self.file_for(offset, length) else { return Ok(false) };
-        let mut copy;
-        let bytes = match pieces {
-            [piece] if piece.as_ptr().addr().is_multiple_of(ALIGNMENT) => piece,
-            _ => {
-                copy = AlignedBuffer::with_capacity(length as usize);
-                pieces.iter().for_each(|piece| copy.extend(piece));
-                copy.as_slice()
-            }
+        let write = |bytes: &[u8]| {
+            let locks = self.locks_of(offset, length);
+            let _shared: Vec<_> = locks.map(|lock| lock.read().unwrap_or_else(PoisonError::into_inner)).collect();
+            file.write_all_at(bytes, offset).map(|()| true)
         };
-        let _shared: Vec<_> =
-            self.locks_of(offset, length).map(|lock| lock.read().unwrap_or_else(PoisonError::into_inner)).collect();
-        file.write_all_at(bytes, offset).map(|()| true)
+        with_huge_page(length as usize, |page| match (page, pieces) {
+            (Some(page), _) => {
+                let mut unfilled = &mut *page;
+                pieces.iter().try_for_each(|piece| unfilled.write_all(piece))?;
+                write(page)
+            }
+            (None, [piece]) if piece.as_ptr().addr().is_multiple_of(ALIGNMENT) => write(piece),
+            (None, _) => {
+                let mut copy = AlignedBuffer::with_capacity(length as usize);
+                pieces.iter().for_each(|piece| copy.extend(piece));
+                write(copy.as_slice())
+            }
+        })
     }
 
     /// Runs a buffered write of this range while no direct write is in flight in its regions.
@@ -147,12 +153,15 @@ mod tests {
     #[test]
     fn large_whole_blocks_are_written_from_any_address_and_everything_else_is_left_alone() {
         let Some((file, direct)) = on_a_disk() else { return };
-        let bytes = pattern(LARGE + ALIGNMENT + 1);
+        let beyond_huge_page = 3 << 20;
+        let bytes = pattern(beyond_huge_page + ALIGNMENT + 1);
         let aligned = bytes.as_ptr().align_offset(ALIGNMENT);
-        for boundaries in [&[aligned, aligned + LARGE][..], &[aligned + 1, aligned + 1 + LARGE], &[0, 7, LARGE]] {
-            let pieces: Vec<_> = boundaries.windows(2).map(|range| bytes.slice(range[0]..range[1])).collect();
-            assert!(direct.try_write(0, &pieces).unwrap());
-            assert!(std::fs::read(&file).unwrap() == pieces.concat(), "split at {boundaries:?}");
+        for size in [LARGE, beyond_huge_page] {
+            for boundaries in [&[aligned, aligned + size][..], &[aligned + 1, aligned + 1 + size], &[0, 7, size]] {
+                let pieces: Vec<_> = boundaries.windows(2).map(|range| bytes.slice(range[0]..range[1])).collect();
+                assert!(direct.try_write(0, &pieces).unwrap());
+                assert!(std::fs::read(&file).unwrap() == pieces.concat(), "split at {boundaries:?}");
+            }
         }
         for (offset, length) in [(0, LARGE - ALIGNMENT), (512, LARGE), (0, LARGE + 512)] {
             assert!(!direct.try_write(offset, &[bytes.slice(..length)]).unwrap(), "{length} bytes at {offset}");

@@ -13,6 +13,7 @@ mod aligned_buffer;
 pub mod detect_thin_provisioning;
 mod file_or_disk_backend;
 mod gpt_label_writer;
+mod huge_page;
 mod large_io_cache_bypass;
 mod latency_metrics;
 pub mod raw_disk_claim;
