@@ -217,7 +217,7 @@ fuzz: rocksdb ## fuzz the network parsers for an hour; ARGS="--minutes 5 nbd" fo
 
 bench: setup fio-engine ## six fio jobs; VITASTOR=BUILD-DIRECTORY and PEER="fio arguments" add other systems
 	@$(if $(VITASTOR),scripts/build/setup.sh peers)
-	@scripts/bench/bench.sh --rounds 3 --library --costs $(if $(VITASTOR),--vitastor "$(VITASTOR)") $(if $(PEER),--peer "$(PEER)") $(ARGS)
+	@scripts/bench/bench.sh --rounds 3 --library --attached --costs $(if $(VITASTOR),--vitastor "$(VITASTOR)") $(if $(PEER),--peer "$(PEER)") $(ARGS)
 
 bench-cores: setup build ## scaling over 1, 2 and 4 data threads
 	@scripts/bench/bench-cores.sh $(ARGS)

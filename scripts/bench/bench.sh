@@ -2,10 +2,13 @@
 # Runs six fio jobs on the first GiB of a prefilled volume: 4 KiB random writes and reads at depth 1 and 32, and 1 MiB
 # sequential writes and reads at depth 4. Targets alternate. Prints the medians of IOPS, MiB/s, mean and p99 latency,
 # system-wide CPU time per IO, and disk bytes read per byte of the job, plus the ratio of pflex to the fastest peer. Two
-# `cold` jobs repeat the small reads after dropping the pflex devices from the page cache.
-# usage: bench.sh [--seconds 8] [--rounds 1] [--token-mode lease|per-io] [--library] [--costs] [--vitastor BUILD-DIRECTORY]
-#                 [--peer "FIO ARGUMENTS"]... [--uri NBD-URI [--dir CLUSTER-DIRECTORY]] [JOB...]
+# `cold` jobs repeat the small reads after dropping the pflex devices from the page cache. The first fill is
+# measured too: each round writes another part of the GiB.
+# usage: bench.sh [--seconds 8] [--rounds 1] [--token-mode lease|per-io] [--library] [--attached] [--costs]
+#                 [--vitastor BUILD-DIRECTORY] [--peer "FIO ARGUMENTS"]... [--uri NBD-URI [--dir CLUSTER-DIRECTORY]]
+#                 [JOB...]
 #   --library   measures the client library as well as NBD
+#   --attached  also measures a device of `pflex volume attach`, with direct IO; skipped without root or a driver
 #   --costs     also prints a breakdown of the time and bytes per write
 #   --vitastor  starts a Vitastor from that build as a peer
 #   --peer      any other target: --peer "--ioengine=rbd --clientname=admin --pool=rbd --rbdname=bench". Compare only results
@@ -15,6 +18,7 @@
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 . "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/attached.sh"
 . "$(dirname "$0")/../lib/library.sh"
 . "$(dirname "$0")/../lib/vitastor.sh"
 
@@ -29,7 +33,8 @@ read1m-qd4 read 1m 4
 cold4k-qd1 randread 4k 1
 cold4k-qd32 randread 4k 32'
 
-seconds=8 rounds=1 token_mode=lease library=false costs=false vitastor='' uri='' jobs=() ours=(pflex) peers=()
+seconds=8 rounds=1 token_mode=lease library=false attached=false costs=false vitastor='' uri=''
+jobs=() ours=(pflex) peers=()
 declare -A fio_of # fio's arguments for each target, one a line
 add_peer() { peers+=("$1"); fio_of[$1]=$(xargs printf '%s\n' <<<"$2"); }
 while [ $# -gt 0 ]; do
@@ -38,6 +43,7 @@ while [ $# -gt 0 ]; do
     --rounds) rounds=$2; shift 2 ;;
     --token-mode) token_mode=$2; shift 2 ;;
     --library) library=true; shift ;;
+    --attached) attached=true; shift ;;
     --costs) costs=true; shift ;;
     --vitastor) vitastor=$2; shift 2 ;;
     --peer) add_peer "peer${peers[0]:+$((${#peers[@]} + 1))}" "$2"; shift 2 ;;
@@ -65,7 +71,15 @@ fi
 fio_of[pflex]=$(printf '%s\n' --ioengine=nbd "--uri=$uri")
 mkdir -p "$target_dir/scratch"
 scratch=$(mktemp -d "$target_dir/scratch/jobs.XXXXXX")
-trap 'status=$?; vitastor_end; rm -rf "$scratch"; [ "$port_offset" = 0 ] || cluster_end "$status"' EXIT
+trap 'status=$?; vitastor_end; attached_end; rm -rf "$scratch"; [ "$port_offset" = 0 ] || cluster_end "$status"' EXIT
+if $attached && [ "$port_offset" = 0 ]; then
+  say "skipping the attached device: it needs the temporary cluster, not --uri"
+elif $attached && attached_start attached 1GiB --token-mode "$token_mode"; then
+  ours+=(attached)
+  # fio takes a colon in a file name for a separator.
+  fio_of[attached]=$(printf '%s\n' --ioengine=libaio --direct=1 --allow_file_create=0 \
+    "--filename=${attached_device//:/\\:}")
+fi
 if [ -n "$vitastor" ]; then
   vitastor_start "$vitastor" "$scratch/vitastor" 24379
   add_peer vitastor "$vitastor_fio"
@@ -77,19 +91,24 @@ read_kib() { awk '$1 == "pgpgin" { print $2 }' /proc/vmstat; }
 written_kib() { awk '$1 == "pgpgout" { print $2 }' /proc/vmstat; }
 disk_rests() { local before; before=$(written_kib); sleep 0.3; [ $(($(written_kib) - before)) -lt 1024 ]; }
 
-# measure TARGET JOB RW BS DEPTH: adds a line of iops, MiB/s, mean us, p99 us, CPU us and disk reads to the results of that job and target.
+# measure TARGET JOB RW BS DEPTH ROUND: adds a line of iops, MiB/s, mean us, p99 us, CPU us and disk reads to the
+# results of that job and target.
 measure() {
-  local target=$1 job=$2 rw=$3 bs=$4 depth=$5 length=(--runtime="$seconds" --time_based) arguments cpu kib device
-  # Fill without a time limit, because holes read faster than data.
-  [ "$job" != fill ] || length=()
+  local target=$1 job=$2 rw=$3 bs=$4 depth=$5 round=$6 arguments cpu kib device from
+  local length=(--size=1g --runtime="$seconds" --time_based)
+  if [ "$job" = fill ]; then
+    # Fill without a time limit, because holes read faster than data.
+    from=$((1024 * (round - 1) / rounds))
+    length=(--offset="${from}m" --size="$((1024 * round / rounds - from))m")
+  fi
   if [[ $job == cold* ]]; then
     # An eighth of the blocks, each once: with more, the kernel's readahead would have brought many of them.
-    length=(--runtime="$seconds" --io_size=128m)
+    length=(--size=1g --runtime="$seconds" --io_size=128m)
     for device in "$cluster_dir"/sds*/device*; do dd if="$device" iflag=nocache count=0 status=none; done
   fi
   mapfile -t arguments <<<"${fio_of[$target]}"
   cpu=$(machine_cpu_us) kib=$(read_kib)
-  fio --name="$job" "${arguments[@]}" --rw="$rw" --bs="$bs" --iodepth="$depth" --size=1g --randseed="$RANDOM" "${length[@]}" \
+  fio --name="$job" "${arguments[@]}" --rw="$rw" --bs="$bs" --iodepth="$depth" --randseed="$RANDOM" "${length[@]}" \
     --output="$scratch/out" --output-format=json >/dev/null 2>"$scratch/err" ||
     die "fio failed in job $job of $target: $(head -n 2 "$scratch/err" | tr '\n' ' ')"
   sed -n '/^{/,$p' "$scratch/out" | jq -r --argjson cpu $(($(machine_cpu_us) - cpu)) --argjson kib $(($(read_kib) - kib)) '.jobs[0] |
@@ -126,13 +145,15 @@ report() {
 
 printf '%s cores, %s GiB memory, ' "$(nproc)" "$(awk '/^MemTotal/ { printf "%d", $2 / 1048576 }' /proc/meminfo)"
 if [ -n "$cluster_dir" ]; then printf 'disk: %s synced 4 KiB writes/s, ' "$(disk_iops "$cluster_dir")"; rm -f "$cluster_dir/raw-disk-test"; fi
+[ -z "$attached_volume" ] || printf 'attached with %s, ' "$attached_driver"
 printf 'medians of %s rounds of %s s\n' "$rounds" "$seconds"
 row job target iops MiB/s mean_us p99_us cpu_us/io from_disk ratio fastest_peer
 while read -r job rw bs depth; do
   for round in $(seq "$rounds"); do
     # Each round begins with another target.
-    for turn in "${!targets[@]}"; do measure "${targets[(turn + round) % ${#targets[@]}]}" "$job" "$rw" "$bs" "$depth"; done
-    [ "$job" != fill ] || break
+    for turn in "${!targets[@]}"; do
+      measure "${targets[(turn + round) % ${#targets[@]}]}" "$job" "$rw" "$bs" "$depth" "$round"
+    done
   done
   report "$job"
 done <<<"$chosen"
