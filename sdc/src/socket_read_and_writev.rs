@@ -11,6 +11,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
 use tokio_util::io::poll_read_buf;
 
 /// Buffers up to this size are copied together before sending; larger ones are sent by reference.
@@ -22,6 +23,16 @@ const MAX_SLICES: usize = 32;
 const READ_SIZE: usize = 256 << 10;
 /// The buffer grows when less than this is free, since a smaller read wastes a system call.
 const MIN_READ_SIZE: usize = 32 << 10;
+
+/// The send buffer to request for a unix socket. The kernel doubles it, after capping it at `net.core.wmem_max`.
+const UNIX_SEND_BUFFER: usize = 1 << 20;
+
+/// Lets a unix socket take a reply of 1 MiB at once. Unlike TCP's, its buffer does not grow by itself, and the default
+/// of 208 KiB makes sender and receiver wake each other five times for each MiB.
+pub(crate) fn enlarge_send_buffer(stream: &UnixStream) {
+    // A failure costs only speed.
+    let _ = socket2::SockRef::from(stream).set_send_buffer_size(UNIX_SEND_BUFFER);
+}
 
 /// Reads once, after reserving space for a message of `needed` bytes. Returns the bytes read; 0 means end of stream.
 pub(crate) fn poll_fill<R: AsyncRead>(

@@ -20,6 +20,9 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Long enough for a failover of the storage servers that answer.
 const FIND_DATA_TIMEOUT: Duration = Duration::from_secs(30);
+/// The send buffer to request, which the kernel caps at `net.core.wmem_max`. The default holds fewer than two writes of
+/// 128 KiB, so that sender and SDC would wake each other for nearly every one.
+const SEND_BUFFER: usize = 1 << 20;
 
 /// Asks the SDC for its name and cluster.
 ///
@@ -60,6 +63,7 @@ pub(crate) fn call(
     // Non-blocking, because a blocking connect waits without limit while the backlog of a frozen SDC is full.
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    rustix::net::sockopt::set_socket_send_buffer_size(&socket, SEND_BUFFER)?;
     // Not through a symbolic link, by which the SDC's user could make root write to any socket.
     let file = rustix::fs::open(
         client_dir.join(SOCKET_FILE),

@@ -35,6 +35,7 @@ use crate::{
     block::{BlockBackend as _, ByteRange, Export, ExportInfo, ExtentState},
     daemon::MappedVolume,
     nbd::{self, Budget, ConnectionError, ServerLimits, server::ACCEPT_RETRY},
+    socket_read_and_writev::enlarge_send_buffer,
 };
 
 /// The time for receiving a request, and for sending its reply.
@@ -101,6 +102,7 @@ impl AttachServer {
             };
             match accepted {
                 Ok((stream, slot)) => {
+                    enlarge_send_buffer(&stream);
                     drop(connections.spawn(Arc::clone(&server).connection(stream, slot, shutdown.clone())))
                 }
                 Err(error) => {

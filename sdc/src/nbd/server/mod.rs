@@ -22,7 +22,7 @@ use super::{
     connection::{self, ConnectionError, Service},
     memory_budget::{Budget, STALL_TIMEOUT},
 };
-use crate::block::Exports;
+use crate::{block::Exports, socket_read_and_writev::enlarge_send_buffer};
 
 /// The default limit on established connections: four for each of 1,000 volumes.
 pub const DEFAULT_MAX_CONNECTIONS: usize = 4096;
@@ -147,7 +147,9 @@ impl Accept for UnixListener {
     type Stream = UnixStream;
 
     async fn accept_one(&self) -> io::Result<(UnixStream, String)> {
-        Ok((self.accept().await?.0, "unix".to_owned()))
+        let (stream, _) = self.accept().await?;
+        enlarge_send_buffer(&stream);
+        Ok((stream, "unix".to_owned()))
     }
 }
 
@@ -263,5 +265,20 @@ impl<E: Exports> NbdServer<E> {
             }
             .instrument(span),
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_accepted_unix_socket_has_a_larger_send_buffer_than_the_default() {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = UnixListener::bind(dir.path().join("nbd")).unwrap();
+        let client = UnixStream::connect(dir.path().join("nbd")).await.unwrap();
+        let (accepted, _peer) = listener.accept_one().await.unwrap();
+        let size = |stream: &UnixStream| socket2::SockRef::from(stream).send_buffer_size().unwrap();
+        assert!(size(&accepted) > size(&client));
     }
 }
