@@ -1,5 +1,5 @@
 //! A minimal NBD client: STARTTLS, one metadata context, and batched reads or writes for export and import, and a probe
-//! that checks whether an export can be opened.
+//! that checks whether an export can be opened. It uses extended headers, so that one request can cover a whole volume.
 //!
 //! A whole batch is sent before its replies are read. That cannot deadlock, because either its requests or its replies
 //! are small.
@@ -18,8 +18,6 @@ use super::export_format::Record;
 
 /// Maximum number of NBD requests in flight during a volume export or import.
 pub(super) const BATCH: usize = 32;
-/// The range covered by one NBD block status request.
-const STATUS_BYTES: u64 = 1 << 30;
 /// Timeout for one batch of NBD requests; longer than a storage client keeps retrying an IO.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for each step of checking whether an NBD export can be opened.
@@ -75,7 +73,7 @@ impl Disk {
             disk.option(option::STARTTLS, &[]).await?;
             disk.socket = BufStream::new(Box::new(connector.connect(host, disk.socket.into_inner()).await?));
         }
-        disk.option(option::STRUCTURED_REPLY, &[]).await?;
+        disk.option(option::EXTENDED_HEADERS, &[]).await?;
         let context = since.map_or_else(
             || protocol_constants::BASE_ALLOCATION.to_owned(),
             |base| format!("{}{base}", protocol_constants::SINCE),
@@ -119,14 +117,14 @@ impl Disk {
     /// Returns the allocated or changed ranges from `*offset` on, and advances `offset` past the part that the NBD
     /// block status reply covers.
     pub(super) async fn extents(&mut self, offset: &mut u64) -> io::Result<Vec<Range<u64>>> {
-        let requested = *offset..self.size.min(*offset + STATUS_BYTES);
+        let requested = *offset..self.size;
         let reply = self.exchange(&[(command::BLOCK_STATUS, requested, &[])]).await?.remove(0);
-        // Skip the 4-byte metadata context id that starts an NBD block status reply.
-        let mut descriptors = reply.get(4..).filter(|rest| !rest.is_empty()).ok_or_else(malformed)?;
+        // Skip the metadata context id and the descriptor count that start an NBD block status reply.
+        let mut descriptors = reply.get(8..).filter(|rest| !rest.is_empty()).ok_or_else(malformed)?;
         let mut found = Vec::new();
         while !descriptors.is_empty() {
-            let (length, flags) = (descriptors.read_u32().await?, descriptors.read_u32().await?);
-            let range = *offset..self.size.min(*offset + u64::from(length));
+            let (length, flags) = (descriptors.read_u64().await?, descriptors.read_u64().await? as u32);
+            let range = *offset..self.size.min(offset.saturating_add(length));
             if range.is_empty() {
                 return Err(malformed());
             }
@@ -167,12 +165,17 @@ impl Disk {
     async fn exchange(&mut self, requests: &[(u16, Range<u64>, &[u8])]) -> io::Result<Vec<Vec<u8>>> {
         let exchange = async {
             for (cookie, (kind, range, data)) in (0..).zip(requests) {
-                self.socket.write_u32(protocol_constants::REQUEST_MAGIC).await?;
-                self.socket.write_u16(if *kind == command::READ { command_flag::DF } else { 0 }).await?;
+                let flags = match *kind {
+                    command::READ => command_flag::DF,
+                    command::WRITE => command_flag::PAYLOAD_LEN,
+                    _other => 0,
+                };
+                self.socket.write_u32(protocol_constants::EXTENDED_REQUEST_MAGIC).await?;
+                self.socket.write_u16(flags).await?;
                 self.socket.write_u16(*kind).await?;
                 self.socket.write_u64(cookie).await?;
                 self.socket.write_u64(range.start).await?;
-                self.socket.write_u32((range.end - range.start) as u32).await?;
+                self.socket.write_u64(range.end - range.start).await?;
                 self.socket.write_all(data).await?;
             }
             self.socket.flush().await?;
@@ -191,18 +194,18 @@ impl Disk {
     async fn reply(&mut self) -> io::Result<(u64, Vec<u8>)> {
         let (magic, flags, kind) =
             (self.socket.read_u32().await?, self.socket.read_u16().await?, self.socket.read_u16().await?);
-        let cookie = self.socket.read_u64().await?;
+        let (cookie, _offset, length) =
+            (self.socket.read_u64().await?, self.socket.read_u64().await?, self.socket.read_u64().await?);
         match (magic, flags, kind) {
-            (protocol_constants::SIMPLE_REPLY_MAGIC, 0, 0) => Ok((cookie, Vec::new())),
-            (protocol_constants::STRUCTURED_REPLY_MAGIC, _, chunk::ERROR) => {
+            (protocol_constants::EXTENDED_REPLY_MAGIC, _, chunk::ERROR) => {
                 // The text of an NBD error follows its error code and message length.
-                Err(io::Error::other(String::from_utf8_lossy(self.payload().await?.get(6..).unwrap_or_default())))
+                Err(io::Error::other(String::from_utf8_lossy(self.payload(length).await?.get(6..).unwrap_or_default())))
             }
             (
-                protocol_constants::STRUCTURED_REPLY_MAGIC,
+                protocol_constants::EXTENDED_REPLY_MAGIC,
                 chunk::FLAG_DONE,
-                chunk::NONE | chunk::OFFSET_DATA | chunk::BLOCK_STATUS,
-            ) => Ok((cookie, self.payload().await?)),
+                chunk::NONE | chunk::OFFSET_DATA | chunk::BLOCK_STATUS_EXT,
+            ) => Ok((cookie, self.payload(length).await?)),
             _ => Err(malformed()),
         }
     }
@@ -223,7 +226,8 @@ impl Disk {
         while (self.socket.read_u64().await?, self.socket.read_u32().await?)
             == (protocol_constants::OPTION_REPLY_MAGIC, option)
         {
-            let (kind, payload) = (self.socket.read_u32().await?, self.payload().await?);
+            let (kind, length) = (self.socket.read_u32().await?, self.socket.read_u32().await?);
+            let payload = self.payload(length.into()).await?;
             match kind {
                 rep::ACK => return Ok(Ok(replies)),
                 rep::INFO | rep::META_CONTEXT if replies.len() < BATCH => replies.push(payload),
@@ -243,10 +247,9 @@ impl Disk {
         self.socket.flush().await
     }
 
-    /// Reads the length-prefixed payload of an NBD reply.
-    async fn payload(&mut self) -> io::Result<Vec<u8>> {
-        let length = self.socket.read_u32().await?;
-        if length > protocol_constants::MAXIMUM_PAYLOAD {
+    /// Reads the payload of an NBD reply.
+    async fn payload(&mut self, length: u64) -> io::Result<Vec<u8>> {
+        if length > u64::from(protocol_constants::MAXIMUM_PAYLOAD) {
             return Err(malformed());
         }
         let mut payload = vec![0; length as usize];
