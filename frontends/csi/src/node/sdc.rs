@@ -4,7 +4,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use futures::{StreamExt, TryStreamExt};
 use pflex_attach::sdc_socket;
 use pflex_common::volume_wrapping_keys::{NO_KEY, is_key_refusal};
 use pflex_proto::pb::{AttachSocketReply, MappedVolumeInfo, attach_refusal::Kind};
@@ -15,10 +14,6 @@ use crate::handle::Handle;
 
 /// How long a new mapping may take to reach the client, or the client to restart.
 const MAPPING_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum range of one `find_data` request.
-const FIND_DATA_BYTES: u64 = 1 << 30;
-/// The `find_data` requests in flight for one volume.
-const PARALLEL_REQUESTS: usize = 4;
 
 /// The client's data directory, which has its socket.
 pub(super) struct Sdc(PathBuf);
@@ -78,14 +73,8 @@ impl Sdc {
 
     /// Whether the storage servers confirm that no part of the volume holds data.
     pub(super) async fn is_blank(&self, volume: &MappedVolumeInfo) -> Result<bool, Status> {
-        let (id, size) = (volume.volume_id, volume.size_bytes);
-        let starts = futures::stream::iter((0..size.div_ceil(FIND_DATA_BYTES)).map(|index| index * FIND_DATA_BYTES));
-        let ranges = starts.map(|start| self.is_range_blank(id, start, size.min(start + FIND_DATA_BYTES)));
-        ranges.buffer_unordered(PARALLEL_REQUESTS).try_all(std::future::ready).await
-    }
-
-    async fn is_range_blank(&self, id: u64, mut offset: u64, end: u64) -> Result<bool, Status> {
-        while offset < end {
+        let (id, mut offset) = (volume.volume_id, 0);
+        while offset < volume.size_bytes {
             let reply = self.request(move |dir| sdc_socket::find_data(dir, id, offset)).await?;
             if let Some(refusal) = reply.refusal {
                 return Err(Status::unavailable(format!("cannot check whether it is blank: {}", refusal.message)));
