@@ -29,7 +29,7 @@ const CHUNK: u64 = CHUNK_SIZE as u64;
 const MAX_UNFILTERED_CHUNKS: u64 = 16;
 /// The smallest page that a device is asked for. With smaller ones, chance would end the common page early.
 const MIN_DEVICE_LIMIT: usize = 64;
-/// How long a ranged query is retried. Short, so that one unavailable primary does not hold up the chunks of the others.
+/// How long a ranged query is retried. Short, so that one unavailable primary does not hold up the others' chunks.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The candidates in a non-empty prefix of a range.
