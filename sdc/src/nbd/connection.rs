@@ -58,6 +58,8 @@ const LINGER: Duration = Duration::from_millis(250);
 /// Minimum bytes that a client must transfer per stall timeout while other connections wait for its buffer memory, or
 /// it is disconnected.
 const MIN_PROGRESS: u64 = 1 << 20;
+/// How many times longer to poll for a server's reply than for a client's request: a read from disk takes that long.
+const REPLY_POLL_FACTOR: u32 = 3;
 
 /// Why an NBD connection ended other than by an orderly client disconnect.
 #[derive(Debug, thiserror::Error)]
@@ -110,7 +112,7 @@ where
     A: Fn() -> Option<P>,
 {
     let Service { exports, handshake_timeout, budget, busy_poll, shutdown, tls, evicted, admit } = service;
-    let resources = (budget, BusyPoll::new(busy_poll));
+    let resources = (budget, busy_poll);
     let bounds =
         HandshakeLimits { until: Instant::now() + handshake_timeout, handshake_timeout, shutdown: &shutdown, evicted };
     let mut input = BytesMut::new();
@@ -144,10 +146,9 @@ where
 pub(crate) async fn transmit(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     export: Export<impl BlockBackend>,
-    (budget, busy_poll): (Budget, Duration),
+    resources: (Budget, Duration),
     shutdown: &CancellationToken,
 ) -> Result<(), ConnectionError> {
-    let resources = (budget, BusyPoll::new(busy_poll));
     Transmission::new(stream, BytesMut::new(), export, NegotiatedOptions::default(), resources).run(shutdown).await
 }
 
@@ -230,7 +231,9 @@ struct Transmission<S, B> {
     slow_client_timer: Option<(Pin<Box<Sleep>>, u64)>,
     /// After its export is withdrawn: the timer after which the NBD connection closes.
     refusing: Option<Pin<Box<Sleep>>>,
-    busy_poll: BusyPoll,
+    request_poll: BusyPoll,
+    /// Has its own history, so that slow writes stop the polling for replies but not that for requests.
+    reply_poll: BusyPoll,
 }
 
 impl<S, B> Transmission<S, B>
@@ -243,7 +246,7 @@ where
         input: BytesMut,
         export: Export<B>,
         agreed: NegotiatedOptions,
-        (budget, busy_poll): (Budget, BusyPoll),
+        (budget, busy_poll): (Budget, Duration),
     ) -> Self {
         Self {
             stream,
@@ -261,7 +264,8 @@ where
             bytes_transferred: 0,
             slow_client_timer: None,
             refusing: None,
-            busy_poll,
+            request_poll: BusyPoll::new(busy_poll),
+            reply_poll: BusyPoll::new(busy_poll.saturating_mul(REPLY_POLL_FACTOR)),
         }
     }
 
@@ -333,16 +337,20 @@ where
     }
 
     fn record_activity(&mut self) {
-        if self.busy_poll.is_enabled() {
-            self.busy_poll.record_work(MonotonicTime::now());
+        if self.request_poll.is_enabled() {
+            let now = MonotonicTime::now();
+            self.request_poll.record_work(now);
+            self.reply_poll.record_work(now);
         }
     }
 
-    /// Busy-polls for the next request instead of sleeping, if all of the client's requests are answered.
+    /// Busy-polls instead of sleeping: for the next request, or for the reply to the only running one. With more
+    /// requests running, polling would take the CPU from threads that have work.
     fn busy_poll_if_idle(&mut self, context: &mut Context<'_>) {
-        let is_answered = self.running == 0 && self.output.len() == 0 && self.intake == Intake::Open;
-        if self.busy_poll.is_enabled() && is_answered && self.busy_poll.should_poll(MonotonicTime::now()) {
-            self.busy_poll.poll_again(context);
+        let is_idle = self.running <= 1 && self.output.len() == 0 && self.intake == Intake::Open;
+        let poll = if self.running == 0 { &mut self.request_poll } else { &mut self.reply_poll };
+        if poll.is_enabled() && is_idle && poll.should_poll(MonotonicTime::now()) {
+            poll.poll_again(context);
         }
     }
 
