@@ -59,10 +59,11 @@ use tokio::sync::mpsc;
 #[cfg(test)]
 pub use self::meta::MemoryMeta;
 pub use self::{
-    chunk_table::{ChunkFilter, ChunkSummary, MemoryBudget},
+    chunk_table::{ChunkFilter, ChunkSummary, MemoryBudget, end_of_tree, just_before},
     error::{ApplyError, MetaError, OpenError, Poison, ReadError},
     format_and_open::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect},
     layers::{
+        plain_usage::PlainChunks,
         usage_and_diff::{ChunkStack, VolumeAccumulator},
         write_and_merge::LayerSums,
     },

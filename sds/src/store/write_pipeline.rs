@@ -524,11 +524,16 @@ impl Store {
 
     fn stabilize_chunk(&mut self, work: &Work, placed: Option<UnitId>, number: u64, at: Position) {
         let id = work.record.chunk;
-        let mut freed = Vec::new();
+        let (mut freed, mut is_overwrite) = (Vec::new(), false);
         self.chunks.change(id, |chunk| {
+            let blocks = chunk.stable.blocks_if_only_written(&work.record);
             let first = chunk.apply_oldest(placed, number, &mut freed);
             debug_assert_eq!(first, Some(work.ticket), "changes become durable in call order");
+            is_overwrite = blocks.is_some() && blocks == chunk.stable.blocks_if_only_written(&work.record);
         });
+        if !is_overwrite {
+            self.chunks.changes.add(id);
+        }
         self.dirty.mark(DirtyKey::Chunk(id), at);
         let checkpoint = self.checkpoint.current_round();
         self.space.quarantine(freed, checkpoint);

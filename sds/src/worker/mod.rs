@@ -21,6 +21,7 @@
 //! that span several layers take short locks, as do the status fields of [`DeviceCounters`] once per tick. The loop
 //! itself awaits the disk only to split PGs, to stop, and for a chunk row that nothing has prefetched.
 
+mod background_pace;
 mod commands_and_reports;
 mod data_thread_context;
 mod device_handle_and_counters;
@@ -33,6 +34,7 @@ mod peers;
 mod pg;
 mod pg_split;
 mod resync_throttle;
+mod row_queue;
 mod scrub_scheduler;
 mod snapshot;
 mod spawn_thread;

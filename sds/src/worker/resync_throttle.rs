@@ -148,7 +148,7 @@ impl ResyncThrottle {
     }
 
     /// Returns whether clients have recently had IO on this device.
-    fn has_recent_client_io(&mut self, now: Time) -> bool {
+    pub(super) fn has_recent_client_io(&mut self, now: Time) -> bool {
         if std::mem::take(&mut self.had_client_io) {
             self.last_client_io = Some(now);
         }

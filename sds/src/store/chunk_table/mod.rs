@@ -3,12 +3,14 @@
 //! - `index`: the [`ChunkSummary`] of every chunk. Always resident.
 //! - `cache`: the full state of some chunks: bitmaps, checksums and layer maps. `paging` reads the others from their
 //!   rows in `sds_local.db` on demand.
+//! - `change_log`: the chunks that usage accounting must count again.
 //! - `saved_index` and `slot_map`: tables derived from the rows, so that opening a device reads few rows.
 //!
 //! **Invariant:** the index describes the durable state. A chunk that is in the index but not in the cache equals its
 //! row. A chunk that is in neither does not exist, whatever its row says.
 
 mod cache;
+mod change_log;
 mod column;
 mod index;
 mod memory_budget;
@@ -24,7 +26,7 @@ use std::{
 
 use pflex_proto::ids::{ChunkId, ChunkIndex, LayerId, PgId, VtreeId};
 
-use self::{cache::RowCache, index::SummaryIndex};
+use self::{cache::RowCache, change_log::ChangeLog, index::SummaryIndex};
 pub use self::{
     memory_budget::MemoryBudget,
     summary::{ChunkFilter, ChunkSummary},
@@ -40,6 +42,7 @@ use super::{
 pub(super) struct ChunkTable {
     pub(super) index: SummaryIndex,
     pub(super) cache: RowCache,
+    pub(super) changes: ChangeLog,
     /// The chunks with pending changes, for which the index is outdated. All of them are cached.
     busy: BTreeSet<ChunkId>,
     /// The number of busy chunks that are not in the index.
@@ -95,6 +98,7 @@ impl ChunkTable {
     /// pending.
     pub(super) fn reassign(&mut self, pg_of: impl Fn(PgId, ChunkId) -> PgId, visit: impl FnMut(ChunkSummary)) {
         debug_assert!(self.busy.is_empty(), "the index does not reflect pending changes");
+        self.changes = ChangeLog::default();
         self.cache.reassign(&pg_of);
         self.index.reassign(pg_of, visit);
     }
@@ -140,12 +144,12 @@ impl Store {
 }
 
 /// Returns the highest possible chunk id of a tree.
-pub(super) const fn end_of_tree(vtree: VtreeId) -> ChunkId {
+pub const fn end_of_tree(vtree: VtreeId) -> ChunkId {
     ChunkId { vtree, layer: LayerId(u32::MAX), index: ChunkIndex(u64::MAX) }
 }
 
 /// Returns the position after which a scan resumes in order to see the chunk stack `id` again.
-pub(super) const fn just_before(id: ChunkId) -> ChunkId {
+pub const fn just_before(id: ChunkId) -> ChunkId {
     match id.index.0.checked_sub(1) {
         Some(index) => ChunkId { index: ChunkIndex(index), ..id },
         None => end_of_tree(VtreeId(id.vtree.0.saturating_sub(1))),

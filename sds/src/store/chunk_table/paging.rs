@@ -126,6 +126,11 @@ impl Store {
         self.pager.loads.contains_key(&id) && self.poison().is_none()
     }
 
+    /// Whether rows are being read for background work.
+    pub const fn is_reading_ahead(&self) -> bool {
+        self.pager.read_ahead > 0
+    }
+
     /// Ensures that a chunk is cached if it exists. It stays so until another chunk is loaded or the store is polled.
     /// Fails if the store is poisoned.
     pub(in crate::store) fn load(&mut self, id: ChunkId) -> Result<(), Poison> {

@@ -2,6 +2,7 @@
 
 use pflex_proto::{
     ids::{ChunkId, ChunkIndex, Epoch, LayerId, PgId, PgIndex, PoolId, Sequence, Version, VtreeId},
+    layer_tree::Tree,
     sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK,
 };
 
@@ -121,6 +122,11 @@ impl ChunkSummary {
         let upper = (0..OLDER).rev().filter(|below| self.mask >> below & 1 == 1);
         let upper = upper.map(|below| LayerId(self.top.0.wrapping_sub(below)));
         (self.mask >> OLDER == 0).then(|| base.into_iter().chain(upper).collect())
+    }
+
+    /// Returns whether the chunk has separate layers that `tree` allows to be merged; `None` if only its row can tell.
+    pub fn is_unmerged(&self, tree: &Tree) -> Option<bool> {
+        Some(!tree.retired.is_empty() && tree.next_merge(&self.layers()?, self.id.index).is_some())
     }
 
     pub(in crate::store) fn exists(&self) -> bool {

@@ -34,8 +34,10 @@ const URGENT_DIVISOR: usize = 32;
 /// When space is very low, compaction scans this many times more chunks per call, because writes may be waiting for it
 /// to finish.
 const URGENT_SPEEDUP: usize = 16;
-/// Maximum number of units (1 MiB extents) that one compaction pass over all chunks empties.
-const MAX_UNITS_PER_SWEEP: usize = 1024;
+/// One compaction sweep empties up to this many units (1 MiB extents), or on a large device 1/n of its units, because
+/// it reads the row of every layered chunk. The holes in those units cannot be used meanwhile.
+const UNITS_PER_SWEEP: usize = 1024;
+const SWEEP_DIVISOR: usize = 512;
 /// Limit on the blocks that compaction relocates at a time: 1 MiB of reads on top of other IO.
 const MAX_MOVING: usize = 256;
 
@@ -55,13 +57,19 @@ impl Store {
         self.space.spare = spare;
     }
 
+    /// Returns the number of blocks that compaction is reading in order to relocate them.
+    pub const fn relocating_blocks(&self) -> usize {
+        self.moving
+    }
+
     /// Runs one compaction step over the chunk stacks after `after`, costing about as much as a scan of `limit` full
     /// stacks. `None` starts a sweep, but only if units are short. Returns the last stack scanned, or `None` when the
     /// sweep is over. Stops early at a stack whose row is still being read.
     pub fn compact_some(&mut self, after: Option<ChunkId>, limit: usize) -> Option<ChunkId> {
         let urgent = self.space.is_below(URGENT_DIVISOR);
         if after.is_none() {
-            let units = if self.space.is_below(LOW_SPACE_DIVISOR) { MAX_UNITS_PER_SWEEP } else { 0 };
+            let per_sweep = UNITS_PER_SWEEP.max(self.superblock.geometry.units as usize / SWEEP_DIVISOR);
+            let units = if self.space.is_below(LOW_SPACE_DIVISOR) { per_sweep } else { 0 };
             let chosen = self.packed.select_for_compaction(units, if urgent { 1 } else { UNIT_BLOCKS / 4 });
             self.update_reserved_units();
             if chosen == 0 {

@@ -31,10 +31,10 @@ pub struct ChunkStack<'a> {
 /// Accumulates one volume's space usage over the chunks passed to [`ChunkStack::add_usage`].
 #[derive(Clone, Debug)]
 pub struct VolumeAccumulator {
-    view: View,
+    pub(super) view: View,
     /// Whether the volume whose space usage is being counted is a read-only snapshot.
-    frozen: bool,
-    deletion: Deletion,
+    pub(super) frozen: bool,
+    pub(super) deletion: Deletion,
     /// The data blocks visible to the volume in the chunks that usage accounting has scanned so far.
     pub blocks: u64,
     /// The volume's share of the space of the chunks that usage accounting has scanned so far.
@@ -43,11 +43,11 @@ pub struct VolumeAccumulator {
 
 /// What [`Tree::retire_unused`] would do to the live snapshot layers if one volume were deleted.
 #[derive(Clone, Debug, Default)]
-struct Deletion {
+pub(super) struct Deletion {
     /// The snapshot layer that no volume would reference if this volume were deleted.
-    dropped: Option<LayerId>,
+    pub(super) dropped: Option<LayerId>,
     /// The two snapshot layers that would merge after the deletion, lower into upper, and the upper one's view.
-    merged: Option<([LayerId; 2], View)>,
+    pub(super) merged: Option<([LayerId; 2], View)>,
 }
 
 /// The written and zeroed blocks of one snapshot layer of a chunk.

@@ -209,7 +209,10 @@ impl Store {
     /// # Errors
     /// When the store is poisoned or the chunk's PG is being dropped.
     pub fn merge_stack(&mut self, id: ChunkId, tree: &Tree) -> Result<(), ApplyError> {
-        self.load(id)?;
+        // Loading marks a cached row as used, and a scan's rows must not displace those of clients.
+        if self.chunks.cache.get(&id).is_none() {
+            self.load(id)?;
+        }
         let synced = self.chunks.cache.get(&id).filter(|entry| matches!(entry.state(), ChunkState::At(_)));
         let Some(entry) = synced else { return Ok(()) };
         let merges = merges(tree, entry.visible(), id.index);

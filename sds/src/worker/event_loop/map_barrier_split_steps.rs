@@ -154,7 +154,7 @@ impl Worker {
     }
 
     /// Resumes IO for snapshot barriers that have timed out, and reports those whose writes are durable on all
-    /// replicas. Runs in every loop iteration.
+    /// replicas. Also answers queries for data. Runs in every loop iteration.
     pub(crate) fn advance_barriers(&mut self) {
         if self.barriers.is_empty() {
             return;
@@ -164,7 +164,7 @@ impl Worker {
             self.heads.expire(now);
             self.release_gate();
         }
-        self.barriers.report_settled(&self.env, &self.store, &self.heads, &self.pgs);
+        self.barriers.advance(&self.env, &mut self.store, &self.heads, &self.pgs);
     }
 
     /// Resubmits all requests held for a snapshot or a volume move; those that must still wait are held again.
@@ -199,19 +199,23 @@ impl Worker {
         self.moves.publish(&self.env);
     }
 
-    /// Deletes one batch of chunks of a deleted volume, or else of a stale replica. Runs every tick.
-    pub(crate) fn collect_garbage(&mut self) {
-        if !self.split.allows_background_work(&self.store)
-            || self.deleted_volumes.purge_batch(&self.env, &mut self.store)
-        {
-            return;
+    /// Deletes one batch of chunks of a deleted volume, or else of a stale replica. Returns whether more may be left.
+    pub(crate) fn collect_garbage(&mut self) -> bool {
+        if !self.split.allows_background_work(&self.store) {
+            return false;
         }
-        let Some(pg) = self.stale_replicas.purge_batch(&self.env, &mut self.store, &mut self.pgs) else { return };
+        if self.deleted_volumes.purge_batch(&self.env, &mut self.store) {
+            return true;
+        }
+        let Some(pg) = self.stale_replicas.purge_batch(&self.env, &mut self.store, &mut self.pgs) else {
+            return self.stale_replicas.next_to_purge(&self.env.map).is_some();
+        };
         // Apply the PG configuration that was withheld while the stale replica was being deleted.
         if let Some(config) = self.env.map.pgs.get(&pg).cloned() {
             self.config_stager().stage(pg, &config);
             self.persist_configurations(None);
         }
+        true
     }
 
     /// Advances a pending PG split. Runs in every loop iteration.

@@ -1,6 +1,7 @@
 //! The event loop: take an event, update the state, run the replication cores, execute their effects, flush the
 //! sockets.
 
+mod background_scans;
 pub(super) mod busy_poll;
 pub(super) mod dispatch_effects;
 pub(super) mod group_commit_wait;
@@ -24,6 +25,7 @@ use tokio::{
 };
 
 use super::{
+    background_pace::BackgroundPace,
     commands_and_reports::Command,
     data_thread_context::Env,
     device_handle_and_counters::DeviceCounters,
@@ -51,11 +53,7 @@ use super::{
     pg_split::PgSplit,
     resync_throttle::ResyncThrottle,
     scrub_scheduler::ScrubScheduler,
-    snapshot::{
-        barrier::{Barriers, answer_data_query},
-        merge_layers::LayerMerger,
-        write_layer_and_barrier_gate::HeadLayers,
-    },
+    snapshot::{barrier::Barriers, merge_layers::LayerMerger, write_layer_and_barrier_gate::HeadLayers},
     spawn_thread::WorkerConfig,
     stats::space_usage::UsageAccounting,
     volume_move::{VolumeMoves, target::on_source_frame},
@@ -101,6 +99,7 @@ pub(super) struct Worker {
     pub(super) split: PgSplit,
     pub(super) deleted_volumes: DeletedVolumeGc,
     pub(super) stale_replicas: StaleReplicaGc,
+    purge_pace: BackgroundPace,
     receivers: Receivers,
     held: HeldByInbox,
     busy_poll: BusyPoll,
@@ -174,6 +173,7 @@ impl Worker {
             split: PgSplit::default(),
             deleted_volumes: DeletedVolumeGc::default(),
             stale_replicas,
+            purge_pace: BackgroundPace::default(),
             receivers: Receivers {
                 commands,
                 incoming,
@@ -249,7 +249,7 @@ impl Worker {
                 }
                 _ = tick.tick() => self.on_tick(),
                 () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
-                () = tokio::task::yield_now(), if self.moves.has_work() => {}
+                () = tokio::task::yield_now(), if self.has_background_work() => {}
                 () = gathering.read_sockets(), if may_gather => self.store.end_batching(),
                 () = self.busy_poll.keep_awake() => {}
             }
@@ -283,7 +283,7 @@ impl Worker {
             Command::LogTime { term, log_time, at } => self.env.log_time.observe(term, log_time, at),
             Command::Secrets(secrets) => self.clients.set_secrets(&self.env, secrets),
             Command::Barrier(order, leader) => self.on_barrier_order(&order, leader),
-            Command::FindData(query, leader) => answer_data_query(&self.env, &self.store, &self.heads, query, &leader),
+            Command::FindData(query, leader) => self.barriers.add_query(&self.env, query, leader),
             Command::TreesInForce(reported) => self.merger.set_reported_revisions(reported),
             Command::Memory(budget) => self.store.set_memory_budget(budget),
             Command::Scrub(order) => self.scrub.set_order(order),
@@ -404,11 +404,9 @@ impl Worker {
             self.stale_replicas.scan(&self.env, &mut self.store, &self.pgs, &mut self.configs, &self.resync, now);
             self.merger.compact(&mut self.store, &self.resync, &self.split);
         }
-        self.collect_garbage();
         self.merger.report_trees(&self.env, &self.heads, &mut self.requests);
         self.merger.agree_on_trees(&self.env, &self.heads, &self.pgs);
-        self.merger.tick(&mut self.store, &self.pgs, &self.resync, &self.split);
-        self.usage.tick(&self.env, &self.store, &self.heads, &mut self.merger);
+        self.tick_scans();
         self.moves.tick(&self.env);
         self.scrub.tick(&self.env, &self.store, &mut self.pgs, &self.split);
         self.publish();
@@ -419,6 +417,8 @@ impl Worker {
         self.run_cores();
         self.advance_barriers();
         self.advance_moves();
+        self.advance_scans();
+        self.run_cores();
         self.grant_resync_permits();
         if self.renewal.is_scheduled() {
             let now = MonotonicTime::now();
@@ -457,6 +457,7 @@ impl Worker {
         if durable.is_ok() {
             self.busy_poll.note_event();
         }
+        self.moves.on_store_progress();
         self.pgs.on_durable(durable);
     }
 

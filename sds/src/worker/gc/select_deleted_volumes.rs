@@ -14,11 +14,15 @@
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
+    sync::Arc,
     time::Duration,
 };
 
-use pflex_common::{map::ClusterMap, monotonic_and_log_time::MonotonicTime};
-use pflex_proto::ids::{ClusterGeneration, Revision, VtreeId};
+use pflex_common::{
+    map::{ClusterMap, Table, VolumeInfo},
+    monotonic_and_log_time::MonotonicTime,
+};
+use pflex_proto::ids::{ClusterGeneration, Revision, VolumeId, VtreeId};
 
 /// The cluster generation, which each restore from backup raises, of a cluster that was never restored.
 const FIRST_GENERATION: ClusterGeneration = ClusterGeneration(1);
@@ -29,7 +33,7 @@ pub(crate) const GC_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 const GRACE: Duration = Duration::from_secs(60);
 /// How long a deleted volume's data is kept in a cluster that was ever restored from a backup.
 const GRACE_AFTER_RESTORE: Duration = Duration::from_secs(24 * 3600);
-/// Chunks removed in one tick of 50 ms: 1.2 GiB of space each second, and 64 journal records of 100 bytes at a time.
+/// Chunks removed in one event loop iteration. `BackgroundPace` limits the batches in a tick.
 pub(crate) const PURGE_BATCH: usize = 64;
 
 /// The volume trees (a volume with its snapshots and clones) that are deleted and wait to be purged.
@@ -37,6 +41,8 @@ pub(crate) const PURGE_BATCH: usize = 64;
 pub(crate) struct DeletedVolumeGc {
     deleted_since: HashMap<VtreeId, MonotonicTime>,
     to_purge: BTreeSet<VtreeId>,
+    /// The volumes of which none uses a tree in `to_purge`, kept because checking that takes a pass over all of them.
+    checked_by: Option<Table<VolumeId, Arc<VolumeInfo>>>,
     unaccounted: usize,
 }
 
@@ -57,7 +63,7 @@ impl DeletedVolumeGc {
         for tree in deleted {
             let since = *self.deleted_since.entry(tree).or_insert(now);
             if now.since(since) >= grace(map) {
-                self.to_purge.insert(tree);
+                self.schedule_purge(tree);
             }
         }
     }
@@ -81,6 +87,7 @@ impl DeletedVolumeGc {
     /// other volumes.
     pub(crate) fn schedule_purge(&mut self, tree: VtreeId) {
         self.to_purge.insert(tree);
+        self.checked_by = None;
     }
 
     /// Returns a deleted volume tree to purge, after checking again that no volume in the cluster map uses it.
@@ -88,7 +95,14 @@ impl DeletedVolumeGc {
         if !is_map_trusted(map) {
             self.to_purge.clear();
         }
-        self.to_purge.retain(|tree| map.volumes.values().all(|volume| volume.vtree != *tree));
+        if self.to_purge.is_empty() {
+            self.checked_by = None;
+        } else if !self.checked_by.as_ref().is_some_and(|checked| checked.is_same(&map.volumes)) {
+            self.checked_by = Some(map.volumes.clone());
+            for volume in map.volumes.values() {
+                self.to_purge.remove(&volume.vtree);
+            }
+        }
         self.to_purge.first().copied()
     }
 

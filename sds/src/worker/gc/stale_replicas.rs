@@ -188,7 +188,7 @@ impl StaleReplicaGc {
     }
 
     /// Returns a PG whose stale replica on this device may have its data deleted now.
-    fn next_to_purge(&self, map: &ClusterMap) -> Option<PgId> {
+    pub(crate) fn next_to_purge(&self, map: &ClusterMap) -> Option<PgId> {
         // Never destroy a replica that the map lists as in sync, even without a row. It does not serve, and will be
         // removed from the set.
         let in_sync = |pg: &PgId| map.pgs.get(pg).is_some_and(|config| config.member(self.own).is_some());

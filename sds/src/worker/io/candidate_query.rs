@@ -101,7 +101,7 @@ pub(crate) fn find_candidates(
 }
 
 /// Whether a volume with this view may read data from the chunk. Without a view, the volume has only layer 0.
-pub(super) fn may_have_data(summary: &ChunkSummary, view: Option<&View>) -> bool {
+pub(in crate::worker) fn may_have_data(summary: &ChunkSummary, view: Option<&View>) -> bool {
     view.map_or(summary.allocated_blocks() > 0, |view| may_differ(summary, (view, &View::default()), LayerId(0)))
 }
 

@@ -4,27 +4,49 @@
 //! Orders may be duplicated, late, or from a deposed leader. Each names its barrier attempt, and is ignored unless that
 //! attempt is running in the map in force.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    task::Poll,
+    time::Duration,
+};
 
 use pflex_common::map::VolumeInfo;
 use pflex_proto::{
-    ids::{ByteOffset, ChunkId, LayerId, PgId, Sequence, VolumeId},
-    layer_tree::Tree,
+    ids::{ByteOffset, PgId, Sequence, VolumeId},
     pb::{CutAnswer, CutOrder, CutStep, DataAnswer, DataQuery, LayersReport, layers_report::Report},
-    sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE, locate},
 };
 use tokio::sync::mpsc;
 
-use super::write_layer_and_barrier_gate::{BarrierAttempt, HeadLayers};
+use super::{
+    data_search::DataSearch,
+    write_layer_and_barrier_gate::{BarrierAttempt, HeadLayers},
+};
 use crate::{
-    store::{ChunkFilter, Store},
+    replication::Time,
+    store::Store,
     worker::{data_thread_context::Env, pg::table::PgTable},
 };
+
+/// Limit on the running queries for data, each of which is an operator's dry run of a shrink. Beyond it the oldest
+/// times out.
+const MAX_QUERIES: usize = 64;
+/// A query for data is dropped after this time, when the MDM leader has stopped waiting for the answer.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The snapshot attempts for which this device has paused IO, and that the cluster map shows as still running.
 #[derive(Debug, Default)]
 pub(crate) struct Barriers {
     closed: BTreeMap<BarrierAttempt, ClosedAttempt>,
+    queries: VecDeque<RunningQuery>,
+}
+
+/// A query of the MDM leader for where a volume has data.
+#[derive(Debug)]
+struct RunningQuery {
+    query: DataQuery,
+    search: DataSearch,
+    deadline: Time,
+    leader: mpsc::Sender<LayersReport>,
 }
 
 /// A snapshot attempt for which this device has paused IO (closed its gate).
@@ -35,11 +57,28 @@ struct ClosedAttempt {
     unsettled: Vec<(PgId, Sequence)>,
     /// The channel on which to tell the MDM leader that all pre-snapshot writes are durable.
     leader: Option<mpsc::Sender<LayersReport>>,
+    /// The unfinished searches for data that a shrink would discard; `None` until the writes are durable.
+    searches: Option<Vec<DataSearch>>,
 }
 
 impl Barriers {
     pub(crate) fn is_empty(&self) -> bool {
-        self.closed.is_empty()
+        self.closed.is_empty() && self.queries.is_empty()
+    }
+
+    /// Returns whether a search for data can continue, so that the event loop should not sleep.
+    pub(crate) fn has_work(&self) -> bool {
+        let of_shrinks = self.closed.values().filter_map(|closing| closing.searches.as_ref()?.last());
+        of_shrinks.chain(self.queries.iter().map(|running| &running.search)).any(DataSearch::has_work)
+    }
+
+    /// Starts answering the MDM leader's query for a volume's first data beyond an offset.
+    pub(crate) fn add_query(&mut self, env: &Env, query: DataQuery, leader: mpsc::Sender<LayersReport>) {
+        if self.queries.len() >= MAX_QUERIES {
+            self.queries.pop_front();
+        }
+        let search = DataSearch::new(VolumeId(query.volume_id), ByteOffset(query.from_byte));
+        self.queries.push_back(RunningQuery { query, search, deadline: env.time().plus(QUERY_TIMEOUT), leader });
     }
 
     /// Drops the snapshot attempts that the applied cluster map no longer shows as running.
@@ -51,7 +90,7 @@ impl Barriers {
     pub(crate) fn record_close(&mut self, env: &Env, heads: &HeadLayers, pgs: &PgTable, attempt: BarrierAttempt) {
         let last = |pg| pgs.get(&pg).map(|replica| replica.core.status().last).unwrap_or_default();
         let unsettled = heads.primary_pgs(env.own.device).map(|pg| (pg, last(pg))).collect();
-        self.closed.insert(attempt, ClosedAttempt { unsettled, leader: None });
+        self.closed.insert(attempt, ClosedAttempt { unsettled, leader: None, searches: None });
     }
 
     /// Answers the MDM leader's order to pause or resume IO, if that snapshot attempt has paused IO here. Returns
@@ -73,68 +112,55 @@ impl Barriers {
         has_opened
     }
 
+    /// Sends the MDM leader the answers that are ready. Runs in every loop iteration.
+    pub(crate) fn advance(&mut self, env: &Env, store: &mut Store, heads: &HeadLayers, pgs: &PgTable) {
+        self.report_settled(env, store, heads, pgs);
+        self.queries.retain_mut(|RunningQuery { query, search, deadline, leader }| {
+            let Poll::Ready(data_at_byte) = search.advance(store, heads.map(), env.own.device) else {
+                return env.time() < *deadline;
+            };
+            let answer = DataAnswer { id: query.id, device_id: query.device_id, data_at_byte };
+            // If this answer is lost, the MDM leader's query times out.
+            drop(leader.try_send(LayersReport { report: Some(Report::Data(answer)) }));
+            false
+        });
+    }
+
     /// Tells the MDM leader of the snapshot attempts whose closed layers are durable on every in-sync replica.
-    pub(crate) fn report_settled(&mut self, env: &Env, store: &Store, heads: &HeadLayers, pgs: &PgTable) {
-        let mut settled = Vec::new();
+    fn report_settled(&mut self, env: &Env, store: &mut Store, heads: &HeadLayers, pgs: &PgTable) {
         for (attempt, closing) in &mut self.closed {
             // A PG that is still reconciling may yet adopt or undo writes of the previous primary (safety rule S1).
             closing.unsettled.retain(|(pg, last)| {
                 !pgs.get(pg)
                     .is_some_and(|replica| replica.core.is_serving() && replica.core.status().committed >= *last)
             });
-            if closing.unsettled.is_empty() {
-                settled.extend(closing.leader.take().map(|leader| (*attempt, leader)));
+            let Some(leader) = closing.leader.as_ref().filter(|_| closing.unsettled.is_empty()) else { continue };
+            let searches = closing.searches.get_or_insert_with(|| {
+                heads.volumes_of(*attempt).filter_map(|volume| search_blocking_shrink(volume)).collect()
+            });
+            if let Poll::Ready(data_at_byte) = find_any(searches, env, store, heads) {
+                send_answer(leader, CutAnswer { data_at_byte, ..barrier_answer(env, *attempt, CutStep::Settle) });
+                (closing.leader, closing.searches) = (None, None);
             }
-        }
-        for (attempt, leader) in settled {
-            let data_at_byte =
-                heads.volumes_of(attempt).find_map(|volume| data_blocking_shrink(env, store, heads, volume));
-            send_answer(&leader, CutAnswer { data_at_byte, ..barrier_answer(env, attempt, CutStep::Settle) });
         }
     }
 }
 
-/// For a shrink that must not discard data, returns the first data byte past the new size in this primary's PGs
-/// (safety rule S16).
-fn data_blocking_shrink(env: &Env, store: &Store, heads: &HeadLayers, volume: &VolumeInfo) -> Option<u64> {
-    first_data(
-        env,
-        store,
-        heads,
-        volume,
-        volume.layers.barrier.filter(|barrier| barrier.must_be_empty)?.hold_from_byte?,
-    )
+/// For a shrink that must not discard data, returns the search for data past the new size (safety rule S16).
+fn search_blocking_shrink(volume: &VolumeInfo) -> Option<DataSearch> {
+    let from = volume.layers.barrier.filter(|barrier| barrier.must_be_empty)?.hold_from_byte?;
+    Some(DataSearch::new(volume.id, ByteOffset(from)))
 }
 
-pub(crate) fn answer_data_query(
-    env: &Env,
-    store: &Store,
-    heads: &HeadLayers,
-    query: DataQuery,
-    leader: &mpsc::Sender<LayersReport>,
-) {
-    let DataQuery { id, device_id, volume_id, from_byte } = query;
-    let volume = heads.map().volumes.get(&VolumeId(volume_id));
-    let data_at_byte = volume.and_then(|volume| first_data(env, store, heads, volume, from_byte));
-    // If this answer is lost, the MDM leader's query for where the volume has data times out.
-    drop(leader.try_send(LayersReport { report: Some(Report::Data(DataAnswer { id, device_id, data_at_byte })) }));
-}
-
-/// Returns a volume's first byte of data at or after `from`, in the PGs whose primary is this device.
-fn first_data(env: &Env, store: &Store, heads: &HeadLayers, volume: &VolumeInfo, from: u64) -> Option<u64> {
-    let map = heads.map();
-    let head = volume.layers.head;
-    // The map has no tree for a volume that has only ever had one layer.
-    let view = map.trees.get(&volume.vtree).map_or_else(|| Tree::new().view(head), |tree| tree.layers.view(head));
-    let (index, offset) = locate(ByteOffset(from));
-    let is_primary = |pg: &PgId| map.pgs.get(pg).is_some_and(|config| config.primary == Some(env.own.device));
-    let tail = store.summaries_of_tree(ChunkId { vtree: volume.vtree, layer: LayerId(0), index }, ChunkFilter::All);
-    tail.filter(|stack| is_primary(&stack.pg)).find_map(|stack| {
-        let first = if stack.id.index == index { (offset / BLOCK_SIZE) as u16 } else { 0 };
-        // A row that cannot be read may have data.
-        let block = store.stack(stack.id).map_or(Some(first), |stack| stack?.first_data(&view, first))?;
-        Some(stack.id.index.0 * u64::from(CHUNK_SIZE) + u64::from(block) * u64::from(BLOCK_SIZE))
-    })
+/// Advances the last of `searches`, and removes those that found no data.
+fn find_any(searches: &mut Vec<DataSearch>, env: &Env, store: &mut Store, heads: &HeadLayers) -> Poll<Option<u64>> {
+    while let Some(search) = searches.last_mut() {
+        match search.advance(store, heads.map(), env.own.device) {
+            Poll::Ready(None) => drop(searches.pop()),
+            unfinished_or_found => return unfinished_or_found,
+        }
+    }
+    Poll::Ready(None)
 }
 
 fn barrier_answer(env: &Env, attempt: BarrierAttempt, step: CutStep) -> CutAnswer {

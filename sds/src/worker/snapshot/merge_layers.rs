@@ -8,27 +8,29 @@
 //!    this map has deposed is not waited for, because the local replication cores reject its messages.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeMap, HashMap, VecDeque},
+    ops::RangeInclusive,
     sync::Arc,
 };
 
 use pflex_common::map::ClusterMap;
-use pflex_proto::ids::{ChunkId, DeviceId, PgId, Revision, VtreeId};
+use pflex_proto::ids::{ChunkId, ChunkIndex, DeviceId, PgId, Revision, VtreeId};
 
 use super::write_layer_and_barrier_gate::HeadLayers;
 use crate::{
     replication::RequestId,
-    store::Store,
+    store::{Store, just_before},
     worker::{
-        data_thread_context::Env, io::in_flight_requests::Requests, pg::table::PgTable, pg_split::PgSplit,
-        resync_throttle::ResyncThrottle,
+        background_pace::BackgroundPace, data_thread_context::Env, io::in_flight_requests::Requests,
+        pg::table::PgTable, pg_split::PgSplit, resync_throttle::ResyncThrottle,
     },
 };
 
-/// Approximate number of chunk stacks merged per tick. Each costs one small journal record, as in a purge.
-const MERGED_PER_TICK: usize = 64;
-/// Chunks scanned per tick for snapshot layers to merge or compact: 1 TiB a minute.
-const SCANNED_PER_TICK: usize = 1024;
+/// Chunk stacks examined for merging in one event loop iteration. Each merge is one small journal record.
+const MERGED_PER_STEP: usize = 64;
+/// Layered chunk stacks that compaction scans in one event loop iteration if their rows are cached.
+const COMPACTED_PER_STEP: usize = 1024;
+const WHOLE_TREE: RangeInclusive<ChunkIndex> = ChunkIndex(0)..=ChunkIndex(u64::MAX);
 
 /// The state of the background merging of deleted snapshots' layers, and of compacting the freed space.
 #[derive(Debug, Default)]
@@ -45,11 +47,20 @@ pub(crate) struct LayerMerger {
     candidate: Option<(Arc<ClusterMap>, Revision)>,
     /// The newest cluster map whose layer trees all devices of the pool have applied, so that merging may use them.
     agreed: Arc<ClusterMap>,
-    /// The trees whose snapshot layers are merged in the next scan (`due`) and in the current one (`scanning`).
-    due: BTreeSet<VtreeId>,
-    scanning: BTreeSet<VtreeId>,
-    merged_to: Option<ChunkId>,
+    /// The running scans for layers to merge. The trees take turns, so that a small one does not wait for a large one.
+    scans: BTreeMap<VtreeId, MergeScan>,
+    next_turn: VtreeId,
+    merge_pace: BackgroundPace,
     compacted_to: Option<ChunkId>,
+    compaction_pace: BackgroundPace,
+}
+
+/// The part of one tree that is still to be scanned for layers to merge.
+#[derive(Debug)]
+struct MergeScan {
+    ranges: VecDeque<RangeInclusive<ChunkIndex>>,
+    /// More layers were retired during the scan, so a scan of the whole tree follows.
+    repeats: bool,
 }
 
 impl LayerMerger {
@@ -61,32 +72,37 @@ impl LayerMerger {
         self.reported = reported;
     }
 
-    /// Schedules another scan of a tree in which usage accounting found unmerged chunk stacks (busy last time, or
-    /// written since).
-    pub(crate) fn schedule_rescan(&mut self, tree: VtreeId) {
-        self.due.insert(tree);
+    /// Schedules another scan of the ranges in which usage accounting found unmerged chunk stacks (busy last time, or
+    /// written since). Does nothing during a scan of the tree: usage accounting reports what that leaves.
+    pub(crate) fn schedule_rescan(&mut self, tree: VtreeId, ranges: Vec<RangeInclusive<ChunkIndex>>) {
+        if !ranges.is_empty() {
+            self.scans.entry(tree).or_insert_with(|| MergeScan { ranges: ranges.into(), repeats: false });
+        }
     }
 
-    /// Advances the merging of deleted snapshots' layers, and compaction. Runs every tick.
-    pub(crate) fn tick(&mut self, store: &mut Store, pgs: &PgTable, resync: &ResyncThrottle, split: &PgSplit) {
-        if !split.allows_background_work(store) {
-            return;
+    /// Renews the budgets of merging and compaction. Runs every tick.
+    pub(crate) fn tick(&mut self, store: &Store, has_client_io: bool) {
+        self.merge_pace.renew(store, has_client_io);
+        self.compaction_pace.renew(store, has_client_io);
+    }
+
+    /// Returns whether the event loop should call [`Self::advance`] again without waiting.
+    pub(crate) const fn has_work(&self) -> bool {
+        self.merge_pace.has_work() || self.compaction_pace.has_work()
+    }
+
+    /// Advances the merging of deleted snapshots' layers, and compaction. Runs in every loop iteration.
+    pub(crate) fn advance(&mut self, store: &mut Store, pgs: &PgTable, resync: &ResyncThrottle, split: &PgSplit) {
+        if self.merge_pace.begin_step(store) {
+            let has_more = split.allows_background_work(store) && self.merge_next(store, pgs);
+            self.merge_pace.end_step(store, has_more);
         }
-        if self.scanning.is_empty() {
-            self.scanning = std::mem::take(&mut self.due);
-        }
-        let enough = store.stats().pending_changes + MERGED_PER_TICK as u64;
-        for _ in 0..SCANNED_PER_TICK / MERGED_PER_TICK {
-            if self.scanning.is_empty() || store.stats().pending_changes >= enough {
-                break;
+        if self.compaction_pace.begin_step(store) {
+            if self.compacted_to.is_some() {
+                self.compact(store, resync, split);
             }
-            self.merged_to = self.merge_next(store, pgs);
-            if self.merged_to.is_none() {
-                self.scanning.clear();
-            }
-        }
-        if self.compacted_to.is_some() {
-            self.compact(store, resync, split);
+            // A step that did not stop at a missing row has done a whole tick's work.
+            self.compaction_pace.end_step(store, self.compacted_to.is_some() && store.is_reading_ahead());
         }
     }
 
@@ -94,7 +110,7 @@ impl LayerMerger {
     pub(crate) fn compact(&mut self, store: &mut Store, resync: &ResyncThrottle, split: &PgSplit) {
         store.set_spare_units(resync.device_spare_units(store));
         if split.allows_background_work(store) && store.stats().layers > 0 {
-            self.compacted_to = store.compact_some(self.compacted_to, SCANNED_PER_TICK);
+            self.compacted_to = store.compact_some(self.compacted_to, COMPACTED_PER_STEP);
         }
     }
 
@@ -110,12 +126,31 @@ impl LayerMerger {
         }
     }
 
-    /// Merges the next chunk stacks of the current scan. Returns the last one visited; `None` at the end.
-    fn merge_next(&self, store: &mut Store, pgs: &PgTable) -> Option<ChunkId> {
-        let LayerMerger { agreed, scanning, .. } = self;
-        let trees = |id| agreed.trees.get(&id).filter(|_| scanning.contains(&id)).map(|tree| tree.layers.as_ref());
+    /// Merges the next chunk stacks of the tree whose turn it is. Returns `false` if no scan is running.
+    fn merge_next(&mut self, store: &mut Store, pgs: &PgTable) -> bool {
+        let next = self.scans.range(self.next_turn..).chain(&self.scans).next().map(|(id, _)| *id);
+        let Some((id, mut scan)) = next.and_then(|id| self.scans.remove_entry(&id)) else { return false };
+        self.next_turn = VtreeId(id.0.wrapping_add(1));
+        let tree = self.agreed.trees.get(&id).filter(|tree| !tree.layers.retired.is_empty());
+        let Some((tree, range)) = tree.zip(scan.ranges.pop_front()) else { return true };
+        let chunk = |index: &ChunkIndex| ChunkId { vtree: id, index: *index, ..ChunkId::default() };
+        let (first, last) = (chunk(range.start()), chunk(range.end()));
+        // The step runs into the next tree and skips its chunks, instead of searching all trees for one to merge.
+        let is_excluded = |pg, stack| !(first..=last).contains(&stack) || !may_merge(pgs, pg, stack);
+        let after = Some(just_before(first));
         // This fails only if the device is out of service, which is reported elsewhere.
-        store.merge_some(trees, |pg, stack| !may_merge(pgs, pg, stack), self.merged_to, MERGED_PER_TICK).ok().flatten()
+        let reached = store.merge_some(|_| Some(&*tree.layers), is_excluded, after, MERGED_PER_STEP).ok().flatten();
+        if let Some(reached) = reached.filter(|reached| *reached < last) {
+            let start = if reached < first { first.index } else { ChunkIndex(reached.index.0 + 1) };
+            scan.ranges.push_front(start..=last.index);
+        }
+        if scan.ranges.is_empty() && std::mem::take(&mut scan.repeats) {
+            scan.ranges.push_back(WHOLE_TREE);
+        }
+        if !scan.ranges.is_empty() {
+            self.scans.insert(id, scan);
+        }
+        true
     }
 
     /// Reports new snapshot layer trees as applied, once earlier requests have drained (steps 1 and 2). Runs every
@@ -148,7 +183,14 @@ impl LayerMerger {
         let reported = |device: DeviceId| Revision(self.reported.get(&device.0).copied().unwrap_or(0));
         let passed = self.candidate.take_if(|(_, newest)| serving.all(|device| reported(device) >= *newest));
         if let Some((agreed, _)) = passed {
-            self.due.extend(agreed.trees.changed_since(&self.agreed.trees));
+            for id in agreed.trees.changed_since(&self.agreed.trees) {
+                // Taking a snapshot changes the tree too, but allows no merge.
+                let retired = [&self.agreed, &agreed].map(|map| map.trees.get(&id).map(|tree| &tree.layers.retired));
+                if retired[1].is_some_and(|now| !now.is_empty() && retired[0] != Some(now)) {
+                    let scan = self.scans.entry(id).and_modify(|scan| scan.repeats = true);
+                    scan.or_insert_with(|| MergeScan { ranges: [WHOLE_TREE].into(), repeats: false });
+                }
+            }
             self.agreed = agreed;
         }
     }

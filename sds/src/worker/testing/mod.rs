@@ -1,5 +1,6 @@
 //! A real data thread on an in-memory device, for tests of code that uses its handle.
 
+pub(super) mod paged_device;
 pub(super) mod power_loss;
 pub(super) mod snapshot_sim;
 

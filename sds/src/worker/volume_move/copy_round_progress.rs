@@ -13,12 +13,15 @@ use pflex_common::map::TreeInfo;
 use pflex_proto::{
     data::{ExecutedWrite, IoHeader},
     ids::{ChunkId, LayerId, PgId},
-    layer_tree::{Move, Tree},
+    layer_tree::{LayerResolution, Move, Tree},
     pb::MoveProgress,
     sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 
-use crate::replication::{RequestId, Time};
+use crate::{
+    replication::{RequestId, Time},
+    worker::row_queue::RowQueue,
+};
 
 /// From this round of a volume move on, clients may write at most half as much as is copied, so that each round is
 /// shorter than the last.
@@ -43,6 +46,8 @@ pub(super) struct MoveRound {
     pub(super) pgs: BTreeSet<PgId>,
     /// The chunk at which a volume move continues listing the chunks to copy; `None` once it has listed all.
     pub(super) next: Option<ChunkId>,
+    /// The row that the listing waits for.
+    pub(super) listed_row: RowQueue,
     pub(super) jobs: BTreeMap<ChunkId, CopyJob>,
     copied_bytes: u64,
     /// `copied_bytes` as of the last tick, so that the MDM leader is not notified of every block run copied.
@@ -58,6 +63,8 @@ pub(super) struct CopyJob {
     pub(super) steps: VecDeque<CopyStep>,
     /// The in-flight requests of the volume move's current step in copying this chunk.
     pub(super) in_flight: BTreeSet<RequestId>,
+    /// The chunk's row while the next step waits for it.
+    pub(super) row: RowQueue,
     pub(super) not_before: Time,
     has_failed: bool,
     failures: u32,
@@ -91,11 +98,27 @@ impl MoveRound {
             done: BTreeSet::new(),
             pgs: BTreeSet::new(),
             next: None,
+            listed_row: RowQueue::default(),
             jobs: BTreeMap::new(),
             copied_bytes,
             reported_bytes: copied_bytes,
             credit_bytes: 0,
         }
+    }
+
+    /// Returns the layer as which this round copies the blocks that a replica stores in `layer`, if it does.
+    pub(super) fn copied_as(&self, layer: LayerId) -> Option<LayerId> {
+        match self.part.resolve(layer) {
+            LayerResolution::Live(live) => self.moving.copying.contains(&live).then_some(live),
+            LayerResolution::Unreferenced | LayerResolution::Newer => None,
+        }
+    }
+
+    /// Returns the lowest layer that this round copies, also as part of another.
+    pub(super) fn lowest_copied(&self) -> LayerId {
+        let retired = self.part.retired.iter().map(|range| range.first);
+        let copied = retired.filter(|first| self.copied_as(*first).is_some());
+        copied.chain(self.moving.copying.iter().copied()).min().unwrap_or_default()
     }
 
     pub(super) fn add(&mut self, pg: PgId, stack: ChunkId, step: CopyStep) {

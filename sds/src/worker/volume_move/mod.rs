@@ -33,7 +33,7 @@ use crate::{
 /// The components that the sending side of a volume move uses.
 pub(super) struct MoveContext<'a> {
     pub(super) env: &'a Env,
-    pub(super) store: &'a Store,
+    pub(super) store: &'a mut Store,
     pub(super) heads: &'a HeadLayers,
     pub(super) pgs: &'a mut PgTable,
     pub(super) links: &'a mut Links,
@@ -53,12 +53,19 @@ pub(super) struct VolumeMoves {
     incoming: BTreeMap<VtreeId, Move>,
     /// Set when an event may allow a volume move to copy more.
     has_work: bool,
+    /// Set while a volume move waits for a chunk's row.
+    awaits_rows: bool,
 }
 
 impl VolumeMoves {
     /// Returns whether a volume move can copy more, so that the event loop should run again without waiting.
     pub(super) const fn has_work(&self) -> bool {
         self.has_work
+    }
+
+    /// Notes that the store may have read a row that a volume move waits for.
+    pub(super) const fn on_store_progress(&mut self) {
+        self.has_work |= self.awaits_rows;
     }
 
     /// Returns whether a client write may proceed; `false` if it is throttled to let a move catch up.
@@ -123,6 +130,7 @@ impl VolumeMoves {
         if !std::mem::take(&mut self.has_work) {
             return false;
         }
+        self.awaits_rows = false;
         // Chunks change their PG in a PG split, so volume moves wait; their copy round restarts afterwards.
         let trees = self.outgoing.keys().filter(|_| !split.is_pending());
         for tree in trees.copied().collect::<Vec<_>>() {

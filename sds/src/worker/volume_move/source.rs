@@ -15,8 +15,8 @@ use pflex_common::frame_io::Frame;
 use pflex_proto::{
     data::{BLOCK_WORDS, CopyRequest, ExecutedWrite, Refusal, RefusalCode},
     frame::FrameKind,
-    ids::{ChunkId, LayerId, OperationId, PgId, VtreeId},
-    layer_tree::{LayerResolution, Tree, View},
+    ids::{ChunkId, ChunkIndex, LayerId, OperationId, PgId, VtreeId},
+    layer_tree::{Tree, View},
     sizes_and_chunk_to_pg::{BLOCK_SIZE, BLOCKS_PER_CHUNK, pg_of},
 };
 
@@ -24,7 +24,7 @@ use super::copy_round_progress::{CopyStep, MoveRound, NO_SPACE};
 use crate::{
     checksummed_payload::Payload,
     replication::{ClientKey, ClientRead, Event, Extent, Head, Outcome, RequestId, Time},
-    store::{ChunkFilter, Poison, Store},
+    store::{ChunkFilter, Poison, Store, end_of_tree},
     worker::{
         data_thread_context::Env,
         io::in_flight_requests::is_zeros,
@@ -43,7 +43,9 @@ const MAX_JOBS: usize = 64;
 const MAX_BYTES: u32 = 4 << 20;
 const MAX_PIECES: usize = 64;
 /// The number of chunks that a volume move lists for copying per event loop iteration.
-const LISTED_PER_ITERATION: usize = 2048;
+const LISTED_PER_ITERATION: usize = 256;
+/// The chunk indexes that one iteration searches for chunks with the round's layers, in at most a millisecond.
+const SEARCHED_PER_ITERATION: u64 = 1 << 20;
 /// Timeout after which a volume move resends blocks that the target has not acknowledged.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -76,29 +78,31 @@ impl VolumeMoves {
         }
     }
 
-    fn list_stacks(&mut self, store: &Store, round: &mut MoveRound) {
-        let Some(first) = round.next.take() else { return };
-        for (listed, stack) in store.summaries_of_tree(first, ChunkFilter::All).enumerate() {
-            if round.jobs.len() >= MAX_JOBS || listed >= LISTED_PER_ITERATION {
-                round.next = Some(stack.id);
-                self.has_work |= listed >= LISTED_PER_ITERATION;
+    /// Adds jobs for the next chunks that have layers of this round. The index usually names a chunk's layers.
+    fn list_stacks(&mut self, store: &mut Store, round: &mut MoveRound) {
+        let Some(from) = round.next.filter(|_| round.jobs.len() < MAX_JOBS) else { return };
+        let end = ChunkId { index: ChunkIndex(from.index.0.saturating_add(SEARCHED_PER_ITERATION)), ..from };
+        let mut changed = store.summaries(from..end, ChunkFilter::LayerAtLeast(round.lowest_copied()));
+        let batch: Vec<_> = changed.by_ref().take(LISTED_PER_ITERATION).collect();
+        let after = changed.chain(store.summaries(end..=end_of_tree(from.vtree), ChunkFilter::All)).next();
+        for stack in batch.iter().filter(|stack| round.pgs.contains(&stack.pg)).collect::<Vec<_>>() {
+            round.next = Some(stack.id);
+            if round.jobs.len() >= MAX_JOBS {
                 return;
             }
-            let copied = |layer| match round.part.resolve(layer) {
-                LayerResolution::Live(living) => round.moving.copying.contains(&living).then_some(living),
-                LayerResolution::Unreferenced | LayerResolution::Newer => None,
-            };
-            if round.pgs.contains(&stack.pg) {
-                let Ok(layers) = stack.layers().map_or_else(|| store.layers_of(stack.id), Ok) else {
-                    // The store has failed, so this round must never end.
-                    round.next = Some(stack.id);
-                    return;
-                };
-                for layer in layers.into_iter().filter_map(copied).collect::<BTreeSet<LayerId>>() {
-                    round.add(stack.pg, stack.id, CopyStep::Layer(layer));
-                }
+            let layers = stack.layers();
+            if layers.is_none() && !round.listed_row.has_row(store, stack.id) {
+                self.awaits_rows = true;
+                return;
+            }
+            // If the store has failed, this round must never end.
+            let Ok(layers) = layers.map_or_else(|| store.layers_of(stack.id), Ok) else { return };
+            for layer in layers.into_iter().filter_map(|layer| round.copied_as(layer)).collect::<BTreeSet<_>>() {
+                round.add(stack.pg, stack.id, CopyStep::Layer(layer));
             }
         }
+        round.next = after.map(|stack| stack.id);
+        self.has_work |= round.next.is_some();
     }
 
     /// Starts the next copy step of each chunk stack that is ready. Returns the runs of zeros, which need no read.
@@ -111,6 +115,10 @@ impl VolumeMoves {
             }
             let epoch = cx.pgs.get(&job.pg).and_then(|replica| replica.core.epoch());
             let (Some(step), Some(epoch)) = (job.steps.front().copied(), epoch) else { continue };
+            if !job.row.has_row(cx.store, *stack) {
+                self.awaits_rows = true;
+                continue;
+            }
             let Ok(pieces) = pieces_of(cx.store, &round.part, *stack, step) else { break };
             for (extent, view) in pieces {
                 let request = cx.requests.next_id();
@@ -293,4 +301,50 @@ fn bitmap_to_extents(blocks: &[u64; BLOCK_WORDS]) -> Vec<Extent> {
         }
     }
     runs
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::{ids::PgIndex, layer_tree::Move, pb};
+
+    use super::*;
+    use crate::worker::testing::paged_device::{PG_COUNT, POOL, PagedDevice};
+
+    #[test]
+    fn a_later_round_lists_only_the_changed_chunks_and_waits_for_their_rows() {
+        let mut device = PagedDevice::new(64);
+        let volume = device.create();
+        let tree = VtreeId(volume.0);
+        device.snapshot(volume);
+        device.fill(volume, 0..100, 0);
+        let first_round = device.raise_head(volume).head;
+        device.fill(volume, [7, 3 * SEARCHED_PER_ITERATION].into_iter(), 1);
+        // Failed barrier attempts leave layers that count as one, and that are too far apart for the index.
+        (0..40).for_each(|_| _ = device.raise_head(volume));
+        device.fill(volume, 50..51, 1);
+        let second_round = device.raise_head(volume).head;
+        device.evict_all();
+        device.meta.set_manual_reads(true);
+
+        let info = device.trees[&tree].to_message(tree, POOL, Default::default()).try_into().unwrap();
+        let (closed, copying) = (vec![0, first_round.0, second_round.0], vec![second_round.0]);
+        let moving = Move::from(&pb::TreeMove { round: 2, closed, copying, ..Default::default() });
+        let (mut moves, mut round) = (VolumeMoves::default(), MoveRound::from_map(None, &info, &moving, PG_COUNT));
+        round.pgs = (0..PG_COUNT).map(|index| PgId { pool: POOL, index: PgIndex(index) }).collect();
+        round.next = Some(ChunkId { vtree: tree, ..ChunkId::default() });
+        let (reads, blocking_loads) = (device.meta.chunk_reads(), device.worker.store.stats().blocking_loads);
+        while round.next.is_some() {
+            moves.list_stacks(&mut device.worker.store, &mut round);
+            if device.meta.step_read() && device.poll_store() {
+                moves.on_store_progress();
+            }
+            assert!(std::mem::take(&mut moves.has_work) || round.next.is_none(), "the listing would stall");
+        }
+        let listed: Vec<_> = round.jobs.iter().map(|(chunk, job)| (chunk.index.0, job.steps.len())).collect();
+        assert_eq!(listed, [(7, 1), (50, 1), (3 * SEARCHED_PER_ITERATION, 1)]);
+        assert_eq!(
+            (device.meta.chunk_reads(), device.worker.store.stats().blocking_loads),
+            (reads + 1, blocking_loads)
+        );
+    }
 }

@@ -61,6 +61,8 @@ pub(super) struct Nodes {
 impl Node {
     fn open(index: usize, (device, meta): (Arc<MemoryDevice>, Arc<MemoryMeta>), now: Time, bug: Option<Bug>) -> Self {
         let (mut config, reports) = testing::config_of(index as u8 + 1, device.clone(), &meta);
+        // The first node reads rows as from the page cache; the others wait for them.
+        meta.set_manual_reads(index > 0);
         config.opened_at = MonotonicTime::from_start(Duration::from_nanos(now.0));
         let (configs, configs_persisted) =
             PersistedConfigs::new(config.opened.configs.clone(), PersistedTrees::new(config.opened.trees.clone()));
@@ -76,6 +78,7 @@ impl Node {
     }
 
     fn take_completions(&mut self) {
+        while self.meta.step_read() {}
         while let Ok(fetched) = self.fetched.try_recv() {
             self.worker.disk_reader().on_completion(fetched);
         }
