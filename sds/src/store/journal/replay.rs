@@ -143,11 +143,11 @@ impl Recovery<'_> {
         for (chunk, saved_slots) in chunks.cache.changed() {
             toggles.toggle_difference(saved_slots, &chunk.stable.slots());
         }
-        let (mut units, mut free_slots, mut used_slots) = (Vec::new(), Vec::new(), 0);
+        let (mut units, mut packed, mut used_slots) = (Vec::new(), SlotAllocator::default(), 0);
         let add = |unit, used: BlockSet| {
             units.push(unit);
             used_slots += used.len() as u64;
-            free_slots.extend(Some((unit, used.complement())).filter(|(_, free)| !free.is_empty()));
+            packed.deallocate(unit, &used.complement());
         };
         match rebuilt {
             Some(_) => toggles.visit(add),
@@ -170,7 +170,7 @@ impl Recovery<'_> {
         }
         let space = UnitAllocator::new(self.superblock.geometry.units, self.device.is_thin(), units.into_iter())
             .map_err(|unit| inconsistent(format!("{unit:?} is used twice or outside the device")))?;
-        Ok((space, SlotAllocator::new(free_slots)))
+        Ok((space, packed))
     }
 }
 

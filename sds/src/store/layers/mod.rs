@@ -9,6 +9,7 @@
 //! gets its unit. So an ordered write always has space (S4), and replay finds the same slots.
 
 pub(super) mod compaction;
+mod free_slot_map;
 pub(super) mod plain_usage;
 pub(super) mod read;
 pub(super) mod slot_allocator;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use pflex_proto::{ids::PgId, sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK};
 
-use super::BlockSlot;
+use super::{BlockSlot, free_slot_map::FreeSlotMap};
 use crate::store::{block_bitmap::BlockSet, journal::record::UnitId};
 
 pub(crate) const UNIT_BLOCKS: usize = BLOCKS_PER_CHUNK as usize;
@@ -15,14 +15,19 @@ pub(crate) const UNIT_BLOCKS: usize = BLOCKS_PER_CHUNK as usize;
 /// Number of packed units (shared 1 MiB extents) searched for contiguous free slots. The search covers the
 /// highest-numbered units, which are usually the newest and emptiest.
 const SEARCH_UNITS: usize = 8;
+/// Compaction chooses among at most this many units, to keep the choice short. It starts with the
+/// highest-numbered ones, because new blocks fill the holes of the lowest first.
+const MAX_CANDIDATES: usize = 1 << 17;
 
 /// The free and reserved 4 KiB slots of packed units, the 1 MiB extents that hold snapshot layer blocks. Full units are
 /// not tracked.
 #[derive(Debug, Default)]
 pub(crate) struct SlotAllocator {
-    free: BTreeMap<UnitId, BlockSet>,
+    free: FreeSlotMap,
     /// Free 4 KiB slots of the units (1 MiB extents) that compaction is emptying. No new block is put there.
-    emptying: BTreeMap<UnitId, BlockSet>,
+    emptying: FreeSlotMap,
+    /// Number of slots in `emptying`.
+    emptying_count: usize,
     /// Number of allocatable 4 KiB slots for blocks of snapshot layers, which are those in `free`.
     count: usize,
     /// Per PG, the 4 KiB slots reserved for writes that the primary has not ordered yet, so that an ordered write never
@@ -32,15 +37,9 @@ pub(crate) struct SlotAllocator {
 }
 
 impl SlotAllocator {
-    /// Builds the allocator from the free slots of the packed units that have any.
-    pub(in crate::store) fn new(free: Vec<(UnitId, BlockSet)>) -> Self {
-        let count = free.iter().map(|(_, slots)| slots.len()).sum();
-        Self { free: free.into_iter().collect(), count, ..Self::default() }
-    }
-
     /// Returns the number of free slots, including reserved ones and those of units being compacted.
-    pub(crate) fn free(&self) -> usize {
-        self.count + self.emptying.values().map(BlockSet::len).sum::<usize>()
+    pub(crate) const fn free(&self) -> usize {
+        self.count + self.emptying_count
     }
 
     /// Returns the number of allocatable 4 KiB slots for snapshot layers, including reserved ones.
@@ -77,26 +76,23 @@ impl SlotAllocator {
     /// Divides a free 1 MiB unit into 4 KiB slots (a packed unit). The caller must allocate from it at once.
     pub(crate) fn add(&mut self, unit: UnitId) {
         self.count += UNIT_BLOCKS;
-        self.free.insert(unit, BlockSet::EMPTY.complement());
+        self.free.set(unit, BlockSet::EMPTY.complement());
     }
 
     /// Allocates the lowest free slot, so that consecutive calls return adjacent slots where possible.
     pub(crate) fn allocate(&mut self) -> Option<BlockSlot> {
-        let mut unit = self.free.first_entry()?;
-        let at = unit.get().iter().next()?;
-        unit.get_mut().remove(at);
+        let (unit, mut free) = self.free.iter().next()?;
+        let at = free.iter().next()?;
+        free.remove(at);
+        self.free.set(unit, free);
         self.count -= 1;
-        let slot = BlockSlot { unit: *unit.key(), at: at as u8 };
-        if unit.get().is_empty() {
-            unit.remove();
-        }
-        Some(slot)
+        Some(BlockSlot { unit, at: at as u8 })
     }
 
     /// Allocates `count` contiguous slots in one of the last `SEARCH_UNITS` units. Returns an empty list if none has
     /// them.
     pub(crate) fn allocate_contiguous(&mut self, count: usize) -> Vec<BlockSlot> {
-        let found = self.free.iter_mut().rev().take(SEARCH_UNITS).find_map(|(unit, free)| {
+        let found = self.free.iter().rev().take(SEARCH_UNITS).find_map(|(unit, mut free)| {
             let mut length = 0;
             let last = (0..UNIT_BLOCKS as u16).find(|at| {
                 length = if free.contains(*at) { length + 1 } else { 0 };
@@ -104,13 +100,11 @@ impl SlotAllocator {
             })?;
             let positions = last + 1 - count as u16..=last;
             positions.clone().for_each(|at| free.remove(at));
-            Some((*unit, free.is_empty(), positions))
+            Some((unit, free, positions))
         });
-        let Some((unit, is_full, positions)) = found else { return Vec::new() };
+        let Some((unit, free, positions)) = found else { return Vec::new() };
         self.count -= count;
-        if is_full {
-            self.free.remove(&unit);
-        }
+        self.free.set(unit, free);
         positions.map(|at| BlockSlot { unit, at: at as u8 }).collect()
     }
 
@@ -124,19 +118,17 @@ impl SlotAllocator {
         if slots.is_empty() {
             return false;
         }
-        let emptying = self.emptying.contains_key(&unit);
-        let units = if emptying { &mut self.emptying } else { &mut self.free };
-        let free = units.entry(unit).or_default();
+        let (units, count) = if self.is_compacting(unit) {
+            (&mut self.emptying, &mut self.emptying_count)
+        } else {
+            (&mut self.free, &mut self.count)
+        };
+        let mut free = units.get(unit);
         debug_assert!(!free.intersects(slots), "a slot is freed only once");
         free.add(slots);
         let whole = free.complement().is_empty();
-        if whole {
-            units.remove(&unit);
-        }
-        if !emptying {
-            self.count += slots.len();
-            self.count -= if whole { UNIT_BLOCKS } else { 0 };
-        }
+        units.set(unit, if whole { BlockSet::EMPTY } else { free });
+        *count = *count + slots.len() - if whole { UNIT_BLOCKS } else { 0 };
         whole
     }
 
@@ -144,32 +136,28 @@ impl SlotAllocator {
     /// as far as the other units have space for their blocks. Replaces the previous choice. Returns how many were
     /// chosen.
     pub(crate) fn select_for_compaction(&mut self, limit: usize, min_free: usize) -> usize {
-        for (unit, free) in std::mem::take(&mut self.emptying) {
-            self.count += free.len();
-            self.free.insert(unit, free);
-        }
+        std::mem::take(&mut self.emptying).iter().for_each(|(unit, free)| self.free.set(unit, free));
+        self.count += std::mem::take(&mut self.emptying_count);
         if limit == 0 || self.unreserved() < UNIT_BLOCKS {
             return 0;
         }
-        let units = self.free.iter().map(|(unit, free)| (free.len(), *unit));
-        let mut units: Vec<_> = units.filter(|(free, _)| *free >= min_free).collect();
+        let units = self.free.iter().rev().map(|(unit, free)| (free.len(), unit));
+        let mut units: Vec<_> = units.filter(|(free, _)| *free >= min_free).take(MAX_CANDIDATES).collect();
         units.sort_unstable_by(|a, b| b.cmp(a));
-        let mut free_slots = self.unreserved();
-        for (free, unit) in units.into_iter().take(limit) {
-            // Emptying a unit costs a whole unit's worth of free slots: its own become unusable, and its blocks need
-            // slots elsewhere.
-            if free_slots < UNIT_BLOCKS {
-                break;
-            }
-            free_slots -= UNIT_BLOCKS;
+        // Emptying a unit costs a whole unit's worth of free slots: its own become unusable, and its blocks need slots
+        // elsewhere.
+        units.truncate(limit.min(self.unreserved() / UNIT_BLOCKS));
+        for (free, unit) in &units {
             self.count -= free;
-            self.emptying.extend(self.free.remove_entry(&unit));
+            self.emptying_count += free;
+            self.emptying.set(*unit, self.free.get(*unit));
+            self.free.set(*unit, BlockSet::EMPTY);
         }
-        self.emptying.len()
+        units.len()
     }
 
     /// Whether compaction is moving the blocks out of this unit (1 MiB extent) in order to free it.
     pub(crate) fn is_compacting(&self, unit: UnitId) -> bool {
-        self.emptying.contains_key(&unit)
+        !self.emptying.get(unit).is_empty()
     }
 }
