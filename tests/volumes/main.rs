@@ -9,6 +9,7 @@ mod capacity;
 mod content_model;
 mod diff_and_incremental_export;
 mod dry_runs;
+mod huge_sparse_volumes;
 mod interrupted_export_import;
 #[path = "../kit/mod.rs"]
 mod kit;
