@@ -8,8 +8,8 @@ use pflex_proto::ids::{ChunkId, Epoch, Member, OperationId, Version, VolatilityI
 
 use super::message::Message;
 use super::types::{
-    ChunkDelta, ChunkEntry, ClientKey, CoreConfig, EffectTicket, Extent, Head, LayerBlock, LiveLayer, RequestId,
-    ReservationId, Round, Sums, Trees, VerifiedChunk, WriteKind,
+    ChunkDelta, ClientKey, CoreConfig, EffectTicket, Extent, Head, LayerBlock, LiveLayer, RequestId, ReservationId,
+    Round, Sums, Trees, VerifiedChunk, VersionPage, WriteKind,
 };
 
 /// An admitted client write: session, IO token and checksums are already verified, local space is reserved.
@@ -137,12 +137,12 @@ pub enum Event<D> {
         /// The data that the local store read for the client; `None` if it is unreadable.
         data: Option<D>,
     },
-    /// The local store's list of chunk versions, in answer to `Effect::ListVersions`.
+    /// A page of the local store's list of chunk versions, in answer to `Effect::ListVersions`.
     Listed {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
-        /// The PG's chunks that the local store listed, with their versions, in any order.
-        entries: Vec<ChunkEntry>,
+        /// The PG's chunks that the local store listed, with their versions.
+        page: VersionPage,
     },
     /// A chunk's block checksums from the local store, in answer to `Effect::ReadSums`.
     SumsRead {

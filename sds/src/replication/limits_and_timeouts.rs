@@ -30,8 +30,12 @@ const _: () = assert!(56 * (MAX_OPERATIONS_PER_PG + 4096) + 20 * MAX_CLIENTS_PER
 /// Maximum FLUSHes and FUA writes per PG that wait for durability. Each client has a few at once.
 pub const MAX_FLUSHES: usize = 4096;
 
-/// Chunks per message when a replica lists its chunk versions: at 40 bytes each, far below the frame limit.
+/// Maximum chunks per message when a replica lists its chunk versions: at 40 bytes each, far below the frame limit.
 pub const LIST_PAGE: usize = 8192;
+
+/// A resync compares the next page of chunk versions when fewer chunks than this wait to be copied, so that copying
+/// never waits for a list. It also tracks at most this many chunks that it cannot copy.
+pub const RESYNC_BACKLOG: usize = 256;
 
 /// Chunks compared or copied concurrently per PG and peer: enough to hide a round trip, at most 4 MiB of memory.
 pub const SYNC_PARALLEL: usize = 4;
@@ -51,6 +55,10 @@ pub const RECONNECT_GRACE: Duration = Duration::from_millis(300);
 
 /// How long the primary waits for a resyncing replica's reply before it aborts the resync (safety rule S10).
 pub const JOINER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the primary waits for each page of a resyncing replica's list after the first. No write waits for a page,
+/// and the pages of all the replica's PGs take turns.
+pub const NEXT_PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Initial delay before retrying an aborted resync, or a chunk that could not be copied.
 pub const RESYNC_RETRY: Duration = Duration::from_secs(1);

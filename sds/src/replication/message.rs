@@ -9,8 +9,8 @@ use pflex_proto::ids::{ChunkId, Epoch, Member, PgId, Sequence, Version};
 use pflex_proto::layer_tree::Tree;
 
 use super::types::{
-    ChunkDelta, ChunkEntry, Extent, LiveLayer, OperationEntry, OperationSnapshot, OrderedWrite, ReservationId, Round,
-    Sums, VerifiedChunk,
+    ChunkDelta, ChunkEntry, ChunkRange, Extent, ListCursor, LiveLayer, OperationEntry, OperationSnapshot, OrderedWrite,
+    ReservationId, Round, Sums, VerifiedChunk,
 };
 
 /// A message between two replicas of a PG, with its sender, receiver and epoch.
@@ -84,8 +84,28 @@ pub enum Body<D> {
     JoinStart {
         /// Identifies the primary's attempt to resync an out-of-sync replica.
         round: Round,
+        /// Reply with one `VersionPage`, not with the whole `VersionList`. Cleared on a link to an older release.
+        paged: bool,
     },
-    /// Reply to `Collect` and `JoinStart`: one page of the chunk list. Everything listed is durable.
+    /// The primary asks a replica under resync for the next page of its chunk list.
+    ListMore {
+        /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
+        round: Round,
+        /// The end of the previous page.
+        from: ListCursor,
+    },
+    /// Reply to a paged `JoinStart` and to `ListMore`: the chunk list for one range. Everything listed is durable.
+    VersionPage {
+        /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
+        round: Round,
+        /// The sender lists only chunks above this write sequence, or all if it is zero.
+        watermark: Sequence,
+        /// The range of chunks for which `entries` is complete.
+        range: ChunkRange,
+        /// The chunk versions that the replica lists for the primary to compare.
+        entries: Vec<ChunkEntry>,
+    },
+    /// Reply to `Collect` and an unpaged `JoinStart`: one part of the chunk list. Everything listed is durable.
     VersionList {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,

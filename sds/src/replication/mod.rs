@@ -10,7 +10,8 @@
 //!
 //! **Invariant:** this module uses no socket, file, clock or randomness.
 //!
-//! **Invariant:** this module keeps no chunk table; the state of a PG is its in-flight window and its operation table.
+//! **Invariant:** this module keeps no chunk table; the state of a PG is its in-flight window, its operation table
+//! and the part of a chunk list that it is comparing.
 
 mod backoff;
 pub mod capacity;
@@ -21,6 +22,7 @@ pub mod output_effects;
 mod persist_before_send;
 mod pg_replica;
 mod pg_split;
+mod pg_status;
 mod primary;
 pub mod read_leases;
 mod rebuild;
@@ -30,6 +32,7 @@ mod shared_role_state;
 pub mod snapshot_layer_types;
 mod testing;
 pub mod types;
+mod version_lists;
 mod write_deduplication;
 
 #[cfg(test)]
@@ -38,7 +41,8 @@ mod tests;
 pub use input_events::{ClientFlush, ClientRead, ClientWrite, Event};
 pub use message::{Body, Message};
 pub use output_effects::Effect;
-pub use pg_replica::{Pg, PgStatus, RoleName};
+pub use pg_replica::Pg;
+pub use pg_status::{PgStatus, RoleName};
 pub use read_leases::{LeaseGrant, LeaseRequest, Leases};
 pub use rebuild::resync_source::ResyncDemand;
 pub use types::*;

@@ -11,8 +11,8 @@ use pflex_proto::layer_tree::{Tree, View};
 
 use super::message::Message;
 use super::types::{
-    ChunkDelta, EffectTicket, Extent, LiveLayer, OperationEntry, OperationSnapshot, OrderedWrite, Outcome, Proposal,
-    RequestId, ReservationId, Round, ScrubOutcome, Sums,
+    ChunkDelta, ChunkRange, EffectTicket, Extent, LiveLayer, OperationEntry, OperationSnapshot, OrderedWrite, Outcome,
+    Proposal, RequestId, ReservationId, Round, ScrubOutcome, Sums,
 };
 
 /// An action that a PG replica's state machine, [`super::Pg::handle`], asks its caller to perform.
@@ -121,12 +121,15 @@ pub enum Effect<D> {
         data: D,
     },
     /// List this PG's chunks whose last write is above a sequence number, or all chunks, and in both cases the partly
-    /// resynced (unsynced) ones; answered by `Listed`.
+    /// resynced (unsynced) ones; answered by `Listed`. The driver may answer later, and for only a prefix of the range.
+    /// A PG's new request supersedes its unanswered one.
     ListVersions {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
         /// List only chunks last written above this sequence number; `None` lists all.
         above: Option<Sequence>,
+        /// List only chunks in this range.
+        range: ChunkRange,
     },
     /// Read a chunk's block checksums from the local store, to compare replicas; answered by `SumsRead`.
     ReadSums {

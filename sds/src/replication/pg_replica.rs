@@ -4,15 +4,16 @@
 
 use std::sync::Arc;
 
-use pflex_proto::ids::{ChunkId, Epoch, Member, PgId, Sequence, Version};
+use pflex_proto::ids::{ChunkId, Epoch, Member, PgId, Version};
 
 use super::{
     capacity::snapshot_block_reservations::ReservedBlocks,
     input_events::Event,
+    limits_and_timeouts::RESYNC_BACKLOG,
     message::{Body, Message},
     output_effects::Effect,
     persist_before_send::SendGate,
-    primary::{Phase, Primary, in_flight_writes::WriteWindow},
+    primary::{Primary, in_flight_writes::WriteWindow},
     read_leases::{Leases, failover_wait::LeaseWaits},
     rebuild::{
         resync_source::{Resync, ResyncDemand},
@@ -23,8 +24,8 @@ use super::{
     snapshot_layer_types::MAX_DIVERGENCE,
     testing::injected_bugs::{Bug, InjectedBug},
     types::{
-        ChunkEntry, ClientKey, CoreConfig, EffectTicket, OperationSnapshot, PgRejection, Recovered, RequestId,
-        ResyncStall, Round, ScrubOutcome, Time,
+        ChunkEntry, ClientKey, CoreConfig, EffectTicket, OperationSnapshot, PgRejection, Recovered, RequestId, Round,
+        ScrubOutcome, Time,
     },
     write_deduplication::OperationTable,
 };
@@ -59,50 +60,6 @@ pub(super) enum Role<D> {
     NoPrimary,
     /// This replica is out of sync, and waits for or receives a resync.
     Joiner(Joiner<D>),
-}
-
-/// A replica's state, for status output and metrics.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct PgStatus {
-    /// This replica's role in its PG, such as primary or secondary, for status output.
-    pub role: RoleName,
-    /// The epoch of the PG configuration that this replica is using.
-    pub epoch: Epoch,
-    /// The highest write sequence number that this replica has applied or seen.
-    pub last: Sequence,
-    /// The watermark: the highest write sequence known to be durable on every in-sync replica.
-    pub committed: Sequence,
-    /// The number of writes that the primary has ordered but not yet committed.
-    pub in_flight: usize,
-    /// The replica that this primary is resyncing, and the number of chunks left once that is known.
-    pub joining: Option<(Member, Option<usize>)>,
-    /// Why this primary's resync of an out-of-sync replica is stalled, if it is.
-    pub stall: Option<ResyncStall>,
-    /// This replica could not apply a write.
-    pub failed: bool,
-}
-
-/// A replica's role in its PG, as shown in status output.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RoleName {
-    /// The PG's configuration does not name this incarnation of the device, so the replica has no role.
-    Outside,
-    /// A primary that does not serve yet, because it is making the in-sync replicas identical for its new epoch.
-    Opening {
-        /// Chunks that the new primary has yet to compare; zero while it collects chunk lists or waits out leases.
-        remaining: usize,
-    },
-    /// Primary that is serving clients.
-    Serving,
-    /// An in-sync replica that applies the writes of the PG's primary.
-    Secondary {
-        /// Whether the secondary has been reconciled with the primary in this epoch and accepts writes.
-        opened: bool,
-    },
-    /// An in-sync replica of a PG that has no primary.
-    NoPrimary,
-    /// An out-of-sync replica that waits for or receives a resync.
-    Joiner,
 }
 
 impl<D: Clone> Pg<D> {
@@ -150,6 +107,7 @@ impl<D: Clone> Pg<D> {
             trees: Arc::default(),
             reserved_blocks: ReservedBlocks::default(),
             max_divergence: MAX_DIVERGENCE,
+            resync_backlog: RESYNC_BACKLOG,
             injected,
         };
         Self { base, role: Role::Outside, early: None }
@@ -196,33 +154,6 @@ impl<D: Clone> Pg<D> {
         settled && (self.may_read(now, leases) || (leaseless && self.is_serving()))
     }
 
-    /// Returns this replica's role and progress, for status output and metrics.
-    pub fn status(&self) -> PgStatus {
-        let (role, in_flight, joining) = match &self.role {
-            Role::Outside => (RoleName::Outside, 0, None),
-            Role::NoPrimary => (RoleName::NoPrimary, 0, None),
-            Role::Joiner(_) => (RoleName::Joiner, 0, None),
-            Role::Secondary(secondary) => (RoleName::Secondary { opened: secondary.is_opened() }, 0, None),
-            Role::Primary(primary) => {
-                let role = match &primary.phase {
-                    Phase::Opening(reconcile) => RoleName::Opening { remaining: reconcile.remaining() },
-                    Phase::Serving => RoleName::Serving,
-                };
-                let joining = primary.resync.as_ref().map(|join: &Resync| (join.member(), join.remaining()));
-                (role, primary.in_flight(), joining)
-            }
-        };
-        let stall = match &self.role {
-            Role::Primary(primary) => {
-                primary.resync.as_ref().and_then(Resync::stall_reason).or_else(|| primary.membership.stall_reason())
-            }
-            Role::Secondary(_) | Role::Joiner(_) | Role::Outside | Role::NoPrimary => None,
-        };
-        let ReplicaState { last, committed, .. } = self.base;
-        let failed = self.base.failed && !self.base.behind;
-        PgStatus { role, epoch: self.base.epoch(), last, committed, in_flight, joining, stall, failed }
-    }
-
     /// Returns whether the layers of this chunk stack may be merged (L11). They may not between sending checksums to
     /// the primary and receiving its delta: the delta may name only the upper of two blocks that a merge would combine.
     pub fn may_merge(&self, stack: ChunkId) -> bool {
@@ -239,6 +170,15 @@ impl<D: Clone> Pg<D> {
             Role::Primary(primary) => primary.resync.as_ref().map(Resync::demand).unwrap_or_default(),
             Role::Secondary(_) | Role::Joiner(_) | Role::Outside | Role::NoPrimary => ResyncDemand::default(),
         }
+    }
+
+    /// Returns the chunks that this primary's resync will copy next, so that the driver can read their metadata ahead.
+    pub fn resync_upcoming(&self) -> impl Iterator<Item = ChunkId> {
+        let resync = match &self.role {
+            Role::Primary(primary) => primary.resync.as_ref(),
+            Role::Secondary(_) | Role::Joiner(_) | Role::Outside | Role::NoPrimary => None,
+        };
+        resync.into_iter().flat_map(Resync::upcoming)
     }
 
     /// Returns this replica's table of executed client operations, which detects resent writes (S7).
@@ -287,16 +227,19 @@ impl<D: Clone> Pg<D> {
             }
             (Event::Durable { through }, _) => self.on_durable(cx, through),
             (Event::StoreFailed { no_space, .. }, _) => self.on_store_failed(cx, no_space),
-            (Event::Listed { round, entries }, role) => match role {
-                Role::Primary(primary) => primary.on_listed(base, cx, round, &entries),
-                Role::Secondary(secondary) => secondary.on_listed(base, cx, round, &entries),
-                Role::Joiner(joiner) => joiner.on_listed(base, cx, round, &entries),
+            (Event::Listed { round, page }, role) => match role {
+                Role::Primary(primary) => primary.on_listed(base, cx, round, &page),
+                Role::Secondary(secondary) => secondary.on_listed(base, cx, round, page),
+                Role::Joiner(joiner) => joiner.on_listed(base, cx, round, page),
                 Role::Outside | Role::NoPrimary => {}
             },
             (Event::SumsRead { round, chunk, sums }, role) => {
                 let asked_by = match role {
                     Role::Secondary(secondary) if secondary.round() == round => Some(secondary.primary()),
-                    Role::Joiner(joiner) if joiner.round() == round => joiner.primary(),
+                    Role::Joiner(joiner) if joiner.round() == round => {
+                        joiner.on_sums_read(chunk, &sums);
+                        joiner.primary()
+                    }
                     Role::Secondary(_) | Role::Joiner(_) | Role::Primary(_) | Role::Outside | Role::NoPrimary => None,
                 };
                 if let Some(primary) = asked_by {

@@ -79,6 +79,7 @@ impl<D: Clone> Pg<D> {
             trees: Arc::clone(&base.trees),
             reserved_blocks: ReservedBlocks::default(),
             max_divergence: base.max_divergence,
+            resync_backlog: base.resync_backlog,
             injected: base.injected,
         };
         Self { base: child, role: Role::Outside, early: None }

@@ -7,12 +7,11 @@ use std::collections::BTreeSet;
 use pflex_proto::ids::{ChunkId, Member, Sequence};
 
 use super::{
-    limits_and_timeouts::LIST_PAGE,
     message::Body,
     output_effects::Effect,
     shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
-    types::{ChunkEntry, OrderedWrite, Round},
+    types::{ChunkRange, OrderedWrite, Round, VersionPage},
 };
 
 /// The state of a PG's secondary replica during one configuration epoch.
@@ -87,7 +86,7 @@ impl Secondary {
                 self.opened = false;
                 self.compared.clear();
                 base.clear_gates();
-                cx.emit(Effect::ListVersions { round, above: Some(base.committed) });
+                cx.emit(Effect::ListVersions { round, above: Some(base.committed), range: ChunkRange::ALL });
             }
             Body::SumsRequest { round, chunk, tree } if round == self.round => {
                 self.repairing = Some(chunk);
@@ -182,6 +181,8 @@ impl Secondary {
             | Body::Gap { .. }
             | Body::CannotApply
             | Body::VersionList { .. }
+            | Body::ListMore { .. }
+            | Body::VersionPage { .. }
             | Body::Sums { .. }
             | Body::Fixed { .. }
             | Body::Opened { .. }
@@ -231,10 +232,11 @@ impl Secondary {
         base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         round: Round,
-        entries: &[ChunkEntry],
+        page: VersionPage,
     ) {
         if round == self.round && !self.opened {
-            send_list(base, cx, self.primary, round, entries);
+            let above = Some(base.committed);
+            send_list(base, cx, self.primary, round, above, page);
         }
     }
 
@@ -243,24 +245,20 @@ impl Secondary {
     }
 }
 
-/// Sends the primary the list of chunk versions for `Collect` or `JoinStart`. Waits until everything listed is durable,
-/// because the primary relies on the list.
+/// Sends the primary one page of the whole list of chunk versions, and lists the next. Waits until everything listed is
+/// durable, because the primary relies on the list. The primary changes no chunk before it has the last page.
 pub(super) fn send_list<D: Clone>(
     base: &mut ReplicaState<D>,
     cx: &mut Cx<'_, D>,
     primary: Member,
     round: Round,
-    entries: &[ChunkEntry],
+    above: Option<Sequence>,
+    page: VersionPage,
 ) {
-    let (highest, watermark) = (base.highest(), base.committed);
-    let mut pages = entries.chunks(LIST_PAGE).peekable();
-    if pages.peek().is_none() {
-        let empty = Body::VersionList { round, highest, watermark, entries: Vec::new(), more: false };
-        return base.send_when_durable(cx, primary, empty);
-    }
-    while let Some(page) = pages.next() {
-        let more = pages.peek().is_some();
-        let list = Body::VersionList { round, highest, watermark, entries: page.to_vec(), more };
-        base.send_when_durable(cx, primary, list);
+    let (highest, watermark, rest) = (base.highest(), base.committed, page.rest());
+    let list = Body::VersionList { round, highest, watermark, entries: page.entries, more: rest.is_some() };
+    base.send_when_durable(cx, primary, list);
+    if let Some(range) = rest {
+        cx.emit(Effect::ListVersions { round, above, range });
     }
 }

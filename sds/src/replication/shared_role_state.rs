@@ -84,6 +84,8 @@ pub(super) struct ReplicaState<D> {
     /// The most blocks of one chunk, over all its snapshot layers, by which in-sync replicas may differ (layer rule
     /// L9).
     pub(super) max_divergence: u32,
+    /// `limits_and_timeouts::RESYNC_BACKLOG`, or less in tests.
+    pub(super) resync_backlog: usize,
     pub(super) injected: InjectedBug,
 }
 

@@ -118,6 +118,16 @@ pub enum Sums {
     Layers(Arc<Tree>, Vec<LayerSums>),
 }
 
+impl Sums {
+    /// Returns whether there are no checksums, as for a chunk that is absent.
+    pub(super) fn is_empty(&self) -> bool {
+        match self {
+            Self::Plain(blocks) => blocks.is_empty(),
+            Self::Layers(_, layers) => layers.is_empty(),
+        }
+    }
+}
+
 impl Default for Sums {
     fn default() -> Self {
         Self::Plain(Vec::new())

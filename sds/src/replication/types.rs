@@ -12,6 +12,7 @@ use pflex_proto::sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE};
 pub use super::{
     capacity::snapshot_block_reservations::ReservationId,
     snapshot_layer_types::{Head, LayerBlock, LayerSums, LiveLayer, RunContent, Sums, Trees},
+    version_lists::{ChunkRange, ListCursor, VersionPage},
 };
 
 /// Nanoseconds of this device's CLOCK_BOOTTIME. Never compared with another machine's.

@@ -302,6 +302,16 @@ impl Store {
         })
     }
 
+    /// Like [`Self::versions`], but returns `None` if the answer takes a scan of the index.
+    pub fn recent_versions(&self, pg: PgId, above: Option<Sequence>) -> Option<Vec<ChunkEntry>> {
+        self.pgs.get(&pg).map_or(Some(Vec::new()), |entry| entry.list_above(above))
+    }
+
+    /// Returns the number of a PG's chunks, including tombstones.
+    pub fn chunk_count(&self, pg: PgId) -> usize {
+        self.pgs.get(&pg).map_or(0, |entry| entry.chunks())
+    }
+
     /// Returns a chunk's id and version including pending changes, or `None` if the chunk does not exist.
     pub fn chunk(&self, chunk: ChunkId) -> Option<ChunkEntry> {
         let (_, state, _) = self.chunks.status(chunk)?;

@@ -9,7 +9,8 @@
 //! - peers: `Links`, `LeaseRenewal` and `DeadPeerDetector`;
 //! - snapshots: `HeadLayers`, `Barriers` and `LayerMerger`;
 //! - garbage collection: `DeletedVolumeGc` and `StaleReplicaGc`;
-//! - `PersistedConfigs`, `ResyncThrottle`, `ScrubScheduler`, `PgSplit`, `VolumeMoves` and `UsageAccounting`.
+//! - `PersistedConfigs`, `VersionLister`, `ResyncThrottle`, `ScrubScheduler`, `PgSplit`, `VolumeMoves` and
+//!   `UsageAccounting`.
 //!
 //! `StoreWriter`, `DiskReader` and `ConfigStager` only borrow. A method's parameters name everything else that it may
 //! touch: most often `Env` (always read-only), the store and the `PgTable`. No component sees `Worker` or runs the
@@ -35,6 +36,7 @@ mod pg;
 mod pg_split;
 mod resync_throttle;
 mod row_queue;
+mod scrub_cursor;
 mod scrub_scheduler;
 mod snapshot;
 mod spawn_thread;

@@ -13,12 +13,12 @@ use std::{
 
 use pflex_proto::{
     ids::{ChunkId, PgId},
-    sizes_and_chunk_to_pg::CHUNK_SIZE,
+    sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE},
 };
 
-use super::{data_thread_context::Env, pg::table::PgTable, pg_split::PgSplit};
+use super::{data_thread_context::Env, pg::table::PgTable, pg_split::PgSplit, scrub_cursor::ScrubCursor};
 use crate::{
-    replication::{Event, ScrubOutcome, Time},
+    replication::{Event, ScrubOutcome, Time, limits_and_timeouts::TICK},
     store::{PoolPgCount, Store, parent_pg},
 };
 
@@ -35,8 +35,13 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_QUEUED_RETRIES: usize = 256;
 /// A device counts as busy if it completed more client requests than this in one tick (50 ms).
 const BUSY_IOS: u64 = 10;
-/// A busy device still scrubs one chunk per this interval.
+/// A busy device still scrubs one chunk per this interval, or more if [`BUSY_PASS`] requires it.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
+/// Within the rate limit, a busy device scrubs fast enough to check all its chunks in this time: a day less than the
+/// default `scrub.interval_s`.
+const BUSY_PASS: Duration = Duration::from_secs(6 * 24 * 3600);
+/// Maximum chunks started per tick (1.25 GiB/s). Chunks without data complete at once, and would hold the event loop.
+const MAX_CHUNKS_PER_TICK: u32 = 64;
 /// How often chunks with a block that no replica could read are scrubbed again.
 const UNREADABLE_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// Bytes per second for rereading chunks known to be unreadable, while no scrub pass is running.
@@ -68,13 +73,12 @@ struct ChunkCheck {
 pub(super) struct ScrubScheduler {
     order: Option<ScrubOrder>,
     done: BTreeSet<PgId>,
-    /// The PG being scrubbed and its remaining chunks.
-    current: Option<(PgId, VecDeque<ChunkId>)>,
+    /// The position in the PG being scrubbed.
+    current: Option<ScrubCursor>,
     in_flight: Option<ChunkCheck>,
     /// Chunks to scrub again, each with the earliest time for that.
     retries: VecDeque<(ChunkCheck, Time)>,
-    next_at: Time,
-    last_at: Time,
+    pace: Pace,
     completed: u64,
     busy: bool,
     checked: u64,
@@ -83,6 +87,30 @@ pub(super) struct ScrubScheduler {
     unreadable: BTreeMap<ChunkId, PgId>,
     last_recheck_at: Time,
     last_rechecked: Option<ChunkId>,
+}
+
+/// Spaces the starts of chunks. Ticks are too coarse for that, so the scrub may catch up by one tick.
+#[derive(Debug, Default)]
+struct Pace {
+    /// When the last chunk was due.
+    last_due: Time,
+    /// The time that the last chunk takes at the rate limit.
+    last_cost: Duration,
+    started_in_tick: u32,
+}
+
+impl Pace {
+    /// Returns when the next chunk was due, at least `interval` after the last; `None` if it must wait.
+    fn due(&self, now: Time, interval: Duration) -> Option<Time> {
+        let due = self.last_due.plus(self.last_cost.max(interval));
+        let last_tick = Time(now.0.saturating_sub(TICK.as_nanos() as u64));
+        (due <= now && self.started_in_tick < MAX_CHUNKS_PER_TICK).then_some(due.max(last_tick))
+    }
+
+    fn record_start(&mut self, due: Time, bytes: u64, bytes_per_second: u64) {
+        let last_cost = Duration::from_nanos((bytes * 1_000_000_000).checked_div(bytes_per_second).unwrap_or(0));
+        *self = Self { last_due: due, last_cost, started_in_tick: self.started_in_tick + 1 };
+    }
 }
 
 impl ScrubScheduler {
@@ -130,25 +158,25 @@ impl ScrubScheduler {
         self.done.extend(done);
         self.unreadable.iter_mut().for_each(|(chunk, pg)| *pg = into.pg_of(*pg, *chunk));
         self.retries.iter_mut().for_each(|(check, _)| check.pg = into.pg_of(check.pg, check.chunk));
-        if let Some((pg, left)) = &mut self.current {
-            left.retain(|chunk| into.pg_of(*pg, *chunk) == *pg);
+        if let Some(cursor) = &mut self.current {
+            cursor.on_pg_split(into);
         }
     }
 
     fn remaining_chunks(&self) -> usize {
-        self.current.as_ref().map_or(0, |(_, left)| left.len())
+        self.current.as_ref().map_or(0, ScrubCursor::remaining)
             + self.retries.len()
             + usize::from(self.in_flight.is_some())
     }
 
     /// Returns the next chunk to scrub: one whose retry is due, or else the next of the current PG.
-    fn next_check(&mut self, now: Time) -> Option<ChunkCheck> {
+    fn next_check(&mut self, store: &mut Store, now: Time) -> Option<ChunkCheck> {
         if let Some(position) = self.retries.iter().position(|(_, at)| *at <= now) {
             return self.retries.remove(position).map(|(check, _)| ChunkCheck { since: now, ..check });
         }
-        let (pg, left) = self.current.as_mut()?;
-        let chunk = left.pop_front()?;
-        Some(ChunkCheck { pg: *pg, chunk, tries: 0, confirmed: false, since: now })
+        let cursor = self.current.as_mut()?;
+        let chunk = cursor.next(store)?;
+        Some(ChunkCheck { pg: cursor.pg(), chunk, tries: 0, confirmed: false, since: now })
     }
 
     fn queue_retry(&mut self, check: ChunkCheck, at: Time) {
@@ -157,36 +185,42 @@ impl ScrubScheduler {
         }
     }
 
-    /// Starts scrubbing the next chunk if one is due. Runs on every timer tick.
-    pub(super) fn tick(&mut self, env: &Env, store: &Store, pgs: &mut PgTable, split: &PgSplit) {
+    /// Advances the scrub on every timer tick.
+    pub(super) fn tick(&mut self, env: &Env, store: &mut Store, pgs: &mut PgTable, split: &PgSplit) {
         let now = env.time();
         self.sample_load(env);
         if self.in_flight.is_some_and(|check| now.since(check.since) > CHUNK_TIMEOUT) {
             self.in_flight = None;
         }
         self.queue_recheck(now);
-        let rate = self.order.map_or(RECHECK_BYTES_PER_SECOND, |order| order.bytes_per_second);
-        if self.in_flight.is_none()
-            && now >= self.next_at
-            && !((self.busy || is_resyncing(env)) && now.since(self.last_at) < BUSY_INTERVAL)
-            && store.poison().is_none()
-            && !split.is_paused()
-        {
-            if self.order.is_some() {
-                self.choose_pg(env, store, pgs);
-            }
-            // Skip the recheck of a suspected mismatch if the volume has been deleted.
-            let picked = self.next_check(now);
-            if let Some(check) = picked.filter(|check| !check.confirmed || is_in_use(env, check.chunk)) {
-                (self.in_flight, self.last_at) = (Some(check), now);
-                let cost = if store.has_unit(check.chunk) { u64::from(CHUNK_SIZE) } else { 4096 };
-                let nanos = (cost * 1_000_000_000).checked_div(rate).unwrap_or(0);
-                self.next_at = now.plus(Duration::from_nanos(nanos));
-                let ChunkCheck { pg, chunk, confirmed, .. } = check;
-                pgs.push(pg, Event::Scrub { chunk, confirmed });
-            }
-        }
+        self.pace.started_in_tick = 0;
+        self.start_next(env, store, pgs, split);
         self.publish(env, store);
+    }
+
+    /// Starts scrubbing the next chunk if one is due. Also called when a chunk has been checked, so that the tick does
+    /// not limit the rate.
+    pub(super) fn start_next(&mut self, env: &Env, store: &mut Store, pgs: &mut PgTable, split: &PgSplit) {
+        if self.in_flight.is_some() || store.poison().is_some() || split.is_paused() {
+            return;
+        }
+        let now = env.time();
+        let interval =
+            if self.busy || is_resyncing(env) { busy_interval(store.stats().chunks) } else { Duration::ZERO };
+        let Some(due) = self.pace.due(now, interval) else { return };
+        if self.order.is_some() {
+            self.choose_pg(env, store, pgs);
+        }
+        // Skip the recheck of a suspected mismatch if the volume has been deleted.
+        let picked = self.next_check(store, now);
+        let Some(check) = picked.filter(|check| !check.confirmed || is_in_use(env, check.chunk)) else { return };
+        let ChunkCheck { pg, chunk, confirmed, .. } = check;
+        let blocks = store.summary(chunk).map_or(0, |summary| summary.blocks());
+        let unit = if store.has_unit(chunk) { u64::from(CHUNK_SIZE) } else { 0 };
+        let bytes = (blocks.max(1) * u64::from(BLOCK_SIZE)).max(unit);
+        self.pace.record_start(due, bytes, self.order.map_or(RECHECK_BYTES_PER_SECOND, |order| order.bytes_per_second));
+        self.in_flight = Some(check);
+        pgs.push(pg, Event::Scrub { chunk, confirmed });
     }
 
     /// Records whether clients kept the device busy since the last tick, which slows the scrub down.
@@ -198,23 +232,22 @@ impl ScrubScheduler {
 
     /// Selects the next PG once the current one is finished. If a PG's primary moves in mid-scrub, the new primary
     /// scrubs all of it, and this device starts over if the role returns.
-    fn choose_pg(&mut self, env: &Env, store: &Store, pgs: &PgTable) {
-        if let Some(pg) = self.current.as_ref().map(|(pg, _)| *pg).filter(|pg| !is_primary(env, *pg)) {
+    fn choose_pg(&mut self, env: &Env, store: &mut Store, pgs: &PgTable) {
+        if let Some(pg) = self.current.as_ref().map(ScrubCursor::pg).filter(|pg| !is_primary(env, *pg)) {
             self.current = None;
             self.retries.retain(|(check, _)| check.pg != pg);
         }
-        if self.current.as_ref().is_some_and(|(_, left)| !left.is_empty()) || !self.retries.is_empty() {
+        if self.current.as_ref().is_some_and(|cursor| cursor.remaining() > 0) || !self.retries.is_empty() {
             return;
         }
-        if let Some((pg, _)) = self.current.take() {
-            self.done.insert(pg);
+        if let Some(cursor) = self.current.take() {
+            self.done.insert(cursor.pg());
         }
         let is_primary_here = |(pg, replica): (&PgId, &super::pg::local_replica_state::LocalReplica)| {
             (replica.core.is_serving() && !self.done.contains(pg)).then_some(*pg)
         };
         if let Some(pg) = pgs.iter().filter_map(is_primary_here).min() {
-            let chunks = store.versions(pg, None);
-            self.current = Some((pg, chunks.into_iter().map(|entry| entry.chunk).collect()));
+            self.current = Some(ScrubCursor::new(store, pg));
         }
     }
 
@@ -292,6 +325,11 @@ impl ScrubScheduler {
     }
 }
 
+/// Returns the time between chunks on a busy device that stores `chunks` of them.
+fn busy_interval(chunks: u64) -> Duration {
+    BUSY_PASS.div_f64(chunks.max(1) as f64).min(BUSY_INTERVAL)
+}
+
 /// Returns whether a resync from or to this device is running. A resync may never finish (paused policy, unreadable
 /// chunk), so it only slows a scrub and does not stop it.
 fn is_resyncing(env: &Env) -> bool {
@@ -328,19 +366,55 @@ mod tests {
         ChunkId { index: ChunkIndex(n), ..ChunkId::default() }
     }
 
+    async fn next_check(scrub: &mut ScrubScheduler, store: &mut Store, now: Time) -> Option<ChunkCheck> {
+        while (0..2).any(|n| store.is_loading(chunk(n))) {
+            store.durable().await.unwrap();
+        }
+        scrub.next_check(store, now)
+    }
+
+    /// Returns how many chunks start in 100 s, if each is checked at once.
+    fn started_in_100_s(mib_per_second: u64, interval: Duration) -> u32 {
+        let (mut pace, mut started) = (Pace::default(), 0);
+        for tick in 1..=2000 {
+            pace.started_in_tick = 0;
+            while let Some(due) = pace.due(Time(0).plus(TICK * tick), interval) {
+                pace.record_start(due, CHUNK_SIZE.into(), mib_per_second << 20);
+                started += 1;
+            }
+        }
+        started
+    }
+
     #[test]
-    fn a_pass_checks_each_chunk_once_and_retries_those_being_written() {
+    fn the_pace_follows_the_rate_limit_and_a_large_busy_device_finishes_within_a_week() {
+        assert_eq!(started_in_100_s(8, Duration::ZERO), 801);
+        assert_eq!(started_in_100_s(200, Duration::ZERO), 20_001);
+        assert_eq!(started_in_100_s(0, Duration::ZERO), 2000 * MAX_CHUNKS_PER_TICK);
+        assert_eq!(started_in_100_s(200, busy_interval(1000)), 50);
+        let chunks = 16 << 20;
+        assert!(u64::from(started_in_100_s(200, busy_interval(chunks))) * 7 * 864 > chunks);
+        assert!(started_in_100_s(8, busy_interval(chunks)) <= 801, "the rate limit still applies");
+    }
+
+    #[tokio::test]
+    async fn a_pass_checks_each_chunk_once_and_retries_those_being_written() {
+        let (mut worker, _reports) = testing::many_chunks::worker_with_chunks(1, 2).await;
+        let store = &mut worker.store;
         let mut scrub = ScrubScheduler::default();
         let order = ScrubOrder { pass: 1, bytes_per_second: 0 };
         scrub.set_order(Some(order));
-        scrub.current = Some((PgId::default(), [chunk(1), chunk(2)].into()));
-        let first = scrub.next_check(Time(0)).unwrap();
-        assert_eq!((first.chunk, first.confirmed), (chunk(1), false));
+        scrub.current = Some(ScrubCursor::new(store, PgId::default()));
+        let first = next_check(&mut scrub, store, Time(0)).await.unwrap();
+        assert_eq!((first.chunk, first.confirmed), (chunk(0), false));
         scrub.queue_retry(ChunkCheck { confirmed: true, ..first }, Time(100));
-        assert_eq!(scrub.next_check(Time(1)).unwrap().chunk, chunk(2), "the other chunks continue");
-        assert_eq!((scrub.next_check(Time(99)).map(|asked| asked.chunk), scrub.remaining_chunks()), (None, 1));
-        let again = scrub.next_check(Time(100)).unwrap();
-        assert_eq!((again.chunk, again.confirmed), (chunk(1), true));
+        assert_eq!(next_check(&mut scrub, store, Time(1)).await.unwrap().chunk, chunk(1), "the other chunks continue");
+        assert_eq!(
+            (next_check(&mut scrub, store, Time(99)).await.map(|asked| asked.chunk), scrub.remaining_chunks()),
+            (None, 1)
+        );
+        let again = next_check(&mut scrub, store, Time(100)).await.unwrap();
+        assert_eq!((again.chunk, again.confirmed), (chunk(0), true));
         scrub.queue_retry(ChunkCheck { tries: MAX_TRIES, ..again }, Time(200));
         assert_eq!(scrub.remaining_chunks(), 0, "retries are bounded");
         scrub.done.insert(PgId::default());

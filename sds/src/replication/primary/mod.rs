@@ -26,7 +26,7 @@ use super::{
     },
     shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
-    types::{ChunkDelta, ChunkEntry, Extent, PgRejection, ResyncStall, Round, ScrubOutcome, Time},
+    types::{ChunkDelta, Extent, PgRejection, ResyncStall, Round, ScrubOutcome, Time, VersionPage},
 };
 use chunk_locks::ChunkLocks;
 use in_flight_writes::WriteWindow;
@@ -238,12 +238,12 @@ impl<D: Clone> Primary<D> {
         base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         round: Round,
-        entries: &[ChunkEntry],
+        page: &VersionPage,
     ) {
         match &mut self.phase {
             _ if base.failed => {}
             Phase::Opening(reconcile) => {
-                if reconcile.on_listed(base, cx, round, entries) {
+                if reconcile.on_listed(base, cx, round, page) {
                     self.try_serve(base, cx);
                 } else {
                     self.fail(base, cx);
@@ -251,7 +251,7 @@ impl<D: Clone> Primary<D> {
             }
             Phase::Serving => {
                 if let Some(resync) = &mut self.resync {
-                    resync.on_listed(base, cx, &mut self.locks, round, entries);
+                    resync.on_listed(base, cx, &mut self.locks, round, page);
                 }
             }
         }
@@ -431,6 +431,9 @@ impl<D: Clone> Primary<D> {
         }
         if self.resync.as_ref().is_some_and(|resync| resync.has_timed_out(cx.now)) {
             self.drop_joiner(base, cx, None);
+        }
+        if let Some(stall) = self.resync.as_ref().and_then(Resync::must_start_over) {
+            self.drop_joiner(base, cx, Some(stall));
         }
         if let Some(resync) = &mut self.resync {
             resync.on_tick(base, cx, &mut self.locks);

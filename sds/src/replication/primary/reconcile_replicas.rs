@@ -3,6 +3,9 @@
 //! Each secondary lists its chunks above its watermark, and the primary lists its own above the lowest watermark. Where
 //! versions differ, the primary's chunk and its operation ids win. Each secondary then gets the primary's operation
 //! table. A chunk in no list was last written at or below some watermark, so it is durable everywhere.
+//!
+//! The primary compares its own list page by page. It holds each secondary's whole list, which is short: a secondary's
+//! watermark trails its writes by about a second.
 
 use std::collections::HashMap;
 
@@ -14,7 +17,7 @@ use crate::replication::{
     output_effects::Effect,
     shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
-    types::{ChunkDelta, ChunkEntry, Round, Time},
+    types::{ChunkDelta, ChunkEntry, ChunkRange, Round, Time, VersionPage},
 };
 
 /// A new primary's progress in making one secondary identical to itself.
@@ -49,7 +52,7 @@ enum PeerStage {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum OwnListing {
     Waiting,
-    Listing(Round),
+    Listing { round: Round, above: Sequence },
     Listed,
 }
 
@@ -203,24 +206,25 @@ impl Reconcile {
             base.last = self.peers.iter().map(|peer| peer.highest.max(peer.watermark)).fold(base.last, Sequence::max);
             let above = self.peers.iter().map(|peer| peer.watermark).fold(base.committed, Sequence::min);
             let round = base.next_round();
-            self.own = OwnListing::Listing(round);
-            cx.emit(Effect::ListVersions { round, above: Some(above) });
+            self.own = OwnListing::Listing { round, above };
+            cx.emit(Effect::ListVersions { round, above: Some(above), range: ChunkRange::ALL });
         }
     }
 
-    /// Compares the primary's list with each secondary's. Returns `false` if a local chunk is unsynced, so that this
-    /// replica must not be primary. Only a forced promotion leads to that, and it accepts the chunk as it is.
+    /// Compares a page of the primary's list with each secondary's. Returns `false` if a local chunk is unsynced, so
+    /// that this replica must not be primary. Only a forced promotion leads to that, and it accepts the chunk as it is.
     pub(crate) fn on_listed<D: Clone>(
         &mut self,
         base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
         round: Round,
-        entries: &[ChunkEntry],
+        page: &VersionPage,
     ) -> bool {
-        if self.own != OwnListing::Listing(round) {
-            return true;
-        }
-        let unsynced = || entries.iter().filter(|entry| entry.version.is_none());
+        let above = match self.own {
+            OwnListing::Listing { round: own, above } if own == round => above,
+            OwnListing::Waiting | OwnListing::Listing { .. } | OwnListing::Listed => return true,
+        };
+        let unsynced = || page.entries.iter().filter(|entry| entry.version.is_none());
         if unsynced().next().is_some() {
             if !base.config.as_ref().is_some_and(|config| config.forced) {
                 return false;
@@ -234,10 +238,14 @@ impl Reconcile {
                 cx.emit(Effect::SetVersion { ticket, chunk: entry.chunk, version });
             }
         }
+        self.peers.iter_mut().for_each(|peer| peer.compare(&page.entries));
+        if let Some(range) = page.rest().filter(|_| !base.injected.is(Bug::ReconcileFirstPage)) {
+            cx.emit(Effect::ListVersions { round, above: Some(above), range });
+            return true;
+        }
         self.own = OwnListing::Listed;
-        let own: HashMap<ChunkId, Option<Version>> = entries.iter().map(|entry| (entry.chunk, entry.version)).collect();
         for peer in &mut self.peers {
-            peer.compare(&own);
+            peer.end_comparison();
             if base.injected.is(Bug::SkipReconcile) {
                 peer.to_fix.clear();
             }
@@ -294,21 +302,22 @@ impl Peer {
         }
     }
 
-    /// Queues the chunks whose versions differ, among those the peer listed and the primary's above its watermark.
-    fn compare(&mut self, own: &HashMap<ChunkId, Option<Version>>) {
-        let theirs = std::mem::take(&mut self.versions);
-        for (chunk, version) in &theirs {
-            // A chunk that only the secondary listed is absent or older on the primary, so the versions differ.
-            if version.is_none() || own.get(chunk).copied().flatten() != *version {
-                self.to_fix.push(*chunk);
+    /// Queues those of the primary's chunks that differ, if the peer listed them or they are above its watermark.
+    fn compare(&mut self, own: &[ChunkEntry]) {
+        for entry in own {
+            let differs = match self.versions.remove(&entry.chunk) {
+                Some(theirs) => theirs.is_none() || theirs != entry.version,
+                None => entry.version.is_some_and(|version| version.sequence > self.watermark),
+            };
+            if differs {
+                self.to_fix.push(entry.chunk);
             }
         }
-        for (chunk, version) in own {
-            let above = version.is_some_and(|version| version.sequence > self.watermark);
-            if above && !theirs.contains_key(chunk) {
-                self.to_fix.push(*chunk);
-            }
-        }
+    }
+
+    /// Queues the chunks that only the peer listed: they are absent or older on the primary, so the versions differ.
+    fn end_comparison(&mut self) {
+        self.to_fix.extend(std::mem::take(&mut self.versions).into_keys());
         // Hash map order must not affect behaviour, or simulations would not be deterministic.
         self.to_fix.sort_unstable();
     }

@@ -1,10 +1,10 @@
 //! The primary's side of a resync (safety rules S10, S3).
 //!
-//! Both sides first list their chunks above the joiner's watermark (S25, see `resync_target`). Write tracking starts
-//! when the primary requests its own list: a chunk written before that list arrives is dirty and is copied. Chunks then
-//! pass, a few at a time, through *needs sync* (writes are not forwarded), *syncing* (writes wait) and *synced* (writes
-//! are forwarded, and the joiner must acknowledge them). A chunk absent on both sides is synced. When no chunk is left
-//! and the joiner has made everything durable, the primary proposes to add it.
+//! `list_comparison` finds the chunks that differ, a page at a time and only slightly ahead of the copying, so a resync
+//! needs the same memory for a PG of any size. Chunks pass, a few at a time, through *not compared* and *needs sync*
+//! (writes are not forwarded), *syncing* (writes wait) and *synced* (writes are forwarded, and the joiner must
+//! acknowledge them). A chunk absent on both sides is synced. When no chunk is left and the joiner has made everything
+//! durable, the primary proposes to add it.
 //!
 //! A chunk stack with layers is pre-copied without a lock, in individually acknowledged parts. It is then locked to
 //! copy what was written meanwhile, and the version is set last.
@@ -13,13 +13,15 @@
 //! obtained before the chunk is locked, so a write never waits for a permit.
 //!
 //! A chunk that the primary cannot read, or that the joiner has no space for, is deferred. Other chunks continue, its
-//! writes are not forwarded, and the joiner is not proposed until it is synced.
+//! writes are not forwarded, and the joiner is not proposed until it is synced. If too many are deferred, the attempt
+//! stops tracking them, and so can neither forward writes nor complete. It still copies or deletes the other chunks,
+//! which may free the joiner's space, and then starts over.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use pflex_proto::ids::{ChunkId, Member, Sequence, Version};
+use pflex_proto::ids::{ChunkId, Member, Sequence};
 
-use super::resync_target::list_lower_bound;
+use super::list_comparison::ListComparison;
 use crate::replication::{
     backoff::Backoff,
     limits_and_timeouts::{JOINER_TIMEOUT, SYNC_PARALLEL},
@@ -31,7 +33,7 @@ use crate::replication::{
     },
     shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
-    types::{ChunkDelta, ChunkEntry, EffectTicket, ResyncStall, Round, Time},
+    types::{ChunkDelta, EffectTicket, ResyncStall, Round, Time, VersionPage},
 };
 
 /// Whether a client write must be forwarded to the replica under resync (the joiner).
@@ -68,11 +70,7 @@ enum WaitingFor {
 
 #[derive(Debug)]
 enum ResyncStage {
-    /// The replica under resync is sending its list of chunk versions.
-    Listing,
-    /// The primary lists its own chunks to find those to resync; `dirty` has those written meanwhile.
-    OwnList { dirty: HashSet<ChunkId> },
-    /// The differing chunks are being copied to the replica under resync.
+    /// The differing chunks are being found and copied to the replica under resync.
     Syncing { needs: BTreeSet<ChunkId>, syncing: HashMap<ChunkId, ChunkCopy>, deferred: BTreeMap<ChunkId, ResyncStall> },
     /// All chunks are copied, and their writes must become durable locally: an operation whose write could still fail
     /// here must not enter the joiner's table (safety rule S7).
@@ -81,6 +79,13 @@ enum ResyncStage {
     Ending,
     /// The resynced replica has everything durable and can be added to the in-sync set.
     Ready,
+}
+
+/// The chunks that a resync attempt could not copy and does not track.
+#[derive(Clone, Copy, Debug)]
+struct Skipped {
+    chunks: usize,
+    stall: ResyncStall,
 }
 
 /// Whether a resync needs a permit from the rebuild throttle (`Event::SyncPermit`).
@@ -97,10 +102,11 @@ pub struct ResyncDemand {
 pub(crate) struct Resync {
     pub(crate) stream: WriteStream,
     stage: ResyncStage,
-    joiner_versions: HashMap<ChunkId, Option<Version>>,
-    /// Since when the primary has awaited a resyncing replica's reply, other than a write acknowledgement.
+    comparison: ListComparison,
+    skipped: Option<Skipped>,
+    has_copied: bool,
+    /// Since when the primary has awaited a resyncing replica's reply about a chunk or to `JoinEnd`.
     awaiting_since: Option<Time>,
-    own_round: Round,
     /// When to retry the chunks that could not be copied (unreadable here, or no space on the target).
     retry_at: Option<Time>,
     backoff: Backoff,
@@ -117,15 +123,15 @@ pub(crate) struct Resync {
 impl Resync {
     pub(crate) fn start<D: Clone>(base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) -> Self {
         let round = base.next_round();
-        base.send(cx, member, Body::JoinStart { round });
-        let awaiting_since = Some(cx.now);
+        base.send(cx, member, Body::JoinStart { round, paged: true });
         let stream = WriteStream::new(member, round, Sequence(0));
         Self {
             stream,
-            stage: ResyncStage::Listing,
-            joiner_versions: HashMap::new(),
-            awaiting_since,
-            own_round: Round(0),
+            stage: ResyncStage::Syncing { needs: BTreeSet::new(), syncing: HashMap::new(), deferred: BTreeMap::new() },
+            comparison: ListComparison::new(cx.now),
+            skipped: None,
+            has_copied: false,
+            awaiting_since: None,
             retry_at: None,
             backoff: Backoff::default(),
             too_large: BTreeSet::new(),
@@ -163,14 +169,34 @@ impl Resync {
     /// Returns whether the replica under resync has failed to reply in time.
     pub(crate) fn has_timed_out(&self, now: Time) -> bool {
         let late = |since: Option<Time>| since.is_some_and(|since| now.since(since) > JOINER_TIMEOUT);
-        late(self.awaiting_since) || late(self.stream.awaiting_since())
+        late(self.awaiting_since) || late(self.stream.awaiting_since()) || self.comparison.has_timed_out(now)
     }
 
-    /// Returns the number of chunks that the resync has yet to copy; `None` while it is still listing them.
+    /// Returns whether this attempt has copied any chunk.
+    pub(crate) fn has_copied(&self) -> bool {
+        self.has_copied
+    }
+
+    /// Returns why the attempt cannot complete, once it has tried every chunk.
+    pub(crate) fn must_start_over(&self) -> Option<ResyncStall> {
+        let ResyncStage::Syncing { needs, syncing, .. } = &self.stage else { return None };
+        let has_tried_all = self.comparison.is_complete() && needs.is_empty() && syncing.is_empty();
+        self.skipped.filter(|_| has_tried_all).map(|skipped| skipped.stall)
+    }
+
+    /// Returns the chunks that will be copied next.
+    pub(crate) fn upcoming(&self) -> impl Iterator<Item = ChunkId> {
+        let needs = if let ResyncStage::Syncing { needs, .. } = &self.stage { Some(needs) } else { None };
+        needs.into_iter().flatten().copied().take(SYNC_PARALLEL)
+    }
+
+    /// Estimates the number of chunks that the resync has yet to copy; `None` until it has compared a page.
     pub(crate) fn remaining(&self) -> Option<usize> {
         match &self.stage {
-            ResyncStage::Listing | ResyncStage::OwnList { .. } => None,
-            ResyncStage::Syncing { needs, syncing, deferred } => Some(needs.len() + syncing.len() + deferred.len()),
+            ResyncStage::Syncing { needs, syncing, deferred } => {
+                let skipped = self.skipped.map_or(0, |skipped| skipped.chunks);
+                Some(self.comparison.remaining()? + needs.len() + syncing.len() + deferred.len() + skipped)
+            }
             ResyncStage::Settling { .. } | ResyncStage::Ending | ResyncStage::Ready => Some(0),
         }
     }
@@ -179,25 +205,17 @@ impl Resync {
     pub(crate) fn stall_reason(&self) -> Option<ResyncStall> {
         match &self.stage {
             ResyncStage::Syncing { deferred, .. } => deferred.values().next().copied(),
-            ResyncStage::Listing
-            | ResyncStage::OwnList { .. }
-            | ResyncStage::Settling { .. }
-            | ResyncStage::Ending
-            | ResyncStage::Ready => None,
+            ResyncStage::Settling { .. } | ResyncStage::Ending | ResyncStage::Ready => None,
         }
     }
 
     /// Decides whether to forward a write that is about to be ordered. Writes to a chunk that is being copied wait in
     /// `ChunkLocks` and do not get here, except during pre-copy.
     pub(crate) fn forward<D>(&mut self, base: &ReplicaState<D>, chunk: ChunkId) -> Forward {
-        match &mut self.stage {
-            ResyncStage::Listing => Forward::No,
-            ResyncStage::OwnList { dirty } => {
-                if !base.injected.is(Bug::ForgetDirtyDuringList) {
-                    dirty.insert(chunk);
-                }
-                Forward::No
-            }
+        if !self.comparison.on_write(base, chunk) || self.skipped.is_some() {
+            return Forward::No;
+        }
+        match &self.stage {
             ResyncStage::Syncing { needs, deferred, .. } if needs.contains(&chunk) || deferred.contains_key(&chunk) => {
                 Forward::No
             }
@@ -220,21 +238,21 @@ impl Resync {
     ) -> Option<ChunkId> {
         let round = self.stream.round;
         match (body, &mut self.stage) {
-            (Body::VersionList { round: of, entries, more, watermark, highest: _ }, ResyncStage::Listing)
-                if *of == round =>
-            {
-                self.awaiting_since = Some(cx.now);
-                self.joiner_versions.extend(entries.iter().map(|entry| (entry.chunk, entry.version)));
-                if !more {
-                    self.awaiting_since = None;
-                    self.own_round = base.next_round();
-                    self.stage = ResyncStage::OwnList { dirty: HashSet::new() };
-                    cx.emit(Effect::ListVersions { round: self.own_round, above: list_lower_bound(*watermark) });
-                }
+            (Body::VersionPage { round: of, watermark, range, entries }, _) if *of == round => {
+                self.comparison.on_joiner_page(base, cx, *watermark, *range, entries);
+            }
+            (Body::VersionList { round: of, entries, more, watermark, highest: _ }, _) if *of == round => {
+                self.comparison.on_joiner_list(base, cx, *watermark, entries, *more);
             }
             (Body::Sums { round: of, chunk, sums }, ResyncStage::Syncing { syncing, .. })
                 if *of == round && syncing.contains_key(chunk) =>
             {
+                // A full joiner would reject a chunk that it lacks, so do not read and send the rest of the PG.
+                if let Some(Skipped { stall: stall @ ResyncStall::NoSpace { .. }, .. }) = self.skipped
+                    && sums.is_empty()
+                {
+                    return self.defer_chunk(base, cx, locks, *chunk, stall).then_some(*chunk);
+                }
                 syncing.entry(*chunk).and_modify(|copying| copying.waiting_for = WaitingFor::OwnStore);
                 self.awaiting_since = awaits_joiner(syncing).then_some(cx.now);
                 cx.emit(Effect::ReadDelta { round, chunk: *chunk, theirs: sums.clone() });
@@ -255,7 +273,11 @@ impl Resync {
                     // The final copy of this chunk, under its lock, reuses the throttle permit of the pre-copy.
                     self.permits += 1;
                 }
+                self.has_copied = true;
                 self.repaired.remove(chunk);
+                if !precopy {
+                    self.too_large.remove(chunk);
+                }
                 self.awaiting_since = awaits_joiner(syncing).then_some(cx.now);
                 self.sync_next(base, cx, locks);
                 return (!precopy).then_some(*chunk);
@@ -263,11 +285,12 @@ impl Resync {
             (Body::ChunkRefused { round: of, chunk }, ResyncStage::Syncing { needs, deferred, .. }) if *of == round => {
                 let stall = ResyncStall::NoSpace { device: self.stream.member.device };
                 // The replica under resync is out of space, so also defer the chunks that it rejected before.
-                for other in self.too_large.intersection(&needs.clone()) {
-                    needs.remove(other);
+                for other in self.too_large.iter().filter(|other| needs.remove(*other)) {
                     deferred.insert(*other, stall);
                 }
-                self.too_large.insert(*chunk);
+                if self.too_large.len() < base.resync_backlog {
+                    self.too_large.insert(*chunk);
+                }
                 return self.defer_chunk(base, cx, locks, *chunk, stall).then_some(*chunk);
             }
             (Body::JoinReady { round: of }, ResyncStage::Ending) if *of == round => {
@@ -291,24 +314,11 @@ impl Resync {
         cx: &mut Cx<'_, D>,
         locks: &mut ChunkLocks<D>,
         round: Round,
-        entries: &[ChunkEntry],
+        page: &VersionPage,
     ) {
-        let ResyncStage::OwnList { dirty } = &mut self.stage else { return };
-        if round != self.own_round {
-            return;
-        }
-        let mut needs: BTreeSet<ChunkId> = dirty.drain().collect();
-        let mut theirs = std::mem::take(&mut self.joiner_versions);
-        for entry in entries {
-            // A partly copied (unsynced) chunk has no version and never matches, not even another such chunk.
-            let equal = theirs.remove(&entry.chunk).flatten().is_some_and(|version| Some(version) == entry.version);
-            if !equal {
-                needs.insert(entry.chunk);
-            }
-        }
-        // Chunks that only the replica under resync has must be deleted there.
-        needs.extend(theirs.into_keys());
-        self.stage = ResyncStage::Syncing { needs, syncing: HashMap::new(), deferred: BTreeMap::new() };
+        let ResyncStage::Syncing { needs, .. } = &mut self.stage else { return };
+        let Some(differing) = self.comparison.on_own_page(base, round, page) else { return };
+        needs.extend(differing);
         self.sync_next(base, cx, locks);
     }
 
@@ -337,7 +347,11 @@ impl Resync {
             self.awaiting_since.get_or_insert(cx.now);
             base.send(cx, member, Body::SumsRequest { round, chunk, tree });
         }
-        if needs.is_empty() && syncing.is_empty() && deferred.is_empty() {
+        if needs.len() < base.resync_backlog {
+            self.comparison.advance(base, cx, member, round);
+        }
+        let is_all_tracked = self.comparison.is_complete() && self.skipped.is_none();
+        if is_all_tracked && needs.is_empty() && syncing.is_empty() && deferred.is_empty() {
             self.awaiting_since = None;
             self.stage = ResyncStage::Settling { through: base.issued };
             self.on_durable(base, cx);
@@ -355,7 +369,16 @@ impl Resync {
     ) -> bool {
         let ResyncStage::Syncing { syncing, deferred, .. } = &mut self.stage else { return false };
         let Some(ChunkCopy { precopy, .. }) = syncing.remove(&chunk) else { return false };
-        deferred.insert(chunk, stall);
+        if let Some(skipped) = &mut self.skipped {
+            skipped.chunks += 1;
+            if matches!(stall, ResyncStall::NoSpace { .. }) {
+                skipped.stall = stall;
+            }
+        } else if deferred.len() < base.resync_backlog {
+            deferred.insert(chunk, stall);
+        } else if !base.injected.is(Bug::ForgetSkippedChunks) {
+            self.skipped = Some(Skipped { chunks: 1, stall });
+        }
         self.repaired.remove(&chunk);
         self.awaiting_since = awaits_joiner(syncing).then_some(cx.now);
         if self.retry_at.is_none() {
@@ -409,7 +432,7 @@ impl Resync {
         locks: &mut ChunkLocks<D>,
     ) {
         let ResyncStage::Syncing { needs, deferred, .. } = &mut self.stage else { return };
-        if self.retry_at.is_some_and(|at| cx.now >= at) {
+        if self.skipped.is_none() && self.retry_at.is_some_and(|at| cx.now >= at) {
             self.retry_at = None;
             needs.extend(std::mem::take(deferred).into_keys());
             self.sync_next(base, cx, locks);
@@ -459,11 +482,7 @@ impl Resync {
                 held.sort_unstable();
                 held
             }
-            ResyncStage::Listing
-            | ResyncStage::OwnList { .. }
-            | ResyncStage::Settling { .. }
-            | ResyncStage::Ending
-            | ResyncStage::Ready => Vec::new(),
+            ResyncStage::Settling { .. } | ResyncStage::Ending | ResyncStage::Ready => Vec::new(),
         }
     }
 }

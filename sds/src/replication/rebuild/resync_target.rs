@@ -19,7 +19,7 @@ use crate::replication::{
     secondary::send_list,
     shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
-    types::{ChunkDelta, ChunkEntry, EffectTicket, OrderedWrite, ReservationId, Round, RunContent},
+    types::{ChunkDelta, ChunkRange, EffectTicket, OrderedWrite, ReservationId, Round, RunContent, Sums, VersionPage},
 };
 
 /// The state of a replica under resync (a joiner) in one epoch.
@@ -27,6 +27,8 @@ use crate::replication::{
 pub(crate) struct Joiner<D> {
     primary: Option<Member>,
     round: Round,
+    /// The primary requests each page of the chunk list. An older release expects the whole list.
+    paged: bool,
     /// The sequence number of the last write received in this resync attempt; zero before the first.
     received: Sequence,
     /// Chunks received in a resync that wait for the local store to reserve space.
@@ -53,6 +55,7 @@ impl<D: Clone> Joiner<D> {
         Self {
             primary,
             round: Round(0),
+            paged: false,
             received: Sequence(0),
             unreserved: BTreeMap::new(),
             block_reservations: BTreeMap::new(),
@@ -83,10 +86,14 @@ impl<D: Clone> Joiner<D> {
     pub(crate) fn on_message(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, body: Body<D>) {
         let Some(primary) = self.primary else { return };
         match body {
-            Body::JoinStart { round } if round > self.round => self.start(base, cx, round),
+            Body::JoinStart { round, paged } if round > self.round => self.start(base, cx, round, paged),
             // After a failed write the resyncing replica applies nothing more, and the primary aborts the resync
             // (safety rule S4).
             _ if base.failed => base.send(cx, primary, cannot_apply(base)),
+            Body::ListMore { round, from } if round == self.round => {
+                let (above, range) = (list_lower_bound(base.committed), ChunkRange::after(from));
+                cx.emit(Effect::ListVersions { round, above, range });
+            }
             Body::SumsRequest { round, chunk, tree } if round == self.round => {
                 if tree.is_some() {
                     self.compared.insert(chunk);
@@ -130,6 +137,8 @@ impl<D: Clone> Joiner<D> {
             | Body::Gap { .. }
             | Body::CannotApply
             | Body::VersionList { .. }
+            | Body::ListMore { .. }
+            | Body::VersionPage { .. }
             | Body::Sums { .. }
             | Body::Fixed { .. }
             | Body::Opened { .. }
@@ -145,8 +154,8 @@ impl<D: Clone> Joiner<D> {
         }
     }
 
-    fn start(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, round: Round) {
-        self.round = round;
+    fn start(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, round: Round, paged: bool) {
+        (self.round, self.paged) = (round, paged);
         self.received = Sequence(0);
         self.steps.clear();
         self.compared.clear();
@@ -163,18 +172,24 @@ impl<D: Clone> Joiner<D> {
         if base.watermark_volatility != base.volatility() && !base.injected.is(Bug::IgnoreWatermarkVolatility) {
             base.committed = Sequence(0);
         }
-        cx.emit(Effect::ListVersions { round, above: list_lower_bound(base.committed) });
+        cx.emit(Effect::ListVersions { round, above: list_lower_bound(base.committed), range: ChunkRange::ALL });
     }
 
-    pub(crate) fn on_listed(
-        &self,
-        base: &mut ReplicaState<D>,
-        cx: &mut Cx<'_, D>,
-        round: Round,
-        entries: &[ChunkEntry],
-    ) {
-        if let (Some(primary), true) = (self.primary, round == self.round) {
-            send_list(base, cx, primary, round, entries);
+    pub(crate) fn on_listed(&self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, round: Round, page: VersionPage) {
+        let Some(primary) = self.primary.filter(|_| round == self.round) else { return };
+        let watermark = base.committed;
+        if self.paged {
+            let VersionPage { range, entries, .. } = page;
+            base.send_when_durable(cx, primary, Body::VersionPage { round, watermark, range, entries });
+        } else {
+            send_list(base, cx, primary, round, list_lower_bound(watermark), page);
+        }
+    }
+
+    /// Stops tracking a chunk stack that has no layers to merge, because the primary may never send a delta for it.
+    pub(crate) fn on_sums_read(&mut self, chunk: ChunkId, sums: &Sums) {
+        if sums.is_empty() {
+            self.compared.remove(&chunk);
         }
     }
 
@@ -199,6 +214,9 @@ impl<D: Clone> Joiner<D> {
 
     fn on_chunk(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, delta: ChunkDelta<D>) {
         base.observe_version(delta.version);
+        if delta.tree.is_some() {
+            self.compared.insert(chunk);
+        }
         if delta.runs.is_empty() || (delta.version.is_none() && !delta.more) {
             // No partial state is possible: the blocks are already equal, or the whole chunk is deleted.
             return self.end_part(base, cx, chunk, &delta);
@@ -245,7 +263,8 @@ impl<D: Clone> Joiner<D> {
         self.refuse_chunk(base, cx, chunk);
     }
 
-    fn refuse_chunk(&self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
+    fn refuse_chunk(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
+        self.compared.remove(&chunk);
         if let Some(primary) = self.primary {
             base.send(cx, primary, Body::ChunkRefused { round: self.round, chunk });
         }

@@ -70,6 +70,14 @@ pub(crate) enum Bug {
     SkipUnsyncedMark,
     /// Injected bug: a resync skips the chunks that are written while it lists chunk versions (safety rule S10).
     ForgetDirtyDuringList,
+    /// Injected bug: a resync forwards writes to chunks that it has yet to compare (safety rule S10).
+    ForwardUncompared,
+    /// Injected bug: a resync takes the primary's page for the whole range that it requested (safety rule S10).
+    SkipRestOfRange,
+    /// Injected bug: a resync completes although it has stopped tracking chunks that it cannot copy (safety rule S10).
+    ForgetSkippedChunks,
+    /// Injected bug: reconciliation compares only the first page of the primary's list (safety rule S1).
+    ReconcileFirstPage,
     /// Injected bug: a read waits only for the uncommitted writes of its own snapshot layer (layer rule L8).
     ReadByLayer,
     /// Injected bug: in-flight writes to several snapshot layers of one chunk are not limited (layer rule L9).

@@ -11,6 +11,7 @@ use super::{
 };
 
 mod block_repair;
+mod large_resync;
 mod proposal_backoff;
 mod read_lease_requests;
 mod snapshot_layers;
@@ -85,7 +86,9 @@ impl Harness {
     /// Simulates empty peers and an empty store during reconciliation.
     fn simulate_empty_peers(&mut self, effect: Effect<u64>) -> Out {
         match effect {
-            Effect::ListVersions { round, .. } => self.handle(Event::Listed { round, entries: Vec::new() }),
+            Effect::ListVersions { round, .. } => {
+                self.handle(Event::Listed { round, page: VersionPage::whole(Vec::new()) })
+            }
             Effect::Send(Message { to, body: Body::Collect { round }, .. }) => {
                 let (highest, watermark) = (Sequence(0), Sequence(0));
                 self.receive(to, Body::VersionList { round, highest, watermark, entries: Vec::new(), more: false })
@@ -363,7 +366,7 @@ impl Harness {
         let mut harness = Self::primary(&[]);
         harness.handle(Event::PeerConnected(member(2)));
         let out = harness.handle(Event::Config { config: config(1, vec![member(1)]), joiners: vec![member(2)] });
-        let [Body::JoinStart { round }] = sent_messages(&out)[..] else {
+        let [Body::JoinStart { round, .. }] = sent_messages(&out)[..] else {
             panic!("expected the resync to start: {out:?}")
         };
         let (highest, watermark) = (Sequence(0), Sequence(0));
@@ -374,7 +377,7 @@ impl Harness {
         };
         let version = Some(Version { epoch: Epoch(1), sequence: Sequence(1) });
         let entries = [0, 1].map(|n| ChunkEntry { chunk: chunk(n), version }).to_vec();
-        let out = harness.handle(Event::Listed { round: own, entries });
+        let out = harness.handle(Event::Listed { round: own, page: VersionPage::whole(entries) });
         (harness, round, out)
     }
 
@@ -482,7 +485,7 @@ fn a_full_joiner_says_so_before_it_changes_anything() {
     let config = CoreConfig { primary: Some(DeviceId(2)), ..config(1, vec![member(2)]) };
     harness.handle(Event::Config { config, joiners: vec![member(1)] });
     let round = Round(1);
-    harness.receive(member(2), Body::JoinStart { round });
+    harness.receive(member(2), Body::JoinStart { round, paged: true });
     let image = ChunkDelta { version: Some(Version { epoch: Epoch(1), sequence: Sequence(3) }), ..delta(5) };
     let sync = Body::SyncChunk { round, chunk: chunk(0), delta: image };
     assert_eq!(harness.receive(member(2), sync.clone()), [Effect::Reserve { chunk: chunk(0), spare: true }]);
@@ -492,7 +495,7 @@ fn a_full_joiner_says_so_before_it_changes_anything() {
     harness.receive(member(2), sync);
     let out = harness.handle(Event::Reserved { chunk: chunk(0), granted: true });
     assert!(matches!(out[..], [Effect::MarkUnsynced { .. }]), "{out:?}");
-    let again = harness.receive(member(2), Body::JoinStart { round: Round(2) });
+    let again = harness.receive(member(2), Body::JoinStart { round: Round(2), paged: true });
     assert!(again.contains(&Effect::ReleaseReservations), "an ended attempt keeps no reservation: {again:?}");
 }
 

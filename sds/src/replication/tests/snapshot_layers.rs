@@ -142,13 +142,14 @@ impl Harness {
         harness.handle(trees(tree));
         harness.handle(Event::PeerConnected(member(2)));
         let out = harness.handle(Event::Config { config: config(1, vec![member(1)]), joiners: vec![member(2)] });
-        let [Body::JoinStart { round }] = sent_messages(&out)[..] else { panic!("{out:?}") };
+        let [Body::JoinStart { round, .. }] = sent_messages(&out)[..] else { panic!("{out:?}") };
         let (highest, watermark) = (Sequence(0), Sequence(0));
         let out = harness
             .receive(member(2), Body::VersionList { round, highest, watermark, entries: Vec::new(), more: false });
         let [Effect::ListVersions { round: own, .. }] = out[..] else { panic!("{out:?}") };
         let version = Some(Version { epoch: Epoch(1), sequence: Sequence(1) });
-        let out = harness.handle(Event::Listed { round: own, entries: vec![ChunkEntry { chunk: chunk(0), version }] });
+        let page = VersionPage::whole(vec![ChunkEntry { chunk: chunk(0), version }]);
+        let out = harness.handle(Event::Listed { round: own, page });
         (harness, round, out)
     }
 
@@ -246,7 +247,7 @@ fn a_replica_that_diverges_too_far_is_removed_and_resynced() {
     }) else {
         panic!("{out:?}")
     };
-    harness.handle(Event::Listed { round: own, entries: entry(9) });
+    harness.handle(Event::Listed { round: own, page: VersionPage::whole(entry(9)) });
     let sums = Sums::Layers(Arc::clone(&tree), Vec::new());
     harness.receive(member(2), Body::Sums { round, chunk: chunk(0), sums });
     let image = ChunkDelta { tree: Some(tree), more: true, ..delta(5) };

@@ -3,12 +3,12 @@
 
 use std::sync::atomic::Ordering;
 
-use pflex_proto::ids::PgId;
+use pflex_proto::ids::{ChunkId, PgId};
 
 use super::Worker;
 use crate::{
     checksummed_payload::Payload,
-    replication::{self, Effect, Event, Sums},
+    replication::{self, Body, Effect, Event, Sums},
     store::BlockRange,
     worker::{
         commands_and_reports::Report,
@@ -16,6 +16,7 @@ use crate::{
             store_reads::{DiskReader, RangeRead},
             submit_replicated_changes::StoreWriter,
         },
+        pg::version_lister::ListRequest,
         snapshot::replica_diff_and_deltas::checksums,
     },
 };
@@ -57,10 +58,8 @@ impl Worker {
             Effect::Merge { request, chunk, view, extent, data } => {
                 self.disk_reader().read_for_merge(pg, RangeRead { request, chunk, view, extent }, data);
             }
-            Effect::ListVersions { round, above } => {
-                let entries = self.store.versions(pg, above).into_iter();
-                let entries = entries.map(|e| replication::ChunkEntry { chunk: e.chunk, version: e.version }).collect();
-                self.pgs.push(pg, Event::Listed { round, entries });
+            Effect::ListVersions { round, above, range } => {
+                self.lister.request(&self.store, &mut self.pgs, ListRequest { pg, round, above, range });
             }
             Effect::ReadSums { round, chunk, tree } => {
                 // A failed store gives no answer: every PG is about to get `StoreFailed`.
@@ -93,7 +92,12 @@ impl Worker {
             Effect::Verify { round, chunk, tree: Some(tree) } => {
                 self.disk_reader().search_layers(pg, (round, chunk), tree, BlockRange::WHOLE, true);
             }
-            Effect::Scrubbed { chunk, outcome } => self.scrub.on_checked(&self.env, &self.store, pg, chunk, outcome),
+            Effect::Scrubbed { chunk, outcome } => {
+                self.scrub.on_checked(&self.env, &self.store, pg, chunk, outcome);
+                if matches!(outcome, replication::ScrubOutcome::Checked(_)) {
+                    self.scrub.start_next(&self.env, &mut self.store, &mut self.pgs, &self.split);
+                }
+            }
             Effect::Unreadable { chunk, extent } => {
                 self.scrub.mark_unreadable(pg, chunk);
                 tracing::error!(
@@ -117,6 +121,9 @@ impl Worker {
             }
             Effect::ReleaseBlocks { blocks } => self.store.release_blocks(pg, blocks.map(|blocks| blocks as usize)),
             Effect::Send(message) => {
+                if let Body::SumsRequest { chunk, .. } = message.body {
+                    self.read_ahead_of_comparison(pg, chunk);
+                }
                 self.links.send(&self.env, &mut self.connections, &mut self.pgs, &mut self.resync, &message)
             }
             Effect::Reply { request, outcome } => match self.requests.remove(request) {
@@ -145,6 +152,14 @@ impl Worker {
         }
     }
 
+    /// Loads the metadata of a chunk whose checksums a peer is about to send, and of the resync's next chunks.
+    fn read_ahead_of_comparison(&mut self, pg: PgId, chunk: ChunkId) {
+        let upcoming = self.pgs.get(&pg).into_iter().flat_map(|replica| replica.core.resync_upcoming());
+        for chunk in std::iter::once(chunk).chain(upcoming) {
+            self.store.read_ahead(chunk);
+        }
+    }
+
     /// Returns how many spare units a reservation must leave free. Client writes respect the spare space; a resyncing
     /// replica may use all of it.
     fn units_to_keep_free(&self, pg: PgId, spare: bool) -> usize {
@@ -168,10 +183,7 @@ impl Worker {
 mod tests {
     use std::sync::Arc;
 
-    use pflex_proto::{
-        ids::{ChunkId, Version},
-        sizes_and_chunk_to_pg::BLOCK_SIZE,
-    };
+    use pflex_proto::{ids::Version, sizes_and_chunk_to_pg::BLOCK_SIZE};
 
     use super::*;
     use crate::{

@@ -49,7 +49,7 @@ use super::{
         dial_and_accept_links::{LinkContext, LinkUp, Links},
         lease_renewal::LeaseRenewal,
     },
-    pg::table::PgTable,
+    pg::{table::PgTable, version_lister::VersionLister},
     pg_split::PgSplit,
     resync_throttle::ResyncThrottle,
     scrub_scheduler::ScrubScheduler,
@@ -94,6 +94,7 @@ pub(super) struct Worker {
     pub(super) merger: LayerMerger,
     pub(super) usage: UsageAccounting,
     pub(super) moves: VolumeMoves,
+    pub(super) lister: VersionLister,
     pub(super) resync: ResyncThrottle,
     pub(super) scrub: ScrubScheduler,
     pub(super) split: PgSplit,
@@ -168,6 +169,7 @@ impl Worker {
             merger: LayerMerger::default(),
             usage: UsageAccounting::default(),
             moves: VolumeMoves::default(),
+            lister: VersionLister::default(),
             resync: ResyncThrottle::default(),
             scrub: ScrubScheduler::default(),
             split: PgSplit::default(),
@@ -249,7 +251,7 @@ impl Worker {
                 }
                 _ = tick.tick() => self.on_tick(),
                 () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
-                () = tokio::task::yield_now(), if self.has_background_work() => {}
+                () = tokio::task::yield_now(), if self.has_background_work() || self.lister.has_work() => {}
                 () = gathering.read_sockets(), if may_gather => self.store.end_batching(),
                 () = self.busy_poll.keep_awake() => {}
             }
@@ -408,7 +410,7 @@ impl Worker {
         self.merger.agree_on_trees(&self.env, &self.heads, &self.pgs);
         self.tick_scans();
         self.moves.tick(&self.env);
-        self.scrub.tick(&self.env, &self.store, &mut self.pgs, &self.split);
+        self.scrub.tick(&self.env, &mut self.store, &mut self.pgs, &self.split);
         self.publish();
     }
 
@@ -419,6 +421,7 @@ impl Worker {
         self.advance_moves();
         self.advance_scans();
         self.run_cores();
+        self.answer_list_requests();
         self.grant_resync_permits();
         if self.renewal.is_scheduled() {
             let now = MonotonicTime::now();
@@ -438,6 +441,13 @@ impl Worker {
             }
             self.resync.set_demand(pg, demand);
         }
+    }
+
+    /// Spends what is left of this iteration's budget for listing chunk versions.
+    fn answer_list_requests(&mut self) {
+        self.lister.answer_waiting(&self.store, &mut self.pgs);
+        self.run_cores();
+        self.lister.end_iteration();
     }
 
     /// Grants resync permits to PGs as far as the rebuild policy allows.

@@ -413,15 +413,8 @@ impl Links {
                  upgrade it");
         }
         let mut body = Vec::with_capacity(256);
-        let plain;
-        let message = match message.body {
-            // A peer with an older protocol version cannot reserve a chunk from the spare space kept for rebuilds.
-            Body::Reserve { round, chunk, spare: true } if connection.version < wire::SPARE_SINCE => {
-                plain = Message { body: Body::Reserve { round, chunk, spare: false }, ..*message };
-                &plain
-            }
-            _ => message,
-        };
+        let downgraded = wire::downgraded(message, connection.version);
+        let message = downgraded.as_ref().unwrap_or(message);
         let payload = wire::encode(message, &mut connection.trees, &mut body);
         let trace = if let Body::Write { write, .. } = &message.body { write.trace } else { None };
         connections.push_traced(id, (FrameKind::Replication, 0), trace, &Encoded(body), payload);

@@ -3,3 +3,4 @@
 pub(super) mod configs_from_cluster_map;
 pub(super) mod local_replica_state;
 pub(super) mod table;
+pub(super) mod version_lister;

@@ -1,5 +1,7 @@
 //! A real data thread on an in-memory device, for tests of code that uses its handle.
 
+mod large_pg;
+pub(super) mod many_chunks;
 pub(super) mod paged_device;
 pub(super) mod power_loss;
 pub(super) mod snapshot_sim;

@@ -18,6 +18,7 @@ use super::{
     replica_moves::{PgUpdate, Rebalancer},
     rng::Rng,
     skip_already_zero_chunks::Zeros,
+    small_pages::SmallPages,
     snapshots::{MergePermit, Volumes},
     store::{BLOCKS, Data},
 };
@@ -102,6 +103,7 @@ pub(super) struct World {
     pub(super) made: Vec<(DeviceId, PgId)>,
     /// The state of the zeroing workload, in simulations where clients zero chunks.
     pub(super) zeros: Option<Zeros>,
+    pub(super) small_pages: Option<SmallPages>,
     /// The volume with its snapshots and clones, in simulations that have them.
     pub(super) volumes: Option<Volumes>,
     /// The chunks that the simulation must still scrub, and how many times.
@@ -182,6 +184,7 @@ impl World {
             rebalancer: None,
             made: Vec::new(),
             zeros: None,
+            small_pages: None,
             volumes: None,
             to_scrub: BTreeMap::new(),
             falsified: BTreeSet::new(),
@@ -475,7 +478,7 @@ impl World {
                 node.stores.get_mut(&pg).expect("a replica has a store").applied.raise_watermark(watermark, volatility);
             }
             Effect::Reserve { chunk, .. } => {
-                let granted = self.rng.percent(97);
+                let granted = self.rng.percent(self.reservation_chance(device, pg));
                 let store = self.nodes.get_mut(&device).and_then(|node| node.stores.get_mut(&pg));
                 let store = store.expect("a replica has a store");
                 if granted && !store.applied.chunks.contains_key(&chunk) {

@@ -18,6 +18,7 @@ mod pg_split;
 mod replica_moves;
 mod rng;
 mod skip_already_zero_chunks;
+mod small_pages;
 mod snapshots;
 mod store;
 
@@ -72,6 +73,22 @@ fn run_with_layers(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     Ok(world.volumes.map_or((0, 0), |volumes| volumes.counts))
 }
 
+/// Runs one seed of one of the other scenarios with tiny list pages. Returns the number of pages that primaries
+/// requested after the first, and of pages that followed another without a request.
+fn run_with_small_pages(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
+    let world = match seed % 7 {
+        0 => return force_promotion_in(World::new(seed, bug, false).with_small_pages(seed), seed).map(|_| (0, 0)),
+        1 => World::new(seed, bug, true),
+        2 => World::with_moves(seed, bug),
+        3 => World::with_pg_split(seed, bug),
+        4 => World::with_layers(seed, bug),
+        5 => World::with_zeros(seed, bug),
+        _ => World::new(seed, bug, false),
+    };
+    let world = run_in(world.with_small_pages(seed), seed)?;
+    Ok(world.small_pages.map_or((0, 0), |pages| pages.counts))
+}
+
 fn run_in(mut world: World, seed: u64) -> Result<World, String> {
     let end = world.now + FAULT_PHASE;
     world.run(end, |_| false)?;
@@ -121,7 +138,10 @@ fn run_in(mut world: World, seed: u64) -> Result<World, String> {
 /// are promoted, and the old replicas return under load. Returns the number of PGs promoted and of partly copied chunks
 /// in them.
 fn run_with_a_forced_promotion(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
-    let mut world = World::new(seed, bug, false);
+    force_promotion_in(World::new(seed, bug, false), seed)
+}
+
+fn force_promotion_in(mut world: World, seed: u64) -> Result<(u64, u64), String> {
     let calm = |world: &mut World, ms: u64| {
         let end = world.now + ms * MS;
         world.run(end, |_| false)
@@ -261,6 +281,12 @@ fn replicas_merge_layers_and_no_seed_breaks_a_rule() {
 }
 
 #[test]
+fn lists_have_many_pages_and_no_seed_breaks_a_rule() {
+    let Totals { runs, counters: (requested, streamed), is_default } = over_seeds(DEFAULT_RUNS, run_with_small_pages);
+    assert!(!is_default || (requested > runs * 5 && streamed > runs * 5), "{requested}, {streamed} in {runs} runs");
+}
+
+#[test]
 fn after_a_forced_promotion_the_old_replicas_are_stale() {
     let Totals { runs, counters: (promoted, partial), is_default } =
         over_seeds(DEFAULT_RUNS / 3, run_with_a_forced_promotion);
@@ -343,6 +369,14 @@ injected_bug_tests! { run_writeback;
     s2_a_restart_that_stays_in_sync_in_writeback_is_noticed: RestartStaysInSync within 200,
     s4_an_early_acknowledgement_is_noticed_in_writeback: AckBeforeSecondary within 200,
     s3_a_joiner_not_awaited_is_noticed_in_writeback: JoinerNotAwaited within 300,
+}
+
+injected_bug_tests! { run_with_small_pages;
+    s1_a_reconciliation_of_one_page_is_noticed: ReconcileFirstPage within 200,
+    s10_a_write_forwarded_before_its_chunk_is_compared_is_noticed: ForwardUncompared within 200,
+    s10_a_range_that_is_never_compared_is_noticed: SkipRestOfRange within 200,
+    s10_a_forgotten_chunk_that_was_not_copied_is_noticed: ForgetSkippedChunks within 200,
+    s10_a_write_missed_between_pages_is_noticed: ForgetDirtyDuringList within 200,
 }
 
 injected_bug_tests! { run_with_zeros;

@@ -12,7 +12,10 @@ use super::{
 use crate::replication::{Event, LeaseRequest, Message, Proposal, ProposalReason};
 
 impl World {
-    pub(super) fn send(&mut self, device: DeviceId, message: Message<Data>) {
+    pub(super) fn send(&mut self, device: DeviceId, mut message: Message<Data>) {
+        if let Some(pages) = &mut self.small_pages {
+            pages.on_send(&mut message);
+        }
         let to = message.to.device;
         super::faults::crash_on_message(self, device, &message.body);
         super::faults::media_errors::corrupt_before_message(self, device, message.pg, &message.body);

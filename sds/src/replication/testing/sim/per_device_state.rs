@@ -13,7 +13,10 @@ use super::{
     snapshots::MergePermit,
     store::{Data, PgStore},
 };
-use crate::replication::{CoreConfig, Effect, Event, Leases, Pg, Time, testing::injected_bugs::InjectedBug};
+use crate::replication::{
+    CoreConfig, Effect, Event, Leases, Pg, Time, limits_and_timeouts::RESYNC_BACKLOG,
+    testing::injected_bugs::InjectedBug,
+};
 
 /// A storage device in the replication simulator, with its PG replicas and their stores.
 pub(super) struct Node {
@@ -46,6 +49,7 @@ pub(super) struct Node {
     /// revision it may merge layers.
     pub(super) trees: usize,
     pub(super) may_merge: Arc<MergePermit>,
+    pub(super) resync_backlog: usize,
     /// When the simulated device last persisted the committed sequence numbers of its idle PGs.
     last_idle_flush: u64,
     /// The speed of the simulated device's drifting clock in parts per thousand; the clock starts at `offset`.
@@ -77,6 +81,7 @@ impl Node {
             full: false,
             trees: 0,
             may_merge: Arc::default(),
+            resync_backlog: RESYNC_BACKLOG,
             last_idle_flush: 0,
             rate,
             offset,
@@ -152,6 +157,7 @@ impl Node {
             }
         }
         if let Some(pg) = self.pgs.get_mut(&pg) {
+            pg.base.resync_backlog = self.resync_backlog;
             pg.handle(clock, &self.leases, event, &mut out);
         }
         out

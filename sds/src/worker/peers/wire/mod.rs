@@ -24,8 +24,8 @@ pub(in crate::worker) use self::{
 use crate::{
     checksummed_payload::Payload,
     replication::{
-        Body, ChunkEntry, ClientKey, Extent, LeaseGrant, LeaseRequest, Message, OperationEntry, OperationSnapshot,
-        OrderedWrite, ReservationId, Round, Time, VerifiedChunk, WriteKind, limits_and_timeouts,
+        Body, ChunkEntry, ChunkRange, ClientKey, Extent, LeaseGrant, LeaseRequest, ListCursor, Message, OperationEntry,
+        OperationSnapshot, OrderedWrite, ReservationId, Round, Time, VerifiedChunk, WriteKind, limits_and_timeouts,
     },
 };
 
@@ -33,7 +33,10 @@ mod peek_chunk;
 mod snapshot_layer_fields;
 
 /// The first protocol version in which a chunk reservation may use spare space.
-pub(crate) const SPARE_SINCE: u16 = 3;
+const SPARE_SINCE: u16 = 3;
+
+/// The first protocol version in which a primary requests a joiner's chunk list page by page.
+const PAGED_LISTS_SINCE: u16 = 6;
 
 /// Maximum number of a PG's writes with a block reservation: those waiting for one, those held, and those in flight.
 const MAX_RESERVATIONS: usize = 2 * limits_and_timeouts::MAX_QUEUED + limits_and_timeouts::MAX_IN_FLIGHT;
@@ -52,6 +55,20 @@ struct Encoder<'a> {
     /// The message refers to snapshot layers above 0, so its lists include layer ids.
     layered: bool,
     pieces: Vec<Bytes>,
+}
+
+/// Returns what to send instead of `message` if a peer with this protocol version lacks one of its options.
+pub(crate) fn downgraded(message: &Message<Payload>, version: u16) -> Option<Message<Payload>> {
+    let body = match message.body {
+        Body::Reserve { round, chunk, spare: true } if version < SPARE_SINCE => {
+            Body::Reserve { round, chunk, spare: false }
+        }
+        Body::JoinStart { round, paged: true } if version < PAGED_LISTS_SINCE => {
+            Body::JoinStart { round, paged: false }
+        }
+        _ => return None,
+    };
+    Some(Message { body, ..*message })
 }
 
 /// Encodes a message's body into `out` and returns its payload. A single piece of data is not copied.
@@ -84,10 +101,14 @@ impl Encoder<'_> {
             Body::CannotApply => self.put(&4_u8),
             Body::Committed { round, through } => self.put(&5_u8).put(&round.0).put(through),
             Body::Collect { round } => self.put(&6_u8).put(&round.0),
-            Body::JoinStart { round } => self.put(&7_u8).put(&round.0),
+            Body::JoinStart { round, paged: false } => self.put(&7_u8).put(&round.0),
+            Body::JoinStart { round, paged: true } => self.put(&36_u8).put(&round.0),
+            Body::ListMore { round, from } => self.put(&37_u8).put(&round.0).cursor(*from),
+            Body::VersionPage { round, watermark, range, entries } => {
+                self.put(&38_u8).put(&round.0).put(watermark).cursor(range.from).cursor(range.to).versions(entries)
+            }
             Body::VersionList { round, highest, watermark, entries, more } => {
-                self.put(&8_u8).put(&round.0).put(highest).put(watermark).put(more);
-                self.list(entries, |encoder, entry| _ = encoder.put(&entry.chunk).put(&entry.version))
+                self.put(&8_u8).put(&round.0).put(highest).put(watermark).put(more).versions(entries)
             }
             Body::SumsRequest { round, chunk, tree: _ } => self.put(&9_u8).put(&round.0).put(chunk),
             Body::Sums { round, chunk, sums } => self.put(&10_u8).put(&round.0).put(chunk).sums(sums),
@@ -144,6 +165,18 @@ impl Encoder<'_> {
             encode(self, item);
         }
         self
+    }
+
+    fn cursor(&mut self, cursor: ListCursor) -> &mut Self {
+        match cursor {
+            ListCursor::Start => self.put(&0_u8),
+            ListCursor::After(chunk) => self.put(&1_u8).put(&chunk),
+            ListCursor::End => self.put(&2_u8),
+        }
+    }
+
+    fn versions(&mut self, entries: &[ChunkEntry]) -> &mut Self {
+        self.list(entries, |encoder, entry| _ = encoder.put(&entry.chunk).put(&entry.version))
     }
 
     fn payload(&mut self, payload: &Payload) {
@@ -232,13 +265,18 @@ impl Decoder<'_> {
             4 => Body::CannotApply,
             5 => Body::Committed { round: self.round()?, through: self.get()? },
             6 => Body::Collect { round: self.round()? },
-            7 => Body::JoinStart { round: self.round()? },
+            7 => Body::JoinStart { round: self.round()?, paged: false },
+            36 => Body::JoinStart { round: self.round()?, paged: true },
+            37 => Body::ListMore { round: self.round()?, from: self.cursor()? },
+            38 => Body::VersionPage {
+                round: self.round()?,
+                watermark: self.get()?,
+                range: ChunkRange { from: self.cursor()?, to: self.cursor()? },
+                entries: self.versions()?,
+            },
             8 => {
                 let (round, highest, watermark, more) = (self.round()?, self.get()?, self.get()?, self.get()?);
-                let entries = self.list(limits_and_timeouts::LIST_PAGE, |decoder| {
-                    Ok(ChunkEntry { chunk: decoder.get()?, version: decoder.get()? })
-                })?;
-                Body::VersionList { round, highest, watermark, entries, more }
+                Body::VersionList { round, highest, watermark, entries: self.versions()?, more }
             }
             9 => Body::SumsRequest { round: self.round()?, chunk: self.get()?, tree: self.tree() },
             10 => Body::Sums { round: self.round()?, chunk: self.get()?, sums: self.sums()? },
@@ -307,6 +345,21 @@ impl Decoder<'_> {
             other => return Err(CodecError::BadTag { what: "replication message", value: other.into() }),
         };
         Ok(Message { from, to, pg, epoch, body })
+    }
+
+    fn cursor(&mut self) -> Result<ListCursor, CodecError> {
+        match self.get::<u8>()? {
+            0 => Ok(ListCursor::Start),
+            1 => Ok(ListCursor::After(self.get()?)),
+            2 => Ok(ListCursor::End),
+            other => Err(CodecError::BadTag { what: "list cursor", value: other.into() }),
+        }
+    }
+
+    fn versions(&mut self) -> Result<Vec<ChunkEntry>, CodecError> {
+        self.list(limits_and_timeouts::LIST_PAGE, |decoder| {
+            Ok(ChunkEntry { chunk: decoder.get()?, version: decoder.get()? })
+        })
     }
 
     fn extent(&mut self) -> Result<Extent, CodecError> {

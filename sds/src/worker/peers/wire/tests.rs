@@ -67,7 +67,7 @@ fn bodies() -> Vec<Body<Payload>> {
         Body::CannotApply,
         Body::Committed { round, through: seq },
         Body::Collect { round },
-        Body::JoinStart { round },
+        Body::JoinStart { round, paged: false },
         Body::VersionList {
             round,
             highest: seq,
@@ -150,13 +150,27 @@ fn layered_bodies() -> Vec<Body<Payload>> {
     ]
 }
 
+fn paging_bodies() -> Vec<Body<Payload>> {
+    let (round, chunk) = (Round(7), ChunkId::default());
+    let page = |from, to| {
+        let entries = vec![ChunkEntry { chunk, version: None }];
+        Body::VersionPage { round, watermark: Sequence(5), range: ChunkRange { from, to }, entries }
+    };
+    vec![
+        Body::JoinStart { round, paged: true },
+        Body::ListMore { round, from: ListCursor::After(chunk) },
+        page(ListCursor::Start, ListCursor::After(chunk)),
+        page(ListCursor::After(chunk), ListCursor::End),
+    ]
+}
+
 fn message(body: Body<Payload>) -> Message<Payload> {
     Message { from: member(1), to: member(2), pg: PgId::default(), epoch: Epoch(3), body }
 }
 
 #[test]
 fn every_message_arrives_as_sent_and_no_prefix_of_it_is_a_message() {
-    for message in bodies().into_iter().chain(layered_bodies()).map(message) {
+    for message in bodies().into_iter().chain(layered_bodies()).chain(paging_bodies()).map(message) {
         let (mut bytes, mut trees) = (Vec::new(), LastTrees::default());
         let payload = encode(&message, &mut trees, &mut bytes);
         let decode = |bytes: &[u8], payload| decode(bytes, payload, &mut LastTrees::default());
@@ -211,6 +225,13 @@ fn messages_without_layers_keep_their_original_encoding() {
 }
 
 #[test]
+fn a_joiner_of_an_older_release_is_asked_for_its_whole_list() {
+    let start = |paged| message(Body::JoinStart { round: Round(7), paged });
+    assert_eq!(downgraded(&start(true), 5), Some(start(false)));
+    assert_eq!(downgraded(&start(true), 6), None);
+}
+
+#[test]
 fn a_tree_goes_over_a_connection_once() {
     let (mut sender, mut receiver) = (LastTrees::default(), LastTrees::default());
     let mut lengths = Vec::new();
@@ -245,7 +266,7 @@ proptest! {
 
     #[test]
     fn damaged_messages_never_panic(which: prop::sample::Index, at: prop::sample::Index, value: u8) {
-        let mut all: Vec<_> = bodies().into_iter().chain(layered_bodies()).collect();
+        let mut all: Vec<_> = bodies().into_iter().chain(layered_bodies()).chain(paging_bodies()).collect();
         let message = message(all.swap_remove(which.index(all.len())));
         let mut bytes = Vec::new();
         let payload = encode(&message, &mut LastTrees::default(), &mut bytes);

@@ -10,7 +10,8 @@ use pflex_proto::layer_tree::{Tree, View};
 
 use super::rng::Rng;
 use crate::replication::{
-    BlockRun, ChunkDelta, ChunkEntry, Effect, EffectTicket, Extent, OrderedWrite, Recovered, RunContent, WriteKind,
+    BlockRun, ChunkDelta, ChunkEntry, ChunkRange, Effect, EffectTicket, Extent, ListCursor, OrderedWrite, Recovered,
+    RunContent, VersionPage, WriteKind,
     testing::injected_bugs::{Bug, InjectedBug},
     write_deduplication::OperationTable,
 };
@@ -370,11 +371,15 @@ impl PgStore {
         self.applied.chunks.get(&chunk).map(|chunk| chunk.blocks).unwrap_or_default()
     }
 
-    pub(super) fn list(&self, above: Option<Sequence>) -> Vec<ChunkEntry> {
-        let listed =
-            |chunk: &&Chunk| above.is_none_or(|above| chunk.version.is_none_or(|version| version.sequence > above));
-        let chunks = self.applied.chunks.iter().filter(|(_, chunk)| listed(chunk));
-        chunks.map(|(chunk, state)| ChunkEntry { chunk: *chunk, version: state.version }).collect()
+    /// Lists a page that examines at most `limit` chunks.
+    pub(super) fn list(&self, above: Option<Sequence>, range: ChunkRange, limit: usize) -> VersionPage {
+        let chunks = self.applied.chunks.iter().filter(|(chunk, _)| range.contains(**chunk));
+        let mut entries: Vec<_> =
+            chunks.take(limit).map(|(chunk, state)| ChunkEntry { chunk: *chunk, version: state.version }).collect();
+        let examined = entries.len();
+        let to = entries.get(limit - 1).map_or(range.to, |last| ListCursor::After(last.chunk));
+        entries.retain(|entry| above.zip(entry.version).is_none_or(|(above, version)| version.sequence > above));
+        VersionPage { range: ChunkRange { to, ..range }, entries, examined, pg_chunks: self.applied.chunks.len() }
     }
 
     pub(super) fn sums(&self, chunk: ChunkId) -> Vec<u32> {

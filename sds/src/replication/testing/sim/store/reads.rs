@@ -18,7 +18,10 @@ impl World {
             Effect::Read { request, chunk, view, extent } => {
                 Event::ReadDone { request, data: store.read(chunk, view.as_deref(), extent) }
             }
-            Effect::ListVersions { round, above } => Event::Listed { round, entries: store.list(above) },
+            Effect::ListVersions { round, above, range } => {
+                let limit = self.small_pages.as_ref().map_or(usize::MAX, |pages| pages.chunks);
+                Event::Listed { round, page: store.list(above, range, limit) }
+            }
             Effect::ReadSums { round, chunk, tree } => Event::SumsRead { round, chunk, sums: sums(store, chunk, tree) },
             Effect::ReadDelta { round, chunk, theirs: Sums::Plain(theirs) } => {
                 Event::DeltaRead { round, chunk, delta: store.delta(chunk, &theirs) }
