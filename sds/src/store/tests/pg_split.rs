@@ -108,3 +108,15 @@ fn older_device_rows_are_readable() {
     assert_eq!(device_row(1, Position::START, &known), one, "the row is encoded unchanged");
     assert!(PoolSplits::decode(4, &mut Reader::new(&[])).is_err());
 }
+
+#[test]
+fn a_chunk_changes_its_pg_only_when_its_removal_is_durable() {
+    let (device, meta) = formatted(4);
+    let (mut store, _) = Store::open(device, meta, CONFIG).unwrap();
+    let moved = write(PgId { pool: PoolId(2), ..pg(0) }, chunk(0), 1, run(0, 1, 2));
+    store.apply(write(pg(0), chunk(0), 1, run(0, 1, 1))).unwrap();
+    store.set_version(pg(0), chunk(0), None).unwrap();
+    assert!(matches!(store.apply(moved.clone()), Err(ApplyError::WrongPg { .. })), "it could overtake the removal");
+    settle(&mut store);
+    store.apply(moved).unwrap();
+}
