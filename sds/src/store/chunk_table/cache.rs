@@ -47,6 +47,10 @@ struct Entry {
 
 impl Entry {
     fn is_evictable(&self) -> bool {
+        #[cfg(test)]
+        if crate::store::tests::is_injected(crate::store::tests::Bug::EvictBeforeCommit) {
+            return !matches!(self.row, RowState::Changed(_)) && self.chunk.pending.is_empty();
+        }
         matches!(self.row, RowState::Saved) && self.chunk.pending.is_empty() && !self.has_just_arrived
     }
 }
@@ -138,6 +142,10 @@ impl RowCache {
         let entry = self.entries.get_mut(&id)?;
         if !matches!(entry.row, RowState::Saved) {
             self.unsaved_bytes -= entry.bytes;
+        }
+        #[cfg(test)]
+        if crate::store::tests::is_injected(crate::store::tests::Bug::KeepOldSlots) {
+            entry.row = RowState::Changed(Vec::new());
         }
         if !matches!(entry.row, RowState::Changed(_)) {
             entry.row = RowState::Changed(entry.chunk.stable.slots());

@@ -52,7 +52,11 @@ impl Store {
 
     /// Whether changes must wait until a checkpoint has saved rows. A checkpoint needs nothing from waiting changes
     /// (safety rule S24).
-    pub(in crate::store) const fn has_too_many_unsaved_rows(&self) -> bool {
+    pub(in crate::store) fn has_too_many_unsaved_rows(&self) -> bool {
+        #[cfg(test)]
+        if crate::store::tests::is_injected(crate::store::tests::Bug::NoRowBackPressure) {
+            return false;
+        }
         self.chunks.cache.unsaved_bytes() as u64 > self.budget.unsaved_bytes
     }
 }

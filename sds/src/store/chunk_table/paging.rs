@@ -178,6 +178,10 @@ impl Store {
     }
 
     fn insert_loaded(&mut self, id: ChunkId, chunk: Chunk) {
+        #[cfg(test)]
+        if crate::store::tests::is_injected(crate::store::tests::Bug::AcceptStaleRow) {
+            return self.chunks.cache.insert(id, chunk, true);
+        }
         self.pager.forget(id);
         self.chunks.cache.insert(id, chunk, true);
     }

@@ -30,6 +30,8 @@ use super::{
     index::{Leaf, SummaryIndex},
     slot_map::SlotToggles,
 };
+#[cfg(test)]
+use crate::store::tests::{Bug, is_injected};
 use crate::store::{
     MetaTable,
     durable_and_pending_chunk::{Stable, chunk_of_key},
@@ -140,6 +142,8 @@ impl SavedIndex {
     ) -> Result<Option<(Self, SummaryIndex)>, OpenError> {
         let get = |key: Key| meta.get(device, MetaTable::Index, &key.with(&[]));
         let is_current = get(Key::Stamp)? == Some(progress.encode_row());
+        #[cfg(test)]
+        let is_current = is_current || is_injected(Bug::IgnoreStamp);
         let Some(header) = get(Key::Header)?.filter(|_| is_current) else { return Ok(None) };
         let header = Header::decode(&header).map_err(codec("chunk index header"))?;
         let (mut index, mut log_cost) = (SummaryIndex::default(), 0);
@@ -189,6 +193,8 @@ impl SavedIndex {
     ) -> Result<(), MetaError> {
         let mut batch = Batch::default();
         batch.clear(meta, device, MetaTable::Index)?;
+        #[cfg(test)]
+        batch.deleted.retain(|_| !is_injected(Bug::RebuildOverOldTable));
         let mut from = Bound::Unbounded;
         while let Some(segment) = next_segment(index, &mut from, REBUILD_BATCH) {
             if self.header.segments > 0 {
@@ -233,6 +239,8 @@ impl SavedIndex {
             // Delete the segments of a snapshot that a restart has interrupted.
             let number = self.header.snapshot + 1;
             batch.deleted.push((MetaTable::Index, Key::segment(number, 0)..Key::segment(number + 1, 0)));
+            #[cfg(test)]
+            batch.deleted.retain(|_| !is_injected(Bug::KeepInterruptedSnapshot));
             let (first_delta, obsolete_cost) = (self.header.next_delta, self.log_cost);
             self.next = Some(NextSnapshot { from: Bound::Unbounded, segments: 0, first_delta, obsolete_cost });
         }
@@ -255,6 +263,10 @@ impl SavedIndex {
             batch.rows.push((MetaTable::Index, Key::segment(snapshot, next.segments), Some(segment)));
             next.segments += 1;
             return;
+        }
+        #[cfg(test)]
+        if is_injected(Bug::DeleteNeededDeltas) {
+            next.first_delta = self.header.next_delta - 1;
         }
         batch.deleted.push((MetaTable::Index, Key::segment(self.header.snapshot, 0)..Key::segment(snapshot, 0)));
         batch.deleted.push((MetaTable::Index, Key::delta(self.header.first_delta)..Key::delta(next.first_delta)));
@@ -300,7 +312,7 @@ fn read_leaves(
 ) -> Result<(), OpenError> {
     let mut is_valid = true;
     meta.scan(device, MetaTable::Index, prefix, &mut |key, row| {
-        is_valid = expected.next().as_deref() == Some(key);
+        is_valid = expected.next().as_deref() == Some(key) && !row.is_empty();
         let mut reader = Reader::new(row);
         while is_valid && reader.remaining() > 0 {
             is_valid = Leaf::decode(&mut reader).is_ok_and(&mut accept);

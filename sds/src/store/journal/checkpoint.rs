@@ -68,6 +68,9 @@ pub(crate) struct Checkpoint {
     /// The next journal record number at the last idle check (`housekeeping`). If it is unchanged at the next check,
     /// the device is idle.
     seen: u64,
+    /// Replaces [`ROUND_KEYS`], so that a test with few chunks has rounds that leave some behind.
+    #[cfg(test)]
+    pub(crate) round_keys: Option<usize>,
 }
 
 struct ActiveRound {
@@ -153,6 +156,14 @@ impl Checkpoint {
         if let Some(active) = &mut self.active {
             active.stage = RoundStage::Syncing;
         }
+    }
+
+    const fn round_keys(&self) -> usize {
+        #[cfg(test)]
+        if let Some(keys) = self.round_keys {
+            return keys;
+        }
+        ROUND_KEYS
     }
 
     const fn is_urgent(&self) -> bool {
@@ -254,7 +265,7 @@ impl Store {
             tail: self.ring.tail,
         };
         let (mut bytes, mut summaries, mut slots) = (0, Vec::new(), SlotToggles::default());
-        for _ in 0..ROUND_KEYS {
+        for _ in 0..self.checkpoint.round_keys() {
             if bytes + slots.bytes() >= ROUND_BYTES {
                 break;
             }

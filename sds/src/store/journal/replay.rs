@@ -179,6 +179,11 @@ impl Recovered {
     fn load_chunk(&mut self, meta: &dyn MetaStore, uuid: DeviceUuid, id: ChunkId, pg: PgId) -> Result<(), OpenError> {
         if self.chunks.cache.get(&id).is_none() {
             let row = meta.get(uuid, MetaTable::Chunks, &row_key(id))?;
+            #[cfg(test)]
+            let row = row.filter(|_| {
+                self.chunks.index.get(id).is_some()
+                    || !crate::store::tests::is_injected(crate::store::tests::Bug::ReplayFromIndex)
+            });
             let decoded = row.as_deref().map(Stable::decode_row).transpose().map_err(codec("chunk row"))?;
             let (pg, stable) = decoded.unwrap_or((pg, Stable::default()));
             self.chunks.cache.insert(id, Chunk::new(pg, stable), false);

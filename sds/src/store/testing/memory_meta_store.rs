@@ -6,6 +6,7 @@ use std::{
 };
 
 use pflex_proto::ids::DeviceUuid;
+use rand::{Rng, RngExt as _};
 
 use crate::store::{
     error::MetaError,
@@ -28,6 +29,7 @@ struct State {
     reads: Vec<(Result<Option<Vec<u8>>, MetaError>, RowRead)>,
     failing_reads: bool,
     chunk_reads: u64,
+    commits: u64,
 }
 
 impl MemoryMeta {
@@ -48,14 +50,12 @@ impl MemoryMeta {
 
     /// Delivers the oldest waiting read, with the row as it was when the read began; false if none waits.
     pub fn step_read(&self) -> bool {
-        let mut state = self.state();
-        if state.reads.is_empty() {
-            return false;
-        }
-        let (row, done) = state.reads.remove(0);
-        drop(state);
-        done(row);
-        true
+        self.deliver_read(|_| 0)
+    }
+
+    /// Like [`Self::step_read`], for a random waiting read.
+    pub fn step_any_read(&self, random: &mut impl Rng) -> bool {
+        self.deliver_read(|waiting| random.random_range(0..waiting))
     }
 
     /// Sets whether reads of single rows fail.
@@ -66,6 +66,11 @@ impl MemoryMeta {
     /// Returns how many chunk rows have been read, singly or in scans.
     pub fn chunk_reads(&self) -> u64 {
         self.state().chunk_reads
+    }
+
+    /// Returns how many batches have been submitted.
+    pub fn commits(&self) -> u64 {
+        self.state().commits
     }
 
     /// Returns the number of metadata batches waiting to be committed.
@@ -102,6 +107,18 @@ impl MemoryMeta {
             left.write(*device, batch.clone());
         }
         Arc::new(Self { state: Mutex::new(left) })
+    }
+
+    fn deliver_read(&self, choose: impl FnOnce(usize) -> usize) -> bool {
+        let mut state = self.state();
+        if state.reads.is_empty() {
+            return false;
+        }
+        let chosen = choose(state.reads.len());
+        let (row, done) = state.reads.remove(chosen);
+        drop(state);
+        done(row);
+        true
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -166,6 +183,7 @@ impl MetaStore for MemoryMeta {
 
     fn commit(&self, device: DeviceUuid, batch: Batch, done: Committed) {
         let mut state = self.state();
+        state.commits += 1;
         if state.manual {
             return state.queue.push((device, batch, done));
         }

@@ -2,16 +2,21 @@
 
 mod basic_operations;
 mod checkpoint_and_cache_io;
+mod chunk_table_simulation;
 mod format_and_open_refusals;
 mod full_file_system;
 mod golden_disk_format;
+mod paging;
+mod paging_workload;
 mod pg_split;
 mod power_loss_at_every_io;
 mod random_crash_simulation;
 mod rocksdb_power_loss;
 mod rollback_detection;
+mod saved_index;
 mod snapshot_crash_simulation;
 mod snapshot_free_space;
+mod snapshot_layers;
 
 use std::{
     cell::Cell,
@@ -41,6 +46,15 @@ pub(super) enum Bug {
     SkipSlots,
     MergeOverNewer,
     PruneUnsynced,
+    EvictBeforeCommit,
+    AcceptStaleRow,
+    NoRowBackPressure,
+    KeepOldSlots,
+    IgnoreStamp,
+    DeleteNeededDeltas,
+    KeepInterruptedSnapshot,
+    ReplayFromIndex,
+    RebuildOverOldTable,
 }
 
 thread_local! {
@@ -134,7 +148,10 @@ fn settle(store: &mut Store) {
 }
 
 fn read_now(store: &mut Store, chunk: ChunkId, range: BlockRange) -> Result<ReadData, ReadError> {
-    let mut read = store.read(chunk, range);
+    ready(store.read(chunk, range))
+}
+
+fn ready(mut read: Read) -> Result<ReadData, ReadError> {
     match std::pin::Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,
         Poll::Pending => panic!("the device completes at once"),

@@ -11,6 +11,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::{
     Bug, MemoryDevice, MemoryMeta,
+    paging_workload::Build,
     random_crash_simulation::{World, assert_all_detected, seeds},
     snapshot_crash_simulation,
 };
@@ -40,7 +41,7 @@ impl CrashModel for World {
     }
 
     fn open(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) {
-        drop(self.recover(device, meta));
+        drop(self.recover(device, meta, Build::Current));
     }
 }
 

@@ -10,7 +10,10 @@ use std::{collections::BTreeMap, panic};
 use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_chacha::ChaCha8Rng;
 
-use super::*;
+use super::{
+    paging_workload::{Build, PagingWorkload, open_checked},
+    *,
+};
 use crate::device::{DurabilityBug, OpKind};
 
 const UNITS: u32 = 7;
@@ -59,6 +62,7 @@ pub(super) struct World {
     pub(super) device: Arc<MemoryDevice>,
     pub(super) meta: Arc<MemoryMeta>,
     store: Store,
+    paging: PagingWorkload,
     histories: BTreeMap<ChunkId, History>,
     durable: BTreeMap<PgId, Ticket>,
     sequence: u64,
@@ -82,11 +86,12 @@ impl World {
         let (device, meta) = formatted(UNITS);
         let (store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
         let histories = (0..CHUNKS).map(|n| (chunk(n), History(vec![(Ticket(0), Image::absent())]))).collect();
-        let world = Self {
+        let mut world = Self {
             random: ChaCha8Rng::seed_from_u64(seed),
             device,
             meta,
             store,
+            paging: PagingWorkload::new(seed),
             histories,
             durable: BTreeMap::new(),
             sequence: 0,
@@ -108,9 +113,10 @@ impl World {
         pg(pg_index_of(chunk, self.pg_count))
     }
 
-    fn set_manual(&self) {
+    fn set_manual(&mut self) {
         self.device.set_manual(true);
         self.meta.set_manual(true);
+        self.paging.configure(&mut self.store, &self.meta);
         if let Some(disk_bug) = self.durability_bug {
             self.device.set_durability_bug(disk_bug);
         }
@@ -144,6 +150,7 @@ impl World {
 
     /// Performs one random action of the crash simulation's workload on the store.
     pub(super) fn act(&mut self) {
+        self.paging.act(&mut self.store, &self.meta, |random| chunk(random % CHUNKS));
         match self.random.random_range(0..100) {
             0..35 if self.store.stats().pending_changes < 40 => self.change(),
             35..45 => self.read(),
@@ -310,9 +317,14 @@ impl World {
 
     /// Opens the store that a power cut left and compares it with the model; returns which of its expected states each
     /// chunk has.
-    pub(super) fn recover(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (Store, Vec<(ChunkId, usize)>) {
+    pub(super) fn recover(
+        &self,
+        device: &Arc<MemoryDevice>,
+        meta: &Arc<MemoryMeta>,
+        build: Build,
+    ) -> (Store, Vec<(ChunkId, usize)>) {
         let before = self.store.superblock().incarnation;
-        let (mut store, report) = Store::open(device.clone(), meta.clone(), CONFIG).expect("the store opens");
+        let (mut store, report) = open_checked(device, meta, build);
         assert!(!report.reinitialized);
         assert_eq!(report.superblock.incarnation, before.next(), "each open raises the incarnation");
         let mut entries: Vec<_> = report.pgs.iter().flat_map(|pg| pg.operations.entries.clone()).collect();
@@ -367,7 +379,8 @@ impl World {
         self.reads.clear();
         let survive = self.random.random_range(0..=self.meta.queued());
         let (device, meta) = (self.device.crash(&mut self.random), self.meta.crash(survive));
-        let (store, kept) = self.recover(&device, &meta);
+        let build = self.paging.next_build();
+        let (store, kept) = self.recover(&device, &meta, build);
         (self.device, self.meta, self.store) = (device, meta, store);
         self.pg_count = self.store.pg_count().map_or(self.pg_count, |split| split.pg_count);
         self.crash_in_split = false;
@@ -395,7 +408,7 @@ fn simulate(seed: u64, disk_bug: Option<DurabilityBug>) -> [u64; 3] {
     world.meta.set_manual(false);
     let World { store, device, meta, histories, refused, checkpoints, splits, .. } = world;
     close(store).unwrap();
-    let (mut store, report) = Store::open(device, meta, CONFIG).unwrap();
+    let (mut store, report) = open_checked(&device, &meta, Build::Current);
     assert_eq!(report.replayed_groups, 0, "a closed store has nothing to replay");
     for (id, history) in histories {
         let data = read_now(&mut store, id, BlockRange::WHOLE).unwrap();
@@ -438,22 +451,28 @@ pub(super) fn assert_all_detected<T>(
     bugs: &[Bug],
     run: impl Fn(u64, Option<DurabilityBug>) -> T + panic::RefUnwindSafe,
 ) {
-    let is_noticed = |disk_bug| {
-        let hook = panic::take_hook();
-        panic::set_hook(Box::new(|_| {}));
-        let noticed = (0..seeds).any(|seed| panic::catch_unwind(|| run(seed, disk_bug)).is_err());
-        panic::set_hook(hook);
-        noticed
-    };
     for disk_bug in [DurabilityBug::WriteDurable, DurabilityBug::Sync] {
-        assert!(is_noticed(Some(disk_bug)), "{disk_bug:?}");
+        assert!(some_seed_fails(seeds, |seed| run(seed, Some(disk_bug))), "{disk_bug:?}");
     }
+    assert_bugs_detected(seeds, bugs, |seed| run(seed, None));
+}
+
+/// Asserts that some seed detects each injected bug.
+pub(super) fn assert_bugs_detected<T>(seeds: u64, bugs: &[Bug], run: impl Fn(u64) -> T + panic::RefUnwindSafe) {
     for bug in bugs.iter().copied() {
         INJECTED_BUG.set(Some(bug));
-        let noticed = is_noticed(None);
+        let noticed = some_seed_fails(seeds, &run);
         INJECTED_BUG.set(None);
         assert!(noticed, "{bug:?}");
     }
+}
+
+fn some_seed_fails<T>(seeds: u64, run: impl Fn(u64) -> T + panic::RefUnwindSafe) -> bool {
+    let hook = panic::take_hook();
+    panic::set_hook(Box::new(|_| {}));
+    let fails = (0..seeds).any(|seed| panic::catch_unwind(|| run(seed)).is_err());
+    panic::set_hook(hook);
+    fails
 }
 
 const ALL_BUGS: [Bug; 6] = [

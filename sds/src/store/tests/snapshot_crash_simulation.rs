@@ -14,6 +14,7 @@ use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
+    paging_workload::{Build, PagingWorkload, open_checked},
     power_loss_at_every_io::CrashModel,
     random_crash_simulation::{assert_all_detected, seeds},
     *,
@@ -24,7 +25,7 @@ const UNITS: u32 = 10;
 const STACKS: u64 = 4;
 const TREE: VtreeId = VtreeId(9);
 
-fn of_layer(chunk: ChunkId, layer: LayerId) -> ChunkId {
+pub(super) fn of_layer(chunk: ChunkId, layer: LayerId) -> ChunkId {
     ChunkId { layer, ..chunk }
 }
 
@@ -64,6 +65,7 @@ pub(super) struct World {
     device: Arc<MemoryDevice>,
     meta: Arc<MemoryMeta>,
     store: Store,
+    paging: PagingWorkload,
     tree: Tree,
     volumes: Vec<Volume>,
     stacks: BTreeMap<ChunkId, Vec<(Ticket, Image)>>,
@@ -78,7 +80,7 @@ pub(super) struct World {
     compacted: Option<ChunkId>,
 }
 
-fn read_through(store: &mut Store, view: &View, stack: ChunkId) -> Vec<u32> {
+pub(super) fn read_through(store: &mut Store, view: &View, stack: ChunkId) -> Vec<u32> {
     let mut read = store.read_through(view, stack, BlockRange::WHOLE);
     match std::pin::Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => tags(&result.unwrap_or_else(|error| panic!("{error}")).data),
@@ -87,7 +89,7 @@ fn read_through(store: &mut Store, view: &View, stack: ChunkId) -> Vec<u32> {
 }
 
 /// Asserts that every block of the data area is accounted for exactly once, as used or free.
-fn assert_no_leak(store: &Store) {
+pub(super) fn assert_no_leak(store: &Store) {
     let stats = store.stats();
     let base_units = store.summaries(.., ChunkFilter::All).filter(ChunkSummary::has_unit).count();
     let slots = |summary: ChunkSummary| store.row(summary.id).unwrap().unwrap().stable.slots().len();
@@ -111,6 +113,7 @@ impl World {
             device,
             meta,
             store,
+            paging: PagingWorkload::new(seed),
             tree: Tree::new(),
             volumes: vec![Volume { head: LayerId(0), frozen: false }],
             stacks: (0..STACKS).map(|index| (chunk(index), vec![(Ticket(0), image.clone())])).collect(),
@@ -133,12 +136,14 @@ impl World {
         self.store.allow_layers().unwrap();
         self.device.set_manual(true);
         self.meta.set_manual(true);
+        self.paging.configure(&mut self.store, &self.meta);
         if let Some(disk_bug) = self.durability_bug {
             self.device.set_durability_bug(disk_bug);
         }
     }
 
     fn act(&mut self) {
+        self.paging.act(&mut self.store, &self.meta, |random| chunk(random % STACKS));
         match self.random.random_range(0..100) {
             0..32 if self.store.stats().pending_changes < 30 => self.write(),
             32..42 => self.read(),
@@ -315,8 +320,8 @@ impl World {
 
     /// Opens the store after a power loss. Each chunk stack must match one prefix of its changes in all volumes;
     /// returns the index of each prefix.
-    fn recover(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (Store, Vec<usize>) {
-        let (mut store, _) = Store::open(device.clone(), meta.clone(), CONFIG).expect("the store opens");
+    fn recover(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>, build: Build) -> (Store, Vec<usize>) {
+        let (mut store, _) = open_checked(device, meta, build);
         assert_no_leak(&store);
         let views: Vec<_> = self.volumes.iter().map(|volume| self.tree.view(volume.head)).collect();
         let mut kept = Vec::new();
@@ -338,7 +343,8 @@ impl World {
         self.reads.clear();
         let survive = self.random.random_range(0..=self.meta.queued());
         let (device, meta) = (self.device.crash(&mut self.random), self.meta.crash(survive));
-        let (store, kept) = self.recover(&device, &meta);
+        let build = self.paging.next_build();
+        let (store, kept) = self.recover(&device, &meta, build);
         (self.device, self.meta, self.store) = (device, meta, store);
         for (images, at) in self.stacks.values_mut().zip(kept) {
             *images = vec![(Ticket(0), images[at].1.clone())];
@@ -349,6 +355,7 @@ impl World {
 
     /// Deletes all snapshots and clones, then the last volume, and checks that all space is free again.
     fn end(mut self) -> [u64; 2] {
+        PagingWorkload::end(&mut self.store, &self.meta);
         self.store.release_blocks(pg(1), None);
         let kept = *self.volumes.iter().find(|volume| !volume.frozen).unwrap();
         for left in [vec![kept], vec![]] {
@@ -401,7 +408,7 @@ impl CrashModel for World {
     }
 
     fn open(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) {
-        drop(self.recover(device, meta));
+        drop(self.recover(device, meta, Build::Current));
     }
 }
 
@@ -441,151 +448,4 @@ fn volumes_snapshots_and_clones_keep_their_content_through_merges_and_crashes() 
 #[test]
 fn the_layer_checker_detects_lying_disks_and_injected_bugs() {
     assert_all_detected(60, &[Bug::SkipSlots, Bug::MergeOverNewer], simulate);
-}
-
-#[test]
-fn deleting_a_snapshot_makes_room_for_new_chunks() {
-    const FULL: u64 = 40;
-    let (device, meta) = formatted(64);
-    let (mut store, _) = Store::open(device, meta, CONFIG).unwrap();
-    let mut tree = Tree::new();
-    let mut sequence = 0;
-    let mut put = |store: &mut Store, chunk: ChunkId, first: u16, count: u16| {
-        sequence += 1;
-        let result = store.apply(write(pg(0), chunk, sequence, run(first, count, sequence as u32)));
-        settle(store);
-        result
-    };
-    (0..FULL).for_each(|index| _ = put(&mut store, chunk(index), 0, 256).unwrap());
-    let head = tree.add_layer(LayerId(0)).unwrap();
-    // Write every other block, so that each MiB is half overwritten.
-    for (index, block) in (0..FULL).flat_map(|index| (0..128).map(move |block| (index, 2 * block))) {
-        put(&mut store, of_layer(chunk(index), head), block, 1).unwrap();
-    }
-    let taken = store.stats().units_available;
-    assert_eq!(taken, 64 - 40 - 20, "4 KiB for each changed block");
-    let before: Vec<_> = (0..FULL).map(|index| read_through(&mut store, &tree.view(head), chunk(index))).collect();
-
-    tree.retire_unused(&[head].into());
-    assert_eq!(store.merge_some(|_| Some(&tree), |_, _| false, None, 1000).unwrap(), None);
-    settle(&mut store);
-    poll_durable(&mut store).unwrap();
-    assert_eq!(store.stats().blocks_packed, FULL * 128, "hidden blocks are free for other layers at once");
-    for _sweep in 0..20 {
-        let mut after = None;
-        loop {
-            after = store.compact_some(after, 7);
-            settle(&mut store);
-            store.checkpoint.request();
-            store.advance();
-            poll_durable(&mut store).unwrap();
-            if after.is_none() {
-                break;
-            }
-        }
-    }
-    assert_no_leak(&store);
-    let now = store.stats().units_available;
-    assert!(now >= 64 / 8, "{now} units are free for new chunks, {taken} were before");
-    for (index, before) in (0..).zip(before) {
-        assert_eq!(read_through(&mut store, &tree.view(head), chunk(index)), before);
-    }
-}
-
-#[test]
-fn a_chunk_that_is_trimmed_and_written_again_at_once_loses_no_unit() {
-    let (device, meta) = formatted(4);
-    let (mut store, _) = Store::open(device, meta, CONFIG).unwrap();
-    store.apply(write(pg(0), chunk(0), 1, run(0, 256, 1))).unwrap();
-    settle(&mut store);
-    store.apply(write(pg(0), chunk(0), 2, run(0, 256, 0))).unwrap();
-    store.apply(write(pg(0), chunk(0), 3, run(0, 256, 3))).unwrap();
-    settle(&mut store);
-    poll_durable(&mut store).unwrap();
-    assert_no_leak(&store);
-    assert_eq!(store.stats().units_available, 3);
-}
-
-#[test]
-fn repeated_trims_leave_no_zero_markers_over_holes() {
-    let (device, meta) = formatted(4);
-    let (mut store, _) = Store::open(device, meta, CONFIG).unwrap();
-    let mut tree = Tree::new();
-    store.apply(write(pg(0), chunk(0), 1, run(0, 9, 1))).unwrap();
-    let mut head = LayerId(0);
-    for sequence in 2..50 {
-        head = tree.add_layer(head).unwrap();
-        let write = write(pg(0), of_layer(chunk(0), head), sequence, run(0, 200, 0));
-        store.apply_through(write, &tree.view(head)).unwrap();
-        settle(&mut store);
-    }
-    assert_eq!(store.stats().layers, 1, "only the first trim hid something");
-    assert_eq!(read_through(&mut store, &tree.view(head), chunk(0)), [0; 256]);
-    assert_eq!(read_through(&mut store, &tree.view(LayerId(0)), chunk(0))[..10], [1, 1, 1, 1, 1, 1, 1, 1, 1, 0]);
-}
-
-/// Returns whether the slot of a trimmed block is freed while a read of it is in flight.
-fn is_free_under_a_reader() -> bool {
-    let (device, meta) = formatted(4);
-    let (mut store, _) = Store::open(device.clone(), meta, CONFIG).unwrap();
-    let mut tree = Tree::new();
-    let head = of_layer(chunk(0), tree.add_layer(LayerId(0)).unwrap());
-    store.apply(write(pg(0), head, 1, run(0, 20, 1))).unwrap();
-    settle(&mut store);
-    store.checkpoint.request();
-    store.advance();
-    poll_durable(&mut store).unwrap();
-    let free = store.stats().blocks_packed;
-    device.set_manual(true);
-    let mut read = store.read_through(&tree.view(head.layer), chunk(0), range(3, 1));
-    device.set_manual(false);
-    store.apply(write(pg(0), head, 2, run(3, 1, 0))).unwrap();
-    settle(&mut store);
-    let is_free = store.stats().blocks_packed > free;
-    device.set_manual(true);
-    while device.step(&mut ChaCha8Rng::seed_from_u64(1)) {}
-    let Poll::Ready(data) = std::pin::Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())) else {
-        panic!("the read did not succeed");
-    };
-    assert_eq!(tags(&data.unwrap().data), [1]);
-    poll_durable(&mut store).unwrap();
-    assert_eq!(store.stats().blocks_packed, free + 1, "the read has finished");
-    is_free
-}
-
-#[test]
-fn a_slot_is_not_reused_while_it_is_being_read() {
-    assert!(!is_free_under_a_reader());
-    INJECTED_BUG.set(Some(Bug::SkipQuarantine));
-    let noticed = is_free_under_a_reader();
-    INJECTED_BUG.set(None);
-    assert!(noticed);
-}
-
-/// Returns what a volume reads from a block that it trimmed, on a replica that was resynced top layer first.
-fn read_after_top_down_resync() -> u32 {
-    let (device, meta) = formatted(4);
-    let (mut store, _) = Store::open(device, meta, CONFIG).unwrap();
-    let mut tree = Tree::new();
-    let lower = tree.add_layer(LayerId(0)).unwrap();
-    let head = tree.add_layer(lower).unwrap();
-    store.mark_unsynced(pg(0), chunk(0)).unwrap();
-    for (layer, tag) in [(head, 0), (lower, 7)] {
-        store
-            .write_layers(pg(0), chunk(0), vec![LayerRun { layer, run: run(3, 1, tag), is_zero_marker: true }])
-            .unwrap();
-        settle(&mut store);
-    }
-    store.set_version(pg(0), chunk(0), Some(version(1))).unwrap();
-    assert_eq!(read_through(&mut store, &tree.view(lower), chunk(0))[3], 7);
-    read_through(&mut store, &tree.view(head), chunk(0))[3]
-}
-
-#[test]
-fn zeros_that_arrive_before_what_they_hide_still_hide_it() {
-    assert_eq!(read_after_top_down_resync(), 0);
-    INJECTED_BUG.set(Some(Bug::PruneUnsynced));
-    let seen = read_after_top_down_resync();
-    INJECTED_BUG.set(None);
-    assert_eq!(seen, 7, "the injected bug exposes old data");
 }

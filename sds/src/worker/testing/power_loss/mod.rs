@@ -25,7 +25,7 @@ use crate::{
         Body, ClientFlush, ClientKey, ClientWrite, CoreConfig, Effect, Event, Extent, Head, Message, Outcome,
         PgRejection, Proposal, ProposalReason, RequestId, Time, WriteKind,
     },
-    store::{BlockRange, MemoryMeta, OperationSnapshot},
+    store::{BlockRange, MemoryBudget, MemoryMeta, OperationSnapshot},
     worker::{
         commands_and_reports::Report, event_loop::Worker, gc::stale_replicas::StaleReplicaGc,
         io::store_reads::ReadCompletion, peers::wire, testing,
@@ -506,7 +506,11 @@ async fn run_scenario(seed: u64, kind: Scenario, fault: Option<InjectedFault>) {
         pair.write(index % CHUNKS, BlockRange::new((index % 16) as u16 * 15, 15).expect("inside"), index as u32 + 1);
         pair.run_until_idle().await;
     }
-    for replica in &pair.replicas {
+    for replica in &mut pair.replicas {
+        // With even seeds the caches hold about two changed rows, so writes also wait for checkpoints.
+        if seed.is_multiple_of(2) {
+            replica.worker.store.set_memory_budget(MemoryBudget::of(8 << 10));
+        }
         replica.device.set_manual(true);
         replica.meta.set_manual(true);
     }
@@ -555,7 +559,7 @@ fn run(seed: u64, kind: Scenario, fault: Option<InjectedFault>) {
 #[test]
 fn power_loss_at_both_replicas_loses_no_acknowledged_write_and_leaves_them_equal() {
     let given = pflex_proto::test_seed::seed_from_env();
-    for seed in given.map_or(vec![1, rand::random()], |seed| vec![seed]) {
+    for seed in given.map_or(vec![2, rand::random()], |seed| vec![seed]) {
         println!("PFLEX_SEED={seed}");
         run(seed, Scenario::Sync, None);
         run(seed, Scenario::Writeback, None);

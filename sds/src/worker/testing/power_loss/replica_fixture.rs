@@ -15,6 +15,7 @@ impl TestReplica {
         let (config, reports) = testing::config_of(n, device.clone(), &meta);
         let (_, commands) = mpsc::channel(1);
         let mut worker = Worker::new(config, Arc::default(), commands);
+        worker.store.assert_matches_rows();
         let (sender, fetched) = mpsc::unbounded_channel();
         worker.read_completions = sender;
         // The test has no map and so persists no configuration rows; do not treat the data as a stale replica.
