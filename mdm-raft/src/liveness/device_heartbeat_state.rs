@@ -59,7 +59,7 @@ pub(crate) struct ReportedScrub {
 /// The resync progress of the placement groups for which a device is the primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Resync {
-    /// Upper bound on the bytes that a device, as primary, has yet to send to resync other replicas.
+    /// An estimate of the bytes that a device, as primary, has yet to send to resync other replicas.
     pub(crate) left_bytes: u64,
     /// The resync rate: an exponential moving average over recent heartbeats.
     pub(crate) bytes_per_second: u64,

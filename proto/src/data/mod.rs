@@ -27,7 +27,8 @@ use crate::{
 
 /// The newest data protocol version that this build supports. Version 2 adds trace contexts (`frame::TRACES_SINCE`); 3
 /// adds [`ZerosRequest`] ([`ZEROS_SINCE`]) and, between replicas, writes into spare space; 4 adds layers between
-/// replicas; 5 adds [`ChangesRequest`] and [`CopyRequest`]; 6 adds [`CandidatesRequest`].
+/// replicas; 5 adds [`ChangesRequest`] and [`CopyRequest`]; 6 adds [`CandidatesRequest`] and, between replicas,
+/// paged lists of chunks.
 pub const PROTOCOL_VERSION: u16 = 6;
 /// The oldest data protocol version that this build supports.
 pub const OLDEST_PROTOCOL_VERSION: u16 = 1;

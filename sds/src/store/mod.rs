@@ -67,7 +67,7 @@ pub use self::{
         usage_and_diff::{ChunkStack, VolumeAccumulator},
         write_and_merge::LayerSums,
     },
-    meta::{Batch, Committed, LocalDb, MetaStore, RowRead, Rows, Table, pg_configs::PersistedConfig},
+    meta::{Batch, Committed, LocalDb, MetaStore, RowRead, RowResult, Rows, Table, pg_configs::PersistedConfig},
     pg_split::{PoolPgCount, parent_pg},
     read::Read,
     superblock::{Geometry, Superblock},

@@ -20,6 +20,7 @@ use crate::store::{
     MetaTable, Store,
     durable_and_pending_chunk::{Chunk, Stable, row_key},
     error::{MetaError, Poison},
+    meta::RowResult,
     write_pipeline::Event,
 };
 
@@ -29,8 +30,6 @@ pub(in crate::store) const MAX_READ_AHEAD: usize = 128;
 const MAX_READ_AHEAD_BYTES: usize = cache::ARRIVED_BYTES / 8;
 /// Limit on all row reads in flight. Beyond it, a request reads its row synchronously.
 const MAX_LOADS: usize = 1024;
-
-type RowResult = Result<Option<Vec<u8>>, MetaError>;
 
 /// A chunk's full state: borrowed from the cache, or read for one use.
 pub(in crate::store) enum Row<'a> {

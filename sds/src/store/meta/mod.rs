@@ -90,8 +90,11 @@ pub type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 /// The callback of a metadata commit. Called once, on any thread, when the batch is durable or has failed.
 pub type Committed = Box<dyn FnOnce(Result<(), MetaError>) + Send>;
 
+/// The result of reading one row: its value, or `None` if there is no such row.
+pub type RowResult = Result<Option<Vec<u8>>, MetaError>;
+
 /// The callback of an asynchronous read of one row. Called once, on any thread.
-pub type RowRead = Box<dyn FnOnce(Result<Option<Vec<u8>>, MetaError>) + Send>;
+pub type RowRead = Box<dyn FnOnce(RowResult) + Send>;
 
 /// Durable storage for the metadata rows of devices.
 pub trait MetaStore: Send + Sync + 'static {
@@ -124,7 +127,7 @@ pub trait MetaStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// When the database fails.
-    fn get(&self, device: DeviceUuid, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, MetaError>;
+    fn get(&self, device: DeviceUuid, table: Table, key: &[u8]) -> RowResult;
 
     /// Reads one row on another thread. Blocks at most while a bounded queue is full.
     fn get_async(&self, device: DeviceUuid, table: Table, key: Vec<u8>, done: RowRead);

@@ -10,7 +10,7 @@ use rand::{Rng, RngExt as _};
 
 use crate::store::{
     error::MetaError,
-    meta::{Batch, Committed, MetaStore, RowRead, Table, toggled},
+    meta::{Batch, Committed, MetaStore, RowRead, RowResult, Table, toggled},
 };
 
 /// An in-memory metadata database for tests, which can control when its batches commit.
@@ -26,7 +26,7 @@ struct State {
     queue: Vec<(DeviceUuid, Batch, Committed)>,
     manual_reads: bool,
     /// Asynchronous reads that have fetched their row but not delivered it.
-    reads: Vec<(Result<Option<Vec<u8>>, MetaError>, RowRead)>,
+    reads: Vec<(RowResult, RowRead)>,
     failing_reads: bool,
     chunk_reads: u64,
     commits: u64,

@@ -260,13 +260,11 @@ fn list_operations(heads: &HeadLayers, pgs: &PgTable, tree: VtreeId, round: &mut
     }
 }
 
-/// Returns the block runs of a copy step, each with the layers to read it through, or `None` for zeros.
-fn pieces_of(
-    store: &Store,
-    part: &Tree,
-    stack: ChunkId,
-    step: CopyStep,
-) -> Result<Vec<(Extent, Option<Arc<View>>)>, Poison> {
+/// A run of blocks with the layers to read it through, or `None` for zeros.
+type BlockSource = (Extent, Option<Arc<View>>);
+
+/// Returns the block runs of a copy step.
+fn pieces_of(store: &Store, part: &Tree, stack: ChunkId, step: CopyStep) -> Result<Vec<BlockSource>, Poison> {
     Ok(match step {
         CopyStep::TransferOperation(_, layer) => {
             vec![(Extent { offset: 0, length: BLOCK_SIZE }, Some(Arc::new(part.view(layer))))]
