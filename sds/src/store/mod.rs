@@ -231,7 +231,7 @@ pub struct Stats {
     /// Journal groups made durable since the device was last empty, across restarts. The MDM records this count to
     /// detect outdated device files (safety rule S26).
     pub durable_groups: u64,
-    /// Memory of the resident index of chunks.
+    /// Memory of the resident indexes: of chunks, of their rows in the database, and of free space.
     pub index_bytes: u64,
     /// Memory of the cached chunk rows.
     pub cache_bytes: u64,

@@ -350,7 +350,7 @@ impl Store {
         stats.dirty = self.dirty.len() as u64;
         stats.checkpoints = self.checkpoint.completed();
         stats.durable_groups = self.pipeline.folded.sequence;
-        stats.index_bytes = self.chunks.index.bytes() as u64;
+        stats.index_bytes = self.resident_bytes();
         stats.cache_bytes = self.chunks.cache.bytes() as u64;
         stats.cache_limit_bytes = self.budget.cache_bytes;
         (stats.cache_hits, stats.cache_misses) = (self.pager.hits, self.pager.misses);

@@ -81,7 +81,8 @@ impl UnitAllocator {
                 return Err(unit);
             }
         }
-        let units: Vec<_> = (0..total).rev().map(UnitId).filter(|unit| !taken.contains(*unit)).collect();
+        let mut units: Vec<_> = (0..total).rev().map(UnitId).filter(|unit| !taken.contains(*unit)).collect();
+        units.shrink_to_fit();
         let (free, unbacked) = if thin { (Vec::new(), units) } else { (units, Vec::new()) };
         let old = if thin { taken } else { UnitSet::default() };
         Ok(Self { total, free, unbacked, thin, old, batch: BATCH, ..Self::default() })
@@ -89,6 +90,11 @@ impl UnitAllocator {
 
     pub(super) const fn total(&self) -> u32 {
         self.total
+    }
+
+    /// Estimates the memory that the allocator takes.
+    pub(super) const fn bytes(&self) -> usize {
+        (self.free.capacity() + self.unbacked.capacity()) * size_of::<UnitId>() + self.total as usize / 8
     }
 
     /// Returns the number of units that are neither used nor reserved, and not known to lack file system space.

@@ -2,7 +2,7 @@
 //!
 //! The process, the buffers of IO in flight and the indexes come first. Each device gets a share of the rest for its
 //! metadata cache and its journaled blocks. Indexes are charged by their actual size, not by capacity, so that a large
-//! empty or sparse device costs nothing.
+//! empty or sparse device costs little.
 
 use super::cgroup_limits::CgroupLimits;
 

@@ -45,6 +45,14 @@ impl Store {
         self.ring.limit_to(budget.journal_bytes.max(MIN_JOURNAL));
     }
 
+    /// Estimates the memory that grows with the device, and that no budget limits.
+    pub(in crate::store) fn resident_bytes(&self) -> u64 {
+        /// The most that RocksDB's index and Bloom filter take for one row.
+        const DATABASE_BYTES_PER_CHUNK: usize = 10;
+        let chunks = self.chunks.index.bytes() + self.chunks.len() * DATABASE_BYTES_PER_CHUNK;
+        (chunks + self.space.bytes() + self.packed.bytes()) as u64
+    }
+
     /// Whether changed rows take so much of the cache that a checkpoint is due.
     pub(in crate::store) const fn has_many_unsaved_rows(&self) -> bool {
         self.chunks.cache.unsaved_bytes() as u64 > self.budget.unsaved_bytes / 3 * 2

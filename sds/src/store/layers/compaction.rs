@@ -5,7 +5,7 @@
 //! through the journal like any small write. Versions and visible content do not change. The owner drives the scan over
 //! the chunk stacks, as it does for merging.
 
-use std::ops::Bound;
+use std::{collections::VecDeque, ops::Bound};
 
 use bytes::Bytes;
 use pflex_proto::{
@@ -76,26 +76,28 @@ impl Store {
                 return None;
             }
         }
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let layered = self.summaries((from, Bound::Unbounded), ChunkFilter::LayerAtLeast(LayerId(1)));
-        let count = if urgent { limit * URGENT_SPEEDUP } else { limit };
-        let stacks: Vec<_> = layered.take(count).map(|summary| summary.id).collect();
-        let mut last = stacks.last().copied().filter(|_| stacks.len() == count);
-        let (mut moving, mut scanned) = (Vec::new(), 0);
-        for (nth, id) in stacks.iter().enumerate() {
-            if self.moving + moving.len() >= MAX_MOVING || scanned >= limit * UNIT_BLOCKS || !self.read_ahead(*id) {
-                stacks[nth..].iter().take(MAX_READ_AHEAD).for_each(|id| _ = self.read_ahead(*id));
-                last = Some(just_before(*id));
+        let (mut last, mut listed, mut moving, mut scanned) = (after, VecDeque::new(), Vec::new(), 0);
+        for _ in 0..if urgent { limit * URGENT_SPEEDUP } else { limit } {
+            if listed.is_empty() {
+                let rest = (last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+                let layered = self.summaries(rest, ChunkFilter::LayerAtLeast(LayerId(1)));
+                listed.extend(layered.take(MAX_READ_AHEAD).map(|summary| summary.id));
+            }
+            last = listed.pop_front();
+            let Some(id) = last else { break };
+            if self.moving + moving.len() >= MAX_MOVING || scanned >= limit * UNIT_BLOCKS || !self.read_ahead(id) {
+                listed.into_iter().for_each(|id| _ = self.read_ahead(id));
+                last = Some(just_before(id));
                 break;
             }
-            let Some(entry) = self.chunks.cache.get(id) else { continue };
+            let Some(entry) = self.chunks.cache.get(&id) else { continue };
             let layers = entry.stable.layers.iter().flat_map(|layers| &layers.all);
             scanned += layers.clone().map(|layer| layer.mappings().len()).sum::<usize>();
             let mappings = layers.flat_map(|layer| layer.mappings().iter().map(|mapping| (layer.number, *mapping)));
             moving.extend(
                 mappings
                     .filter(|(_, mapping)| self.packed.is_compacting(mapping.unit))
-                    .map(|(layer, mapping)| (*id, layer, mapping)),
+                    .map(|(layer, mapping)| (id, layer, mapping)),
             );
         }
         for (stack, layer, mapping) in moving {

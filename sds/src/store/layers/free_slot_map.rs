@@ -21,6 +21,7 @@ struct Group {
 #[derive(Debug, Default)]
 pub(super) struct FreeSlotMap {
     groups: BTreeMap<u32, Group>,
+    len: usize,
 }
 
 impl FreeSlotMap {
@@ -37,11 +38,13 @@ impl FreeSlotMap {
             (Ok(at), false) => group.sets[at] = slots,
             (Ok(at), true) => {
                 group.present &= !bit(unit);
+                self.len -= 1;
                 group.sets.remove(at);
                 group.sets.shrink_to(group.sets.len().next_multiple_of(4));
             }
             (Err(at), false) => {
                 group.present |= bit(unit);
+                self.len += 1;
                 group.sets.reserve_exact((group.sets.len() + 1).next_multiple_of(4) - group.sets.len());
                 group.sets.insert(at, slots);
             }
@@ -54,10 +57,21 @@ impl FreeSlotMap {
 
     /// Iterates over the units in ascending order.
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (UnitId, BlockSet)> {
-        self.groups.iter().flat_map(|(number, group)| {
+        self.iter_from(UnitId(0))
+    }
+
+    /// Like [`Self::iter`], without the units below `first`.
+    pub(super) fn iter_from(&self, first: UnitId) -> impl DoubleEndedIterator<Item = (UnitId, BlockSet)> {
+        self.groups.range(first.0 / GROUP_UNITS..).flat_map(move |(number, group)| {
             let units = (0..GROUP_UNITS).map(move |nth| UnitId(number * GROUP_UNITS + nth));
+            let units = units.filter(move |unit| *unit >= first);
             units.filter_map(|unit| Some((unit, group.sets[group.find(unit).ok()?])))
         })
+    }
+
+    /// Estimates the memory that the map takes.
+    pub(super) fn bytes(&self) -> usize {
+        self.len * size_of::<BlockSet>() + self.groups.len() * 3 * size_of::<Group>()
     }
 }
 
@@ -90,6 +104,8 @@ mod tests {
                 model.extend((!slots.is_empty()).then_some((unit, slots)));
             }
             prop_assert!(map.iter().eq(model.clone()));
+            prop_assert!(map.iter_from(UnitId(130)).eq(model.clone().split_off(&UnitId(130))));
+            prop_assert_eq!(map.len, model.len());
             prop_assert!(map.iter().rev().eq(model.into_iter().rev()));
         }
     }

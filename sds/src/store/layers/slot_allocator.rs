@@ -15,8 +15,7 @@ pub(crate) const UNIT_BLOCKS: usize = BLOCKS_PER_CHUNK as usize;
 /// Number of packed units (shared 1 MiB extents) searched for contiguous free slots. The search covers the
 /// highest-numbered units, which are usually the newest and emptiest.
 const SEARCH_UNITS: usize = 8;
-/// Compaction chooses among at most this many units, to keep the choice short. It starts with the
-/// highest-numbered ones, because new blocks fill the holes of the lowest first.
+/// Each choice of units for compaction examines at most this many, because it runs on the data thread.
 const MAX_CANDIDATES: usize = 1 << 17;
 
 /// The free and reserved 4 KiB slots of packed units, the 1 MiB extents that hold snapshot layer blocks. Full units are
@@ -28,6 +27,8 @@ pub(crate) struct SlotAllocator {
     emptying: FreeSlotMap,
     /// Number of slots in `emptying`.
     emptying_count: usize,
+    /// The first unit that the next choice for compaction examines.
+    next_candidate: u32,
     /// Number of allocatable 4 KiB slots for blocks of snapshot layers, which are those in `free`.
     count: usize,
     /// Per PG, the 4 KiB slots reserved for writes that the primary has not ordered yet, so that an ordered write never
@@ -40,6 +41,11 @@ impl SlotAllocator {
     /// Returns the number of free slots, including reserved ones and those of units being compacted.
     pub(crate) const fn free(&self) -> usize {
         self.count + self.emptying_count
+    }
+
+    /// Estimates the memory that the allocator takes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.free.bytes() + self.emptying.bytes()
     }
 
     /// Returns the number of allocatable 4 KiB slots for snapshot layers, including reserved ones.
@@ -141,8 +147,10 @@ impl SlotAllocator {
         if limit == 0 || self.unreserved() < UNIT_BLOCKS {
             return 0;
         }
-        let units = self.free.iter().rev().map(|(unit, free)| (free.len(), unit));
-        let mut units: Vec<_> = units.filter(|(free, _)| *free >= min_free).take(MAX_CANDIDATES).collect();
+        let units = self.free.iter_from(UnitId(self.next_candidate)).take(MAX_CANDIDATES);
+        let mut units: Vec<_> = units.map(|(unit, free)| (free.len(), unit)).collect();
+        self.next_candidate = units.get(MAX_CANDIDATES - 1).map_or(0, |(_, last)| last.0 + 1);
+        units.retain(|(free, _)| *free >= min_free);
         units.sort_unstable_by(|a, b| b.cmp(a));
         // Emptying a unit costs a whole unit's worth of free slots: its own become unusable, and its blocks need slots
         // elsewhere.
@@ -159,5 +167,24 @@ impl SlotAllocator {
     /// Whether compaction is moving the blocks out of this unit (1 MiB extent) in order to free it.
     pub(crate) fn is_compacting(&self, unit: UnitId) -> bool {
         !self.emptying.get(unit).is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_choice_for_compaction_examines_the_next_units() {
+        let (mut slots, emptiest) = (SlotAllocator::default(), UnitId(MAX_CANDIDATES as u32 + 5));
+        let one = BlockSlot { unit: UnitId(0), at: 0 }.as_set();
+        for unit in 0..MAX_CANDIDATES as u32 {
+            slots.deallocate(UnitId(unit), &one);
+        }
+        slots.deallocate(emptiest, &one.complement());
+        let chosen: Vec<_> = (0..4).map(|_| slots.select_for_compaction(10, UNIT_BLOCKS / 4)).collect();
+        assert_eq!(chosen, [0, 1, 0, 1]);
+        assert!(slots.is_compacting(emptiest));
+        assert_eq!(slots.free(), MAX_CANDIDATES + UNIT_BLOCKS - 1);
     }
 }
