@@ -152,9 +152,11 @@ impl Operations {
 }
 
 const ROW_FORMAT: u8 = 1;
-/// How many of a PG's newest chunks are listed by version. Reconciliation asks only for those above the commit
-/// watermark; other requests scan the index.
-const RECENT_CHUNKS: usize = if cfg!(test) { 4 } else { 128 };
+/// A PG lists its chunks by version from this many writes below its commit watermark on. Reconciliation asks only for
+/// those above a replica's watermark; other requests scan the index.
+const RECENT_WRITES: u64 = if cfg!(test) { 4 } else { 128 };
+/// Limit on that list, for a watermark that lags far behind.
+const MAX_RECENT: usize = if cfg!(test) { 8 } else { 4096 };
 
 /// Returns the higher of two write versions. Sequence numbers continue across PG epochs, so the sequence decides and
 /// the epoch only breaks ties.
@@ -194,7 +196,7 @@ impl Pg {
 
     /// Forgets all chunks, which the caller then adds again with [`Self::reindex`].
     pub(super) fn clear_chunks(&mut self) {
-        let floor = self.visible.highest.sequence.0.checked_sub(RECENT_CHUNKS as u64).map(Sequence);
+        let floor = self.visible.highest.sequence.0.checked_sub(MAX_RECENT as u64).map(Sequence).max(self.settled());
         (self.recent, self.floor, self.unsynced, self.chunks) = (BTreeSet::new(), floor, BTreeSet::new(), 0);
     }
 
@@ -213,9 +215,17 @@ impl Pg {
             ChunkState::Unsynced => drop(self.unsynced.insert(chunk)),
             ChunkState::At(_) | ChunkState::Absent => {}
         }
-        if self.recent.len() > RECENT_CHUNKS {
-            self.floor = self.floor.max(self.recent.pop_first().map(|(sequence, ..)| sequence));
+        while let Some(&(oldest, ..)) = self.recent.first()
+            && (self.recent.len() > MAX_RECENT || Some(oldest) <= self.settled())
+        {
+            self.recent.pop_first();
+            self.floor = self.floor.max(Some(oldest));
         }
+    }
+
+    /// Returns the sequence up to which a reconciliation is not expected to list chunks.
+    fn settled(&self) -> Option<Sequence> {
+        self.visible.watermark.0.checked_sub(RECENT_WRITES).map(Sequence)
     }
 
     /// Lists the synced chunks with a sequence greater than `above` (all if `None`), and the unsynced ones. Returns
