@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Compiles RocksDB once per machine instead of once per profile, target directory and clone (it takes about four
+# Compiles RocksDB once per machine instead of once per profile, target directory and clone (it takes about three
 # minutes on two cores), and points cargo at the result by an untracked .cargo/config.toml.
 # usage: rocksdb.sh              builds the library if needed and configures cargo to use it
 #        rocksdb.sh --print-dir  only prints the directory of the library
@@ -81,7 +81,7 @@ build() {
   lz4=$(sources_of lz4-sys)
   write_batches "$sources" "$work" >"$work/batches"
   read -ra compiler <<<"${CXX:-c++} ${CXXFLAGS:-}" # may be several words, such as `ccache g++`
-  say "rocksdb: compiling $key, once for this machine; about four minutes on two cores"
+  say "rocksdb: compiling $key, once for this machine; about three minutes on two cores"
   # A process group of its own, so that stopping this script stops the compilers too.
   (cd "$work" && exec setsid xargs --arg-file batches --max-args 1 --max-procs "${CARGO_BUILD_JOBS:-$(nproc)}" \
     "$root/scripts/build/rocksdb-batch.sh" "${compiler[@]}" "${options[@]}" \
