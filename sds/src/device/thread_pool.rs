@@ -60,14 +60,23 @@ impl<J: Send + 'static> IoThreadPool<J> {
     }
 
     pub(crate) fn push(&self, job: J) {
+        self.enqueue(job, false);
+    }
+
+    /// Queues a job that takes less time than waking a thread. If others wait, it is left to the thread that takes them.
+    pub(crate) fn push_short(&self, job: J) {
+        self.enqueue(job, true);
+    }
+
+    fn enqueue(&self, job: J, is_short: bool) {
         let mut state = self.queue.state.lock().unwrap_or_else(PoisonError::into_inner);
         while state.jobs.len() >= QUEUE_JOBS {
             state.blocked += 1;
             state = self.queue.not_full.wait(state).unwrap_or_else(PoisonError::into_inner);
             state.blocked -= 1;
         }
+        let wakes = state.idle > 0 && (!is_short || state.jobs.is_empty());
         state.jobs.push_back(job);
-        let wakes = state.idle > 0;
         drop(state);
         if wakes {
             self.queue.not_empty.notify_one();

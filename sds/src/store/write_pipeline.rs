@@ -182,6 +182,7 @@ impl Store {
 
     fn poll_progress(&mut self, context: &mut Context<'_>, gathers: bool) -> Poll<Result<Vec<Durable>, Poison>> {
         let was_gathering = self.may_batch();
+        self.pager.has_missed = false;
         loop {
             while let Ok(event) = self.events.try_recv() {
                 self.on_event(event);

@@ -13,7 +13,10 @@ use std::{
     },
 };
 
-use pflex_proto::ids::ChunkId;
+use pflex_proto::{
+    codec::CodecError,
+    ids::{ChunkId, PgId},
+};
 
 use super::{ChunkSummary, cache, saved_index};
 use crate::store::{
@@ -48,6 +51,13 @@ impl Deref for Row<'_> {
     }
 }
 
+/// The result of reading a row, and of decoding it if it exists.
+type DecodedRow = Result<Option<Result<(PgId, Stable), CodecError>>, MetaError>;
+
+fn decode(row: RowResult) -> DecodedRow {
+    row.map(|row| row.as_deref().map(Stable::decode_row))
+}
+
 #[derive(Debug)]
 struct Load {
     /// Identifies the read. The result of any other read of this chunk may be stale.
@@ -65,9 +75,11 @@ pub(in crate::store) struct Pager {
     read_ahead: usize,
     read_ahead_bytes: usize,
     /// The results of finished reads: at most one for each read that was started.
-    results: Arc<Mutex<Vec<(ChunkId, u64, RowResult)>>>,
+    results: Arc<Mutex<Vec<(ChunkId, u64, DecodedRow)>>>,
     /// A read has ended since the owner was last woken.
     pub(in crate::store) has_progress: bool,
+    /// A request has missed the cache since the store was last polled.
+    pub(in crate::store) has_missed: bool,
     pub(in crate::store) hits: u64,
     pub(in crate::store) misses: u64,
     pub(in crate::store) blocking_loads: AtomicU64,
@@ -98,10 +110,11 @@ impl Store {
         if self.is_loading(id) {
             return false;
         }
-        // A read from the page cache is cheaper than waking a thread for it.
-        if self.meta.has_fast_reads() {
+        // One read from the page cache is cheaper than waking a thread for it. More would keep this thread from serving.
+        let is_alone = !std::mem::replace(&mut self.pager.has_missed, true) && self.pager.loads.is_empty();
+        if is_alone && self.meta.has_fast_reads() {
             let row = self.meta.get(self.superblock.uuid, MetaTable::Chunks, &row_key(id));
-            if let Ok(chunk) = self.decode_row(summary, row) {
+            if let Ok(chunk) = self.check_row(summary, decode(row)) {
                 self.chunks.cache.insert(id, chunk, true);
             }
             return true;
@@ -197,6 +210,7 @@ impl Store {
         }
         let (results, sender) = (Arc::clone(&pager.results), self.sender.clone());
         let done = move |row| {
+            let row = decode(row);
             let mut results = results.lock().unwrap_or_else(PoisonError::into_inner);
             results.push((id, serial, row));
             if results.len() == 1 {
@@ -214,12 +228,12 @@ impl Store {
     }
 
     /// Adds the result of an asynchronous read to the cache. Returns `false` if it is stale or has failed.
-    fn receive_row(&mut self, id: ChunkId, serial: u64, row: RowResult) -> bool {
+    fn receive_row(&mut self, id: ChunkId, serial: u64, row: DecodedRow) -> bool {
         if self.pager.loads.get(&id).is_none_or(|load| load.serial != serial) {
             return false;
         }
         let is_for_request = self.pager.forget(id).is_some_and(|load| load.read_ahead_bytes.is_none());
-        let Some(Ok(chunk)) = self.chunks.index.get(id).map(|summary| self.decode_row(summary, row)) else {
+        let Some(Ok(chunk)) = self.chunks.index.get(id).map(|summary| self.check_row(summary, row)) else {
             return false;
         };
         self.chunks.cache.insert(id, chunk, is_for_request);
@@ -228,15 +242,15 @@ impl Store {
 
     fn read_row(&self, summary: ChunkSummary) -> Result<Chunk, Poison> {
         self.pager.blocking_loads.fetch_add(1, Ordering::Relaxed);
-        self.decode_row(summary, self.meta.get(self.superblock.uuid, MetaTable::Chunks, &row_key(summary.id)))
+        self.check_row(summary, decode(self.meta.get(self.superblock.uuid, MetaTable::Chunks, &row_key(summary.id))))
     }
 
-    /// Decodes a chunk's row and checks it against the index. Poisons the store on failure.
-    fn decode_row(&self, summary: ChunkSummary, row: RowResult) -> Result<Chunk, Poison> {
+    /// Checks a chunk's row against the index. Poisons the store on failure.
+    fn check_row(&self, summary: ChunkSummary, row: DecodedRow) -> Result<Chunk, Poison> {
         const DURING: &str = "a metadata read";
         let ChunkSummary { id, pg, .. } = summary;
         let row = row.map_err(|error| self.poisoned_by(DURING, error))?;
-        let problem = match row.as_deref().map(Stable::decode_row) {
+        let problem = match row {
             Some(Ok((_, stable))) if ChunkSummary::of(id, pg, &stable) == summary => return Ok(Chunk::new(pg, stable)),
             Some(Ok(_)) => "differs from the chunk index".into(),
             Some(Err(error)) => format!("is damaged ({error})"),

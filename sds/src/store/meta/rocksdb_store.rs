@@ -82,6 +82,9 @@ impl LocalDb {
         options.create_missing_column_families(true);
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
         options.set_db_write_buffer_size(ALL_WRITE_BUFFERS_BYTES);
+        // Most rows that are read are not in a write buffer, and searching one takes a third of such a read.
+        options.set_memtable_prefix_bloom_ratio(0.01);
+        options.set_memtable_whole_key_filtering(true);
         options.set_target_file_size_base(FILE_BYTES);
         options.set_block_based_table_factory(&table_options());
         // No compression: some builds of 0.1.0 lack LZ4, RocksDB's default, and must be able to read this database.
@@ -158,7 +161,8 @@ impl MetaStore for LocalDb {
     }
 
     fn get_async(&self, device: DeviceUuid, table: Table, key: Vec<u8>, done: RowRead) {
-        self.readers.push((table, full_key(device, table, &key), done));
+        let job = (table, full_key(device, table, &key), done);
+        if self.has_fast_reads() { self.readers.push_short(job) } else { self.readers.push(job) }
     }
 
     fn has_fast_reads(&self) -> bool {
