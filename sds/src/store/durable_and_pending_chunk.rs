@@ -185,7 +185,8 @@ impl Stable {
         self.record.encode(&mut out);
         self.written.0.iter().for_each(|word| word.encode(&mut out));
         if let Some(checksums) = &self.checksums {
-            self.written.iter().for_each(|block| checksums[usize::from(block)].encode(&mut out));
+            // `Wire::encode` is not inlined here, and a call for each checksum would triple the cost.
+            self.written.iter().for_each(|block| out.extend_from_slice(&checksums[usize::from(block)].to_le_bytes()));
         }
         if let Some(layers) = &self.layers {
             layers.encode(&mut out);

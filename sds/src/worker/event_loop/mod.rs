@@ -207,7 +207,8 @@ impl Worker {
             let may_gather = self.store.may_batch();
             // While the journal is full, stop reading client requests, but keep serving other replicas, so that servers
             // cannot deadlock (safety rule S24).
-            let takes_clients = self.store.stats().waiting_changes == 0;
+            let store::Stats { waiting_changes, pending_changes, .. } = self.store.stats();
+            let takes_clients = waiting_changes == 0;
             let releases_peers = self.held.peers.has_loaded(&self.store);
             let releases_clients = takes_clients && self.held.clients.has_loaded(&self.store);
             let receives_peers = self.held.peers.has_capacity();
@@ -253,7 +254,7 @@ impl Worker {
                 () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
                 () = tokio::task::yield_now(), if self.has_background_work() || self.lister.has_work() => {}
                 () = gathering.read_sockets(), if may_gather => self.store.end_batching(),
-                () = self.busy_poll.keep_awake() => {}
+                () = self.busy_poll.keep_awake(pending_changes > 0) => {}
             }
             self.finish_iteration();
             self.advance_split().await;
