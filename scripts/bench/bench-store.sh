@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measures how a storage server's memory and restart time grow with its data, at two sizes ten times apart, and what
-# paging metadata costs 4 KiB random IO. One real server with one copy, through NBD. Needs about 10 GB of disk.
-# usage: bench-store.sh [--size 2TiB] [--memory-limit 224MiB] [--snapshot-blocks 2] [--seconds 2] [--rounds 3]
+# paging metadata costs 4 KiB random IO. One real server with one copy, through NBD. Takes 15 minutes and 10 GB of disk.
+# usage: bench-store.sh [--size 2TiB] [--memory-limit 224MiB] [--snapshot-blocks 2] [--seconds 2] [--rounds 5]
 #                       [--baseline BINARY]
 #   --size             the larger size
 #   --memory-limit     the server's. The default is the smallest, and gives a cache of 16 MiB
@@ -13,15 +13,16 @@
 # are never written, so the device is a sparse file and its journal mostly zeros. The volume and the snapshots are real.
 # For the conversion, `store-fill` deletes the derived tables, which leaves the store as release 0.3.0 writes it.
 #
-# The two IO jobs touch equally many blocks, all with real data: one in each chunk of a wide range, or 32 in each chunk
-# of a range a 32nd as large. The device and the database leave the page cache before each job. A small limit also
-# shortens the journal, so they run without a limit too: that is the figure to compare with the baseline.
+# The IO jobs touch equally many blocks, all with real data: one in each chunk of a wide range, or 32 in each chunk of
+# a range a 32nd as large. The device leaves the page cache before each job. The wide jobs run twice: with the
+# database's files in the page cache, and with those evicted too. A small limit also shortens the journal, so the
+# comparison with the baseline runs without a limit.
 set -euo pipefail
 shopt -s inherit_errexit
 . "$(dirname "$0")/../lib/lib.sh"
 . "$(dirname "$0")/../lib/cluster.sh"
 
-size=2TiB memory_limit=224MiB snapshot_blocks=2 seconds=2 rounds=3 baseline=''
+size=2TiB memory_limit=224MiB snapshot_blocks=2 seconds=2 rounds=5 baseline=''
 while [ $# -gt 0 ]; do
   case $1 in
     --size) size=$2; shift 2 ;;
@@ -103,11 +104,13 @@ restarts() {
 
 # io RW RANGE MIB STRIDE-KIB: records the IOPS of random IO to one block in each stride of the first MiB.
 io() {
-  local file
-  job --rw=read:1020k --size="$3m" --number_ios="$(($3 < narrow ? $3 : narrow))" >/dev/null
-  for file in "$cluster_dir"/sds1/{device0,data/sds_local.db/*.sst}; do
+  local file rows=(of=/dev/null bs=1M)
+  [ "$2" != evicted ] || rows=(iflag=nocache count=0)
+  job --rw=read:1020k --size="${narrow}m" --number_ios="$narrow" >/dev/null
+  dd if="$cluster_dir/sds1/device0" iflag=nocache count=0 status=none
+  for file in "$cluster_dir"/sds1/data/sds_local.db/*.sst; do
     # A compaction may have removed the file.
-    dd if="$file" iflag=nocache count=0 status=none 2>/dev/null || true
+    dd if="$file" "${rows[@]}" status=none 2>/dev/null || true
   done
   job --rw="rand$1" --size="$3m" --blockalign="$4k" --norandommap --time_based --runtime="$seconds" \
     --output-format=json --output="$cluster_dir/job.json" >/dev/null
@@ -125,14 +128,20 @@ paged_io() {
   # fio counts bytes written, not bytes skipped, and would make many passes without a limit.
   job --rw=write:1020k --size="${wide}m" --number_ios="$wide" >/dev/null
   job --rw=write:28k --size="${narrow}m" --number_ios=$((32 * narrow)) >/dev/null
+  for rw in read write; do
+    for _ in $(seq "$rounds"); do
+      io "$rw" narrow "$narrow" 32
+      io "$rw" wide "$wide" 1024
+      io "$rw" evicted "$wide" 1024
+    done
+  done
   stop
+  [ -n "$baseline" ] || return 0
   for _ in $(seq "$rounds"); do
-    for build in unlimited "${builds[@]}"; do
+    for build in unlimited baseline; do
       start
-      for rw in read write; do
-        io "$rw" narrow "$narrow" 32
-        io "$rw" wide "$wide" 1024
-      done
+      sleep 2 # the server first counts its volumes' space
+      for rw in read write; do io "$rw" narrow "$narrow" 32; done
       stop
     done
   done
@@ -159,7 +168,7 @@ measure() (
   for n in $(seq "$snapshots"); do "$pflex" snapshot create "data@s$n" >/dev/null; done
   stop
   offline scatter "$tree" "$volume" "$chunks" "$snapshots" "$snapshot_blocks"
-  for build in "$@"; do timed_start layered-clean; memory layered; stop; done
+  for build in "$@"; do start; stop; timed_start layered-clean; memory layered; stop; done
   build=current
   start; stop; start
   for n in $(seq 2 2 "$snapshots"); do "$pflex" snapshot delete "data@s$n" --yes >/dev/null 2>&1; done
@@ -174,10 +183,15 @@ growth() {
   [ ! -e "$results/baseline-$small-$2" ] || before=$(figure baseline "$small" "$2")
   line "$1" "$at_small" "$at_large" $(((at_large - at_small) * (1 << 20) / (large - small))) "$before" "${3:-}"
 }
-ratio() { awk "BEGIN { printf \"%.2f\", $1 / $2 }"; }
+# compare TITLE BUILD FIGURE REFERENCE-BUILD REFERENCE-FIGURE AIM: both medians, and the median ratio within a round.
+compare() {
+  local ratio
+  ratio=$(paste "$results/$2-$small-$3" "$results/$4-$small-$5" | awk '{ printf "%.2f\n", $1 / $2 }' | median)
+  line "$1" "$(figure "$2" "$small" "$3")" "$(figure "$4" "$small" "$5")" "$ratio" "" "${6:-}"
+}
 
 report() {
-  local rw build narrow wide
+  local rw caches
   line "memory_limit $memory_limit" "$((small >> 10)) GiB" "$((large >> 10)) GiB" "per added TiB" \
     "baseline" "aim for a TiB"
   growth "resident memory beside the cache, MiB" plain 64
@@ -189,14 +203,12 @@ report() {
   growth "  with the snapshots" layered-clean 300
   growth "  of the one-time conversion" converted
   echo
-  line "4 KiB random IO at depth 32, IOPS, medians of $rounds" "fits" \
-    "$(figure current "$small" times-the-cache) caches" "ratio" "" "aim"
+  caches=$(figure current "$small" times-the-cache)
+  line "4 KiB random IO at depth 32, medians of $rounds" IOPS "if it fits" ratio "" aim
   for rw in read write; do
-    for build in unlimited "${builds[@]}"; do
-      narrow=$(figure "$build" "$small" "$rw-narrow") wide=$(figure "$build" "$small" "$rw-wide")
-      line "${rw}s, $build" "$narrow" "$wide" "$(ratio "$wide" "$narrow")" "" \
-        "$([ "$build" != current ] || echo "0.7 or more")"
-    done
+    compare "${rw}s over $caches times the cache" current "$rw-wide" current "$rw-narrow" 0.7
+    compare "  with the database evicted from the page cache" current "$rw-evicted" current "$rw-narrow"
+    [ -z "$baseline" ] || compare "${rw}s that fit, and the baseline's" unlimited "$rw-narrow" baseline "$rw-narrow" 1
   done
 }
 

@@ -111,7 +111,10 @@ measure() {
   fio --name="$job" "${arguments[@]}" --rw="$rw" --bs="$bs" --iodepth="$depth" --randseed="$RANDOM" "${length[@]}" \
     --output="$scratch/out" --output-format=json >/dev/null 2>"$scratch/err" ||
     die "fio failed in job $job of $target: $(head -n 2 "$scratch/err" | tr '\n' ' ')"
-  sed -n '/^{/,$p' "$scratch/out" | jq -r --argjson cpu $(($(machine_cpu_us) - cpu)) --argjson kib $(($(read_kib) - kib)) '.jobs[0] |
+  cpu=$(($(machine_cpu_us) - cpu)) kib=$(($(read_kib) - kib))
+  # The kernel also counts the reads from the attached device itself.
+  sed -n '/^{/,$p' "$scratch/out" | jq -r --argjson cpu "$cpu" --argjson kib "$kib" --arg target "$target" '.jobs[0] |
+    ($kib - (if $target == "attached" then .read.io_kbytes else 0 end)) as $kib |
     (if .write.total_ios > 0 then .write else .read end) |
     ([.iops, .bw / 1024, .lat_ns.mean / 1000, (.clat_ns.percentile["99.000000"] // 0) / 1000, $cpu / .total_ios] | map(floor)) +
     [(100 * $kib / .io_kbytes | round) / 100] | @tsv' >>"$scratch/$job.$target"
