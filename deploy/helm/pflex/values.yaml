@@ -46,8 +46,8 @@ sds:
   # Raw block volumes of each server. They must be blank. `group` is the id of the group that may write to them on the
   # node, usually `disk`.
   devices: { count: 1, size: 100Gi, storageClass: "", group: 6 }
-  # A server sizes its metadata cache to fit `limits.memory`. Without a limit, the cache grows by 1.4 GiB per TiB in
-  # use, up to 4 GiB; raise the request with the devices.
+  # A server sizes its caches to fit `limits.memory`. Without a limit, it grows by about 1.4 GiB per TiB in use, up to
+  # 4 GiB plus its chunk index; raise the request with the devices.
   resources: { requests: { cpu: "1", memory: 2Gi } }
 # Clients that serve NBD over the network. Claims do not need them.
 sdc:
