@@ -63,7 +63,8 @@ impl<J: Send + 'static> IoThreadPool<J> {
         self.enqueue(job, false);
     }
 
-    /// Queues a job that takes less time than waking a thread. If others wait, it is left to the thread that takes them.
+    /// Queues a job that takes less time than waking a thread. If other jobs are queued, no thread is woken: the one
+    /// that takes those jobs takes this one too.
     pub(crate) fn push_short(&self, job: J) {
         self.enqueue(job, true);
     }

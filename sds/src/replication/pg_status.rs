@@ -74,7 +74,7 @@ impl<D: Clone> Pg<D> {
         let stall = match &self.role {
             Role::Primary(primary) => {
                 let resync = primary.resync.as_ref();
-                // A chunk that stalled the last attempt is no reason to call the next one stuck while it is copying.
+                // Do not report the previous attempt's stall while the current attempt is copying chunks.
                 let is_copying = resync.is_some_and(Resync::has_copied);
                 let still_applies =
                     |stall: &ResyncStall| !is_copying || matches!(stall, ResyncStall::CannotApply { .. });

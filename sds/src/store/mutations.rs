@@ -366,8 +366,9 @@ impl Store {
         std::iter::successors(first(Bound::Unbounded), |tree| first(Bound::Excluded(end_of_tree(*tree)))).collect()
     }
 
-    /// Returns the chunk's visible state, or an error if the chunk belongs to another PG. It does so until its removal
-    /// is durable, because only the changes of one PG keep their order while they wait for journal space (S4).
+    /// Returns the chunk's visible state, or an error if the chunk belongs to another PG. A chunk belongs to its PG
+    /// until its removal is durable, because only the changes of one PG keep their order while they wait for journal
+    /// space (safety rule S4).
     pub(super) fn chunk_state(&self, pg: PgId, chunk: ChunkId) -> Result<ChunkState, ApplyError> {
         let is_pending = || self.chunks.cache.get(&chunk).is_some_and(|entry| !entry.pending.is_empty());
         match self.chunks.status(chunk) {

@@ -152,10 +152,10 @@ impl Operations {
 }
 
 const ROW_FORMAT: u8 = 1;
-/// A PG lists its chunks by version from this many writes below its commit watermark on. Reconciliation asks only for
-/// those above a replica's watermark; other requests scan the index.
+/// A PG's list of recent chunks reaches this many writes below its commit watermark. Reconciliation asks only for
+/// chunks above a replica's watermark; requests for older ones scan the index.
 const RECENT_WRITES: u64 = if cfg!(test) { 4 } else { 128 };
-/// Limit on that list, for a watermark that lags far behind.
+/// Maximum length of a PG's list of recent chunks, in case its watermark lags far behind.
 const MAX_RECENT: usize = if cfg!(test) { 8 } else { 4096 };
 
 /// Returns the higher of two write versions. Sequence numbers continue across PG epochs, so the sequence decides and

@@ -45,7 +45,7 @@ impl BackgroundPace {
         is_ready
     }
 
-    /// Charges the step's changes. Without `has_more` the job rests until the next tick.
+    /// Charges the step's changes. Without `has_more` the job pauses until the next tick.
     pub(crate) fn end_step(&mut self, store: &Store, has_more: bool) {
         let submitted = unfinished_changes(store).saturating_sub(self.unfinished);
         self.changes = self.changes.saturating_sub(submitted);

@@ -27,7 +27,8 @@ use crate::{
 const CHUNK: u64 = CHUNK_SIZE as u64;
 /// A range of up to this many chunks is not worth the extra round trip: its per-chunk requests are all sent at once.
 const MAX_UNFILTERED_CHUNKS: u64 = 16;
-/// The smallest page that a device is asked for. With smaller ones, chance would end the common page early.
+/// The smallest page that a device is asked for. The combined page ends at the lowest end of all replies, so with
+/// smaller ones an uneven spread of candidates would end it early.
 const MIN_DEVICE_LIMIT: usize = 64;
 /// How long a ranged query is retried. Short, so that one unavailable primary does not hold up the others' chunks.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -63,7 +63,7 @@ impl<G: AdmissionControl> VolumeBackend<G> {
 }
 
 /// Returns the sorted `candidates` that are not known to be zeros, with their partial blocks split off. The queries are
-/// retried until `allowed` after `asked`.
+/// retried until the deadline `asked + allowed`.
 async fn not_zeros(volume: &Volume, mut candidates: &[Part], asked: Instant, allowed: Duration) -> Vec<Part> {
     let mut queries = Vec::new();
     while let Some(first) = candidates.first().map(|part| part.chunk.index) {

@@ -1,7 +1,7 @@
 //! The cache of chunk rows, with CLOCK eviction.
 //!
-//! **Invariant (S13):** a chunk is evicted only while its row in `sds_local.db` equals it. So a chunk stays while it has
-//! pending changes, and until the checkpoint that holds its last change has committed.
+//! **Invariant (S13):** a chunk is evicted only while its row in `sds_local.db` equals it. So a chunk stays while it
+//! has pending changes, and until the checkpoint that holds its last change has committed.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -117,8 +117,8 @@ impl RowCache {
         debug_assert!(replaced.is_none(), "a cached chunk may be newer than its row");
     }
 
-    /// Keeps a chunk that was loaded in the background for a while. Afterwards it is the first to go unless a client
-    /// has used it, so that scans do not displace the working set.
+    /// Protects a chunk that was loaded in the background from eviction for a while. Afterwards it is evicted first
+    /// unless a client has used it, so that scans do not displace the working set.
     pub(super) fn keep_arrived(&mut self, id: ChunkId) {
         while self.arrived_bytes > ARRIVED_BYTES
             && let Some((old, bytes)) = self.arrived.pop_front()

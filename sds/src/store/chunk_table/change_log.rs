@@ -26,8 +26,8 @@ impl ChangeLog {
 }
 
 impl Stable {
-    /// Returns the number of data blocks if `record` can only add to them. If that number is the same after the record,
-    /// it has only overwritten blocks, as most writes do.
+    /// Returns the chunk's number of data blocks if `record` only writes data. If that number is the same after the
+    /// record, the record has only overwritten blocks, as most writes do.
     pub(in crate::store) fn blocks_if_only_written(&self, record: &Record) -> Option<usize> {
         let upper = record.upper.iter().flat_map(|upper| &upper.runs).map(|change| &change.run);
         let only_writes = matches!(record.kind, Kind::Write | Kind::Blocks)

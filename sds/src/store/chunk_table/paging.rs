@@ -110,7 +110,7 @@ impl Store {
         if self.is_loading(id) {
             return false;
         }
-        // One read from the page cache is cheaper than waking a thread for it. More would keep this thread from serving.
+        // One read from the page cache is cheaper than waking a thread for it. Several would delay other requests.
         let is_alone = !std::mem::replace(&mut self.pager.has_missed, true) && self.pager.loads.is_empty();
         if is_alone && self.meta.has_fast_reads() {
             let row = self.meta.get(self.superblock.uuid, MetaTable::Chunks, &row_key(id));

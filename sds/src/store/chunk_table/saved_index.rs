@@ -47,7 +47,7 @@ const FORMAT: u8 = 1;
 /// A new snapshot begins when the deltas have 1/n as many summaries as the index. Applying a delta's summary at open
 /// costs about ten times as much as loading one from a segment.
 const LOG_DIVISOR: usize = 16;
-/// The same for a small index, in summaries.
+/// No new snapshot begins until the deltas have this many summaries, however small the index is.
 const MIN_LOG: usize = if cfg!(test) { 8 } else { 16_384 };
 /// The cost of reading one delta row at open, in summaries.
 const ROW_COST: usize = if cfg!(test) { 1 } else { 8 };

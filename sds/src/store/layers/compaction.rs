@@ -34,8 +34,9 @@ const URGENT_DIVISOR: usize = 32;
 /// When space is very low, compaction scans this many times more chunks per call, because writes may be waiting for it
 /// to finish.
 const URGENT_SPEEDUP: usize = 16;
-/// One compaction sweep empties up to this many units (1 MiB extents), or on a large device 1/n of its units, because
-/// it reads the row of every layered chunk. The holes in those units cannot be used meanwhile.
+/// One compaction sweep empties up to this many units (1 MiB extents), or 1/[`SWEEP_DIVISOR`] of the device's units if
+/// that is more, because each sweep reads the row of every layered chunk. The holes in those units cannot be used
+/// meanwhile.
 const UNITS_PER_SWEEP: usize = 1024;
 const SWEEP_DIVISOR: usize = 512;
 /// Limit on the blocks that compaction relocates at a time: 1 MiB of reads on top of other IO.

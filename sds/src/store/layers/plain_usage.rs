@@ -26,7 +26,7 @@ pub struct PlainChunks {
 
 impl PlainChunks {
     /// Adds a chunk like [`ChunkStack::add_usage`](super::usage_and_diff::ChunkStack::add_usage). Returns `false`,
-    /// having added nothing, if that takes the chunk's row.
+    /// having added nothing, if the chunk's row is needed.
     pub fn add(&mut self, chunk: &ChunkSummary, tree: &Tree, accumulators: &mut [VolumeAccumulator]) -> bool {
         let start = chunk.id.index.0.saturating_mul(CHUNK_SIZE.into());
         let offsets = || tree.boundaries.iter().map(|boundary| boundary.from.0);

@@ -41,7 +41,8 @@ pub(crate) const PURGE_BATCH: usize = 64;
 pub(crate) struct DeletedVolumeGc {
     deleted_since: HashMap<VtreeId, MonotonicTime>,
     to_purge: BTreeSet<VtreeId>,
-    /// The volumes of which none uses a tree in `to_purge`, kept because checking that takes a pass over all of them.
+    /// The volume table against which `to_purge` was last checked. The check visits every volume, so it is repeated
+    /// only when either changes.
     checked_by: Option<Table<VolumeId, Arc<VolumeInfo>>>,
     unaccounted: usize,
 }

@@ -45,7 +45,8 @@ pub(crate) struct VersionLister {
 impl VersionLister {
     /// Answers a request now if that is cheap or within the budget, and queues it otherwise.
     pub(crate) fn request(&mut self, store: &Store, pgs: &mut PgTable, request: ListRequest) {
-        // Rounds of different primaries may be equal, so the core could mistake an answer to the older request.
+        // Drop the PG's older request: rounds of different primaries may be equal, so the core could take its answer
+        // for that of the new one.
         self.waiting.retain(|older| older.pg != request.pg);
         if let Some(page) = page_without_scan(store, request) {
             pgs.push(request.pg, Event::Listed { round: request.round, page });

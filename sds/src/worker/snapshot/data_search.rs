@@ -112,7 +112,7 @@ impl DataSearch {
 }
 
 impl Scope {
-    /// The PG is found by hash, because the store splits its PGs before the map with the new ones is in force.
+    /// Computes the chunk's PG by hash, because the store splits its PGs before the map with the new ones is in force.
     fn contains(&self, chunk: ChunkId) -> bool {
         self.primary_pgs.contains(&pg_of(chunk.vtree, chunk.index, self.pg_count))
     }

@@ -73,7 +73,7 @@ impl LayerMerger {
     }
 
     /// Schedules another scan of the ranges in which usage accounting found unmerged chunk stacks (busy last time, or
-    /// written since). Does nothing during a scan of the tree: usage accounting reports what that leaves.
+    /// written since). Does nothing during a scan of the tree: usage accounting reports any stacks that remain.
     pub(crate) fn schedule_rescan(&mut self, tree: VtreeId, ranges: Vec<RangeInclusive<ChunkIndex>>) {
         if !ranges.is_empty() {
             self.scans.entry(tree).or_insert_with(|| MergeScan { ranges: ranges.into(), repeats: false });

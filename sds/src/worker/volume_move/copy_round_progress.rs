@@ -106,7 +106,7 @@ impl MoveRound {
         }
     }
 
-    /// Returns the layer as which this round copies the blocks that a replica stores in `layer`, if it does.
+    /// Returns the live layer that `layer` resolves to, if this round copies that layer.
     pub(super) fn copied_as(&self, layer: LayerId) -> Option<LayerId> {
         match self.part.resolve(layer) {
             LayerResolution::Live(live) => self.moving.copying.contains(&live).then_some(live),
@@ -114,7 +114,7 @@ impl MoveRound {
         }
     }
 
-    /// Returns the lowest layer that this round copies, also as part of another.
+    /// Returns the lowest layer that this round copies, including retired layers that resolve to a copied one.
     pub(super) fn lowest_copied(&self) -> LayerId {
         let retired = self.part.retired.iter().map(|range| range.first);
         let copied = retired.filter(|first| self.copied_as(*first).is_some());

@@ -15,7 +15,7 @@ use pflex_proto::{
 /// The PG index under which the chunks of another pool are counted.
 pub(super) const OTHER_POOL: u32 = u32::MAX;
 
-/// The device's place in its pool.
+/// The device's pool, that pool's PG count, and the PGs of which the device is primary.
 #[derive(PartialEq, Eq, Debug, Default)]
 pub(super) struct Placement {
     pub(super) pool: Option<PoolId>,
@@ -97,7 +97,7 @@ impl<'a> Bases<'a> {
         Self { map, placement: Arc::clone(placement), layered }
     }
 
-    /// Returns the basis of tree `id`, which may be asked for once.
+    /// Returns the basis of tree `id`. Call at most once for each tree.
     pub(super) fn take(&mut self, id: VtreeId) -> Basis {
         let volumes = match self.map.trees.get(&id) {
             Some(tree) => {

@@ -63,7 +63,7 @@ pub(crate) struct UsageAccounting {
     pause_ticks: usize,
     needs_round: bool,
     is_report_due: bool,
-    /// The number of primary PGs when all trees were last counted for the same ones.
+    /// The number of primary PGs at the last report in which all trees were counted for the same set of PGs.
     counted_pgs: u32,
 }
 

@@ -21,7 +21,7 @@ use crate::{
 pub(super) const SEGMENT_CHUNKS: u64 = if cfg!(test) { 8 } else { 2048 };
 /// Summaries copied from the index at a time.
 const BATCH: usize = 64;
-/// The work of beginning a segment and of decoding a row, and for each volume of beginning a segment.
+/// The work charged for decoding a row. Beginning a segment costs the same, plus as much again for each volume.
 const OVERHEAD: i64 = 4;
 
 /// What usage accounting may still do in this tick.
@@ -37,7 +37,7 @@ pub(super) struct Budget {
 pub(super) struct SegmentCount {
     pub(super) start: ChunkId,
     pub(super) end: Bound<ChunkId>,
-    /// The first chunk of the part that was split off, which is then also the end.
+    /// If the segment was split, the first chunk of the new segment, at which this count ends.
     pub(super) rest: Option<ChunkId>,
     /// The next chunk to list; `None` once all are listed.
     next: Option<ChunkId>,
@@ -154,7 +154,7 @@ impl SegmentCount {
         store.summaries((Bound::Included(from), self.end), ChunkFilter::All).nth(SEGMENT_CHUNKS as usize / 2).is_some()
     }
 
-    /// Counts a chunk from its summary. Returns `false`, having counted nothing, if that takes its row.
+    /// Counts a chunk from its summary. Returns `false`, having counted nothing, if its row is needed.
     fn add_summary(&mut self, basis: &Basis, summary: &ChunkSummary) -> bool {
         let is_primary = basis.placement.primary_pgs.contains(&summary.pg);
         let mut is_unmerged = false;
