@@ -473,7 +473,7 @@ impl Worker {
     }
 
     pub(super) fn publish(&mut self) {
-        let (HeldByInbox { peers, clients }, now) = (&self.held, MonotonicTime::now());
+        let (HeldByInbox { peers, clients }, now) = (&mut self.held, MonotonicTime::now());
         let longest_wait = peers.longest_wait(&self.store, now).max(clients.longest_wait(&self.store, now));
         self.env.counters.set_held_frames(peers.count() + clients.count(), longest_wait);
         super::stats::publish_counters::publish(

@@ -94,8 +94,11 @@ impl HeldFrames {
     }
 
     /// Returns the age of the oldest load that a connection is waiting for, by which a hung disk is detected.
-    pub(super) fn longest_wait(&self, store: &Store, now: MonotonicTime) -> Duration {
-        self.heads().filter(|held| held.is_waiting(store)).map(|held| now.since(held.since)).max().unwrap_or_default()
+    /// Time that a frame is held for another reason, such as a full journal, does not count.
+    pub(super) fn longest_wait(&mut self, store: &Store, now: MonotonicTime) -> Duration {
+        let heads = self.queues.values_mut().filter_map(VecDeque::front_mut);
+        heads.filter(|held| !held.is_waiting(store)).for_each(|held| held.since = now);
+        self.heads().map(|held| now.since(held.since)).max().unwrap_or_default()
     }
 
     fn heads(&self) -> impl Iterator<Item = &Held> {

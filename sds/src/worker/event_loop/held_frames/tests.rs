@@ -376,3 +376,29 @@ async fn leases_are_granted_while_replication_is_at_its_bound() {
     })
     .await;
 }
+
+#[test]
+fn time_held_with_the_row_cached_does_not_count_as_a_hung_read() {
+    let with_uncached_row = || {
+        let mut device = testing::paged_device::PagedDevice::new(64);
+        let volume = device.create();
+        device.fill(volume, 0..1, 0);
+        device.evict_all();
+        device.meta.set_manual_reads(true);
+        device
+    };
+    let mut device = with_uncached_row();
+    let (mut held, store) = (HeldFrames::default(), &mut device.worker.store);
+    assert!(held.admit(store, Incoming::Closed(ConnectionId(1), None), Some(chunk(0))).is_none());
+    let minute = Duration::from_secs(60);
+    let later = MonotonicTime::from_start(MonotonicTime::now().since_boot() + minute);
+    assert!(held.longest_wait(store, later) >= minute, "the read has not ended");
+
+    assert!(device.meta.step_read());
+    while device.poll_store() {}
+    assert_eq!(held.longest_wait(&device.worker.store, later), Duration::ZERO);
+    // Only later arrivals make a row that has just arrived evictable, so a new store stands in for the eviction.
+    let mut again = with_uncached_row();
+    assert!(!again.worker.store.read_ahead(chunk(0)));
+    assert_eq!(held.longest_wait(&again.worker.store, later), Duration::ZERO);
+}
