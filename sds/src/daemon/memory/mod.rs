@@ -33,7 +33,7 @@ impl MemoryLimit {
         let plan = limit.plan(&vec![DeviceLoad::default(); config.devices.len()]);
         info!(
             sds = %config.name, limit = format_size(plan.limit), source = plan.source,
-            for_indexes_and_caches = format_size(plan.shares.iter().sum()),
+            for_devices = format_size(plan.shares.iter().sum()),
             "memory limit"
         );
         if let Some((configured, cgroup)) = limit.configured.zip(cgroup.tightest).filter(|(ours, its)| ours > its) {

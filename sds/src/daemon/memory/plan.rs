@@ -8,7 +8,7 @@ use super::cgroup_limits::CgroupLimits;
 
 const MIB: u64 = 1 << 20;
 
-/// Memory of the process without devices: code, the cluster map, and RocksDB with at most 64 MiB of memtables.
+/// Memory of the process without devices: code, the cluster map, and RocksDB with its write buffers.
 const BASE_BYTES: u64 = 128 * MIB;
 /// Memory set aside for each device's IO in flight: the held frames of both inboxes (2 x 16 MiB) and one full send
 /// queue (32 MiB). Clients with more than this in flight at one device exceed it for as long as they do.

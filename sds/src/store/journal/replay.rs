@@ -62,7 +62,7 @@ impl Recovery<'_> {
     pub(in crate::store) fn run(&self) -> Result<Recovered, OpenError> {
         match self.attempt(true) {
             Err(error @ (OpenError::Inconsistent { .. } | OpenError::Codec { .. })) => {
-                tracing::warn!(device = %self.superblock.uuid, %error, "checking all chunk rows of the device");
+                tracing::warn!(device = %self.superblock.uuid, %error, "the saved chunk index is unusable; rebuilding it");
                 self.attempt(false)
             }
             recovered => recovered,
@@ -169,7 +169,7 @@ impl Recovery<'_> {
             return Err(inconsistent(format!("{mapped} blocks of snapshot layers are stored in {used_slots} slots")));
         }
         let space = UnitAllocator::new(self.superblock.geometry.units, self.device.is_thin(), units.into_iter())
-            .map_err(|unit| inconsistent(format!("{unit:?} is used twice or outside the device")))?;
+            .map_err(|unit| inconsistent(format!("unit {} is used twice or outside the device", unit.0)))?;
         Ok((space, packed))
     }
 }

@@ -16,7 +16,7 @@ pub(crate) const UNIT_BLOCKS: usize = BLOCKS_PER_CHUNK as usize;
 /// highest-numbered units, which are usually the newest and emptiest.
 const SEARCH_UNITS: usize = 8;
 /// Each choice of units for compaction examines at most this many, because it runs on the data thread.
-const MAX_CANDIDATES: usize = 1 << 17;
+const MAX_EXAMINED_UNITS: usize = 1 << 17;
 
 /// The free and reserved 4 KiB slots of packed units, the 1 MiB extents that hold snapshot layer blocks. Full units are
 /// not tracked.
@@ -147,9 +147,9 @@ impl SlotAllocator {
         if limit == 0 || self.unreserved() < UNIT_BLOCKS {
             return 0;
         }
-        let units = self.free.iter_from(UnitId(self.next_candidate)).take(MAX_CANDIDATES);
+        let units = self.free.iter_from(UnitId(self.next_candidate)).take(MAX_EXAMINED_UNITS);
         let mut units: Vec<_> = units.map(|(unit, free)| (free.len(), unit)).collect();
-        self.next_candidate = units.get(MAX_CANDIDATES - 1).map_or(0, |(_, last)| last.0 + 1);
+        self.next_candidate = units.get(MAX_EXAMINED_UNITS - 1).map_or(0, |(_, last)| last.0 + 1);
         units.retain(|(free, _)| *free >= min_free);
         units.sort_unstable_by(|a, b| b.cmp(a));
         // Emptying a unit costs a whole unit's worth of free slots: its own become unusable, and its blocks need slots
@@ -176,15 +176,15 @@ mod tests {
 
     #[test]
     fn each_choice_for_compaction_examines_the_next_units() {
-        let (mut slots, emptiest) = (SlotAllocator::default(), UnitId(MAX_CANDIDATES as u32 + 5));
+        let (mut slots, emptiest) = (SlotAllocator::default(), UnitId(MAX_EXAMINED_UNITS as u32 + 5));
         let one = BlockSlot { unit: UnitId(0), at: 0 }.as_set();
-        for unit in 0..MAX_CANDIDATES as u32 {
+        for unit in 0..MAX_EXAMINED_UNITS as u32 {
             slots.deallocate(UnitId(unit), &one);
         }
         slots.deallocate(emptiest, &one.complement());
         let chosen: Vec<_> = (0..4).map(|_| slots.select_for_compaction(10, UNIT_BLOCKS / 4)).collect();
         assert_eq!(chosen, [0, 1, 0, 1]);
         assert!(slots.is_compacting(emptiest));
-        assert_eq!(slots.free(), MAX_CANDIDATES + UNIT_BLOCKS - 1);
+        assert_eq!(slots.free(), MAX_EXAMINED_UNITS + UNIT_BLOCKS - 1);
     }
 }

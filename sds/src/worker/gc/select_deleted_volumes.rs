@@ -43,7 +43,7 @@ pub(crate) struct DeletedVolumeGc {
     to_purge: BTreeSet<VtreeId>,
     /// The volume table against which `to_purge` was last checked. The check visits every volume, so it is repeated
     /// only when either changes.
-    checked_by: Option<Table<VolumeId, Arc<VolumeInfo>>>,
+    checked_volumes: Option<Table<VolumeId, Arc<VolumeInfo>>>,
     unaccounted: usize,
 }
 
@@ -88,7 +88,7 @@ impl DeletedVolumeGc {
     /// other volumes.
     pub(crate) fn schedule_purge(&mut self, tree: VtreeId) {
         self.to_purge.insert(tree);
-        self.checked_by = None;
+        self.checked_volumes = None;
     }
 
     /// Returns a deleted volume tree to purge, after checking again that no volume in the cluster map uses it.
@@ -97,9 +97,9 @@ impl DeletedVolumeGc {
             self.to_purge.clear();
         }
         if self.to_purge.is_empty() {
-            self.checked_by = None;
-        } else if !self.checked_by.as_ref().is_some_and(|checked| checked.is_same(&map.volumes)) {
-            self.checked_by = Some(map.volumes.clone());
+            self.checked_volumes = None;
+        } else if !self.checked_volumes.as_ref().is_some_and(|checked| checked.is_same(&map.volumes)) {
+            self.checked_volumes = Some(map.volumes.clone());
             for volume in map.volumes.values() {
                 self.to_purge.remove(&volume.vtree);
             }
