@@ -93,12 +93,16 @@ offline() { "$store_fill" "$cluster_dir/sds1/device0" "$cluster_dir/sds1/data/sd
 # The first start of the current build after the baseline's converts the store, so it is not timed.
 restarts() {
   start; stop
-  timed_start clean
+  for _ in 1 2 3; do timed_start clean; stop; done
+  start
   memory plain
-  anywhere --rw=randwrite --number_ios="$writes_before_kill"
-  process_kill sds1
-  wait_for 30 "sds1 to exit" sh -c "! grep -q . /proc/$(cat "$cluster_dir/sds1/pid")/cmdline"
-  timed_start killed
+  for _ in 1 2 3; do
+    anywhere --rw=randwrite --number_ios="$writes_before_kill"
+    process_kill sds1
+    wait_for 30 "sds1 to exit" sh -c "! grep -q . /proc/$(cat "$cluster_dir/sds1/pid")/cmdline"
+    timed_start killed
+    stop; start # empties the journal
+  done
   stop
 }
 
@@ -168,7 +172,12 @@ measure() (
   for n in $(seq "$snapshots"); do "$pflex" snapshot create "data@s$n" >/dev/null; done
   stop
   offline scatter "$tree" "$volume" "$chunks" "$snapshots" "$snapshot_blocks"
-  for build in "$@"; do start; stop; timed_start layered-clean; memory layered; stop; done
+  for build in "$@"; do
+    start
+    for _ in 1 2 3; do stop; timed_start layered-clean; done
+    memory layered
+    stop
+  done
   build=current
   start; stop; start
   for n in $(seq 2 2 "$snapshots"); do "$pflex" snapshot delete "data@s$n" --yes >/dev/null 2>&1; done
@@ -198,7 +207,7 @@ report() {
   growth "  the cache, MiB" plain-cache
   growth "the same with $snapshots snapshots, $snapshot_blocks blocks of each chunk" layered 64
   growth "the same while half of them are being merged away" merging 64
-  growth "processor time of a restart, ms" clean 300
+  growth "processor time of a restart, ms, medians of 3" clean 300
   growth "  after a kill, $writes_before_kill writes before it" killed 300
   growth "  with the snapshots" layered-clean 300
   growth "  of the one-time conversion" converted
