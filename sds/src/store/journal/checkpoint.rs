@@ -287,8 +287,6 @@ impl Store {
                 None => break,
             }
         }
-        // Writes in the order of their offsets cost the file system less, and a rotating disk fewer seeks.
-        active.writes.make_contiguous().sort_unstable_by_key(|write| (write.unit, write.first));
         active.rows.toggles = slots.rows().collect();
         self.saved_index.add_to_batch(&mut active.rows, summaries, &self.chunks.index, self.pipeline.records() - 1);
         self.checkpoint.started += 1;
