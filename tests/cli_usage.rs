@@ -57,6 +57,16 @@ fn an_mdm_store_is_created_only_once() {
 }
 
 #[test]
+fn a_closed_stderr_does_not_change_the_exit_status() {
+    let home = tempfile::tempdir().unwrap();
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_pflex"));
+    command.env_clear().env("HOME", home.path()).args(["volume", "list"]).stderr(writer);
+    assert_eq!(command.status().unwrap().code(), Some(2));
+}
+
+#[test]
 fn usage_errors_are_one_line_with_status_2() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
