@@ -44,13 +44,13 @@ pub(crate) struct ContextFile {
 /// A named cluster in the context file: its MDM addresses and how to connect.
 #[derive(Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
-struct Context {
-    mdm: Vec<Endpoint>,
+pub(crate) struct Context {
+    pub(crate) mdm: Vec<Endpoint>,
     /// A directory with the cluster's CA certificate. If set, connections to other hosts require TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    tls: Option<PathBuf>,
+    pub(crate) tls: Option<PathBuf>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    console: Option<String>,
+    pub(crate) console: Option<String>,
 }
 
 /// The values of `--mdm` and `--context`, which select the cluster that a command contacts.
@@ -236,6 +236,21 @@ impl ContextFile {
     pub(crate) fn set(&mut self, name: &str, mdm: Vec<Endpoint>) -> Option<String> {
         self.insert(name, mdm);
         self.current.replace(name.to_owned()).filter(|before| before != name)
+    }
+
+    /// Makes an existing context current. Returns the previous current context, if different.
+    pub(crate) fn select(&mut self, name: &str) -> Result<Option<String>, Failure> {
+        self.members(name).map_err(|failure| failure.remedy("`pflex context list` shows the contexts"))?;
+        Ok(self.current.replace(name.to_owned()).filter(|before| before != name))
+    }
+
+    pub(crate) fn current(&self) -> Option<&str> {
+        self.current.as_deref()
+    }
+
+    /// Returns the contexts, sorted by name.
+    pub(crate) fn contexts(&self) -> impl Iterator<Item = (&str, &Context)> {
+        self.contexts.iter().map(|(name, context)| (name.as_str(), context))
     }
 
     /// Removes every context for which `keep` is false. If the current one is removed, none is current: commands must

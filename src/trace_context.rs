@@ -51,7 +51,7 @@ fn name(mut command: &clap::Command, arguments: impl Iterator<Item = String>) ->
     let mut name = command.get_name().to_owned();
     for argument in arguments {
         if let Some(verb) = command.find_subcommand(&argument) {
-            name = format!("{name} {argument}");
+            name = format!("{name} {}", verb.get_name());
             command = verb;
         }
     }

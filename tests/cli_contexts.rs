@@ -1,5 +1,5 @@
 //! Two clusters on one host: each has its own context, and commands go to the one started last unless another is
-//! selected.
+//! selected. One of them also serves the checks of label selectors and of deleting several volumes.
 
 mod kit;
 
@@ -40,7 +40,7 @@ impl<'a> DefaultCluster<'a> {
 }
 
 #[test]
-fn each_cluster_of_a_host_has_its_context_and_only_up_changes_the_current_one() {
+fn each_cluster_of_a_host_has_its_context_and_the_current_one_changes_only_on_request() {
     let other = Cluster::start_with(SMALL);
     let path = other.dir().canonicalize().expect("the cluster's directory exists").display().to_string();
     let volumes = |context: &str| other.expect(0, &format!("volume list -o name --context {context}"));
@@ -61,6 +61,12 @@ fn each_cluster_of_a_host_has_its_context_and_only_up_changes_the_current_one() 
     assert_eq!(other.expect(0, "volume list -o name"), "demo\nof-other\n");
     assert_eq!(volumes("local"), "demo\nof-first\n");
 
+    other.expect(0, "context use local");
+    assert_eq!(other.expect(0, "volume list -o name"), "demo\nof-first\n");
+    other.expect(0, &format!("context use {path}"));
+    check_label_selectors(&other);
+    check_deletion_of_several_volumes(&other);
+
     // A stopped cluster stays the current context, so that commands meant for it never reach another cluster.
     let output = other.run("down --dir", &[&path]);
     assert!(stderr(&output).contains(&format!("restart it with `pflex up --dir {path}`")), "{}", stderr(&output));
@@ -75,6 +81,50 @@ fn each_cluster_of_a_host_has_its_context_and_only_up_changes_the_current_one() 
     assert!(stderr(&output).contains("--context (one of local) or --mdm"), "{}", stderr(&output));
     assert_eq!(volumes("local"), "demo\nof-first\n");
     drop(first);
+}
+
+/// Leaves the volumes `a`, `b` and `c`, a snapshot of `c`, and the client `client`.
+fn check_label_selectors(cluster: &Cluster) {
+    for words in [
+        "volume create a --size 4MiB",
+        "volume create b --size 4MiB",
+        "volume create c --size 4MiB",
+        "snapshot create c@kept",
+        "fault-set create rack --domain default",
+        "schedule create hourly --every 1h --keep 2",
+        "sdc add client",
+        "label set volume a team=x tier=gold",
+        "label set volume b team=x",
+    ] {
+        cluster.expect(0, words);
+    }
+    let list = |noun: &str, selector: &str| cluster.expect(0, &format!("{noun} ls -o name -l {selector}"));
+    assert_eq!(list("volume", "team=x"), "a\nb\n");
+    assert_eq!(list("volume", "team,tier!=gold"), "b\n");
+    assert_eq!(list("volume", "team -l tier"), "a\n");
+    for noun in ["domain", "pool", "fault-set", "sds", "device", "sdc", "schedule", "snapshot"] {
+        assert_eq!(list(noun, "site"), "", "{noun}");
+        let all = list(noun, "!site");
+        let name = all.lines().next().unwrap_or_else(|| panic!("no {noun} is listed"));
+        cluster.expect(0, &format!("label set {} {name} site=1", noun.replace("snapshot", "volume")));
+        assert_eq!(list(noun, "site=1"), format!("{name}\n"), "{noun}");
+    }
+}
+
+fn check_deletion_of_several_volumes(cluster: &Cluster) {
+    let left = || cluster.expect(0, "volume ls -o name -l team");
+    cluster.expect(3, "volume rm a nowhere b --yes");
+    cluster.expect(2, "volume rm a b");
+    cluster.expect(0, "volume rm a b --dry-run");
+    assert_eq!(cluster.run("volume rm --yes a", &[""]).status.code(), Some(2));
+    assert_eq!(left(), "a\nb\n");
+
+    cluster.expect(0, "volume map c client");
+    let output = cluster.run("volume rm a c b a --yes", &[]);
+    assert_eq!(output.status.code(), Some(4), "{}", stderr(&output));
+    assert!(stderr(&output).contains("mapped to client client"), "{}", stderr(&output));
+    assert!(stderr(&output).ends_with("deletion failed for 1 of 3 volumes: c\n"), "{}", stderr(&output));
+    assert_eq!(left(), "");
 }
 
 #[test]

@@ -83,6 +83,10 @@ fn usage_errors_are_one_line_with_status_2() {
         ("pool create p --domain d --pgs 3 --mdm a:1", &["power of two"]),
         ("pool set-pgs p 96 --mdm a:1", &["power of two"]),
         ("pool set-pgs p 8192 --mdm a:1", &["at most 4096"]),
+        ("help volume frobnicate", &["frobnicate", "pflex volume --help"]),
+        ("volume rm --yes --mdm a:1", &["<NAME>"]),
+        ("volume ls -l tier= --mdm a:1", &["--selector", "KEY=VALUE"]),
+        ("volume ls -l tier, --mdm a:1", &["--selector", "KEY=VALUE"]),
         ("sds", &["pflex sds --help"]),
         ("up --mdm 2 --dir x", &["--mdm 2", "1, 3 or 5"]),
         ("up --port-offset 60000 --dir x", &["60000", "65535"]),
@@ -107,6 +111,55 @@ fn help_and_version_go_to_stdout() {
         assert!(!output.stdout.is_empty() && output.stderr.is_empty(), "pflex {arguments}");
     }
     assert!(text(&pflex(home.path(), "volume create --help").stdout).contains("Example:\n  pflex volume create"));
+}
+
+#[test]
+fn help_and_version_are_also_commands() {
+    let home = tempfile::tempdir().unwrap();
+    for (command, flag) in [
+        ("help", "--help"),
+        ("help volume create", "volume create --help"),
+        ("volume help ls", "volume list --help"),
+        ("help sds rm", "sds remove --help"),
+        ("version", "--version"),
+    ] {
+        let output = pflex(home.path(), command);
+        assert_eq!(output.status.code(), Some(0), "pflex {command}: {}", text(&output.stderr));
+        assert_eq!(text(&output.stdout), text(&pflex(home.path(), flag).stdout), "pflex {command}");
+    }
+    let row: serde_json::Value = serde_json::from_slice(&pflex(home.path(), "version -o json").stdout).expect("JSON");
+    assert_eq!(row["version"], env!("CARGO_PKG_VERSION"));
+}
+
+#[test]
+fn manual_pages_cover_the_commands_but_not_help() {
+    let home = tempfile::tempdir().unwrap();
+    assert!(pflex(home.path(), &format!("man-pages {}", home.path().display())).status.success());
+    let exists = |page: &str| home.path().join(page).exists();
+    assert!(exists("pflex-context-use.1") && exists("pflex-volume-list.1"));
+    assert!(!exists("pflex-help.1") && !exists("pflex-volume-help.1"));
+}
+
+#[test]
+fn contexts_are_listed_without_credentials_and_selected() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    let list = || serde_json::from_slice::<serde_json::Value>(&pflex(home, "context ls -o json").stdout).expect("JSON");
+    assert_eq!(list(), serde_json::json!([]));
+    std::fs::create_dir_all(home.join(".config/pflex")).unwrap();
+    let file = "current = 'a'\n[contexts.a]\nmdm = ['a:1']\n\
+                [contexts.b]\nmdm = ['b:1', 'b:2']\ntls = '/ca'\nconsole = 'https://alice:secret@c:8443?key=secret'\n";
+    std::fs::write(home.join(".config/pflex/config.toml"), file).unwrap();
+    let with_current = |current: &str| {
+        serde_json::json!([
+            {"name": "a", "current": current == "a", "mdm": ["a:1"], "tls": null, "console": null},
+            {"name": "b", "current": current == "b", "mdm": ["b:1", "b:2"], "tls": "/ca", "console": "https://c:8443"},
+        ])
+    };
+    assert_refused(home, "context use c", 3, &["no context c", "pflex context list"]);
+    assert_eq!(list(), with_current("a"));
+    assert_eq!(text(&pflex(home, "context use b").stderr), "the current context is now b (was a)\n");
+    assert_eq!(list(), with_current("b"));
 }
 
 #[test]

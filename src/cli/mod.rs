@@ -7,6 +7,7 @@ mod attach;
 mod auth;
 mod cluster;
 mod config_check;
+mod context;
 mod health;
 mod help;
 mod label;
@@ -22,7 +23,7 @@ mod volume;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, Parser as _, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Subcommand};
 use clap_complete::CompleteEnv;
 use pflex_common::net::TlsContext;
 use uuid::Uuid;
@@ -45,7 +46,6 @@ use crate::{
     name = "pflex",
     version,
     arg_required_else_help = true,
-    disable_help_subcommand = true,
     after_help = "Examples:\n  pflex up                                 start a whole cluster on this host\n  \
                   pflex volume create db --size 10GiB      make a volume\n  \
                   pflex volume map db sdc1                 show it to a client\n  \
@@ -132,6 +132,9 @@ enum Command {
     Settings(settings::Args),
     /// Show or change the log filters of running processes.
     LogLevel(log_level::Args),
+    /// List the saved clusters, and select the one that commands use.
+    #[command(subcommand, after_help = "Examples:\n  pflex context list\n  pflex context use prod")]
+    Context(context::Verb),
     /// Log in to a cluster.
     Login(auth::login::LoginArgs),
     /// Log out.
@@ -162,13 +165,21 @@ enum Command {
     Config(config_check::Verb),
     /// Collect state, configurations, logs, versions and metrics into one archive.
     SupportBundle(support_bundle::Args),
+    /// Print the version of this program.
+    #[command(after_help = "Example:\n  pflex version -o json")]
+    Version,
+}
+
+/// The command tree, with its aliases.
+fn command() -> clap::Command {
+    help::aliases::add(Cli::command())
 }
 
 /// Parses the arguments, runs the command and reports its failure. Serves a shell's completion request instead if there
 /// is one.
 pub(crate) fn main() -> ExitCode {
-    CompleteEnv::with_factory(Cli::command).var(help::completion_script::VARIABLE).bin("pflex").complete();
-    let cli = match Cli::try_parse() {
+    CompleteEnv::with_factory(command).var(help::completion_script::VARIABLE).bin("pflex").complete();
+    let cli = match command().try_get_matches().and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => cli,
         Err(error) => return help::usage_errors::report(&error),
     };
@@ -203,7 +214,9 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::Mgmt(args) => done(daemon::mgmt(args)),
         Command::Attachd(args) => done(daemon::attachd(&args)),
         Command::Completions(args) => done(help::completion_script::run(args)),
-        Command::ManPages(args) => done(help::man_pages::run(&args, Cli::command())),
+        Command::ManPages(args) => done(help::man_pages::run(&args, self::command())),
+        Command::Version => done(help::version::run(options.output.unwrap_or(Format::Table))),
+        Command::Context(verb) => done(env(Target::default()).block_on(async |env| context::run(verb, env).await)),
         Command::Setup(verb) => done(setup::run(verb, &options)),
         Command::Config(verb) => config_check::run(verb, &options),
         Command::SupportBundle(args) => {
@@ -290,7 +303,7 @@ impl CommandEnv {
             .enable_all()
             .build()
             .map_err(|error| Failure::io("start the runtime", error))?;
-        let outcome = self.trace.run_traced(Cli::command, || runtime.block_on(verb(&self)));
+        let outcome = self.trace.run_traced(command, || runtime.block_on(verb(&self)));
         // Do not wait for the runtime's threads: an interrupted export or import may leave one blocked on a pipe.
         runtime.shutdown_background();
         // Name the selected cluster in the error: with several configured, the user may have meant another one.
@@ -318,11 +331,13 @@ impl CommandEnv {
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser as _;
+
     use super::*;
 
     #[test]
     fn the_command_line_is_consistent() {
-        Cli::command().debug_assert();
+        command().debug_assert();
     }
 
     /// Extracts the example commands from a help text, without shell pipes and redirections.
@@ -369,6 +384,8 @@ mod tests {
             }
             let name = command.get_name();
             let flags: &[&str] = match name {
+                // Contexts come from a local file, so there is no stale read.
+                "list" if path.ends_with(" context") => &["watch"],
                 "list" | "show" | "status" | "health" | "history" | "topology" | "chunks" => &["watch", "stale"],
                 "create" | "add" => &["if_not_exists"],
                 "delete" | "remove" | "resize" | "down" => &["yes", "dry_run"],

@@ -1,5 +1,5 @@
 //! Context names for clusters of `up`: `local` for the default directory, and the directory's path for any other. So
-//! names never collide, and only `up` changes the current context.
+//! names never collide, and `down` never selects another cluster.
 //!
 //! While the default directory has no cluster, `local` is also an alias of the cluster started last, for scripts that
 //! know no other name.

@@ -20,7 +20,9 @@ pub(crate) struct Args {
     dir: PathBuf,
 }
 
-pub(crate) fn run(args: &Args, mut program: Command) -> Result<(), Failure> {
+pub(crate) fn run(args: &Args, program: Command) -> Result<(), Failure> {
+    // `help` repeats the command tree below every command, which would add hundreds of empty pages.
+    let mut program = program.disable_help_subcommand(true);
     program.build();
     let written = fs::create_dir_all(&args.dir).and_then(|()| write(&program, &args.dir));
     written.map_err(|error| Failure::io(format!("write manual pages to {}", args.dir.display()), error))

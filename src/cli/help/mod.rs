@@ -1,6 +1,8 @@
-//! Shell completion, manual pages and usage errors.
+//! Aliases, shell completion, manual pages, usage errors and the version.
 
+pub(super) mod aliases;
 pub(super) mod completion_script;
 pub(super) mod man_pages;
 pub(super) mod name_completion;
 pub(super) mod usage_errors;
+pub(super) mod version;

@@ -9,7 +9,8 @@ pub(super) mod set_copies;
 
 use clap::{Subcommand, ValueEnum};
 use pflex_proto::pb::{
-    CreatePoolRequest, DeleteRequest, ListRequest, Pool, PoolRow, RenameKind, WritePolicy, admin_client::AdminClient,
+    CreatePoolRequest, DeleteRequest, EntityKind, ListRequest, Pool, PoolRow, RenameKind, WritePolicy,
+    admin_client::AdminClient,
 };
 
 use super::{
@@ -18,6 +19,7 @@ use super::{
     shared::{
         generic_subcommands::{self, ObjectKind},
         id_to_name_lookup::{Names, freshness},
+        label_selector::ListArgs,
         watch_and_stale_flags::ViewArgs,
     },
 };
@@ -72,7 +74,7 @@ pub(super) enum Verb {
     #[command(after_help = "Example:\n  pflex pool list -o wide")]
     List {
         #[command(flatten)]
-        view: ViewArgs,
+        view: ListArgs,
     },
     /// Show a pool.
     #[command(after_help = "Example:\n  pflex pool show default -o json")]
@@ -198,6 +200,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 struct Pools;
 
 impl ObjectKind for Pools {
+    const ENTITY: EntityKind = EntityKind::Pool;
     const NOUN: &'static str = "pool";
     const PLURAL: &'static str = "pools";
     const COMMAND: &'static str = "pool";

@@ -1,10 +1,13 @@
 //! Generic `list`, `show`, `rename` and `delete` verbs for named objects such as domains, pools, servers and clients.
 //! Each [`ObjectKind`] defines how its rows are fetched, printed and removed.
 
-use pflex_proto::pb::{DeleteRequest, ListRequest, RenameKind, RenameObjectRequest, topology_client::TopologyClient};
+use pflex_proto::pb::{
+    DeleteRequest, EntityKind, ListRequest, RenameKind, RenameObjectRequest, topology_client::TopologyClient,
+};
 
 use super::{
     id_to_name_lookup::{expect_one, list_all, list_named},
+    label_selector::ListArgs,
     watch_and_stale_flags::ViewArgs,
 };
 use crate::{
@@ -17,6 +20,8 @@ use crate::{
 
 /// A kind of cluster object, such as pool or server, that has the generic list, show, rename and delete commands.
 pub(crate) trait ObjectKind {
+    /// The kind under which the MDM stores the labels of these objects.
+    const ENTITY: EntityKind;
     /// What command-line messages call this kind of cluster object, like "pool".
     const NOUN: &'static str;
     /// The plural that command-line messages use for this kind of cluster object, like "pools".
@@ -40,13 +45,10 @@ pub(crate) trait ObjectKind {
 }
 
 /// Runs `pflex KIND list` for one kind of cluster object, such as pools.
-pub(crate) async fn list<K: ObjectKind>(env: &CommandEnv, session: &Session, view: &ViewArgs) -> Result<(), Failure> {
+pub(crate) async fn list<K: ObjectKind>(env: &CommandEnv, session: &Session, view: &ListArgs) -> Result<(), Failure> {
     let what = format!("list {}", K::PLURAL);
-    view.show(env, async || {
-        let records = K::records(session, &what, list_all(view.freshness())).await?;
-        Ok(Document::List(K::PLURAL, records))
-    })
-    .await
+    let fetch = async || K::records(session, &what, list_all(view.freshness())).await;
+    view.show(env, session, (K::ENTITY, K::PLURAL), fetch).await
 }
 
 /// Runs `pflex KIND show` for one cluster object, such as a pool.

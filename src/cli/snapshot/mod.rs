@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use pflex_proto::pb::{
-    DeleteSnapshotsRequest, MakeWritableRequest, ProtectSnapshotRequest, RestoreVolumeRequest, SnapshotsReply,
-    SnapshotsRequest, Volume, admin_client::AdminClient, snapshots_client::SnapshotsClient,
+    DeleteSnapshotsRequest, EntityKind, MakeWritableRequest, ProtectSnapshotRequest, RestoreVolumeRequest,
+    SnapshotsReply, SnapshotsRequest, Volume, admin_client::AdminClient, snapshots_client::SnapshotsClient,
 };
 
 use super::{
@@ -20,6 +20,7 @@ use super::{
     help::name_completion::NameKind,
     shared::{
         id_to_name_lookup::{Names, expect_one, list_named},
+        label_selector::ListArgs,
         watch_and_stale_flags::ViewArgs,
     },
     transfer::snapshot_diff,
@@ -63,7 +64,7 @@ pub(super) enum Verb {
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
         group: Option<u64>,
         #[command(flatten)]
-        view: ViewArgs,
+        view: ListArgs,
     },
     /// Show a snapshot.
     #[command(after_help = "Example:\n  pflex snapshot show db@monday")]
@@ -132,7 +133,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     match verb {
         Verb::Create(args) => create::run(args, env, &session).await,
         Verb::List { volume, group, view } => {
-            view.show(env, async || {
+            view.show(env, &session, (EntityKind::Volume, "snapshots"), async || {
                 let fresh = view.freshness();
                 let SnapshotsReply { snapshots, levels, .. } =
                     fetch_all_pages(&session, fresh, volume.as_deref().unwrap_or_default(), group).await?;
@@ -144,7 +145,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                     )
                 };
                 let records = records(&session, fresh, &snapshots).await;
-                Ok(Document::List("snapshots", records.into_iter().zip(&snapshots).map(with_details).collect()))
+                Ok(records.into_iter().zip(&snapshots).map(with_details).collect())
             })
             .await
         }

@@ -6,8 +6,8 @@ use clap::Subcommand;
 use pflex_common::monotonic_and_log_time::wall_ms;
 use pflex_mdm::state::model;
 use pflex_proto::pb::{
-    AssignScheduleRequest, Calendar, DeleteRequest, DeleteScheduleRequest, ListRequest, Schedule, SchedulePreview,
-    SetScheduleRequest, snapshots_client::SnapshotsClient,
+    AssignScheduleRequest, Calendar, DeleteRequest, DeleteScheduleRequest, EntityKind, ListRequest, Schedule,
+    SchedulePreview, SetScheduleRequest, snapshots_client::SnapshotsClient,
 };
 
 use crate::{
@@ -17,6 +17,7 @@ use crate::{
         shared::{
             generic_subcommands::{self, ObjectKind},
             id_to_name_lookup::{expect_one, freshness, list_named},
+            label_selector::ListArgs,
             watch_and_stale_flags::ViewArgs,
         },
     },
@@ -82,7 +83,7 @@ pub(crate) enum Verb {
     #[command(after_help = "Example:\n  pflex schedule list")]
     List {
         #[command(flatten)]
-        view: ViewArgs,
+        view: ListArgs,
     },
     /// Show a schedule.
     #[command(after_help = "Example:\n  pflex schedule show hourly")]
@@ -275,6 +276,7 @@ async fn find(session: &Session, name: &str) -> Result<Schedule, Failure> {
 struct Schedules;
 
 impl ObjectKind for Schedules {
+    const ENTITY: EntityKind = EntityKind::Schedule;
     const NOUN: &'static str = "schedule";
     const PLURAL: &'static str = "schedules";
     const COMMAND: &'static str = "schedule";

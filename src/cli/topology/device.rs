@@ -4,7 +4,7 @@ use clap::Subcommand;
 use pflex_proto::{
     ids::DeviceUuid,
     pb::{
-        AssignDeviceRequest, Device, RemoveDeviceRequest, ResetDeviceRequest, admin_client::AdminClient,
+        AssignDeviceRequest, Device, EntityKind, RemoveDeviceRequest, ResetDeviceRequest, admin_client::AdminClient,
         recovery_client::RecoveryClient, topology_client::TopologyClient,
     },
 };
@@ -16,6 +16,7 @@ use crate::{
         help::name_completion::NameKind,
         shared::{
             id_to_name_lookup::{Names, list_all, list_named},
+            label_selector::ListArgs,
             watch_and_stale_flags::ViewArgs,
         },
     },
@@ -43,7 +44,7 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "NAME", add = NameKind::Servers.candidates())]
         sds: Option<String>,
         #[command(flatten)]
-        view: ViewArgs,
+        view: ListArgs,
     },
     /// Show live IOPS, throughput, latency and usage of devices, as reported by their servers.
     #[command(
@@ -184,8 +185,8 @@ async fn find(session: &Session, id: u32) -> Result<Record, Failure> {
     })
 }
 
-async fn list(env: &CommandEnv, session: &Session, sds: Option<String>, view: &ViewArgs) -> Result<(), Failure> {
-    view.show(env, async || {
+async fn list(env: &CommandEnv, session: &Session, sds: Option<String>, view: &ListArgs) -> Result<(), Failure> {
+    view.show(env, session, (EntityKind::Device, "devices"), async || {
         let fresh = view.freshness();
         let pools = Names::pools(session, fresh).await?;
         let request = sds.as_ref().map_or_else(|| list_all(fresh), |name| list_named(fresh, name));
@@ -195,7 +196,7 @@ async fn list(env: &CommandEnv, session: &Session, sds: Option<String>, view: &V
             let server = row.sds.as_ref().map(|sds| sds.name.as_str()).unwrap_or_default();
             records.extend(row.devices.iter().map(|device| record(device, server, &pools)));
         }
-        Ok(Document::List("devices", records))
+        Ok(records)
     })
     .await
 }

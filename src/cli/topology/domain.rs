@@ -1,7 +1,9 @@
 //! `pflex domain`: manages protection domains. All replicas of a pool stay within one domain.
 
 use clap::Subcommand;
-use pflex_proto::pb::{CreateDomainRequest, DeleteRequest, Domain, ListRequest, RenameKind, admin_client::AdminClient};
+use pflex_proto::pb::{
+    CreateDomainRequest, DeleteRequest, Domain, EntityKind, ListRequest, RenameKind, admin_client::AdminClient,
+};
 
 use crate::{
     cli::{
@@ -10,6 +12,7 @@ use crate::{
         shared::{
             generic_subcommands::{self, ObjectKind},
             id_to_name_lookup::freshness,
+            label_selector::ListArgs,
             watch_and_stale_flags::ViewArgs,
         },
     },
@@ -42,7 +45,7 @@ pub(crate) enum Verb {
     #[command(after_help = "Example:\n  pflex domain list -o name")]
     List {
         #[command(flatten)]
-        view: ViewArgs,
+        view: ListArgs,
     },
     /// Show a protection domain.
     #[command(after_help = "Example:\n  pflex domain show default")]
@@ -90,6 +93,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 struct Domains;
 
 impl ObjectKind for Domains {
+    const ENTITY: EntityKind = EntityKind::Domain;
     const NOUN: &'static str = "domain";
     const PLURAL: &'static str = "domains";
     const COMMAND: &'static str = "domain";

@@ -3,7 +3,8 @@
 
 use clap::Subcommand;
 use pflex_proto::pb::{
-    CreateFaultSetRequest, DeleteRequest, FaultSetRow, ListRequest, RenameKind, topology_client::TopologyClient,
+    CreateFaultSetRequest, DeleteRequest, EntityKind, FaultSetRow, ListRequest, RenameKind,
+    topology_client::TopologyClient,
 };
 
 use crate::{
@@ -13,6 +14,7 @@ use crate::{
         shared::{
             generic_subcommands::{self, ObjectKind},
             id_to_name_lookup::{Names, freshness},
+            label_selector::ListArgs,
             watch_and_stale_flags::ViewArgs,
         },
     },
@@ -48,7 +50,7 @@ pub(crate) enum Verb {
     #[command(after_help = "Example:\n  pflex fault-set list")]
     List {
         #[command(flatten)]
-        view: ViewArgs,
+        view: ListArgs,
     },
     /// Show a fault set.
     #[command(after_help = "Example:\n  pflex fault-set show rack1")]
@@ -97,6 +99,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 struct FaultSets;
 
 impl ObjectKind for FaultSets {
+    const ENTITY: EntityKind = EntityKind::FaultSet;
     const NOUN: &'static str = "fault set";
     const PLURAL: &'static str = "fault sets";
     const COMMAND: &'static str = "fault-set";

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use clap::Subcommand;
 use pflex_proto::pb::{
-    ApproveSdcRequest, ComponentKind, CreateSdcRequest, DeleteRequest, ListRequest, RenameKind, SdcRow,
+    ApproveSdcRequest, ComponentKind, CreateSdcRequest, DeleteRequest, EntityKind, ListRequest, RenameKind, SdcRow,
     admin_client::AdminClient,
 };
 
@@ -17,6 +17,7 @@ use crate::{
         shared::{
             generic_subcommands::{self, ObjectKind},
             id_to_name_lookup::freshness,
+            label_selector::ListArgs,
             watch_and_stale_flags::ViewArgs,
         },
         volume::wait_for_revocation,
@@ -45,7 +46,7 @@ pub(crate) enum Verb {
     #[command(after_help = "Example:\n  pflex sdc list")]
     List {
         #[command(flatten)]
-        view: ViewArgs,
+        view: ListArgs,
     },
     /// Show a storage client.
     #[command(after_help = "Example:\n  pflex sdc show sdc1")]
@@ -144,6 +145,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 struct Clients;
 
 impl ObjectKind for Clients {
+    const ENTITY: EntityKind = EntityKind::Sdc;
     const NOUN: &'static str = "client";
     const PLURAL: &'static str = "clients";
     const COMMAND: &'static str = "sdc";

@@ -2,7 +2,8 @@
 
 use clap::Subcommand;
 use pflex_proto::pb::{
-    ComponentKind, CreateSdsRequest, DeleteRequest, ListRequest, RenameKind, SdsRow, admin_client::AdminClient,
+    ComponentKind, CreateSdsRequest, DeleteRequest, EntityKind, ListRequest, RenameKind, SdsRow,
+    admin_client::AdminClient,
 };
 
 use super::{drain, maintenance};
@@ -14,6 +15,7 @@ use crate::{
         shared::{
             generic_subcommands::{self, ObjectKind},
             id_to_name_lookup::{Names, freshness},
+            label_selector::ListArgs,
             watch_and_stale_flags::ViewArgs,
         },
     },
@@ -41,7 +43,7 @@ pub(crate) enum Verb {
     #[command(after_help = "Example:\n  pflex sds list --watch")]
     List {
         #[command(flatten)]
-        view: ViewArgs,
+        view: ListArgs,
     },
     /// Show a storage server.
     #[command(after_help = "Example:\n  pflex sds show sds1")]
@@ -134,6 +136,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 struct Servers;
 
 impl ObjectKind for Servers {
+    const ENTITY: EntityKind = EntityKind::Sds;
     const NOUN: &'static str = "server";
     const PLURAL: &'static str = "servers";
     const COMMAND: &'static str = "sds";

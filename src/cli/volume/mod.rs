@@ -1,6 +1,7 @@
 //! `pflex volume`: manages volumes and their mappings to clients.
 
 mod chunk_placement;
+mod delete;
 mod map_and_access_limit;
 mod move_and_flatten;
 mod output_record;
@@ -21,7 +22,7 @@ use pflex_common::{
     volume_wrapping_keys::{ClientKey, KeyError, KeyRing},
 };
 use pflex_proto::pb::{
-    CloneVolumeRequest, CreateVolumeRequest, DeleteRequest, LimitMappingRequest, MapVolumeIfRequest, RenameRequest,
+    CloneVolumeRequest, CreateVolumeRequest, EntityKind, LimitMappingRequest, MapVolumeIfRequest, RenameRequest,
     ResizeVolumeRequest, ShrinkVolumeRequest, TokenMode, Volume, admin_client::AdminClient,
     snapshots_client::SnapshotsClient,
 };
@@ -32,6 +33,7 @@ use super::{
     help::name_completion::NameKind,
     shared::{
         id_to_name_lookup::{expect_one, list_all, list_named},
+        label_selector::ListArgs,
         watch_and_stale_flags::{ViewArgs, WatchArgs},
     },
     snapshot,
@@ -108,10 +110,10 @@ pub(super) enum Verb {
         name: String,
     },
     /// List the volumes, without their snapshots.
-    #[command(after_help = "Example:\n  pflex volume list -o json")]
+    #[command(after_help = "Examples:\n  pflex volume list -o json\n  pflex volume list -l owner=billing,tier!=gold")]
     List {
         #[command(flatten)]
-        view: ViewArgs,
+        view: ListArgs,
     },
     /// Show a volume.
     #[command(after_help = "Example:\n  pflex volume show db")]
@@ -222,11 +224,11 @@ pub(super) enum Verb {
         #[arg(long)]
         yes: bool,
     },
-    /// Delete a volume and its data.
-    #[command(after_help = "Example:\n  pflex volume delete db --yes")]
+    /// Delete volumes and their data. If one cannot be deleted, the others still are.
+    #[command(after_help = "Examples:\n  pflex volume delete db --yes\n  pflex volume delete test1 test2 --dry-run")]
     Delete {
-        #[arg(add = NameKind::Volumes.candidates())]
-        name: String,
+        #[arg(required = true, value_name = "NAME", add = NameKind::Volumes.candidates())]
+        names: Vec<String>,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
@@ -294,7 +296,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Move(args) => move_and_flatten::move_volume(env, &session, args).await,
         Verb::Flatten(args) => move_and_flatten::flatten(env, &session, args).await,
         Verb::List { view } => {
-            view.show(env, async || {
+            view.show(env, &session, (EntityKind::Volume, "volumes"), async || {
                 let fresh = view.freshness();
                 let names = Lookup::load(&session, fresh).await?;
                 let mut reply = mdm_read!(session, "list volumes", fresh, AdminClient.list_volumes(list_all(fresh)))?;
@@ -305,7 +307,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                     .volumes
                     .iter()
                     .map(|volume| space_usage_columns::with_allocation(names.record(volume), volume));
-                Ok(Document::List("volumes", records.collect()))
+                Ok(records.collect())
             })
             .await
         }
@@ -361,23 +363,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             print(env, &session, &volume).await
         }
         Verb::Unmap { volume, sdc, wait, yes } => unmap::run(env, &session, volume, sdc, (wait, yes)).await,
-        Verb::Delete { name, confirm: args } => {
-            let volume = find(&session, Freshness::Linearizable, "delete", &name).await?;
-            let action = format!("remove volume {name} ({}) and its data", format_size(volume.size_bytes));
-            let (what, request) =
-                (format!("delete volume {name}"), DeleteRequest { request: None, name: name.clone() });
-            let delete = async |session: &Session| mdm_write!(session, &what, AdminClient.delete_volume(request));
-            if run_confirmed(&session, args, &action, &name, delete).await?.is_some() {
-                eprintln!("volume {name} is deleted");
-                if snapshot::list(&session, Freshness::Linearizable, &name, None)
-                    .await
-                    .is_ok_and(|left| !left.is_empty())
-                {
-                    eprintln!("its snapshots stay and keep their space: `pflex snapshot list {name}`");
-                }
-            }
-            Ok(())
-        }
+        Verb::Delete { names, confirm } => delete::run(&session, &names, confirm).await,
         Verb::Export(args) => export::run(args, &session).await,
         Verb::Import(args) => {
             print(env, &session, &import::run(args, &snapshot::with_barrier_timeout(env, &session)).await?).await

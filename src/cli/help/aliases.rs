@@ -1,0 +1,45 @@
+//! The verbs that users of rbd and kubectl type. They are added to the whole command tree, so that a new command has
+//! them too.
+
+use clap::Command;
+
+/// Adds `ls` to every `list`, and `rm` to every `delete` and `remove`, which also stand for each other.
+pub(crate) fn add(command: Command) -> Command {
+    command.mut_subcommands(|verb| {
+        add(match verb.get_name() {
+            "list" => verb.visible_alias("ls"),
+            "delete" => verb.visible_alias("rm").alias("remove"),
+            "remove" => verb.visible_alias("rm").alias("delete"),
+            _ => verb,
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks the aliases below `command`, and returns how many it checked.
+    fn check(command: &Command) -> usize {
+        let mut checked = 0;
+        for verb in command.get_subcommands() {
+            let aliases: &[&str] = match verb.get_name() {
+                "list" => &["ls"],
+                "delete" | "remove" => &["rm", "delete", "remove"],
+                _ => &[],
+            };
+            for alias in aliases {
+                let found = command.find_subcommand(alias).map(Command::get_name);
+                assert_eq!(found, Some(verb.get_name()), "{} {alias}", command.get_name());
+            }
+            checked += aliases.len() + check(verb);
+        }
+        checked
+    }
+
+    #[test]
+    fn every_list_has_ls_and_every_delete_and_remove_has_rm() {
+        let checked = check(&crate::cli::command());
+        assert!(checked >= 50, "only {checked} aliases were checked");
+    }
+}
