@@ -73,8 +73,20 @@ pub(crate) fn freshness(request: &ListRequest) -> Freshness {
 
 /// Returns the single row that the MDM listed for an object's name, or a "not found" error if there is none.
 pub(crate) fn expect_one<T>(rows: Vec<T>, kind: &str, name: &str) -> Result<T, Failure> {
-    rows.into_iter().next().ok_or_else(|| {
+    // For an empty name the MDM lists every object.
+    rows.into_iter().next().filter(|_| !name.is_empty()).ok_or_else(|| {
         Failure::new(crate::error::Exit::NotFound, format!("{kind} {name} does not exist"))
             .remedy(format!("see `pflex {kind} list`"))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_name_matches_no_object() {
+        assert_eq!(expect_one(vec![1], "volume", "db").ok(), Some(1));
+        assert!(expect_one(vec![1, 2], "volume", "").is_err());
+    }
 }
