@@ -6,6 +6,7 @@ mod cli_console_api_parity;
 mod cluster_and_client_fixture;
 #[path = "../kit/mod.rs"]
 mod kit;
+mod openapi;
 mod schedules;
 
 use std::thread;

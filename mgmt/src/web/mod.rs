@@ -2,6 +2,7 @@
 //! content.
 
 mod action;
+mod api_collections;
 mod assets;
 mod backup_download;
 mod headers_and_conn_limits;
@@ -117,7 +118,8 @@ fn routes() -> Routes {
         .route("/api/v1/tokens/audit", get(rest_api_handlers::audit))
         .route(backup_download::PATH, get(backup_download::download))
         .route("/api/v1/openapi.json", get(async || axum::Json(openapi::document())))
-        .route(ACTION, post(rest_api_handlers::perform));
+        .route("/api/v1/snapshots", get(rest_api_handlers::snapshots))
+        .route(ACTION, post(rest_api_handlers::perform).get(rest_api_handlers::object));
     for list in List::ALL {
         routes = routes
             .route(
@@ -137,6 +139,7 @@ fn routes() -> Routes {
 }
 
 /// The API route shared by all console actions; `{list}/{verb}` is the action's path in the action table.
+/// A GET reads the object that the last segment names: a route of its own would hide the list's actions.
 const ACTION: &str = "/api/v1/{list}/{verb}";
 
 pub(crate) fn percent_encode(text: &str) -> String {

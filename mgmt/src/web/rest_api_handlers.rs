@@ -7,11 +7,12 @@ use axum::{
     Json,
     extract::{
         Path, Query, State,
-        rejection::{JsonRejection, QueryRejection},
+        rejection::{JsonRejection, PathRejection, QueryRejection},
     },
     http::{HeaderMap, StatusCode, header},
     response::{IntoResponse as _, Response},
 };
+use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{AuditTokensRequest, WhyRequest, insight_client::InsightClient, tokens_client::TokensClient};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -19,6 +20,7 @@ use serde_json::{Value, json};
 use super::{
     App,
     action::{ACTIONS, ActionError, ActionParams},
+    api_collections::{self, Collection},
     lists::{List, table},
     page::{
         lists_and_form_submission::{action_error_status, mdm_error_status},
@@ -34,6 +36,8 @@ use crate::{
 };
 
 const CSRF_HEADER: &str = "x-csrf-token";
+/// The action whose response has the new API key's secret.
+pub(super) const CREATE_KEY: &str = "keys/create";
 
 /// Builds the JSON error response of the console's REST API.
 pub(crate) fn error_response(status: StatusCode, why: &str) -> Response {
@@ -45,16 +49,65 @@ pub(super) async fn list(
     list: List,
     State(app): State<Arc<App>>,
     viewer: Viewer,
-    Query(query): Query<table::Query>,
+    query: Result<Query<table::Query>, QueryRejection>,
 ) -> Response {
-    let table = match list.table(&app, &viewer, "").await {
-        Ok(table) => table.filter_and_sort(&query),
+    match query {
+        Ok(Query(query)) => table_response(Collection::List(list), list.table(&app, &viewer, "").await, &query),
+        Err(error) => error_response(error.status(), &error.body_text()),
+    }
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+pub(super) struct SnapshotSource {
+    volume: String,
+}
+
+/// Serves the list of snapshots, of all volumes or of one.
+pub(super) async fn snapshots(
+    viewer: Viewer,
+    source: Result<Query<SnapshotSource>, QueryRejection>,
+    query: Result<Query<table::Query>, QueryRejection>,
+) -> Response {
+    match (source, query) {
+        (Ok(source), Ok(query)) => {
+            table_response(Collection::Snapshots, api_collections::snapshots(&viewer, &source.volume).await, &query)
+        }
+        (Err(error), _) | (_, Err(error)) => error_response(error.status(), &error.body_text()),
+    }
+}
+
+/// Serves one object of a collection, with the keys of its row in the list.
+pub(super) async fn object(
+    State(app): State<Arc<App>>,
+    viewer: Viewer,
+    path: Result<Path<(String, String)>, PathRejection>,
+) -> Response {
+    let (segment, name) = match path {
+        Ok(Path(path)) => path,
+        Err(error) => return error_response(error.status(), &error.body_text()),
+    };
+    let Some(collection) = Collection::find(&segment).filter(|collection| collection.has_names()) else {
+        return error_response(StatusCode::NOT_FOUND, "no such API path; see /api/v1/openapi.json");
+    };
+    match collection.object(&app, &viewer, &name).await {
+        Ok(Some(object)) => Json(object).into_response(),
+        Ok(None) => {
+            error_response(StatusCode::NOT_FOUND, &format!("{} “{name}” does not exist", collection.singular()))
+        }
+        Err(error) => error_response(mdm_error_status(&error), &explain(&error)),
+    }
+}
+
+fn table_response(collection: Collection, table: Result<table::Table, MdmError>, query: &table::Query) -> Response {
+    let table = match table {
+        Ok(table) => table.filter_and_sort(query),
         Err(error) => return error_response(mdm_error_status(&error), &explain(&error)),
     };
     let mut response = match query.format.as_str() {
         "" | "json" => Json(table.json()).into_response(),
         "csv" => {
-            let name = format!("attachment; filename=\"pflex-{}.csv\"", list.path().trim_start_matches('/'));
+            let name = format!("attachment; filename=\"pflex-{}.csv\"", collection.segment());
             let kind = "text/csv; charset=utf-8".to_owned();
             ([(header::CONTENT_TYPE, kind), (header::CONTENT_DISPOSITION, name)], table.csv()).into_response()
         }
@@ -149,7 +202,11 @@ pub(super) async fn samples(
     }
 }
 
-pub(super) async fn why(_: State<Arc<App>>, viewer: Viewer, Query(params): Query<Object>) -> Response {
+pub(super) async fn why(_: State<Arc<App>>, viewer: Viewer, params: Result<Query<Object>, QueryRejection>) -> Response {
+    let params = match params {
+        Ok(Query(params)) => params,
+        Err(error) => return error_response(error.status(), &error.body_text()),
+    };
     let request = WhyRequest { stale: false, object: params.object };
     match mdm_read!(viewer.caller, InsightClient.why(request)) {
         Ok(reply) => {
@@ -182,11 +239,26 @@ pub(super) async fn perform(
     let outcome = match (viewer.is_csrf_valid(proof), ActionParams::from_json(body)) {
         (false, _) => Err(ActionError::Csrf),
         (true, Err(refusal)) => Err(refusal),
-        (true, Ok(params)) => super::action::run(action, &app, &viewer, &params, &query.into()).await,
+        (true, Ok(params)) => {
+            super::action::run(action, &app, &viewer, &params, &query.into()).await.map(|done| (done, params))
+        }
     };
-    match outcome {
-        Ok(done) if done.warnings.is_empty() => Json(json!({"done": done.text})).into_response(),
-        Ok(done) => Json(json!({"done": done.text, "warnings": done.warnings})).into_response(),
-        Err(refusal) => error_response(action_error_status(&refusal), &refusal.to_string()),
+    let (mut done, params) = match outcome {
+        Ok(outcome) => outcome,
+        Err(refusal) => return error_response(action_error_status(&refusal), &refusal.to_string()),
+    };
+    let mut body = json!({"done": done.text});
+    if action.path == CREATE_KEY {
+        // The action's message ends with the secret, which cannot be read again.
+        body["key"] = json!(done.text.rsplit(' ').next());
     }
+    match api_collections::created_object(action, &app, &viewer, &params).await {
+        Some(Ok(object)) => body["object"] = object,
+        Some(Err(warning)) => done.warnings.push(warning),
+        None => {}
+    }
+    if !done.warnings.is_empty() {
+        body["warnings"] = json!(done.warnings);
+    }
+    Json(body).into_response()
 }

@@ -199,7 +199,7 @@ impl List {
         }
     }
 
-    const fn columns(self) -> &'static [Column] {
+    pub(crate) const fn columns(self) -> &'static [Column] {
         match self {
             Self::Volumes => &[
                 ("name", "Name"),
