@@ -6,6 +6,7 @@ mod cli_console_api_parity;
 mod cluster_and_client_fixture;
 #[path = "../kit/mod.rs"]
 mod kit;
+mod migration;
 mod openapi;
 mod schedules;
 
@@ -65,6 +66,7 @@ fn objects_are_as_clients_expect_them() {
     bad_input_is_named(&api);
     capacity_is_exact(&api);
     mappings_keep_their_conditions(&api);
+    thresholds_are_those_of_the_cluster(&api);
     settings_are_kept_or_refused(&api);
     for kind in "System ProtectionDomain StoragePool FaultSet Sds Device Sdc Volume VTree".split(' ') {
         for link in api.object(kind, &api.ids(kind)[0])["links"].as_array().unwrap() {
@@ -160,6 +162,26 @@ fn mappings_keep_their_conditions(api: &Gateway) {
     refused(act("removeVolume", json!({})), 79, "Could not find the volume");
 }
 
+fn thresholds_are_those_of_the_cluster(api: &Gateway) {
+    assert!(api.user("create ada --role admin", PASSWORD));
+    let admin = basic("", &api.login("ada", PASSWORD));
+    let set = |user: &str, kind: &str, high: u32| {
+        let body = json!({ "capacityAlertHighThresholdPercent": high, "capacityAlertCriticalThresholdPercent": "90" });
+        let path = format!("/api/instances/{kind}::{}/action/setCapacityAlertThresholds", api.ids(kind)[0]);
+        api.send(user, &path, Some(&body.to_string()))
+    };
+    let high = || api.get("types/StoragePool/instances")[0]["capacityAlertHighThreshold"].take();
+    ok(set(&api.operator, "StoragePool", 80));
+    assert_eq!(set(&api.operator, "StoragePool", 70).0, 403);
+    refused(set(&admin, "StoragePool", 101), 1, "pool.filling_percent");
+    ok(set(&admin, "StoragePool", 70));
+    assert_eq!(high(), 70);
+    api.cluster.expect(0, "pool create second --domain default");
+    refused(set(&admin, "StoragePool", 60), 1, "one of several pools");
+    ok(set(&admin, "System", 60));
+    assert_eq!(high(), 60);
+}
+
 fn settings_are_kept_or_refused(api: &Gateway) {
     let domain = api.create("ProtectionDomain", json!({ "name": "east" }));
     let new_pool = |name, spare| json!({ "name": name, "protectionDomainId": domain, "sparePercentage": spare });
@@ -249,6 +271,36 @@ fn snapshots_are_volumes_with_the_data_of_their_moment() {
     assert_eq!(api.ids("Volume"), [demo.as_str(), &native]);
     ok(api.post_action("Volume", &native, "setSnapshotSecurity", json!({ "retentionPeriodInMin": "60" })));
     refused(remove(&native, "ONLY_ME"), 1, "protected");
+    a_grown_snapshot_can_be_secure(&api, demo);
+}
+
+/// Terraform takes a read-only snapshot, sets its size, and then its retention.
+fn a_grown_snapshot_can_be_secure(api: &Gateway, source: &str) {
+    let body = json!({ "snapshotDefs": [{ "volumeId": source }], "accessModeLimit": "ReadOnly" });
+    let taken = ok(api.post("instances/System/action/snapshotVolumes", body));
+    let id = text(&taken["volumeIdList"][0]);
+    let act = |action: &str, body: Value| api.post_action("Volume", &id, action, body);
+    let retain = |minutes: u32| act("setSnapshotSecurity", json!({ "retentionPeriodInMin": minutes }));
+    let limit = |mode: &str| act("setVolumeAccessModeLimit", json!({ "accessModeLimit": mode }));
+    let expiry = || number(&api.object("Volume", &id), "secureSnapshotExpTime");
+    ok(act("setVolumeSize", json!({ "sizeInGB": 8 })));
+    ok(limit("ReadWrite"));
+    refused(retain(60), 1, "writable");
+    ok(limit("ReadOnly"));
+    ok(retain(60));
+    let first = expiry();
+    ok(act("setVolumeName", json!({ "newName": "grown" })));
+    ok(retain(120));
+    assert!(first > 0 && expiry() >= first + 3_600);
+    let listed = ok(api.post("types/Volume/instances/action/queryBySelectedIds", json!({ "ids": [id] })));
+    assert_eq!(listed[0]["secureSnapshotExpTime"], expiry());
+    refused(retain(1), 1, "cannot be shortened");
+    refused(limit("ReadWrite"), 1, "protected");
+    refused(act("overwriteVolumeContent", json!({ "srcVolumeId": source })), 1, "protected");
+    refused(act("removeVolume", json!({})), 1, "protected");
+    refused(act("removeVolume", json!({ "removeMode": "INCLUDING_DESCENDANTS" })), 1, "nothing was removed");
+    let group = json!({ "snapGroupId": taken["snapshotGroupId"] });
+    refused(api.post("instances/System/action/removeConsistencyGroupSnapshots", group), 1, "protected");
 }
 
 #[test]

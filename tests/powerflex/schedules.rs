@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::{
     SMALL,
-    cluster_and_client_fixture::{Gateway, ok, text},
+    cluster_and_client_fixture::{Gateway, ok, refused, text},
 };
 
 fn post(api: &Gateway, token: &str, action: &str, body: Value) -> Value {
@@ -43,4 +43,40 @@ fn the_console_manages_schedules_and_the_gateway_keeps_their_calendars() {
     }
     done("volumes/undelete", json!({"snapshot": "db@safe"}));
     api.cluster.expect(0, "volume show db");
+    a_paused_policy_keeps_its_sources_off_the_schedule(&api, &token);
+}
+
+fn a_paused_policy_keeps_its_sources_off_the_schedule(api: &Gateway, token: &str) {
+    let mut body = json!({"autoSnapshotCreationCadenceInMin": 60, "numOfRetainedSnapshotsPerLevel": [2]});
+    (body["name"], body["paused"], body["secureSnapshots"]) = (json!("p"), json!("true"), json!("true"));
+    refused(api.post("types/SnapshotPolicy/instances", body.clone()), 1, "secureSnapshots");
+    body["secureSnapshots"] = json!("false");
+    let id = api.create("SnapshotPolicy", body);
+    let act = |action, body| ok(api.post_action("SnapshotPolicy", &id, action, body));
+    let source = |name: &str| json!({"sourceVolumeId": api.get(&format!("types/Volume/instances/getByName::{name}"))});
+    // The policy's state and number of sources, and whether the MDM's schedule has the volume `demo`.
+    let state = || {
+        let policy = api.object("SnapshotPolicy", &id);
+        let sources = api.get(&format!("instances/SnapshotPolicy::{id}/relationships/SourceVolume"));
+        assert_eq!(policy["numOfSourceVolumes"], sources.as_array().unwrap().len());
+        let scheduled = api.send_to_console(token, "schedules", None)[0]["volumes"].to_string();
+        json!([policy["snapshotPolicyState"], policy["numOfSourceVolumes"], scheduled.contains("demo")])
+    };
+    act("addSourceVolumeToSnapshotPolicy", source("demo"));
+    act("addSourceVolumeToSnapshotPolicy", source("db"));
+    refused(
+        api.post_action("SnapshotPolicy", &id, "addSourceVolumeToSnapshotPolicy", source("db@safe")),
+        1,
+        "read-only",
+    );
+    assert_eq!(state(), json!(["Paused", 2, false]));
+    act("resumeSnapshotPolicy", json!({}));
+    assert_eq!(state(), json!(["Active", 2, true]));
+    for _ in 0..2 {
+        act("pauseSnapshotPolicy", json!({}));
+        assert_eq!(state(), json!(["Paused", 2, false]));
+    }
+    act("removeSourceVolumeFromSnapshotPolicy", source("demo"));
+    act("resumeSnapshotPolicy", json!({}));
+    assert_eq!(state(), json!(["Active", 1, false]));
 }

@@ -7,8 +7,8 @@ use pflex_proto::{
     grpc_error_status::Reason,
     pb::{
         self, ListRequest, UserRole, admin_client::AdminClient, cluster_client::ClusterClient,
-        insight_client::InsightClient, properties_client::PropertiesClient, snapshots_client::SnapshotsClient,
-        topology_client::TopologyClient,
+        insight_client::InsightClient, properties_client::PropertiesClient, relocation_client::RelocationClient,
+        snapshots_client::SnapshotsClient, topology_client::TopologyClient,
     },
 };
 use tokio::sync::OwnedRwLockReadGuard;
@@ -42,6 +42,12 @@ pub(super) mod label {
     pub(in crate::powerflex_api) const ANCESTOR_LABEL: &str = "powerflex.ancestor";
     /// The label that marks a snapshot schedule whose snapshots may be mapped read-write.
     pub(in crate::powerflex_api) const WRITABLE_LABEL: &str = "powerflex.writable";
+    /// The label that stores the number of the tree that a volume was in when its last migration began.
+    pub(in crate::powerflex_api) const SOURCE_VTREE_LABEL: &str = "powerflex.source-vtree";
+    /// The label that marks the schedule of a paused snapshot policy.
+    pub(in crate::powerflex_api) const PAUSED_LABEL: &str = "powerflex.paused";
+    /// The label on a source volume of a paused snapshot policy. It stores the number of the schedule to return to.
+    pub(in crate::powerflex_api) const PAUSED_POLICY_LABEL: &str = "powerflex.paused-policy";
 }
 
 pub(super) struct RequestContext {
@@ -63,13 +69,26 @@ impl Properties {
         self.0.get(&number.into())?.labels.get(key).map(String::as_str)
     }
 
+    /// Returns the value of a label that stores an MDM object number.
+    pub(super) fn number(&self, object: u64, key: &str) -> Option<u64> {
+        self.label(object, key)?.parse().ok()
+    }
+
+    /// Returns the snapshot policy of each source volume: its schedule, or else the paused one that it will return to.
+    pub(super) fn source_policies(&self, schedules: &[pb::Schedule]) -> HashMap<u64, Id> {
+        let paused = self.0.keys().filter_map(|id| Some((*id, self.number(*id, label::PAUSED_POLICY_LABEL)?)));
+        let paused = paused.filter(|(_, policy)| schedules.iter().any(|schedule| schedule.id == *policy));
+        let assigned = schedules.iter().flat_map(|it| it.volumes.keys().map(|volume| (*volume, it.id)));
+        paused.chain(assigned).map(|(volume, policy)| (volume, Kind::SnapshotPolicy.id(policy))).collect()
+    }
+
     pub(super) fn is_read_only(&self, volume: &pb::Volume) -> bool {
         self.0.get(&volume.id).is_some_and(|row| row.read_only)
     }
 
     /// Returns the id of the volume that this snapshot was taken from.
     pub(super) fn ancestor(&self, volume: &pb::Volume) -> Option<Id> {
-        let labelled = self.label(volume.id, label::ANCESTOR_LABEL).and_then(|number| number.parse().ok());
+        let labelled = self.number(volume.id, label::ANCESTOR_LABEL);
         Kind::Volume.id_unless_zero(labelled.unwrap_or(volume.snapshot_of))
     }
 }
@@ -105,6 +124,15 @@ impl RequestContext {
         found.ok_or_else(|| Error::not_found(Kind::Volume))
     }
 
+    /// Reads the state of a volume's move; `None` if the volume is gone, or the MDM's release has no moves.
+    pub(super) async fn show_move(&self, id: Id) -> Result<Option<pb::ShowMoveReply>> {
+        match mdm_read!(self.caller, RelocationClient.show_move(pb::ShowMoveRequest { volume: id.reference() })) {
+            Err(error) if error.reason() == Some(Reason::NotFound) => Ok(None),
+            Err(error) if error.code() == Some(tonic::Code::Unimplemented) => Ok(None),
+            shown => Ok(Some(shown?)),
+        }
+    }
+
     pub(super) async fn status(&self) -> Result<pb::ClusterStatus> {
         Ok(mdm_read!(self.caller, ClusterClient.status(pb::ClusterStatusRequest::default()))?)
     }
@@ -131,6 +159,10 @@ impl RequestContext {
             mdm_write!(self.caller, PropertiesClient.set_labels(request))?;
         }
         Ok(())
+    }
+
+    pub(super) async fn remove_label(&self, id: Id, key: &str) -> Result<()> {
+        self.set_labels(id, &[(key, Some(""))]).await
     }
 
     /// Returns the id of the PowerFlex System object, which is the first half of the cluster id.

@@ -22,6 +22,7 @@ mod params;
 mod pending_unmaps;
 mod read;
 mod route;
+mod secure_copy;
 mod signed_login_token;
 
 use std::sync::Arc;

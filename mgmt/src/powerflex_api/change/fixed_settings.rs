@@ -33,27 +33,17 @@ const SWITCHES: &[(Kind, &str, &str, &str)] = &[
     (ProtectionDomain, "disableFglMetadataCache", "fglMetadataCacheEnabled", "false"),
     (Sds, "enableRfcache", "rfcacheEnabled", "true"),
     (Sds, "disableRfcache", "rfcacheEnabled", "false"),
-    (SnapshotPolicy, "pauseSnapshotPolicy", "snapshotPolicyState", "Paused"),
-    (SnapshotPolicy, "resumeSnapshotPolicy", "snapshotPolicyState", "Active"),
 ];
 
 /// PowerFlex actions whose parameters set fields which are fixed in pflex: object kind, action, parameter, and field.
 const SETTERS: &[(Kind, &str, &str, &str)] = &[
     (Volume, "setVolumeUseRmcache", "useRmcache", "useRmcache"),
-    (Volume, "migrateVTree", "destSPId", "storagePoolId"),
     (StoragePool, "setUseRmcache", "useRmcache", "useRmcache"),
     (StoragePool, "setRmcacheWriteHandlingMode", "rmcacheWriteHandlingMode", "rmcacheWriteHandlingMode"),
     (StoragePool, "setZeroPaddingPolicy", "zeroPadEnabled", "zeroPaddingEnabled"),
     (StoragePool, "setChecksumEnabled", "checksumEnabled", "checksumEnabled"),
     (StoragePool, "setExternalAccelerationType", "externalAccelerationType", "externalAccelerationType"),
     (StoragePool, "setReplicationJournalCapacity", "replicationJournalCapacityMaxRatio", "replicationCapacityMaxRatio"),
-    (StoragePool, "setCapacityAlertThresholds", "capacityAlertHighThresholdPercent", "capacityAlertHighThreshold"),
-    (
-        StoragePool,
-        "setCapacityAlertThresholds",
-        "capacityAlertCriticalThresholdPercent",
-        "capacityAlertCriticalThreshold",
-    ),
     (StoragePool, "setRebalanceEnabled", "rebalanceEnabled", "rebalanceEnabled"),
     (StoragePool, IO_PRIORITY, "policy", "rebuildIoPriorityPolicy"),
     (StoragePool, IO_PRIORITY, "numOfConcurrentIosPerDevice", "rebuildIoPriorityNumOfConcurrentIosPerDevice"),
@@ -87,7 +77,7 @@ const SETTERS: &[(Kind, &str, &str, &str)] = &[
 /// This PowerFlex action stands for those of all IO priority policies (rebuild, rebalance, migration), because pflex
 /// has a single policy.
 const IO_PRIORITY: &str = "setRebuildIoPriorityPolicy";
-const UNCOMPRESSED: &[&str] = &["None", "Invalid"];
+pub(super) const UNCOMPRESSED: &[&str] = &["None", "Invalid"];
 
 /// PowerFlex options for creating objects: object kind, parameter, and the values that pflex can honor.
 const OPTIONS: &[(Kind, &str, &[&str])] = &[
@@ -109,7 +99,6 @@ const OPTIONS: &[(Kind, &str, &[&str])] = &[
     (Sds, "rmcacheSizeInKb", &["0"]),
     (Device, "externalAccelerationType", &["None", "Invalid"]),
     (Device, "capacityLimitInKb", &["0"]),
-    (SnapshotPolicy, "paused", &["false"]),
     (SnapshotPolicy, "secureSnapshots", &["false"]),
 ];
 

@@ -1,7 +1,9 @@
 //! Dispatches the PowerFlex gateway's mutating requests. Each validates all its parameters before its first change.
 
+mod capacity_thresholds;
 mod fixed_settings;
 mod mappings;
+mod migration;
 mod snapshot_policies;
 mod snapshots;
 mod topology;
@@ -80,6 +82,8 @@ impl RequestContext {
             (StoragePool, "setRebuildEnabled" | "setSparePercentage" | "setRebuildRebalanceParallelism") => {
                 self.set_rebuild_policy(id, action, params).await
             }
+            (System | StoragePool, "setCapacityAlertThresholds") => self.set_capacity_thresholds(id, params).await,
+            (Volume, "migrateVTree") => self.migrate(id, params).await,
             (Volume, "setVolumeSize") => self.resize(id, params).await,
             (Volume, "setVolumeAccessModeLimit") => self.set_access_limit(id, params).await,
             (Volume, "removeVolume") => self.remove_volumes(id, params).await,
@@ -90,7 +94,9 @@ impl RequestContext {
             (Volume, "overwriteVolumeContent") => self.overwrite(id, params).await,
             (Volume, "setSnapshotSecurity") => self.protect(id, params).await,
             (SnapshotPolicy, "modifySnapshotPolicy") => self.modify_policy(id, params).await,
-            (SnapshotPolicy, "addSourceVolumeToSnapshotPolicy") => self.add_source(id, params).await,
+            (SnapshotPolicy, "pauseSnapshotPolicy") => self.pause_policy(id).await,
+            (SnapshotPolicy, "resumeSnapshotPolicy") => self.resume_policy(id).await,
+            (SnapshotPolicy, "addSourceVolumeToSnapshotPolicy") => self.add_source(id, &object, params).await,
             (SnapshotPolicy, "removeSourceVolumeFromSnapshotPolicy") => self.remove_source(id, params).await,
             (kind, _) if action == format!("remove{kind}") => self.remove(id).await,
             (kind, _) => fixed_settings::check(kind, action, &object, params),

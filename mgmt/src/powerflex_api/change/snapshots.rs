@@ -18,6 +18,7 @@ use crate::{
         error::Code,
         object_id::{Id, Kind},
         params::Params,
+        secure_copy,
     },
 };
 
@@ -51,12 +52,16 @@ impl RequestContext {
 
     pub(super) async fn remove_snapshot_group(&self, params: &Params) -> Result<Value> {
         let group_id = params.id("snapGroupId", Kind::SnapshotGroup)?.number;
-        let request = pb::DeleteSnapshotsRequest { group_id, ..Default::default() };
-        Ok(json!({ "numberOfVolumes": mdm_write!(self.caller, SnapshotsClient.delete(request))?.deleted }))
+        let snapshots = secure_copy::references(&self.volumes().await?, |volume| volume.taken_by == group_id);
+        let copies = snapshots.len() as u64;
+        let request = pb::DeleteSnapshotsRequest { request: None, snapshots, group_id };
+        let deleted = mdm_write!(self.caller, SnapshotsClient.delete(request))?.deleted;
+        Ok(json!({ "numberOfVolumes": deleted.saturating_sub(copies) }))
     }
 
     pub(super) async fn overwrite(&self, id: Id, params: &Params) -> Result<()> {
         let source = params.id("srcVolumeId", Kind::Volume)?;
+        self.release_secure_copy(&self.volume(id).await?).await?;
         if self.volume(source).await?.frozen {
             return self.restore(id, source).await;
         }
@@ -68,11 +73,19 @@ impl RequestContext {
 
     pub(super) async fn protect(&self, id: Id, params: &Params) -> Result<()> {
         let for_ms = u64::from(params.require::<u32>("retentionPeriodInMin")?) * MINUTE_MS;
-        if self.volume(id).await?.protected_until_ms > formatting::now_ms() + for_ms + MINUTE_MS {
+        let (volume, properties) = tokio::try_join!(self.volume(id), self.properties(Kind::Volume, Some(id)))?;
+        let needs_copy = !volume.frozen && properties.is_read_only(&volume) && properties.ancestor(&volume).is_some();
+        let copy = if needs_copy { self.secure_copy(&volume).await? } else { None };
+        if needs_copy && copy.is_none() && for_ms != 0 {
+            return self.take_secure_copy(id, for_ms).await;
+        }
+        let protected = copy.unwrap_or(volume);
+        if protected.protected_until_ms > formatting::now_ms() + for_ms + MINUTE_MS {
             return Err(Error::refused("The retention period of a secure snapshot cannot be shortened"));
         }
         if for_ms != 0 {
-            let request = pb::ProtectSnapshotRequest { request: None, snapshot: id.reference(), for_ms };
+            let snapshot = Kind::Volume.id(protected.id).reference();
+            let request = pb::ProtectSnapshotRequest { request: None, snapshot, for_ms };
             mdm_write!(self.caller, SnapshotsClient.protect(request))?;
         }
         Ok(())

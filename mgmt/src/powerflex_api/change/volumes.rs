@@ -47,8 +47,12 @@ impl RequestContext {
 
     pub(super) async fn set_access_limit(&self, id: Id, params: &Params) -> Result<()> {
         let read_only = params.read_only("accessModeLimit")?.ok_or_else(|| missing("accessModeLimit"))?;
-        if !read_only && self.volume(id).await?.frozen {
-            self.make_writable(id).await?;
+        if !read_only {
+            let volume = self.volume(id).await?;
+            self.release_secure_copy(&volume).await?;
+            if volume.frozen {
+                self.make_writable(id).await?;
+            }
         }
         self.limit_access(id, read_only).await
     }
@@ -63,6 +67,7 @@ impl RequestContext {
         let modes = ["ONLY_ME", "INCLUDING_DESCENDANTS", "DESCENDANTS_ONLY", "WHOLE_VTREE"];
         let mode = params.one_of("removeMode", &modes)?.unwrap_or("ONLY_ME");
         if mode == "ONLY_ME" {
+            self.release_secure_copy(&self.volume(id).await?).await?;
             return self.remove(id).await;
         }
         let (root, mut to_remove, properties) =

@@ -1,4 +1,4 @@
-//! The PowerFlex gateway's read-only requests. Objects are built in [`system_and_mdms`], [`topology`] and
+//! The gateway's read-only requests. Objects are built in [`system_and_mdms`], [`topology`], [`vtrees`] and
 //! [`volumes_and_snapshot_policies`]; lookups and relationships work on their JSON, so they agree with the lists.
 //! [`object_relationships`] defines the relationships, and [`statistics`] computes capacity and IO rates.
 
@@ -7,6 +7,7 @@ mod statistics;
 mod system_and_mdms;
 mod topology;
 mod volumes_and_snapshot_policies;
+mod vtrees;
 
 use std::collections::HashSet;
 
@@ -55,7 +56,7 @@ impl RequestContext {
             Kind::Device => self.device_objects().await?,
             Kind::Sdc => self.sdc_objects().await?,
             Kind::Volume => self.volume_objects(None).await?,
-            Kind::VTree => self.tree_objects().await?,
+            Kind::VTree => self.tree_objects(None).await?,
             Kind::SnapshotPolicy => self.policy_objects().await?,
             Kind::SnapshotGroup | Kind::Mdm => Vec::new(),
         };
@@ -66,10 +67,17 @@ impl RequestContext {
         // Volumes are fetched from the MDM by id; objects of other kinds are few enough to list and search.
         let found = if id.kind == Kind::Volume {
             self.volume_objects(Some(id)).await?.pop().map(|volume| object_relationships::with_links(id.kind, volume))
+        } else if id.kind == Kind::VTree {
+            self.tree_objects(Some(id)).await?.pop().map(|tree| object_relationships::with_links(id.kind, tree))
         } else {
             self.objects(id.kind).await?.into_iter().find(|object| object["id"] == json!(id))
         };
         found.ok_or_else(|| Error::not_found(id.kind))
+    }
+
+    /// Checks that an object exists and returns its id, which differs from `id` for a VTree that was migrated.
+    async fn current_id(&self, id: Id) -> Result<Id> {
+        id.kind.parse(text(&self.object(id).await?["id"]))
     }
 
     /// Returns the id of the only client (SDC) whose `sdcIp` or `sdcGuid` field has this value.
@@ -113,7 +121,7 @@ impl RequestContext {
         let (kind, tie) = object_relationships::relationship(id.kind, name).ok_or_else(|| {
             Error::new(StatusCode::NOT_FOUND, format!("A {} has no relationship {}", id.kind, quoted(name)))
         })?;
-        self.object(id).await?;
+        let id = self.current_id(id).await?;
         let (mut objects, wanted) = (self.objects(kind).await?, json!(id));
         match tie {
             object_relationships::Membership::All => {}

@@ -42,7 +42,7 @@ struct StatisticsSource {
 
 impl RequestContext {
     pub(super) async fn statistics(&self, id: Id) -> Result<Value> {
-        self.object(id).await?;
+        let id = self.current_id(id).await?;
         let mut statistics = self.statistics_source(id.kind, Some(id)).await?.statistics(id);
         if id.kind == Kind::System {
             statistics["numOfSdc"] = json!(self.clients().await?.len());
@@ -124,7 +124,12 @@ impl StatisticsSource {
             }
             Kind::VTree => {
                 let kib = volumes.iter().map(|volume| volume.allocated_bytes() / 1_024).sum::<u64>();
-                json!({ "numOfVolumes": ids.len(), "volumeIds": ids, "netCapacityInUseInKb": kib })
+                json!({
+                    "numOfVolumes": ids.len(),
+                    "volumeIds": ids,
+                    "netCapacityInUseInKb": kib,
+                    "netProvisionedAddressesInKb": kib,
+                })
             }
             Kind::Sdc => json!({ "numOfMappedVolumes": ids.len(), "volumeIds": ids }),
             Kind::Volume => {
@@ -162,6 +167,7 @@ impl StatisticsSource {
             "numOfSnapshots": volumes.iter().filter(|volume| volume.snapshot_of != 0).count(),
             "netUnusedCapacityInKb": kib(PoolRow::writable_bytes),
             "netCapacityInUseInKb": kib(PoolRow::allocated_bytes),
+            "netProvisionedAddressesInKb": kib(PoolRow::allocated_bytes),
             "maxCapacityInKb": kib(|row| row.capacity_bytes * copies(row)),
             "capacityLimitInKb": kib(|row| row.capacity_bytes * copies(row)),
             "capacityInUseInKb": kib(|row| row.allocated_bytes() * copies(row)),

@@ -1,6 +1,6 @@
-//! Volumes, snapshots, their trees, and snapshot policies (pflex's schedules) as PowerFlex objects.
+//! Volumes, snapshots and snapshot policies (pflex's schedules) as PowerFlex objects.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 
 use pflex_proto::pb::{self, Access};
 use serde_json::{Value, json};
@@ -13,6 +13,7 @@ use crate::{
         base64_names::to_api_name,
         context_and_mdm_queries::{Properties, RequestContext, label},
         object_id::{Id, Kind},
+        secure_copy::is_secure_copy,
     },
 };
 
@@ -26,6 +27,8 @@ struct VolumeContext {
     clients: HashMap<u32, pb::Sdc>,
     /// Volumes known to exist. Ansible fails on a snapshot that names an ancestor which was removed.
     existing: BTreeSet<Id>,
+    /// The end of the protection of each secure copy, by the MDM's id of its original.
+    secured_until_ms: HashMap<u64, u64>,
 }
 
 impl RequestContext {
@@ -51,11 +54,14 @@ impl RequestContext {
                 Err(error) => error.ignore_missing_volume()?,
             }
         }
-        let mut context = VolumeContext { properties, existing, ..VolumeContext::default() };
-        for schedule in schedules {
-            let id = Kind::SnapshotPolicy.id(schedule.id);
-            context.policies.extend(schedule.volumes.into_keys().map(|volume| (volume, id)));
-        }
+        let copy = match only.and(rows.first()).filter(|row| properties.is_read_only(row)) {
+            Some(row) => self.secure_copy(row).await?,
+            None => None,
+        };
+        let copies = rows.iter().chain(&copy).filter(|row| is_secure_copy(row));
+        let secured_until_ms = copies.map(|copy| (copy.snapshot_of, copy.protected_until_ms)).collect();
+        let policies = properties.source_policies(&schedules);
+        let mut context = VolumeContext { properties, policies, existing, secured_until_ms, ..Default::default() };
         if rows.iter().any(|row| row.policy_id != 0) {
             context.policy_labels = self.properties(Kind::SnapshotPolicy, None).await?;
         }
@@ -66,14 +72,6 @@ impl RequestContext {
         Ok(rows.iter().map(|row| context.volume(row)).collect())
     }
 
-    pub(super) async fn tree_objects(&self) -> Result<Vec<Value>> {
-        let mut oldest = BTreeMap::new();
-        for volume in self.volumes().await? {
-            oldest.entry(volume.vtree_id).or_insert(volume);
-        }
-        Ok(oldest.values().map(tree).collect())
-    }
-
     pub(super) async fn policy_objects(&self) -> Result<Vec<Value>> {
         let (system, schedules, volumes, labels) = tokio::try_join!(
             self.system_id(),
@@ -81,17 +79,19 @@ impl RequestContext {
             self.volumes(),
             self.properties(Kind::SnapshotPolicy, None)
         )?;
+        let sources = self.properties(Kind::Volume, None).await?.source_policies(&schedules);
         let policy = |schedule: &pb::Schedule| {
+            let is_paused = labels.label(schedule.id, label::PAUSED_LABEL).is_some();
             json!({
                 "id": Kind::SnapshotPolicy.id(schedule.id),
                 "name": to_api_name(&schedule.name),
                 "systemId": system,
-                "snapshotPolicyState": "Active",
+                "snapshotPolicyState": if is_paused { "Paused" } else { "Active" },
                 "autoSnapshotCreationCadenceInMin": schedule.every_minutes,
                 "numOfRetainedSnapshotsPerLevel": schedule.keep,
                 "snapshotAccessMode": access_mode(labels.label(schedule.id, label::WRITABLE_LABEL).is_none()),
                 "secureSnapshots": false,
-                "numOfSourceVolumes": schedule.volumes.len(),
+                "numOfSourceVolumes": sources.values().filter(|policy| policy.has_number(schedule.id)).count(),
                 "numOfAutoSnapshots": volumes.iter().filter(|volume| volume.policy_id == schedule.id).count(),
                 "lastAutoSnapshotCreationFailureReason": if schedule.failure.is_empty() { "NR" } else { schedule.failure.as_str() },
                 "nextAutoSnapshotCreationTime": (formatting::now_ms() + schedule.next_in_ms) / 1_000,
@@ -107,6 +107,7 @@ impl VolumeContext {
         let mappings: Vec<Value> = volume.mappings.iter().map(|mapping| self.mapping(mapping)).collect();
         // If its schedule has this label, a snapshot becomes writable when it is first mapped read-write.
         let on_demand = self.policy_labels.label(volume.policy_id, label::WRITABLE_LABEL).is_some();
+        let secured_until_ms = self.secured_until_ms.get(&volume.id).unwrap_or(&volume.protected_until_ms);
         json!({
             "id": Kind::Volume.id(volume.id),
             "name": to_api_name(&volume.name),
@@ -121,7 +122,7 @@ impl VolumeContext {
             "snplIdOfSourceVolume": self.policies.get(&volume.id),
             "snplIdOfAutoSnapshot": Kind::SnapshotPolicy.id_unless_zero(volume.policy_id),
             "creationTime": volume.created_at_ms / 1_000,
-            "secureSnapshotExpTime": volume.protected_until_ms / 1_000,
+            "secureSnapshotExpTime": secured_until_ms / 1_000,
             "lockedAutoSnapshot": false,
             "useRmcache": false,
             "compressionMethod": "Invalid",
@@ -141,19 +142,6 @@ impl VolumeContext {
             "limitBwInMbps": mapping.bandwidth_limit.div_ceil(1 << 20),
         })
     }
-}
-
-fn tree(base: &pb::Volume) -> Value {
-    json!({
-        "id": Kind::VTree.id(base.vtree_id),
-        "name": to_api_name(&base.name),
-        "storagePoolId": Kind::StoragePool.id(base.pool_id),
-        "baseVolumeId": Kind::Volume.id(base.id),
-        "rootVolumes": [Kind::Volume.id(base.id)],
-        "dataLayout": "MediumGranularity",
-        "compressionMethod": "Invalid",
-        "vtreeMigrationInfo": { "migrationStatus": "NotInMigration", "migrationPauseReason": null },
-    })
 }
 
 const fn access_mode(read_only: bool) -> &'static str {

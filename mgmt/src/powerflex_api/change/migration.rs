@@ -1,0 +1,104 @@
+//! PowerFlex's VTree migration, implemented as a pflex volume move. `read::vtrees` reports its state.
+
+use pflex_proto::pb::{self, relocation_client::RelocationClient, work_client::WorkClient};
+
+use super::fixed_settings::UNCOMPRESSED;
+use crate::{
+    cluster::{mdm_read, mdm_write},
+    powerflex_api::{
+        Error, Result,
+        context_and_mdm_queries::{RequestContext, label},
+        object_id::{Id, Kind},
+        params::Params,
+    },
+};
+
+impl RequestContext {
+    /// Starts moving a volume and its snapshots. As in PowerFlex, naming the source pool rolls a migration back.
+    pub(super) async fn migrate(&self, id: Id, params: &Params) -> Result<()> {
+        let destination = params.id("destSPId", Kind::StoragePool)?;
+        params.one_of("volTypeConversion", &["NoConversion", "ThickToThin"])?;
+        params.one_of("compressionMethod", UNCOMPRESSED)?;
+        let allow_during_rebuild = params.get("allowDuringRebuild")?.unwrap_or(true);
+        let volume = self.volume(id).await?;
+        if destination.has_number(volume.pool_id) {
+            return self.roll_back_migration(id).await;
+        }
+        let mut pools: Vec<pb::Pool> = self.pools().await?.into_iter().filter_map(|row| row.pool).collect();
+        pools.retain(|pool| pool.id == volume.pool_id || destination.has_number(pool.id));
+        let target = pools.iter().find(|pool| destination.has_number(pool.id));
+        let pool = target.ok_or_else(|| Error::not_found(Kind::StoragePool))?.name.clone();
+        if !allow_during_rebuild {
+            self.require_no_rebuild(&pools).await?;
+        }
+        drop(self.warning.set(left_behind_warning(&volume, &self.volumes().await?)));
+        let request = pb::MoveVolumeRequest { request: None, volume: id.reference(), pool };
+        mdm_write!(self.caller, RelocationClient.move_volume(request))?;
+        // The label is set second, because with no move running it means that the move was aborted.
+        let labelled = self.set_labels(id, &[(label::SOURCE_VTREE_LABEL, Some(&volume.vtree_id.to_string()))]).await;
+        if labelled.is_err()
+            && let Err(error) = self.cancel_move(id).await
+        {
+            tracing::warn!("the migration of volume {id} could be neither recorded nor cancelled: {error:?}");
+        }
+        labelled
+    }
+
+    async fn roll_back_migration(&self, id: Id) -> Result<()> {
+        // A move within the pool is a flatten, which the caller did not ask to stop.
+        let shown = self.show_move(id).await?;
+        if shown.is_some_and(|shown| shown.moving.is_some_and(|moving| moving.to_pool != shown.pool)) {
+            self.cancel_move(id).await?;
+        }
+        let (volume, properties) = tokio::try_join!(self.volume(id), self.properties(Kind::Volume, Some(id)))?;
+        if properties.number(volume.id, label::SOURCE_VTREE_LABEL) == Some(volume.vtree_id) {
+            self.remove_label(id, label::SOURCE_VTREE_LABEL).await?;
+        }
+        Ok(())
+    }
+
+    async fn cancel_move(&self, id: Id) -> Result<()> {
+        let request = pb::CancelMoveRequest { request: None, volume: id.reference() };
+        mdm_write!(self.caller, RelocationClient.cancel_move(request))?;
+        Ok(())
+    }
+
+    async fn require_no_rebuild(&self, pools: &[pb::Pool]) -> Result<()> {
+        let request = pb::ListRebuildsRequest { unfinished: true, ..Default::default() };
+        let jobs = mdm_read!(self.caller, WorkClient.list_rebuilds(request))?.rebuilds;
+        match jobs.iter().find(|job| job.kind == "rebuild" && pools.iter().any(|pool| pool.name == job.pool)) {
+            Some(job) => {
+                Err(Error::refused(format!("Pool {} is being rebuilt; wait, or set allowDuringRebuild", job.pool)))
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+/// Builds the warning for a tree that moves only in part: PowerFlex moves all of it, pflex a volume and its snapshots.
+fn left_behind_warning(moved: &pb::Volume, volumes: &[pb::Volume]) -> Option<String> {
+    let (mut family, prefix, mut left) = (vec![moved.id], format!("{}@", moved.name), 0);
+    // Volumes are listed in id order, so each snapshot comes after its source.
+    for other in volumes.iter().filter(|other| other.vtree_id == moved.vtree_id && other.id != moved.id) {
+        if other.name.starts_with(&prefix) || family.contains(&other.snapshot_of) {
+            family.push(other.id);
+        } else {
+            left += 1;
+        }
+    }
+    (left > 0).then(|| format!("only the volume and its snapshots move; {left} of the VTree's volumes will stay"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clones_and_their_snapshots_are_counted_as_staying() {
+        let volume = |id, snapshot_of, vtree_id| pb::Volume { id, snapshot_of, vtree_id, ..Default::default() };
+        let volumes =
+            [volume(1, 0, 1), volume(2, 1, 1), volume(3, 2, 1), volume(4, 0, 4), volume(5, 0, 1), volume(6, 5, 1)];
+        assert_eq!(left_behind_warning(&volumes[0], &volumes[..4]), None);
+        assert!(left_behind_warning(&volumes[0], &volumes).unwrap().contains("; 2 of"));
+    }
+}
