@@ -54,14 +54,16 @@ fn check_accessibility(browser: &Browser, url: &str, paths: &[&str]) {
 }
 
 /// The web console's pages that an administrator can open.
-const PAGES: [&str; 22] = [
+const PAGES: [&str; 24] = [
     "/",
     "/alerts",
     "/pools",
     "/volumes",
     "/volumes/db",
     "/attachments",
+    "/pools/default",
     "/servers",
+    "/servers/sds1",
     "/devices",
     "/clients/sdc1",
     "/mappings",
@@ -135,8 +137,12 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     browser.open(&format!("{url}/volumes"));
     browser.click("#do-volumes-create summary");
     browser.fill("volumes-create", "name", "db");
-    browser.fill("volumes-create", "size", "64MiB");
+    browser.fill("volumes-create", "size", "ten");
     browser.click("#do-volumes-create button");
+    // The refused form keeps the name, so correcting the size is enough.
+    browser.wait_for_element("[name=size][aria-invalid][value=ten]");
+    browser.script("document.querySelector('[name=size]').value = '64MiB'", &[]);
+    browser.click(".refused button");
     browser.wait_for("Volume db was created.");
     browser.open(&format!("{url}/volumes/db"));
     browser.click("#do-volumes-map summary");
@@ -145,6 +151,7 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     check_snapshot_forms(&browser, &url);
     save_screenshots(&browser, "console-volume");
     check_http_api(&browser);
+    check_object_pages(&cluster, &browser, &url);
     let mut disk = disk_of(&cluster, "db");
     (0..64).for_each(|n| disk.write(n * MIB, &vec![1; MIB as usize], true).expect("the IO succeeds"));
 
@@ -159,6 +166,8 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     println!("the page shows the failure after {noticed:.1?}");
     assert!(noticed < MAX_DISPLAY_DELAY + Duration::from_secs(3), "{noticed:?}");
     browser.wait_for("2 of 3 servers active");
+    let title = browser.script("return document.title", &[]);
+    assert!(title == "Degraded · Overview · pflex" || title == "Critical · Overview · pflex", "{title}");
     let focused = browser.script("return document.activeElement.getAttribute('href')", &[]);
     assert_eq!(focused, "/servers", "keyboard focus survives the page update");
     browser.wait_for("default: rebuild");
@@ -187,6 +196,8 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     browser.click("#do-cluster-transfer button");
     browser.wait_for("is now the leader.");
 
+    browser.open(&format!("{url}/volumes"));
+    browser.wait_for_element("#rows meter");
     browser.open(&format!("{url}/tokens"));
     browser.wait_for("The token audit log is intact");
     browser.open(&format!("{url}/clients/sdc1"));
@@ -263,6 +274,21 @@ fn check_http_api(browser: &Browser) {
     let process = &health["process"];
     assert!(health["status"] == "well" && process["pflex.cluster.id"].is_string(), "{health}");
     assert_eq!((&process["service.name"], &process["service.instance.id"]), (&"pflex-mgmt".into(), &"mgmt1".into()));
+}
+
+/// Checks the pages that show `db`, which is mapped and has one snapshot. The other volume is `demo`.
+fn check_object_pages(cluster: &Cluster, browser: &Browser, url: &str) {
+    cluster.expect(0, "label set volume db owner=billing");
+    assert_eq!(api(browser, "/api/v1/volumes?q=billing")[0]["labels"], "owner=billing");
+    browser.open(&format!("{url}/volumes/db"));
+    browser.wait_for("owner=billing");
+    browser.wait_for(&format!("nbd://{}/db", cluster.at(8005)));
+    browser.open(&format!("{url}/pools/default"));
+    browser.wait_for_element("#contents a[href='/volumes/db']");
+    browser.open(&format!("{url}/servers/sds1"));
+    browser.wait_for_element("#contents a[href^='/devices/']");
+    browser.open(url);
+    browser.wait_for("2 volumes, 1 snapshot");
 }
 
 /// Checks that only administrators can download a metadata backup from the web console, and that it is complete.

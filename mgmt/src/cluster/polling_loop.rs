@@ -162,7 +162,7 @@ impl Monitor {
                 }
             };
             if let Some(map) = &*map.borrow_and_update() {
-                poll.count_single_replica_pgs(map);
+                poll.count_from_map(map);
             }
             if audited.is_none_or(|(at, _)| at.elapsed() >= AUDIT_PERIOD)
                 && let Ok(audit) = mdm_read!(caller, TokensClient.audit(AuditTokensRequest::default()))

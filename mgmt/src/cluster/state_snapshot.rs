@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use pflex_common::{map::ClusterMap, mdm::MdmError};
 use pflex_proto::pb::{
-    ClusterStatus, ClusterStatusRequest, Domain, Event, FaultSetRow, LimitsRequest, ListEventsRequest,
-    ListRebuildsRequest, ListRequest, PoolRow, RebuildRow, SdcRow, SdsRow, admin_client::AdminClient,
-    cluster_client::ClusterClient, insight_client::InsightClient, topology_client::TopologyClient,
-    work_client::WorkClient,
+    ClusterStatus, ClusterStatusRequest, Domain, Event, FaultSetRow, ListEventsRequest, ListRebuildsRequest,
+    ListRequest, PoolRow, RebuildRow, SdcRow, SdsRow, admin_client::AdminClient, cluster_client::ClusterClient,
+    insight_client::InsightClient, topology_client::TopologyClient, work_client::WorkClient,
 };
 
 use super::{Caller, Certificates, mdm_read};
@@ -28,10 +27,12 @@ pub(crate) struct ClusterPoll {
     pub(crate) rebuilds: Vec<RebuildRow>,
     /// The most recent cluster events, oldest first.
     pub(crate) events: Vec<Event>,
-    pub(crate) volumes: u64,
+    /// Number of volumes, clones included.
+    pub(crate) volumes: usize,
+    pub(crate) snapshots: usize,
     /// Number of placement groups with only one in-sync replica, by pool id.
     pub(crate) single_replica_pgs: BTreeMap<u32, usize>,
-    /// Whether the cluster map has arrived; until then `single_replica_pgs` is unknown.
+    /// Whether the cluster map has arrived; until then `volumes`, `snapshots` and `single_replica_pgs` are unknown.
     pub(crate) has_map: bool,
     /// The first record of the IO token audit log that breaks its hash chain; 0 if the chain is intact.
     pub(crate) audit_broken_at: u64,
@@ -55,8 +56,6 @@ impl ClusterPoll {
         let clients = mdm_read!(caller, AdminClient.list_sdcs(all()))?.sdcs;
         let rebuilds = mdm_read!(caller, WorkClient.list_rebuilds(rebuilds))?.rebuilds;
         let events = mdm_read!(caller, InsightClient.events(events))?.events;
-        let limits = mdm_read!(caller, InsightClient.limits(LimitsRequest::default()))?.limits;
-        let volumes = limits.iter().find(|limit| limit.name == "volumes").map_or(0, |limit| limit.used);
         let status = mdm_read!(caller, ClusterClient.status(ClusterStatusRequest::default()))?;
         let taken_at_ms = formatting::now_ms();
         Ok(Self {
@@ -68,14 +67,15 @@ impl ClusterPoll {
             clients,
             rebuilds,
             events,
-            volumes,
             taken_at_ms,
             ..Self::default()
         })
     }
 
-    /// Counts the placement groups with one in-sync replica, which only the cluster map shows.
-    pub(crate) fn count_single_replica_pgs(&mut self, map: &ClusterMap) {
+    /// Counts what only the cluster map shows: volumes, snapshots, and placement groups with one in-sync replica.
+    pub(crate) fn count_from_map(&mut self, map: &ClusterMap) {
+        self.snapshots = map.volumes.values().filter(|volume| volume.layers.snapshot_of.is_some()).count();
+        self.volumes = map.volumes.len() - self.snapshots;
         self.has_map = true;
         self.single_replica_pgs.clear();
         for group in map.pgs.values().filter(|group| group.in_sync.len() == 1) {

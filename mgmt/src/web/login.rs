@@ -137,5 +137,5 @@ fn form(asked: &LoginParams, why: Option<&str>) -> Markup {
             p.hint { "On the cluster's own host " code { "pflex up" } " prints a link that logs you in without a password." }
         }
     };
-    shell("Log in", false, &body)
+    shell("Log in", &body)
 }

@@ -15,5 +15,5 @@ mod users_and_keys;
 pub(crate) use definitions::{ACTIONS, Action, Field, FieldKind, FormLocation};
 pub(crate) use notification_channels::{FormValues, form_values};
 pub(crate) use params::{ActionError, ActionParams};
-pub(crate) use render_forms::forms;
+pub(crate) use render_forms::{forms, refused_form};
 pub(crate) use risk_warnings::{risk, run};

@@ -46,6 +46,10 @@ async function refresh() {
   if (!answer.ok) return;
   const page = new DOMParser().parseFromString(await answer.text(), "text/html");
   showTimes(page);
+  // The tab's title and icon show the cluster's health.
+  document.title = page.title;
+  const [icon, newIcon] = [document, page].map((one) => one.querySelector("link[rel=icon]"));
+  if (icon.getAttribute("href") !== newIcon.getAttribute("href")) icon.replaceWith(newIcon);
   // The set of sections changed, for example after the cluster's first response.
   const main = document.getElementById("main");
   if (names(page) !== names(document) && !isUsed(main)) replace(main, page.getElementById("main"));
@@ -90,6 +94,8 @@ showTimes(document);
 if (document.body.dataset.follow) {
   follow();
   document.addEventListener("visibilitychange", follow);
+  // A hidden tab has no event stream, but its title is still visible.
+  setInterval(() => { if (document.hidden) refresh().catch(() => {}); }, 60000);
   setInterval(() => {
     document.getElementById("unheard").hidden = document.hidden || Date.now() - lastEventAt < 12000;
   }, 1000);

@@ -2,6 +2,7 @@
 //! as the logged-in user.
 
 pub(super) mod attachments;
+mod labels;
 pub(super) mod rows;
 pub(super) mod snapshot_schedules;
 pub(super) mod table;
@@ -9,7 +10,7 @@ pub(super) mod table;
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{
     ClusterStatusRequest, LimitsRequest, ListBadTokensRequest, ListEventsRequest, ListKeysRequest, ListPgsRequest,
-    ListRebuildsRequest, ListRequest, ListTokensRequest, ListUsersRequest, UserRole, admin_client::AdminClient,
+    ListRebuildsRequest, ListRequest, ListTokensRequest, ListUsersRequest, UserRole, Volume, admin_client::AdminClient,
     cluster_client::ClusterClient, insight_client::InsightClient, refused_tokens_client::RefusedTokensClient,
     snapshots_client::SnapshotsClient, tokens_client::TokensClient, users_client::UsersClient, work_client::WorkClient,
 };
@@ -209,6 +210,8 @@ impl List {
                 ("created_at", "Created"),
                 ("allocated_bytes", "Allocated"),
                 ("reclaimable_bytes", "Reclaimable"),
+                ("used", "Used"),
+                ("labels", "Labels"),
             ],
             Self::Pools => &[
                 ("name", "Name"),
@@ -357,7 +360,11 @@ impl List {
                 let empty = volumes.iter().filter(|volume| volume.without_data).map(|volume| volume.name.as_str());
                 warning = pflex_common::display::safety_warnings::without_data(&empty.collect::<Vec<_>>());
                 let clients = client_names(&poll);
-                volumes.iter().map(|volume| volume_row(volume, &clients, &poll)).collect()
+                let mut labels = labels::of_volumes(caller, name).await?;
+                let row = |volume: &Volume| {
+                    volume_row(volume, labels.remove(&volume.id).unwrap_or_default(), &clients, &poll)
+                };
+                volumes.iter().map(row).collect()
             }
             Self::Mappings => {
                 let volumes = mdm_read!(caller, AdminClient.list_volumes(list))?.volumes;

@@ -57,7 +57,12 @@ fn client_of(mapping: &Mapping, clients: &HashMap<u32, &str>) -> String {
     clients.get(&mapping.sdc_id).map_or_else(|| format!("#{}", mapping.sdc_id), |name| (*name).to_owned())
 }
 
-pub(crate) fn volume_row(volume: &Volume, clients: &HashMap<u32, &str>, poll: &ClusterPoll) -> Vec<Cell> {
+pub(crate) fn volume_row(
+    volume: &Volume,
+    labels: Vec<String>,
+    clients: &HashMap<u32, &str>,
+    poll: &ClusterPoll,
+) -> Vec<Cell> {
     let mapped = volume.mappings.iter().map(|mapping| {
         let read_only = if mapping.access() == Access::ReadOnly { " (read-only)" } else { "" };
         client_of(mapping, clients) + read_only
@@ -70,6 +75,8 @@ pub(crate) fn volume_row(volume: &Volume, clients: &HashMap<u32, &str>, poll: &C
         Cell::Time(volume.created_at_ms),
         bytes_if_known(volume.allocated_bytes),
         bytes_if_known(volume.reclaimable_bytes),
+        volume.allocated_bytes.map_or_else(|| Cell::Text(String::new()), |used| Cell::Usage(used, volume.size_bytes)),
+        Cell::Names(labels),
     ]
 }
 

@@ -98,6 +98,11 @@ impl Query {
 /// A console table column's key (in JSON, CSV and URLs) and its title.
 pub(crate) type Column = (&'static str, &'static str);
 
+/// Whether pages show a column; exports have all. A volume's `used` bar already shows its `allocated_bytes`.
+pub(crate) fn is_on_pages((key, _): &Column) -> bool {
+    *key != "allocated_bytes"
+}
+
 /// The columns and rows of one of the console's object lists.
 #[derive(Clone, Debug)]
 pub(crate) struct Table {
@@ -142,13 +147,14 @@ impl Table {
         let pages = self.rows.len().div_ceil(ROWS_PER_PAGE).max(1);
         let page = query.page().min(pages);
         let shown = self.rows.iter().skip((page - 1) * ROWS_PER_PAGE).take(ROWS_PER_PAGE);
+        let columns: Vec<_> = self.columns.iter().filter(|column| is_on_pages(column)).collect();
         let file = |format: &str| {
             format!("{api}{}&format={format}", query.query_string(&query.sort, query.is_descending(), 1))
         };
         html! {
             div.scroll tabindex="0" role="region" aria-label="Table" {
                 table {
-                    thead { tr { @for (key, title) in self.columns {
+                    thead { tr { @for (key, title) in columns.iter().copied() {
                         @let sorted = *key == query.sort;
                         @let order = if !sorted { "none" } else if query.is_descending() { "descending" } else { "ascending" };
                         th scope="col" aria-sort=(order) {
@@ -156,8 +162,10 @@ impl Table {
                         }
                     } } }
                     tbody {
-                        @for row in shown { tr { @for cell in row { (cell.markup()) } } }
-                        @if self.rows.is_empty() { tr { td.empty colspan=(self.columns.len()) {
+                        @for row in shown { tr { @for (column, cell) in self.columns.iter().zip(row) {
+                            @if is_on_pages(column) { (cell.markup()) }
+                        } } }
+                        @if self.rows.is_empty() { tr { td.empty colspan=(columns.len()) {
                             @if query.q.is_empty() { "No entries." } @else { "No entries match “" (query.q) "”." }
                         } } }
                     }
@@ -224,7 +232,7 @@ impl Cell {
         }
     }
 
-    fn markup(&self) -> Markup {
+    pub(crate) fn markup(&self) -> Markup {
         let class = match self {
             Self::Number(_) | Self::Bytes(_) | Self::Limit(..) => "number",
             Self::Usage(..) => "fill",

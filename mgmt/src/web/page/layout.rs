@@ -5,6 +5,7 @@ use axum::{
     response::{Html, IntoResponse as _, Response},
 };
 use maud::{DOCTYPE, Markup, html};
+use pflex_proto::ids::ClusterId;
 
 use crate::{
     cluster::ClusterView,
@@ -15,6 +16,9 @@ use crate::{
         lists::{List, rows::role_name},
     },
 };
+
+/// Leading characters of the cluster's id that identify it in the header.
+const SHORT_ID_CHARS: usize = 8;
 
 /// A console page's own content, without the header and menu that all pages share.
 pub(crate) struct Page<'a> {
@@ -32,10 +36,16 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
     let item = |href: &str, title: &str| {
         html! { a href=(href) aria-current=[(page.menu_path == href).then_some("page")] { (title) } }
     };
+    let cluster = view.poll.as_ref().and_then(|poll| ClusterId::from_slice(&poll.status.cluster_id).ok());
     let body = html! {
         a.skip href="#main" { "Skip to content" }
         header {
-            a.brand href="/" { "pflex" }
+            div.identity {
+                a.brand href="/" { "pflex" }
+                span #cluster .hint data-live { @if let Some(id) = cluster.map(|id| id.to_string()) {
+                    span title=(id) { "cluster " (id.get(..SHORT_ID_CHARS).unwrap_or(&id)) }
+                } }
+            }
             nav aria-label="Pages" {
                 (item("/", "Overview"))
                 @for list in List::ALL.into_iter().filter(|list| list.is_in_menu() && viewer.has_role(list.role())) {
@@ -63,7 +73,19 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
             (page.body)
         }
     };
-    Html(shell(page.title, true, &body).into_string()).into_response()
+    let (health, icon) = tab_health(view.unresponsive.is_some(), view.poll.as_ref().map_or("", |poll| poll.health()));
+    Html(document(&format!("{health} · {}", page.title), icon, true, &body).into_string()).into_response()
+}
+
+/// Returns the cluster's health for the browser tab's title, and the name of the tab's icon.
+fn tab_health(is_unresponsive: bool, health: &str) -> (&'static str, &'static str) {
+    match health {
+        _ if is_unresponsive => ("Not responding", "icon-critical.svg"),
+        "" => ("Connecting", "icon.svg"),
+        "ok" => ("OK", "icon.svg"),
+        "degraded" => ("Degraded", "icon-degraded.svg"),
+        _ => ("Critical", "icon-critical.svg"),
+    }
 }
 
 /// Renders the one-line cluster health summary at the top of console pages.
@@ -90,11 +112,16 @@ pub(crate) fn error_page(status: StatusCode, title: &str, why: &str) -> Response
     let body = html! {
         main.alone { h1 { (title) } p { (why) } p { a href="/" { "Back to the overview" } } }
     };
-    (status, Html(shell(title, false, &body).into_string())).into_response()
+    (status, Html(shell(title, &body).into_string())).into_response()
+}
+
+/// Renders the HTML document of a page that needs no login, and so shows nothing of the cluster.
+pub(crate) fn shell(title: &str, body: &Markup) -> Markup {
+    document(title, "icon.svg", false, body)
 }
 
 /// Renders the HTML document. With `is_live`, the page refreshes as the cluster changes.
-pub(crate) fn shell(title: &str, is_live: bool, body: &Markup) -> Markup {
+fn document(title: &str, icon: &str, is_live: bool, body: &Markup) -> Markup {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -104,7 +131,7 @@ pub(crate) fn shell(title: &str, is_live: bool, body: &Markup) -> Markup {
                 meta name="color-scheme" content="light dark";
                 title { (title) " · pflex" }
                 link rel="stylesheet" href="/assets/style.css";
-                link rel="icon" href="/assets/icon.svg" type="image/svg+xml";
+                link rel="icon" href={ "/assets/" (icon) } type="image/svg+xml";
                 script src="/assets/live.js" defer {}
             }
             body data-follow=[is_live.then_some("/live")] { (body) }

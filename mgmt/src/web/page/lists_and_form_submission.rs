@@ -16,13 +16,17 @@ use tonic::Code;
 use super::{
     layout::{self, Page},
     overview::alert_cards,
+    snapshots_section,
 };
 use crate::{
     cluster::{explain, is_logged_out, mdm_read},
     login::Viewer,
     web::{
         App,
-        action::{ACTIONS, Action, ActionError, ActionParams, FormLocation, FormValues, form_values, forms, risk, run},
+        action::{
+            ACTIONS, Action, ActionError, ActionParams, FieldKind, FormLocation, FormValues, form_values, forms,
+            refused_form, risk, run,
+        },
         lists::{List, table},
     },
 };
@@ -134,9 +138,17 @@ pub(crate) async fn perform(
         }
         Err(ActionError::Cluster(error)) if is_logged_out(&error) => mdm_error_page(&error),
         Err(refusal) => {
+            // A forged request gets no form: the user would be one click from submitting another site's values.
+            let can_retry = is_genuine && viewer.has_role(action.role) && action.location != FormLocation::Alert;
+            let form = if can_retry { Some(retry_form(action, &app, &viewer, &given, &refusal).await) } else { None };
             let body = html! {
-                h1 { (action.title) }
-                p.notice.bad role="alert" { "The action failed: " (refusal.to_string()) }
+                h1 {
+                    (action.title)
+                    @if let FormLocation::Object(_) = action.location { ": " (given.raw(action.fields[0].name)) }
+                }
+                @if let Some(form) = form { (form) } @else {
+                    p.notice.bad role="alert" { "The action failed: " (refusal.to_string()) }
+                }
                 p { a href=(back) { "Back" } }
             };
             let mut response = layout::page(&app, &viewer, Page { title: action.title, menu_path: "", body });
@@ -144,6 +156,17 @@ pub(crate) async fn perform(
             response
         }
     }
+}
+
+/// Renders the form of a refused action again, with the current choices for its drop-down lists.
+async fn retry_form(action: &Action, app: &App, viewer: &Viewer, given: &ActionParams, error: &ActionError) -> Markup {
+    let snapshots = match action.fields.iter().any(|field| field.kind == FieldKind::Snapshot) {
+        true => snapshots_section::fetch(given.raw("volume"), viewer).await.unwrap_or_default(),
+        false => Vec::new(),
+    };
+    let snapshots: Vec<_> = snapshots.iter().map(|snapshot| snapshot.name.as_str()).collect();
+    let known = app.monitor.view().poll.clone().unwrap_or_default();
+    refused_form(action, viewer.csrf(), &known, given, &snapshots, error)
 }
 
 /// Renders the confirmation page of a risky action: the risk, and a button that resubmits the form as confirmed.

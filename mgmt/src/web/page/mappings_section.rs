@@ -1,4 +1,4 @@
-//! The mappings section of a volume's or client's page: the limits of each mapping, followed by the attachments.
+//! The mappings section of a volume's or client's page: each mapping's limits and NBD address, then the attachments.
 
 use maud::{Markup, html};
 use pflex_common::mdm::MdmError;
@@ -42,30 +42,49 @@ pub(crate) async fn section(
     };
     let mappings = volumes.iter().flat_map(|volume| volume.mappings.iter().map(move |mapping| (volume, mapping)));
     let rows: Vec<_> = if list == List::Volumes {
-        mappings.map(|(_, mapping)| (link(List::Clients, &client_name(mapping.sdc_id, known)), mapping)).collect()
+        mappings
+            .map(|(volume, mapping)| (link(List::Clients, &client_name(mapping.sdc_id, known)), volume, mapping))
+            .collect()
     } else {
         let mut clients = known.clients.iter().filter_map(|row| row.sdc.as_ref());
         let id = clients.find(|sdc| sdc.name == name).map(|sdc| sdc.id);
         let its = mappings.filter(|(_, mapping)| Some(mapping.sdc_id) == id);
-        its.map(|(volume, mapping)| (link(List::Volumes, &volume.name), mapping)).collect()
+        its.map(|(volume, mapping)| (link(List::Volumes, &volume.name), volume, mapping)).collect()
     };
     Some(Ok(html! {
         h2 { (title) }
         @if rows.is_empty() { p.hint { "No mappings." } } @else {
             div.scroll tabindex="0" role="region" aria-label=(title) { table {
-                thead { tr { th scope="col" { "Name" } th scope="col" { "Access" } th scope="col" { "Limits" } } }
-                tbody { @for (name, mapping) in rows.iter().take(MAX_ROWS) {
-                    tr { td { (name) } td { (access(mapping)) } td { (limits(mapping)) } }
+                thead { tr {
+                    @for title in ["Name", "Access", "Limits", "NBD address"] { th scope="col" { (title) } }
+                } }
+                tbody { @for (name, volume, mapping) in rows.iter().take(MAX_ROWS) {
+                    tr {
+                        td { (name) } td { (access(mapping)) } td { (limits(mapping)) }
+                        @let uri = nbd_uri(&volume.name, mapping, known);
+                        td { @if let Some(uri) = uri { code { (uri) } } @else { "none" } }
+                    }
                 } }
             } }
         }
         @if rows.len() > MAX_ROWS { p.hint { (rows.len() - MAX_ROWS) " more" } }
+        @if list == List::Volumes && !rows.is_empty() { p.hint {
+            "For a block device, run " code { "sudo pflex volume attach " (name) } " on the client's host. "
+            "A loopback address works only on that host; a client with TLS needs " code { "nbds://" } "."
+        } }
         (attachments_section::section(own_column, &attachments::rows(scope, &volumes, reported, known)))
     }))
 }
 
 pub(crate) fn link(list: List, name: &str) -> Markup {
     html! { a href={ (list.path()) "/" (percent_encode(name)) } { (name) } }
+}
+
+/// Returns the URI at which a mapping's client serves the volume; `None` if the client has no NBD port.
+fn nbd_uri(volume: &str, mapping: &Mapping, known: &ClusterPoll) -> Option<String> {
+    let sdc = known.clients.iter().filter_map(|row| row.sdc.as_ref()).find(|sdc| sdc.id == mapping.sdc_id)?;
+    let address = &sdc.addresses.as_ref()?.nbd;
+    (!address.is_empty()).then(|| format!("nbd://{address}/{volume}"))
 }
 
 fn access(mapping: &Mapping) -> &'static str {

@@ -1,6 +1,7 @@
 //! The console's HTML pages and their sections.
 
 pub(super) mod attachments_section;
+pub(super) mod contents_section;
 pub(crate) mod layout;
 pub(super) mod lists_and_form_submission;
 pub(super) mod mappings_section;

@@ -12,6 +12,7 @@ use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{ListEventsRequest, insight_client::InsightClient};
 
 use super::{
+    contents_section,
     layout::{self, Page},
     lists_and_form_submission::mdm_error_page,
     mappings_section,
@@ -25,7 +26,10 @@ use crate::{
     web::{
         App,
         action::{FormLocation, FormValues, forms},
-        lists::List,
+        lists::{
+            List,
+            table::{Cell, is_on_pages},
+        },
     },
 };
 
@@ -52,16 +56,18 @@ pub(crate) async fn object(
     let known = view.poll.clone().unwrap_or_default();
     let mappings = mappings_section::section(list, &name, &viewer, &known, &view.stats.io.attachments).await;
     let snapshots = if list == List::Volumes { Some(snapshots_section::fetch(&name, &viewer).await) } else { None };
+    let contents = contents_section::section(list, &name, &app, &viewer).await;
     let choices: Vec<&str> = snapshots.iter().flatten().flatten().map(|snapshot| snapshot.name.as_str()).collect();
     let body = html! {
         p.crumbs { a href=(list.path()) { (list.title()) } }
         h1 { (name) }
         section #facts data-live {
-            dl { @for ((_, title), cell) in table.columns.iter().zip(row).skip(1) {
-                div { dt { (title) } dd { (cell.content()) } }
+            dl { @for (column, cell) in table.columns.iter().zip(row).skip(1) {
+                @if is_on_pages(column) { div { dt { (column.1) } dd { (fact(column.0, cell)) } } }
             } }
         }
         (forms(FormLocation::Object(list), &name, &viewer, &known, &FormValues::new(), &choices))
+        @if let Some(contents) = contents { section #contents data-live { (or_error(contents)) } }
         @if let Some(mappings) = mappings { section #mappings data-live { (or_error(mappings)) } }
         @if let Some(found) = snapshots { section #snapshots data-live { (or_error(found.map(snapshots_section::table))) } }
         h2 { "Health details" }
@@ -70,6 +76,15 @@ pub(crate) async fn object(
         section #events data-live { (or_error(events)) }
     };
     layout::page(&app, &viewer, Page { title: &name, menu_path: list.path(), body })
+}
+
+/// Renders one property. Labels are shown in full, because no other page has those that a list cuts off.
+fn fact(key: &str, cell: &Cell) -> Markup {
+    match cell {
+        Cell::Names(names) if names.is_empty() => html! { "none" },
+        _ if key == "labels" => html! { (cell.text()) },
+        _ => cell.content(),
+    }
 }
 
 /// Renders a page section whose MDM call failed as an error message, so that the rest of the page still shows.

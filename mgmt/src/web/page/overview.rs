@@ -157,7 +157,11 @@ fn summary_cards(reading: &ClusterPoll, view: &ClusterView, trend: &[Point]) -> 
                 dd { (count(reading.servers.len(), servers, "servers active", List::Servers)) }
                 dd { (count(devices().count(), devices().filter(|device| device.alive).count(), "devices in service", List::Devices)) }
                 dd { (count(reading.clients.len(), clients, "clients active", List::Clients)) }
-                dd { a href="/volumes" { (reading.volumes) } @if reading.volumes == 1 { " volume" } @else { " volumes" } }
+                @if reading.has_map { dd {
+                    a href="/volumes" { (reading.volumes) } @if reading.volumes == 1 { " volume" } @else { " volumes" }
+                    @if reading.snapshots > 0 { ", " (reading.snapshots) " snapshot" }
+                    @if reading.snapshots > 1 { "s" }
+                } }
             }
         }
         @if view.stats.io.unanswered > 0 { p.hint { (view.stats.io.unanswered) " clients did not report IO statistics; the charts omit them." } }

@@ -1,11 +1,16 @@
 //! The snapshots section of a volume's console page. Each snapshot is itself a volume with its own page.
 
 use maud::{Markup, html};
-use pflex_common::{mdm::MdmError, monotonic_and_log_time::rfc3339};
+use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{SnapshotsRequest, Volume, snapshots_client::SnapshotsClient};
 
 use super::mappings_section::link;
-use crate::{cluster::mdm_read, formatting, login::Viewer, web::lists::List};
+use crate::{
+    cluster::mdm_read,
+    formatting,
+    login::Viewer,
+    web::lists::{List, table::time},
+};
 
 /// Lists a volume's snapshots, newest first. They always fit into one MDM reply, so there is no paging.
 pub(crate) async fn fetch(volume: &str, viewer: &Viewer) -> Result<Vec<Volume>, MdmError> {
@@ -21,12 +26,12 @@ pub(crate) fn table(snapshots: Vec<Volume>) -> Markup {
                 thead { tr { @for title in ["Name", "Taken", "Size", "Reclaimable", "Access"] { th scope="col" { (title) } } } }
                 tbody { @for snapshot in &snapshots { tr {
                     td { (link(List::Volumes, &snapshot.name)) }
-                    td { (rfc3339(snapshot.created_at_ms)) }
+                    td { (time(snapshot.created_at_ms)) }
                     td { (formatting::size(snapshot.size_bytes)) }
                     td { (snapshot.reclaimable_bytes.map(formatting::size).unwrap_or_default()) }
                     td {
                         @if snapshot.frozen { "read-only" } @else { "writable" }
-                        @if snapshot.protected_until_ms != 0 { ", protected until " (rfc3339(snapshot.protected_until_ms)) }
+                        @if snapshot.protected_until_ms != 0 { ", protected until " (time(snapshot.protected_until_ms)) }
                     }
                 } } }
             } }

@@ -84,7 +84,7 @@ fn device(device: &Device, percent: Option<u64>) -> Markup {
     let description = format!("device {}: {state}, {used}{}", device.id, formatting::size(device.capacity_bytes));
     html! {
         a class={ "device " (Tone::from_state(device_state(device)).class()) } href={ "/devices/" (device.id) } title=(description) aria-label=(description) {
-            (device.id)
+            "device " (device.id)
             // The usage bar is hidden from screen readers, because the device link's label already states the
             // percentage.
             @if let Some(percent) = percent { svg aria-hidden="true" { rect width={ (percent) "%" } {} } }
@@ -127,6 +127,7 @@ mod tests {
         let page = diagram(&poll, &[(1, 62)].into()).into_string();
         assert!(page.contains("aria-label=\"device 1: in service, 62 % used of 0 B\""), "{page}");
         assert!(page.contains("aria-label=\"device 0: in service, 0 B\""), "its usage is unknown: {page}");
+        assert!(page.contains(">device 1<"), "a bare id reads like a count: {page}");
         assert_eq!(page.matches("<rect width=\"62%\">").count(), 1, "{page}");
     }
 
