@@ -5,6 +5,7 @@
 
 mod attach;
 mod auth;
+mod bench;
 mod cluster;
 mod config_check;
 mod context;
@@ -127,6 +128,8 @@ enum Command {
     Why(health::why::Args),
     /// Show the cluster's limits and their current usage.
     Limits(health::limit_usage::Args),
+    /// Measure IOPS, bandwidth and latency on a temporary volume.
+    Bench(bench::Args),
     /// Show and change runtime settings.
     #[command(after_help = "Example:\n  pflex settings list")]
     Settings(settings::Args),
@@ -267,6 +270,7 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::Limits(args) => {
             done(env(args.target.clone()).block_on(async |env| health::limit_usage::run(args, env).await))
         }
+        Command::Bench(args) => done(env(args.target.clone()).block_on(async |env| bench::run(args, env).await)),
         Command::LogLevel(args) => done(env(args.target.clone()).block_on(async |env| log_level::run(args, env).await)),
         Command::Settings(args) => done(env(args.target).block_on(async |env| settings::run(args.verb, env).await)),
         Command::Topology(args) => {

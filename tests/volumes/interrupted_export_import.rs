@@ -1,4 +1,4 @@
-//! Tests of volume exports and imports that are long, run concurrently, or are killed.
+//! Tests of volume exports, imports and benchmarks that are long, run concurrently, or are killed.
 
 use std::{
     fs,
@@ -199,4 +199,31 @@ fn a_new_leader_removes_the_mapping_of_a_killed_export_and_no_other() {
     wait_for_json(&cluster, "label list volume", |labels| *labels == json!([]));
     let mapped = ["demo@before", "demo@during", "demo@killed"].map(|name| is_mapped(&cluster, name));
     assert_eq!(mapped, [true, true, false]);
+}
+
+#[test]
+fn a_benchmark_reports_every_job_and_always_deletes_its_volume() {
+    let cluster = Cluster::start();
+    let volumes = || cluster.expect(0, "volume list -o name");
+    let jobs = cluster.json("bench --size 4MiB --duration 50ms -o json");
+    assert_eq!(jobs.as_array().unwrap().len(), 6);
+    for job in jobs.as_array().unwrap() {
+        let number = |key: &str| job[key].as_u64().unwrap();
+        assert!(number("requests") > 0 && number("per_second_bytes") > 0, "{job}");
+        assert!(number("p50_us") > 0 && number("p50_us") <= number("p999_us"), "{job}");
+    }
+    assert_eq!(volumes(), "demo\n");
+
+    refused(&cluster, 2, "bench --size 1MiB", "at least 4 MiB");
+    let socket = cluster.dir().join("missing.sock");
+    refused(&cluster, 1, &format!("bench --nbd {}", socket.display()), "missing.sock");
+    assert_eq!(volumes(), "demo\n");
+
+    for signal in [Signal::INT, Signal::TERM] {
+        let bench = Running::start(&cluster, "", "bench --size 4MiB --duration 1h");
+        eventually("the benchmark creates its volume", || volumes().contains("bench-").then_some(()));
+        bench.signal(signal);
+        assert!(!bench.finish());
+        assert_eq!(volumes(), "demo\n");
+    }
 }

@@ -57,7 +57,7 @@ pub(super) async fn yield_to_earlier(session: &Session, name: &str, own: &Volume
 }
 
 /// Deletes an import's temporary volume with its mappings and snapshots, unless another import has done so.
-pub(super) async fn discard(session: &Session, id: u64) -> Result<(), Failure> {
+pub(in crate::cli) async fn discard(session: &Session, id: u64) -> Result<(), Failure> {
     let delete = async {
         let Some(volume) = find(session, id).await? else { return Ok(()) };
         let show = pb::ShowMoveRequest { volume: by_id(id) };

@@ -32,7 +32,7 @@ const CONNECT_REMEDY: &str = "run this on the host of that client, or choose wit
 
 #[derive(clap::Args, Debug)]
 #[command(next_help_heading = "Storage client used for the transfer")]
-pub(super) struct ClientArgs {
+pub(in crate::cli) struct ClientArgs {
     /// The client's name [default: the client on this host, or the only client].
     #[arg(long, value_name = "NAME", add = NameKind::Clients.candidates())]
     sdc: Option<String>,
@@ -44,7 +44,7 @@ pub(super) struct ClientArgs {
     tls_certificates: Option<PathBuf>,
 }
 
-pub(super) struct Client<'a> {
+pub(in crate::cli) struct Client<'a> {
     session: &'a Session,
     sdc: Sdc,
     address: String,
@@ -54,7 +54,7 @@ pub(super) struct Client<'a> {
 impl<'a> Client<'a> {
     /// Chooses the storage client for an export, import or diff. Never picks one of several on other hosts, because
     /// mapping the volume exposes its data to that host.
-    pub(super) async fn choose(session: &'a Session, args: ClientArgs) -> Result<Self, Failure> {
+    pub(in crate::cli) async fn choose(session: &'a Session, args: ClientArgs) -> Result<Self, Failure> {
         let named = list_named(FRESH, args.sdc.as_deref().unwrap_or_default());
         let mut rows = mdm_read!(session, "find a storage client", FRESH, AdminClient.list_sdcs(named))?.sdcs;
         let is_in_application =
@@ -90,7 +90,7 @@ impl<'a> Client<'a> {
     }
 
     /// Runs `work` while the volume is mapped to this client. A signal ends it with a failure.
-    pub(super) async fn while_mapped<T>(
+    pub(in crate::cli) async fn while_mapped<T>(
         &self,
         volume: &Volume,
         access: Access,
@@ -101,7 +101,7 @@ impl<'a> Client<'a> {
     }
 
     /// Opens the volume over NBD, retrying until the client serves this volume id at its current size.
-    pub(super) async fn open(&self, volume: &Volume, since: Option<&Volume>) -> Result<Disk, Failure> {
+    pub(in crate::cli) async fn open(&self, volume: &Volume, since: Option<&Volume>) -> Result<Disk, Failure> {
         let (started, limit) = (Instant::now(), self.session.timeout());
         loop {
             match tokio::time::timeout(limit, self.connect(volume, since)).await.unwrap_or_else(|late| Err(late.into()))
@@ -118,7 +118,7 @@ impl<'a> Client<'a> {
         }
     }
 
-    pub(super) fn failure(&self, error: io::Error) -> Failure {
+    pub(in crate::cli) fn failure(&self, error: io::Error) -> Failure {
         Failure::new(Exit::Failed, format!("client {} at {}: {error}", self.sdc.name, self.address)).cause(error)
     }
 

@@ -3,9 +3,9 @@
 //! The CLI has no data path of its own. It maps the volume temporarily to a storage client and uses that client's NBD
 //! server, so tokens, limits and encryption apply as for any application.
 
-mod abandoned_import_cleanup;
+pub(super) mod abandoned_import_cleanup;
 pub(super) mod cleanup_on_signal;
-mod connect_to_sdc_nbd;
+pub(super) mod connect_to_sdc_nbd;
 pub(super) mod export;
 mod export_format;
 pub(super) mod import;

@@ -50,9 +50,9 @@ struct OptionError {
 pub(super) trait Socket: AsyncRead + AsyncWrite + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Unpin> Socket for S {}
 
-pub(super) struct Disk {
+pub(in crate::cli) struct Disk {
     socket: BufStream<Box<dyn Socket>>,
-    pub(super) size: u64,
+    pub(in crate::cli) size: u64,
     pub(super) description: String,
     /// Whether `extents` returns ranges that differ from another snapshot instead of ranges that hold data.
     is_diff: bool,
@@ -157,12 +157,12 @@ impl Disk {
         self.exchange(&requests.collect::<Vec<_>>()).await.map(drop)
     }
 
-    pub(super) async fn flush(&mut self) -> io::Result<()> {
+    pub(in crate::cli) async fn flush(&mut self) -> io::Result<()> {
         self.exchange(&[(command::FLUSH, 0..0, &[])]).await.map(drop)
     }
 
     /// Sends NBD requests, and returns the payloads of their replies in the same order.
-    async fn exchange(&mut self, requests: &[(u16, Range<u64>, &[u8])]) -> io::Result<Vec<Vec<u8>>> {
+    pub(in crate::cli) async fn exchange(&mut self, requests: &[(u16, Range<u64>, &[u8])]) -> io::Result<Vec<Vec<u8>>> {
         let exchange = async {
             for (cookie, (kind, range, data)) in (0..).zip(requests) {
                 let flags = match *kind {
