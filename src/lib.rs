@@ -24,6 +24,7 @@ mod mdm_and_context_flags;
 mod mdm_client;
 mod output;
 mod password;
+mod progress;
 mod read_text_file;
 mod saved_logins;
 mod sds_sdc_liveness_probe;

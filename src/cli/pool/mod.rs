@@ -3,6 +3,7 @@
 pub(super) mod pg_list_and_promote;
 pub(super) mod pg_split;
 pub(super) mod rebalance;
+pub(super) mod rebuild_progress;
 pub(super) mod rebuild_status_and_rate;
 pub(super) mod scrub;
 pub(super) mod set_copies;

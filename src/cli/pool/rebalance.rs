@@ -7,6 +7,7 @@ use pflex_proto::pb::{
     work_client::WorkClient,
 };
 
+use super::rebuild_progress;
 use crate::{
     cli::{CommandEnv, shared::id_to_name_lookup::Names},
     confirm,
@@ -53,11 +54,13 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, pool: &str, args: &
     }
     let limit = env.options.timeout.unwrap_or(WAIT_TIMEOUT);
     let deadline = Instant::now() + limit;
+    let mut bar = rebuild_progress::bar("rebalance");
     loop {
         let fresh = Freshness::Linearizable;
         let request = ListRebuildsRequest { stale: false, pool: pool.to_owned(), unfinished: true };
         let rows = mdm_read!(session, &what, fresh, WorkClient.list_rebuilds(request))?.rebuilds;
         let Some(row) = rows.iter().find(|row| row.kind == "rebalance") else { return Ok(()) };
+        rebuild_progress::show(&mut bar, row);
         if Instant::now() >= deadline {
             let waits = row.waits_for.join("; ");
             let why = format!(

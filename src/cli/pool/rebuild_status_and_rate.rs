@@ -1,6 +1,8 @@
 //! `pflex rebuild`: shows and throttles the rebuild of missing replicas. The MDMs start and finish rebuilds
 //! automatically.
 
+use std::time::{Duration, Instant};
+
 use clap::{Subcommand, ValueEnum};
 use pflex_proto::{
     pb::{
@@ -10,6 +12,7 @@ use pflex_proto::{
     rebuild_policy::{RebuildMode, RebuildPolicy},
 };
 
+use super::rebuild_progress;
 use crate::{
     cli::{
         CommandEnv, Target,
@@ -20,8 +23,12 @@ use crate::{
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Document, Record, Value},
-    units::{format_size, parse_rate},
+    units::{format_duration, format_size, parse_rate},
 };
+
+/// Default timeout of `--wait`: rebuilding a large server takes hours.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args, Debug)]
 #[command(arg_required_else_help = true)]
@@ -95,6 +102,9 @@ pub(crate) enum Verb {
         /// A pool name or a rebuild id.
         #[arg(value_name = "POOL-OR-NUMBER", add = NameKind::Pools.candidates())]
         which: String,
+        /// Wait until the rebuild ends [default limit: 24h].
+        #[arg(long, conflicts_with_all = ["watch", "stale"])]
+        wait: bool,
         #[command(flatten)]
         view: ViewArgs,
     },
@@ -134,11 +144,11 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Pause { pool } => {
             let change = SetRebuildPolicyRequest { paused: Some(true), ..policy_request(pool) };
-            set_policy(&session, "pause rebuilds", change).await.map(drop)
+            print_policies(env, &set_policy(&session, "pause rebuilds", change).await?)
         }
         Verb::Resume { pool } => {
             let change = SetRebuildPolicyRequest { paused: Some(false), ..policy_request(pool) };
-            set_policy(&session, "resume rebuilds", change).await.map(drop)
+            print_policies(env, &set_policy(&session, "resume rebuilds", change).await?)
         }
         Verb::Policy { mode, rate, concurrency, spare, pool } => {
             let what = "set the rebuild policy";
@@ -155,22 +165,48 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 };
                 set_policy(&session, what, change).await?
             };
-            env.print(&Document::List("policies", pools.iter().map(policy_record).collect()))
+            print_policies(env, &pools)
         }
-        Verb::Show { which, view } => {
+        Verb::Show { which, wait: true, .. } => {
+            env.print(&Document::One(record(&wait_until_finished(env, &session, &which).await?)))
+        }
+        Verb::Show { which, view, wait: false } => {
             view.show(env, async || {
                 let rows = fetch(&session, view.freshness(), String::new(), false).await?;
-                find(&rows, &which).map(|row| Document::One(record(row))).ok_or_else(|| {
-                    Failure::new(Exit::NotFound, format!("rebuild {which}: no rebuild has this pool name or id"))
-                        .remedy("see `pflex rebuild list`")
-                })
+                find(&rows, &which).map(|row| Document::One(record(row))).ok_or_else(|| not_found(&which))
             })
             .await
         }
     }
 }
 
-async fn fetch(
+async fn wait_until_finished(env: &CommandEnv, session: &Session, which: &str) -> Result<RebuildRow, Failure> {
+    let (started, limit) = (Instant::now(), env.options.timeout.unwrap_or(WAIT_TIMEOUT));
+    let (mut bar, mut id) = (rebuild_progress::bar("rebuild"), None);
+    loop {
+        let rows = fetch(session, Freshness::Linearizable, String::new(), false).await?;
+        // Follow the job that was found first, even if the pool starts another one.
+        id = id.or_else(|| find(&rows, which).map(|row| row.id));
+        let row = rows.into_iter().find(|row| Some(row.id) == id).ok_or_else(|| not_found(which))?;
+        if row.finished_revision > 0 {
+            return Ok(row);
+        }
+        if started.elapsed() >= limit {
+            let (limit, left) = (format_duration(limit), row.groups_left);
+            let why = format!("wait for rebuild {which}: timed out after {limit} with {left} PGs left");
+            return Err(Failure::new(Exit::TimedOut, why).remedy("`pflex rebuild list` shows what it waits for"));
+        }
+        rebuild_progress::show(&mut bar, &row);
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn not_found(which: &str) -> Failure {
+    Failure::new(Exit::NotFound, format!("rebuild {which}: no rebuild has this pool name or id"))
+        .remedy("see `pflex rebuild list`")
+}
+
+pub(super) async fn fetch(
     session: &Session,
     fresh: Freshness,
     pool: String,
@@ -193,6 +229,10 @@ async fn policies(session: &Session, pool: Option<String>) -> Result<Vec<Pool>, 
     let request = list_named(fresh, pool.as_deref().unwrap_or_default());
     let reply = mdm_read!(session, "list pools", fresh, AdminClient.list_pools(request))?;
     Ok(reply.pools.into_iter().filter_map(|row| row.pool).collect())
+}
+
+fn print_policies(env: &CommandEnv, pools: &[Pool]) -> Result<(), Failure> {
+    env.print(&Document::List("policies", pools.iter().map(policy_record).collect()))
 }
 
 fn policy_record(pool: &Pool) -> Record {

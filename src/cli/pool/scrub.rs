@@ -2,7 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_proto::pb::{PoolScrub, StartScrubRequest, admin_client::AdminClient, topology_client::TopologyClient};
+use pflex_proto::{
+    pb::{PoolScrub, StartScrubRequest, admin_client::AdminClient, topology_client::TopologyClient},
+    sizes_and_chunk_to_pg::CHUNK_SIZE,
+};
 
 use crate::{
     cli::{
@@ -12,6 +15,7 @@ use crate::{
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Record, Value},
+    progress::{Progress, Unit},
     units::format_duration,
 };
 
@@ -33,6 +37,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, wait: b
         return Ok(());
     }
     let deadline = Instant::now() + env.options.timeout.unwrap_or(WAIT_TIMEOUT);
+    let mut bar = Progress::new("scrub", Unit::Bytes);
     loop {
         let fresh = Freshness::Linearizable;
         let row = expect_one(
@@ -50,6 +55,8 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, wait: b
                 .remedy("find them in `pflex event list` and the server logs, and restore that data from a backup")),
             };
         }
+        let chunks = row.scrub.map_or(0, |scrub| scrub.chunks);
+        bar.set(chunks.saturating_mul(CHUNK_SIZE.into()), Some(row.used_bytes));
         if Instant::now() >= deadline {
             let limit = format_duration(env.options.timeout.unwrap_or(WAIT_TIMEOUT));
             return Err(Failure::new(Exit::TimedOut, format!("{what}: still running after {limit}"))

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use pflex_proto::pb::{SetCopiesRequest, admin_client::AdminClient};
 
-use super::pg_split::fetch_pool;
+use super::{pg_split::fetch_pool, rebuild_progress};
 use crate::{
     cli::CommandEnv,
     confirm::{ConfirmArgs, run_confirmed},
@@ -41,6 +41,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, args: A
     if copies > before {
         eprintln!("the new replicas are resyncing; follow the progress with `pflex rebuild list`");
     }
+    let mut bar = rebuild_progress::bar("resync");
     while wait && fetch_pool(session, &what, name).await.map(|row| row.pgs_degraded + row.pgs_unavailable)? > 0 {
         if env.options.timeout.is_some_and(|limit| started.elapsed() >= limit) {
             return Err(Failure::new(
@@ -49,6 +50,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, args: A
             )
             .remedy("follow the progress with `pflex rebuild list`"));
         }
+        rebuild_progress::show_pool(&mut bar, session, name).await;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())

@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 use pflex_proto::pb::{DrainReply, DrainRequest, ShowDrainRequest, topology_client::TopologyClient};
 
 use crate::{
-    cli::CommandEnv,
+    cli::{CommandEnv, pool::rebuild_progress},
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    progress::{Progress, Unit},
     units::format_duration,
 };
 
@@ -70,6 +71,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarge
     let limit = env.options.timeout.unwrap_or(WAIT_TIMEOUT);
     let deadline = Instant::now() + limit;
     let mut last_message = String::new();
+    let (mut bar, mut total) = (Progress::new("drain", Unit::Count("replicas")), 0);
     while args.wait && reply.copies_left > 0 {
         let missing = progress(&reply);
         if Instant::now() >= deadline {
@@ -78,7 +80,11 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarge
                 Failure::new(Exit::TimedOut, why).remedy("the drain continues; follow it with `pflex rebuild list`")
             );
         }
-        if missing != last_message {
+        if bar.is_visible() {
+            total = reply.copies_left.max(total);
+            bar.set(total - reply.copies_left, Some(total));
+            bar.describe(rebuild_progress::drain_rate(session).await.as_slice(), &reply.waits_for);
+        } else if missing != last_message {
             eprintln!("{label}: {missing}");
             last_message = missing;
         }
@@ -95,6 +101,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarge
             return Err(Failure::new(Exit::Conflict, format!("{what}: the drain was cancelled")));
         }
     }
+    drop(bar);
     match reply.copies_left {
         0 => eprintln!("{label} is empty; remove it with {}", object.remove_command()),
         _ => eprintln!("{label} is draining: {}; follow the progress with `pflex rebuild list`", progress(&reply)),

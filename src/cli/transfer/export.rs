@@ -10,7 +10,6 @@ use pflex_proto::pb::Volume;
 use tokio::io::{AsyncWrite, BufWriter};
 
 use super::{
-    Progress,
     connect_to_sdc_nbd::{Client, ClientArgs},
     export_format::{self, Header, MAX_RECORD, Origin, Writer},
     find_base_snapshot,
@@ -21,6 +20,7 @@ use crate::{
     cli::help::name_completion::NameKind,
     error::{Exit, Failure},
     mdm_client::Session,
+    progress::{Progress, Unit},
     units::format_size,
 };
 
@@ -104,23 +104,42 @@ async fn copy(
     let (unwritten, unread) = (|error| Failure::io("write the export stream", error), |error| client.failure(error));
     let output = BufWriter::with_capacity(2 * MAX_RECORD as usize, output);
     let mut writer = Writer::begin(output, header).await.map_err(unwritten)?;
-    let (mut offset, mut bytes, mut progress) = (0, 0, Progress::new(disk.size));
+    let total = bytes_to_read(disk).await.map_err(unread)?;
+    let (mut offset, mut bytes, mut bytes_read) = (0, 0, 0);
+    let mut progress = Progress::new("export", Unit::Bytes);
+    progress.set(0, total);
     while offset < disk.size {
         let pieces: Vec<_> =
             disk.extents(&mut offset).await.map_err(unread)?.into_iter().flat_map(split_extent).collect();
         for batch in pieces.chunks(BATCH) {
-            let data = disk.read(batch).await.map_err(unread)?;
+            let on_read = |length: u64| {
+                bytes_read += length;
+                progress.set(bytes_read, total);
+            };
+            let data = disk.read(batch, on_read).await.map_err(unread)?;
             let records = batch.iter().zip(&data).flat_map(|(piece, data)| export_format::records(piece.start, data));
             for record in records.filter(|record| record.data.is_some() || header.since.is_some()) {
                 writer.record(&record).await.map_err(unwritten)?;
                 bytes += record.data.map_or(0, |data| data.len() as u64);
-                progress.update(record.offset);
             }
         }
-        progress.update(offset);
     }
     writer.finish().await.map_err(unwritten)?;
     Ok(bytes)
+}
+
+/// Sums the extents that the export reads, if a progress bar needs the total. They are not kept for the export, because
+/// their number has no bound.
+async fn bytes_to_read(disk: &mut Disk) -> io::Result<Option<u64>> {
+    let (mut offset, mut total, mut progress) = (0, 0, Progress::new("scan", Unit::Bytes));
+    if !progress.is_visible() {
+        return Ok(None);
+    }
+    while offset < disk.size {
+        progress.set(offset, Some(disk.size));
+        total += disk.extents(&mut offset).await?.iter().map(|extent| extent.end - extent.start).sum::<u64>();
+    }
+    Ok(Some(total))
 }
 
 fn split_extent(extent: Range<u64>) -> impl Iterator<Item = Range<u64>> {

@@ -167,6 +167,11 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
+    /// Bytes of the export stream read so far.
+    pub(super) fn position(&self) -> u64 {
+        self.position
+    }
+
     async fn frame(&mut self) -> io::Result<(u32, Record)> {
         let kind = u32::from_le_bytes(self.read_array().await?);
         let (offset, length) =

@@ -20,7 +20,7 @@ use pflex_proto::{
 };
 
 use super::{
-    FRESH, Progress,
+    FRESH,
     abandoned_import_cleanup::{self, PREFIX, TARGET_LABEL},
     connect_to_sdc_nbd::{Client, ClientArgs},
     export::origin,
@@ -32,6 +32,7 @@ use crate::{
     cli::{help::name_completion::NameKind, snapshot, volume::new_key},
     error::{Exit, Failure},
     mdm_client::{Session, mdm_read, mdm_write},
+    progress::{Progress, Unit},
 };
 
 /// The label on an imported snapshot that holds the id of the original snapshot ([`Origin::id`]).
@@ -172,12 +173,19 @@ async fn write_chain(
     chain: Vec<ExportFile>,
 ) -> Result<(), Failure> {
     let mut disk = client.open(&volume, None).await?;
+    let total: Option<u64> = chain.iter().map(ExportFile::length).sum();
+    let mut earlier_bytes = 0;
     for mut link in chain {
         if link.header.size_bytes != volume.size_bytes {
             resize(session, &mut volume, link.header.size_bytes).await?;
             disk = client.open(&volume, None).await?;
         }
-        write(client, &mut disk, &mut link).await?;
+        // Each file has its own bar, because the steps between two files may print messages.
+        let mut progress = Progress::new("import", Unit::Bytes);
+        progress.set(earlier_bytes, total);
+        let length = write(client, &mut disk, &mut link, |read| progress.set(earlier_bytes + read, total)).await?;
+        earlier_bytes += length;
+        drop(progress);
         if link.keeps_snapshot {
             let taken = take_snapshot(session, &volume, &link).await?;
             label(session, &taken, ORIGIN_LABEL, &link.header.snapshot.id).await?;
@@ -186,18 +194,25 @@ async fn write_chain(
     Ok(())
 }
 
-async fn write(client: &Client<'_>, disk: &mut Disk, link: &mut ExportFile) -> Result<(), Failure> {
+/// Writes one export file into the volume and returns the file's length. Calls `on_read` with the bytes read so far.
+async fn write(
+    client: &Client<'_>,
+    disk: &mut Disk,
+    link: &mut ExportFile,
+    mut on_read: impl FnMut(u64),
+) -> Result<u64, Failure> {
     let unwritten = |error| client.failure(error);
-    let (mut reader, mut batch, mut progress) = (link.records().await?, Vec::new(), Progress::new(disk.size));
+    let (mut reader, mut batch) = (link.records().await?, Vec::new());
     while let Some(record) = reader.next().await.map_err(|error| Failure::io(&link.what, error))? {
-        progress.update(record.offset);
+        on_read(reader.position());
         batch.push(record);
         if batch.len() == BATCH {
             disk.write(&std::mem::take(&mut batch)).await.map_err(unwritten)?;
         }
     }
     disk.write(&batch).await.map_err(unwritten)?;
-    disk.flush().await.map_err(unwritten)
+    disk.flush().await.map_err(unwritten)?;
+    Ok(reader.position())
 }
 
 /// Snapshots the volume after one export file was applied. A clone inherits the snapshot layers of all earlier imports,
@@ -223,7 +238,9 @@ async fn flatten(session: &Session, volume: &Volume) -> Result<(), Failure> {
     let request = pb::MoveVolumeRequest { volume: volume.clone(), ..Default::default() };
     mdm_write!(session, what, RelocationClient.move_volume(request))?;
     let request = pb::ShowMoveRequest { volume };
-    while mdm_read!(session, what, FRESH, RelocationClient.show_move(request.clone()))?.moving.is_some() {
+    let mut progress = Progress::new("flatten", Unit::Bytes);
+    while let Some(moving) = mdm_read!(session, what, FRESH, RelocationClient.show_move(request.clone()))?.moving {
+        progress.set(moving.copied_bytes, None);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())

@@ -66,6 +66,12 @@ impl ExportFile {
         self.header.snapshot.name.rsplit('@').next().unwrap_or_default()
     }
 
+    /// The length of a regular file; `None` for a pipe.
+    pub(super) fn length(&self) -> Option<u64> {
+        let path = if self.path == Path::new("-") { Path::new("/dev/stdin") } else { &self.path };
+        path.metadata().ok().filter(|metadata| metadata.is_file()).map(|metadata| metadata.len())
+    }
+
     /// Returns the export stream, positioned after its header.
     pub(super) async fn records(&mut self) -> Result<Input, Failure> {
         if let Some(input) = self.input.take() {

@@ -14,11 +14,6 @@ pub(crate) mod nbd_client;
 pub(super) mod snapshot_diff;
 mod temporary_mapping;
 
-use std::{
-    io::{self, IsTerminal as _},
-    time::{Duration, Instant},
-};
-
 use pflex_proto::pb::Volume;
 
 use super::snapshot;
@@ -52,25 +47,4 @@ async fn find_base_snapshot(session: &Session, newer: &Volume, name: &str) -> Re
     }
     Err(Failure::new(Exit::Conflict, format!("snapshots {name} and {} share no data", newer.name))
         .remedy("compare snapshots of one volume, or of a volume and its clones"))
-}
-
-/// Prints a percentage to a terminal once per second, overwriting the previous one.
-struct Progress {
-    size: u64,
-    last_shown: Instant,
-}
-
-impl Progress {
-    fn new(size: u64) -> Self {
-        Self { size, last_shown: Instant::now() }
-    }
-
-    fn update(&mut self, offset: u64) {
-        if self.last_shown.elapsed() >= Duration::from_secs(1) {
-            self.last_shown = Instant::now();
-            if io::stderr().is_terminal() {
-                eprint!("{:3} %\r", u128::from(offset) * 100 / u128::from(self.size.max(1)));
-            }
-        }
-    }
 }

@@ -139,9 +139,10 @@ impl Disk {
         Ok(found)
     }
 
-    pub(super) async fn read(&mut self, ranges: &[Range<u64>]) -> io::Result<Vec<Vec<u8>>> {
+    /// Reads the ranges, and calls `on_read` with the length of each as it arrives.
+    pub(super) async fn read(&mut self, ranges: &[Range<u64>], on_read: impl FnMut(u64)) -> io::Result<Vec<Vec<u8>>> {
         let requests: Vec<_> = ranges.iter().map(|range| (command::READ, range.clone(), &[][..])).collect();
-        let replies = self.exchange(&requests).await?;
+        let replies = self.exchange_reporting(&requests, on_read).await?;
         let data = |(reply, range): (Vec<u8>, &Range<u64>)| {
             let data = reply.strip_prefix(&range.start.to_be_bytes());
             data.filter(|data| data.len() as u64 == range.end - range.start).map(<[u8]>::to_vec).ok_or_else(malformed)
@@ -163,6 +164,15 @@ impl Disk {
 
     /// Sends NBD requests, and returns the payloads of their replies in the same order.
     pub(in crate::cli) async fn exchange(&mut self, requests: &[(u16, Range<u64>, &[u8])]) -> io::Result<Vec<Vec<u8>>> {
+        self.exchange_reporting(requests, drop).await
+    }
+
+    /// Like [`Self::exchange`], and calls `on_reply` with the length of each request's range when it is answered.
+    async fn exchange_reporting(
+        &mut self,
+        requests: &[(u16, Range<u64>, &[u8])],
+        mut on_reply: impl FnMut(u64),
+    ) -> io::Result<Vec<Vec<u8>>> {
         let exchange = async {
             for (cookie, (kind, range, data)) in (0..).zip(requests) {
                 let flags = match *kind {
@@ -182,7 +192,9 @@ impl Disk {
             let mut payloads = vec![None; requests.len()];
             for _ in requests {
                 let (cookie, payload) = self.reply().await?;
-                *payloads.get_mut(cookie as usize).ok_or_else(malformed)? = Some(payload);
+                let (_, range, _) = requests.get(cookie as usize).ok_or_else(malformed)?;
+                on_reply(range.end - range.start);
+                payloads[cookie as usize] = Some(payload);
             }
             payloads.into_iter().collect::<Option<_>>().ok_or_else(malformed)
         };

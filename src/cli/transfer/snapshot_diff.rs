@@ -3,7 +3,6 @@
 use std::{io, ops::Range};
 
 use super::{
-    Progress,
     connect_to_sdc_nbd::{Client, ClientArgs},
     find_base_snapshot,
     nbd_client::Disk,
@@ -14,6 +13,7 @@ use crate::{
     error::Failure,
     mdm_client::Session,
     output::{Document, Record, Value},
+    progress::{Progress, Unit},
     units::format_size,
 };
 
@@ -54,7 +54,7 @@ pub(in crate::cli) async fn run(args: Args, env: &CommandEnv, session: &Session)
 }
 
 async fn all_extents(disk: &mut Disk) -> io::Result<Vec<Range<u64>>> {
-    let (mut all, mut offset, mut progress) = (Vec::<Range<u64>>::new(), 0, Progress::new(disk.size));
+    let (mut all, mut offset, mut progress) = (Vec::<Range<u64>>::new(), 0, Progress::new("compare", Unit::Bytes));
     while offset < disk.size {
         for extent in disk.extents(&mut offset).await? {
             match all.last_mut() {
@@ -62,7 +62,7 @@ async fn all_extents(disk: &mut Disk) -> io::Result<Vec<Range<u64>>> {
                 Some(_) | None => all.push(extent),
             }
         }
-        progress.update(offset);
+        progress.set(offset, Some(disk.size));
     }
     Ok(all)
 }

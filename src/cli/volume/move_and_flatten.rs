@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use pflex_proto::pb::{
-    CancelMoveRequest, MoveVolumeRequest, ShowMoveReply, ShowMoveRequest, TreeMoveStatus,
-    relocation_client::RelocationClient,
+    CancelMoveRequest, MoveVolumeRequest, ShowMoveReply, ShowMoveRequest, TreeMoveStatus, VolumeUsageRequest,
+    relocation_client::RelocationClient, snapshots_client::SnapshotsClient,
 };
 
 use super::{CommandEnv, NameKind};
@@ -13,6 +13,7 @@ use crate::{
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Document, Record, Value},
+    progress::{Progress, Unit},
     units::format_size,
 };
 
@@ -77,11 +78,16 @@ async fn start_move(
     wait: bool,
 ) -> Result<(), Failure> {
     let (name, started) = (request.volume.clone(), Instant::now());
+    let is_flatten = request.pool.is_empty();
+    let mut bar = Progress::new(if is_flatten { "flatten" } else { "move" }, Unit::Bytes);
+    // Starting the move changes the volume's tree, so its usage is incomplete until the servers count again.
+    let mut total = if wait && bar.is_visible() { estimate_bytes(session, &name, is_flatten).await } else { None };
     let to_tree = mdm_write!(session, what, RelocationClient.move_volume(request))?.to_tree_id;
     let mut last_report = started;
     loop {
         let shown = fetch_move(session, what, &name).await?;
         if !wait || shown.volume.as_ref().is_some_and(|volume| volume.vtree_id == to_tree) {
+            drop(bar);
             return print(env, shown);
         }
         let Some(moving) = shown.moving.filter(|moving| moving.to_tree_id == to_tree) else {
@@ -92,12 +98,30 @@ async fn start_move(
             return Err(Failure::new(Exit::TimedOut, format!("{what}: still running, {}", progress(&moving)))
                 .remedy(format!("follow it with `pflex volume move {name} --status`, or stop it with --cancel")));
         }
-        if last_report.elapsed() >= PROGRESS_INTERVAL {
+        if bar.is_visible() {
+            if total.is_none() {
+                total = estimate_bytes(session, &name, is_flatten).await;
+            }
+            // Later rounds copy what was written meanwhile, which the estimate does not cover.
+            bar.set(moving.copied_bytes, total.filter(|_| moving.round <= 1));
+            let round = (moving.round > 1).then(|| format!("round {}", moving.round));
+            bar.describe(round.as_slice(), &[moving.trouble]);
+        } else if last_report.elapsed() >= PROGRESS_INTERVAL {
             last_report = Instant::now();
             eprintln!("{}", progress(&moving));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Estimates the bytes that the first round copies; `None` until the servers have counted the volume's data.
+async fn estimate_bytes(session: &Session, name: &str, is_flatten: bool) -> Option<u64> {
+    let request = VolumeUsageRequest { volume: name.to_owned() };
+    let usage =
+        mdm_read!(session, "show volume usage", Freshness::Linearizable, SnapshotsClient.usage(request)).ok()?;
+    // The snapshots in a clone's tree mostly belong to its source, and a flatten does not copy those.
+    let snapshot_bytes = if is_flatten { 0 } else { usage.snapshot_bytes };
+    Some(usage.written_bytes.saturating_add(snapshot_bytes)).filter(|bytes| usage.complete && *bytes > 0)
 }
 
 async fn fetch_move(session: &Session, what: &str, name: &str) -> Result<ShowMoveReply, Failure> {
