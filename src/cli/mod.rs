@@ -18,6 +18,7 @@ mod settings;
 mod shared;
 mod snapshot;
 mod support_bundle;
+mod top;
 mod topology;
 pub(crate) mod transfer;
 mod volume;
@@ -72,6 +73,8 @@ enum Command {
     Down(local::DownArgs),
     /// Show a summary of the cluster's health.
     Status(health::status::Args),
+    /// Show live IOPS, bandwidth and latency by volume, client, server or device.
+    Top(top::Args),
     /// Manage the cluster: MDM membership, security, backup and restore.
     #[command(after_help = "Example:\n  pflex cluster status -o table")]
     Cluster(cluster::Args),
@@ -234,6 +237,7 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
             None => done(daemon::sdc(args.daemon, args.target)),
         },
         Command::Status(args) => env(args.target.clone()).block_on(async |env| health::status::run(args, env).await),
+        Command::Top(args) => done(env(args.target.clone()).block_on(async |env| top::run(args, env).await)),
         Command::Cluster(args) => done(env(args.target).block_on(async |env| cluster::run(args.verb, env).await)),
         Command::Domain(args) => {
             done(env(args.target).block_on(async |env| topology::domain::run(args.verb, env).await))
@@ -427,6 +431,7 @@ mod tests {
             "pflex volume list --watch",
             "pflex volume list --watch=500ms",
             "pflex status --check",
+            "pflex top --by sds --sort write-latency --interval 500ms",
             "pflex cluster status",
         ] {
             assert!(parses(line), "{line}");
@@ -444,6 +449,8 @@ mod tests {
             "pflex snapshot create db@a --writable --protect 1d",
             "pflex schedule create s --every 90s --keep 2",
             "pflex volume list --watch 2s",
+            "pflex top --interval 100ms",
+            "pflex top --count 0",
         ] {
             assert!(!parses(line), "{line}");
         }

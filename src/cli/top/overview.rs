@@ -1,0 +1,140 @@
+//! What `pflex top` reads from the MDMs: the health, the running jobs, and the processes to sample.
+
+use std::time::Duration;
+
+use pflex_common::display::format_ms;
+use pflex_proto::pb::{
+    ClusterStatus, Component, ComponentKind, ListRebuildsRequest, PoolRow, Reason, RebuildRow,
+    admin_client::AdminClient, work_client::WorkClient,
+};
+use tokio::sync::watch;
+
+use super::rates::Kind;
+use crate::{
+    cli::{cluster, shared::id_to_name_lookup::list_all},
+    error::Failure,
+    mdm_client::{Freshness, Session, mdm_read},
+    units::format_size,
+};
+
+/// Limits the load that a short interval puts on the MDM leader.
+const MIN_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the header may show the last known health while no leader answers.
+const POLL_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Overview {
+    pub(super) health: String,
+    pub(super) reasons: Vec<Reason>,
+    pub(super) jobs: Vec<Job>,
+    pub(super) processes: Vec<Process>,
+    /// Why the last poll failed. The health is then `unknown`, and the processes are the last known ones.
+    pub(super) error: Option<String>,
+}
+
+/// An unfinished rebuild, drain, rebalance or scrub.
+#[derive(Clone, Debug)]
+pub(super) struct Job {
+    pub(super) kind: String,
+    pub(super) pool: String,
+    pub(super) state: String,
+    pub(super) progress: String,
+}
+
+/// A server or client, with the address of its management port.
+#[derive(Clone, Debug)]
+pub(super) struct Process {
+    pub(super) kind: Kind,
+    pub(super) name: String,
+    pub(super) management: String,
+}
+
+pub(super) async fn fetch(session: &Session) -> Result<Overview, Failure> {
+    let fresh = Freshness::Linearizable;
+    let status = cluster::fetch_status(session, fresh).await?;
+    let request = ListRebuildsRequest { stale: false, pool: String::new(), unfinished: true };
+    let rebuilds = mdm_read!(session, "list rebuilds", fresh, WorkClient.list_rebuilds(request))?.rebuilds;
+    let pools = mdm_read!(session, "list pools", fresh, AdminClient.list_pools(list_all(fresh)))?.pools;
+    Ok(overview(status, &rebuilds, &pools))
+}
+
+/// Keeps the published overview current. Never returns.
+pub(super) async fn follow(session: &Session, interval: Duration, publish: watch::Sender<Overview>) {
+    let session = session.with_timeout(session.timeout().min(POLL_TIMEOUT));
+    loop {
+        // Twice per long interval, so that a report never carries the health from before its interval.
+        tokio::time::sleep((interval / 2).max(MIN_POLL_INTERVAL)).await;
+        let next = fetch(&session).await.unwrap_or_else(|failure| Overview {
+            health: "unknown".to_owned(),
+            processes: publish.borrow().processes.clone(),
+            error: Some(failure.without_remedy()),
+            ..Overview::default()
+        });
+        publish.send_replace(next);
+    }
+}
+
+fn overview(status: ClusterStatus, rebuilds: &[RebuildRow], pools: &[PoolRow]) -> Overview {
+    Overview {
+        health: status.health,
+        reasons: status.reasons,
+        jobs: rebuilds.iter().map(rebuild_job).chain(pools.iter().filter_map(scrub_job)).collect(),
+        processes: status.components.into_iter().filter_map(process).collect(),
+        error: None,
+    }
+}
+
+/// Returns `None` for other kinds of component, and for one that has never registered a management port.
+fn process(component: Component) -> Option<Process> {
+    let kind = [(ComponentKind::Sdc, Kind::Client), (ComponentKind::Sds, Kind::Server)]
+        .into_iter()
+        .find_map(|(api, kind)| (component.kind() == api).then_some(kind))?;
+    let management = Some(component.addresses?.management).filter(|address| !address.is_empty())?;
+    Some(Process { kind, name: component.name, management })
+}
+
+fn rebuild_job(row: &RebuildRow) -> Job {
+    let mut parts = vec![format!("{} of {} PGs done", row.groups_done, row.groups_done + row.groups_left)];
+    parts.extend(row.bytes_per_second.map(|rate| format!("{}/s", format_size(rate))));
+    parts.extend(row.eta_ms.map(|ms| format!("{} left", format_ms(ms))));
+    parts.extend(row.waits_for.first().cloned());
+    let kind = if row.kind.is_empty() { "rebuild" } else { &row.kind };
+    Job { kind: kind.to_owned(), pool: row.pool.clone(), state: row.state.clone(), progress: parts.join(", ") }
+}
+
+fn scrub_job(row: &PoolRow) -> Option<Job> {
+    let scrub = row.scrub.as_ref().filter(|scrub| scrub.ended_at_ms.is_none())?;
+    Some(Job {
+        kind: "scrub".to_owned(),
+        pool: row.pool.as_ref()?.name.clone(),
+        state: "running".to_owned(),
+        progress: format!("{} chunks compared", scrub.chunks),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::pb::{Pool, PoolScrub};
+
+    use super::*;
+
+    #[test]
+    fn jobs_are_the_rebuilds_and_the_unfinished_scrubs() {
+        let drain = RebuildRow {
+            kind: "drain".into(),
+            pool: "fast".into(),
+            groups_done: 24,
+            groups_left: 40,
+            bytes_per_second: Some(1 << 20),
+            ..RebuildRow::default()
+        };
+        let pool = |name: &str, ended_at_ms| PoolRow {
+            pool: Some(Pool { name: name.into(), ..Pool::default() }),
+            scrub: Some(PoolScrub { chunks: 7, ended_at_ms, ..PoolScrub::default() }),
+            ..PoolRow::default()
+        };
+        let jobs = overview(ClusterStatus::default(), &[drain], &[pool("fast", Some(1)), pool("slow", None)]).jobs;
+        let jobs: Vec<_> = jobs.iter().map(|job| format!("{} {}: {}", job.kind, job.pool, job.progress)).collect();
+        assert_eq!(jobs, ["drain fast: 24 of 64 PGs done, 1 MiB/s", "scrub slow: 7 chunks compared"]);
+    }
+}

@@ -1,0 +1,198 @@
+//! Renders a report for people: as a screen that fits a window, or as plain text.
+
+use clap::ValueEnum as _;
+use pflex_common::display::escape;
+
+use super::{
+    Report,
+    rates::Load,
+    view::{By, Column, Row, View},
+};
+use crate::units::{format_size, format_time};
+
+/// The header shows this many jobs and this many health reasons, to leave room for the table.
+const MAX_HEADER_ITEMS: usize = 3;
+/// A window too narrow for the names and the sort column shortens the names, but not below this.
+const MIN_NAME_WIDTH: usize = 8;
+const KEYS: &str = "q quit  v volumes  c clients  s servers  d devices  < > sort  r reverse";
+const INVERSE: &str = "7";
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Size {
+    pub(super) width: usize,
+    pub(super) height: usize,
+}
+
+/// The header and the whole table, followed by an empty line.
+pub(super) fn plain(report: &Report, view: View) -> String {
+    let rows = view.rows(&report.loads);
+    let lines = header(report).into_iter().chain(table(&rows, view, usize::MAX, false));
+    lines.map(|line| format!("{}\n", escape::line(&line))).collect::<String>() + "\n"
+}
+
+/// Exactly `size.height` lines of `size.width` characters, which overwrite the previous screen without flicker.
+pub(super) fn screen(report: Option<&Report>, view: View, size: Size, colours: bool) -> Vec<String> {
+    let mut lines = vec![("measuring the first interval...".to_owned(), None)];
+    if let Some(report) = report {
+        let health = match report.overview.health.as_str() {
+            "ok" => "1;32",
+            "degraded" => "1;33",
+            _ => "1;31",
+        };
+        let styles = std::iter::once(Some(health)).chain(std::iter::repeat(None));
+        lines = header(report).into_iter().zip(styles).take(size.height / 2).collect();
+        lines.push((String::new(), None));
+        let rows = view.rows(&report.loads);
+        // The column titles and the keys take a line each.
+        let room = size.height.saturating_sub(lines.len() + 2);
+        let shown = if rows.len() > room { room.saturating_sub(1) } else { rows.len() };
+        let styles = std::iter::once(Some(INVERSE)).chain(std::iter::repeat(None));
+        lines.extend(table(&rows[..shown], view, size.width, true).into_iter().zip(styles));
+        if rows.is_empty() {
+            lines.push((format!("no statistics for any {}", view.by.noun()), None));
+        } else if shown < rows.len() {
+            lines.push((format!("and {} more", rows.len() - shown), None));
+        }
+    }
+    lines.resize(size.height.saturating_sub(1), (String::new(), None));
+    lines.push((KEYS.to_owned(), Some(INVERSE)));
+    let width = size.width;
+    let finish = |(line, style): (String, Option<&str>)| {
+        let line = format!("{:<width$.width$}", escape::line(&line));
+        match style.filter(|_| colours) {
+            Some(style) => format!("\x1b[{style}m{line}\x1b[0m"),
+            None => line,
+        }
+    };
+    lines.into_iter().map(finish).collect()
+}
+
+/// Says which parts of the report are missing.
+pub(super) fn warnings(report: &Report) -> Vec<String> {
+    let silent = (!report.unanswered.is_empty()).then(|| format!("no answer from {}", report.unanswered.join(", ")));
+    silent.into_iter().chain(report.overview.error.clone()).collect()
+}
+
+fn header(report: &Report) -> Vec<String> {
+    let overview = &report.overview;
+    let mut total = Load::default();
+    let clients = View { by: By::Client, sort: Column::Name, reversed: false };
+    clients.rows(&report.loads).iter().for_each(|(_, load)| total.add(load));
+    let [iops, read, written] = [Column::Iops, Column::ReadBandwidth, Column::WriteBandwidth].map(|c| cell(c, &total));
+    let mut lines = vec![
+        format!("health:  {}  at {}", overview.health, format_time(report.at_ms)),
+        format!("clients: {iops} IOPS, {read} read, {written} written"),
+    ];
+    lines.extend(warnings(report).iter().map(|warning| format!("missing: {warning}")));
+    let mut list = |label: &str, items: Vec<String>, command: &str| {
+        lines.extend(items.iter().take(MAX_HEADER_ITEMS).map(|item| format!("{label:<9}{item}")));
+        if items.len() > MAX_HEADER_ITEMS {
+            lines.push(format!("{label:<9}and {} more; see {command}", items.len() - MAX_HEADER_ITEMS));
+        }
+    };
+    let jobs =
+        overview.jobs.iter().map(|job| format!("{} of pool {} is {}: {}", job.kind, job.pool, job.state, job.progress));
+    list("job:", jobs.collect(), "`pflex rebuild list` and `pflex pool list -o wide`");
+    let reasons = overview.reasons.iter().map(|reason| format!("{}: {}", reason.object, reason.why));
+    list("reason:", reasons.collect(), "`pflex status`");
+    lines
+}
+
+/// The column titles and the rows, in the columns that fit `width`. The name and the sort column are always shown.
+fn table(rows: &[Row], view: View, width: usize, mark_sort: bool) -> Vec<String> {
+    let title = |column: Column, title: &str| match (mark_sort && column == view.sort, column == Column::Name) {
+        (false, _) => title.to_owned(),
+        (true, is_name) => format!("{title}{}", if is_name == view.reversed { '↓' } else { '↑' }),
+    };
+    let mut columns: Vec<Column> = Column::value_variants().iter().copied().filter(|c| *c != Column::Name).collect();
+    let figures_width = |columns: &[Column]| columns.iter().map(|column| layout(*column).1 + 1).sum::<usize>();
+    let longest = rows.iter().map(|(name, _)| name.chars().count()).fold(MIN_NAME_WIDTH, usize::max);
+    // Long names may take half of the window.
+    while longest.min(width / 2) + figures_width(&columns) > width {
+        let Some(last) = columns.iter().rposition(|column| *column != view.sort) else { break };
+        columns.remove(last);
+    }
+    let name_width = longest.min(width.saturating_sub(figures_width(&columns))).max(MIN_NAME_WIDTH);
+    let line = |name: &str, text: &dyn Fn(Column) -> String| {
+        let name = match name.chars().count() > name_width {
+            true => name.chars().take(name_width - 1).chain(['~']).collect(),
+            false => format!("{name:<name_width$}"),
+        };
+        columns.iter().fold(name, |line, column| format!("{line} {:>1$}", text(*column), layout(*column).1))
+    };
+    let titles = line(&title(Column::Name, &view.by.noun().to_uppercase()), &|column| title(column, layout(column).0));
+    std::iter::once(titles).chain(rows.iter().map(|(name, load)| line(name, &|column| cell(column, load)))).collect()
+}
+
+/// A column's title and width. Widths are fixed, so that the table does not shift as the figures change.
+const fn layout(column: Column) -> (&'static str, usize) {
+    match column {
+        Column::Name => ("NAME", MIN_NAME_WIDTH),
+        Column::Iops => ("IOPS", 7),
+        Column::Bandwidth => ("BANDWIDTH", 12),
+        Column::Latency => ("LATENCY", 9),
+        Column::P99 => ("P99", 9),
+        Column::Reads => ("READS/S", 8),
+        Column::Writes => ("WRITES/S", 9),
+        Column::ReadBandwidth => ("READ", 12),
+        Column::WriteBandwidth => ("WRITTEN", 12),
+        Column::ReadLatency => ("READ LAT", 9),
+        Column::WriteLatency => ("WRITE LAT", 10),
+    }
+}
+
+fn cell(column: Column, load: &Load) -> String {
+    let Some(figure) = column.figure(load) else { return "-".to_owned() };
+    match column {
+        Column::Name | Column::Iops | Column::Reads | Column::Writes => figure.to_string(),
+        Column::Bandwidth | Column::ReadBandwidth | Column::WriteBandwidth => format!("{}/s", format_size(figure)),
+        Column::Latency | Column::P99 | Column::ReadLatency | Column::WriteLatency => match figure {
+            ..1_000 => format!("{figure} us"),
+            1_000..1_000_000 => format!("{:.1} ms", figure as f64 / 1e3),
+            _ => format!("{:.1} s", figure as f64 / 1e6),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::testing::report, *};
+
+    const VIEW: View = View { by: By::Volume, sort: Column::Iops, reversed: false };
+
+    fn words(line: &str) -> String {
+        line.split_whitespace().collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn plain_text_has_every_column_and_names_what_is_missing() {
+        let report = Report { unanswered: vec!["server sds2".into()], ..report() };
+        let lines: Vec<String> = plain(&report, VIEW).lines().map(words).collect();
+        assert_eq!(lines[1], "clients: 410 IOPS, 0 B/s read, 1.6 MiB/s written");
+        assert_eq!(lines[2], "missing: no answer from server sds2");
+        assert_eq!(lines[3], "VOLUME IOPS BANDWIDTH LATENCY P99 READS/S WRITES/S READ WRITTEN READ LAT WRITE LAT");
+        assert_eq!(lines[5], "archive 10 40 KiB/s 9.0 ms 9.0 ms 0 10 0 B/s 40 KiB/s - 9.0 ms");
+    }
+
+    #[test]
+    fn the_screen_fills_any_window_exactly_and_escapes_control_characters() {
+        let mut report = report();
+        report.loads[0].parts[0].0 = "\x1b[2J\n".repeat(20);
+        for width in [1, 7, 40, 80, 300] {
+            for height in 1..12 {
+                let lines = screen(Some(&report), VIEW, Size { width, height }, false);
+                assert_eq!(lines.len(), height);
+                assert!(lines.iter().all(|line| line.chars().count() == width), "{lines:?}");
+                assert!(!lines.concat().contains(char::is_control), "{lines:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_small_window_keeps_the_sort_column_and_counts_hidden_rows() {
+        let view = View { sort: Column::WriteLatency, ..VIEW };
+        let lines = screen(Some(&report()), view, Size { width: 30, height: 7 }, false);
+        let table: Vec<String> = lines[3..6].iter().map(|line| words(line)).collect();
+        assert_eq!(table, ["VOLUME IOPS WRITE LAT↓", "archive 10 9.0 ms", "and 2 more"]);
+    }
+}
