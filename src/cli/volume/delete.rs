@@ -14,10 +14,6 @@ use crate::{
 };
 
 pub(super) async fn run(session: &Session, names: &[String], args: ConfirmArgs) -> Result<(), Failure> {
-    // For an empty name the MDM lists all volumes, so it would pass for resolved and fail after the others are deleted.
-    if names.len() > 1 && names.iter().any(String::is_empty) {
-        return Err(Failure::new(Exit::Usage, "delete volumes: one of the names is empty; nothing was deleted"));
-    }
     let (mut ids, mut volumes) = (HashSet::new(), Vec::new());
     for name in names {
         let volume = find(session, Freshness::Linearizable, "delete", name).await?;
