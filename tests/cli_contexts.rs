@@ -116,7 +116,7 @@ fn check_deletion_of_several_volumes(cluster: &Cluster) {
     cluster.expect(3, "volume rm a nowhere b --yes");
     cluster.expect(2, "volume rm a b");
     cluster.expect(0, "volume rm a b --dry-run");
-    assert_eq!(cluster.run("volume rm --yes a", &[""]).status.code(), Some(2));
+    assert_eq!(cluster.run("volume rm --yes a", &[""]).status.code(), Some(3));
     assert_eq!(left(), "a\nb\n");
 
     cluster.expect(0, "volume map c client");
