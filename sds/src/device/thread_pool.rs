@@ -64,7 +64,7 @@ impl<J: Send + 'static> IoThreadPool<J> {
     }
 
     /// Queues a job that takes less time than waking a thread. If other jobs are queued, no thread is woken: the one
-    /// that takes those jobs takes this one too.
+    /// that takes those jobs takes this one too. So if one of them turns out slow, this one waits for it.
     pub(crate) fn push_short(&self, job: J) {
         self.enqueue(job, true);
     }

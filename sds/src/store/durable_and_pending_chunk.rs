@@ -185,7 +185,7 @@ impl Stable {
         self.record.encode(&mut out);
         self.written.0.iter().for_each(|word| word.encode(&mut out));
         if let Some(checksums) = &self.checksums {
-            // `Wire::encode` is not inlined here, and a call for each checksum would triple the cost.
+            // `Wire::encode` is not inlined here, and would cost a call for each of up to 256 checksums.
             self.written.iter().for_each(|block| out.extend_from_slice(&checksums[usize::from(block)].to_le_bytes()));
         }
         if let Some(layers) = &self.layers {

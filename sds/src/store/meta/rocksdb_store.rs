@@ -82,7 +82,7 @@ impl LocalDb {
         options.create_missing_column_families(true);
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
         options.set_db_write_buffer_size(ALL_WRITE_BUFFERS_BYTES);
-        // Most rows that are read are not in a write buffer, and searching one takes a third of such a read.
+        // Most rows that are read are not in a write buffer, and a Bloom filter saves searching it.
         options.set_memtable_prefix_bloom_ratio(0.01);
         options.set_memtable_whole_key_filtering(true);
         options.set_target_file_size_base(FILE_BYTES);
