@@ -23,34 +23,14 @@ use serde_json::{Value, json};
 /// Maximum delay until the page shows a fault, on top of the cluster's own failure detection.
 const MAX_DISPLAY_DELAY: Duration = Duration::from_secs(3);
 
-/// Reads the accessibility checker axe-core from where scripts/build/setup.sh installs it.
-fn axe_core() -> Option<String> {
-    let cache = std::env::var("XDG_CACHE_HOME").or_else(|_| std::env::var("HOME").map(|home| home + "/.cache"));
-    let path = format!("{}/pflex/axe-core/node_modules/axe-core/axe.min.js", cache.ok()?);
-    std::fs::read_to_string(path).ok()
-}
-
-/// Asserts that axe-core finds no accessibility violations in either theme.
+/// Asserts that axe-core finds no accessibility violations on these pages.
 fn check_accessibility(browser: &Browser, url: &str, paths: &[&str]) {
-    let Some(axe) = axe_core() else {
-        return eprintln!("ACCESSIBILITY WAS NOT TESTED: axe-core is missing, which scripts/build/setup.sh fetches");
-    };
-    let mut found = Vec::new();
+    assert!(!paths.is_empty());
     for path in paths {
         browser.open(&format!("{url}{path}"));
-        browser.script(&axe, &[]);
-        // Expand the page's collapsed sections, so that they are checked too.
-        browser.script("document.querySelectorAll('details').forEach(one => { one.open = true; })", &[]);
-        // The dark theme differs only in colours, so only the colour rules are checked there.
-        for (theme, rules) in [("light", ""), ("dark", "cat.color")] {
-            browser.set_theme(theme);
-            found.extend(browser.violations(rules).into_iter().map(|line| format!("{path} ({theme}): {line}")));
-        }
+        browser.assert_accessible();
     }
-    // Add an image without alt text, to prove that the accessibility check can fail.
-    browser.script("document.querySelector('main').append(new Image())", &[]);
-    assert!(browser.violations("").iter().any(|line| line.starts_with("image-alt")));
-    assert!(found.is_empty(), "{}", found.join("\n"));
+    browser.assert_accessibility_check_can_fail();
 }
 
 /// The web console's pages that an administrator can open.

@@ -2,6 +2,7 @@
 
 #![allow(dead_code, reason = "each test file uses only part of the harness")]
 
+mod accessibility;
 pub(crate) mod browser;
 pub(crate) mod byte_search;
 pub(crate) mod forger;

@@ -13,7 +13,7 @@ use maud::{Markup, html};
 use pflex_proto::pb::{BackupRequest, cluster_client::ClusterClient};
 use tonic::Status;
 
-use super::{App, page::lists_and_form_submission::mdm_error_status, rest_api_handlers::error_response};
+use super::{App, page::form_submission::mdm_error_status, rest_api_handlers::error_response};
 use crate::{
     cluster::{explain, mdm_read},
     formatting,

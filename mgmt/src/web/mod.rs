@@ -107,7 +107,7 @@ fn routes() -> Routes {
         .route("/login", get(login::login_page).post(login::login))
         .route("/logout", post(login::logout))
         .route("/live", get(live_updates::stream_updates))
-        .route("/do/{list}/{verb}", post(page::lists_and_form_submission::perform))
+        .route("/do/{list}/{verb}", post(page::form_submission::perform))
         .route("/assets/{name}", get(assets::asset))
         .route("/health", get(health_and_metrics::serve_health))
         .route("/metrics", get(health_and_metrics::metrics))
@@ -122,10 +122,7 @@ fn routes() -> Routes {
         .route(ACTION, post(rest_api_handlers::perform).get(rest_api_handlers::object));
     for list in List::ALL {
         routes = routes
-            .route(
-                list.path(),
-                get(move |app, viewer, query| page::lists_and_form_submission::list(list, app, viewer, query)),
-            )
+            .route(list.path(), get(move |app, viewer, query| page::list_page::list(list, app, viewer, query)))
             .route(
                 &format!("/api/v1{}", list.path()),
                 get(move |app, viewer, query| rest_api_handlers::list(list, app, viewer, query)),

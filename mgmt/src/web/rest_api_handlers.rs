@@ -23,7 +23,7 @@ use super::{
     api_collections::{self, Collection},
     lists::{List, table},
     page::{
-        lists_and_form_submission::{action_error_status, mdm_error_status},
+        form_submission::{action_error_status, mdm_error_status},
         why::Object,
     },
     unknown_field_warnings,

@@ -2,8 +2,9 @@
 
 pub(super) mod attachments_section;
 pub(super) mod contents_section;
+pub(super) mod form_submission;
 pub(crate) mod layout;
-pub(super) mod lists_and_form_submission;
+pub(super) mod list_page;
 pub(super) mod mappings_section;
 pub(super) mod object_detail;
 pub(super) mod overview;

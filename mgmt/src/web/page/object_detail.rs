@@ -13,8 +13,8 @@ use pflex_proto::pb::{ListEventsRequest, insight_client::InsightClient};
 
 use super::{
     contents_section,
+    form_submission::mdm_error_page,
     layout::{self, Page},
-    lists_and_form_submission::mdm_error_page,
     mappings_section,
     overview::event_list,
     snapshots_section,

@@ -1,102 +1,33 @@
-//! The console's object list pages, and the handler for submitted action forms.
+//! The handler for submitted action forms, and the pages that report its errors.
 
 use std::sync::Arc;
 
 use axum::{
     Form,
-    extract::{Path, Query, State},
+    extract::{Path, State},
     http::StatusCode,
     response::{IntoResponse as _, Redirect, Response},
 };
 use maud::{Markup, html};
 use pflex_common::mdm::MdmError;
-use pflex_proto::pb::{AuditTokensRequest, UserRole, tokens_client::TokensClient};
 use tonic::Code;
 
 use super::{
     layout::{self, Page},
-    overview::alert_cards,
     snapshots_section,
 };
 use crate::{
-    cluster::{explain, is_logged_out, mdm_read},
+    cluster::{explain, is_logged_out},
     login::Viewer,
     web::{
         App,
-        action::{
-            ACTIONS, Action, ActionError, ActionParams, FieldKind, FormLocation, FormValues, form_values, forms,
-            refused_form, risk, run,
-        },
-        lists::{List, table},
+        action::{ACTIONS, Action, ActionError, ActionParams, FieldKind, FormLocation, refused_form, risk, run},
+        lists::List,
     },
 };
 
 /// The form field by which a user confirms a console action after a warning about its risk.
 const CONFIRMED: &str = "confirmed";
-
-/// Serves the console page that lists objects of one kind.
-pub(crate) async fn list(
-    list: List,
-    State(app): State<Arc<App>>,
-    viewer: Viewer,
-    Query(query): Query<table::Query>,
-) -> Response {
-    let table = match list.table(&app, &viewer, "").await {
-        Ok(table) => table.filter_and_sort(&query),
-        Err(error) => return mdm_error_page(&error),
-    };
-    let view = app.monitor.view();
-    let known = view.poll.clone().unwrap_or_default();
-    // A webhook URL may contain a secret, so only administrators see it.
-    let told = if list == List::Alerts && viewer.has_role(UserRole::Admin) {
-        Some(app.notifier.destinations().await)
-    } else {
-        None
-    };
-    let typed = if told.is_some() { form_values(&app.notifier).await } else { FormValues::new() };
-    let body = html! {
-        h1 { (list.title()) }
-        @if !list.related().is_empty() {
-            p { @for other in list.related() { a href=(other.path()) { (other.title()) } " " } }
-        }
-        @if let Some(told) = &told { p.hint {
-            @if told.is_empty() { "No notification channel is configured; alerts appear only here." } @else { "Alerts go to " (told.join(" and ")) "." }
-        } }
-        @if let Some(warning) = &table.warning { p.notice.bad { "Warning: " (warning) } }
-        @if list == List::Tokens && !viewer.is_live { (audit(&viewer).await) }
-        @if list == List::Members && viewer.has_role(UserRole::Admin) { (crate::web::backup_download::download_link()) }
-        (forms(FormLocation::List(list), "", &viewer, &known, &typed, &[]))
-        @if list == List::Alerts {
-            section #open-alerts data-live aria-label="Open alerts" { (alert_cards(&view.alerts, &viewer)) }
-            h2 { "History" }
-        }
-        form.filter method="get" role="search" {
-            input type="hidden" name="sort" value=(query.sort);
-            input type="hidden" name="down" value=(query.down);
-            label { "Filter" input type="search" name="q" value=(query.q) autocomplete="off"; }
-            button.plain { "Apply" }
-        }
-        section #rows data-live { (table.markup(&query, &format!("/api/v1{}", list.path()))) }
-    };
-    layout::page(&app, &viewer, Page { title: list.title(), menu_path: list.path(), body })
-}
-
-/// Renders the integrity check of the IO token audit log. It verifies the whole log, so automatic page refreshes skip
-/// it.
-async fn audit(viewer: &Viewer) -> Markup {
-    let reply = match mdm_read!(viewer.caller, TokensClient.audit(AuditTokensRequest::default())) {
-        Ok(reply) => reply,
-        Err(error) => return html! { p.notice.bad { (explain(&error)) } },
-    };
-    html! {
-        @if reply.broken_at == 0 {
-            p.notice { "The token audit log is intact: the hash chain of its " (reply.records) " records is valid." }
-        } @else {
-            p.notice.bad { "The token audit log was altered: its hash chain breaks at record " (reply.broken_at) "." }
-        }
-        p.hint { "Latest hash; store it elsewhere to detect later changes to the log: " code { (reply.head) } }
-    }
-}
 
 /// Executes the console action of a submitted HTML form.
 pub(crate) async fn perform(

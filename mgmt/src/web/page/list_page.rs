@@ -1,0 +1,89 @@
+//! The console's pages that list objects.
+
+use std::sync::Arc;
+
+use axum::{
+    extract::{Query, State},
+    response::Response,
+};
+use maud::{Markup, html};
+use pflex_proto::pb::{AuditTokensRequest, UserRole, tokens_client::TokensClient};
+
+use super::{
+    form_submission::mdm_error_page,
+    layout::{self, Page},
+    overview::alert_cards,
+};
+use crate::{
+    cluster::{explain, mdm_read},
+    login::Viewer,
+    web::{
+        App,
+        action::{FormLocation, FormValues, form_values, forms},
+        lists::{List, table},
+    },
+};
+
+/// Serves the console page that lists objects of one kind.
+pub(crate) async fn list(
+    list: List,
+    State(app): State<Arc<App>>,
+    viewer: Viewer,
+    Query(query): Query<table::Query>,
+) -> Response {
+    let table = match list.table(&app, &viewer, "").await {
+        Ok(table) => table.filter_and_sort(&query),
+        Err(error) => return mdm_error_page(&error),
+    };
+    let view = app.monitor.view();
+    let known = view.poll.clone().unwrap_or_default();
+    // A webhook URL may contain a secret, so only administrators see it.
+    let told = if list == List::Alerts && viewer.has_role(UserRole::Admin) {
+        Some(app.notifier.destinations().await)
+    } else {
+        None
+    };
+    let typed = if told.is_some() { form_values(&app.notifier).await } else { FormValues::new() };
+    let body = html! {
+        h1 { (list.title()) }
+        @if !list.related().is_empty() {
+            p { @for other in list.related() { a href=(other.path()) { (other.title()) } " " } }
+        }
+        @if let Some(told) = &told { p.hint {
+            @if told.is_empty() { "No notification channel is configured; alerts appear only here." } @else { "Alerts go to " (told.join(" and ")) "." }
+        } }
+        @if let Some(warning) = &table.warning { p.notice.bad { "Warning: " (warning) } }
+        @if list == List::Tokens && !viewer.is_live { (audit(&viewer).await) }
+        @if list == List::Members && viewer.has_role(UserRole::Admin) { (crate::web::backup_download::download_link()) }
+        (forms(FormLocation::List(list), "", &viewer, &known, &typed, &[]))
+        @if list == List::Alerts {
+            section #open-alerts data-live aria-label="Open alerts" { (alert_cards(&view.alerts, &viewer)) }
+            h2 { "History" }
+        }
+        form.filter method="get" role="search" {
+            input type="hidden" name="sort" value=(query.sort);
+            input type="hidden" name="down" value=(query.down);
+            label { "Filter" input type="search" name="q" value=(query.q) autocomplete="off"; }
+            button.plain { "Apply" }
+        }
+        section #rows data-live { (table.markup(&query, &format!("/api/v1{}", list.path()))) }
+    };
+    layout::page(&app, &viewer, Page { title: list.title(), menu_path: list.path(), body })
+}
+
+/// Renders the integrity check of the IO token audit log. It verifies the whole log, so automatic page refreshes skip
+/// it.
+async fn audit(viewer: &Viewer) -> Markup {
+    let reply = match mdm_read!(viewer.caller, TokensClient.audit(AuditTokensRequest::default())) {
+        Ok(reply) => reply,
+        Err(error) => return html! { p.notice.bad { (explain(&error)) } },
+    };
+    html! {
+        @if reply.broken_at == 0 {
+            p.notice { "The token audit log is intact: the hash chain of its " (reply.records) " records is valid." }
+        } @else {
+            p.notice.bad { "The token audit log was altered: its hash chain breaks at record " (reply.broken_at) "." }
+        }
+        p.hint { "Latest hash; store it elsewhere to detect later changes to the log: " code { (reply.head) } }
+    }
+}
