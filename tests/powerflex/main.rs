@@ -66,7 +66,7 @@ fn objects_are_as_clients_expect_them() {
     bad_input_is_named(&api);
     capacity_is_exact(&api);
     mappings_keep_their_conditions(&api);
-    thresholds_are_those_of_the_cluster(&api);
+    pools_have_the_clusters_thresholds_or_their_own(&api);
     settings_are_kept_or_refused(&api);
     for kind in "System ProtectionDomain StoragePool FaultSet Sds Device Sdc Volume VTree".split(' ') {
         for link in api.object(kind, &api.ids(kind)[0])["links"].as_array().unwrap() {
@@ -162,7 +162,7 @@ fn mappings_keep_their_conditions(api: &Gateway) {
     refused(act("removeVolume", json!({})), 79, "Could not find the volume");
 }
 
-fn thresholds_are_those_of_the_cluster(api: &Gateway) {
+fn pools_have_the_clusters_thresholds_or_their_own(api: &Gateway) {
     assert!(api.user("create ada --role admin", PASSWORD));
     let admin = basic("", &api.login("ada", PASSWORD));
     let set = |user: &str, kind: &str, high: u32| {
@@ -170,16 +170,16 @@ fn thresholds_are_those_of_the_cluster(api: &Gateway) {
         let path = format!("/api/instances/{kind}::{}/action/setCapacityAlertThresholds", api.ids(kind)[0]);
         api.send(user, &path, Some(&body.to_string()))
     };
-    let high = || api.get("types/StoragePool/instances")[0]["capacityAlertHighThreshold"].take();
-    ok(set(&api.operator, "StoragePool", 80));
-    assert_eq!(set(&api.operator, "StoragePool", 70).0, 403);
-    refused(set(&admin, "StoragePool", 101), 1, "pool.filling_percent");
-    ok(set(&admin, "StoragePool", 70));
-    assert_eq!(high(), 70);
     api.cluster.expect(0, "pool create second --domain default");
-    refused(set(&admin, "StoragePool", 60), 1, "one of several pools");
+    let high = || [0, 1].map(|pool| api.get("types/StoragePool/instances")[pool]["capacityAlertHighThreshold"].take());
+    ok(set(&api.operator, "System", 80));
+    assert_eq!(set(&api.operator, "System", 70).0, 403);
+    refused(set(&admin, "System", 101), 1, "pool.filling_percent");
+    refused(set(&api.operator, "StoragePool", 95), 1, "must not exceed");
+    ok(set(&api.operator, "StoragePool", 70));
+    assert_eq!(high(), [70, 80]);
     ok(set(&admin, "System", 60));
-    assert_eq!(high(), 60);
+    assert_eq!(high(), [70, 60]);
 }
 
 fn settings_are_kept_or_refused(api: &Gateway) {

@@ -43,14 +43,15 @@ fn the_console_manages_schedules_and_the_gateway_keeps_their_calendars() {
     }
     done("volumes/undelete", json!({"snapshot": "db@safe"}));
     api.cluster.expect(0, "volume show db");
-    a_paused_policy_keeps_its_sources_off_the_schedule(&api, &token);
+    a_policy_is_paused_secured_and_renamed(&api, &token);
 }
 
-fn a_paused_policy_keeps_its_sources_off_the_schedule(api: &Gateway, token: &str) {
+fn a_policy_is_paused_secured_and_renamed(api: &Gateway, token: &str) {
     let mut body = json!({"autoSnapshotCreationCadenceInMin": 60, "numOfRetainedSnapshotsPerLevel": [2]});
     (body["name"], body["paused"], body["secureSnapshots"]) = (json!("p"), json!("true"), json!("true"));
-    refused(api.post("types/SnapshotPolicy/instances", body.clone()), 1, "secureSnapshots");
-    body["secureSnapshots"] = json!("false");
+    body["snapshotAccessMode"] = json!("ReadWrite");
+    refused(api.post("types/SnapshotPolicy/instances", body.clone()), 1, "read-only");
+    body["snapshotAccessMode"] = json!("ReadOnly");
     let id = api.create("SnapshotPolicy", body);
     let act = |action, body| ok(api.post_action("SnapshotPolicy", &id, action, body));
     let source = |name: &str| json!({"sourceVolumeId": api.get(&format!("types/Volume/instances/getByName::{name}"))});
@@ -69,14 +70,17 @@ fn a_paused_policy_keeps_its_sources_off_the_schedule(api: &Gateway, token: &str
         1,
         "read-only",
     );
-    assert_eq!(state(), json!(["Paused", 2, false]));
+    assert_eq!(state(), json!(["Paused", 2, true]));
     act("resumeSnapshotPolicy", json!({}));
     assert_eq!(state(), json!(["Active", 2, true]));
     for _ in 0..2 {
         act("pauseSnapshotPolicy", json!({}));
-        assert_eq!(state(), json!(["Paused", 2, false]));
+        assert_eq!(state(), json!(["Paused", 2, true]));
     }
     act("removeSourceVolumeFromSnapshotPolicy", source("demo"));
     act("resumeSnapshotPolicy", json!({}));
     assert_eq!(state(), json!(["Active", 1, false]));
+    act("renameSnapshotPolicy", json!({"newName": "q"}));
+    let policy = api.object("SnapshotPolicy", &id);
+    assert_eq!(json!([policy["name"], policy["secureSnapshots"]]), json!(["q", true]));
 }

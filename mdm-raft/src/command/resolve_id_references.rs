@@ -34,6 +34,7 @@ macro_rules! references {
             Body::LimitMapping(it) => vec![(Volume, $($borrow)+ it.volume), (Sdc, $($borrow)+ it.sdc)],
             Body::UnmapVolume(it) => vec![(Volume, $($borrow)+ it.volume), (Sdc, $($borrow)+ it.sdc)],
             Body::SetCopies(it) => vec![(Pool, $($borrow)+ it.pool)],
+            Body::SetPoolThresholds(it) => vec![(Pool, $($borrow)+ it.pool)],
             Body::BeginCut(it) => {
                 let volumes = ($($borrow)+ it.targets).into_iter().map(|target| $($borrow)+ target.volume);
                 let snapshot = ($($borrow)+ it.options).into_iter().map(|options| $($borrow)+ options.snapshot);
@@ -46,6 +47,7 @@ macro_rules! references {
             Body::ThawSnapshot(it) => vec![(Volume, $($borrow)+ it.snapshot)],
             Body::ProtectSnapshot(it) => vec![(Volume, $($borrow)+ it.snapshot)],
             Body::SetPolicy(it) => vec![(Schedule, $($borrow)+ it.name)],
+            Body::ChangePolicy(it) => vec![(Schedule, $($borrow)+ it.name)],
             Body::DeletePolicy(it) => vec![(Schedule, $($borrow)+ it.name)],
             Body::FollowPolicy(it) => vec![(Volume, $($borrow)+ it.volume), (Schedule, $($borrow)+ it.policy)],
             _by_name_only => Vec::new(),

@@ -44,10 +44,6 @@ pub(super) mod label {
     pub(in crate::powerflex_api) const WRITABLE_LABEL: &str = "powerflex.writable";
     /// The label that stores the number of the tree that a volume was in when its last migration began.
     pub(in crate::powerflex_api) const SOURCE_VTREE_LABEL: &str = "powerflex.source-vtree";
-    /// The label that marks the schedule of a paused snapshot policy.
-    pub(in crate::powerflex_api) const PAUSED_LABEL: &str = "powerflex.paused";
-    /// The label on a source volume of a paused snapshot policy. It stores the number of the schedule to return to.
-    pub(in crate::powerflex_api) const PAUSED_POLICY_LABEL: &str = "powerflex.paused-policy";
 }
 
 pub(super) struct RequestContext {
@@ -72,14 +68,6 @@ impl Properties {
     /// Returns the value of a label that stores an MDM object number.
     pub(super) fn number(&self, object: u64, key: &str) -> Option<u64> {
         self.label(object, key)?.parse().ok()
-    }
-
-    /// Returns the snapshot policy of each source volume: its schedule, or else the paused one that it will return to.
-    pub(super) fn source_policies(&self, schedules: &[pb::Schedule]) -> HashMap<u64, Id> {
-        let paused = self.0.keys().filter_map(|id| Some((*id, self.number(*id, label::PAUSED_POLICY_LABEL)?)));
-        let paused = paused.filter(|(_, policy)| schedules.iter().any(|schedule| schedule.id == *policy));
-        let assigned = schedules.iter().flat_map(|it| it.volumes.keys().map(|volume| (*volume, it.id)));
-        paused.chain(assigned).map(|(volume, policy)| (volume, Kind::SnapshotPolicy.id(policy))).collect()
     }
 
     pub(super) fn is_read_only(&self, volume: &pb::Volume) -> bool {
@@ -131,6 +119,19 @@ impl RequestContext {
             Err(error) if error.code() == Some(tonic::Code::Unimplemented) => Ok(None),
             shown => Ok(Some(shown?)),
         }
+    }
+
+    /// Reads the running volume moves. An MDM of release 0.3.0 cannot list them, so it is asked about `candidates`.
+    pub(super) async fn moves(&self, candidates: Vec<Id>) -> Result<Vec<pb::ShowMoveReply>> {
+        match mdm_read!(self.caller, RelocationClient.list_moves(pb::ListMovesRequest {})) {
+            Err(error) if error.code() == Some(tonic::Code::Unimplemented) => {}
+            listed => return Ok(listed?.moves),
+        }
+        let mut moves = Vec::new();
+        for id in candidates {
+            moves.extend(self.show_move(id).await?.filter(|shown| shown.moving.is_some()));
+        }
+        Ok(moves)
     }
 
     pub(super) async fn status(&self) -> Result<pb::ClusterStatus> {

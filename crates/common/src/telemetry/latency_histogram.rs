@@ -4,10 +4,13 @@
 //! subtract two snapshots to measure an interval.
 
 use std::{
+    collections::BTreeMap,
     fmt,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
+
+use pflex_proto::pb;
 
 /// Latency histogram buckets per power of two.
 const SUB_BUCKETS: u64 = 4;
@@ -56,7 +59,27 @@ impl Histogram {
     }
 }
 
+impl From<&pb::Latency> for Snapshot {
+    fn from(latency: &pb::Latency) -> Self {
+        let buckets = latency.buckets.iter().map(|bucket| (bucket.most_us, bucket.count)).collect();
+        Self { sum_us: latency.sum_us, buckets }
+    }
+}
+
 impl Snapshot {
+    /// Returns the histogram that holds the samples of all `parts`.
+    pub fn merge(parts: impl IntoIterator<Item = Self>) -> Self {
+        let (mut buckets, mut sum_us) = (BTreeMap::<u64, u64>::new(), 0_u64);
+        for part in parts {
+            sum_us = sum_us.saturating_add(part.sum_us);
+            for (bound_us, count) in part.buckets {
+                let total = buckets.entry(bound_us).or_default();
+                *total = total.saturating_add(count);
+            }
+        }
+        Self { sum_us, buckets: buckets.into_iter().collect() }
+    }
+
     /// Returns the number of latency samples in the histogram.
     pub fn count(&self) -> u64 {
         self.buckets.iter().map(|(_, count)| count).sum()

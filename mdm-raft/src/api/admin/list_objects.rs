@@ -164,6 +164,7 @@ fn pool_row(state: &State, pool: &Pool, device_reports: &DeviceReports, disks: &
         Some(Fullness::NearlyFull) => pb::PoolFullness::NearlyFull,
         Some(Fullness::Full) => pb::PoolFullness::Full,
     };
+    let thresholds = state.effective_thresholds(pool.thresholds);
     pb::PoolRow {
         pool: Some(state_to_protobuf::pool(pool)),
         capacity_bytes: space.capacity.get(),
@@ -180,6 +181,8 @@ fn pool_row(state: &State, pool: &Pool, device_reports: &DeviceReports, disks: &
         writable_bytes: space.left.map(|left| left.writable.get()),
         full_percent: space.left.map(|left| left.percent),
         fullness: fullness.into(),
+        filling_percent: thresholds.filling,
+        nearly_full_percent: thresholds.nearly_full,
     }
 }
 

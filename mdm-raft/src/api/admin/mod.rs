@@ -1,9 +1,9 @@
 //! The `Admin` service for operators. Each change is one Raft command. Names are resolved when the command is applied,
 //! so a lookup cannot race with another change.
 
+mod change_pool;
 mod labels_access_conditional_map;
 mod list_objects;
-mod pool_replica_count;
 mod token_revocation_wait;
 mod volume_space_and_fit_guard;
 mod volumes_and_mappings;
@@ -98,6 +98,13 @@ impl Admin for Api {
 
     async fn set_copies(&self, request: Request<pb::SetCopiesRequest>) -> Result<Response<pb::Pool>, Status> {
         self.change_copies(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn set_pool_thresholds(
+        &self,
+        request: Request<pb::SetPoolThresholdsRequest>,
+    ) -> Result<Response<pb::Pool>, Status> {
+        self.change_thresholds(request.into_inner()).await.map(Response::new)
     }
 
     async fn create_sds(&self, request: Request<pb::CreateSdsRequest>) -> Result<Response<pb::Sds>, Status> {

@@ -40,6 +40,7 @@ impl Cluster for Api {
         let (device_reports, soft_state) = (self.device_reports(), self.soft_state());
         let (revision, mut answer) = self
             .read(request.into_inner().stale, |state| ClusterStatus {
+                name: state.cluster().map(|cluster| cluster.name.clone()).unwrap_or_default(),
                 keys: self.key_states(state),
                 command_version_used: state.position().command_version_used,
                 ..status_from_state(state, &device_reports, &soft_state)
@@ -193,6 +194,15 @@ impl Cluster for Api {
         request: Request<RotateSecretRequest>,
     ) -> Result<Response<RotateSecretReply>, Status> {
         self.start_secret_rotation(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn set_name(
+        &self,
+        request: Request<pb::SetClusterNameRequest>,
+    ) -> Result<Response<pb::SetClusterNameReply>, Status> {
+        let pb::SetClusterNameRequest { request, name } = request.into_inner();
+        self.propose_once(request, Body::SetClusterName(proto::SetClusterName { name })).await?;
+        Ok(Response::new(pb::SetClusterNameReply {}))
     }
 
     type BackupStream = metadata_backup::BackupParts;

@@ -120,7 +120,11 @@ impl Snapshots for Api {
     }
 
     async fn set_schedule(&self, request: Request<pb::SetScheduleRequest>) -> Reply<pb::Schedule> {
-        self.change_schedule(request.into_inner()).await.map(Response::new)
+        self.create_or_update_schedule(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn change_schedule(&self, request: Request<pb::ChangeScheduleRequest>) -> Reply<pb::Schedule> {
+        self.change_schedule_state(request.into_inner()).await.map(Response::new)
     }
 
     async fn preview_schedule(&self, request: Request<pb::SetScheduleRequest>) -> Reply<pb::SchedulePreview> {

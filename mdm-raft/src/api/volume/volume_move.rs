@@ -1,4 +1,4 @@
-//! Moving and flattening volumes. These calls start, show and cancel a move; `snapshot::barrier` drives it.
+//! Moving and flattening volumes. These calls start, list and cancel a move; `snapshot::barrier` drives it.
 
 use pflex_proto::{
     grpc_error_status::{self, Reason},
@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 use crate::{
     api::{Api, error, state_to_protobuf},
     command::{Answer, Body, proto},
-    state::{Operation, State},
+    state::{Operation, State, model::Volume},
 };
 
 #[tonic::async_trait]
@@ -46,17 +46,33 @@ impl Relocation for Api {
         // Only the leader receives the servers' reports on the progress of volume moves.
         self.require_leader()?;
         let name = request.into_inner().volume;
-        let (_, shown) = self.read(false, |state| self.move_reply(state, &name)).await?;
+        let show = |state: &State| {
+            let volume = id_in_place_of_name::id_of(&name)
+                .map_or_else(|| state.volume_by_name(&name), |id| state.volume(VolumeId(id)))?;
+            Some(self.move_reply(state, volume))
+        };
+        let (_, shown) = self.read(false, show).await?;
         let missing =
             || grpc_error_status::status(Reason::NotFound, format!("volume {name}: there is no volume with this name"));
         shown.map(Response::new).ok_or_else(missing)
     }
+
+    async fn list_moves(&self, _: Request<pb::ListMovesRequest>) -> Result<Response<pb::ListMovesReply>, Status> {
+        self.require_leader()?;
+        let list = |state: &State| {
+            // A move takes a volume and its snapshots along, and is listed once, under the volume.
+            let volumes = state.all_moves().filter_map(|(_, moving)| {
+                let mut members = moving.volumes.iter().filter_map(|id| state.volume(*id));
+                members.find(|volume| volume.snapshot_of.is_none_or(|origin| !moving.volumes.contains(&origin)))
+            });
+            volumes.map(|volume| self.move_reply(state, volume)).collect()
+        };
+        Ok(Response::new(pb::ListMovesReply { moves: self.read(false, list).await?.1 }))
+    }
 }
 
 impl Api {
-    fn move_reply(&self, state: &State, name: &str) -> Option<pb::ShowMoveReply> {
-        let volume = id_in_place_of_name::id_of(name)
-            .map_or_else(|| state.volume_by_name(name), |id| state.volume(VolumeId(id)))?;
+    fn move_reply(&self, state: &State, volume: &Volume) -> pb::ShowMoveReply {
         let pool_name = |id: PoolId| state.pool(id).map(|pool| pool.name.clone()).unwrap_or_default();
         let moving = state.move_of(volume).map(|moving| {
             let reports = self.server_streams().move_progress(state, moving.to_tree);
@@ -72,11 +88,11 @@ impl Api {
                     .unwrap_or_default(),
             }
         });
-        Some(pb::ShowMoveReply {
+        pb::ShowMoveReply {
             volume: Some(state_to_protobuf::volume_in(state, volume)),
             pool: pool_name(volume.pool),
             moving,
-        })
+        }
     }
 }
 

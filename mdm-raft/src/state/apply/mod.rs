@@ -231,6 +231,8 @@ impl State {
             }
             Body::BeginCut(begin) => self.begin_barrier(context, command, begin),
             Body::DeleteSnapshots(delete) => self.delete_snapshots(context, delete),
+            Body::SetPoolThresholds(set) => self.set_pool_thresholds(set),
+            Body::SetClusterName(set) => self.set_cluster_name(set),
             Body::SetCopies(set) => self.set_copies(set),
             Body::RetryCut(retry) => self.retry_barrier(context, retry),
             Body::EndCut(end) => self.end_barrier(context, end),
@@ -244,6 +246,7 @@ impl State {
             Body::ThawSnapshot(thaw) => self.make_snapshot_writable(thaw),
             Body::ProtectSnapshot(protect) => self.protect_snapshot(context, protect),
             Body::SetPolicy(set) => self.set_policy(context, set),
+            Body::ChangePolicy(change) => self.change_policy(change),
             Body::DeletePolicy(delete) => self.delete_policy(delete),
             Body::FollowPolicy(follow) => self.assign_policy(follow),
             Body::RunTick(run) => self.run_tick(context, run),

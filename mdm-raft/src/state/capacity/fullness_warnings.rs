@@ -4,7 +4,7 @@ use pflex_common::display::size::format_size;
 
 use crate::state::{
     Cause, PoolHeadroom, State,
-    model::{Fullness, FullnessWarning, Pool, Setting},
+    model::{Fullness, FullnessWarning, Pool, Setting, Thresholds},
 };
 
 /// Hysteresis: usage must fall this many percentage points below a threshold before the level drops, so that it does
@@ -12,14 +12,26 @@ use crate::state::{
 const HYSTERESIS_PERCENT: u32 = 2;
 
 impl State {
+    /// Returns the thresholds in effect for a pool whose own are `own`.
+    pub fn effective_thresholds(&self, own: Thresholds) -> Thresholds {
+        let or_setting = |own, setting| match own {
+            0 => u32::try_from(self.settings().get(setting)).unwrap_or(100),
+            own => own,
+        };
+        Thresholds {
+            filling: or_setting(own.filling, Setting::PoolFilling),
+            nearly_full: or_setting(own.nearly_full, Setting::PoolNearlyFull),
+        }
+    }
+
     /// Returns the pool's fullness level given the space `left`, or `None` if it is below all thresholds.
     pub fn fullness_warning(&self, pool: &Pool, left: PoolHeadroom) -> Option<FullnessWarning> {
         let PoolHeadroom { device, percent, writable } = left;
-        let limit = |setting| u32::try_from(self.settings().get(setting)).unwrap_or(100);
+        let thresholds = self.effective_thresholds(pool.thresholds);
         let stage = |percent: u32| match percent {
             percent if percent >= 100 => Some(Fullness::Full),
-            percent if percent >= limit(Setting::PoolNearlyFull) => Some(Fullness::NearlyFull),
-            percent if percent >= limit(Setting::PoolFilling) => Some(Fullness::Filling),
+            percent if percent >= thresholds.nearly_full => Some(Fullness::NearlyFull),
+            percent if percent >= thresholds.filling => Some(Fullness::Filling),
             _ => None,
         };
         let known = pool.fullness.map(|filling| filling.stage);

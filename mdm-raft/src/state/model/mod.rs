@@ -38,12 +38,12 @@ pub use recovery::{
     reported_snapshot_tree::ReportedTree,
 };
 pub use snapshot::{
-    schedule::{Minute, Policy, PolicyId, Tick},
+    schedule::{FormerName, Minute, Policy, PolicyId, Tick},
     schedule_calendar::Calendar,
     trees_and_barriers::{Barrier, BarrierId, BarrierPurpose, BarrierRequest, BarrierVolume, OpenBarrier, VolumeTree},
 };
 pub use topology::{
     Addresses, Device, DeviceRefusal, Domain, FaultSet, Freeze, Fullness, FullnessWarning, HistoryRow,
-    OutOfSpaceBackoff, PlacementProblem, Pool, Registration, Sdc, Sds, WritePolicy,
+    OutOfSpaceBackoff, PlacementProblem, Pool, Registration, Sdc, Sds, Thresholds, WritePolicy,
 };
 pub use volume::{Access, Mapping, Protection, TokenMode, Volume, VolumeData};

@@ -69,10 +69,21 @@ pub struct Pool {
     pub scrub: Option<PoolScrub>,
     /// An operator cancelled the rebalance. None starts automatically until one is requested or a device is added.
     pub rebalance_cancelled: bool,
+    /// The pool's own fullness thresholds.
+    pub thresholds: Thresholds,
     /// The latest capacity warning; `None` while the pool has enough free space.
     pub fullness: Option<FullnessWarning>,
     /// The last reported reason why missing replicas cannot be rebuilt; `None` while they can.
     pub placement_problem: Option<PlacementProblem>,
+}
+
+/// The fullness, in percent, at which a pool is reported. In a pool's row, 0 stands for the cluster's setting.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Thresholds {
+    /// From this level on the pool is filling up.
+    pub filling: u32,
+    /// From this level on the pool is nearly full, and the cluster degraded.
+    pub nearly_full: u32,
 }
 
 /// What a pool lacks to rebuild its missing replicas. Informational only.

@@ -110,6 +110,7 @@ impl Row for ConfigRow {
         match self {
             Self::Cluster(cluster) => encode_value(&proto::Cluster {
                 id: cluster.id.as_bytes().to_vec(),
+                name: cluster.name.clone(),
                 generation: cluster.generation.get(),
                 newest_key: cluster.newest_key.get(),
                 recovering: cluster.recovering,
@@ -171,6 +172,7 @@ impl Row for ConfigRow {
                 let row: proto::Cluster = decode_value(value)?;
                 Self::Cluster(Cluster {
                     id: ClusterId::from_slice(&row.id).map_err(|why| invalid_field("cluster id", why))?,
+                    name: row.name,
                     generation: ClusterGeneration(row.generation),
                     newest_key: KeyId(row.newest_key),
                     recovering: row.recovering,

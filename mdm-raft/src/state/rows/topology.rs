@@ -18,7 +18,8 @@ use super::{
 use crate::state::{
     model::{
         Addresses, Device, DeviceFaults, DeviceRefusal, Domain, FaultSet, Freeze, Fullness, FullnessWarning,
-        OutOfSpaceBackoff, PlacementProblem, Pool, PoolScrub, Registration, ScrubFindings, Sdc, Sds, WritePolicy,
+        OutOfSpaceBackoff, PlacementProblem, Pool, PoolScrub, Registration, ScrubFindings, Sdc, Sds, Thresholds,
+        WritePolicy,
     },
     table_names_and_row_changes::Table,
 };
@@ -90,6 +91,8 @@ impl Row for Pool {
                 device: filling.device.get(),
                 writable: filling.writable.get(),
             }),
+            filling_percent: self.thresholds.filling,
+            nearly_full_percent: self.thresholds.nearly_full,
             no_place: self.placement_problem.map_or(0, |problem| problem as u32),
             first_pg_count: if self.is_split() { self.first_pg_count } else { 0 },
         })
@@ -126,6 +129,7 @@ impl Row for Pool {
             rebuild: row.rebuild.map(policy).transpose()?.unwrap_or_default(),
             scrub: row.scrub.map(scrub),
             rebalance_cancelled: row.left_alone,
+            thresholds: Thresholds { filling: row.filling_percent, nearly_full: row.nearly_full_percent },
             fullness: row.filling.and_then(|row| {
                 Some(FullnessWarning {
                     stage: Fullness::from_code(row.stage)?,

@@ -17,8 +17,8 @@ use super::{
 };
 use crate::state::{
     model::{
-        Barrier, BarrierId, BarrierPurpose, BarrierRequest, BarrierVolume, Calendar, CatalogPart, Minute, Policy,
-        PolicyId, ReportedTree, Tick, VolumeTree,
+        Barrier, BarrierId, BarrierPurpose, BarrierRequest, BarrierVolume, Calendar, CatalogPart, FormerName, Minute,
+        Policy, PolicyId, ReportedTree, Tick, VolumeTree,
     },
     table_names_and_row_changes::Table,
 };
@@ -266,12 +266,16 @@ impl Row for Policy {
             weekdays: weekdays.into(),
             time_zone,
         });
+        let former = |it: &FormerName| proto::FormerPolicyName { name: it.name.clone(), last_cut: it.last_barrier.0 };
         encode_value(&proto::Policy {
             name,
             every_minutes: self.every_minutes,
             keep,
             last_minute: self.last.0,
             calendar,
+            paused: self.paused,
+            secure: self.secure,
+            former_names: self.former_names.iter().map(former).collect(),
         })
     }
 
@@ -286,7 +290,10 @@ impl Row for Policy {
             Ok(_) | Err(_) => Err(invalid_field("weekdays of a schedule", weekdays)),
         };
         let calendar = row.calendar.map(calendar).transpose()?;
-        Ok(Self { id, name: row.name, every_minutes: row.every_minutes, keep: row.keep, last, calendar })
+        let former = |it: proto::FormerPolicyName| FormerName { name: it.name, last_barrier: BarrierId(it.last_cut) };
+        let former_names = row.former_names.into_iter().map(former).collect();
+        let proto::Policy { name, every_minutes, keep, paused, secure, .. } = row;
+        Ok(Self { id, name, every_minutes, keep, last, calendar, paused, secure, former_names })
     }
 }
 
@@ -337,6 +344,9 @@ mod tests {
             keep: vec![24, 7],
             last: Minute(3),
             calendar,
+            paused: true,
+            secure: true,
+            former_names: vec![FormerName { name: "g".into(), last_barrier: BarrierId(9) }],
         };
         let policy_key = Policy::encode_key(policy.id);
         assert!(matches!(SnapshotsRowKind::from_key(&policy_key), Ok(SnapshotsRowKind::Policy)));

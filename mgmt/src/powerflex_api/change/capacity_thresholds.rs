@@ -1,13 +1,13 @@
-//! PowerFlex's capacity alert thresholds, which in pflex are two settings of the whole cluster.
+//! PowerFlex's capacity alert thresholds: a pool's own, and the System's, which are two settings of the cluster.
 
-use pflex_proto::pb::{self, insight_client::InsightClient};
+use pflex_proto::pb::{self, admin_client::AdminClient, insight_client::InsightClient};
 
 use crate::{
     cluster::mdm_write,
     powerflex_api::{
-        Error, Result,
+        Result,
         context_and_mdm_queries::RequestContext,
-        object_id::{Id, Kind},
+        object_id::Id,
         params::{Params, missing},
     },
 };
@@ -19,8 +19,18 @@ const THRESHOLDS: [(&str, &str); 2] = [
 ];
 
 impl RequestContext {
-    /// Sets the thresholds of the System, or of a pool if no other pool would be affected.
-    pub(super) async fn set_capacity_thresholds(&self, id: Id, params: &Params) -> Result<()> {
+    pub(super) async fn set_pool_thresholds(&self, id: Id, params: &Params) -> Result<()> {
+        let [filling_percent, nearly_full_percent] = [params.get(THRESHOLDS[0].0)?, params.get(THRESHOLDS[1].0)?];
+        if filling_percent.or(nearly_full_percent).is_none() {
+            return Err(missing(THRESHOLDS[0].0));
+        }
+        let request =
+            pb::SetPoolThresholdsRequest { request: None, pool: id.reference(), filling_percent, nearly_full_percent };
+        mdm_write!(self.caller, AdminClient.set_pool_thresholds(request))?;
+        Ok(())
+    }
+
+    pub(super) async fn set_cluster_thresholds(&self, params: &Params) -> Result<()> {
         let mut changes = Vec::new();
         for (parameter, key) in THRESHOLDS {
             let change = |value| pb::SettingChange { key: key.to_owned(), value, to_default: false };
@@ -34,12 +44,6 @@ impl RequestContext {
         changes.retain(|change| current.get(&change.key) != Some(&change.value));
         if changes.is_empty() {
             return Ok(());
-        }
-        if id.kind == Kind::StoragePool && self.pools().await?.len() > 1 {
-            return Err(Error::unsupported(
-                "a capacityAlertHighThreshold or capacityAlertCriticalThreshold for one of several pools; set the \
-                 System's, which apply to all pools",
-            ));
         }
         mdm_write!(self.caller, InsightClient.change_settings(pb::ChangeSettingsRequest { request: None, changes }))?;
         Ok(())

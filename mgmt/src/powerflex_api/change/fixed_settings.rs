@@ -6,9 +6,7 @@ use serde_json::{Value, json};
 
 use crate::powerflex_api::{
     Error, Result,
-    object_id::Kind::{
-        self, Device, FaultSet, ProtectionDomain, Sdc, Sds, SnapshotPolicy, StoragePool, System, Volume,
-    },
+    object_id::Kind::{self, Device, FaultSet, ProtectionDomain, Sdc, Sds, StoragePool, System, Volume},
     params::{Field as _, Params, missing},
 };
 
@@ -69,7 +67,6 @@ const SETTERS: &[(Kind, &str, &str, &str)] = &[
     (Sds, "setSdsPerformanceParameters", "perfProfile", "perfProfile"),
     (Sdc, "setSdcPerformanceParameters", "perfProfile", "perfProfile"),
     (Device, "setExternalAccelerationType", "externalAccelerationType", "externalAccelerationType"),
-    (SnapshotPolicy, "renameSnapshotPolicy", "newName", "name"),
     (System, "setMdmPerformanceParameters", "perfProfile", "perfProfile"),
     (System, "setRestrictedSdcMode", "restrictedSdcMode", "restrictedSdcMode"),
 ];
@@ -99,7 +96,6 @@ const OPTIONS: &[(Kind, &str, &[&str])] = &[
     (Sds, "rmcacheSizeInKb", &["0"]),
     (Device, "externalAccelerationType", &["None", "Invalid"]),
     (Device, "capacityLimitInKb", &["0"]),
-    (SnapshotPolicy, "secureSnapshots", &["false"]),
 ];
 
 /// Rejects options in a PowerFlex API create request that pflex cannot honour.

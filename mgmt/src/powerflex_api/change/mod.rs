@@ -82,7 +82,8 @@ impl RequestContext {
             (StoragePool, "setRebuildEnabled" | "setSparePercentage" | "setRebuildRebalanceParallelism") => {
                 self.set_rebuild_policy(id, action, params).await
             }
-            (System | StoragePool, "setCapacityAlertThresholds") => self.set_capacity_thresholds(id, params).await,
+            (System, "setCapacityAlertThresholds") => self.set_cluster_thresholds(params).await,
+            (StoragePool, "setCapacityAlertThresholds") => self.set_pool_thresholds(id, params).await,
             (Volume, "migrateVTree") => self.migrate(id, params).await,
             (Volume, "setVolumeSize") => self.resize(id, params).await,
             (Volume, "setVolumeAccessModeLimit") => self.set_access_limit(id, params).await,
@@ -94,9 +95,10 @@ impl RequestContext {
             (Volume, "overwriteVolumeContent") => self.overwrite(id, params).await,
             (Volume, "setSnapshotSecurity") => self.protect(id, params).await,
             (SnapshotPolicy, "modifySnapshotPolicy") => self.modify_policy(id, params).await,
-            (SnapshotPolicy, "pauseSnapshotPolicy") => self.pause_policy(id).await,
-            (SnapshotPolicy, "resumeSnapshotPolicy") => self.resume_policy(id).await,
-            (SnapshotPolicy, "addSourceVolumeToSnapshotPolicy") => self.add_source(id, &object, params).await,
+            (SnapshotPolicy, "renameSnapshotPolicy") => self.rename_policy(id, new_name("newName")?).await,
+            (SnapshotPolicy, "pauseSnapshotPolicy") => self.set_policy_paused(id, true).await,
+            (SnapshotPolicy, "resumeSnapshotPolicy") => self.set_policy_paused(id, false).await,
+            (SnapshotPolicy, "addSourceVolumeToSnapshotPolicy") => self.add_source(id, params).await,
             (SnapshotPolicy, "removeSourceVolumeFromSnapshotPolicy") => self.remove_source(id, params).await,
             (kind, _) if action == format!("remove{kind}") => self.remove(id).await,
             (kind, _) => fixed_settings::check(kind, action, &object, params),

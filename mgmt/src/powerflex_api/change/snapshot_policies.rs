@@ -1,11 +1,8 @@
 //! PowerFlex snapshot policies, implemented as pflex snapshot schedules: both keep a number of snapshots on each
 //! retention level.
-//!
-//! A schedule cannot be paused, so pausing a policy takes its volumes off the schedule and records them in labels. The
-//! policy's own label changes last, so that a client repeats a pause or resume that failed halfway.
 
 use pflex_proto::pb::{self, snapshots_client::SnapshotsClient};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::{
     cluster::{mdm_read, mdm_write},
@@ -21,68 +18,41 @@ use crate::{
 impl RequestContext {
     pub(super) async fn create_policy(&self, name: String, params: &Params) -> Result<Id> {
         let writable = params.read_only("snapshotAccessMode")? == Some(false);
-        let paused = params.get("paused")?.unwrap_or(false);
+        let paused = params.get("paused")?.filter(|paused| *paused);
+        let secure = params.get("secureSnapshots")?.filter(|secure| *secure);
+        if writable && secure.is_some() {
+            return Err(Error::refused("Secure snapshots are read-only; set snapshotAccessMode to ReadOnly"));
+        }
         let id = self.set_schedule(name, true, params).await?;
-        let labels =
-            [(label::WRITABLE_LABEL, writable.then_some("true")), (label::PAUSED_LABEL, paused.then_some("true"))];
-        let labelled = self.set_labels(id, &labels).await;
-        self.roll_back_on_error(id, labelled).await
+        let completed = async {
+            if paused.or(secure).is_some() {
+                self.change_policy(id, pb::ChangeScheduleRequest { paused, secure, ..Default::default() }).await?;
+            }
+            self.set_labels(id, &[(label::WRITABLE_LABEL, writable.then_some("true"))]).await
+        };
+        self.roll_back_on_error(id, completed.await).await
     }
 
     pub(super) async fn modify_policy(&self, id: Id, params: &Params) -> Result<()> {
         self.set_schedule(id.reference(), false, params).await.map(drop)
     }
 
-    pub(super) async fn pause_policy(&self, policy: Id) -> Result<()> {
-        let schedule = self.schedules().await?.into_iter().find(|schedule| policy.has_number(schedule.id));
-        let volumes = schedule.ok_or_else(|| Error::not_found(policy.kind))?.volumes;
-        let volumes: Vec<Id> = volumes.into_keys().map(|volume| Kind::Volume.id(volume)).collect();
-        // All labels are set first, so that a volume without room for one stops the snapshots of no other.
-        for volume in &volumes {
-            self.record_paused_source(*volume, policy).await?;
-        }
-        let paused = async {
-            for volume in &volumes {
-                self.assign(*volume, None).await.or_else(Error::ignore_missing_volume)?;
-            }
-            self.set_labels(policy, &[(label::PAUSED_LABEL, Some("true"))]).await
-        };
-        let paused = paused.await;
-        // A policy that is shown as active must take snapshots.
-        if paused.is_err()
-            && let Err(error) = self.resume_policy(policy).await
-        {
-            tracing::warn!("snapshot policy {policy} is partly paused and could not be resumed: {error:?}");
-        }
-        paused
+    pub(super) async fn rename_policy(&self, id: Id, name: String) -> Result<()> {
+        let renamed = self.change_policy(id, pb::ChangeScheduleRequest { new_name: Some(name), ..Default::default() });
+        renamed.await.map_err(|error| error.map_name_conflict(id.kind))
     }
 
-    pub(super) async fn resume_policy(&self, policy: Id) -> Result<()> {
-        let (schedules, properties) = tokio::try_join!(self.schedules(), self.properties(Kind::Volume, None))?;
-        let mut sources = properties.source_policies(&schedules);
-        sources.retain(|volume, of| *of == policy && properties.label(*volume, label::PAUSED_POLICY_LABEL).is_some());
-        for volume in sources.into_keys() {
-            let volume = Kind::Volume.id(volume);
-            self.assign(volume, Some(policy)).await?;
-            self.remove_label(volume, label::PAUSED_POLICY_LABEL).await?;
-        }
-        self.remove_label(policy, label::PAUSED_LABEL).await
+    pub(super) async fn set_policy_paused(&self, id: Id, paused: bool) -> Result<()> {
+        self.change_policy(id, pb::ChangeScheduleRequest { paused: Some(paused), ..Default::default() }).await
     }
 
-    pub(super) async fn add_source(&self, policy: Id, object: &Value, params: &Params) -> Result<()> {
+    pub(super) async fn add_source(&self, policy: Id, params: &Params) -> Result<()> {
         let volume = params.id("sourceVolumeId", Kind::Volume)?;
         let current = self.object(volume).await?["snplIdOfSourceVolume"].take();
         if !current.is_null() && current != json!(policy) {
             return Err(Error::refused(format!("The volume is a source of the snapshot policy {current} already")));
         }
-        if object["snapshotPolicyState"] != "Paused" {
-            return self.assign(volume, Some(policy)).await;
-        }
-        // The MDM would refuse this only when the policy is resumed.
-        if self.volume(volume).await?.frozen {
-            return Err(Error::refused("A read-only snapshot cannot be a source of a snapshot policy"));
-        }
-        self.record_paused_source(volume, policy).await
+        self.assign(volume, Some(policy)).await
     }
 
     pub(super) async fn remove_source(&self, policy: Id, params: &Params) -> Result<()> {
@@ -103,15 +73,13 @@ impl RequestContext {
                 mdm_write!(self.caller, SnapshotsClient.delete(request))?;
             }
         }
-        if self.properties(Kind::Volume, Some(volume)).await?.label(volume.number, label::PAUSED_POLICY_LABEL).is_some()
-        {
-            self.remove_label(volume, label::PAUSED_POLICY_LABEL).await?;
-        }
         self.assign(volume, None).await
     }
 
-    async fn record_paused_source(&self, volume: Id, policy: Id) -> Result<()> {
-        self.set_labels(volume, &[(label::PAUSED_POLICY_LABEL, Some(&policy.number.to_string()))]).await
+    async fn change_policy(&self, id: Id, change: pb::ChangeScheduleRequest) -> Result<()> {
+        let request = pb::ChangeScheduleRequest { schedule: id.reference(), ..change };
+        mdm_write!(self.caller, SnapshotsClient.change_schedule(request))?;
+        Ok(())
     }
 
     async fn set_schedule(&self, schedule: String, must_be_new: bool, params: &Params) -> Result<Id> {

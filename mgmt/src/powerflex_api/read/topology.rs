@@ -25,7 +25,7 @@ impl RequestContext {
     pub(super) async fn pool_objects(&self) -> Result<Vec<Value>> {
         let (rows, labels, settings) =
             tokio::try_join!(self.pools(), self.properties(Kind::StoragePool, None), self.settings())?;
-        Ok(rows.iter().filter_map(|row| Some(pool(row.pool.as_ref()?, &labels, &settings))).collect())
+        Ok(rows.iter().filter_map(|row| Some(pool(row, row.pool.as_ref()?, &labels, &settings))).collect())
     }
 
     pub(super) async fn fault_set_objects(&self) -> Result<Vec<Value>> {
@@ -70,8 +70,10 @@ fn domain(domain: &pb::Domain, system: Id) -> Value {
     })
 }
 
-fn pool(pool: &pb::Pool, labels: &Properties, settings: &HashMap<String, u64>) -> Value {
+fn pool(row: &pb::PoolRow, pool: &pb::Pool, labels: &Properties, settings: &HashMap<String, u64>) -> Value {
     let rebuild = pool.rebuild.unwrap_or_default();
+    // An MDM of release 0.3.0 has only the cluster's thresholds.
+    let threshold = |own: u32, key| if own == 0 { settings.get(key).copied() } else { Some(own.into()) };
     let mut object = json!({
         "id": Kind::StoragePool.id(pool.id),
         "name": to_api_name(&pool.name),
@@ -94,8 +96,8 @@ fn pool(pool: &pb::Pool, labels: &Properties, settings: &HashMap<String, u64>) -
         "rebalanceEnabled": settings.get("rebalance.auto") == Some(&1),
         "sparePercentage": rebuild.spare_percent,
         "numOfParallelRebuildRebalanceJobsPerDevice": rebuild.concurrency,
-        "capacityAlertHighThreshold": settings.get("pool.filling_percent"),
-        "capacityAlertCriticalThreshold": settings.get("pool.nearly_full_percent"),
+        "capacityAlertHighThreshold": threshold(row.filling_percent, "pool.filling_percent"),
+        "capacityAlertCriticalThreshold": threshold(row.nearly_full_percent, "pool.nearly_full_percent"),
     });
     let policy = match rebuild.mode() {
         RebuildMode::Unlimited => "unlimited",

@@ -60,7 +60,8 @@ impl RequestContext {
         };
         let copies = rows.iter().chain(&copy).filter(|row| is_secure_copy(row));
         let secured_until_ms = copies.map(|copy| (copy.snapshot_of, copy.protected_until_ms)).collect();
-        let policies = properties.source_policies(&schedules);
+        let sources = |it: pb::Schedule| it.volumes.into_keys().map(move |id| (id, Kind::SnapshotPolicy.id(it.id)));
+        let policies = schedules.into_iter().flat_map(sources).collect();
         let mut context = VolumeContext { properties, policies, existing, secured_until_ms, ..Default::default() };
         if rows.iter().any(|row| row.policy_id != 0) {
             context.policy_labels = self.properties(Kind::SnapshotPolicy, None).await?;
@@ -79,22 +80,20 @@ impl RequestContext {
             self.volumes(),
             self.properties(Kind::SnapshotPolicy, None)
         )?;
-        let sources = self.properties(Kind::Volume, None).await?.source_policies(&schedules);
         let policy = |schedule: &pb::Schedule| {
-            let is_paused = labels.label(schedule.id, label::PAUSED_LABEL).is_some();
             json!({
                 "id": Kind::SnapshotPolicy.id(schedule.id),
                 "name": to_api_name(&schedule.name),
                 "systemId": system,
-                "snapshotPolicyState": if is_paused { "Paused" } else { "Active" },
+                "snapshotPolicyState": if schedule.paused { "Paused" } else { "Active" },
                 "autoSnapshotCreationCadenceInMin": schedule.every_minutes,
                 "numOfRetainedSnapshotsPerLevel": schedule.keep,
                 "snapshotAccessMode": access_mode(labels.label(schedule.id, label::WRITABLE_LABEL).is_none()),
-                "secureSnapshots": false,
-                "numOfSourceVolumes": sources.values().filter(|policy| policy.has_number(schedule.id)).count(),
+                "secureSnapshots": schedule.secure,
+                "numOfSourceVolumes": schedule.volumes.len(),
                 "numOfAutoSnapshots": volumes.iter().filter(|volume| volume.policy_id == schedule.id).count(),
                 "lastAutoSnapshotCreationFailureReason": if schedule.failure.is_empty() { "NR" } else { schedule.failure.as_str() },
-                "nextAutoSnapshotCreationTime": (formatting::now_ms() + schedule.next_in_ms) / 1_000,
+                "nextAutoSnapshotCreationTime": if schedule.paused { 0 } else { (formatting::now_ms() + schedule.next_in_ms) / 1_000 },
             })
         };
         Ok(schedules.iter().map(policy).collect())

@@ -29,42 +29,32 @@ impl RequestContext {
             let wanted = successor.map_or(id.number, |volume| volume.vtree_id);
             trees.retain(|tree, _| *tree == wanted);
         }
-        let mut objects = Vec::new();
-        for (number, members) in trees {
-            // The MDM shows moves one volume at a time, so a list asks only about those that this API started.
-            let candidates: Vec<(Id, Option<u64>)> = members
-                .iter()
-                .filter(|volume| !volume.frozen && (only.is_some() || source_tree(volume) == Some(number)))
-                .map(|volume| (Kind::Volume.id(volume.id), source_tree(volume)))
-                .collect();
-            let migration = self.migration_info(candidates).await?;
-            objects.extend(members.first().map(|base| tree(base, &migration)));
-        }
-        Ok(objects)
+        let writable = trees.values().flatten().filter(|volume| !volume.frozen);
+        let candidates = writable.filter(|volume| only.is_some() || source_tree(volume) == Some(volume.vtree_id));
+        let candidates: Vec<Id> = candidates.map(|volume| Kind::Volume.id(volume.id)).collect();
+        let moves = self.moves(candidates).await?;
+        let pools = if moves.is_empty() { Vec::new() } else { self.pools().await? };
+        let object = |(number, members): (&u64, &Vec<&pb::Volume>)| {
+            let running = moves.iter().find(|it| it.volume.as_ref().is_some_and(|volume| volume.vtree_id == *number));
+            // Without a reason, Cinder would take an aborted migration for a finished one.
+            let is_aborted = members.iter().any(|volume| source_tree(volume) == Some(*number));
+            let reason = is_aborted.then_some("Aborted");
+            let idle = || json!({ "migrationStatus": "NotInMigration", "migrationPauseReason": reason });
+            Some(tree(members.first()?, &running.and_then(|it| migration(it, &pools)).unwrap_or_else(idle)))
+        };
+        Ok(trees.iter().filter_map(object).collect())
     }
+}
 
-    /// Builds a tree's `vtreeMigrationInfo` from its volumes, each with the source tree of its last migration.
-    async fn migration_info(&self, volumes: Vec<(Id, Option<u64>)>) -> Result<Value> {
-        let mut is_aborted = false;
-        for (id, source_tree) in volumes {
-            let Some(pb::ShowMoveReply { volume: Some(volume), moving, .. }) = self.show_move(id).await? else {
-                continue;
-            };
-            if let Some(moving) = moving {
-                let mut pools = self.pools().await?.into_iter().filter_map(|row| row.pool);
-                let destination = pools.find(|pool| pool.name == moving.to_pool);
-                return Ok(json!({
-                    "migrationStatus": "MigrationNormal",
-                    "migrationPauseReason": null,
-                    "sourceStoragePoolId": Kind::StoragePool.id(volume.pool_id),
-                    "destinationStoragePoolId": destination.map(|pool| Kind::StoragePool.id(pool.id)),
-                }));
-            }
-            is_aborted |= source_tree == Some(volume.vtree_id);
-        }
-        // Without a reason, Cinder would take an aborted migration for a finished one.
-        Ok(json!({ "migrationStatus": "NotInMigration", "migrationPauseReason": is_aborted.then_some("Aborted") }))
-    }
+fn migration(running: &pb::ShowMoveReply, pools: &[pb::PoolRow]) -> Option<Value> {
+    let (volume, moving) = (running.volume.as_ref()?, running.moving.as_ref()?);
+    let destination = pools.iter().filter_map(|row| row.pool.as_ref()).find(|pool| pool.name == moving.to_pool);
+    Some(json!({
+        "migrationStatus": "MigrationNormal",
+        "migrationPauseReason": null,
+        "sourceStoragePoolId": Kind::StoragePool.id(volume.pool_id),
+        "destinationStoragePoolId": destination.map(|pool| Kind::StoragePool.id(pool.id)),
+    }))
 }
 
 fn tree(base: &pb::Volume, migration: &Value) -> Value {

@@ -21,7 +21,7 @@ use tonic::Status;
 pub(in crate::api) use self::driver::run;
 use crate::{
     api::{Api, dry_run, error, state_to_protobuf},
-    command::{Body, proto},
+    command::{Answer, Body, proto},
     liveness::Stall,
     reconciler::snapshot::schedules::{
         Clocks, FAILURE_PREFIX, Failure, RunHistory, next_in_ms, persisted_run_state, prepare_change, retention,
@@ -55,7 +55,7 @@ impl Schedules {
 }
 
 impl Api {
-    pub(in crate::api) async fn change_schedule(
+    pub(in crate::api) async fn create_or_update_schedule(
         &self,
         request: pb::SetScheduleRequest,
     ) -> Result<pb::Schedule, Status> {
@@ -72,8 +72,26 @@ impl Api {
             self.propose(None, body).await?;
         }
         let id = self.create(request.request, Body::SetPolicy(set)).await?;
+        Ok(self.changed_schedule(id, request.schedule))
+    }
+
+    pub(in crate::api) async fn change_schedule_state(
+        &self,
+        request: pb::ChangeScheduleRequest,
+    ) -> Result<pb::Schedule, Status> {
+        let pb::ChangeScheduleRequest { request, schedule, new_name, paused, secure } = request;
+        let body = Body::ChangePolicy(proto::ChangePolicy { name: schedule.clone(), new_name, paused, secure });
+        let _exclusive = self.schedules().lock().await;
+        match self.propose_once(request, body).await? {
+            (_, Answer::Done(done)) => Ok(self.changed_schedule(done.id, schedule)),
+            _ => Err(error::unexpected_result()),
+        }
+    }
+
+    /// The reply to a change. The schedule may have been deleted since.
+    fn changed_schedule(&self, id: u64, name: String) -> pb::Schedule {
         let row = self.read_local(|state| self.schedule_rows(state, state.policy(PolicyId(id)).into_iter()).pop());
-        Ok(row.unwrap_or_else(|| pb::Schedule { id, name: request.schedule, ..pb::Schedule::default() }))
+        row.unwrap_or_else(|| pb::Schedule { id, name, ..pb::Schedule::default() })
     }
 
     pub(in crate::api) async fn preview_change(
@@ -106,6 +124,8 @@ impl Api {
             keep: policy.keep.clone(),
             next_in_ms: next_in_ms(state, policy, clocks),
             calendar: policy.calendar.as_ref().map(calendar),
+            paused: policy.paused,
+            secure: policy.secure,
             failure: self.schedules().failures().get(&policy.id).map(|it| it.why.clone()).unwrap_or_default(),
             ..pb::Schedule::default()
         };
@@ -163,7 +183,8 @@ pub(crate) fn explain(state: &State, object: &str) -> Option<pb::Explanation> {
         volumes => format!("{volumes} volumes are assigned"),
     };
     let causes = vec![pb::Cause { what, ..pb::Cause::default() }];
-    Some(pb::Explanation { object: format!("schedule {}", policy.name), state: "ok".to_owned(), causes })
+    let state = if policy.paused { "paused" } else { "ok" }.to_owned();
+    Some(pb::Explanation { object: format!("schedule {}", policy.name), state, causes })
 }
 
 /// Gives the scheduler's events their own kinds and texts. They are stored as those of the general commands that it

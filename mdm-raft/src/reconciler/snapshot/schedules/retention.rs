@@ -1,8 +1,8 @@
 //! Which snapshots belong to a schedule, and which of them are too many.
 //!
-//! A snapshot belongs to the schedule that took it for as long as it is called `SCHEDULE.N`. Its level is the one in
-//! the run history. `RunTick` records none, so its snapshots have the level that follows from their minute;
-//! [`pin_levels`] records those before the schedule changes.
+//! A snapshot belongs to the schedule that took it for as long as it is called `SCHEDULE.N`, with the name that the
+//! schedule had then. Its level is the one in the run history. `RunTick` records none, so its snapshots have the level
+//! that follows from their minute; [`pin_levels`] records those before the schedule changes.
 
 use std::collections::BTreeSet;
 
@@ -28,8 +28,9 @@ pub struct ScheduledSnapshot<'a> {
 /// Returns the snapshot schedule that took a snapshot, and the number of the run that took it.
 pub fn owner<'a>(state: &'a State, snapshot: &Volume) -> Option<(&'a Policy, u64)> {
     let (name, number) = split_name(snapshot)?;
-    let policy = state.policy_by_name(name)?;
-    was_taken_by(policy, snapshot, number, || RunHistory::has_run(state, policy, number)).then_some((policy, number))
+    let mut named = state.all_policies().filter(|policy| policy.name_at(snapshot.created_by_barrier) == name);
+    let policy = named.find(|it| was_taken_by(it, snapshot, number, || RunHistory::has_run(state, it, number)))?;
+    Some((policy, number))
 }
 
 /// Returns a snapshot with its run number and retention level, if this snapshot schedule took it.
@@ -38,7 +39,7 @@ pub fn scheduled_snapshot<'a>(
     history: &RunHistory,
     snapshot: &'a Volume,
 ) -> Option<ScheduledSnapshot<'a>> {
-    let (_, number) = split_name(snapshot).filter(|(name, _)| *name == policy.name)?;
+    let (_, number) = split_name(snapshot).filter(|(name, _)| *name == policy.name_at(snapshot.created_by_barrier))?;
     let recorded = history.level(number, snapshot.snapshot_of?);
     let level = recorded.unwrap_or_else(|| policy.level(Minute(number)));
     was_taken_by(policy, snapshot, number, || recorded.is_some()).then_some(ScheduledSnapshot {

@@ -2,9 +2,9 @@
 //! surplus.
 //!
 //! A run is one `RunTick` where that command does the right thing. Otherwise the run is recorded in the run history
-//! first, and carried out with `BeginCut` and `DeleteSnapshots`: after an outage, for a calendar, for a volume that has
-//! to wait, and where `RunTick` would delete too much. A new leader resumes a recorded run, and the names of its
-//! snapshots keep it from being taken twice.
+//! first, and carried out with `BeginCut` and `DeleteSnapshots`: after an outage, for a calendar or a secure schedule,
+//! for a volume that has to wait, and where `RunTick` would delete too much. A new leader resumes a recorded run, and
+//! the names of its snapshots keep it from being taken twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ use crate::{
     state::{
         SnapshotObstacle, State,
         model::{Minute, Policy, Volume},
-        object_limit_constants::MAX_SNAPSHOTS_PER_VOLUME,
+        object_limit_constants::{MAX_PROTECTED_MS, MAX_SNAPSHOTS_PER_VOLUME},
     },
 };
 
@@ -40,6 +40,8 @@ const MAX_DELETED: usize = 512;
 /// The maximum number of snapshots with their own level in a run history, which must also hold 125 runs. Further ones
 /// get the level of their run.
 const MAX_OWN_LEVELS: usize = 48;
+/// A secure snapshot's protection ends this much early, or the run that should delete it would find it still protected.
+const PROTECTION_MARGIN_MS: u64 = 20_000;
 
 /// Why a snapshot schedule has not taken snapshots that are due.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -84,6 +86,10 @@ impl Scheduler {
     /// step.
     pub fn step(&mut self, state: &State, policy: &Policy, clocks: Clocks) -> Option<Body> {
         if state.is_recovering() {
+            return None;
+        }
+        if policy.paused {
+            self.complete();
             return None;
         }
         if let Some(failure) = self.failure.as_ref().filter(|_| std::mem::take(&mut self.is_event_owed)) {
@@ -157,6 +163,7 @@ impl Scheduler {
                 && !retention::tick_deletes_too_much(state, policy, history, minute, volume)
         };
         let is_ordinary = policy.calendar.is_none()
+            && !policy.secure
             && history.number == history.done
             && policy.due(Minute::containing(clocks.log)) == Some(minute)
             && slot.at_ms == number * MINUTE_MS
@@ -178,7 +185,11 @@ impl Scheduler {
     fn resume(&mut self, context: &StepContext<'_>, number: u64, newer: Option<Slot>) -> Option<Body> {
         let StepContext { state, policy, ref history, clocks, .. } = *context;
         let volumes: Vec<&Volume> = state.volumes_on_policy(policy.id).collect();
-        let has_it = |volume: &&&Volume| state.volume_by_name(&context.full_name(volume, number)).is_some();
+        // The schedule may have been renamed during the run.
+        let names = || policy.former_names.iter().map(|former| &former.name).chain([&policy.name]);
+        let has_it = |volume: &&&Volume| {
+            names().any(|name| state.volume_by_name(&format!("{}@{name}.{number}", volume.name)).is_some())
+        };
         self.taken.extend(volumes.iter().filter(has_it).map(|volume| volume.id));
         if let Some(delete) = self.delete_surplus(context, &volumes) {
             return Some(delete);
@@ -239,7 +250,8 @@ impl Scheduler {
             self.next_barrier_ms = now_ms + RECHECK_MS;
             let target = |volume: &&Volume| proto::CutTarget { volume: volume.name.clone(), name: name.clone() };
             let (purpose, targets) = (proto::CutPurpose::Snapshots.into(), ready.iter().map(target).collect());
-            return Some(Body::BeginCut(proto::BeginCut { purpose, targets, options: None }));
+            let options = context.policy.secure.then(|| context.protection(number, &ready));
+            return Some(Body::BeginCut(proto::BeginCut { purpose, targets, options }));
         }
         blocked.sort_by_key(|(_, obstacle)| !obstacle.is_persistent);
         let worst = blocked.first().map(|(volume, obstacle)| (*volume, obstacle));
@@ -300,6 +312,14 @@ impl StepContext<'_> {
         history.fits().then(|| history.save(self.state, self.policy)).flatten()
     }
 
+    /// The protection of a secure schedule's snapshots. One barrier has one period, so the highest level decides.
+    fn protection(&self, number: u64, volumes: &[&Volume]) -> proto::CutOptions {
+        let level = volumes.iter().filter_map(|volume| self.history.level(number, volume.id)).max().unwrap_or(0);
+        let kept_ms = self.policy.retention_minutes(level).saturating_mul(MINUTE_MS);
+        let protect_for_ms = (kept_ms - PROTECTION_MARGIN_MS).min(MAX_PROTECTED_MS);
+        proto::CutOptions { protect_for_ms, ..Default::default() }
+    }
+
     fn name(&self, number: u64) -> String {
         format!("{}.{number}", self.policy.name)
     }
@@ -309,8 +329,11 @@ impl StepContext<'_> {
     }
 }
 
-/// Returns the time until the next snapshots of a schedule are due.
+/// Returns the time until the next snapshots of a schedule are due; 0 if it is paused.
 pub fn next_in_ms(state: &State, policy: &Policy, clocks: Clocks) -> u64 {
+    if policy.paused {
+        return 0;
+    }
     let history = RunHistory::load(state, policy);
     let Ok(timetable) = Timetable::new(policy, history.origin_ms.unwrap_or_else(|| origin_now(clocks))) else {
         return 0;

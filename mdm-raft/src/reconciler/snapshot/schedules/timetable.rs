@@ -152,12 +152,10 @@ fn instants(zone: &TimeZone, minute: i64, every: i64) -> impl Iterator<Item = i6
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::model::{Minute, PolicyId};
 
     fn timetable(every_minutes: u32, at: &str, on: &str, zone: &str) -> Timetable {
         let calendar = Some(Calendar::parse(at, on, zone).unwrap());
-        let policy =
-            Policy { id: PolicyId(1), name: "s".into(), every_minutes, keep: vec![1], last: Minute(0), calendar };
+        let policy = Policy { every_minutes, keep: vec![1], calendar, ..Policy::default() };
         Timetable::new(&policy, 0).unwrap()
     }
 

@@ -9,6 +9,8 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Effect, audit::AuditEvent, done, validate},
+        model::Cluster,
+        rows::identity_secrets_and_nodes::ConfigRow,
     },
 };
 
@@ -65,6 +67,20 @@ impl State {
                 Err(validate::invalid(old, format!("kind {} cannot be renamed", rename.kind)))
             }
         }
+    }
+
+    pub(in crate::state::apply) fn set_cluster_name(&mut self, set: &proto::SetClusterName) -> Effect {
+        let Some(cluster) = self.cluster().cloned() else {
+            return Err(CommandRejection::new(ErrorCode::NotBootstrapped, "cluster", "it is not bootstrapped yet"));
+        };
+        let name = if set.name.is_empty() { String::new() } else { validate::name("cluster", &set.name)? };
+        self.config.put(ConfigRow::Cluster(Cluster { name, ..cluster }));
+        done(0_u64)
+    }
+
+    pub(in crate::state::apply) fn set_cluster_name_event(set: &proto::SetClusterName) -> AuditEvent {
+        let what = if set.name.is_empty() { "its name was removed".to_owned() } else { format!("named {}", set.name) };
+        AuditEvent::new("cluster.rename", "cluster", what)
     }
 
     pub(in crate::state::apply) fn rename_event(rename: &proto::Rename) -> AuditEvent {

@@ -16,7 +16,7 @@ use pflex_proto::{
 use super::{in_sync_devices_first, invalidate_incarnation};
 use crate::state::{
     State,
-    model::{KnownConfig, Pg, Pool, ServingSet, WritePolicy},
+    model::{KnownConfig, Pg, Pool, ServingSet, Thresholds, WritePolicy},
     object_limit_constants::{MAX_COPIES, MAX_POOLS},
 };
 
@@ -49,6 +49,7 @@ impl State {
             write_policy: WritePolicy::Sync,
             used: true,
             rebalance_cancelled: false,
+            thresholds: Thresholds::default(),
             fullness: None,
             placement_problem: None,
             frozen: BTreeMap::new(),

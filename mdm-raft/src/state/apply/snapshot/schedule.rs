@@ -57,7 +57,7 @@ impl State {
         self.policies.values().find(|policy| policy.name == name)
     }
 
-    fn named_policy(&self, name: &str) -> Result<&Policy, CommandRejection> {
+    pub(super) fn named_policy(&self, name: &str) -> Result<&Policy, CommandRejection> {
         self.policy_by_name(name).ok_or_else(|| validate::not_found("schedule", name))
     }
 
@@ -95,16 +95,9 @@ impl State {
             None if id_in_place_of_name::id_of(&set.name).is_some() => {
                 return Err(validate::not_found("schedule", &set.name));
             }
-            None => validate::name("schedule", &set.name)?,
+            None => policy_name(&set.name)?,
         };
         let object = format!("schedule {name}");
-        if name.len() > MAX_POLICY_NAME_BYTES {
-            let what = format!(
-                "its name must have at most {MAX_POLICY_NAME_BYTES} bytes, because its snapshots are called \
-                     NAME.N"
-            );
-            return Err(validate::invalid(object, what));
-        }
         if set.every_minutes == 0 || set.every_minutes > MAX_EVERY_MINUTES {
             let what = format!(
                 "the snapshot interval must be from 1 minute to {}, got {}",
@@ -134,8 +127,8 @@ impl State {
         if old.is_none() && self.policies.len() >= MAX_POLICIES {
             return Err(validate::limit(object, MAX_POLICIES, "schedules"));
         }
-        let (id, last) = old.map(|old| (old.id, old.last)).unwrap_or_default();
-        Ok(Policy { id, name, every_minutes: set.every_minutes, keep: set.keep.clone(), last, calendar })
+        let unchanged = old.cloned().unwrap_or_default();
+        Ok(Policy { name, every_minutes: set.every_minutes, keep: set.keep.clone(), calendar, ..unchanged })
     }
 
     pub(in crate::state::apply) fn set_policy_event(set: &proto::SetPolicy) -> AuditEvent {
@@ -299,6 +292,18 @@ impl State {
         };
         Some(SnapshotObstacle { why, is_persistent: is_full || refusal.code != ErrorCode::Precondition })
     }
+}
+
+/// Validates a new name for a schedule.
+pub(super) fn policy_name(name: &str) -> Result<String, CommandRejection> {
+    let name = validate::name("schedule", name)?;
+    if name.len() > MAX_POLICY_NAME_BYTES {
+        let what = format!(
+            "its name must have at most {MAX_POLICY_NAME_BYTES} bytes, because its snapshots are called NAME.N"
+        );
+        return Err(validate::invalid(format!("schedule {name}"), what));
+    }
+    Ok(name)
 }
 
 fn format_minutes(minutes: u32) -> String {

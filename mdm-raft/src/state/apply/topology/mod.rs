@@ -3,6 +3,7 @@
 pub(super) mod create_delete_fault_set;
 pub(super) mod device_registration;
 pub(super) mod maintenance;
+mod pool_thresholds;
 pub(super) mod refuse_or_reset_device;
 pub(super) mod registration;
 
@@ -16,7 +17,7 @@ use crate::{
     command::{ErrorCode, proto},
     state::{
         State,
-        model::{Component, Domain, Kind, Pool, Sdc, Sds, Setting},
+        model::{Component, Domain, Kind, Pool, Sdc, Sds, Setting, Thresholds},
         object_limit_constants::{MAX_COPIES, MAX_DOMAINS, MAX_PGS_PER_POOL, MAX_POOLS, MAX_SDCS, MAX_SDS},
     },
 };
@@ -93,6 +94,7 @@ impl State {
             write_policy,
             used: false,
             rebalance_cancelled: false,
+            thresholds: Thresholds::default(),
             fullness: None,
             placement_problem: None,
             frozen: std::collections::BTreeMap::new(),

@@ -18,6 +18,8 @@ use super::{BarrierId, CatalogRecovery, JobId, Lineage, Registration};
 pub struct Cluster {
     /// The cluster's id, which is checked on every connection and whenever a store is opened.
     pub id: ClusterId,
+    /// The name by which people tell this cluster from others; empty if it has none.
+    pub name: String,
     /// The cluster generation, which each restore from backup raises (safety rule S19).
     pub generation: ClusterGeneration,
     /// Id of the secret that currently signs IO tokens.
@@ -48,6 +50,7 @@ impl Cluster {
     pub fn new(id: ClusterId, newest_key: KeyId, requires_authentication: bool) -> Self {
         Self {
             id,
+            name: String::new(),
             generation: ClusterGeneration(1),
             newest_key,
             recovering: false,

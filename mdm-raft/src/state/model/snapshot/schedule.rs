@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::state::model::Calendar;
+use crate::state::model::{BarrierId, Calendar};
 
 /// The id of a snapshot schedule, from the same id space as snapshot barriers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -27,7 +27,7 @@ impl Minute {
 }
 
 /// A snapshot schedule, which periodically snapshots the volumes assigned to it.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Policy {
     /// The snapshot schedule's id.
     pub id: PolicyId,
@@ -42,6 +42,21 @@ pub struct Policy {
     pub last: Minute,
     /// Aligns the snapshot schedule's runs with local time.
     pub calendar: Option<Calendar>,
+    /// The schedule neither takes nor deletes snapshots.
+    pub paused: bool,
+    /// Each new snapshot is protected for its [retention period](Self::retention_minutes).
+    pub secure: bool,
+    /// The earlier names that its snapshots still carry, oldest first.
+    pub former_names: Vec<FormerName>,
+}
+
+/// A name that a schedule had before it was renamed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct FormerName {
+    /// The name, which its snapshots from that time keep.
+    pub name: String,
+    /// The last snapshot barrier that began before the rename.
+    pub last_barrier: BarrierId,
 }
 
 /// The scheduled run that took a snapshot.
@@ -54,6 +69,18 @@ pub struct Tick {
 }
 
 impl Policy {
+    /// Returns the name that the schedule had when this snapshot barrier began.
+    pub fn name_at(&self, barrier: Option<BarrierId>) -> &str {
+        let former = barrier.and_then(|barrier| self.former_names.iter().find(|it| barrier <= it.last_barrier));
+        former.map_or(&self.name, |it| &it.name)
+    }
+
+    /// Returns how long the schedule keeps a snapshot of this retention level, at least, if no run is missed.
+    pub fn retention_minutes(&self, level: usize) -> u64 {
+        let counts = self.keep.iter().take(level + 1).map(|keep| u64::from(*keep));
+        counts.fold(self.every_minutes.into(), u64::saturating_mul)
+    }
+
     /// Returns the snapshot schedule's newest due run, unless it has already happened. Missed earlier runs are skipped,
     /// because a snapshot taken now cannot stand in for them.
     pub fn due(&self, now: Minute) -> Option<Minute> {
@@ -79,14 +106,8 @@ mod tests {
 
     #[test]
     fn each_level_takes_every_nth_tick_of_the_level_below() {
-        let policy = Policy {
-            id: PolicyId(1),
-            name: "h".into(),
-            every_minutes: 60,
-            keep: vec![24, 7, 4],
-            last: Minute(0),
-            calendar: None,
-        };
+        let policy =
+            Policy { id: PolicyId(1), name: "h".into(), every_minutes: 60, keep: vec![24, 7, 4], ..Policy::default() };
         let level = |hour: u64| policy.level(Minute(hour * 60));
         assert_eq!([1, 23, 24, 25, 48, 167, 168, 336].map(level), [0, 0, 1, 0, 1, 0, 2, 2]);
         let plain = Policy { keep: vec![3], ..policy };
@@ -101,7 +122,7 @@ mod tests {
             every_minutes: 15,
             keep: vec![2],
             last: Minute(30),
-            calendar: None,
+            ..Policy::default()
         };
         assert_eq!(
             [30, 44, 45, 59, 200].map(|now| policy.due(Minute(now))),

@@ -3,7 +3,7 @@
 use pflex_proto::ids::{ByteCount, DeviceId};
 
 use crate::{
-    command::{Body, proto},
+    command::{Body, ErrorCode, proto},
     state::{
         DeviceReports, DeviceSpace,
         model::{Fullness, Pool, Setting, Severity},
@@ -84,4 +84,20 @@ fn the_stages_are_settings() {
     world.ok(Body::ChangeSettings(proto::ChangeSettings { entries }));
     assert_eq!(record_fullness(&mut world, [50, 50, 50]), Some(Fullness::Filling));
     assert_eq!(record_fullness(&mut world, [40, 50, 50]), Some(Fullness::NearlyFull));
+}
+
+#[test]
+fn a_pool_can_have_thresholds_of_its_own() {
+    let mut world = World::with_sds(3);
+    let set = |filling_percent, nearly_full_percent| {
+        Body::SetPoolThresholds(proto::SetPoolThresholds { pool: "p".into(), filling_percent, nearly_full_percent })
+    };
+    world.ok(set(Some(50), None));
+    assert_eq!(record_fullness(&mut world, [40, 50, 50]), Some(Fullness::Filling));
+    world.ok(set(None, Some(60)));
+    assert_eq!(record_fullness(&mut world, [40, 50, 50]), Some(Fullness::NearlyFull));
+    assert_eq!(world.refused(set(Some(61), None)), ErrorCode::Invalid);
+    assert_eq!(world.refused(set(None, Some(101))), ErrorCode::Invalid);
+    world.ok(set(Some(0), Some(0)));
+    assert_eq!(record_fullness(&mut world, [40, 50, 50]), None);
 }

@@ -122,3 +122,14 @@ fn the_mass_failure_guard_is_recorded_with_its_leader() {
     world.ok(map("v", "c"));
     assert!(newest(&world).what.starts_with("mapped to client c"), "{:?}", newest(&world));
 }
+
+#[test]
+fn the_cluster_can_be_named_and_unnamed() {
+    let mut world = World::with_sds(1);
+    let set = |name: &str| Body::SetClusterName(proto::SetClusterName { name: name.into() });
+    world.ok(set("berlin-1"));
+    assert_eq!(world.refused(set("no spaces")), ErrorCode::Invalid);
+    assert_eq!(world.state.cluster().unwrap().name, "berlin-1");
+    world.ok(set(""));
+    assert_eq!(world.state.cluster().unwrap().name, "");
+}

@@ -267,6 +267,7 @@ fn random_snapshot_command(rng: &mut ChaCha8Rng, world: &World) -> Body {
             rng.random_range(0..9_u64) * GIB,
         ),
         28 => crate::state::tests::pg::replica_count::set_copies(rng.random_range(1..=3)),
+        20 if rng.random_bool(0.2) => rename_policy(&name(rng, "p", 2), &name(rng, "p", 2)),
         20 => set_policy(&name(rng, "p", 2), rng.random_range(1..=3), &[rng.random_range(1..=2), 1]),
         21 if rng.random_bool(0.1) => delete_policy(&name(rng, "p", 2)),
         21 => assign_policy(&one(rng, &volumes), &name(rng, "p", 2)),

@@ -26,7 +26,7 @@ use super::{
     snapshot::{
         barrier::{abandon, begin, end, retry},
         clone_protect_delete::{clone, protect as protect_snapshot, thaw},
-        schedule_commands::{assign_policy, delete_policy, set_policy},
+        schedule_commands::{assign_policy, delete_policy, rename_policy, set_policy},
     },
     testing::state_machine_fixture::{
         GIB, World, batch_verdicts, create_pool, create_sdc, create_volume, delete, lost, map, opened, register_sdc,

@@ -26,6 +26,10 @@ pub(crate) fn assign_policy(volume: &str, policy: &str) -> Body {
     Body::FollowPolicy(proto::FollowPolicy { volume: volume.into(), policy: policy.into() })
 }
 
+pub(crate) fn rename_policy(name: &str, new_name: &str) -> Body {
+    Body::ChangePolicy(proto::ChangePolicy { name: name.into(), new_name: Some(new_name.into()), ..Default::default() })
+}
+
 pub(crate) fn delete_policy(name: &str) -> Body {
     Body::DeletePolicy(proto::DeletePolicy { name: name.into() })
 }

@@ -6,10 +6,10 @@ use pflex_proto::ids::LogTime;
 use super::{
     barrier::{abandon, begin, end, take_snapshots},
     clone_protect_delete::{delete_volume, volume},
-    schedule_commands::{assign_policy, delete_policy, set_policy},
+    schedule_commands::{assign_policy, delete_policy, rename_policy, set_policy},
 };
 use crate::{
-    command::{Body, Command, SNAPSHOTS_VERSION, proto},
+    command::{Body, Command, ErrorCode, SNAPSHOTS_VERSION, proto},
     reconciler::snapshot::schedules::{Clocks, RunHistory, Scheduler, next_in_ms, prepare_change, retention},
     state::{
         model::Policy,
@@ -59,14 +59,14 @@ impl Cluster {
     }
 
     fn policy(&self) -> &Policy {
-        self.world.state.policy_by_name("s").unwrap()
+        self.world.state.all_policies().next().unwrap()
     }
 
     /// Runs the leader's snapshot scheduler and barrier driver until neither has work left.
     fn settle(&mut self) {
         for _ in 0..20 {
             let (state, clocks) = (&self.world.state, self.clocks());
-            let step = self.scheduler.step(state, state.policy_by_name("s").unwrap(), clocks);
+            let step = self.scheduler.step(state, state.all_policies().next().unwrap(), clocks);
             let finish = |barrier| {
                 if retention::barrier_deletes_too_much(state, barrier) {
                     abandon(barrier.id.0)
@@ -389,4 +389,69 @@ fn a_schedule_without_a_free_label_still_ticks() {
     cluster.world.ok(Body::SetLabels(proto::SetLabels { kind, name: "s".into(), labels }));
     cluster.run(3);
     assert_eq!((cluster.kept("v").as_str(), cluster.failure()), ("2 3", ""));
+}
+
+fn set_flags(paused: Option<bool>, secure: Option<bool>) -> Body {
+    Body::ChangePolicy(proto::ChangePolicy { name: "s".into(), new_name: None, paused, secure })
+}
+
+#[test]
+fn a_paused_schedule_neither_takes_nor_deletes_and_catches_up_once() {
+    let mut cluster = Cluster::new(5, &[2]);
+    cluster.run(10);
+    cluster.world.ok(set_flags(Some(true), None));
+    cluster.set(set_policy("s", 5, &[1]));
+    cluster.run(20);
+    cluster.new_leader();
+    assert_eq!((cluster.kept("v").as_str(), cluster.failure()), ("5 10", ""));
+    cluster.world.ok(set_flags(Some(false), None));
+    cluster.run(1);
+    assert_eq!(cluster.kept("v"), "30");
+}
+
+#[test]
+fn a_renamed_schedule_still_retains_its_snapshots() {
+    let mut cluster = Cluster::new(1, &[3]);
+    cluster.run(1);
+    cluster.power_off(3);
+    cluster.world.ok(rename_policy("s", "t"));
+    // A new schedule with the old name gets none of them.
+    cluster.world.ok(set_policy("s", 1, &[1]));
+    assert_eq!(cluster.world.refused(rename_policy("t", "s")), ErrorCode::AlreadyExists);
+    cluster.run(1);
+    assert_eq!(cluster.kept("v"), "1 4 5");
+    for name in ["v@s.1", "v@s.4", "v@t.5"] {
+        assert_eq!(retention::owner(&cluster.world.state, volume(&cluster.world, name)).unwrap().0.name, "t");
+    }
+    cluster.run(2);
+    assert_eq!((cluster.kept("v").as_str(), cluster.world.state.all_snapshots().count()), ("5 6 7", 6));
+    cluster.world.ok(rename_policy("t", "u"));
+    assert_eq!(cluster.policy().former_names.len(), 1, "no snapshot carries the first name");
+}
+
+#[test]
+fn a_rename_during_a_run_does_not_repeat_it() {
+    let mut cluster = Cluster::new(1, &[3]);
+    cluster.barriers_end = false;
+    cluster.power_off(3);
+    cluster.world.ok(rename_policy("s", "t"));
+    cluster.barriers_end = true;
+    cluster.new_leader();
+    cluster.wait_ms(20_000);
+    assert_eq!((cluster.kept("v").as_str(), cluster.world.state.all_snapshots().count()), ("3", 2));
+}
+
+#[test]
+fn a_secure_schedule_protects_each_snapshot_for_its_retention_and_then_deletes_it() {
+    let mut cluster = Cluster::new(5, &[3, 2]);
+    cluster.world.ok(set_flags(None, Some(true)));
+    cluster.run(60);
+    assert_eq!(cluster.kept("v"), "40 45* 50 55 60*", "as without protection");
+    let minutes_left = |name| {
+        let until = volume(&cluster.world, name).protected.unwrap().until;
+        until.get().saturating_sub(cluster.world.now).div_ceil(MINUTE)
+    };
+    assert_eq!(["v@s.45", "v@s.55", "v@s.60"].map(minutes_left), [15, 10, 30]);
+    assert_eq!(cluster.world.refused(delete_volume("v@s.55")), ErrorCode::Precondition);
+    assert_eq!(cluster.world.refused(set_flags(None, Some(false))), ErrorCode::Precondition);
 }

@@ -72,6 +72,7 @@ impl State {
                 write_policy: if pool.writeback { WritePolicy::Writeback } else { WritePolicy::Sync },
                 used: before.is_some_and(|it| it.used),
                 rebalance_cancelled: before.is_some_and(|it| it.rebalance_cancelled),
+                thresholds: before.map(|it| it.thresholds).unwrap_or_default(),
                 fullness: None,
                 placement_problem: None,
                 frozen: BTreeMap::new(),

@@ -1,0 +1,40 @@
+//! Changing a pool's number of copies and its capacity thresholds.
+
+use pflex_proto::pb;
+use tonic::Status;
+
+use crate::{
+    api::{Api, error, state_to_protobuf},
+    command::{Answer, Body, proto},
+    state::Operation,
+};
+
+impl Api {
+    pub(super) async fn change_copies(&self, request: pb::SetCopiesRequest) -> Result<pb::Pool, Status> {
+        let pb::SetCopiesRequest { request, pool: name, copies } = request;
+        self.check_fit(Operation::SetCopies { pool: &name, copies }).await?;
+        let body = Body::SetCopies(proto::SetCopies { pool: name.clone(), copies });
+        self.change_pool(request, body, pb::Pool { name, copies, ..pb::Pool::default() }).await
+    }
+
+    pub(super) async fn change_thresholds(&self, request: pb::SetPoolThresholdsRequest) -> Result<pb::Pool, Status> {
+        let pb::SetPoolThresholdsRequest { request, pool: name, filling_percent, nearly_full_percent } = request;
+        let set = proto::SetPoolThresholds { pool: name.clone(), filling_percent, nearly_full_percent };
+        self.change_pool(request, Body::SetPoolThresholds(set), pb::Pool { name, ..pb::Pool::default() }).await
+    }
+
+    /// Applies the command and returns the pool, or `if_deleted` if it has been deleted since.
+    async fn change_pool(
+        &self,
+        request: Option<pb::RequestId>,
+        body: Body,
+        if_deleted: pb::Pool,
+    ) -> Result<pb::Pool, Status> {
+        let (_, Answer::Done(done)) = self.propose_once(request, body).await? else {
+            return Err(error::unexpected_result());
+        };
+        let id = done.id as u32;
+        let row = self.read_local(|state| state.pool(id.into()).map(state_to_protobuf::pool));
+        Ok(row.unwrap_or(pb::Pool { id, ..if_deleted }))
+    }
+}
