@@ -58,6 +58,7 @@ fn a_migration_is_followed_by_the_old_vtree_id() {
     expect_block(&mut disk, 0, 1);
     eventually("the physical size is counted", || {
         let statistics = api.get(&format!("instances/VTree::{tree}/relationships/Statistics"));
-        (statistics["netProvisionedAddressesInKb"] == 1_024).then_some(())
+        // The move copies the last write once more if the client could still retry it.
+        matches!(statistics["netProvisionedAddressesInKb"].as_u64(), Some(1_024 | 1_028)).then_some(())
     });
 }
