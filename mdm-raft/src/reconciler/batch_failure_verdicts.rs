@@ -109,7 +109,10 @@ mod tests {
         let bodies = verdict_commands(timeout_verdicts(100));
         assert_eq!(bodies.len(), 1);
         let description = describe_verdicts(&bodies[0]);
-        assert_eq!((description.len(), description[99].as_str()), (100, "server #100 is down (no heartbeat for 3 s)"));
+        assert_eq!(
+            (description.len(), description[99].as_str()),
+            (100, "server #100 is down (heartbeat timed out after 3 s)")
+        );
     }
 
     #[test]

@@ -451,7 +451,7 @@ impl Entry {
         if self.is_proven_dead(now, thresholds) {
             Some("connection refused".to_owned())
         } else if self.has_timed_out(now, thresholds) {
-            Some(format!("no heartbeat for {}", format_duration(thresholds.heartbeat_timeout)))
+            Some(format!("heartbeat timed out after {}", format_duration(thresholds.heartbeat_timeout)))
         } else {
             None
         }
