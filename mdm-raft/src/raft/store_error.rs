@@ -117,10 +117,15 @@ impl StoreError {
         let path = path.into();
         move |source| match source.kind() {
             rocksdb::ErrorKind::Corruption => Self::Damaged { path, what: source.into_string() },
-            rocksdb::ErrorKind::IOError if source.as_ref().contains("lock") => Self::InUse { path },
+            rocksdb::ErrorKind::IOError if is_lock_held(source.as_ref()) => Self::InUse { path },
             _ => Self::Database { doing, path, source },
         }
     }
+}
+
+/// RocksDB has no error kind for a database that is open already, in another process or in this one.
+fn is_lock_held(message: &str) -> bool {
+    ["IO error: While lock file", "IO error: lock hold by current process"].iter().any(|it| message.starts_with(it))
 }
 
 impl From<WalError> for StoreError {
@@ -136,5 +141,16 @@ impl From<WalError> for StoreError {
 impl From<StoreError> for io::Error {
     fn from(error: StoreError) -> Self {
         Self::other(error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_that_mentions_a_block_is_no_held_lock() {
+        assert!(is_lock_held("IO error: While lock file: /srv/db/LOCK: Resource temporarily unavailable"));
+        assert!(!is_lock_held("IO error: No space left on device: While appending to file: /srv/block/000004.log"));
     }
 }
