@@ -24,6 +24,8 @@ const MAX_TRACKED: usize = 4_096;
 enum Source {
     Name(String),
     Address(Option<IpAddr>),
+    /// The part of an address's failures that were for one name. It causes no delay of its own.
+    NameAtAddress(String, Option<IpAddr>),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -65,16 +67,23 @@ impl LoginThrottle {
         }
     }
 
+    /// Forgives only the failures for this name, or a user could guess the passwords of others between own logins.
     pub(crate) fn record_success(&mut self, name: &str, address: Option<IpAddr>) {
-        for (source, _) in sources(name, address) {
-            self.0.remove(&source);
+        let [(address, _), (name, _), (both, _)] = sources(name, address);
+        self.0.remove(&name);
+        if let (Some(own), Some(all)) = (self.0.remove(&both), self.0.get_mut(&address)) {
+            all.count = all.count.saturating_sub(own.count);
         }
     }
 }
 
-fn sources(name: &str, address: Option<IpAddr>) -> [(Source, Duration); 2] {
-    let name = name.chars().take(64).collect();
-    [(Source::Address(address), MAX_DELAY_BY_ADDRESS), (Source::Name(name), MAX_DELAY_BY_NAME)]
+fn sources(name: &str, address: Option<IpAddr>) -> [(Source, Duration); 3] {
+    let name: String = name.chars().take(64).collect();
+    [
+        (Source::Address(address), MAX_DELAY_BY_ADDRESS),
+        (Source::Name(name.clone()), MAX_DELAY_BY_NAME),
+        (Source::NameAtAddress(name, address), Duration::ZERO),
+    ]
 }
 
 #[cfg(test)]
@@ -106,6 +115,16 @@ mod tests {
         );
         throttle.record_success("alice", HERE);
         assert_eq!(throttle.remaining_delay("alice", HERE, now), Duration::ZERO);
+    }
+
+    #[test]
+    fn logging_in_as_oneself_does_not_end_the_delay_for_guessing_other_passwords() {
+        let (mut throttle, now) = (LoginThrottle::default(), Instant::now());
+        for _ in 0..10 {
+            throttle.record_failure("admin", HERE, now);
+        }
+        throttle.record_success("alice", HERE);
+        assert_eq!(throttle.remaining_delay("admin", HERE, now), MAX_DELAY_BY_ADDRESS);
     }
 
     #[test]
