@@ -3,10 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{Alert, Finding, Rule};
+use super::{Alert, Finding, Rule, Severity};
 
 /// Maximum number of open alerts; further detected faults raise none.
 const MAX_OPEN: usize = 1_000;
+/// Further alerts that may be open if they are critical, so that a flood of warnings hides none.
+const RESERVED_FOR_CRITICAL: usize = 1_000;
 
 /// A change in an alert's lifecycle, such as being raised, escalated or resolved.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -91,7 +93,8 @@ impl AlertTracker {
                 AlertChange::Updated(alert.clone())
             });
         }
-        if self.open.len() >= MAX_OPEN {
+        let limit = if finding.severity == Severity::Critical { MAX_OPEN + RESERVED_FOR_CRITICAL } else { MAX_OPEN };
+        if self.open.len() >= limit {
             return None;
         }
         let id = self.next_id;
@@ -114,7 +117,6 @@ impl AlertTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::alert::Severity;
 
     fn finding(object: &str, severity: Severity) -> Finding {
         Finding { rule: Rule::Degraded, object: object.to_owned(), severity, text: "1 of 64".to_owned() }
@@ -180,5 +182,7 @@ mod tests {
         let mut tracker = AlertTracker::new(Vec::new(), 1);
         tracker.apply_findings((0..MAX_OPEN + 10).map(|n| warning(&format!("pool {n}"))).collect(), 100);
         assert_eq!(tracker.open_alerts().len(), MAX_OPEN);
+        let critical = Finding { severity: Severity::Critical, ..warning("cluster") };
+        assert!(matches!(tracker.raise_or_update(critical, 200), Some(AlertChange::Raised(_))));
     }
 }
