@@ -389,7 +389,7 @@ fn check_snapshot_forms(browser: &Browser, url: &str) {
         browser.wait_for(expected_text);
     };
     submit("db", "snapshot", "name", "monday", "Snapshot db@monday was taken.");
-    submit("db", "restore", "again", "db", "it is mapped read-write");
+    browser.wait_for_element("#do-volumes-restore.blocked");
     submit("db%40monday", "clone", "name", "trial", "Volume trial was cloned from db@monday.");
     submit("trial", "snapshot", "name", "a", "Snapshot trial@a was taken.");
     submit("trial", "restore", "again", "trial", "Volume trial was restored from trial@a.");

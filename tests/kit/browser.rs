@@ -104,6 +104,18 @@ impl Browser {
         self.send_command(&format!("element/{element}/value"), &json!({"text": text}));
     }
 
+    /// Replaces the text in a field of the form for `action`.
+    pub(crate) fn retype(&self, action: &str, field: &str, text: &str) {
+        let element = self.find(&format!("#do-{action} [name={field}]"));
+        self.send_command(&format!("element/{element}/clear"), &json!({}));
+        self.fill(action, field, text);
+    }
+
+    /// Returns the value in a field of the form for `action`.
+    pub(crate) fn value(&self, action: &str, field: &str) -> Value {
+        self.script("return document.querySelector(arguments[0]).value", &[&format!("#do-{action} [name={field}]")])
+    }
+
     pub(crate) fn click(&self, selector: &str) {
         let began = Instant::now();
         while let Err(why) = post(&format!("{}/element/{}/click", self.session, self.find(selector)), &json!({})) {

@@ -156,6 +156,10 @@ fn check_created_objects(api: &Api) -> String {
     // An object may have the name of an action.
     create("volumes/clone", json!({"volume": "db@a", "name": "create"}), "create");
     assert_eq!(api.object("volumes", "create").1["name"], "create");
+    let (_, group) = api.post("volumes/snapshot-group", json!({"volumes": "db,create", "name": "g"}));
+    assert_eq!([&group["objects"][0]["name"], &group["objects"][1]["name"]], ["db@g", "create@g"]);
+    assert_eq!(api.post("volumes/delete", json!({"volume": "create", "again": "create"})).0, 200);
+    create("volumes/undelete", json!({"snapshot": "create@g"}), "create");
     create("schedules/create", json!({"schedule": "daily", "every": "1d", "keep": "7"}), "daily");
     create("users/create", json!({"name": "ann", "password": PASSWORD, "role": "monitor"}), "ann");
     assert_eq!(api.get("snapshots?volume=db").1[0]["volume"], "db");
@@ -169,6 +173,9 @@ fn check_errors(api: &Api) {
     }
     assert_eq!((api.get("snapshots?volume=absent").0, api.object("snapshots", "db").0), (404, 404));
     assert_eq!(api.post("volumes/create", json!({"name": "db", "pool": "default", "size": "1GiB"})).0, 409);
+    let (status, reply) = api.post("volumes/shrink", json!({"volume": "db", "size": "2GiB", "again": "db"}));
+    assert!(status == 400 && text(&reply["error"]).starts_with("`size` must be less"), "{reply}");
+    assert_ne!(api.post("volumes/resize", json!({"volume": "db", "size": "512MiB"})).0, 200);
 }
 
 fn check_planted_mismatches(api: &Api) {

@@ -46,6 +46,8 @@ pub(crate) struct Tokens {
 pub(crate) struct Notice {
     pub(crate) text: String,
     pub(crate) warnings: Vec<String>,
+    /// A command for the user to paste.
+    pub(crate) command: Option<String>,
 }
 
 /// A logged-in user's console session.

@@ -8,7 +8,6 @@ use serde_json::Value;
 
 use super::{
     App,
-    action::{Action, ActionParams},
     lists::{
         List,
         table::{Cell, Column, Table},
@@ -28,7 +27,7 @@ const SNAPSHOT_COLUMNS: &[Column] = &[
 
 /// A collection of the HTTP API. Snapshots have no list page, because each volume's page shows its own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Collection {
+pub(crate) enum Collection {
     List(List),
     Snapshots,
 }
@@ -41,18 +40,6 @@ impl Collection {
     /// Returns the collection at `/api/v1/{segment}`.
     pub(super) fn find(segment: &str) -> Option<Self> {
         Self::all().find(|collection| collection.segment() == segment)
-    }
-
-    /// Returns the collection in which an action creates an object, and the fields that, joined by `@`, name it.
-    pub(super) fn created_by(action: &Action) -> Option<(Self, &'static [&'static str])> {
-        match action.path {
-            "volumes/create" | "volumes/clone" => Some((Self::List(List::Volumes), &["name"])),
-            "volumes/snapshot" => Some((Self::Snapshots, &["volume", "name"])),
-            "schedules/create" => Some((Self::List(List::Schedules), &["schedule"])),
-            "users/create" => Some((Self::List(List::Users), &["name"])),
-            "keys/create" => Some((Self::List(List::Keys), &["name"])),
-            _ => None,
-        }
     }
 
     pub(super) fn segment(self) -> &'static str {
@@ -107,22 +94,19 @@ impl Collection {
     }
 }
 
-/// Reads the object that a successful action created. `None` if the action creates none; an error is a warning for the
-/// caller, because the action itself succeeded.
+/// Reads an object that an action created. An error is a warning for the caller, because the action itself succeeded.
 pub(super) async fn created_object(
-    action: &Action,
+    collection: Collection,
     app: &App,
     viewer: &Viewer,
-    params: &ActionParams,
-) -> Option<Result<Value, String>> {
-    let (collection, fields) = Collection::created_by(action)?;
-    let name = fields.iter().map(|field| params.raw(field).trim()).collect::<Vec<_>>().join("@");
-    let why = match collection.object(app, viewer, &name).await {
-        Ok(Some(object)) => return Some(Ok(object)),
+    name: &str,
+) -> Result<Value, String> {
+    let why = match collection.object(app, viewer, name).await {
+        Ok(Some(object)) => return Ok(object),
         Ok(None) => "it is not listed".to_owned(),
         Err(error) => crate::cluster::explain(&error),
     };
-    Some(Err(format!("{} {name} was created, but could not be read: {why}", collection.singular())))
+    Err(format!("{} {name} was created, but could not be read: {why}", collection.singular()))
 }
 
 /// Fetches the snapshots of `volume`, or of all volumes if it is empty, oldest first.

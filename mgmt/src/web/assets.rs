@@ -19,7 +19,7 @@ const STYLE: &str = concat!(
     include_str!("assets/forms.css"),
 );
 const SCRIPT: &str =
-    concat!(include_str!("assets/live.js"), include_str!("assets/charts.js"), include_str!("assets/lists.js"));
+    concat!(include_str!("assets/live.js"), include_str!("assets/charts.js"), include_str!("assets/lists.js"), include_str!("assets/forms.js"));
 
 pub(super) async fn asset(Path(name): Path<String>) -> Response {
     let (kind, content) = match name.as_str() {

@@ -107,7 +107,7 @@ fn routes() -> Routes {
         .route("/login", get(login::login_page).post(login::login))
         .route("/logout", post(login::logout))
         .route("/live", get(live_updates::stream_updates))
-        .route("/do/{list}/{verb}", post(page::form_submission::perform))
+        .route("/do/{list}/{verb}", get(page::form_submission::form_page).post(page::form_submission::perform))
         .route("/assets/{name}", get(assets::asset))
         .route("/health", get(health_and_metrics::serve_health))
         .route("/metrics", get(health_and_metrics::metrics))

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use super::{
     App,
-    action::{ACTIONS, ActionError, ActionParams},
+    action::{self, ActionError, ActionParams, Creates},
     api_collections::{self, Collection},
     lists::{List, table},
     page::{
@@ -36,8 +36,6 @@ use crate::{
 };
 
 const CSRF_HEADER: &str = "x-csrf-token";
-/// The action whose response has the new API key's secret.
-pub(super) const CREATE_KEY: &str = "keys/create";
 
 /// Builds the JSON error response of the console's REST API.
 pub(crate) fn error_response(status: StatusCode, why: &str) -> Response {
@@ -232,30 +230,40 @@ pub(super) async fn perform(
         Err(error) => return error_response(error.status(), &error.body_text()),
     };
     let path = format!("{list}/{verb}");
-    let Some(action) = ACTIONS.iter().find(|action| action.path == path) else {
+    let Some(action) = action::find(&path) else {
         return error_response(StatusCode::NOT_FOUND, &format!("there is no action `{path}`"));
     };
     let proof = headers.get(CSRF_HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let outcome = match (viewer.is_csrf_valid(proof), ActionParams::from_json(body)) {
         (false, _) => Err(ActionError::Csrf),
         (true, Err(refusal)) => Err(refusal),
-        (true, Ok(params)) => {
-            super::action::run(action, &app, &viewer, &params, &query.into()).await.map(|done| (done, params))
-        }
+        (true, Ok(params)) => action::run(action, &app, &viewer, &params, &query.into()).await,
     };
-    let (mut done, params) = match outcome {
-        Ok(outcome) => outcome,
+    let mut done = match outcome {
+        Ok(done) => done,
         Err(refusal) => return error_response(action_error_status(&refusal), &refusal.to_string()),
     };
     let mut body = json!({"done": done.text});
-    if action.path == CREATE_KEY {
-        // The action's message ends with the secret, which cannot be read again.
-        body["key"] = json!(done.text.rsplit(' ').next());
+    for (key, value) in &done.values {
+        body[*key] = json!(value);
     }
-    match api_collections::created_object(action, &app, &viewer, &params).await {
-        Some(Ok(object)) => body["object"] = object,
-        Some(Err(warning)) => done.warnings.push(warning),
-        None => {}
+    if let Some(creates @ (Creates::One(collection) | Creates::Several(collection))) = action.creates {
+        let mut objects = Vec::new();
+        for name in &done.objects {
+            match api_collections::created_object(collection, &app, &viewer, name).await {
+                Ok(object) => objects.push(object),
+                Err(warning) => {
+                    // Each further read could take a full timeout.
+                    done.warnings.push(warning);
+                    break;
+                }
+            }
+        }
+        match creates {
+            _ if objects.is_empty() || objects.len() < done.objects.len() => {}
+            Creates::One(_) => body["object"] = objects.swap_remove(0),
+            Creates::Several(_) => body["objects"] = objects.into(),
+        }
     }
     if !done.warnings.is_empty() {
         body["warnings"] = json!(done.warnings);

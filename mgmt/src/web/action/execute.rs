@@ -1,183 +1,212 @@
-//! Executes console actions with the user's own login token, so that the console cannot exceed the user's permissions.
+//! Executes an action, with the checks that all actions share. Handlers call the MDM with the user's own token, so
+//! that the console cannot exceed the user's permissions.
 
-use pflex_common::input::{NewSize, VolumeSize};
-use pflex_proto::pb::{
-    ApproveSdcRequest, CreateVolumeRequest, DeleteRequest, DrainRequest, ListRequest, MaintenanceRequest, MappingReply,
-    RebalanceRequest, ResizeVolumeRequest, SetRebuildPolicyRequest, StartScrubRequest, TransferLeaderRequest,
-    UnmapVolumeRequest, WhoAmIRequest, admin_client::AdminClient, cluster_client::ClusterClient,
-    topology_client::TopologyClient, users_client::UsersClient, work_client::WorkClient,
-};
+use pflex_proto::pb::{UserRole, WhoAmIRequest, users_client::UsersClient};
+use serde_json::Value;
+use tonic::Code;
 
-use super::{
-    ActionError, ActionParams,
-    definitions::{Action, Verb},
-};
+use super::{Action, ActionError, ActionParams, FieldKind};
 use crate::{
-    cluster::{mdm_read, mdm_write},
-    login::Viewer,
-    web::App,
+    cluster::{Caller, mdm_read},
+    login::{Notice, Viewer},
+    web::{App, unknown_field_warnings},
 };
 
-/// Executes a console action and returns the success message for the user.
-pub(super) async fn perform(
+/// Names of safety options that the command line offers as flags. A console action refuses an unknown field that begins
+/// with one, because ignoring it would silently drop the protection.
+const PROTECTIONS: [&str; 8] =
+    ["access", "bandwidth", "exclusive", "iops", "protect", "read_only", "retention", "token_mode"];
+
+/// One request to perform an action.
+#[derive(Clone, Copy)]
+pub(crate) struct Call<'a> {
+    pub(super) app: &'a App,
+    pub(super) viewer: &'a Viewer,
+    pub(super) caller: &'a Caller,
+    pub(super) params: &'a ActionParams,
+}
+
+impl Call<'_> {
+    /// Rechecks the user's role with the cluster before a console-local action, because the session's role dates from
+    /// login.
+    pub(super) async fn recheck_role(self, role: UserRole) -> Result<(), ActionError> {
+        let me = mdm_read!(self.caller, UsersClient.who_am_i(WhoAmIRequest {}))?;
+        if me.role() >= role { Ok(()) } else { Err(ActionError::InsufficientRole) }
+    }
+}
+
+/// The result of a successful action.
+#[derive(Default, Debug)]
+pub(crate) struct Done {
+    /// The result, as a sentence.
+    pub(crate) text: String,
+    pub(crate) warnings: Vec<String>,
+    /// The names of the objects that the action created.
+    pub(crate) objects: Vec<String>,
+    /// The keys that the action adds to the HTTP API's response.
+    pub(crate) values: Vec<(&'static str, String)>,
+    /// The page that a browser opens next, if not the one that had the form.
+    pub(crate) next_page: Option<String>,
+}
+
+impl Done {
+    pub(super) fn new(text: impl Into<String>) -> Self {
+        Self { text: text.into(), ..Self::default() }
+    }
+
+    pub(super) fn object(mut self, name: impl Into<String>) -> Self {
+        self.objects.push(name.into());
+        self
+    }
+
+    pub(super) fn value(mut self, key: &'static str, value: impl Into<String>) -> Self {
+        self.values.push((key, value.into()));
+        self
+    }
+
+    pub(super) fn warning(mut self, warning: Option<String>) -> Self {
+        self.warnings.extend(warning);
+        self
+    }
+
+    pub(super) fn go_to(self, url: impl Into<String>) -> Self {
+        Self { next_page: Some(url.into()), ..self }
+    }
+
+    /// Adds a command for the user to paste, which the next page shows once and the HTTP API returns as `command`.
+    #[allow(dead_code)]
+    pub(super) fn command(self, command: impl Into<String>) -> Self {
+        self.value(COMMAND, command)
+    }
+}
+
+const COMMAND: &str = "command";
+
+impl From<Done> for Notice {
+    fn from(done: Done) -> Self {
+        let command = done.values.into_iter().find(|(key, _)| *key == COMMAND).map(|(_, command)| command);
+        Self { text: done.text, warnings: done.warnings, command }
+    }
+}
+
+/// Performs an action with its safety checks. `query` has the URL's query parameters; no action takes any, so they
+/// count as unknown fields.
+pub(crate) async fn run(
     action: &Action,
     app: &App,
     viewer: &Viewer,
     params: &ActionParams,
-) -> Result<String, ActionError> {
-    let caller = &viewer.caller;
-    match action.verb {
-        Verb::CreateVolume => {
-            let (name, pool, size) = (params.text("name")?, params.text("pool")?, params.size::<VolumeSize>("size")?);
-            let request =
-                CreateVolumeRequest { name: name.clone(), pool, size_bytes: size.bytes, ..Default::default() };
-            mdm_write!(caller, AdminClient.create_volume(request))?;
-            Ok(format!("Volume {name} was created.{}", sentence(size.note())))
-        }
-        Verb::MapVolume => {
-            let (volume, sdc) = (params.text("volume")?, params.text("client")?);
-            let reply = super::mappings::map(viewer, params).await?;
-            Ok(format!("Volume {volume} is mapped to {sdc}.{}", pending_revocation_note(&reply)))
-        }
-        Verb::UnmapVolume => {
-            let (volume, sdc) = (params.text("volume")?, params.text("client")?);
-            let message = format!("Volume {volume} is no longer mapped to {sdc}.");
-            let request = UnmapVolumeRequest { volume, sdc, ..Default::default() };
-            Ok(message + &pending_revocation_note(&mdm_write!(caller, AdminClient.unmap_volume(request))?))
-        }
-        Verb::LimitMapping => super::mappings::limit(viewer, params).await,
-        Verb::ResizeVolume => {
-            let (name, size) = (params.text("volume")?, params.size::<NewSize>("size")?);
-            let found = mdm_read!(caller, AdminClient.list_volumes(ListRequest { stale: false, name: name.clone() }))?;
-            let size_bytes = size.resolve(found.volumes.first().map_or(0, |volume| volume.size_bytes));
-            let request = ResizeVolumeRequest { name: name.clone(), size_bytes, ..Default::default() };
-            mdm_write!(caller, AdminClient.resize_volume(request))?;
-            Ok(format!(
-                "Volume {name} was resized to {}.{}",
-                crate::formatting::size(size_bytes),
-                sentence(size.note())
-            ))
-        }
-        Verb::DeleteVolume => {
-            let name = params.text("volume")?;
-            if params.text("again")? != name {
-                return Err(ActionError::InvalidValue(format!(
-                    "the confirmation does not match “{name}”; nothing was deleted"
-                )));
-            }
-            mdm_write!(caller, AdminClient.delete_volume(DeleteRequest { name: name.clone(), ..Default::default() }))?;
-            Ok(format!("Volume {name} was deleted."))
-        }
-        Verb::Rebalance => {
-            let request = RebalanceRequest { pool: params.text("pool")?, ..Default::default() };
-            match mdm_write!(caller, TopologyClient.rebalance(request))?.moves {
-                0 => Ok("The pool is already balanced.".to_owned()),
-                moves => Ok(format!("Rebalance started: {moves} replicas will move.")),
-            }
-        }
-        Verb::Scrub => {
-            let pool = params.text("pool")?;
-            mdm_write!(
-                caller,
-                TopologyClient.start_scrub(StartScrubRequest { pool: pool.clone(), ..Default::default() })
-            )?;
-            Ok(format!("A scrub of pool {pool} was started."))
-        }
-        Verb::PauseRebuild | Verb::ResumeRebuild => {
-            let (pool, paused) = (params.text("pool")?, action.verb == Verb::PauseRebuild);
-            let request = SetRebuildPolicyRequest { pool: pool.clone(), paused: Some(paused), ..Default::default() };
-            mdm_write!(caller, WorkClient.set_rebuild_policy(request))?;
-            Ok(format!("Rebuilds of pool {pool} {}.", if paused { "are paused" } else { "were resumed" }))
-        }
-        Verb::EnterMaintenance => {
-            let (sds, protected) = (params.text("server")?, params.choice("protected", "yes", "no")?);
-            let request = MaintenanceRequest { sds: sds.clone(), protected, ..Default::default() };
-            let reply = mdm_write!(caller, TopologyClient.enter_maintenance(request))?;
-            Ok(match reply.entered {
-                true => format!("Server {sds} is in maintenance and may be stopped."),
-                false => {
-                    format!("Server {sds} is entering maintenance: {} replicas must move first.", reply.copies_left)
-                }
-            })
-        }
-        Verb::ExitMaintenance => {
-            let sds = params.text("server")?;
-            let request = MaintenanceRequest { sds: sds.clone(), ..Default::default() };
-            mdm_write!(caller, TopologyClient.exit_maintenance(request))?;
-            Ok(format!("Server {sds} has left maintenance."))
-        }
-        Verb::DrainServer | Verb::CancelServerDrain => {
-            let cancel = action.verb == Verb::CancelServerDrain;
-            drain(viewer, DrainRequest { sds: params.text("server")?, cancel, ..Default::default() }).await
-        }
-        Verb::DrainDevice | Verb::CancelDeviceDrain => {
-            let cancel = action.verb == Verb::CancelDeviceDrain;
-            drain(viewer, DrainRequest { device_id: params.number("device")?, cancel, ..Default::default() }).await
-        }
-        Verb::ApproveClient | Verb::DisapproveClient => {
-            let (name, approved) = (params.text("client")?, action.verb == Verb::ApproveClient);
-            let request = ApproveSdcRequest { name: name.clone(), approved, ..Default::default() };
-            let reply = mdm_write!(caller, AdminClient.approve_sdc(request))?;
-            let message = format!("Client {name} is {}approved.", if approved { "" } else { "no longer " });
-            Ok(message + &pending_revocation_note(&reply))
-        }
-        Verb::TransferLeadership => {
-            let reply =
-                mdm_read!(caller, ClusterClient.transfer_leader(TransferLeaderRequest { to: params.number("to")? }))?;
-            Ok(format!("MDM {} is now the leader.", reply.leader))
-        }
-        Verb::Acknowledge => {
-            // The role check needs the cluster, so skip it while the cluster is unresponsive: the alert about that
-            // outage must be acknowledgeable too.
-            if app.monitor.view().unresponsive.is_none() {
-                recheck_role(action, viewer).await?;
-            }
-            match app.monitor.acknowledge(params.number("alert")?, &viewer.name).await {
-                true => Ok("The alert was acknowledged.".to_owned()),
-                false => Err(ActionError::InvalidValue(
-                    "this alert is no longer open, so it needs no acknowledgement".to_owned(),
-                )),
-            }
-        }
-        Verb::Notifications(verb) => {
-            recheck_role(action, viewer).await?;
-            super::notification_channels::perform(verb, app, params).await
-        }
-        Verb::Snapshots(verb) => super::snapshots::perform(verb, viewer, params).await,
-        Verb::UndeleteVolume => super::snapshots::undelete(viewer, params).await,
-        Verb::Schedules(verb) => super::schedules::perform(verb, viewer, params).await,
-        Verb::Accounts(verb) => super::users_and_keys::perform(verb, viewer, params).await,
+    query: &ActionParams,
+) -> Result<Done, ActionError> {
+    if !viewer.has_role(action.role) {
+        return Err(ActionError::InsufficientRole);
     }
+    let unknown = unknown_fields(action, params, query)?;
+    let call = Call { app, viewer, caller: &viewer.caller, params };
+    let risk = match action.risk {
+        Some(check) => check(call).await,
+        None => None,
+    };
+    let mut done = (action.perform)(call).await.map_err(|mut refusal| {
+        // A missing field is often a misspelled one, so the error also names the unknown fields.
+        if let ActionError::InvalidValue(message) | ActionError::InvalidField { message, .. } = &mut refusal
+            && !unknown.is_empty()
+        {
+            let names = unknown_field_warnings::format_names(unknown.iter().copied());
+            *message = format!("{message}; unknown fields: {names}");
+        }
+        at_new_name(action, params, refusal)
+    })?;
+    done.warnings.splice(0..0, risk);
+    Ok(done.warning(unknown_field_warnings::ignored_warning(&unknown)))
 }
 
-/// Rechecks the user's role with the cluster before a console-local action, because the session's role dates from
-/// login.
-async fn recheck_role(action: &Action, viewer: &Viewer) -> Result<(), ActionError> {
-    let me = mdm_read!(viewer.caller, UsersClient.who_am_i(WhoAmIRequest {}))?;
-    if me.role() >= action.role { Ok(()) } else { Err(ActionError::InsufficientRole) }
-}
-
-async fn drain(viewer: &Viewer, request: DrainRequest) -> Result<String, ActionError> {
-    let reply = mdm_write!(viewer.caller, TopologyClient.drain(request))?;
-    let waits =
-        if reply.waits_for.is_empty() { String::new() } else { format!(" Waiting: {}.", reply.waits_for.join(", ")) };
-    Ok(match reply.draining {
-        true => format!("Draining: {} replicas left to move.{waits}", reply.copies_left),
-        false => "The drain was cancelled.".to_owned(),
-    })
-}
-
-/// Formats an optional note as a sentence to append to an action's success message.
-fn sentence(note: Option<String>) -> String {
-    note.map(|note| format!(" {note}.")).unwrap_or_default()
-}
-
-/// Warns that some storage servers have not confirmed a mapping's revocation and may still accept its IO; empty if none
-/// is pending.
-fn pending_revocation_note(reply: &MappingReply) -> String {
-    if reply.pending_until_log_ms <= reply.log_time_ms {
-        return String::new();
+/// Returns what a browser user must confirm before the action is performed, if anything.
+pub(crate) async fn risk(action: &Action, app: &App, viewer: &Viewer, params: &ActionParams) -> Option<String> {
+    if !viewer.has_role(action.role) {
+        return None;
     }
-    let left = crate::formatting::duration(reply.pending_until_log_ms - reply.log_time_ms + 999);
-    format!(" {} could not be notified and may still accept IO for up to {left}.", reply.waiting_for.join(", "))
+    for check in [action.question, action.risk].into_iter().flatten() {
+        if let Some(risk) = check(Call { app, viewer, caller: &viewer.caller, params }).await {
+            return Some(risk);
+        }
+    }
+    None
+}
+
+/// Attributes the MDM's refusal of a taken or malformed name to the field with that name.
+fn at_new_name(action: &Action, params: &ActionParams, error: ActionError) -> ActionError {
+    let Some(field) = action.fields.iter().find(|field| field.kind == FieldKind::NewName) else { return error };
+    let name = params.raw(field.name).trim();
+    // INVALID_ARGUMENT may be about another field, so it is attributed only if the name is evidently malformed.
+    let is_plausible = name.starts_with(|letter: char| letter.is_ascii_alphanumeric())
+        && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-".contains(letter));
+    let error = error.at_if(Code::AlreadyExists, field.name);
+    if is_plausible { error } else { error.at_if(Code::InvalidArgument, field.name) }
+}
+
+/// Returns the names of the request's unknown fields, which will be ignored. Fails if ignoring one is unsafe.
+fn unknown_fields<'a>(
+    action: &Action,
+    params: &'a ActionParams,
+    query: &'a ActionParams,
+) -> Result<Vec<&'a str>, ActionError> {
+    let is_known = |name: &str| action.fields.iter().any(|field| field.name == name);
+    let fields: Vec<_> = params.pairs().filter(|(name, _)| !is_known(name)).chain(query.pairs()).collect();
+    let names: Vec<_> = fields.iter().map(|(name, _)| *name).collect();
+    let refuse = |names: &[&str]| {
+        let known = unknown_field_warnings::format_names(action.fields.iter().map(|field| field.name));
+        let names = unknown_field_warnings::format_names(names.iter().copied());
+        ActionError::InvalidValue(format!(
+            "unknown field {names}; nothing was changed; the body of {} takes {known}",
+            action.path
+        ))
+    };
+    for (name, value) in fields {
+        let value = Value::from(value);
+        if let Some(why) = unknown_field_warnings::refusal(name, &value) {
+            return Err(ActionError::InvalidValue(why));
+        }
+        let is_protection = PROTECTIONS.iter().any(|it| name.starts_with(it)) && !name.starts_with("protection_domain");
+        if is_protection && unknown_field_warnings::is_set(&value) {
+            return Err(refuse(&[name]));
+        }
+    }
+    // Refuse a request with only unknown fields: if its one field is misspelled, the action would see an empty value
+    // and clear the setting.
+    if !names.is_empty() && !action.fields.is_empty() && !params.pairs().any(|(name, _)| is_known(name)) {
+        return Err(refuse(&names));
+    }
+    Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn ignored(path: &str, body: Value) -> Result<String, String> {
+        let action = crate::web::action::find(path).unwrap();
+        let (params, query) = (ActionParams::from_json(body).unwrap(), ActionParams::default());
+        unknown_fields(action, &params, &query).map(|names| names.join(" ")).map_err(|refusal| refusal.to_string())
+    }
+
+    #[test]
+    fn an_unknown_field_is_ignored_only_if_that_is_harmless() {
+        assert_eq!(
+            ignored("volumes/create", json!({"name": "a", "note": "x", "encrypted": false})).unwrap(),
+            "encrypted note"
+        );
+        assert_eq!(ignored("volumes/limit", json!({"volume": "a", "iops": 5})).unwrap(), "");
+        for (path, body, named) in [
+            ("volumes/create", json!({"name": "a", "encrypted": true}), "`encrypted`"),
+            ("volumes/delete", json!({"volume": "a", "dry_run": true}), "`dry_run`"),
+            ("volumes/snapshot", json!({"volume": "a", "protect": "30d"}), "`protect`"),
+            ("volumes/snapshot", json!({"volume": "a", "protected_until": "1h"}), "`protected_until`"),
+            ("alerts/webhook", json!({"ulr": "https://example.org"}), "`ulr`"),
+        ] {
+            assert!(ignored(path, body).unwrap_err().contains(named), "{path}");
+        }
+    }
 }

@@ -1,58 +1,97 @@
 //! Console actions that configure and test alert notifications by webhook and e-mail. The settings are stored in the
 //! console, not the cluster.
 
-use std::collections::BTreeMap;
+use pflex_proto::pb::UserRole;
 
-use super::{ActionError, ActionParams, definitions::NotificationVerb as Verb};
+use super::{Action, ActionError, ActionParams, Call, Done, FieldKind, FormLocation, Prefill, Subject, field, optional};
 use crate::{
-    notify::{Encryption, Format, Mail, NotificationChannel, Notifier},
-    web::App,
+    notify::{Encryption, Format, Mail, NotificationChannel},
+    web::lists::List,
 };
 
-/// Configures or tests a notification channel and returns the success message for the user.
-pub(super) async fn perform(verb: Verb, app: &App, params: &ActionParams) -> Result<String, ActionError> {
-    let notifier = &app.notifier;
-    match verb {
-        Verb::SetWebhook => {
-            let set = notifier.webhook().await;
-            let url = webhook_url(params, &set);
-            let format = Some(params.raw("format").trim()).filter(|format| !format.is_empty());
-            let format = format.map(str::parse).transpose().map_err(ActionError::InvalidValue)?;
-            notifier.set_webhook(url, format).await.map_err(ActionError::InvalidValue)?;
-            let message =
-                if url.is_empty() { "The webhook is disabled." } else { "Alerts are now sent to the webhook." };
-            Ok(message.to_owned())
-        }
-        Verb::SetEmail => {
-            let set = notifier.mail().await;
-            let mail = mail(&with_current_values(params, set.as_ref()), set.as_ref())?;
-            notifier.set_email(mail.as_ref()).await.map_err(ActionError::InvalidValue)?;
-            Ok(mail.map_or_else(
-                || "E-mail alerts are disabled.".to_owned(),
-                |mail| format!("Alerts are mailed to {}.", mail.recipients()),
-            ))
-        }
-        Verb::TestWebhook => Ok(notifier.test(NotificationChannel::Webhook).await?),
-        Verb::TestEmail => Ok(notifier.test(NotificationChannel::Email).await?),
-    }
+const PAGE: FormLocation = FormLocation::List(List::Alerts);
+const ENCRYPTION: FieldKind = FieldKind::Choice(&[
+    ("starttls", "STARTTLS, port 587"),
+    ("tls", "TLS, port 465"),
+    ("none", "none, for a mail server on this host"),
+]);
+
+pub(super) const ACTIONS: &[Action] = &[
+    Action::new("alerts/webhook", PAGE, "Send alerts to a webhook",
+        "Each alert is posted as JSON when it is raised and when it is resolved. An empty URL disables this.")
+        .admin()
+        .fields(&[
+            field("url", "Address", FieldKind::Optional).hint("https://…"),
+            field("format", "Format", FieldKind::Optional)
+                .hint("slack, google-chat, discord or json; detected from the URL if empty"),
+        ])
+        .prefill(|subject| Box::pin(present_webhook(subject)))
+        .run(|call| Box::pin(set_webhook(call))),
+    Action::new("alerts/test", PAGE, "Test the webhook", "Sends a test alert and shows the response.")
+        .admin()
+        .prefill(|subject| Box::pin(async { Ok(Prefill::offered_if(!subject.app.notifier.webhook().await.is_empty())) }))
+        .run(|call| Box::pin(test(call, NotificationChannel::Webhook))),
+    Action::new("alerts/email", PAGE, "Send alerts by e-mail",
+        "Each alert is mailed when it is raised and when it is resolved. Clear all fields to disable this.")
+        .admin()
+        .fields(&[
+            field("server", "Mail server", FieldKind::Optional).hint("HOST:PORT"),
+            optional("encryption", "Encryption", ENCRYPTION),
+            field("from", "Sender address", FieldKind::Optional),
+            field("to", "Recipients", FieldKind::Optional).hint("Separated by commas"),
+            field("user", "SMTP user name", FieldKind::Optional).hint("If the mail server requires a login"),
+            field("password", "SMTP password", FieldKind::Secret).hint("Unchanged if empty"),
+            field("ehlo_name", "EHLO name", FieldKind::Optional).hint("If empty, this host's full name or its address"),
+        ])
+        .prefill(|subject| Box::pin(present_email(subject)))
+        .run(|call| Box::pin(set_email(call))),
+    Action::new("alerts/test-email", PAGE, "Test e-mail", "Sends a test message and shows the mail server's response.")
+        .admin()
+        .prefill(|subject| Box::pin(async { Ok(Prefill::offered_if(subject.app.notifier.mail().await.is_some())) }))
+        .run(|call| Box::pin(test(call, NotificationChannel::Email))),
+];
+
+async fn present_webhook(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
+    let notifier = &subject.app.notifier;
+    let format = notifier.webhook_format().await.map(Format::name).unwrap_or_default();
+    Ok(Prefill::default().value("url", notifier.webhook().await).value("format", format))
 }
 
-/// Values to prefill in the console's forms, by action path and field name.
-pub(crate) type FormValues = BTreeMap<(&'static str, &'static str), String>;
+/// Returns the current e-mail settings, without the password.
+async fn present_email(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
+    let mail = subject.app.notifier.mail().await;
+    Ok(Prefill { values: mail.iter().flat_map(Mail::form_values).collect(), ..Prefill::default() })
+}
 
-/// Returns the current notification settings for prefilling forms, without the password.
-pub(crate) async fn form_values(notifier: &Notifier) -> FormValues {
-    let mail = notifier.mail().await;
-    let mail = mail.iter().flat_map(Mail::form_values).map(|(field, value)| (("alerts/email", field), value));
-    let format = notifier.webhook_format().await.map(Format::name).unwrap_or_default().to_owned();
-    mail.chain([(("alerts/webhook", "url"), notifier.webhook().await), (("alerts/webhook", "format"), format)])
-        .collect()
+async fn set_webhook(call: Call<'_>) -> Result<Done, ActionError> {
+    call.recheck_role(UserRole::Admin).await?;
+    let set = call.app.notifier.webhook().await;
+    let url = webhook_url(call.params, &set);
+    let format = Some(call.params.raw("format").trim()).filter(|format| !format.is_empty());
+    let format = format.map(str::parse).transpose().map_err(|why| ActionError::InvalidValue(why).at("format"))?;
+    call.app.notifier.set_webhook(url, format).await.map_err(|why| ActionError::InvalidValue(why).at("url"))?;
+    Ok(Done::new(if url.is_empty() { "The webhook is disabled." } else { "Alerts are now sent to the webhook." }))
+}
+
+async fn set_email(call: Call<'_>) -> Result<Done, ActionError> {
+    call.recheck_role(UserRole::Admin).await?;
+    let set = call.app.notifier.mail().await;
+    let mail = mail(&with_current_values(call.params, set.as_ref()), set.as_ref())?;
+    call.app.notifier.set_email(mail.as_ref()).await.map_err(ActionError::InvalidValue)?;
+    Ok(match mail {
+        Some(mail) => Done::new(format!("Alerts are mailed to {}.", mail.recipients())),
+        None => Done::new("E-mail alerts are disabled."),
+    })
+}
+
+async fn test(call: Call<'_>, channel: NotificationChannel) -> Result<Done, ActionError> {
+    call.recheck_role(UserRole::Admin).await?;
+    Ok(Done::new(call.app.notifier.test(channel).await?))
 }
 
 /// Returns the webhook URL to store. A request that gives only the format keeps the current URL, `set`.
 fn webhook_url<'a>(params: &'a ActionParams, set: &'a str) -> &'a str {
-    let is_named = |field| params.pairs().any(|(name, _)| name == field);
-    if is_named("format") && !is_named("url") { set } else { params.raw("url").trim() }
+    if params.has("format") && !params.has("url") { set } else { params.raw("url").trim() }
 }
 
 /// Fills omitted fields from the current settings if the server is unchanged. An empty field does not count as omitted.
@@ -77,7 +116,7 @@ fn mail(params: &ActionParams, set: Option<&Mail>) -> Result<Option<Mail>, Actio
         let other = ["from", "to", "user", "password"].into_iter().find(|name| !params.raw(name).trim().is_empty());
         return other.map_or(Ok(None), |other| {
             let why = format!("`server` is missing, but `{other}` is set; leave all fields empty to disable e-mail");
-            Err(ActionError::InvalidValue(why))
+            Err(ActionError::worded("server", why, "give the mail server, or clear all fields to disable e-mail"))
         });
     }
     let encryption = match params.text("encryption")?.as_str() {
@@ -85,8 +124,8 @@ fn mail(params: &ActionParams, set: Option<&Mail>) -> Result<Option<Mail>, Actio
         "tls" => Encryption::Tls,
         "none" => Encryption::None,
         other => {
-            return Err(ActionError::InvalidValue(format!(
-                "`encryption` must be `starttls`, `tls` or `none`, got “{other}”"
+            return Err(ActionError::field("encryption", format!(
+                "must be `starttls`, `tls` or `none`, got “{other}”"
             )));
         }
     };

@@ -2,45 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use pflex_common::{input::parse_rate, mdm::MdmError};
+use pflex_common::input::{duration_warning, parse_duration, parse_rate};
 use serde_json::Value;
 
-use crate::notify::TestError;
+use super::ActionError;
 
 /// Maximum length of an action parameter's value; sized for webhook URLs.
 const MAX_VALUE_BYTES: usize = 2_048;
-
-/// Why a console action was refused or failed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum ActionError {
-    /// A parameter of the console action is missing or invalid.
-    #[error("{0}")]
-    InvalidValue(String),
-    /// The user's role does not allow the console action.
-    #[error("your role does not allow this; an administrator can change your role")]
-    InsufficientRole,
-    /// The CSRF check failed: the page is stale, or another site sent the request.
-    #[error("the form is outdated or came from another site (CSRF check); reload the page and try again")]
-    Csrf,
-    /// The MDM call that executes the console action failed.
-    #[error("{}", crate::cluster::explain(.0))]
-    Cluster(#[from] MdmError),
-    /// The action cannot be performed yet, for example because it needs confirmation or an upgrade.
-    #[error("{0}")]
-    Precondition(String),
-    /// The user's action failed in the web console itself, not in the cluster.
-    #[error("{0}")]
-    Failed(String),
-}
-
-impl From<TestError> for ActionError {
-    fn from(error: TestError) -> Self {
-        match error {
-            TestError::NotSet(_) => Self::Precondition(error.to_string()),
-            TestError::Failed(why) => Self::Failed(why),
-        }
-    }
-}
 
 /// A console action's parameters, from an HTML form or JSON body, by field name.
 #[derive(Debug, Default)]
@@ -63,7 +31,7 @@ impl ActionParams {
             Value::Number(number) => Ok((key, number.to_string())),
             Value::Bool(truth) => Ok((key, if truth { "yes" } else { "no" }.to_owned())),
             Value::Null | Value::Array(_) | Value::Object(_) => {
-                Err(ActionError::InvalidValue(format!("`{key}` must be a string, number or boolean")))
+                Err(ActionError::field(&key, "must be a string, number or boolean"))
             }
         };
         object.into_iter().map(pair).collect::<Result<_, _>>().map(Self)
@@ -72,6 +40,11 @@ impl ActionParams {
     /// Returns a console action's parameter as typed, untrimmed; empty if it was not given.
     pub(crate) fn raw(&self, name: &str) -> &str {
         self.0.get(name).map_or("", String::as_str)
+    }
+
+    /// Whether the parameter was given, even if it is empty.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.0.contains_key(name)
     }
 
     pub(crate) fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
@@ -96,8 +69,8 @@ impl ActionParams {
     /// Returns a console action's required parameter, trimmed; an error if it is absent or empty.
     pub(crate) fn text(&self, name: &str) -> Result<String, ActionError> {
         match self.raw(name).trim() {
-            "" => Err(ActionError::InvalidValue(format!("`{name}` is missing"))),
-            text if text.len() > MAX_VALUE_BYTES => Err(ActionError::InvalidValue(format!("`{name}` is too long"))),
+            "" => Err(ActionError::missing(name)),
+            text if text.len() > MAX_VALUE_BYTES => Err(ActionError::worded(name, format!("`{name}` is too long"), "this text is too long")),
             text => Ok(text.to_owned()),
         }
     }
@@ -113,16 +86,38 @@ impl ActionParams {
         self.parsed(name, parse_rate)
     }
 
-    fn parsed<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, ActionError> {
+    pub(crate) fn parsed<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, ActionError> {
         let text = self.text(name)?;
-        parse(&text).map_err(|why| ActionError::InvalidValue(format!("`{name}` is “{text}”; {why}")))
+        parse(&text).map_err(|why| ActionError::worded(name, format!("`{name}` is “{text}”; {why}"), why))
     }
 
     pub(crate) fn number<N: std::str::FromStr>(&self, name: &str) -> Result<N, ActionError> {
         let text = self.text(name)?;
         text.parse().map_err(|_| {
-            ActionError::InvalidValue(format!("`{name}` must be a non-negative whole number in range, got “{text}”"))
+            ActionError::field(name, format!("must be a non-negative whole number in range, got “{text}”"))
         })
+    }
+
+    /// Parses a parameter as a duration in milliseconds. One that is easily misread, like `30` or `6M`, is refused.
+    pub(crate) fn duration_ms(&self, name: &str) -> Result<u64, ActionError> {
+        self.parsed(name, |text| match duration_warning(text) {
+            Some(ambiguous) => Err(ambiguous),
+            None => parse_duration(text).map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
+        })
+    }
+
+    /// Parses a checkbox or a JSON boolean; `false` if it is absent.
+    pub(crate) fn flag(&self, name: &str) -> Result<bool, ActionError> {
+        Ok(self.optional(name, |params, name| params.choice(name, "yes", "no"))?.unwrap_or(false))
+    }
+
+    /// Checks that the user confirmed a destructive action by retyping `name` in the field `again`.
+    pub(crate) fn confirm(&self, name: &str) -> Result<(), ActionError> {
+        if self.text("again")? == name {
+            return Ok(());
+        }
+        let message = format!("the confirmation does not match “{name}”; nothing was changed");
+        Err(ActionError::InvalidValue(message).at("again"))
     }
 
     /// Parses a parameter that must be one of two words; returns `true` for the word passed as `yes`.
@@ -130,7 +125,7 @@ impl ActionParams {
         match self.text(name)? {
             text if text == yes => Ok(true),
             text if text == no => Ok(false),
-            text => Err(ActionError::InvalidValue(format!("`{name}` must be `{yes}` or `{no}`, got “{text}”"))),
+            text => Err(ActionError::field(name, format!("must be `{yes}` or `{no}`, got “{text}”"))),
         }
     }
 }

@@ -1,97 +1,192 @@
-//! The web console's actions on snapshot schedules.
+//! Actions on snapshot schedules.
 
-use pflex_common::input::{duration_warning, parse_duration};
 use pflex_proto::pb::{
-    AssignScheduleRequest, Calendar, DeleteScheduleRequest, ListRequest, Schedule, SchedulePreview, SetScheduleRequest,
-    snapshots_client::SnapshotsClient,
+    AssignScheduleRequest, Calendar, ChangeScheduleRequest, DeleteScheduleRequest, ListRequest, Schedule,
+    SchedulePreview, SetScheduleRequest, snapshots_client::SnapshotsClient,
 };
 use tonic::Code;
 
-use super::{ActionError, ActionParams, definitions::ScheduleVerb as Verb};
+use super::{
+    Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field,
+    field::Shown, optional, prefill::exact,
+};
 use crate::{
-    cluster::{mdm_read, mdm_write},
-    login::Viewer,
+    cluster::{Caller, mdm_read, mdm_write},
+    web::{lists::List, percent_encode},
 };
 
-pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) -> Result<String, ActionError> {
-    let (caller, name) = (&viewer.caller, params.text("schedule")?);
-    match verb {
-        Verb::Create => {
-            for field in ["every", "keep"] {
-                params.text(field)?;
-            }
-            let request = SetScheduleRequest { must_be_new: true, ..request(&name, Schedule::default(), params)? };
-            preview(viewer, &request).await?;
-            mdm_write!(caller, SnapshotsClient.set_schedule(request))?;
-            Ok(format!("Schedule {name} was created. Add volumes on its page."))
-        }
-        Verb::Change => {
-            let request = request(&name, find(viewer, &name).await?, params)?;
-            let SchedulePreview { deleted_snapshots: names, deleted_count: count } = preview(viewer, &request).await?;
-            if count > 0 && params.raw("again").trim() != name {
-                return Err(ActionError::Precondition(format!(
-                    "this change deletes {count} snapshots: {}{}. To confirm it, repeat it with the name of the schedule \
-                     typed into the last field (`again`)",
-                    names.join(", "),
-                    if count > names.len() as u64 { " and more" } else { "" },
-                )));
-            }
-            mdm_write!(caller, SnapshotsClient.set_schedule(request))?;
-            Ok(match count {
-                0 => format!("Schedule {name} was changed."),
-                _ => format!("Schedule {name} was changed. {count} snapshots will be deleted after its next run."),
-            })
-        }
-        Verb::Assign => {
-            let volume = params.text("volume")?;
-            let message = format!("Volume {volume} is on schedule {name}.");
-            mdm_write!(
-                caller,
-                SnapshotsClient.assign_schedule(AssignScheduleRequest { request: None, volume, schedule: name })
-            )?;
-            Ok(message)
-        }
-        Verb::Unassign => {
-            let volume = params.text("volume")?;
-            if !find(viewer, &name).await?.volumes.values().any(|member| *member == volume) {
-                return Err(ActionError::InvalidValue(format!("volume {volume} is not on schedule {name}")));
-            }
-            let message = format!("Volume {volume} was removed from the schedule. Its snapshots are kept.");
-            mdm_write!(
-                caller,
-                SnapshotsClient.assign_schedule(AssignScheduleRequest { volume, ..Default::default() })
-            )?;
-            Ok(message)
-        }
-        Verb::Delete => {
-            if params.text("again")? != name {
-                return Err(ActionError::InvalidValue(format!(
-                    "the confirmation does not match “{name}”; nothing was deleted"
-                )));
-            }
-            let message = format!("Schedule {name} was deleted. Its snapshots are kept.");
-            mdm_write!(
-                caller,
-                SnapshotsClient.delete_schedule(DeleteScheduleRequest { request: None, schedule: name })
-            )?;
-            Ok(message)
-        }
-    }
+const PAGE: FormLocation = FormLocation::Object(List::Schedules);
+const SCHEDULE: Field = field("schedule", "Schedule", FieldKind::Object);
+const CONFIRM: Field = field("again", "Type its name", FieldKind::ConfirmName);
+const EVERY: &str = "Like 15m, 1h or 1d";
+const KEEP: &str = "A number for each level, like 24,7,4";
+const AT: Field = optional("at", "Time of day", FieldKind::Text).hint("Like 02:30, or any");
+const ON: Field = optional("on", "Weekdays", FieldKind::Text).hint("Like sun or mon-fri; mon-sun is every day");
+const TIME_ZONE: Field = optional("time_zone", "Time zone", FieldKind::Text).hint("Like Europe/Berlin or UTC");
+
+pub(super) const ACTIONS: &[Action] = &[
+    Action::new("schedules/create", FormLocation::List(List::Schedules), "Create a schedule",
+        "Takes snapshots of its volumes and deletes old ones. Without a time zone, times are UTC.")
+        .fields(&[
+            field("schedule", "Name", FieldKind::NewName),
+            field("every", "Interval", FieldKind::Text).hint(EVERY),
+            field("keep", "Snapshots to keep", FieldKind::Text).hint(KEEP),
+            AT, ON, TIME_ZONE,
+        ])
+        .creates(List::Schedules)
+        .run(|call| Box::pin(create(call))),
+    Action::new("schedules/change", PAGE, "Change",
+        "Empty fields are left unchanged. A change that deletes snapshots lists them and must be confirmed.")
+        .fields(&[
+            SCHEDULE,
+            optional("every", "Interval", FieldKind::Text).hint(EVERY),
+            optional("keep", "Snapshots to keep", FieldKind::Text).hint(KEEP),
+            AT, ON, TIME_ZONE,
+            optional("again", "To confirm deleting snapshots, type the schedule's name", FieldKind::Text)
+                .shown(Shown::OnError),
+        ])
+        .in_rows()
+        .prefill(|subject| Box::pin(async { Ok(present(subject.schedule().await?)) }))
+        .run(|call| Box::pin(change(call))),
+    Action::new("schedules/assign", PAGE, "Add a volume", "The volume leaves any other schedule.")
+        .fields(&[SCHEDULE, field("volume", "Volume", FieldKind::Text)])
+        .in_rows()
+        .run(|call| Box::pin(assign(call))),
+    Action::new("schedules/unassign", PAGE, "Remove a volume", "Its snapshots are kept.")
+        .fields(&[SCHEDULE, field("volume", "Volume", FieldKind::Existing)])
+        .prefill(|subject| Box::pin(members(subject)))
+        .run(|call| Box::pin(unassign(call))),
+    Action::new("schedules/pause", PAGE, "Pause", "No snapshots are taken or deleted until you resume.")
+        .fields(&[SCHEDULE])
+        .in_rows_when(|subject| subject.cell("state") != "paused")
+        .prefill(|subject| Box::pin(async { Ok(Prefill::offered_if(!subject.schedule().await?.paused)) }))
+        .run(|call| Box::pin(set_paused(call, true))),
+    Action::new("schedules/resume", PAGE, "Resume", "Snapshots are taken again.")
+        .fields(&[SCHEDULE])
+        .in_rows_when(|subject| subject.cell("state") == "paused")
+        .prefill(|subject| Box::pin(async { Ok(Prefill::offered_if(subject.schedule().await?.paused)) }))
+        .run(|call| Box::pin(set_paused(call, false))),
+    Action::new("schedules/rename", PAGE, "Rename", "Existing snapshots keep their names.")
+        .fields(&[SCHEDULE, field("name", "New name", FieldKind::NewName)])
+        .prefill(|subject| Box::pin(async { Ok(Prefill::default().value("name", subject.name)) }))
+        .run(|call| Box::pin(rename(call))),
+    Action::new("schedules/secure", PAGE, "Make secure",
+        "Nobody can delete the schedule's future snapshots before they expire. This cannot be turned off.")
+        .fields(&[SCHEDULE, CONFIRM])
+        .prefill(|subject| Box::pin(async { Ok(Prefill::offered_if(!subject.schedule().await?.secure)) }))
+        .run(|call| Box::pin(secure(call))),
+    Action::new("schedules/delete", PAGE, "Delete", "No more snapshots are taken. Existing snapshots are kept.")
+        .fields(&[SCHEDULE, CONFIRM])
+        .in_rows()
+        .run(|call| Box::pin(delete(call))),
+];
+
+fn present(schedule: &Schedule) -> Prefill {
+    let calendar = schedule.calendar.clone().unwrap_or_default();
+    Prefill::default()
+        .value("every", exact(schedule.every_minutes.into(), &[(24 * 60, "d"), (60, "h"), (1, "m")]))
+        .value("keep", schedule.keep.iter().map(ToString::to_string).collect::<Vec<_>>().join(","))
+        .value("at", calendar.at)
+        .value("on", calendar.on)
+        .value("time_zone", calendar.time_zone)
 }
 
-async fn find(viewer: &Viewer, name: &str) -> Result<Schedule, ActionError> {
+async fn members(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
+    let mut names: Vec<_> = subject.schedule().await?.volumes.values().collect();
+    names.sort();
+    Ok(Prefill::default().choices("volume", names))
+}
+
+async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let name = params.text("schedule")?;
+    for field in ["every", "keep"] {
+        params.text(field)?;
+    }
+    let request = SetScheduleRequest { must_be_new: true, ..request(&name, Schedule::default(), params)? };
+    preview(caller, &request).await?;
+    mdm_write!(caller, SnapshotsClient.set_schedule(request))?;
+    Ok(Done::new(format!("Schedule {name} was created. Add volumes on its page.")).object(name))
+}
+
+async fn change(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let name = params.text("schedule")?;
+    let request = request(&name, find_schedule(caller, &name).await?, params)?;
+    let SchedulePreview { deleted_snapshots: names, deleted_count: count } = preview(caller, &request).await?;
+    if count > 0 && params.raw("again").trim() != name {
+        let more = if count > names.len() as u64 { " and more" } else { "" };
+        let why = format!(
+            "this change deletes {count} snapshots: {}{more}. To confirm it, type the name of the schedule again",
+            names.join(", "),
+        );
+        let error = ActionError::Precondition(format!("{why} (`again`)"));
+        return Err(error.advise("again", why));
+    }
+    mdm_write!(caller, SnapshotsClient.set_schedule(request))?;
+    Ok(Done::new(match count {
+        0 => format!("Schedule {name} was changed."),
+        _ => format!("Schedule {name} was changed. {count} snapshots will be deleted after its next run."),
+    }))
+}
+
+async fn assign(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let (schedule, volume) = (params.text("schedule")?, params.text("volume")?);
+    let done = Done::new(format!("Volume {volume} is on schedule {schedule}."));
+    let request = AssignScheduleRequest { request: None, volume, schedule };
+    mdm_write!(caller, SnapshotsClient.assign_schedule(request))
+        .map_err(|error| ActionError::from(error).at_if(Code::NotFound, "volume"))?;
+    Ok(done)
+}
+
+async fn unassign(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let (name, volume) = (params.text("schedule")?, params.text("volume")?);
+    if !find_schedule(caller, &name).await?.volumes.values().any(|member| *member == volume) {
+        return Err(ActionError::InvalidValue(format!("volume {volume} is not on schedule {name}")).at("volume"));
+    }
+    let done = Done::new(format!("Volume {volume} was removed from the schedule. Its snapshots are kept."));
+    mdm_write!(caller, SnapshotsClient.assign_schedule(AssignScheduleRequest { volume, ..Default::default() }))?;
+    Ok(done)
+}
+
+async fn set_paused(call: Call<'_>, paused: bool) -> Result<Done, ActionError> {
+    let name = apply(call, ChangeScheduleRequest { paused: Some(paused), ..Default::default() }).await?;
+    Ok(Done::new(format!("Schedule {name} was {}.", if paused { "paused" } else { "resumed" })))
+}
+
+async fn rename(call: Call<'_>) -> Result<Done, ActionError> {
+    let (old, new_name) = (call.params.text("schedule")?, Some(call.params.text("name")?));
+    let name = apply(call, ChangeScheduleRequest { new_name, ..Default::default() }).await?;
+    let page = format!("{}/{}", List::Schedules.path(), percent_encode(&name));
+    Ok(Done::new(format!("Schedule {old} was renamed to {name}.")).go_to(page))
+}
+
+async fn secure(call: Call<'_>) -> Result<Done, ActionError> {
+    call.params.confirm(&call.params.text("schedule")?)?;
+    let name = apply(call, ChangeScheduleRequest { secure: Some(true), ..Default::default() }).await?;
+    Ok(Done::new(format!("Schedule {name} is secure: its snapshots are protected until they expire.")))
+}
+
+/// Applies a change to the action's schedule, and returns the schedule's name afterwards.
+async fn apply(call: Call<'_>, change: ChangeScheduleRequest) -> Result<String, ActionError> {
+    let request = ChangeScheduleRequest { schedule: call.params.text("schedule")?, ..change };
+    Ok(mdm_write!(call.caller, SnapshotsClient.change_schedule(request)).map_err(ActionError::or_upgrade)?.name)
+}
+
+async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let schedule = params.text("schedule")?;
+    params.confirm(&schedule)?;
+    let done = Done::new(format!("Schedule {schedule} was deleted. Its snapshots are kept."));
+    mdm_write!(caller, SnapshotsClient.delete_schedule(DeleteScheduleRequest { request: None, schedule }))?;
+    Ok(done)
+}
+
+pub(super) async fn find_schedule(caller: &Caller, name: &str) -> Result<Schedule, ActionError> {
     let request = ListRequest { stale: false, name: name.to_owned() };
-    Ok(mdm_read!(viewer.caller, SnapshotsClient.list_schedules(request))?.schedules.pop().unwrap_or_default())
+    Ok(mdm_read!(caller, SnapshotsClient.list_schedules(request))?.schedules.pop().unwrap_or_default())
 }
 
 /// A leader of release 0.3.0 has no preview. It would drop a calendar, and delete snapshots without confirmation.
-async fn preview(viewer: &Viewer, request: &SetScheduleRequest) -> Result<SchedulePreview, ActionError> {
-    match mdm_read!(viewer.caller, SnapshotsClient.preview_schedule(request.clone())) {
-        Err(error) if error.code() == Some(Code::Unimplemented) => {
-            Err(ActionError::Precondition("an MDM runs an older release; upgrade all MDMs first".to_owned()))
-        }
-        answer => Ok(answer?),
-    }
+async fn preview(caller: &Caller, request: &SetScheduleRequest) -> Result<SchedulePreview, ActionError> {
+    mdm_read!(caller, SnapshotsClient.preview_schedule(request.clone())).map_err(ActionError::or_upgrade)
 }
 
 /// Builds the MDM request for a snapshot schedule: the settings of `old`, overridden by the non-empty form fields.
@@ -107,27 +202,40 @@ fn request(name: &str, old: Schedule, params: &ActionParams) -> Result<SetSchedu
     });
     Ok(SetScheduleRequest {
         schedule: name.to_owned(),
-        every_minutes: field("every").map_or(Ok(old.every_minutes), minutes)?,
-        keep: field("keep").map_or(Ok(old.keep), numbers)?,
+        every_minutes: params.optional("every", minutes)?.unwrap_or(old.every_minutes),
+        keep: params.optional("keep", numbers)?.unwrap_or(old.keep),
         calendar,
         remove_calendar,
         ..Default::default()
     })
 }
 
-fn minutes(text: &str) -> Result<u32, ActionError> {
-    if let Some(ambiguous) = duration_warning(text) {
-        return Err(ActionError::InvalidValue(format!("`every` is ambiguous: {ambiguous}")));
-    }
-    let ms = parse_duration(text).ok().map(|duration| duration.as_millis()).filter(|ms| ms.is_multiple_of(60_000));
-    ms.and_then(|ms| u32::try_from(ms / 60_000).ok()).ok_or_else(|| {
-        ActionError::InvalidValue(format!("`every` is “{text:.40}”; give whole minutes, like 15m, 1h or 1d"))
+fn minutes(params: &ActionParams, name: &str) -> Result<u32, ActionError> {
+    let ms = params.duration_ms(name)?;
+    let minutes = u32::try_from(ms / 60_000).ok().filter(|_| ms.is_multiple_of(60_000));
+    minutes.ok_or_else(|| ActionError::field(name, "must be whole minutes, like 15m, 1h or 1d"))
+}
+
+fn numbers(params: &ActionParams, name: &str) -> Result<Vec<u32>, ActionError> {
+    params.parsed(name, |text| {
+        let numbers: Result<_, _> = text.split(',').map(|number| number.trim().parse()).collect();
+        numbers.map_err(|_| "give a number for each level, like 24,7,4".to_owned())
     })
 }
 
-fn numbers(text: &str) -> Result<Vec<u32>, ActionError> {
-    let numbers: Result<_, _> = text.split(',').map(|number| number.trim().parse()).collect();
-    numbers.map_err(|_| {
-        ActionError::InvalidValue(format!("`keep` is “{text:.40}”; give a number for each level, like 24,7,4"))
-    })
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn submitting_the_present_values_changes_nothing() {
+        let nightly = Calendar { at: "02:30".into(), on: "mon-fri".into(), time_zone: "Europe/Berlin".into() };
+        for (every_minutes, calendar) in [(90, None), (24 * 60, Some(nightly))] {
+            let schedule = Schedule { every_minutes, keep: vec![24, 7], calendar, ..Default::default() };
+            let values: Vec<_> = present(&schedule).values.into_iter().map(|(key, text)| (key.into(), text)).collect();
+            let request = request("s", Schedule::default(), &values.into()).unwrap();
+            assert_eq!((request.every_minutes, request.keep), (every_minutes, schedule.keep));
+            assert_eq!(request.calendar, schedule.calendar);
+        }
+    }
 }

@@ -1,62 +1,189 @@
-//! The web console's actions on snapshots and clones, offered on a volume's page.
+//! Actions on snapshots and clones.
 
 use std::time::Duration;
 
 use pflex_proto::pb::{
-    CloneVolumeRequest, CreateSnapshotsRequest, DeleteSnapshotsRequest, RestoreVolumeRequest, SnapshotTarget,
-    UndeleteVolumeRequest, snapshots_client::SnapshotsClient,
+    CloneVolumeRequest, CreateSnapshotsRequest, DeleteSnapshotsRequest, ProtectSnapshotRequest, RestoreVolumeRequest,
+    SnapshotTarget, Volume, snapshots_client::SnapshotsClient,
 };
+use pflex_common::display::safety_warnings;
+use tonic::Code;
 
-use super::{ActionError, ActionParams, definitions::SnapshotVerb as Verb};
-use crate::{cluster::mdm_write, login::Viewer};
+use super::{
+    Action, ActionError, ActionParams, Call, Creates, Done, Field, FieldKind, Prefill, Subject, attachment_warnings,
+    field, optional,
+    volumes::{LIST, PAGE, VOLUME, overcommit_warning},
+};
+use crate::{
+    cluster::{Caller, mdm_write},
+    formatting,
+    web::{api_collections::Collection, lists::List},
+};
 
 /// Deadline of snapshot calls. Longer than the MDM's own snapshot timeout, so that the user sees the MDM's error.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(50);
 
-pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) -> Result<String, ActionError> {
-    let (caller, volume) = (viewer.caller.clone().with_deadline(SNAPSHOT_TIMEOUT), params.text("volume")?);
-    match verb {
-        Verb::Take => {
-            let name = params.text("name")?;
-            let message = format!("Snapshot {volume}@{name} was taken.");
-            let request =
-                CreateSnapshotsRequest { targets: vec![SnapshotTarget { volume, name }], ..Default::default() };
-            mdm_write!(caller, SnapshotsClient.create(request))?;
-            Ok(message)
-        }
-        Verb::Clone => {
-            let request = CloneVolumeRequest { request: None, source: volume.clone(), name: params.text("name")? };
-            let clone = mdm_write!(caller, SnapshotsClient.clone_volume(request))?;
-            Ok(format!("Volume {} was cloned from {volume}.", clone.name))
-        }
-        Verb::Restore => {
-            let snapshot = confirmed_snapshot(params, &volume)?;
-            let message = format!("Volume {volume} was restored from {snapshot}.");
-            let request = RestoreVolumeRequest { snapshot, volume, ..Default::default() };
-            let safety = mdm_write!(caller, SnapshotsClient.restore(request))?.safety_snapshot.unwrap_or_default();
-            Ok(format!("{message} Its previous content is in snapshot {}.", safety.name))
-        }
-        Verb::Delete => {
-            let snapshot = confirmed_snapshot(params, &volume)?;
-            let request = DeleteSnapshotsRequest { snapshots: vec![snapshot.clone()], ..Default::default() };
-            mdm_write!(caller, SnapshotsClient.delete(request))?;
-            Ok(format!("Snapshot {snapshot} was deleted."))
-        }
-    }
+const GROUP: &str = "Snapshots";
+const SNAPSHOT: Field = field("snapshot", "Snapshot", FieldKind::Existing);
+const CONFIRM: Field = field("again", "Type the name of the volume", FieldKind::ConfirmName);
+const PROTECT: Field = optional("protect_for", "Protect from deletion for", FieldKind::Text)
+    .hint("Optional, like 12h or 30d. Nobody can shorten it.");
+
+pub(super) const ACTIONS: &[Action] = &[
+    Action::new("volumes/snapshot", PAGE, "Take a snapshot",
+        "Preserves the volume's current content, and uses space only as the volume changes.")
+        .fields(&[VOLUME, field("name", "Name of the snapshot", FieldKind::NewName), PROTECT])
+        .group(GROUP)
+        .in_rows_when(|subject| !subject.name.contains('@'))
+        .prefill(|subject| Box::pin(async { Ok(Prefill::offered_if(!subject.volume().await?.frozen)) }))
+        .ask(|call| Box::pin(ask_protection(call)))
+        .creates_in(Creates::One(Collection::Snapshots))
+        .run(|call| Box::pin(take(call))),
+    Action::new("volumes/snapshot-group", LIST, "Snapshot several volumes",
+        "Takes the snapshots at one point in time, so that they are consistent with each other: all, or none.")
+        .fields(&[
+            field("volumes", "Volumes", FieldKind::Text).hint("Separated by commas, like db,wal"),
+            field("name", "Name of the snapshots", FieldKind::NewName),
+            PROTECT,
+        ])
+        .ask(|call| Box::pin(ask_protection(call)))
+        .creates_in(Creates::Several(Collection::Snapshots))
+        .run(|call| Box::pin(take_group(call))),
+    Action::new("volumes/clone", PAGE, "Clone",
+        "A new volume with the same content, writable at once. To clone a snapshot, open its page.")
+        .fields(&[VOLUME, field("name", "Name of the new volume", FieldKind::NewName)])
+        .group(GROUP)
+        .in_rows()
+        .creates(List::Volumes)
+        .run(|call| Box::pin(clone(call))),
+    Action::new("volumes/protect-snapshot", PAGE, "Protect a snapshot",
+        "Nobody can delete the snapshot or make it writable during this period. It can be extended, but not shortened.")
+        .fields(&[VOLUME, SNAPSHOT, field("protect_for", "Period", FieldKind::Text).hint("From now, like 12h or 30d")])
+        .group(GROUP)
+        .prefill(|subject| Box::pin(protectable(subject)))
+        .ask(|call| Box::pin(ask_protection(call)))
+        .run(|call| Box::pin(protect(call))),
+    Action::new("volumes/restore", PAGE, "Restore a snapshot",
+        "Rolls the volume back. Its current content is kept as a safety snapshot.")
+        .fields(&[VOLUME, SNAPSHOT, CONFIRM])
+        .prefill(|subject| Box::pin(restorable(subject)))
+        .risk(|call| Box::pin(restore_risk(call)))
+        .run(|call| Box::pin(restore(call))),
+    Action::new("volumes/delete-snapshot", PAGE, "Delete a snapshot",
+        "The volume and its other snapshots are unaffected. Space is reclaimed in the background.")
+        .fields(&[VOLUME, SNAPSHOT, CONFIRM])
+        .prefill(|subject| Box::pin(deletable(subject)))
+        .run(|call| Box::pin(delete(call))),
+];
+
+pub(super) fn with_barrier_timeout(caller: &Caller) -> Caller {
+    caller.clone().with_deadline(SNAPSHOT_TIMEOUT)
 }
 
-pub(super) async fn undelete(viewer: &Viewer, params: &ActionParams) -> Result<String, ActionError> {
-    let request = UndeleteVolumeRequest { request: None, snapshot: params.text("snapshot")? };
-    let volume = mdm_write!(viewer.caller, SnapshotsClient.undelete(request))?;
-    Ok(format!("Volume {} was restored, with a new id and without its mappings, labels and schedule.", volume.name))
+pub(super) fn is_protected(snapshot: &Volume) -> bool {
+    snapshot.protected_until_ms > formatting::now_ms()
 }
 
-/// Returns the snapshot chosen in the form, if the user confirmed by retyping the volume's name.
-fn confirmed_snapshot(params: &ActionParams, volume: &str) -> Result<String, ActionError> {
-    if params.text("again")? != volume {
-        return Err(ActionError::InvalidValue(format!(
-            "the confirmation does not match “{volume}”; nothing was changed"
-        )));
+fn choose_among<'a>(snapshots: impl Iterator<Item = &'a Volume>) -> Prefill {
+    Prefill::default().choices("snapshot", snapshots.map(|snapshot| &snapshot.name))
+}
+
+/// A snapshot's own page offers that snapshot.
+async fn protectable(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
+    let (volume, snapshots) = (subject.volume().await?, subject.snapshots().await?);
+    Ok(choose_among([volume].into_iter().chain(snapshots).filter(|snapshot| snapshot.frozen)))
+}
+
+async fn restorable(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
+    let (volume, snapshots) = (subject.volume().await?, subject.snapshots().await?);
+    Ok(if volume.frozen || snapshots.is_empty() {
+        Prefill::withheld()
+    } else if safety_warnings::writers(volume).next().is_some() {
+        Prefill::blocked("Unmap the volume to restore a snapshot: it is mapped read-write.")
+    } else {
+        choose_among(snapshots.iter())
+    })
+}
+
+async fn deletable(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
+    let snapshots = subject.snapshots().await?.iter();
+    Ok(choose_among(snapshots.filter(|snapshot| !is_protected(snapshot) && snapshot.mappings.is_empty())))
+}
+
+async fn ask_protection(call: Call<'_>) -> Option<String> {
+    let period = call.params.duration_ms("protect_for").ok().filter(|ms| *ms > 0).map(formatting::duration)?;
+    Some(format!("for {period}, not even an administrator can delete a protected snapshot or free its space"))
+}
+
+/// Takes one snapshot of each volume at one point in time.
+async fn take_of(Call { caller, params, .. }: Call<'_>, volumes: Vec<String>) -> Result<Done, ActionError> {
+    let name = params.text("name")?;
+    let protect_for_ms = params.optional("protect_for", ActionParams::duration_ms)?.unwrap_or(0);
+    let targets = volumes.into_iter().map(|volume| SnapshotTarget { volume, name: name.clone() }).collect();
+    let request = CreateSnapshotsRequest { targets, protect_for_ms, ..Default::default() };
+    let snapshots = mdm_write!(with_barrier_timeout(caller), SnapshotsClient.create(request))?.snapshots;
+    let objects: Vec<_> = snapshots.into_iter().map(|snapshot| snapshot.name).collect();
+    let protection = match protect_for_ms {
+        0 => String::new(),
+        ms => format!(" and protected for {}", formatting::duration(ms)),
+    };
+    let text = match objects.as_slice() {
+        [one] => format!("Snapshot {one} was taken{protection}."),
+        all => format!("Snapshots @{name} of {} volumes were taken at one point in time{protection}.", all.len()),
+    };
+    Ok(Done { objects, ..Done::new(text) })
+}
+
+async fn take(call: Call<'_>) -> Result<Done, ActionError> {
+    take_of(call, vec![call.params.text("volume")?]).await
+}
+
+async fn take_group(call: Call<'_>) -> Result<Done, ActionError> {
+    let names = call.params.raw("volumes").split([',', ' ', '\n', '\r']).filter(|name| !name.is_empty());
+    let volumes: Vec<_> = names.map(str::to_owned).collect();
+    if volumes.is_empty() {
+        return Err(ActionError::missing("volumes"));
     }
-    params.text("snapshot")
+    take_of(call, volumes).await.map_err(|error| error.at_if(Code::NotFound, "volumes"))
+}
+
+async fn clone(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let source = params.text("volume")?;
+    let request = CloneVolumeRequest { request: None, source: source.clone(), name: params.text("name")? };
+    let clone = mdm_write!(with_barrier_timeout(caller), SnapshotsClient.clone_volume(request))?;
+    let done = Done::new(format!("Volume {} was cloned from {source}.", clone.name));
+    Ok(done.warning(overcommit_warning(caller, &clone).await).object(clone.name))
+}
+
+async fn protect(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let (snapshot, for_ms) = (params.text("snapshot")?, params.duration_ms("protect_for")?);
+    let done = Done::new(format!("Snapshot {snapshot} is protected for at least {}.", formatting::duration(for_ms)));
+    mdm_write!(caller, SnapshotsClient.protect(ProtectSnapshotRequest { request: None, snapshot, for_ms }))
+        .map_err(|error| ActionError::from(error).at_if(Code::InvalidArgument, "protect_for"))?;
+    Ok(done)
+}
+
+/// Even a read-only device keeps serving its host's cached data.
+async fn restore_risk(call: Call<'_>) -> Option<String> {
+    let attached = attachment_warnings::attached(call).await?;
+    Some(attached + ", where cached data would not match the snapshot; unmount and detach it there")
+}
+
+async fn restore(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let volume = params.text("volume")?;
+    params.confirm(&volume)?;
+    let snapshot = params.text("snapshot")?;
+    let message = format!("Volume {volume} was restored from {snapshot}.");
+    let request = RestoreVolumeRequest { snapshot, volume, ..Default::default() };
+    let reply = mdm_write!(with_barrier_timeout(caller), SnapshotsClient.restore(request))?;
+    let safety = reply.safety_snapshot.unwrap_or_default();
+    Ok(Done::new(format!("{message} Its previous content is in snapshot {}.", safety.name)))
+}
+
+async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    params.confirm(&params.text("volume")?)?;
+    let snapshot = params.text("snapshot")?;
+    let request = DeleteSnapshotsRequest { snapshots: vec![snapshot.clone()], ..Default::default() };
+    mdm_write!(with_barrier_timeout(caller), SnapshotsClient.delete(request))?;
+    Ok(Done::new(format!("Snapshot {snapshot} was deleted.")))
 }

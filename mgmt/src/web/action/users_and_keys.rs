@@ -1,61 +1,161 @@
-//! The web console's actions on users and API keys.
+//! Actions on users and API keys.
 
 use pflex_proto::pb::{
-    ChangeUserRequest, CreateKeyRequest, CreateUserRequest, DeleteKeyRequest, DeleteUserRequest, UserRole,
-    users_client::UsersClient,
+    ChangeUserRequest, CreateKeyRequest, CreateUserRequest, DeleteKeyRequest, DeleteUserRequest, ListKeysRequest,
+    UserRole, UserRow, users_client::UsersClient,
 };
+use tonic::Code;
 
-use super::{ActionError, ActionParams, definitions::AccountVerb as Verb};
-use crate::{cluster::mdm_write, login::Viewer};
+use super::{
+    Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field,
+    prefill::Choice,
+};
+use crate::{
+    cluster::{mdm_read, mdm_write},
+    web::lists::{List, rows::role_name},
+};
 
 const DAY_MS: u64 = 86_400_000;
 
-/// Executes an action on a user or API key and returns the success message.
-pub(super) async fn perform(verb: Verb, viewer: &Viewer, params: &ActionParams) -> Result<String, ActionError> {
-    let (caller, name) = (&viewer.caller, params.text("name")?);
-    let change = ChangeUserRequest { name: name.clone(), ..Default::default() };
-    match verb {
-        Verb::CreateUser => {
-            let (password, role) = (password(params)?, role(params)?.into());
-            let request = CreateUserRequest { name: name.clone(), password, role, ..Default::default() };
-            mdm_write!(caller, UsersClient.create_user(request))?;
-            Ok(format!("User {name} was created."))
-        }
-        Verb::SetPassword => {
-            let request = ChangeUserRequest { password: Some(password(params)?), ..change };
-            mdm_write!(caller, UsersClient.change_user(request))?;
-            Ok(format!("The password of {name} was changed; the user must log in again."))
-        }
-        Verb::SetRole => {
-            let request = ChangeUserRequest { role: Some(role(params)?.into()), ..change };
-            mdm_write!(caller, UsersClient.change_user(request))?;
-            Ok(format!("The role of {name} was changed; the user must log in again."))
-        }
-        Verb::DisableUser | Verb::EnableUser => {
-            let disabled = verb == Verb::DisableUser;
-            mdm_write!(caller, UsersClient.change_user(ChangeUserRequest { disabled: Some(disabled), ..change }))?;
-            Ok(format!("User {name} was {}.", if disabled { "disabled" } else { "enabled" }))
-        }
-        Verb::DeleteUser => {
-            let request = DeleteUserRequest { name: name.clone(), ..Default::default() };
-            mdm_write!(caller, UsersClient.delete_user(request))?;
-            Ok(format!("User {name} and their API keys were deleted."))
-        }
-        Verb::CreateKey => {
-            let valid_ms = params.number::<u64>("days")?.saturating_mul(DAY_MS);
-            let request = CreateKeyRequest { name, role: role(params)?.into(), valid_ms, ..Default::default() };
-            let key = mdm_write!(caller, UsersClient.create_key(request))?.key;
-            Ok(format!("Copy this key now, it is not shown again: {key}"))
-        }
-        Verb::DeleteKey => {
-            let request = DeleteKeyRequest { name: name.clone(), ..Default::default() };
-            mdm_write!(caller, UsersClient.delete_key(request))?;
-            Ok(format!("API key {name} was deleted."))
-        }
-    }
+const USERS: FormLocation = FormLocation::List(List::Users);
+const KEYS: FormLocation = FormLocation::List(List::Keys);
+const NEW_NAME: Field = field("name", "Name", FieldKind::NewName);
+const USER: Field = field("name", "User", FieldKind::Existing);
+const PASSWORD: Field = field("password", "New password", FieldKind::Password);
+const ROLE: Field = field(
+    "role",
+    "Role",
+    FieldKind::Choice(&[
+        ("monitor", "monitor: read-only access"),
+        ("operator", "operator: manages storage"),
+        ("admin", "admin: everything"),
+    ]),
+);
+
+pub(super) const ACTIONS: &[Action] = &[
+    Action::new("users/create", USERS, "Add a user", "The user logs in with this name and password.")
+        .admin()
+        .fields(&[NEW_NAME, PASSWORD, ROLE])
+        .creates(List::Users)
+        .run(|call| Box::pin(create_user(call))),
+    Action::new("users/set-password", USERS, "Set a password", "Ends all of the user's sessions.")
+        .admin()
+        .fields(&[USER, PASSWORD])
+        .in_rows()
+        .prefill(|subject| Box::pin(users(subject, |_| true)))
+        .run(|call| Box::pin(set_password(call))),
+    Action::new("users/set-role", USERS, "Set a role", "Ends all of the user's sessions.")
+        .admin()
+        .fields(&[USER, ROLE])
+        .in_rows()
+        .prefill(|subject| Box::pin(users_with_roles(subject)))
+        .run(|call| Box::pin(set_role(call))),
+    Action::new("users/disable", USERS, "Disable", "The user cannot log in, and all sessions and keys stop working.")
+        .admin()
+        .fields(&[USER])
+        .destructive()
+        .in_rows_when(|subject| subject.cell("state") != "disabled")
+        .prefill(|subject| Box::pin(users(subject, |user| !user.disabled)))
+        .run(|call| Box::pin(set_disabled(call, true))),
+    Action::new("users/enable", USERS, "Enable", "The user can log in again.")
+        .admin()
+        .fields(&[USER])
+        .in_rows_when(|subject| subject.cell("state") == "disabled")
+        .prefill(|subject| Box::pin(users(subject, |user| user.disabled)))
+        .run(|call| Box::pin(set_disabled(call, false))),
+    Action::new("users/delete", USERS, "Delete", "Deletes the user with their sessions and API keys.")
+        .admin()
+        .fields(&[USER])
+        .destructive()
+        .in_rows()
+        .prefill(|subject| Box::pin(users(subject, |_| true)))
+        .run(|call| Box::pin(delete_user(call))),
+    Action::new("keys/create", KEYS, "Create an API key",
+        "A program that sends the key has the permissions of its role. The key is shown only once.")
+        .admin()
+        .fields(&[NEW_NAME, ROLE, field("days", "Validity in days", FieldKind::Number).hint("0 never expires")])
+        .creates(List::Keys)
+        .returns(&[("key", "The secret, which is not shown again")])
+        .run(|call| Box::pin(create_key(call))),
+    Action::new("keys/delete", KEYS, "Delete a key", "Programs that use the key lose access at once.")
+        .admin()
+        .fields(&[field("name", "Key", FieldKind::Existing)])
+        .destructive()
+        .in_rows()
+        .prefill(|subject| Box::pin(keys(subject)))
+        .run(|call| Box::pin(delete_key(call))),
+];
+
+async fn users(subject: &Subject<'_>, is_choice: fn(&UserRow) -> bool) -> Result<Prefill, ActionError> {
+    let users = subject.users().await?.iter().filter(|user| is_choice(user));
+    Ok(Prefill::default().choices("name", users.map(|user| &user.name)))
 }
 
-/// Returns the console action's required password parameter, without trimming whitespace.
+async fn users_with_roles(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
+    let users = subject.users().await?;
+    let choice = |user: &UserRow| Choice {
+        present: [("role", role_name(user.role()).to_owned())].into(),
+        ..Choice::named(&user.name)
+    };
+    Ok(Prefill::default().entries("name", users.iter().map(choice)))
+}
+
+async fn keys(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
+    let keys = mdm_read!(subject.viewer.caller, UsersClient.list_keys(ListKeysRequest::default()))?.keys;
+    Ok(Prefill::default().choices("name", keys.into_iter().map(|key| key.name)))
+}
+
+async fn create_user(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let (name, password, role) = (params.text("name")?, password(params)?, role(params)?.into());
+    let request = CreateUserRequest { name: name.clone(), password, role, ..Default::default() };
+    mdm_write!(caller, UsersClient.create_user(request))?;
+    Ok(Done::new(format!("User {name} was created.")).object(name))
+}
+
+/// Applies a change to the action's user, and returns the user's name.
+async fn change_user(call: Call<'_>, change: ChangeUserRequest) -> Result<String, ActionError> {
+    let name = call.params.text("name")?;
+    mdm_write!(call.caller, UsersClient.change_user(ChangeUserRequest { name: name.clone(), ..change }))?;
+    Ok(name)
+}
+
+async fn set_password(call: Call<'_>) -> Result<Done, ActionError> {
+    let change = ChangeUserRequest { password: Some(password(call.params)?), ..Default::default() };
+    let name = change_user(call, change).await.map_err(|error| error.at_if(Code::InvalidArgument, "password"))?;
+    Ok(Done::new(format!("The password of {name} was changed; the user must log in again.")))
+}
+
+async fn set_role(call: Call<'_>) -> Result<Done, ActionError> {
+    let change = ChangeUserRequest { role: Some(role(call.params)?.into()), ..Default::default() };
+    let name = change_user(call, change).await?;
+    Ok(Done::new(format!("The role of {name} was changed; the user must log in again.")))
+}
+
+async fn set_disabled(call: Call<'_>, disabled: bool) -> Result<Done, ActionError> {
+    let name = change_user(call, ChangeUserRequest { disabled: Some(disabled), ..Default::default() }).await?;
+    Ok(Done::new(format!("User {name} was {}.", if disabled { "disabled" } else { "enabled" })))
+}
+
+async fn delete_user(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let name = params.text("name")?;
+    mdm_write!(caller, UsersClient.delete_user(DeleteUserRequest { name: name.clone(), ..Default::default() }))?;
+    Ok(Done::new(format!("User {name} and their API keys were deleted.")))
+}
+
+async fn create_key(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let (name, valid_ms) = (params.text("name")?, params.number::<u64>("days")?.saturating_mul(DAY_MS));
+    let request = CreateKeyRequest { name: name.clone(), role: role(params)?.into(), valid_ms, ..Default::default() };
+    let key = mdm_write!(caller, UsersClient.create_key(request))?.key;
+    Ok(Done::new(format!("Copy this key now, it is not shown again: {key}")).value("key", key).object(name))
+}
+
+async fn delete_key(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let name = params.text("name")?;
+    mdm_write!(caller, UsersClient.delete_key(DeleteKeyRequest { name: name.clone(), ..Default::default() }))?;
+    Ok(Done::new(format!("API key {name} was deleted.")))
+}
+
+/// Returns the required password parameter, without trimming whitespace.
 fn password(params: &ActionParams) -> Result<String, ActionError> {
     params.text("password")?;
     Ok(params.raw("password").to_owned())
@@ -66,8 +166,6 @@ fn role(params: &ActionParams) -> Result<UserRole, ActionError> {
         "monitor" => Ok(UserRole::Monitor),
         "operator" => Ok(UserRole::Operator),
         "admin" => Ok(UserRole::Admin),
-        other => {
-            Err(ActionError::InvalidValue(format!("`role` must be `monitor`, `operator` or `admin`, got “{other}”")))
-        }
+        other => Err(ActionError::field("role", format!("must be `monitor`, `operator` or `admin`, got “{other}”"))),
     }
 }

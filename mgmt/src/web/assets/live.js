@@ -53,6 +53,7 @@ async function refresh() {
   // The set of sections changed, for example after the cluster's first response.
   const main = document.getElementById("main");
   if (names(page) !== names(document) && !isUsed(main)) replace(main, page.getElementById("main"));
+  document.dispatchEvent(new CustomEvent("pflex-refresh", { detail: page }));
   for (const old of live(document)) {
     const now = page.getElementById(old.id);
     if (now && now.innerHTML !== old.innerHTML && !isUsed(old)) replace(old, now);

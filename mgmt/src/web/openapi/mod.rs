@@ -5,7 +5,7 @@ mod schemas;
 use serde_json::{Map, Value, json};
 
 use super::{
-    action::{ACTIONS, Action, Field, FieldKind},
+    action::{Action, Field, FieldKind, actions},
     api_collections::Collection,
     lists::table::Column,
 };
@@ -114,7 +114,7 @@ pub(super) fn document() -> Value {
         }
         paths.insert(path, json!({"get": list_operation(collection)}));
     }
-    for action in ACTIONS {
+    for action in actions() {
         paths.insert(format!("{PREFIX}{}", action.path), json!({"post": action_operation(action)}));
     }
     let errors = ERRORS.map(|(_, name, meaning)| {
@@ -162,11 +162,9 @@ fn get_operation(collection: Collection) -> Value {
 }
 
 fn action_operation(action: &Action) -> Value {
-    let property = |field: &Field| (field.name.to_owned(), schema(field.kind, field.label));
+    let property = |field: &Field| (field.name.to_owned(), schema(field));
     let properties: Map<_, _> = action.fields.iter().map(property).collect();
-    let is_required =
-        |field: &&Field| !field.is_optional && !matches!(field.kind, FieldKind::Secret | FieldKind::Optional);
-    let required: Vec<_> = action.fields.iter().filter(is_required).map(|field| field.name).collect();
+    let required: Vec<_> = action.fields.iter().filter(|field| field.is_required()).map(|field| field.name).collect();
     let body = json!({"type": "object", "properties": properties, "required": required});
     let (list, verb) = action.path.split_once('/').expect("an action's path is LIST/VERB");
     let content = json_content(reference(&schemas::action_result(action).0));
@@ -217,8 +215,10 @@ fn pascal_case(words: &str) -> String {
     letters.map(|(index, letter)| if index == 0 { letter.to_ascii_uppercase() } else { letter }).collect()
 }
 
-fn schema(kind: FieldKind, label: &str) -> Value {
-    match kind {
+fn schema(field: &Field) -> Value {
+    let label = if field.hint.is_empty() { field.label.to_owned() } else { format!("{}. {}", field.label, field.hint) };
+    match field.kind {
+        FieldKind::Flag => json!({"type": "boolean", "description": label}),
         FieldKind::Number => json!({"type": "integer", "minimum": 0, "description": label}),
         FieldKind::Choice(choices) => {
             let values: Vec<_> = choices.iter().map(|(value, _)| value).collect();
@@ -232,7 +232,9 @@ fn schema(kind: FieldKind, label: &str) -> Value {
         | FieldKind::Secret
         | FieldKind::Size
         | FieldKind::Pool
-        | FieldKind::Snapshot
+        | FieldKind::NewName
+        | FieldKind::Lines
+        | FieldKind::Existing
         | FieldKind::Client => {
             json!({"type": "string", "description": label})
         }
@@ -242,6 +244,16 @@ fn schema(kind: FieldKind, label: &str) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn actions_that_share_a_result_schema_return_the_same_keys() {
+        let all = schemas::components();
+        assert!(actions().any(|action| !action.returns.is_empty()));
+        for action in actions() {
+            let (name, schema) = schemas::action_result(action);
+            assert_eq!(all[&name], schema, "{}", action.path);
+        }
+    }
 
     #[test]
     fn only_mandatory_fields_are_required() {

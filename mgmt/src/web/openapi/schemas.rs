@@ -6,7 +6,7 @@
 use serde_json::{Map, Value, json};
 
 use super::pascal_case;
-use crate::web::{action::Action, api_collections::Collection, lists::List, rest_api_handlers::CREATE_KEY};
+use crate::web::{action::{Action, Creates, actions}, api_collections::Collection, lists::List};
 
 /// The keys of columns that hold text. Several names are one string, separated by commas.
 const TEXT_KEYS: &str = "access acknowledged_by address approved at client device driver failure id keep kind labels \
@@ -51,22 +51,27 @@ pub(super) fn components() -> Map<String, Value> {
         let keys = columns.map(|(key, title)| ((*key).to_owned(), described(column(collection, key), title)));
         all.insert(pascal_case(&collection.singular()), object(Value::Object(keys.collect())));
     }
-    all.extend(crate::web::action::ACTIONS.iter().map(action_result));
+    all.extend(actions().map(action_result));
     all
 }
 
 /// Returns the name and the schema of a successful action's response.
 pub(super) fn action_result(action: &Action) -> (String, Value) {
     let mut keys = json!({"done": described(text(), "The result, as a sentence")});
-    if action.path == CREATE_KEY {
-        keys["key"] = described(text(), "The secret, which is not shown again");
+    for (key, what) in action.returns {
+        keys[*key] = described(text(), what);
     }
     let mut schema = object(keys);
     schema["properties"]["warnings"] = described(array(text()), "Risks and ignored fields; absent if there are none");
-    let Some((collection, _)) = Collection::created_by(action) else { return ("ActionResult".to_owned(), schema) };
-    schema["properties"]["object"] = row(collection);
-    schema["description"] = json!("`object` is absent only if it could not be read; `warnings` then says why.");
-    (pascal_case(&format!("created {}", collection.singular())), schema)
+    let (key, created, noun) = match action.creates {
+        Some(Creates::One(collection)) => ("object", row(collection), collection.singular()),
+        Some(Creates::Several(collection)) => ("objects", array(row(collection)), collection.singular() + "s"),
+        None if action.returns.is_empty() => return ("ActionResult".to_owned(), schema),
+        None => return (pascal_case(&format!("{} result", action.path.replace('/', " "))), schema),
+    };
+    schema["properties"][key] = created;
+    schema["description"] = json!(format!("`{key}` is absent only if it could not be read; `warnings` then says why."));
+    (pascal_case(&format!("created {noun}")), schema)
 }
 
 pub(super) fn row(collection: Collection) -> Value {

@@ -1,10 +1,10 @@
-//! The handler for submitted action forms, and the pages that report its errors.
+//! The page with one action's form, the handler for submitted forms, and the pages that report its errors.
 
 use std::sync::Arc;
 
 use axum::{
     Form,
-    extract::{Path, State},
+    extract::{Path, Query, State},
     http::StatusCode,
     response::{IntoResponse as _, Redirect, Response},
 };
@@ -12,22 +12,47 @@ use maud::{Markup, html};
 use pflex_common::mdm::MdmError;
 use tonic::Code;
 
-use super::{
-    layout::{self, Page},
-    snapshots_section,
-};
+use super::layout::{self, Page};
 use crate::{
     cluster::{explain, is_logged_out},
     login::Viewer,
     web::{
         App,
-        action::{ACTIONS, Action, ActionError, ActionParams, FieldKind, FormLocation, refused_form, risk, run},
-        lists::List,
+        action::{Action, ActionError, ActionParams, FormLocation, find, risk, run, single_form},
+        lists::table::Cell,
+        percent_encode,
     },
 };
 
 /// The form field by which a user confirms a console action after a warning about its risk.
 const CONFIRMED: &str = "confirmed";
+
+/// Serves the page with one action's form. The query may name its objects; other values are ignored, so that a link
+/// cannot fill in a confirmation or a setting.
+pub(crate) async fn form_page(
+    State(app): State<Arc<App>>,
+    viewer: Viewer,
+    Path((list, verb)): Path<(String, String)>,
+    Query(mut pairs): Query<Vec<(String, String)>>,
+) -> Response {
+    let path = format!("{list}/{verb}");
+    let Some(action) = find(&path).filter(|action| action.location != FormLocation::Alert) else {
+        return layout::error_page(StatusCode::NOT_FOUND, "Unknown action", &path);
+    };
+    if !viewer.has_role(action.role) {
+        let why = ActionError::InsufficientRole.to_string();
+        return layout::error_page(StatusCode::FORBIDDEN, "Permission denied", &why);
+    }
+    pairs.retain(|(name, _)| action.fields.iter().any(|field| field.name == name && field.names_object()));
+    let given = ActionParams::from(pairs);
+    let row = match object_row(action, &app, &viewer, &given).await {
+        Ok(Some(row)) => row,
+        Ok(None) => return layout::error_page(StatusCode::NOT_FOUND, "Not found", "The object does not exist."),
+        Err(error) => return mdm_error_page(&error),
+    };
+    let form = single_form(action, &row, &app, &viewer, &given, None).await;
+    action_page(action, &app, &viewer, &given, form)
+}
 
 /// Executes the console action of a submitted HTML form.
 pub(crate) async fn perform(
@@ -37,73 +62,98 @@ pub(crate) async fn perform(
     Form(pairs): Form<Vec<(String, String)>>,
 ) -> Response {
     let path = format!("{list}/{verb}");
-    let Some(action) = ACTIONS.iter().find(|action| action.path == path) else {
+    let Some(action) = find(&path) else {
         return layout::error_page(StatusCode::NOT_FOUND, "Unknown action", &path);
     };
     let mut given = ActionParams::from(pairs);
     let (is_genuine, is_confirmed) = (viewer.is_csrf_valid(&given.take("csrf")), given.take(CONFIRMED) == "yes");
-    let back = match action.location {
-        FormLocation::Object(list) if !path.ends_with("/delete") => {
-            format!("{}/{}", list.path(), crate::web::percent_encode(given.raw(action.fields[0].name)))
-        }
-        FormLocation::Object(list) | FormLocation::List(list) => list.path().to_owned(),
-        FormLocation::Alert => List::Alerts.path().to_owned(),
-    };
     if is_genuine
         && !is_confirmed
-        && let Some(risk) = risk(action, &viewer, &given).await
+        && let Some(risk) = risk(action, &app, &viewer, &given).await
     {
-        let body = confirmation(action, &viewer, &given, &risk, &back);
-        return layout::page(&app, &viewer, Page { title: action.title, menu_path: "", body });
+        return action_page(action, &app, &viewer, &given, confirmation(action, &viewer, &given, &risk));
     }
     let outcome = match is_genuine {
         true => run(action, &app, &viewer, &given, &ActionParams::default()).await,
         false => Err(ActionError::Csrf),
     };
     match outcome {
-        Ok(said) => {
+        Ok(mut done) => {
+            let next_page = done.next_page.take().unwrap_or_else(|| match verb.as_str() {
+                "delete" | "remove" => action.location.list().path().to_owned(),
+                _ => origin(action, &given),
+            });
             if let Some(session) = &viewer.session {
-                session.set_notice(said);
+                session.set_notice(done.into());
             }
-            Redirect::to(&back).into_response()
+            Redirect::to(&next_page).into_response()
         }
         Err(ActionError::Cluster(error)) if is_logged_out(&error) => mdm_error_page(&error),
         Err(refusal) => {
             // A forged request gets no form: the user would be one click from submitting another site's values.
             let can_retry = is_genuine && viewer.has_role(action.role) && action.location != FormLocation::Alert;
-            let form = if can_retry { Some(retry_form(action, &app, &viewer, &given, &refusal).await) } else { None };
-            let body = html! {
-                h1 {
-                    (action.title)
-                    @if let FormLocation::Object(_) = action.location { ": " (given.raw(action.fields[0].name)) }
-                }
-                @if let Some(form) = form { (form) } @else {
-                    p.notice.bad role="alert" { "The action failed: " (refusal.to_string()) }
-                }
-                p { a href=(back) { "Back" } }
+            let content = if can_retry {
+                let row = object_row(action, &app, &viewer, &given).await.ok().flatten().unwrap_or_default();
+                single_form(action, &row, &app, &viewer, &given, Some(&refusal)).await
+            } else {
+                html! { p.notice.bad role="alert" { "The action failed: " (refusal.for_form()) } }
             };
-            let mut response = layout::page(&app, &viewer, Page { title: action.title, menu_path: "", body });
+            let mut response = action_page(action, &app, &viewer, &given, content);
             *response.status_mut() = action_error_status(&refusal);
             response
         }
     }
 }
 
-/// Renders the form of a refused action again, with the current choices for its drop-down lists.
-async fn retry_form(action: &Action, app: &App, viewer: &Viewer, given: &ActionParams, error: &ActionError) -> Markup {
-    let snapshots = match action.fields.iter().any(|field| field.kind == FieldKind::Snapshot) {
-        true => snapshots_section::fetch(given.raw("volume"), viewer).await.unwrap_or_default(),
-        false => Vec::new(),
-    };
-    let snapshots: Vec<_> = snapshots.iter().map(|snapshot| snapshot.name.as_str()).collect();
-    let known = app.monitor.view().poll.clone().unwrap_or_default();
-    refused_form(action, viewer.csrf(), &known, given, &snapshots, error)
+/// Returns the name of the object that an action on an object's page is about.
+fn object_name<'a>(action: &Action, given: &'a ActionParams) -> Option<&'a str> {
+    let field = action.fields.first().filter(|_| matches!(action.location, FormLocation::Object(_)))?;
+    Some(given.raw(field.name).trim())
 }
 
-/// Renders the confirmation page of a risky action: the risk, and a button that resubmits the form as confirmed.
-fn confirmation(action: &Action, viewer: &Viewer, given: &ActionParams, risk: &str, back: &str) -> Markup {
+/// Fetches the list row of the action's object: empty if the action has no object, `None` if that does not exist.
+async fn object_row(
+    action: &Action,
+    app: &App,
+    viewer: &Viewer,
+    given: &ActionParams,
+) -> Result<Option<Vec<Cell>>, MdmError> {
+    match object_name(action, given) {
+        None => Ok(Some(Vec::new())),
+        Some("") => Ok(None),
+        Some(name) => {
+            let list = action.location.list();
+            // Only lists with detail pages select by name themselves.
+            let mut rows = list.table(app, viewer, name).await?.rows.into_iter();
+            Ok(rows.find(|row| list.noun().is_some() || row.first().is_some_and(|cell| cell.text() == name)))
+        }
+    }
+}
+
+/// Returns the address of the page that has the action's form.
+fn origin(action: &Action, given: &ActionParams) -> String {
+    let list = action.location.list();
+    match object_name(action, given).filter(|name| list.noun().is_some() && !name.is_empty()) {
+        Some(name) => format!("{}/{}", list.path(), percent_encode(name)),
+        None => list.path().to_owned(),
+    }
+}
+
+/// Renders a page about one action, with its title and the way back.
+fn action_page(action: &Action, app: &App, viewer: &Viewer, given: &ActionParams, content: Markup) -> Response {
+    let list = action.location.list();
+    let body = html! {
+        p.crumbs { a href=(list.path()) { (list.title()) } }
+        h1 { (action.title) @if let Some(name) = object_name(action, given) { ": " (name) } }
+        (content)
+        p { a href=(origin(action, given)) { "Cancel" } }
+    };
+    layout::page(app, viewer, Page { title: action.title, menu_path: list.path(), body })
+}
+
+/// Renders the confirmation of a risky action: the risk, and a button that resubmits the form as confirmed.
+fn confirmation(action: &Action, viewer: &Viewer, given: &ActionParams, risk: &str) -> Markup {
     html! {
-        h1 { (action.title) }
         p.notice.bad role="alert" { "Nothing was changed yet: " (risk) "." }
         form #confirm method="post" action={ "/do/" (action.path) } {
             input type="hidden" name="csrf" value=(viewer.csrf());
@@ -111,14 +161,14 @@ fn confirmation(action: &Action, viewer: &Viewer, given: &ActionParams, risk: &s
             @for (name, value) in given.pairs() { input type="hidden" name=(name) value=(value); }
             button.grave { (action.title) " anyway" }
         }
-        p { a href=(back) { "Cancel" } }
     }
 }
 
 /// Returns the HTTP status for a failed console action.
 pub(crate) fn action_error_status(refusal: &ActionError) -> StatusCode {
     match refusal {
-        ActionError::InvalidValue(_) => StatusCode::BAD_REQUEST,
+        ActionError::InvalidValue(_) | ActionError::InvalidField { .. } => StatusCode::BAD_REQUEST,
+        ActionError::At { error, .. } => action_error_status(error),
         ActionError::InsufficientRole | ActionError::Csrf => StatusCode::FORBIDDEN,
         ActionError::Cluster(error) => mdm_error_status(error),
         ActionError::Precondition(_) => StatusCode::CONFLICT,

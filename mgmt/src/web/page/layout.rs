@@ -68,6 +68,7 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
         main #main tabindex="-1" {
             @if let Some(notice) = notice {
                 p.notice role="status" { (notice.text) }
+                @if let Some(command) = notice.command { pre.command { code { (command) } } }
                 @for warning in notice.warnings { p.notice.bad role="alert" { "Warning: " (warning) "." } }
             }
             (page.body)

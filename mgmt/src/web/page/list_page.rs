@@ -19,7 +19,7 @@ use crate::{
     login::Viewer,
     web::{
         App,
-        action::{FormLocation, FormValues, form_values, forms},
+        action::{FormLocation, forms},
         lists::{List, table},
     },
 };
@@ -36,14 +36,12 @@ pub(crate) async fn list(
         Err(error) => return mdm_error_page(&error),
     };
     let view = app.monitor.view();
-    let known = view.poll.clone().unwrap_or_default();
     // A webhook URL may contain a secret, so only administrators see it.
     let told = if list == List::Alerts && viewer.has_role(UserRole::Admin) {
         Some(app.notifier.destinations().await)
     } else {
         None
     };
-    let typed = if told.is_some() { form_values(&app.notifier).await } else { FormValues::new() };
     let body = html! {
         h1 { (list.title()) }
         @if !list.related().is_empty() {
@@ -55,7 +53,7 @@ pub(crate) async fn list(
         @if let Some(warning) = &table.warning { p.notice.bad { "Warning: " (warning) } }
         @if list == List::Tokens && !viewer.is_live { (audit(&viewer).await) }
         @if list == List::Members && viewer.has_role(UserRole::Admin) { (crate::web::backup_download::download_link()) }
-        (forms(FormLocation::List(list), "", &viewer, &known, &typed, &[]))
+        (forms(FormLocation::List(list), "", &[], &app, &viewer).await)
         @if list == List::Alerts {
             section #open-alerts data-live aria-label="Open alerts" { (alert_cards(&view.alerts, &viewer)) }
             h2 { "History" }

@@ -25,7 +25,7 @@ use crate::{
     login::Viewer,
     web::{
         App,
-        action::{FormLocation, FormValues, forms},
+        action::{FormLocation, forms},
         lists::{
             List,
             table::{Cell, is_on_pages},
@@ -57,7 +57,6 @@ pub(crate) async fn object(
     let mappings = mappings_section::section(list, &name, &viewer, &known, &view.stats.io.attachments).await;
     let snapshots = if list == List::Volumes { Some(snapshots_section::fetch(&name, &viewer).await) } else { None };
     let contents = contents_section::section(list, &name, &app, &viewer).await;
-    let choices: Vec<&str> = snapshots.iter().flatten().flatten().map(|snapshot| snapshot.name.as_str()).collect();
     let body = html! {
         p.crumbs { a href=(list.path()) { (list.title()) } }
         h1 { (name) }
@@ -66,7 +65,7 @@ pub(crate) async fn object(
                 @if is_on_pages(column) { div { dt { (column.1) } dd { (fact(column.0, cell)) } } }
             } }
         }
-        (forms(FormLocation::Object(list), &name, &viewer, &known, &FormValues::new(), &choices))
+        (forms(FormLocation::Object(list), &name, row, &app, &viewer).await)
         @if let Some(contents) = contents { section #contents data-live { (or_error(contents)) } }
         @if let Some(mappings) = mappings { section #mappings data-live { (or_error(mappings)) } }
         @if let Some(found) = snapshots { section #snapshots data-live { (or_error(found.map(snapshots_section::table))) } }
