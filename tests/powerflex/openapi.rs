@@ -127,6 +127,9 @@ fn responses_match_the_openapi_document() {
     expect_block(&mut disk(cluster), 0, 0);
     cluster.expect(0, "sdc add silent");
     assert_eq!(api.post("volumes/map", json!({"volume": "db", "client": "silent", "access": "default"})).0, 200);
+    cluster.expect(0, "cluster authority rotate");
+    assert_eq!(api.post("clients/join", json!({})).0, 200);
+    assert_eq!(api.post("fault-sets/create", json!({"name": "rack"})).0, 200);
     cluster.kill("sds2");
     check_every_get(&api);
 

@@ -68,7 +68,10 @@ impl Collection {
     /// Whether a single object can be read by its name.
     pub(super) fn has_names(self) -> bool {
         match self {
-            Self::List(list) => list.noun().is_some() || matches!(list, List::Users | List::Keys),
+            Self::List(list) => {
+                list.noun().is_some()
+                    || matches!(list, List::Users | List::Keys | List::DOMAINS | List::FAULT_SETS | List::SETTINGS)
+            }
             Self::Snapshots => true,
         }
     }

@@ -13,6 +13,7 @@ mod login;
 mod openapi;
 pub(crate) mod page;
 pub(crate) mod rest_api_handlers;
+mod support_bundle;
 pub(crate) mod unknown_field_warnings;
 
 use std::{fmt::Write as _, net::IpAddr, sync::Arc};
@@ -117,6 +118,7 @@ fn routes() -> Routes {
         .route("/api/v1/volumes/busiest", get(rest_api_handlers::busiest))
         .route("/api/v1/tokens/audit", get(rest_api_handlers::audit))
         .route(backup_download::PATH, get(backup_download::download))
+        .route(support_bundle::PATH, get(support_bundle::download))
         .route("/api/v1/openapi.json", get(async || axum::Json(openapi::document())))
         .route("/api/v1/snapshots", get(rest_api_handlers::snapshots))
         .route(ACTION, post(rest_api_handlers::perform).get(rest_api_handlers::object));

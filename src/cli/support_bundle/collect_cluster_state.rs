@@ -4,14 +4,14 @@
 
 use std::time::Duration;
 
-use futures::{StreamExt as _, stream};
-use pflex_common::net::{Endpoint, TlsContext, fetch_page};
+use futures::StreamExt as _;
 use pflex_proto::pb::Component;
+use pflex_support_bundle::process_pages;
 use tokio::process::Command;
 
 use super::{Archive, CommandEnv, Part, output_of};
 use crate::{
-    cli::{cluster::fetch_status, health::component_columns},
+    cli::cluster::fetch_status,
     console_client::Console,
     error::{Exit, Failure},
     mdm_client::{Freshness, Session},
@@ -47,10 +47,6 @@ const CONSOLE_SERIES: [&str; 6] = [
 ];
 /// The MDMs keep one health sample per minute for a day.
 const MAX_SAMPLES: u64 = 1_440;
-/// The processes' health and metrics pages are fetched concurrently and with a timeout, so a rack that is down delays
-/// the support bundle by only seconds.
-const MAX_CONCURRENT_PAGES: usize = 32;
-const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn collect(archive: &mut Archive, since: Duration, env: &CommandEnv) -> Result<(), Failure> {
     let (session, fresh, components) = match connect(env).await {
@@ -71,14 +67,7 @@ pub(super) async fn collect(archive: &mut Archive, since: Duration, env: &Comman
         archive.add(&name, run_subcommand(&words, fresh, env).await)?;
     }
 
-    let wanted = components.iter().flat_map(|one| [(one, "health", "json"), (one, "metrics", "txt")]);
-    let pages = stream::iter(wanted).map(|(one, path, extension)| async move {
-        (
-            format!("{path}/{}/{}.{extension}", component_columns::kind(one), one.name),
-            fetch_component_page(one, path, &env.tls).await,
-        )
-    });
-    let mut pages = pages.buffer_unordered(MAX_CONCURRENT_PAGES);
+    let mut pages = process_pages(&components, &env.tls);
     while let Some((name, part)) = pages.next().await {
         archive.add(&name, part)?;
     }
@@ -105,17 +94,6 @@ async fn run_subcommand(words: &str, fresh: Freshness, env: &CommandEnv) -> Part
     command.args(env.target.context.iter().map(|context| format!("--context={context}")));
     command.args(env.options.timeout.map(|timeout| format!("--timeout={}ms", timeout.as_millis())));
     output_of(&mut command).await
-}
-
-async fn fetch_component_page(component: &Component, path: &str, tls: &TlsContext) -> Part {
-    let addresses = component.addresses.clone().unwrap_or_default();
-    let address = if addresses.management.is_empty() { addresses.api } else { addresses.management };
-    let endpoint: Endpoint =
-        address.parse().map_err(|_| "it has never registered with the MDMs, so its address is unknown")?;
-    match tokio::time::timeout(PAGE_TIMEOUT, fetch_page(&endpoint, &format!("/{path}"), tls)).await {
-        Ok(answer) => answer.map(|(_, body)| body).map_err(|error| format!("{endpoint}: {error}")),
-        Err(_) => Err(format!("{endpoint} did not answer")),
-    }
 }
 
 async fn fetch_console_data(session: Session, since: Duration, env: &CommandEnv) -> Result<Vec<u8>, Failure> {

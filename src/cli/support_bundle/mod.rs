@@ -1,7 +1,7 @@
 //! `pflex support-bundle FILE`: collects everything needed to diagnose a cluster remotely into one archive.
 //!
 //! A bundle is needed most when the cluster is broken, so a part that cannot be collected is listed as missing and
-//! collection continues. Files are collected by name, never by directory, and everything passes through [`redact`].
+//! collection continues. Files are collected by name, never by directory, and secrets are redacted.
 
 mod archive;
 mod collect_cluster_state;

@@ -74,7 +74,6 @@ impl Done {
     }
 
     /// Adds a command for the user to paste, which the next page shows once and the HTTP API returns as `command`.
-    #[allow(dead_code)]
     pub(super) fn command(self, command: impl Into<String>) -> Self {
         self.value(COMMAND, command)
     }

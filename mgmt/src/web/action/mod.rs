@@ -1,6 +1,7 @@
 //! The console's actions. Each feature's file has a table of [`Action`]s, from which the forms, the HTTP API's routes
 //! and their OpenAPI entries are generated; [`run`] executes an action as the logged-in user.
 
+mod admin;
 mod attachment_warnings;
 mod definition;
 mod error;
@@ -49,7 +50,7 @@ const TABLES: &[&[Action]] = &[
 
 /// Returns all actions, in display order.
 pub(crate) fn actions() -> impl Iterator<Item = &'static Action> {
-    [TABLES, &[labels::ACTIONS]].into_iter().flatten().copied().flatten()
+    [TABLES, admin::TABLES, &[labels::ACTIONS]].into_iter().flatten().copied().flatten()
 }
 
 /// Returns the action with this path, like `volumes/create`.

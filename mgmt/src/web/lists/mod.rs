@@ -1,6 +1,7 @@
 //! The console's object lists (volumes, pools, servers and so on): their titles, URL paths and rows, which are fetched
 //! as the logged-in user.
 
+pub(super) mod admin;
 pub(super) mod attachments;
 mod labels;
 pub(super) mod rows;
@@ -49,10 +50,11 @@ pub(crate) enum List {
     RefusedTokens,
     Schedules,
     Attachments,
+    Admin(admin::AdminList),
 }
 
 impl List {
-    pub(crate) const ALL: [Self; 18] = [
+    pub(crate) const ALL: [Self; 22] = [
         Self::Alerts,
         Self::Volumes,
         Self::Pools,
@@ -71,6 +73,10 @@ impl List {
         Self::RefusedTokens,
         Self::Schedules,
         Self::Attachments,
+        Self::DOMAINS,
+        Self::FAULT_SETS,
+        Self::JOIN_TOKENS,
+        Self::SETTINGS,
     ];
 
     pub(crate) const fn path(self) -> &'static str {
@@ -93,6 +99,7 @@ impl List {
             Self::RefusedTokens => "/refused-tokens",
             Self::Schedules => "/schedules",
             Self::Attachments => "/attachments",
+            Self::Admin(list) => list.path(),
         }
     }
 
@@ -116,6 +123,7 @@ impl List {
             Self::RefusedTokens => "Refused tokens",
             Self::Schedules => "Schedules",
             Self::Attachments => "Attachments",
+            Self::Admin(list) => list.title(),
         }
     }
 
@@ -139,6 +147,7 @@ impl List {
             | Self::Limits
             | Self::Tokens
             | Self::Attachments
+            | Self::Admin(_)
             | Self::RefusedTokens => None,
         }
     }
@@ -155,6 +164,9 @@ impl List {
                 | Self::RefusedTokens
                 | Self::Schedules
                 | Self::Attachments
+                | Self::DOMAINS
+                | Self::FAULT_SETS
+                | Self::JOIN_TOKENS
         )
     }
 
@@ -163,7 +175,7 @@ impl List {
         match self {
             Self::Pools => &[Self::PlacementGroups, Self::Rebuilds],
             Self::PlacementGroups | Self::Rebuilds => &[Self::Pools],
-            Self::Members => &[Self::Tokens, Self::Limits],
+            Self::Members => &[Self::JOIN_TOKENS, Self::Tokens, Self::Limits],
             Self::Tokens => &[Self::RefusedTokens, Self::Members],
             Self::RefusedTokens => &[Self::Tokens],
             Self::Limits => &[Self::Members],
@@ -173,7 +185,9 @@ impl List {
             Self::Clients => &[Self::Mappings, Self::Attachments],
             Self::Schedules => &[Self::Volumes],
             Self::Mappings | Self::Attachments => &[Self::Volumes, Self::Clients],
-            Self::Servers | Self::Devices | Self::Alerts | Self::Events => &[],
+            Self::Servers => &[Self::DOMAINS, Self::FAULT_SETS, Self::JOIN_TOKENS],
+            Self::Admin(list) => list.related(),
+            Self::Devices | Self::Alerts | Self::Events => &[],
         }
     }
 
@@ -181,6 +195,7 @@ impl List {
     pub(crate) const fn role(self) -> UserRole {
         match self {
             Self::Users | Self::Keys => UserRole::Admin,
+            Self::Admin(list) => list.role(),
             Self::Volumes
             | Self::Pools
             | Self::Servers
@@ -308,6 +323,7 @@ impl List {
             ],
             Self::Schedules => snapshot_schedules::COLUMNS,
             Self::Attachments => attachments::COLUMNS,
+            Self::Admin(list) => list.columns(),
             Self::Limits => {
                 &[("name", "Resource"), ("used", "Used"), ("limit", "Limit"), ("object", "Closest to the limit")]
             }
@@ -351,6 +367,7 @@ impl List {
         let poll = view.poll.clone().unwrap_or_default();
         let mut warning = None;
         let rows = match self {
+            Self::Admin(list) => return list.table(caller).await,
             Self::Volumes => {
                 let mut volumes = mdm_read!(caller, AdminClient.list_volumes(list))?.volumes;
                 // The volume list omits snapshots whose source volume still exists, because that volume's page lists

@@ -23,7 +23,7 @@ struct Route {
     content: fn() -> Value,
 }
 
-const OTHER_ROUTES: [Route; 7] = [
+const OTHER_ROUTES: [Route; 8] = [
     Route {
         path: "/api/v1/status",
         id: "getStatus",
@@ -65,6 +65,13 @@ const OTHER_ROUTES: [Route; 7] = [
         summary: "A backup of the cluster's metadata, as a file",
         parameters: &[],
         content: || json!({"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}),
+    },
+    Route {
+        path: super::support_bundle::PATH,
+        id: "downloadSupportBundle",
+        summary: "The cluster's state, events and metrics, without secrets, as a .tar.gz file",
+        parameters: &[],
+        content: || json!({"application/gzip": {"schema": {"type": "string", "format": "binary"}}}),
     },
     Route {
         path: "/api/v1/openapi.json",

@@ -6,7 +6,11 @@
 use serde_json::{Map, Value, json};
 
 use super::pascal_case;
-use crate::web::{action::{Action, Creates, actions}, api_collections::Collection, lists::List};
+use crate::web::{
+    action::{Action, Creates, actions},
+    api_collections::Collection,
+    lists::List,
+};
 
 /// The keys of columns that hold text. Several names are one string, separated by commas.
 const TEXT_KEYS: &str = "access acknowledged_by address approved at client device driver failure id keep kind labels \
@@ -98,7 +102,9 @@ pub(super) fn integer() -> Value {
 fn column(collection: Collection, key: &str) -> Value {
     let is_in = |keys: &str| keys.split(' ').any(|known| known == key);
     match (collection, key) {
-        (Collection::List(List::Alerts | List::Tokens), "id") => integer(),
+        (Collection::List(List::Alerts | List::Tokens | List::JOIN_TOKENS), "id")
+        | (Collection::List(List::SETTINGS), "value" | "default" | "min" | "max") => integer(),
+        (Collection::List(List::Admin(_)), _) if !matches!(key, "valid_for" | "created_at") => text(),
         (Collection::List(List::PlacementGroups), "in_sync" | "copies")
         | (Collection::List(List::Schedules), "volumes") => text(),
         (Collection::List(List::Events), "at") | (_, "protected_until") => nullable(time()),

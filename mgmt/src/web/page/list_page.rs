@@ -52,7 +52,10 @@ pub(crate) async fn list(
         } }
         @if let Some(warning) = &table.warning { p.notice.bad { "Warning: " (warning) } }
         @if list == List::Tokens && !viewer.is_live { (audit(&viewer).await) }
-        @if list == List::Members && viewer.has_role(UserRole::Admin) { (crate::web::backup_download::download_link()) }
+        @if list == List::Members && viewer.has_role(UserRole::Admin) {
+            (crate::web::backup_download::download_link())
+            (crate::web::support_bundle::download_link())
+        }
         (forms(FormLocation::List(list), "", &[], &app, &viewer).await)
         @if list == List::Alerts {
             section #open-alerts data-live aria-label="Open alerts" { (alert_cards(&view.alerts, &viewer)) }

@@ -1,0 +1,130 @@
+//! Changing the set of MDMs. Each call advances a change by one step, and repeating an action resumes it.
+
+use std::time::Duration;
+
+use pflex_common::{mdm::MdmError, net::Endpoint};
+use pflex_proto::pb::{
+    AddNodeRequest, ChangeMembersReply, ClusterStatusRequest, RemoveNodeRequest, ReplaceNodeRequest,
+    cluster_client::ClusterClient,
+};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    cluster::mdm_read,
+    web::{
+        action::{Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, field, optional},
+        lists::List,
+    },
+};
+
+/// How long one request drives a change. Proxies commonly give up after a minute.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(40);
+const STEP_INTERVAL: Duration = Duration::from_millis(100);
+
+const OF_MDM: FormLocation = FormLocation::Object(List::Members);
+const MDM: Field = field("mdm", "MDM", FieldKind::Object);
+const AGAIN: Field = field("again", "Type its number", FieldKind::ConfirmName);
+const ID: Field =
+    field("id", "Number of the new MDM", FieldKind::Number).hint("The id in its configuration; never used before");
+const ADDRESS: Field = field("address", "Its API address", FieldKind::Text).hint("Like 10.0.0.4:8001");
+const RAFT_ADDRESS: Field =
+    optional("raft_address", "Its Raft address", FieldKind::Optional).hint("As the new MDM reports it if empty");
+
+pub(super) const ACTIONS: &[Action] = &[
+    Action::new(
+        "cluster/add",
+        FormLocation::List(List::Members),
+        "Add a running MDM",
+        "For an MDM with a handwritten configuration that has a join section. It votes once it has caught up.",
+    )
+    .admin()
+    .fields(&[ID, ADDRESS, RAFT_ADDRESS])
+    .run(|call| Box::pin(add(call))),
+    Action::new(
+        "cluster/replace",
+        OF_MDM,
+        "Replace MDM",
+        "Replaces an MDM, running or not, with a running one that has a handwritten configuration. With join tokens, \
+         remove the old MDM and then add one.",
+    )
+    .admin()
+    .fields(&[MDM, AGAIN, ID, ADDRESS, RAFT_ADDRESS])
+    .in_rows()
+    .run(|call| Box::pin(replace(call))),
+    Action::new(
+        "cluster/remove",
+        OF_MDM,
+        "Remove MDM",
+        "Its number can never be used again. Refused if the remaining MDMs would have no quorum.",
+    )
+    .admin()
+    .fields(&[MDM, AGAIN])
+    .in_rows()
+    .when(|subject| subject.poll.status.members.len() != 1)
+    .run(|call| Box::pin(remove(call))),
+];
+
+/// Returns the confirmed number of the MDM to remove. The leader reports success for removing an unknown MDM, to keep
+/// retries idempotent, so a mistyped number is caught here.
+async fn old_member(Call { caller, params, .. }: Call<'_>) -> Result<u64, ActionError> {
+    let id: u64 = params.number("mdm")?;
+    params.confirm(&id.to_string())?;
+    let status = mdm_read!(caller, ClusterClient.status(ClusterStatusRequest::default()))?;
+    match status.members.iter().any(|member| member.id == id) {
+        true => Ok(id),
+        false => Err(ActionError::Precondition(format!("MDM {id} is not in the cluster"))),
+    }
+}
+
+fn new_member(params: &ActionParams) -> Result<AddNodeRequest, ActionError> {
+    let address = |params: &ActionParams, name: &str| {
+        params.parsed(name, |text| text.parse::<Endpoint>().map(|at| at.to_string()).map_err(|why| why.to_string()))
+    };
+    match params.number("id")? {
+        0 => Err(ActionError::field("id", "must be at least 1")),
+        id => Ok(AddNodeRequest {
+            id,
+            api_address: address(params, "address")?,
+            raft_address: params.optional("raft_address", address)?.unwrap_or_default(),
+        }),
+    }
+}
+
+async fn add(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let request = &new_member(params)?;
+    let step = || async move { mdm_read!(caller, ClusterClient.add_node(request.clone())) };
+    complete(format!("MDM {} was added.", request.id), step).await
+}
+
+async fn replace(call: Call<'_>) -> Result<Done, ActionError> {
+    let (caller, new) = (call.caller, new_member(call.params)?);
+    let old = old_member(call).await?;
+    let text = format!("MDM {old} was replaced with MDM {}.", new.id);
+    let request = &ReplaceNodeRequest { old, new: Some(new) };
+    complete(text, || async move { mdm_read!(caller, ClusterClient.replace_node(request.clone())) }).await
+}
+
+async fn remove(call: Call<'_>) -> Result<Done, ActionError> {
+    let (caller, id) = (call.caller, old_member(call).await?);
+    let step = || async move { mdm_read!(caller, ClusterClient.remove_node(RemoveNodeRequest { id, force: false })) };
+    complete(format!("MDM {id} was removed."), step).await
+}
+
+async fn complete<F>(text: String, step: impl Fn() -> F) -> Result<Done, ActionError>
+where
+    F: Future<Output = Result<ChangeMembersReply, MdmError>>,
+{
+    let deadline = Instant::now() + CHANGE_TIMEOUT;
+    loop {
+        let reply = step().await?;
+        if reply.done {
+            let voters: Vec<_> = reply.voters.iter().map(u64::to_string).collect();
+            return Ok(Done::new(format!("{text} Voting members: {}.", voters.join(", "))));
+        }
+        if Instant::now() >= deadline {
+            let why = format!("the change is not finished ({}); repeat it to resume", reply.step);
+            return Err(ActionError::Precondition(why));
+        }
+        sleep(STEP_INTERVAL).await;
+    }
+}

@@ -1,0 +1,267 @@
+//! Creating, changing and deleting pools.
+
+use std::time::Duration;
+
+use pflex_proto::{
+    pb::{
+        CreatePoolRequest, DeleteRequest, ListRequest, PoolRow, RenameKind, SetCopiesRequest, SetPgCountRequest,
+        SetPoolThresholdsRequest, SetRebuildPolicyRequest, WritePolicy, admin_client::AdminClient,
+        work_client::WorkClient,
+    },
+    rebuild_policy::{RebuildMode, RebuildPolicy},
+};
+use tokio::time::{Instant, sleep};
+
+use super::{AGAIN, NAME, NEW_NAME, placement_choices, present_name, rename};
+use crate::{
+    cluster::{Caller, mdm_read, mdm_write},
+    web::{
+        action::{
+            Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field,
+            optional, prefill::exact_size,
+        },
+        lists::List,
+    },
+};
+
+/// The MDM's limit. Checked here too, because the MDM would reject a larger target only after the splits up to it.
+const MAX_PG_COUNT: u32 = 4_096;
+/// How long one request waits for servers between PG splits. Proxies commonly give up after a minute.
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+const HERE: FormLocation = FormLocation::Object(List::Pools);
+const POOL: Field = field("pool", "Pool", FieldKind::Object);
+const WRITE_POLICY: FieldKind = FieldKind::Choice(&[
+    ("sync", "sync: once it is on disk"),
+    ("writeback", "writeback: once it is in memory; a flush makes it durable"),
+]);
+const MODE: FieldKind = FieldKind::Choice(&[
+    ("favor-app-io", "while clients have IO on the device"),
+    ("limit", "always"),
+    ("unlimited", "never"),
+]);
+
+pub(super) const ACTIONS: &[Action] = &[
+    Action::new(
+        "pools/create",
+        FormLocation::List(List::Pools),
+        "Create a pool",
+        "A pool stores volumes on devices of one protection domain. Add a device to it on the device's page.",
+    )
+    .fields(&[
+        NAME,
+        field("domain", "Protection domain", FieldKind::Existing),
+        optional("copies", "Copies", FieldKind::Number).hint("1 to 3; 2 by default"),
+        optional("placement_groups", "Placement groups", FieldKind::Number)
+            .hint("A power of two; chosen by the cluster if empty"),
+        optional("write_policy", "Acknowledge a write", WRITE_POLICY),
+    ])
+    .prefill(|subject| Box::pin(defaults(subject)))
+    .creates(List::Pools)
+    .run(|call| Box::pin(create(call))),
+    Action::new("pools/rename", HERE, "Rename", "Its volumes and their IO are unaffected.")
+        .fields(&[POOL, NEW_NAME])
+        .prefill(|subject| Box::pin(present_name(subject)))
+        .run(|call| Box::pin(rename(call, List::Pools, RenameKind::Pool, "pool"))),
+    Action::new(
+        "pools/set-copies",
+        HERE,
+        "Change copies",
+        "Each copy is on another server or fault set. IO continues. Fewer copies take effect at once.",
+    )
+    .fields(&[
+        POOL,
+        field("copies", "Copies", FieldKind::Number),
+        optional("again", "To confirm fewer copies, type the pool's name", FieldKind::Optional),
+    ])
+    .prefill(|subject| Box::pin(async { Ok(Prefill::default().value("copies", subject.cell("copies"))) }))
+    .run(|call| Box::pin(set_copies(call))),
+    Action::new(
+        "pools/set-pgs",
+        HERE,
+        "Split placement groups",
+        "More placement groups spread data over more devices. IO continues. A split cannot be undone.",
+    )
+    .fields(&[POOL, field("placement_groups", "Placement groups", FieldKind::Number).hint("A larger power of two")])
+    .when(|subject| subject.cell("placement_groups") != MAX_PG_COUNT.to_string())
+    .prefill(|subject| {
+        Box::pin(async { Ok(Prefill::default().value("placement_groups", subject.cell("placement_groups"))) })
+    })
+    .run(|call| Box::pin(split(call))),
+    Action::new(
+        "pools/set-thresholds",
+        HERE,
+        "Capacity thresholds",
+        "Alerts are raised when the pool's fullest device reaches these levels. 0 follows the cluster's setting.",
+    )
+    .fields(&[
+        POOL,
+        optional("filling_percent", "Filling up, in percent", FieldKind::Number),
+        optional("nearly_full_percent", "Nearly full, in percent", FieldKind::Number),
+    ])
+    .prefill(|subject| Box::pin(present_thresholds(subject)))
+    .run(|call| Box::pin(set_thresholds(call))),
+    Action::new(
+        "pools/set-rebuild-policy",
+        HERE,
+        "Rebuild policy",
+        "The limits apply to each device that is the source of a resync. An empty field is left unchanged.",
+    )
+    .fields(&[
+        POOL,
+        optional("mode", "Limit rebuilds", MODE),
+        optional("rate", "Bytes per second", FieldKind::Size).hint("Like 100MiB; 0 is unlimited"),
+        optional("concurrency", "Chunks in flight", FieldKind::Number),
+        optional("spare_percent", "Spare capacity, in percent", FieldKind::Number)
+            .hint("Reserved for rebuilds on each device"),
+    ])
+    .prefill(|subject| Box::pin(present_policy(subject)))
+    .run(|call| Box::pin(set_policy(call))),
+    Action::new("pools/delete", HERE, "Delete", "The pool must have no volumes. Its devices remain, without a pool.")
+        .fields(&[POOL, AGAIN])
+        .when(|subject| subject.cell("provisioned_bytes") == "0")
+        .in_rows()
+        .run(|call| Box::pin(delete(call))),
+];
+
+async fn fetch(caller: &Caller, name: &str) -> Result<PoolRow, ActionError> {
+    let request = ListRequest { stale: false, name: name.to_owned() };
+    let mut pools = mdm_read!(caller, AdminClient.list_pools(request))?.pools;
+    pools.pop().ok_or_else(|| ActionError::Precondition(format!("pool {name} does not exist")))
+}
+
+fn pg_count(params: &ActionParams, name: &str) -> Result<u32, ActionError> {
+    match params.number::<u32>(name)? {
+        count if count.is_power_of_two() && count <= MAX_PG_COUNT => Ok(count),
+        _ => Err(ActionError::field(name, format!("must be a power of two up to {MAX_PG_COUNT}, like 64 or 256"))),
+    }
+}
+
+async fn defaults(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
+    Ok(placement_choices(subject).await?.value("copies", 2).value("write_policy", "sync"))
+}
+
+async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let name = params.text("name")?;
+    let copies = params.optional("copies", ActionParams::number)?.unwrap_or(2);
+    if !(1..=3).contains(&copies) {
+        return Err(ActionError::field("copies", "must be 1, 2 or 3"));
+    }
+    let is_writeback = params.optional("write_policy", |params, name| params.choice(name, "writeback", "sync"))?;
+    let request = CreatePoolRequest {
+        name: name.clone(),
+        domain: params.text("domain")?,
+        copies,
+        pg_count: params.optional("placement_groups", pg_count)?.unwrap_or(0),
+        write_policy: if is_writeback == Some(true) { WritePolicy::Writeback } else { WritePolicy::Sync }.into(),
+        ..Default::default()
+    };
+    mdm_write!(caller, AdminClient.create_pool(request))?;
+    Ok(Done::new(format!("Pool {name} was created.")).object(name))
+}
+
+async fn set_copies(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let (pool, copies) = (params.text("pool")?, params.number::<u32>("copies")?);
+    if copies == 0 {
+        return Err(ActionError::field("copies", "must be at least 1"));
+    }
+    let before = fetch(caller, &pool).await?.pool.unwrap_or_default().copies;
+    if copies < before && params.raw("again").trim() != pool {
+        let why = format!("must be “{pool}”: going from {before} copies to {copies} discards replicas");
+        return Err(ActionError::field("again", why));
+    }
+    mdm_write!(caller, AdminClient.set_copies(SetCopiesRequest { request: None, pool: pool.clone(), copies }))?;
+    let noun = if copies == 1 { "copy" } else { "copies" };
+    let resync = if copies > before { " The new replicas are resyncing; see Rebuilds." } else { "" };
+    Ok(Done::new(format!("Pool {pool} keeps {copies} {noun}.{resync}")))
+}
+
+/// Doubles the PG count until it reaches the target. As on the command line, each step waits until every device has
+/// applied the last, so that no server is more than one split behind.
+async fn split(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let (pool, target) = (params.text("pool")?, pg_count(params, "placement_groups")?);
+    let deadline = Instant::now() + SPLIT_TIMEOUT;
+    loop {
+        let row = fetch(caller, &pool).await?;
+        let count = row.pool.unwrap_or_default().pg_count;
+        if count > target {
+            return Err(ActionError::field("placement_groups", format!("cannot go below the present {count}")));
+        } else if count == target {
+            return Ok(Done::new(format!("Pool {pool} has {count} placement groups.")));
+        } else if row.devices_to_follow == 0 {
+            let request = SetPgCountRequest { request: None, pool: pool.clone(), pg_count: count * 2 };
+            mdm_write!(caller, AdminClient.set_pg_count(request))?;
+        } else if Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        } else {
+            return Err(ActionError::Precondition(format!(
+                "pool {pool} has {count} placement groups, and {} devices have not applied its last change; check \
+                 the servers, then repeat this to resume",
+                row.devices_to_follow
+            )));
+        }
+    }
+}
+
+async fn present_thresholds(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
+    let row = fetch(&subject.viewer.caller, subject.name).await?;
+    // An MDM that cannot set thresholds reports none.
+    if row.nearly_full_percent == 0 {
+        return Ok(Prefill::withheld());
+    }
+    let prefill = Prefill::default().value("filling_percent", row.filling_percent);
+    Ok(prefill.value("nearly_full_percent", row.nearly_full_percent))
+}
+
+async fn set_thresholds(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let percent = |params: &ActionParams, name: &str| match params.number::<u32>(name)? {
+        percent @ 0..=100 => Ok(percent),
+        _ => Err(ActionError::field(name, "must be at most 100")),
+    };
+    let pool = params.text("pool")?;
+    let request = SetPoolThresholdsRequest {
+        request: None,
+        pool: pool.clone(),
+        filling_percent: params.optional("filling_percent", percent)?,
+        nearly_full_percent: params.optional("nearly_full_percent", percent)?,
+    };
+    mdm_write!(caller, AdminClient.set_pool_thresholds(request)).map_err(ActionError::or_upgrade)?;
+    Ok(Done::new(format!("The capacity thresholds of pool {pool} were set.")))
+}
+
+async fn present_policy(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
+    let stored = fetch(&subject.viewer.caller, subject.name).await?.pool.and_then(|pool| pool.rebuild);
+    let policy = stored.and_then(|policy| RebuildPolicy::try_from(policy).ok()).unwrap_or_default();
+    Ok(Prefill::default()
+        .value("mode", policy.mode)
+        .value("rate", exact_size(policy.bytes_per_second))
+        .value("concurrency", policy.concurrency)
+        .value("spare_percent", policy.spare_percent))
+}
+
+async fn set_policy(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let mode = |params: &ActionParams, name: &str| {
+        let modes = [RebuildMode::FavorAppIo, RebuildMode::Limit, RebuildMode::Unlimited];
+        let found = modes.into_iter().find(|mode| mode.name() == params.raw(name).trim());
+        found.ok_or_else(|| ActionError::field(name, "must be favor-app-io, limit or unlimited"))
+    };
+    let pool = params.text("pool")?;
+    let request = SetRebuildPolicyRequest {
+        pool: pool.clone(),
+        mode: params.optional("mode", mode)?.map(|mode| mode.number() as i32),
+        bytes_per_second: params.optional("rate", ActionParams::rate)?,
+        concurrency: params.optional("concurrency", ActionParams::number)?,
+        spare_percent: params.optional("spare_percent", ActionParams::number)?,
+        ..Default::default()
+    };
+    mdm_write!(caller, WorkClient.set_rebuild_policy(request))?;
+    Ok(Done::new(format!("The rebuild policy of pool {pool} was set.")))
+}
+
+async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let name = params.text("pool")?;
+    params.confirm(&name)?;
+    mdm_write!(caller, AdminClient.delete_pool(DeleteRequest { request: None, name: name.clone() }))?;
+    Ok(Done::new(format!("Pool {name} was deleted.")))
+}
