@@ -19,6 +19,7 @@ mod https_certificate;
 mod login;
 mod metric_downsampling;
 mod notify;
+mod object_history;
 mod powerflex_api;
 mod proxy_from_env;
 mod store;

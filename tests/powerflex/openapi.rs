@@ -208,7 +208,7 @@ fn check_every_get(api: &Api) {
         }
         let query = match path {
             "samples" => "?metric=health",
-            "why" => "?object=volume%20db",
+            "why" | "history" => "?object=volume%20db",
             _ => "",
         };
         eventually(&format!("{template} has content"), || {

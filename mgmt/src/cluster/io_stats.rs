@@ -1,21 +1,20 @@
 //! Application IO statistics and attachments, read from the storage clients' management ports.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::Arc,
-};
+use std::{collections::HashMap, sync::Arc};
 
-use pflex_common::{net::TlsContext, telemetry::latency_histogram::Snapshot};
-use pflex_proto::pb::{
-    Attachment, Latency, SdcRow, SdcStats, SdcStatsRequest, sdc_management_client::SdcManagementClient,
-};
+use pflex_common::net::TlsContext;
+use pflex_proto::pb::{Attachment, SdcRow, SdcStats, SdcStatsRequest, sdc_management_client::SdcManagementClient};
 
-use super::query_management_ports::{ManagementPorts, QueryResults};
+use super::{
+    io_load::{LatencyBaselines, Load},
+    object_stats::ClientLoads,
+    query_management_ports::{ManagementPorts, QueryResults},
+};
 
 /// Maximum number of storage clients polled for IO statistics; the console's totals omit the rest.
 const MAX_CLIENTS: usize = 1_024;
-/// Maximum number of cached latency histograms; beyond it the cache is cleared.
-const MAX_HISTOGRAMS: usize = 65_536;
+/// Maximum size of a client's statistics. gRPC's default of 4 MiB is too small for thousands of busy volumes.
+const MAX_STATS_BYTES: usize = 64 << 20;
 /// Number of busiest volumes shown on the console's overview page.
 const BUSIEST_VOLUMES: usize = 8;
 
@@ -62,23 +61,22 @@ pub(crate) struct IoTotals {
 #[derive(Default)]
 pub(crate) struct IoReader {
     ports: ManagementPorts<MAX_CLIENTS>,
-    /// The latency histogram of each (client, volume) at the previous poll for IO statistics.
-    latencies: HashMap<(String, String), Snapshot>,
+    /// By client id and volume id.
+    latencies: LatencyBaselines<(u32, u64)>,
 }
 
 impl IoReader {
-    pub(crate) async fn read(&mut self, clients: &[SdcRow], tls: &TlsContext) -> IoTotals {
+    pub(crate) async fn read(&mut self, clients: &[SdcRow], tls: &TlsContext) -> (IoTotals, ClientLoads) {
         let active = clients.iter().filter(|row| row.status == "ACTIVE").filter_map(|row| row.sdc.as_ref());
         let components = active.filter_map(|sdc| Some((sdc.name.as_str(), sdc.addresses.as_ref()?)));
-        let fetch_stats = async |channel| SdcManagementClient::new(channel).stats(SdcStatsRequest {}).await;
+        let fetch_stats = async |channel| {
+            SdcManagementClient::new(channel).max_decoding_message_size(MAX_STATS_BYTES).stats(SdcStatsRequest {}).await
+        };
         let answers = self.ports.query(components, tls, fetch_stats).await;
-        if self.latencies.len() > MAX_HISTOGRAMS {
-            self.latencies.clear();
-        }
         self.aggregate(&answers)
     }
 
-    fn aggregate(&mut self, answers: &QueryResults<SdcStats>) -> IoTotals {
+    fn aggregate(&mut self, answers: &QueryResults<SdcStats>) -> (IoTotals, ClientLoads) {
         let mut io = IoTotals {
             unanswered: answers.unanswered,
             traffic: traffic(answers),
@@ -87,7 +85,7 @@ impl IoReader {
         };
         let volumes =
             answers.replies.iter().flat_map(|(name, stats)| stats.volumes.iter().map(move |volume| (name, volume)));
-        for (name, volume) in volumes.clone() {
+        for (name, volume) in volumes {
             io.reads_per_second += volume.reads_per_second;
             io.writes_per_second += volume.writes_per_second;
             io.read_bytes_per_second += volume.read_bytes_per_second;
@@ -103,17 +101,27 @@ impl IoReader {
         io.busiest.retain(|volume| volume.bytes_per_second > 0.0);
         io.busiest.sort_by(|a, b| b.bytes_per_second.total_cmp(&a.bytes_per_second));
         io.busiest.truncate(BUSIEST_VOLUMES);
-        // Latency histograms are cumulative. A volume's first one covers an unknown interval, so it only serves as the
-        // baseline for the next poll.
-        let recent = volumes.filter_map(|(name, volume)| {
-            let now =
-                merge_histograms(volume.latencies.iter().filter(|latency| latency.of != "flush").map(to_histogram));
-            let before = self.latencies.insert((name.clone(), volume.name.clone()), now.clone())?;
-            Some(now.since(&before))
-        });
-        let recent = merge_histograms(recent);
+        let loads: ClientLoads = answers.replies.iter().map(|(_, stats)| (stats.sdc_id, self.loads(stats))).collect();
+        self.latencies.finish_poll();
+        let recent = Load::sum(loads.values().flat_map(HashMap::values)).latency;
         (io.p50_us, io.p99_us) = (recent.quantile_us(0.5), recent.quantile_us(0.99));
-        io
+        (io, loads)
+    }
+
+    fn loads(&mut self, stats: &SdcStats) -> HashMap<u64, Load> {
+        let mut loads = HashMap::new();
+        for volume in &stats.volumes {
+            let rates = [
+                volume.reads_per_second,
+                volume.writes_per_second,
+                volume.read_bytes_per_second,
+                volume.written_bytes_per_second,
+            ];
+            let key = (stats.sdc_id, volume.volume_id);
+            let latency = self.latencies.advance(key, &volume.latencies, ["read", "write"]);
+            loads.insert(volume.volume_id, Load { rates, latency });
+        }
+        loads
     }
 }
 
@@ -134,26 +142,9 @@ fn attachments(answers: &QueryResults<SdcStats>) -> Attachments {
     Arc::new(answers.replies.iter().map(|(_, stats)| (stats.sdc_id, of_client(stats))).collect())
 }
 
-fn to_histogram(latency: &Latency) -> Snapshot {
-    let buckets = latency.buckets.iter().map(|bucket| (bucket.most_us, bucket.count)).collect();
-    Snapshot { sum_us: latency.sum_us, buckets }
-}
-
-fn merge_histograms(parts: impl Iterator<Item = Snapshot>) -> Snapshot {
-    let mut buckets: BTreeMap<u64, u64> = BTreeMap::new();
-    let mut sum_us = 0_u64;
-    for part in parts {
-        sum_us = sum_us.saturating_add(part.sum_us);
-        for (most_us, count) in part.buckets {
-            *buckets.entry(most_us).or_default() += count;
-        }
-    }
-    Snapshot { sum_us, buckets: buckets.into_iter().collect() }
-}
-
 #[cfg(test)]
 mod tests {
-    use pflex_proto::pb::{LatencyBucket, VolumeStats};
+    use pflex_proto::pb::{Latency, LatencyBucket, VolumeStats};
 
     use super::*;
 
@@ -166,15 +157,16 @@ mod tests {
         };
         let mut reader = IoReader::default();
         let replies = vec![reply(1, Some(attachment.clone())), reply(2, None)];
-        let io = reader.aggregate(&QueryResults { replies, unanswered: 0 });
+        let (io, _) = reader.aggregate(&QueryResults { replies, unanswered: 0 });
         assert_eq!(*io.attachments, HashMap::from([(1, vec![attachment]), (2, Vec::new())]));
-        let io = reader.aggregate(&QueryResults { replies: vec![reply(2, None)], unanswered: 1 });
+        let (io, _) = reader.aggregate(&QueryResults { replies: vec![reply(2, None)], unanswered: 1 });
         assert_eq!(*io.attachments, HashMap::from([(2, Vec::new())]));
     }
 
     #[test]
     fn latencies_are_those_since_the_last_reading_and_the_busiest_come_first() {
         let volume = |name: &str, bytes: f64, count| VolumeStats {
+            volume_id: bytes as u64,
             name: name.into(),
             read_bytes_per_second: bytes,
             latencies: vec![Latency {
@@ -189,11 +181,11 @@ mod tests {
             QueryResults { replies: vec![("sdc1".to_owned(), SdcStats { volumes, ..Default::default() })], unanswered }
         };
         let mut reader = IoReader::default();
-        let io = reader.aggregate(&answer(0, 1));
+        let (io, _) = reader.aggregate(&answer(0, 1));
         assert_eq!((io.p50_us, io.unanswered, io.read_bytes_per_second), (None, 1, 3.0), "nobody knows since when");
         assert_eq!(io.busiest.iter().map(|volume| volume.volume.as_str()).collect::<Vec<_>>(), ["b", "a"]);
-        assert_eq!(reader.aggregate(&answer(1, 0)).p50_us, Some(900), "only what is new counts");
-        assert_eq!(reader.aggregate(&QueryResults { replies: Vec::new(), unanswered: 1 }).unanswered, 1);
-        assert_eq!(reader.aggregate(&answer(1, 0)).p50_us, None, "who was away does not count with its whole past");
+        assert_eq!(reader.aggregate(&answer(1, 0)).0.p50_us, Some(900), "only what is new counts");
+        assert_eq!(reader.aggregate(&QueryResults { replies: Vec::new(), unanswered: 1 }).0.unanswered, 1);
+        assert_eq!(reader.aggregate(&answer(2, 0)).0.p50_us, None, "who was away does not count with its whole past");
     }
 }

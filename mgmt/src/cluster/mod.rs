@@ -3,15 +3,20 @@
 
 mod certificate_expiry;
 mod device_usage;
+mod io_load;
 mod io_stats;
 mod mdm_calls_as_user;
+mod object_stats;
 mod polling_loop;
 mod query_management_ports;
 mod state_snapshot;
+mod stats_collector;
 
+pub(crate) use crate::object_history::Object;
 pub(crate) use certificate_expiry::{Certificate, CertificateReader, Certificates};
 pub(crate) use device_usage::DeviceUsage;
 pub(crate) use io_stats::{Attachments, IoTotals, Rate, Traffic, VolumeIo};
 pub(crate) use mdm_calls_as_user::{Caller, MAX_RESPONSE_BYTES, explain, is_logged_out, mdm_read, mdm_write};
 pub(crate) use polling_loop::{ClusterView, MAX_QUEUED_NOTIFICATIONS, Monitor, POLL_CALL_TIMEOUT};
 pub(crate) use state_snapshot::ClusterPoll;
+pub(crate) use stats_collector::{ComponentStats, CurrentIo};

@@ -9,7 +9,6 @@ use std::{sync::Arc, time::Duration};
 use pflex_common::{
     map,
     mdm::{MdmClient, MdmError},
-    net::TlsContext,
     shutdown::Shutdown,
     telemetry,
 };
@@ -27,8 +26,8 @@ use tokio::{
 };
 
 use super::{
-    Caller, CertificateReader, ClusterPoll, DeviceUsage, IoTotals, device_usage::DeviceUsageReader, explain,
-    io_stats::IoReader, mdm_read,
+    Caller, CertificateReader, ClusterPoll, ComponentStats, IoTotals, explain, mdm_read,
+    stats_collector::StatsCollector,
 };
 use crate::{
     alert::{Alert, AlertChange, AlertTracker, Finding, Rule, Severity, findings},
@@ -70,28 +69,6 @@ impl ClusterView {
     pub(crate) fn unresponsive_ms(&self, now_ms: u64) -> Option<u64> {
         let silent_ms = self.unresponsive.as_ref().map(|(since_ms, _)| now_ms.saturating_sub(*since_ms));
         silent_ms.filter(|silent_ms| *silent_ms >= ALERT_AFTER_MS)
-    }
-}
-
-/// Statistics from servers and clients. Collected separately from the MDM poll, so that an unresponsive server or
-/// client does not delay health updates.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ComponentStats {
-    pub(crate) io: IoTotals,
-    pub(crate) device_usage: Arc<DeviceUsage>,
-}
-
-#[derive(Default)]
-struct StatsCollector {
-    clients: IoReader,
-    servers: DeviceUsageReader,
-}
-
-impl StatsCollector {
-    async fn read(&mut self, poll: &ClusterPoll, tls: &TlsContext) -> ComponentStats {
-        let (io, device_usage) =
-            tokio::join!(self.clients.read(&poll.clients, tls), self.servers.read(&poll.servers, tls));
-        ComponentStats { io, device_usage: Arc::new(device_usage) }
     }
 }
 
@@ -187,9 +164,13 @@ impl Monitor {
             {
                 sampled = Some(Instant::now());
                 let poll = Arc::clone(&poll);
-                let tls = caller.tls().clone();
+                let (map, caller, store) = (map.borrow().clone(), caller.clone(), self.store.clone());
                 stats_task.spawn(async move {
-                    let measured = collector.read(&poll, &tls).await;
+                    let measured = collector.read(&poll, map.as_deref(), &caller).await;
+                    let objects = measured.objects.iter().map(|(object, values)| (*object, *values)).collect();
+                    if let Err(error) = store.put_object_samples(formatting::now_ms() / 1_000, objects).await {
+                        tracing::error!("cannot store the history: {error}: {:?}", std::error::Error::source(&error));
+                    }
                     (collector, measured)
                 });
             }
@@ -302,6 +283,8 @@ fn describe_poll_error(error: &MdmError) -> String {
 
 #[cfg(test)]
 mod tests {
+    use pflex_common::net::TlsContext;
+
     use super::*;
     use crate::cluster::certificate_expiry::ProbeResult;
 

@@ -60,7 +60,7 @@ fn put(connection: &Connection, tier: Tier, metric: Metric, point: &Point) -> ru
     connection.prepare_cached(sql)?.execute(values).map(drop)
 }
 
-fn points(
+pub(super) fn points(
     connection: &Connection,
     tier: Tier,
     metric: Metric,

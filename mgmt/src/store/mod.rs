@@ -1,11 +1,12 @@
 //! The console's own SQLite file, `mgmt.db`: sessions, alert history, metric samples and settings.
 //!
-//! One connection behind a lock: writes are few and small, and reads take microseconds. Commits are not synced, because
+//! One connection behind a lock: writes are few, and reads take milliseconds at most. Commits are not synced, because
 //! losing the last ones on power loss affects no cluster data. Only the owner can read the file, because it holds
 //! tokens.
 
 mod alerts;
 mod metric_samples;
+mod object_samples;
 mod sessions;
 mod settings;
 
@@ -27,6 +28,10 @@ pub(crate) use sessions::SessionRow;
 
 /// Schema migrations of the console's SQLite database, each applied once, in order. Append only.
 const MIGRATIONS: &[M<'_>] = &[M::up(include_str!("schema_1.sql"))];
+
+/// Tables that older releases can ignore. They are created without a version step, because a release refuses a file of
+/// a higher version, which would prevent a downgrade.
+const ADDED_TABLES: &str = include_str!("object_samples/table.sql");
 
 /// Why the console's database cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -79,6 +84,7 @@ impl Store {
         connection.pragma_update(None, "journal_mode", "WAL")?;
         connection.pragma_update(None, "synchronous", "NORMAL")?;
         Migrations::from_slice(MIGRATIONS).to_latest(&mut connection)?;
+        connection.execute_batch(ADDED_TABLES)?;
         Ok(Self { connection: Arc::new(Mutex::new(connection)), last_operation_failed: Arc::default() })
     }
 

@@ -7,6 +7,7 @@ mod assets;
 mod backup_download;
 mod headers_and_conn_limits;
 mod health_and_metrics;
+mod history_api;
 mod lists;
 mod live_updates;
 mod login;
@@ -114,6 +115,7 @@ fn routes() -> Routes {
         .route("/metrics", get(health_and_metrics::metrics))
         .route("/api/v1/status", get(rest_api_handlers::status))
         .route("/api/v1/samples", get(rest_api_handlers::samples))
+        .route(history_api::PATH, get(history_api::history))
         .route("/api/v1/why", get(rest_api_handlers::why))
         .route("/api/v1/volumes/busiest", get(rest_api_handlers::busiest))
         .route("/api/v1/tokens/audit", get(rest_api_handlers::audit))
@@ -130,7 +132,8 @@ fn routes() -> Routes {
                 get(move |app, viewer, query| rest_api_handlers::list(list, app, viewer, query)),
             );
         if let Some(noun) = list.noun() {
-            let page = move |app, viewer, name| page::object_detail::object(list, noun, app, viewer, name);
+            let page =
+                move |app, viewer, name, range| page::object_detail::object(list, noun, app, viewer, name, range);
             routes = routes.route(&format!("{}/{{name}}", list.path()), get(page));
         }
     }

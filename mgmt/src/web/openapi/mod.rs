@@ -39,6 +39,13 @@ const OTHER_ROUTES: [Route; 8] = [
         content: || json_content(reference("Samples")),
     },
     Route {
+        path: super::history_api::PATH,
+        id: "getHistory",
+        summary: "The IO and space of a volume, pool, sds, device or sdc over time; a value that is unknown is null",
+        parameters: &["object", "range_s"],
+        content: || json_content(reference("History")),
+    },
+    Route {
         path: "/api/v1/why",
         id: "explainObject",
         summary: "An explanation of an object's state",

@@ -38,12 +38,18 @@ pub(super) fn components() -> Map<String, Value> {
         "volume": text(), "client": text(),
         "reads_per_second": rate(), "writes_per_second": rate(), "bytes_per_second": rate(),
     });
+    let mut history_point = json!({"at": time()});
+    for metric in crate::object_history::OBJECT_METRICS {
+        history_point[metric.name()] = nullable(rate());
+    }
     let fixed = [
         ("Error", json!({"error": described(text(), "The reason")})),
         ("Status", status),
         ("HealthReason", json!({"object": text(), "severity": text(), "why": text()})),
         ("Samples", json!({"span_s": integer(), "points": array(reference("Sample"))})),
         ("Sample", json!({"at": time(), "mean": rate(), "most": rate()})),
+        ("History", json!({"span_s": integer(), "points": array(reference("HistoryPoint"))})),
+        ("HistoryPoint", history_point),
         ("Explanation", json!({"object": text(), "state": text(), "causes": array(reference("Cause"))})),
         ("Cause", json!({"what": text(), "who": text(), "revision": integer()})),
         ("VolumeIo", volume_io),

@@ -1,6 +1,7 @@
 //! The console's HTML pages and their sections.
 
 pub(super) mod attachments_section;
+pub(super) mod charts;
 pub(super) mod contents_section;
 pub(super) mod form_submission;
 pub(crate) mod layout;
@@ -8,8 +9,6 @@ pub(super) mod list_page;
 pub(super) mod mappings_section;
 pub(super) mod object_detail;
 pub(super) mod overview;
-pub(super) mod overview_io_charts;
 pub(super) mod snapshots_section;
-pub(super) mod svg_chart;
 pub(super) mod topology_diagram;
 pub(super) mod why;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::{
-    extract::{Path, State},
+    extract::{Path, Query, State},
     http::StatusCode,
     response::Response,
 };
@@ -12,6 +12,7 @@ use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{ListEventsRequest, insight_client::InsightClient};
 
 use super::{
+    charts::{self, RangeQuery},
     contents_section,
     form_submission::mdm_error_page,
     layout::{self, Page},
@@ -41,6 +42,7 @@ pub(crate) async fn object(
     State(app): State<Arc<App>>,
     viewer: Viewer,
     Path(name): Path<String>,
+    Query(range): Query<RangeQuery>,
 ) -> Response {
     let table = match list.table(&app, &viewer, &name).await {
         Ok(table) => table,
@@ -66,6 +68,7 @@ pub(crate) async fn object(
             } }
         }
         (forms(FormLocation::Object(list), &name, row, &app, &viewer).await)
+        (charts::section(list, &name, &app, &viewer, &range).await)
         @if let Some(contents) = contents { section #contents data-live { (or_error(contents)) } }
         @if let Some(mappings) = mappings { section #mappings data-live { (or_error(mappings)) } }
         @if let Some(found) = snapshots { section #snapshots data-live { (or_error(found.map(snapshots_section::table))) } }

@@ -9,11 +9,10 @@ use axum::{
 };
 use maud::{Markup, html};
 use pflex_proto::pb::{Event, UserRole};
-use serde::Deserialize;
 
 use super::{
+    charts::{self, RangeQuery, points},
     layout::{self, Page},
-    overview_io_charts::{charts, points},
     topology_diagram, why,
 };
 use crate::{
@@ -33,24 +32,14 @@ use crate::{
     },
 };
 
-/// Selectable time ranges of the overview's charts: seconds and label.
-const RANGES: [(u64, &str); 5] =
-    [(900, "15 min"), (3_600, "hour"), (86_400, "day"), (7 * 86_400, "week"), (30 * 86_400, "month")];
 /// Raft log lag from which a follower is shown as behind; less is normal replication delay.
 const LAG_THRESHOLD: u64 = 100;
 /// How much usage history the forecast of when the cluster will be full is based on.
 const TREND_S: u64 = 7 * 86_400;
 
-#[derive(Deserialize, Default)]
-#[serde(default)]
-pub(crate) struct Range {
-    range: String,
-}
-
-pub(crate) async fn overview(State(app): State<Arc<App>>, viewer: Viewer, Query(asked): Query<Range>) -> Response {
+pub(crate) async fn overview(State(app): State<Arc<App>>, viewer: Viewer, Query(asked): Query<RangeQuery>) -> Response {
     let view = app.monitor.view();
-    let (range_s, _) = RANGES.into_iter().find(|(_, word)| *word == asked.range).unwrap_or(RANGES[0]);
-    let charts = charts(&app, range_s).await;
+    let charts = charts::overview(&app, view.poll.as_ref().map_or(&[], |poll| &poll.events), &asked).await;
     let trend = points(&app, Metric::UsedBytes, TREND_S).await;
     let body = html! {
         h1.hidden { "Overview" }
@@ -60,12 +49,7 @@ pub(crate) async fn overview(State(app): State<Arc<App>>, viewer: Viewer, Query(
                 section #answer data-live { (health_summary(reading, &view)) }
                 section #open-alerts data-live aria-label="Alerts" { (alert_cards(&view.alerts, &viewer)) }
                 section #figures data-live { (summary_cards(reading, &view, &trend)) }
-                div.head { h2 { "Application IO" } nav.ranges aria-label="Chart time range" {
-                    @for (seconds, word) in RANGES {
-                        a href={ "/?range=" (percent_encode(word)) } aria-current=[(seconds == range_s).then_some("true")] { (word) }
-                    }
-                } }
-                section #charts .charts data-live { (charts) }
+                (charts)
                 div.columns {
                     section { h2 { "Topology" } div #map data-live { (topology_diagram::diagram(reading, &view.stats.device_usage)) } }
                     section { h2 { "Busiest volumes" } div #busiest data-live { (busiest(&view)) } }
