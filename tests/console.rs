@@ -113,6 +113,7 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
 
     browser.open(&link);
     browser.wait_for("All data is safe.");
+    check_healthy_overview(&cluster, &browser);
 
     browser.open(&format!("{url}/volumes"));
     browser.click("#do-volumes-create summary");
@@ -145,12 +146,16 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     let noticed = browser.wait_for("another disk failure would lose data");
     println!("the page shows the failure after {noticed:.1?}");
     assert!(noticed < MAX_DISPLAY_DELAY + Duration::from_secs(3), "{noticed:?}");
-    browser.wait_for("2 of 3 servers active");
+    browser.wait_for("2 of 3 active");
+    browser.wait_for_element("#map .server.bad:first-child a[href='/servers/sds2']");
+    browser.wait_for_element("#map .device[aria-label*=': down']");
     let title = browser.script("return document.title", &[]);
-    assert!(title == "Degraded · Overview · pflex" || title == "Critical · Overview · pflex", "{title}");
+    assert!(title == "Degraded · lab · Overview · pflex" || title == "Critical · lab · Overview · pflex", "{title}");
     let focused = browser.script("return document.activeElement.getAttribute('href')", &[]);
     assert_eq!(focused, "/servers", "keyboard focus survives the page update");
-    browser.wait_for("default: rebuild");
+    browser.wait_for_element("#jobs progress[aria-label='Rebuild of pool default'][value]");
+    browser.wait_for("Waiting: server sds2 is down");
+    browser.wait_until_gone("rebuild.delay_ms");
     browser.wait_for("Acknowledge");
     browser.script("document.activeElement.blur()", &[]);
     save_screenshots(&browser, "console");
@@ -175,6 +180,8 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     browser.click("#do-cluster-transfer summary");
     browser.click("#do-cluster-transfer button");
     browser.wait_for("is now the leader.");
+    browser.wait_for_element("#quorum .member.leader");
+    check_time_zone(&browser, &url);
 
     browser.open(&format!("{url}/volumes"));
     browser.wait_for_element("#rows meter");
@@ -193,8 +200,47 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     let mdms = ["mdm1", "mdm2", "mdm3"];
     mdms.iter().for_each(|mdm| cluster.signal(mdm, Signal::STOP));
     browser.wait_for("The cluster is not responding.");
+    browser.wait_until_gone("Survives 1 MDM failure");
+    browser.open(&format!("{url}/cluster"));
+    browser.wait_for_element("#quorum .margin .bad");
     mdms.iter().for_each(|mdm| cluster.signal(mdm, Signal::CONT));
+    // The Cluster page gets its table back without a reload.
+    browser.wait_for_element("#rows");
+    browser.open(&url);
     browser.wait_for("All data is safe.");
+}
+
+/// Checks the overview's pictures and the cluster's name, which it sets to `lab`.
+fn check_healthy_overview(cluster: &Cluster, browser: &Browser) {
+    browser.wait_for("Survives 1 MDM failure");
+    browser.wait_for("No jobs are running.");
+    let count = |selector| browser.script("return document.querySelectorAll(arguments[0]).length", &[selector]);
+    assert_eq!(["#quorum .leader", "#quorum .follower", "#map .server", "#map a.device"].map(count), [1, 2, 3, 3]);
+    let status = cluster.json("status -o json").to_string();
+    let short_id = browser.script("return document.querySelector('#cluster strong').textContent", &[]);
+    assert!(short_id.as_str().is_some_and(|id| id.len() == 8 && status.contains(id)), "{short_id}: {status}");
+    cluster.expect(0, "cluster rename lab");
+    browser.wait_for("cluster lab");
+}
+
+/// Checks that pages show times in the browser's zone, and in UTC without JavaScript.
+fn check_time_zone(browser: &Browser, url: &str) {
+    // This zone is 9 hours ahead of UTC all year.
+    browser.set_time_zone("Asia/Tokyo");
+    for path in ["/", "/alerts", "/events", "/volumes/db", "/rebuilds", "/users"] {
+        browser.open(&format!("{url}{path}"));
+        browser.wait_for("Times in Asia/Tokyo");
+        let wrong = "const times = [...document.querySelectorAll('main time')];
+            const inTokyo = time => new Date(Date.parse(time.dateTime) + 9 * 3600000)
+                .toLocaleString(undefined, {dateStyle: 'medium', timeStyle: 'medium', timeZone: 'UTC'});
+            const wrong = times.filter(time => time.textContent !== inTokyo(time)).map(time => time.outerHTML);
+            const plain = document.querySelector('main').innerText.match(/\\d\\d:\\d\\d\\S*( UTC|Z)/g) ?? [];
+            return times.length ? [...wrong, ...plain] : ['no times'];";
+        assert_eq!(browser.script(wrong, &[]), json!([]), "{path}");
+    }
+    let served = browser.script("return fetch('/events').then(answer => answer.text())", &[]);
+    assert!(served.as_str().is_some_and(|page| page.contains(" UTC</time>")));
+    browser.set_time_zone("");
 }
 
 /// A restarted web console has a gap in its metric samples, but keeps everything that it had stored.

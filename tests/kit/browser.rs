@@ -142,6 +142,12 @@ impl Browser {
         self.send_command("goog/cdp/execute", &json!({"cmd": "Emulation.setEmulatedMedia", "params": features}));
     }
 
+    /// Sets the test browser's time zone by its IANA name. An empty name restores the host's.
+    pub(crate) fn set_time_zone(&self, zone: &str) {
+        let command = json!({"cmd": "Emulation.setTimezoneOverride", "params": {"timezoneId": zone}});
+        self.send_command("goog/cdp/execute", &command);
+    }
+
     /// Returns the page's accessibility violations, one line each, for the rules with this tag (empty for all).
     /// axe-core must be loaded in the page.
     pub(crate) fn violations(&self, tag: &str) -> Vec<String> {

@@ -11,6 +11,7 @@ mod polling_loop;
 mod query_management_ports;
 mod state_snapshot;
 mod stats_collector;
+mod volume_moves;
 
 pub(crate) use crate::object_history::Object;
 pub(crate) use certificate_expiry::{Certificate, CertificateReader, Certificates};
@@ -20,3 +21,4 @@ pub(crate) use mdm_calls_as_user::{Caller, MAX_RESPONSE_BYTES, explain, is_logge
 pub(crate) use polling_loop::{ClusterView, MAX_QUEUED_NOTIFICATIONS, Monitor, POLL_CALL_TIMEOUT};
 pub(crate) use state_snapshot::ClusterPoll;
 pub(crate) use stats_collector::{ComponentStats, CurrentIo};
+pub(crate) use volume_moves::VolumeMove;

@@ -1,6 +1,6 @@
 //! One poll of the whole cluster's state, for the console's overview page and the alert rules.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use pflex_common::{map::ClusterMap, mdm::MdmError};
 use pflex_proto::pb::{
@@ -9,7 +9,7 @@ use pflex_proto::pb::{
     insight_client::InsightClient, topology_client::TopologyClient, work_client::WorkClient,
 };
 
-use super::{Caller, Certificates, mdm_read};
+use super::{Caller, Certificates, VolumeMove, mdm_read, volume_moves};
 use crate::formatting;
 
 /// Number of recent cluster events shown on the console's overview page.
@@ -25,6 +25,7 @@ pub(crate) struct ClusterPoll {
     pub(crate) servers: Vec<SdsRow>,
     pub(crate) clients: Vec<SdcRow>,
     pub(crate) rebuilds: Vec<RebuildRow>,
+    pub(crate) moves: Vec<VolumeMove>,
     /// The most recent cluster events, oldest first.
     pub(crate) events: Vec<Event>,
     /// Number of volumes, clones included.
@@ -70,6 +71,12 @@ impl ClusterPoll {
             taken_at_ms,
             ..Self::default()
         })
+    }
+
+    /// Adds the running volume moves, whose rates continue from the `previous` poll.
+    pub(crate) async fn fetch_moves(&mut self, caller: &Caller, previous: Option<Arc<Self>>) {
+        let previous = previous.as_ref().map_or(&[][..], |poll| &poll.moves);
+        self.moves = volume_moves::fetch(caller, previous, self.taken_at_ms).await;
     }
 
     /// Counts what only the cluster map shows: volumes, snapshots, and placement groups with one in-sync replica.

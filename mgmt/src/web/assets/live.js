@@ -93,6 +93,10 @@ function follow() {
 
 showTimes(document);
 if (document.body.dataset.follow) {
+  document.getElementById("zone").textContent = `Times in ${zone.resolvedOptions().timeZone}`;
+  // On a phone the menu scrolls sideways, and the current entry may start out of sight.
+  const entry = document.querySelector("header nav [aria-current]");
+  if (entry) entry.parentNode.scrollLeft = entry.offsetLeft - (innerWidth - entry.offsetWidth) / 2;
   follow();
   document.addEventListener("visibilitychange", follow);
   // A hidden tab has no event stream, but its title is still visible.

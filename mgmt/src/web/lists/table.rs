@@ -245,7 +245,7 @@ impl Cell {
     pub(crate) fn content(&self) -> Markup {
         html! {
             @match self {
-                Self::Text(text) => (text),
+                Self::Text(text) => (crate::web::page::prose::prose(text)),
                 Self::Link(text, href) => a href=(href) { (text) },
                 Self::State(word, tone) => span class={ "state " (tone.class()) } { (formatting::state(word)) },
                 Self::Names(names) => {

@@ -5,16 +5,14 @@ use axum::{
     response::{Html, IntoResponse as _, Response},
 };
 use maud::{DOCTYPE, Markup, html};
-use pflex_proto::ids::ClusterId;
+use pflex_proto::{ids::ClusterId, pb::ClusterStatus};
 
+use super::{menu::menu, prose::prose};
 use crate::{
     cluster::ClusterView,
     formatting,
     login::Viewer,
-    web::{
-        App,
-        lists::{List, rows::role_name},
-    },
+    web::{App, lists::rows::role_name},
 };
 
 /// Leading characters of the cluster's id that identify it in the header.
@@ -33,49 +31,51 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
     let view = app.monitor.view();
     let notice = viewer.session.as_ref().filter(|_| !viewer.is_live).and_then(|session| session.take_notice());
     let open = view.alerts.iter().filter(|alert| alert.acknowledged.is_none()).count();
-    let item = |href: &str, title: &str| {
-        html! { a href=(href) aria-current=[(page.menu_path == href).then_some("page")] { (title) } }
-    };
-    let cluster = view.poll.as_ref().and_then(|poll| ClusterId::from_slice(&poll.status.cluster_id).ok());
+    let cluster = view.poll.as_ref().and_then(|poll| cluster_name(&poll.status));
     let body = html! {
         a.skip href="#main" { "Skip to content" }
-        header {
+        header { div.menu {
             div.identity {
-                a.brand href="/" { "pflex" }
-                span #cluster .hint data-live { @if let Some(id) = cluster.map(|id| id.to_string()) {
-                    span title=(id) { "cluster " (id.get(..SHORT_ID_CHARS).unwrap_or(&id)) }
-                } }
-            }
-            nav aria-label="Pages" {
-                (item("/", "Overview"))
-                @for list in List::ALL.into_iter().filter(|list| list.is_in_menu() && viewer.has_role(list.role())) {
-                    a href=(list.path()) aria-current=[(page.menu_path == list.path()).then_some("page")] {
-                        (list.title())
-                        @if matches!(list, List::Alerts) { span #alert-count data-live { @if open > 0 { span.count { (open) } } } }
-                    }
+                a.brand href="/" {
+                    svg viewBox="0 0 16 16" aria-hidden="true" { path d="M1 2h14v3H1zm0 4.5h14v3H1zM1 11h14v3H1z" {} }
+                    "pflex"
                 }
-                (item("/why", "Why"))
+                span #cluster data-live { @if let Some(name) = &cluster { "cluster " strong { (name) } } }
             }
+            (menu(page.menu_path, open, |list| viewer.has_role(list.role())))
             form.who method="post" action="/logout" {
                 input type="hidden" name="csrf" value=(viewer.csrf());
+                span #zone { "Times in UTC" }
                 span { (viewer.name) " · " (role_name(viewer.role)) }
                 button.plain { "Log out" }
             }
-        }
+        } }
         // The overview page omits this health line, because it has its own, larger health display.
-        @if page.menu_path != "/" { section #verdict .verdict-line data-live aria-label="Cluster health" { (health_line(&view)) } }
+        @if page.menu_path != "/" {
+            section #verdict .verdict-line data-live aria-label="Cluster health" { (health_line(&view)) }
+        }
         p #unheard .notice.bad role="alert" hidden { "The console is not responding; this page may be out of date." }
         main #main tabindex="-1" {
             @if let Some(notice) = notice {
-                p.notice role="status" { (notice.text) }
+                p.notice role="status" { (prose(&notice.text)) }
                 @if let Some(command) = notice.command { pre.command { code { (command) } } }
-                @for warning in notice.warnings { p.notice.bad role="alert" { "Warning: " (warning) "." } }
+                @for warning in notice.warnings { p.notice.bad role="alert" { "Warning: " (prose(&warning)) "." } }
             }
             (page.body)
         }
     };
     let (health, icon) = tab_health(view.unresponsive.is_some(), view.poll.as_ref().map_or("", |poll| poll.health()));
-    Html(document(&format!("{health} · {}", page.title), icon, true, &body).into_string()).into_response()
+    // Narrow tabs show only the start of the title, which therefore tells clusters apart.
+    let title = [Some(health), cluster.as_deref(), Some(page.title)].into_iter().flatten().collect::<Vec<_>>();
+    Html(document(&title.join(" · "), icon, true, &body).into_string()).into_response()
+}
+
+/// Returns the cluster's name, or the start of its id if it has none.
+fn cluster_name(status: &ClusterStatus) -> Option<String> {
+    if !status.name.is_empty() {
+        return Some(status.name.clone());
+    }
+    Some(ClusterId::from_slice(&status.cluster_id).ok()?.to_string().chars().take(SHORT_ID_CHARS).collect())
 }
 
 /// Returns the cluster's health for the browser tab's title, and the name of the tab's icon.
@@ -95,13 +95,14 @@ fn health_line(view: &ClusterView) -> Markup {
     html! {
         @if let Some((since_ms, why)) = &view.unresponsive {
             span.state.bad { "not responding" }
-            " The cluster has not answered for " (formatting::duration(formatting::now_ms().saturating_sub(*since_ms))) ": " (why) "."
+            @let silent_ms = formatting::now_ms().saturating_sub(*since_ms);
+            " The cluster has not answered for " (formatting::duration(silent_ms)) ": " (prose(why)) "."
         } @else if health.is_empty() {
             span.state.quiet { "waiting" } " Connecting to the cluster."
         } @else {
             span class={ "state " (crate::web::lists::table::Tone::from_state(health).class()) } { (health) }
             @match view.alerts.first() {
-                Some(alert) => { " " (alert.finding.object) ": " (alert.finding.text) },
+                Some(alert) => { " " (alert.finding.object) ": " (prose(&alert.finding.text)) },
                 None => " No open alerts.",
             }
         }

@@ -12,7 +12,7 @@ use pflex_proto::pb::{AuditTokensRequest, UserRole, tokens_client::TokensClient}
 use super::{
     form_submission::mdm_error_page,
     layout::{self, Page},
-    overview::alert_cards,
+    overview::{alert_cards, cluster_page_without_leader, list_picture},
 };
 use crate::{
     cluster::{explain, mdm_read},
@@ -31,6 +31,9 @@ pub(crate) async fn list(
     viewer: Viewer,
     Query(query): Query<table::Query>,
 ) -> Response {
+    if list == List::Members && app.monitor.view().unresponsive.is_some() {
+        return cluster_page_without_leader(&app, &viewer);
+    }
     let table = match list.table(&app, &viewer, "").await {
         Ok(table) => table.filter_and_sort(&query),
         Err(error) => return mdm_error_page(&error),
@@ -47,6 +50,7 @@ pub(crate) async fn list(
         @if !list.related().is_empty() {
             p { @for other in list.related() { a href=(other.path()) { (other.title()) } " " } }
         }
+        (list_picture(list, &view))
         @if let Some(told) = &told { p.hint {
             @if told.is_empty() { "No notification channel is configured; alerts appear only here." } @else { "Alerts go to " (told.join(" and ")) "." }
         } }

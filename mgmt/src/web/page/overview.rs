@@ -13,7 +13,9 @@ use pflex_proto::pb::{Event, UserRole};
 use super::{
     charts::{self, RangeQuery, points},
     layout::{self, Page},
-    topology_diagram, why,
+    prose::prose,
+    quorum_diagram::{self, CHECK, CROSS, EXCLAMATION},
+    running_jobs, topology_diagram, why,
 };
 use crate::{
     alert::{Alert, Rule},
@@ -32,10 +34,13 @@ use crate::{
     },
 };
 
-/// Raft log lag from which a follower is shown as behind; less is normal replication delay.
-const LAG_THRESHOLD: u64 = 100;
 /// How much usage history the forecast of when the cluster will be full is based on.
 const TREND_S: u64 = 7 * 86_400;
+/// Maximum alerts and jobs on the overview, so that they do not push everything else off the screen.
+const MAX_ALERTS: usize = 5;
+const MAX_JOBS: usize = 4;
+/// Maximum jobs on the Rebuilds page.
+const MAX_LISTED_JOBS: usize = 100;
 
 pub(crate) async fn overview(State(app): State<Arc<App>>, viewer: Viewer, Query(asked): Query<RangeQuery>) -> Response {
     let view = app.monitor.view();
@@ -47,19 +52,54 @@ pub(crate) async fn overview(State(app): State<Arc<App>>, viewer: Viewer, Query(
             None => p { "The cluster has not answered yet. This page updates as soon as it does." },
             Some(reading) => {
                 section #answer data-live { (health_summary(reading, &view)) }
-                section #open-alerts data-live aria-label="Alerts" { (alert_cards(&view.alerts, &viewer)) }
+                section #open-alerts data-live aria-label="Alerts" {
+                    (alert_cards(&view.alerts[..view.alerts.len().min(MAX_ALERTS)], &viewer))
+                    @if view.alerts.len() > MAX_ALERTS {
+                        p { a href="/alerts" { "All " (view.alerts.len()) " open alerts" } }
+                    }
+                }
                 section #figures data-live { (summary_cards(reading, &view, &trend)) }
+                div.columns { (quorum_card(&view)) (jobs_card(&view, MAX_JOBS)) }
                 (charts)
-                div.columns {
-                    section { h2 { "Topology" } div #map data-live { (topology_diagram::diagram(reading, &view.stats.device_usage)) } }
+                h2 { "Topology" }
+                section #map .card data-live { (topology_diagram::diagram(reading, &view.stats.device_usage)) }
+                div.columns.activity {
+                    section { h2 { "Recent events" } div #events data-live { (event_list(&reading.events)) } }
                     section { h2 { "Busiest volumes" } div #busiest data-live { (busiest(&view)) } }
                 }
-                h2 { "Recent events" }
-                section #events data-live { (event_list(&reading.events)) }
             }
         }
     };
     layout::page(&app, &viewer, Page { title: "Overview", menu_path: "/", body })
+}
+
+/// Renders the part of the overview that a list's page repeats above its table, if any.
+pub(crate) fn list_picture(list: List, view: &ClusterView) -> Markup {
+    html! {
+        @if list == List::Members { div.picture { (quorum_card(view)) } }
+        @if list == List::Rebuilds { div.picture { (jobs_card(view, MAX_LISTED_JOBS)) } }
+    }
+}
+
+/// Renders the Cluster page from the last poll, for when no leader can list the members.
+pub(crate) fn cluster_page_without_leader(app: &App, viewer: &Viewer) -> Response {
+    let (title, menu_path) = (List::Members.title(), List::Members.path());
+    let body = html! { h1 { (title) } (list_picture(List::Members, &app.monitor.view())) };
+    layout::page(app, viewer, Page { title, menu_path, body })
+}
+
+fn quorum_card(view: &ClusterView) -> Markup {
+    html! { section #quorum .card data-live {
+        h2 { "Quorum" }
+        @if let Some(poll) = &view.poll { (quorum_diagram::diagram(&poll.status, view.unresponsive.is_none())) }
+    } }
+}
+
+fn jobs_card(view: &ClusterView, limit: usize) -> Markup {
+    html! { section #jobs .card data-live {
+        h2 { "Running jobs" @if view.unresponsive.is_some() { " " span.hint { "last known" } } }
+        @if let Some(poll) = &view.poll { (running_jobs::list(poll, limit)) }
+    } }
 }
 
 /// Renders the cluster health summary, with the MDM's health reasons that no open alert covers.
@@ -79,76 +119,77 @@ fn health_summary(reading: &ClusterPoll, view: &ClusterView) -> Markup {
     };
     let is_alert = |object: &str| view.alerts.iter().any(|alert| alert.finding.object == object);
     let reasons = reading.status.reasons.iter().filter(|reason| !is_alert(&reason.object));
+    let symbol = match tone {
+        Tone::Good => CHECK,
+        Tone::Bad => CROSS,
+        Tone::Busy | Tone::Warning | Tone::Quiet => EXCLAMATION,
+    };
     html! {
         div class={ "answer " (tone.class()) } {
-            p.said { (said) }
-            ul { @for reason in reasons.take(8) {
-                li { (why::object_link(&reason.object)) ": " (reason.why) }
-            } }
+            svg viewBox="0 0 16 16" aria-hidden="true" { circle cx="8" cy="8" r="8" {} path d=(symbol) {} }
+            div {
+                p.said { (said) }
+                ul { @for reason in reasons.take(8) {
+                    li { (why::object_link(&reason.object)) ": " (prose(&reason.why)) }
+                } }
+            }
         }
     }
 }
 
 fn summary_cards(reading: &ClusterPoll, view: &ClusterView, trend: &[Point]) -> Markup {
     let status = &reading.status;
-    let up = status.members.iter().filter(|member| member.state == "up").count();
-    let lag = status.members.iter().map(|member| member.lag).max().unwrap_or(0);
     let count = |all: usize, well: usize, noun: &str, list: List| {
-        html! { a href=(list.path()) { (well) " of " (all) } " " (noun) }
+        html! { a.figure.warning[well < all] href=(list.path()) { (well) " of " (all) } " " (noun) }
     };
     let servers = reading.servers.iter().filter(|row| server_state(row) == "ACTIVE").count();
     let devices = || reading.servers.iter().flat_map(|row| &row.devices);
+    let in_service = devices().filter(|device| device.alive).count();
     let clients = reading.clients.iter().filter(|row| row.status == "ACTIVE").count();
     let full_at = status.writable_bytes.map_or(status.capacity_bytes, |left| status.used_bytes.saturating_add(left));
     let full_in = seconds_until_full(trend, full_at as f64);
     html! {
         dl.facts {
-            div {
-                dt { "Quorum" }
-                dd { (up) " of " (status.members.len()) " MDMs active" }
-                dd.hint {
-                    @if status.leader > 0 { "MDM " (status.leader) " is the leader, term " (status.term) } @else { "no known leader" }
-                    @if lag > LAG_THRESHOLD { ", the slowest follower is " (lag) " log entries behind" }
-                }
-            }
-            div {
+            div.card {
                 dt { "Capacity" }
-                dd { (bar(status.used_bytes, status.capacity_bytes)) " " (formatting::percent(status.used_bytes, status.capacity_bytes)) " % used" }
-                dd.hint {
-                    (formatting::size(status.used_bytes)) " of " (formatting::size(status.capacity_bytes)) ", excluding spare capacity"
+                dd {
+                    @let used = formatting::percent(status.used_bytes, status.capacity_bytes);
+                    a.figure href="/pools" { (used) " %" } " used"
+                }
+                dd { (bar(status.used_bytes, status.capacity_bytes)) }
+                dd.hint title="Spare capacity is excluded." {
+                    (formatting::size(status.used_bytes)) " of " (formatting::size(status.capacity_bytes))
                     @if let Some(left) = status.writable_bytes { "; " (formatting::size(left)) " left" }
-                    @if let Some(seconds) = full_in { "; full in " (formatting::duration(seconds * 1_000)) " at the current rate" }
-                }
-            }
-            div {
-                dt { "Rebuild" }
-                @for rebuild in reading.rebuilds.iter().take(3) {
-                    @let all = rebuild.groups_done + rebuild.groups_left;
-                    dd {
-                        progress max=(all.max(1)) value=(rebuild.groups_done) aria-label="placement groups done" {}
-                        " " a href="/rebuilds" { (rebuild.pool) } ": " (rebuild.kind) " " (rebuild.state) ", " (rebuild.groups_done) " of " (all) " placement groups"
-                    }
-                    dd.hint {
-                        @if let Some(rate) = rebuild.bytes_per_second { (formatting::size(rate)) " per second" }
-                        @if let Some(eta_ms) = rebuild.eta_ms { ", done in " (formatting::duration(eta_ms)) }
-                        @if !rebuild.waits_for.is_empty() { " waiting: " (rebuild.waits_for.join(", ")) }
+                    @if let Some(seconds) = full_in {
+                        "; full in " (formatting::duration(seconds * 1_000)) " at the current rate"
                     }
                 }
-                @if reading.rebuilds.is_empty() { dd { "None in progress" } dd.hint { "no replicas are being rebuilt or moved" } }
             }
-            div {
-                dt { "Inventory" }
-                dd { (count(reading.servers.len(), servers, "servers active", List::Servers)) }
-                dd { (count(devices().count(), devices().filter(|device| device.alive).count(), "devices in service", List::Devices)) }
-                dd { (count(reading.clients.len(), clients, "clients active", List::Clients)) }
+            div.card {
+                dt { "Servers" }
+                dd { (count(reading.servers.len(), servers, "active", List::Servers)) }
+                dd.hint { a href="/devices" { (in_service) " of " (devices().count()) " devices" } " in service" }
+            }
+            div.card {
+                dt { "Volumes" }
                 @if reading.has_map { dd {
-                    a href="/volumes" { (reading.volumes) } @if reading.volumes == 1 { " volume" } @else { " volumes" }
+                    a.figure href="/volumes" { (reading.volumes) }
+                    @if reading.volumes == 1 { " volume" } @else { " volumes" }
                     @if reading.snapshots > 0 { ", " (reading.snapshots) " snapshot" }
                     @if reading.snapshots > 1 { "s" }
                 } }
+                dd.hint { (formatting::size(status.provisioned_bytes)) " provisioned" }
+            }
+            div.card {
+                dt { "Clients" }
+                dd { (count(reading.clients.len(), clients, "active", List::Clients)) }
+                @let mappings: u64 = reading.clients.iter().map(|row| u64::from(row.volumes)).sum();
+                dd.hint { a href="/mappings" { (mappings) @if mappings == 1 { " mapping" } @else { " mappings" } } }
             }
         }
-        @if view.stats.io.unanswered > 0 { p.hint { (view.stats.io.unanswered) " clients did not report IO statistics; the charts omit them." } }
+        @if view.stats.io.unanswered > 0 {
+            p.hint { (view.stats.io.unanswered) " clients did not report IO statistics; the charts omit them." }
+        }
     }
 }
 
@@ -158,8 +199,10 @@ pub(crate) fn alert_cards(alerts: &[Alert], viewer: &Viewer) -> Markup {
         @for alert in alerts.iter().take(50) {
             article class={ "alert " (Tone::from_state(alert.finding.severity.as_str()).class()) } {
                 div {
-                    span class={ "state " (Tone::from_state(alert.finding.severity.as_str()).class()) } { (alert.finding.severity.as_str()) }
-                    " " strong { (why::object_link(&alert.finding.object)) } ": " (alert.finding.text)
+                    span class={ "state " (Tone::from_state(alert.finding.severity.as_str()).class()) } {
+                        (alert.finding.severity.as_str())
+                    }
+                    " " strong { (why::object_link(&alert.finding.object)) } ": " (prose(&alert.finding.text))
                     p.hint {
                         "since " (time(alert.raised_at_ms))
                         @if let Some((who, _)) = &alert.acknowledged { "; acknowledged by " (who) }
@@ -182,9 +225,13 @@ pub(crate) fn event_list(events: &[Event]) -> Markup {
     html! {
         ol.events { @for event in events.iter().rev() {
             li {
-                (time(event.at_ms)) " "
-                @if event.severity != "info" { span class={ "state " (Tone::from_state(&event.severity).class()) } { (event.severity) } " " }
-                strong { (event.object) } " " (event.what) " " span.hint { (event.who) }
+                (time(event.at_ms))
+                div {
+                    @if event.severity != "info" {
+                        span class={ "state " (Tone::from_state(&event.severity).class()) } { (event.severity) } " "
+                    }
+                    strong { (event.object) } " " (prose(&event.what)) " " span.hint { (event.who) }
+                }
             }
         } }
         @if events.is_empty() { p.hint { "No recent events." } }
@@ -193,13 +240,23 @@ pub(crate) fn event_list(events: &[Event]) -> Markup {
 
 fn busiest(view: &ClusterView) -> Markup {
     let busiest = &view.stats.io.busiest;
+    let peak = busiest.iter().map(|io| io.bytes_per_second as u64).max().unwrap_or(0);
     html! {
-        ol.busiest { @for io in busiest {
-            li {
-                a href={ "/volumes/" (percent_encode(&io.volume)) } { (io.volume) } " on " (io.sdc) ": "
-                (formatting::size(io.bytes_per_second as u64)) "/s, " (format!("{:.0}", io.reads_per_second + io.writes_per_second)) " requests/s"
-            }
-        } }
-        @if busiest.is_empty() { p.hint { "No volume has IO at the moment." } }
+        @if busiest.is_empty() {
+            p.card.idle { "No volume has IO at the moment." }
+        } @else {
+            ol.card.busiest { @for io in busiest {
+                li {
+                    a href={ "/volumes/" (percent_encode(&io.volume)) } { (io.volume) } " on " (io.sdc)
+                    svg aria-hidden="true" {
+                        rect width={ (formatting::percent(io.bytes_per_second as u64, peak)) "%" } {}
+                    }
+                    span.hint {
+                        (formatting::size(io.bytes_per_second as u64)) "/s, "
+                        (format!("{:.0}", io.reads_per_second + io.writes_per_second)) " requests/s"
+                    }
+                }
+            } }
+        }
     }
 }

@@ -11,7 +11,10 @@ use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{Cause, WhyRequest, insight_client::InsightClient};
 use serde::Deserialize;
 
-use super::layout::{self, Page};
+use super::{
+    layout::{self, Page},
+    prose::prose,
+};
 use crate::{
     cluster::{explain, mdm_read},
     formatting,
@@ -83,7 +86,7 @@ pub(crate) async fn render_explanation(viewer: &Viewer, object: &str) -> Result<
     Ok(html! {
         @for explanation in &explanations {
             p { strong { (explanation.object) } " is " span class={ "state " (Tone::from_state(&explanation.state).class()) } { (formatting::state(&explanation.state)) } }
-            ul { @for cause in explanation.causes.iter().take(MAX_CAUSES) { li { (cause.what) (since(cause)) } } }
+            ul { @for cause in explanation.causes.iter().take(MAX_CAUSES) { li { (prose(&cause.what)) (since(cause)) } } }
             @if explanation.causes.len() > MAX_CAUSES { p.hint { (explanation.causes.len() - MAX_CAUSES) " more causes" } }
         }
     })
