@@ -35,6 +35,8 @@ pub(crate) struct ClusterPoll {
     pub(crate) single_replica_pgs: BTreeMap<u32, usize>,
     /// Whether the cluster map has arrived; until then `volumes`, `snapshots` and `single_replica_pgs` are unknown.
     pub(crate) has_map: bool,
+    /// The cluster map, whose tables are shared and not copied; empty until it has arrived.
+    pub(crate) map: ClusterMap,
     /// The first record of the IO token audit log that breaks its hash chain; 0 if the chain is intact.
     pub(crate) audit_broken_at: u64,
     pub(crate) certificates: Certificates,
@@ -84,6 +86,7 @@ impl ClusterPoll {
         self.snapshots = map.volumes.values().filter(|volume| volume.layers.snapshot_of.is_some()).count();
         self.volumes = map.volumes.len() - self.snapshots;
         self.has_map = true;
+        self.map = map.clone();
         self.single_replica_pgs.clear();
         for group in map.pgs.values().filter(|group| group.in_sync.len() == 1) {
             *self.single_replica_pgs.entry(group.pg.pool.0).or_default() += 1;

@@ -135,7 +135,7 @@ mod tests {
             device_used_bytes: Arc::new(HashMap::from([(1, 7)])),
             ..ComponentStats::default()
         };
-        let current = crate::cluster::CurrentIo { iops: 3.0, bytes_per_second: 30.0 };
+        let current = CurrentIo { iops: 3.0, bytes_per_second: 30.0 };
         assert_eq!([1, 2, 3].map(|id| stats.current(Object::Volume(id))), [Some(current), None, None]);
         assert_eq!([1, 2].map(|id| stats.device_used_bytes(id)), [Some(7), None]);
     }

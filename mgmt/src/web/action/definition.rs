@@ -180,7 +180,6 @@ impl Action {
     }
 
     /// Returns the address of the page with this action's form for the object `name`.
-    #[allow(dead_code)]
     pub(crate) fn form_url(&self, name: &str) -> String {
         let query = self.fields.first().map(|field| format!("?{}={}", field.name, percent_encode(name)));
         format!("/do/{}{}", self.path, query.unwrap_or_default())

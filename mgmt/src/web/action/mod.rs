@@ -59,7 +59,6 @@ pub(crate) fn find(path: &str) -> Option<&'static Action> {
 }
 
 /// Returns the actions that the viewer may perform on a list's row in its present state, the destructive ones last.
-#[allow(dead_code)]
 pub(crate) fn actions_for(list: List, row: &[Cell], app: &App, viewer: &Viewer) -> Vec<&'static Action> {
     let name = row.first().map(Cell::text).unwrap_or_default();
     let subject = Subject::new(list, &name, row, app, viewer);

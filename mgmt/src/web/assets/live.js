@@ -12,7 +12,7 @@ function showTimes(part) {
 
 // Identifies a link, button or scroll region across refreshes: elements with equal keys are interchangeable.
 function elementKey(element) {
-  const form = element.form ? new URLSearchParams(new FormData(element.form)) : "";
+  const form = element.closest("form") ? new URLSearchParams(new FormData(element.closest("form"))) : "";
   return [element.tagName, element.getAttribute("href"), element.getAttribute("aria-label"), form].join(" ");
 }
 
@@ -36,7 +36,7 @@ function replace(old, now) {
 const live = (page) => [...page.querySelectorAll("[data-live][id]")];
 const names = (page) => live(page).map((part) => part.id).join();
 // A section is not refreshed while the user is typing, selecting or clicking in it.
-const isUsed = (part) => part.matches(":active") || (part.contains(document.activeElement) && document.activeElement.matches("input,select"));
+const isUsed = (part) => part.matches(":active") || (part.contains(document.activeElement) && document.activeElement.matches("input:not([type=checkbox]),select"));
 
 // Fetches the page again and updates its live sections. Forms are outside them, so typed input is kept.
 async function refresh() {
@@ -46,6 +46,7 @@ async function refresh() {
   if (!answer.ok) return;
   const page = new DOMParser().parseFromString(await answer.text(), "text/html");
   showTimes(page);
+  document.dispatchEvent(new CustomEvent("refreshing", { detail: page }));
   // The tab's title and icon show the cluster's health.
   document.title = page.title;
   const [icon, newIcon] = [document, page].map((one) => one.querySelector("link[rel=icon]"));

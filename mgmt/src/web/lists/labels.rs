@@ -1,4 +1,4 @@
-//! The labels of volumes, for the volume list.
+//! The labels of objects, for their lists.
 
 use std::collections::HashMap;
 
@@ -6,19 +6,31 @@ use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{EntityKind, ListPropertiesRequest, PropertiesRow, properties_client::PropertiesClient};
 use tonic::Code;
 
+use super::table::Cell;
 use crate::cluster::{Caller, mdm_read};
 
-/// Returns the sorted `key=value` labels by volume id: of the volume `name`, or of all volumes if it is empty.
-pub(super) async fn of_volumes(caller: &Caller, name: &str) -> Result<HashMap<u64, Vec<String>>, MdmError> {
-    let request = ListPropertiesRequest { stale: false, kind: EntityKind::Volume.into(), name: name.to_owned() };
-    let rows = match mdm_read!(caller, PropertiesClient.list(request)) {
-        Err(error) if error.code() == Some(Code::Unimplemented) => Vec::new(),
-        reply => reply?.rows,
-    };
-    let labels = |row: PropertiesRow| {
-        let mut labels: Vec<_> = row.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        labels.sort_unstable();
-        (row.id, labels)
-    };
-    Ok(rows.into_iter().map(labels).collect())
+/// The sorted `key=value` labels of the objects of one kind, by id.
+#[derive(Default)]
+pub(super) struct Labels(HashMap<u64, Vec<String>>);
+
+impl Labels {
+    /// Fetches the labels of the object `name`, or of all objects of the kind if it is empty.
+    pub(super) async fn fetch(caller: &Caller, kind: EntityKind, name: &str) -> Result<Self, MdmError> {
+        let request = ListPropertiesRequest { stale: false, kind: kind.into(), name: name.to_owned() };
+        let rows = match mdm_read!(caller, PropertiesClient.list(request)) {
+            // An older MDM has no labels, or none for this kind.
+            Err(error) if matches!(error.code(), Some(Code::Unimplemented | Code::InvalidArgument)) => Vec::new(),
+            reply => reply?.rows,
+        };
+        let labels = |row: PropertiesRow| {
+            let mut labels: Vec<_> = row.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+            labels.sort_unstable();
+            (row.id, labels)
+        };
+        Ok(Self(rows.into_iter().map(labels).collect()))
+    }
+
+    pub(super) fn cell(&self, id: impl Into<u64>) -> Cell {
+        Cell::Names(self.0.get(&id.into()).cloned().unwrap_or_default())
+    }
 }

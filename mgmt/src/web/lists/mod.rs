@@ -4,24 +4,29 @@
 pub(super) mod admin;
 pub(super) mod attachments;
 mod labels;
+pub(super) mod page_columns;
 pub(super) mod rows;
 pub(super) mod snapshot_schedules;
+mod storage_rows;
 pub(super) mod table;
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{
-    ClusterStatusRequest, LimitsRequest, ListBadTokensRequest, ListEventsRequest, ListKeysRequest, ListPgsRequest,
-    ListRebuildsRequest, ListRequest, ListTokensRequest, ListUsersRequest, UserRole, Volume, admin_client::AdminClient,
-    cluster_client::ClusterClient, insight_client::InsightClient, refused_tokens_client::RefusedTokensClient,
-    snapshots_client::SnapshotsClient, tokens_client::TokensClient, users_client::UsersClient, work_client::WorkClient,
+    ClusterStatusRequest, EntityKind, LimitsRequest, ListBadTokensRequest, ListEventsRequest, ListKeysRequest,
+    ListPgsRequest, ListRebuildsRequest, ListRequest, ListTokensRequest, ListUsersRequest, UserRole,
+    admin_client::AdminClient, cluster_client::ClusterClient, insight_client::InsightClient,
+    refused_tokens_client::RefusedTokensClient, snapshots_client::SnapshotsClient, tokens_client::TokensClient,
+    users_client::UsersClient, work_client::WorkClient,
 };
 
 use super::App;
 use crate::{cluster::mdm_read, login::Viewer};
+use labels::Labels;
 use rows::{
-    alert_row, client_names, client_row, device_row, event_row, job_row, key_row, limit_row, mapping_rows, member_row,
-    pg_row, pool_row, refused_token_row, server_row, servers_of_devices, token_row, user_row, volume_row,
+    alert_row, client_names, event_row, job_row, key_row, limit_row, mapping_rows, member_row, pg_row,
+    refused_token_row, servers_of_devices, token_row, user_row,
 };
+use storage_rows::RowBuilder;
 use table::{Column, Table};
 
 /// Row limits for the console's lists that grow without bound, such as events.
@@ -217,54 +222,11 @@ impl List {
 
     pub(crate) const fn columns(self) -> &'static [Column] {
         match self {
-            Self::Volumes => &[
-                ("name", "Name"),
-                ("size_bytes", "Size"),
-                ("pool", "Pool"),
-                ("mapped_to", "Mapped to"),
-                ("created_at", "Created"),
-                ("allocated_bytes", "Allocated"),
-                ("reclaimable_bytes", "Reclaimable"),
-                ("used", "Used"),
-                ("labels", "Labels"),
-            ],
-            Self::Pools => &[
-                ("name", "Name"),
-                ("state", "State"),
-                ("used_bytes", "Used"),
-                ("provisioned_bytes", "Provisioned"),
-                ("copies", "Copies"),
-                ("placement_groups", "PGs"),
-                ("capacity_bytes", "Capacity"),
-                ("writable_bytes", "Available"),
-            ],
-            Self::Servers => &[
-                ("name", "Name"),
-                ("state", "State"),
-                ("devices", "Devices"),
-                ("leads", "Primary PGs"),
-                ("in_sync", "In-sync replicas"),
-                ("joining", "Resyncing replicas"),
-                ("address", "Address"),
-                ("version", "Version"),
-            ],
-            Self::Devices => &[
-                ("id", "Device"),
-                ("state", "State"),
-                ("server", "Server"),
-                ("pool", "Pool"),
-                ("capacity_bytes", "Capacity"),
-                ("path", "Path"),
-                ("remark", "Details"),
-            ],
-            Self::Clients => &[
-                ("name", "Name"),
-                ("state", "State"),
-                ("volumes", "Volumes"),
-                ("approved", "Approved"),
-                ("address", "Address"),
-                ("version", "Version"),
-            ],
+            Self::Volumes => storage_rows::VOLUME_COLUMNS,
+            Self::Pools => storage_rows::POOL_COLUMNS,
+            Self::Servers => storage_rows::SERVER_COLUMNS,
+            Self::Devices => storage_rows::DEVICE_COLUMNS,
+            Self::Clients => storage_rows::CLIENT_COLUMNS,
             Self::Members => {
                 &[("mdm", "MDM"), ("role", "Role"), ("state", "State"), ("lag", "Lag"), ("address", "Address")]
             }
@@ -366,6 +328,7 @@ impl List {
         let view = app.monitor.view();
         let poll = view.poll.clone().unwrap_or_default();
         let mut warning = None;
+        let builder = |labels| RowBuilder::new(&poll, &view.stats, labels);
         let rows = match self {
             Self::Admin(list) => return list.table(caller).await,
             Self::Volumes => {
@@ -376,12 +339,8 @@ impl List {
                 volumes.retain(|volume| !ids.contains(&volume.snapshot_of));
                 let empty = volumes.iter().filter(|volume| volume.without_data).map(|volume| volume.name.as_str());
                 warning = pflex_common::display::safety_warnings::without_data(&empty.collect::<Vec<_>>());
-                let clients = client_names(&poll);
-                let mut labels = labels::of_volumes(caller, name).await?;
-                let row = |volume: &Volume| {
-                    volume_row(volume, labels.remove(&volume.id).unwrap_or_default(), &clients, &poll)
-                };
-                volumes.iter().map(row).collect()
+                let rows = builder(Labels::fetch(caller, EntityKind::Volume, name).await?);
+                volumes.iter().map(|volume| rows.volume(volume)).collect()
             }
             Self::Mappings => {
                 let volumes = mdm_read!(caller, AdminClient.list_volumes(list))?.volumes;
@@ -394,21 +353,25 @@ impl List {
             }
             Self::Pools => {
                 let pools = mdm_read!(caller, AdminClient.list_pools(list))?.pools;
-                pools.iter().filter_map(pool_row).collect()
+                let rows = builder(Labels::fetch(caller, EntityKind::Pool, name).await?);
+                pools.iter().filter_map(|pool| rows.pool(pool)).collect()
             }
             Self::Servers => {
                 let servers = mdm_read!(caller, AdminClient.list_sds(list))?.sds;
-                servers.iter().filter_map(server_row).collect()
+                let rows = builder(Labels::fetch(caller, EntityKind::Sds, name).await?);
+                servers.iter().filter_map(|server| rows.server(server)).collect()
             }
             Self::Devices => {
                 let servers = mdm_read!(caller, AdminClient.list_sds(ListRequest::default()))?.sds;
+                let rows = builder(Labels::fetch(caller, EntityKind::Device, "").await?);
                 let devices = servers.iter().flat_map(|row| row.devices.iter().map(move |device| (row, device)));
                 let wanted = devices.filter(|(_, device)| name.is_empty() || device.id.to_string() == name);
-                wanted.map(|(row, device)| device_row(row, device, &poll)).collect()
+                wanted.map(|(row, device)| rows.device(row, device)).collect()
             }
             Self::Clients => {
                 let clients = mdm_read!(caller, AdminClient.list_sdcs(list))?.sdcs;
-                clients.iter().filter_map(client_row).collect()
+                let rows = builder(Labels::fetch(caller, EntityKind::Sdc, name).await?);
+                clients.iter().filter_map(|client| rows.client(client)).collect()
             }
             Self::Members => {
                 let status = mdm_read!(caller, ClusterClient.status(ClusterStatusRequest::default()))?;
@@ -443,11 +406,11 @@ impl List {
                 let servers = servers_of_devices(&poll);
                 pgs.iter().map(|group| pg_row(group, &servers, &poll)).collect()
             }
-            Self::Schedules => mdm_read!(caller, SnapshotsClient.list_schedules(list))?
-                .schedules
-                .into_iter()
-                .map(snapshot_schedules::row)
-                .collect(),
+            Self::Schedules => {
+                let schedules = mdm_read!(caller, SnapshotsClient.list_schedules(list))?.schedules;
+                let labels = Labels::fetch(caller, EntityKind::Schedule, name).await?;
+                schedules.into_iter().map(|schedule| snapshot_schedules::row(schedule, &labels)).collect()
+            }
             Self::Limits => {
                 let limits = mdm_read!(caller, InsightClient.limits(LimitsRequest::default()))?.limits;
                 limits.iter().map(limit_row).collect()

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use pflex_proto::{
     auth::roles::Role,
     pb::{
-        Access, BadTokensRow, ClusterMember, Device, Event, KeyRow, Limit, Mapping, Pg, PoolRow, RebuildRow, SdcRow,
-        SdsRow, TokenRow, UserRole, UserRow, Volume,
+        Access, BadTokensRow, ClusterMember, Device, Event, KeyRow, Limit, Mapping, Pg, RebuildRow, SdsRow, TokenRow,
+        UserRole, UserRow, Volume,
     },
 };
 
@@ -16,11 +16,15 @@ use super::{
 };
 use crate::{alert::Alert, cluster::ClusterPoll, formatting};
 
-fn state(word: &str) -> Cell {
+pub(super) fn state(word: &str) -> Cell {
     Cell::State(word.to_owned(), Tone::from_state(word))
 }
 
-fn bytes_if_known(bytes: Option<u64>) -> Cell {
+pub(super) fn yes_or_no(truth: bool) -> Cell {
+    Cell::Text(if truth { "yes" } else { "no" }.to_owned())
+}
+
+pub(super) fn bytes_if_known(bytes: Option<u64>) -> Cell {
     bytes.map_or_else(|| Cell::Text(String::new()), Cell::Bytes)
 }
 
@@ -39,7 +43,7 @@ pub(crate) fn client_name(id: u32, poll: &ClusterPoll) -> String {
     clients.filter(|sdc| sdc.id == id).map(|sdc| sdc.name.clone()).next().unwrap_or_else(|| format!("#{id}"))
 }
 
-fn pool_name(id: u32, poll: &ClusterPoll) -> Cell {
+pub(super) fn pool_name(id: u32, poll: &ClusterPoll) -> Cell {
     let pools = poll.pools.iter().filter_map(|row| row.pool.as_ref());
     let name = pools.filter(|pool| pool.id == id).map(|pool| pool.name.as_str()).next();
     name.map_or_else(
@@ -53,31 +57,8 @@ pub(crate) fn client_names(poll: &ClusterPoll) -> HashMap<u32, &str> {
     poll.clients.iter().filter_map(|row| row.sdc.as_ref()).map(|sdc| (sdc.id, sdc.name.as_str())).collect()
 }
 
-fn client_of(mapping: &Mapping, clients: &HashMap<u32, &str>) -> String {
+pub(super) fn client_of(mapping: &Mapping, clients: &HashMap<u32, &str>) -> String {
     clients.get(&mapping.sdc_id).map_or_else(|| format!("#{}", mapping.sdc_id), |name| (*name).to_owned())
-}
-
-pub(crate) fn volume_row(
-    volume: &Volume,
-    labels: Vec<String>,
-    clients: &HashMap<u32, &str>,
-    poll: &ClusterPoll,
-) -> Vec<Cell> {
-    let mapped = volume.mappings.iter().map(|mapping| {
-        let read_only = if mapping.access() == Access::ReadOnly { " (read-only)" } else { "" };
-        client_of(mapping, clients) + read_only
-    });
-    vec![
-        link(List::Volumes, &volume.name),
-        Cell::Bytes(volume.size_bytes),
-        pool_name(volume.pool_id, poll),
-        Cell::Names(mapped.collect()),
-        Cell::Time(volume.created_at_ms),
-        bytes_if_known(volume.allocated_bytes),
-        bytes_if_known(volume.reclaimable_bytes),
-        volume.allocated_bytes.map_or_else(|| Cell::Text(String::new()), |used| Cell::Usage(used, volume.size_bytes)),
-        Cell::Names(labels),
-    ]
 }
 
 pub(crate) fn mapping_rows<'a>(
@@ -95,26 +76,6 @@ pub(crate) fn mapping_rows<'a>(
     })
 }
 
-pub(crate) fn pool_row(row: &PoolRow) -> Option<Vec<Cell>> {
-    let pool = row.pool.as_ref()?;
-    let word = match (row.pgs_unavailable, row.pgs_degraded) {
-        (0, 0) if row.pgs_unassigned > 0 => "unassigned",
-        (0, 0) => "ok",
-        (0, _) => "degraded",
-        _ => "unavailable",
-    };
-    Some(vec![
-        link(List::Pools, &pool.name),
-        state(word),
-        Cell::Usage(row.used_bytes, row.capacity_bytes),
-        Cell::Bytes(row.provisioned_bytes),
-        Cell::Number(pool.copies.into()),
-        Cell::Number(pool.pg_count.into()),
-        Cell::Bytes(row.capacity_bytes),
-        bytes_if_known(row.writable_bytes),
-    ])
-}
-
 /// Returns a server's state in one word; maintenance takes precedence over failure.
 pub(crate) fn server_state(row: &SdsRow) -> &str {
     match &row.sds {
@@ -128,21 +89,6 @@ pub(crate) fn server_state(row: &SdsRow) -> &str {
     }
 }
 
-pub(crate) fn server_row(row: &SdsRow) -> Option<Vec<Cell>> {
-    let sds = row.sds.as_ref()?;
-    let address = sds.addresses.as_ref().map(|addresses| addresses.data.clone()).unwrap_or_default();
-    Some(vec![
-        link(List::Servers, &sds.name),
-        state(server_state(row)),
-        Cell::Number(row.devices.len() as u64),
-        Cell::Number(row.pgs_primary.into()),
-        Cell::Number(row.pgs_in_sync.into()),
-        Cell::Number(row.pgs_joining.into()),
-        Cell::Text(address),
-        Cell::Text(row.component.as_ref().map(|component| component.version.clone()).unwrap_or_default()),
-    ])
-}
-
 pub(crate) fn device_state(device: &Device) -> &'static str {
     match (device.alive, device.draining_since_ms) {
         (false, _) => "lost",
@@ -150,33 +96,6 @@ pub(crate) fn device_state(device: &Device) -> &'static str {
         (true, None) if !device.slow.is_empty() => "slow",
         (true, None) => "in service",
     }
-}
-
-pub(crate) fn device_row(row: &SdsRow, device: &Device, poll: &ClusterPoll) -> Vec<Cell> {
-    let server = row.sds.as_ref().map(|sds| sds.name.as_str()).unwrap_or_default();
-    let remark = if device.refused.is_empty() { &device.slow } else { &device.refused };
-    vec![
-        link(List::Devices, &device.id.to_string()),
-        state(device_state(device)),
-        link(List::Servers, server),
-        pool_name(device.pool_id, poll),
-        Cell::Bytes(device.capacity_bytes),
-        Cell::Text(device.path.clone()),
-        Cell::Text(remark.clone()),
-    ]
-}
-
-pub(crate) fn client_row(row: &SdcRow) -> Option<Vec<Cell>> {
-    let sdc = row.sdc.as_ref()?;
-    let address = sdc.addresses.as_ref().map(|addresses| addresses.nbd.clone()).unwrap_or_default();
-    Some(vec![
-        link(List::Clients, &sdc.name),
-        state(&row.status),
-        Cell::Number(row.volumes.into()),
-        Cell::Text(if sdc.approved { "yes" } else { "no" }.to_owned()),
-        Cell::Text(address),
-        Cell::Text(row.component.as_ref().map(|component| component.version.clone()).unwrap_or_default()),
-    ])
 }
 
 pub(crate) fn job_row(job: &RebuildRow) -> Vec<Cell> {

@@ -4,6 +4,8 @@ use pflex_proto::pb::Schedule;
 
 use super::{
     List,
+    labels::Labels,
+    rows::yes_or_no,
     table::{Cell, Column, Tone},
 };
 use crate::{formatting, web::percent_encode};
@@ -19,10 +21,17 @@ pub(crate) const COLUMNS: &[Column] = &[
     ("next_at", "Next"),
     ("volumes", "Volumes"),
     ("failure", "Failure"),
+    ("paused", "Paused"),
+    ("secure", "Secure"),
+    ("labels", "Labels"),
 ];
 
-pub(crate) fn row(schedule: Schedule) -> Vec<Cell> {
-    let state = if schedule.failure.is_empty() { "ok" } else { "failing" };
+pub(super) fn row(schedule: Schedule, labels: &Labels) -> Vec<Cell> {
+    let state = match (schedule.paused, schedule.failure.is_empty()) {
+        (true, _) => "paused",
+        (false, true) => "ok",
+        (false, false) => "failing",
+    };
     let calendar = schedule.calendar.unwrap_or_default();
     let mut volumes: Vec<String> = schedule.volumes.into_values().collect();
     volumes.sort();
@@ -34,8 +43,11 @@ pub(crate) fn row(schedule: Schedule) -> Vec<Cell> {
         Cell::Text(calendar.on),
         Cell::Text(calendar.time_zone),
         Cell::Text(schedule.keep.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")),
-        Cell::Time(formatting::now_ms() + schedule.next_in_ms),
+        Cell::Time(if schedule.paused { 0 } else { formatting::now_ms() + schedule.next_in_ms }),
         Cell::Names(volumes),
         Cell::Text(schedule.failure),
+        yes_or_no(schedule.paused),
+        yes_or_no(schedule.secure),
+        labels.cell(schedule.id),
     ]
 }

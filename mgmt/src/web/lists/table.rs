@@ -10,9 +10,13 @@ use serde_json::{Map, Value, json};
 
 use crate::{formatting, web::percent_encode};
 
-const ROWS_PER_PAGE: usize = 100;
 /// Maximum names shown in an HTML cell. A volume may be mapped to a thousand clients.
 const MAX_NAMES: usize = 5;
+/// The percentages at which a usage bar warns, unless its object has its own.
+pub(super) const DEFAULT_THRESHOLDS: [u64; 2] = [80, 90];
+
+/// The key of the column that holds an object's `key=value` labels.
+pub(crate) const LABELS: &str = "labels";
 
 /// A cell of a console table. JSON and CSV get the raw value, HTML a formatted one.
 #[derive(Clone, PartialEq, Debug)]
@@ -30,6 +34,15 @@ pub(crate) enum Cell {
     Limit(u64, String),
     /// A table cell with capacity usage: used and total bytes.
     Usage(u64, u64),
+    /// A pool's used and total bytes, and the percentages at which it counts as filling and as nearly full.
+    PoolUsage(u64, u64, [u64; 2]),
+    /// A volume's allocated bytes and its size. A fully written volume is normal, so the bar never warns.
+    Allocated(u64, u64),
+    Percent(u64),
+    /// Current requests per second.
+    Iops(u64),
+    /// Current bytes per second.
+    Bandwidth(u64),
     /// A table cell with a timestamp in milliseconds since 1970; 0 is shown as "never".
     Time(u64),
     /// A table cell with a duration in milliseconds; `None` if it is unknown or unlimited.
@@ -82,26 +95,21 @@ pub(crate) struct Query {
 }
 
 impl Query {
-    fn is_descending(&self) -> bool {
+    pub(crate) fn is_descending(&self) -> bool {
         self.down == "1"
     }
 
-    fn page(&self) -> usize {
+    pub(crate) fn page(&self) -> usize {
         self.page.parse().unwrap_or(1).max(1)
     }
 
-    fn query_string(&self, sort: &str, down: bool, page: usize) -> String {
+    pub(crate) fn query_string(&self, sort: &str, down: bool, page: usize) -> String {
         format!("?q={}&sort={}&down={}&page={page}", percent_encode(&self.q), percent_encode(sort), u8::from(down))
     }
 }
 
 /// A console table column's key (in JSON, CSV and URLs) and its title.
 pub(crate) type Column = (&'static str, &'static str);
-
-/// Whether pages show a column; exports have all. A volume's `used` bar already shows its `allocated_bytes`.
-pub(crate) fn is_on_pages((key, _): &Column) -> bool {
-    *key != "allocated_bytes"
-}
 
 /// The columns and rows of one of the console's object lists.
 #[derive(Clone, Debug)]
@@ -116,7 +124,10 @@ impl Table {
     /// Filters and sorts the console table's rows by the URL's `query`, without paging.
     pub(crate) fn filter_and_sort(mut self, query: &Query) -> Self {
         let wanted = query.q.to_lowercase();
-        if !wanted.is_empty() {
+        let columns = self.columns;
+        if wanted.contains('=') && columns.iter().any(|(key, _)| *key == LABELS) {
+            self.rows.retain(|row| meets_conditions(columns, row, query.q.trim()));
+        } else if !wanted.is_empty() {
             self.rows.retain(|row| row.iter().any(|cell| cell.contains(&wanted)));
         }
         if let Some(column) = self.columns.iter().position(|(key, _)| *key == query.sort) {
@@ -140,55 +151,39 @@ impl Table {
         let rows = self.rows.iter().map(|row| row.iter().map(Cell::text));
         csv::render(self.columns.iter().map(|(key, _)| *key), rows, LineEnding::CrLf)
     }
+}
 
-    /// Renders one page of a filtered and sorted table, with paging links. `api` is the path of its JSON and CSV
-    /// exports.
-    pub(crate) fn markup(&self, query: &Query, api: &str) -> Markup {
-        let pages = self.rows.len().div_ceil(ROWS_PER_PAGE).max(1);
-        let page = query.page().min(pages);
-        let shown = self.rows.iter().skip((page - 1) * ROWS_PER_PAGE).take(ROWS_PER_PAGE);
-        let columns: Vec<_> = self.columns.iter().filter(|column| is_on_pages(column)).collect();
-        let file = |format: &str| {
-            format!("{api}{}&format={format}", query.query_string(&query.sort, query.is_descending(), 1))
-        };
-        html! {
-            div.scroll tabindex="0" role="region" aria-label="Table" {
-                table {
-                    thead { tr { @for (key, title) in columns.iter().copied() {
-                        @let sorted = *key == query.sort;
-                        @let order = if !sorted { "none" } else if query.is_descending() { "descending" } else { "ascending" };
-                        th scope="col" aria-sort=(order) {
-                            a href=(query.query_string(key, sorted && !query.is_descending(), 1)) { (title) }
-                        }
-                    } } }
-                    tbody {
-                        @for row in shown { tr { @for (column, cell) in self.columns.iter().zip(row) {
-                            @if is_on_pages(column) { (cell.markup()) }
-                        } } }
-                        @if self.rows.is_empty() { tr { td.empty colspan=(columns.len()) {
-                            @if query.q.is_empty() { "No entries." } @else { "No entries match “" (query.q) "”." }
-                        } } }
-                    }
-                }
+/// Whether a row meets all terms of a filter: `key=value` and `key!=value` compare a label or a column exactly, `key=`
+/// requires any value, and other words are searched for.
+fn meets_conditions(columns: &[Column], row: &[Cell], filter: &str) -> bool {
+    let cell = |wanted: &str| columns.iter().zip(row).find(|((key, _), _)| *key == wanted).map(|(_, cell)| cell);
+    let labels = if let Some(Cell::Names(labels)) = cell(LABELS) { labels.as_slice() } else { &[] };
+    let has = |key: &str, value: &str| {
+        let is_it = |found: &str| if value.is_empty() { !found.is_empty() } else { found == value };
+        labels.iter().filter_map(|label| label.split_once('=')).any(|label| label.0 == key && is_it(label.1))
+            || match cell(key) {
+                Some(Cell::Names(names)) => names.iter().any(|name| is_it(name)),
+                Some(Cell::State(word, _)) => is_it(word) || is_it(formatting::state(word)),
+                cell => cell.is_some_and(|cell| is_it(&cell.text())),
             }
-            p.table-foot {
-                span { (self.rows.len()) @if self.rows.len() == 1 { " row" } @else { " rows" } }
-                @if pages > 1 {
-                    @if page > 1 { a href=(query.query_string(&query.sort, query.is_descending(), page - 1)) { "Previous" } }
-                    span { "page " (page) " of " (pages) }
-                    @if page < pages { a href=(query.query_string(&query.sort, query.is_descending(), page + 1)) { "Next" } }
-                }
-                a href=(file("csv")) download { "CSV" }
-                a href=(file("json")) { "JSON" }
-            }
-        }
-    }
+    };
+    let holds = |term: &str| match term.split_once('=') {
+        Some((key, value)) => key.strip_suffix('!').map_or_else(|| has(key, value), |key| !has(key, value)),
+        None => row.iter().any(|cell| cell.contains(&term.to_lowercase())),
+    };
+    // A value may contain the characters that separate terms.
+    filter.split_once('=').is_some_and(|(key, value)| has(key, value))
+        || filter.split([' ', ',']).filter(|term| !term.is_empty()).all(holds)
 }
 
 impl Cell {
     /// Whether the table cell matches a lower-case search filter. A state matches by its API value and by its displayed
     /// label.
     fn contains(&self, filter: &str) -> bool {
+        // Rows must not come and go with their load.
+        if matches!(self, Self::Iops(_) | Self::Bandwidth(_)) {
+            return false;
+        }
         self.text().to_lowercase().contains(filter)
             || matches!(self, Self::State(word, _) if formatting::state(word).contains(filter))
     }
@@ -198,7 +193,8 @@ impl Cell {
             Self::Text(text) | Self::Link(text, _) | Self::State(text, _) => text.clone(),
             Self::Names(names) => names.join(", "),
             Self::Number(number) | Self::Bytes(number) | Self::Limit(number, _) => number.to_string(),
-            Self::Usage(part, _) => part.to_string(),
+            Self::Percent(number) | Self::Iops(number) | Self::Bandwidth(number) => number.to_string(),
+            Self::Usage(part, _) | Self::PoolUsage(part, ..) | Self::Allocated(part, _) => part.to_string(),
             Self::Time(0) => String::new(),
             Self::Time(ms) => formatting::time(*ms),
             Self::Duration(ms) => ms.map(|ms| ms.to_string()).unwrap_or_default(),
@@ -211,6 +207,8 @@ impl Cell {
             Self::Number(number) | Self::Bytes(number) | Self::Usage(number, _) | Self::Limit(number, _) => {
                 json!(number)
             }
+            Self::Percent(number) | Self::Iops(number) | Self::Bandwidth(number) => json!(number),
+            Self::PoolUsage(part, ..) | Self::Allocated(part, _) => json!(part),
             Self::Time(0) => Value::Null,
             Self::Time(_) => json!(self.text()),
             Self::Duration(ms) => json!(ms),
@@ -220,7 +218,9 @@ impl Cell {
     fn compare(&self, other: &Self) -> Ordering {
         let number = |cell: &Self| match cell {
             Self::Number(number) | Self::Bytes(number) | Self::Time(number) => Some(*number),
-            Self::Usage(part, whole) => Some(formatting::percent(*part, *whole)),
+            Self::Percent(number) | Self::Iops(number) | Self::Bandwidth(number) => Some(*number),
+            Self::Allocated(bytes, _) => Some(*bytes),
+            Self::Usage(part, whole) | Self::PoolUsage(part, whole, _) => Some(formatting::percent(*part, *whole)),
             Self::Duration(ms) => Some(ms.unwrap_or(u64::MAX)),
             Self::Limit(0, _) => Some(u64::MAX),
             Self::Limit(most, _) => Some(*most),
@@ -232,13 +232,15 @@ impl Cell {
         }
     }
 
-    pub(crate) fn markup(&self) -> Markup {
-        let class = match self {
-            Self::Number(_) | Self::Bytes(_) | Self::Limit(..) => "number",
-            Self::Usage(..) => "fill",
-            Self::Text(_) | Self::Link(..) | Self::State(..) | Self::Names(_) | Self::Time(_) | Self::Duration(_) => "",
-        };
-        html! { td class=(class) { (self.content()) } }
+    /// Returns the CSS class of the cell's `td`.
+    pub(crate) const fn class(&self) -> Option<&'static str> {
+        match self {
+            Self::Number(_) | Self::Bytes(_) | Self::Limit(..) => Some("number"),
+            Self::Percent(_) | Self::Iops(_) | Self::Bandwidth(_) => Some("number"),
+            Self::Usage(..) | Self::PoolUsage(..) | Self::Allocated(..) => Some("fill"),
+            Self::Link(..) => Some("name"),
+            Self::Text(_) | Self::State(..) | Self::Names(_) | Self::Time(_) | Self::Duration(_) => None,
+        }
     }
 
     /// Renders a console table cell's content as HTML.
@@ -256,7 +258,15 @@ impl Cell {
                 Self::Limit(0, _) => "no limit",
                 Self::Limit(_, written) => (written),
                 Self::Bytes(bytes) => (formatting::size(*bytes)),
-                Self::Usage(part, whole) => { (bar(*part, *whole)) " " (formatting::size(*part)) " of " (formatting::size(*whole)) },
+                Self::Usage(part, whole) => { (bar(*part, *whole)) " " (share(*part, *whole)) },
+                Self::PoolUsage(part, whole, thresholds) => {
+                    (meter(*part, *whole, Some(*thresholds))) " " (share(*part, *whole))
+                },
+                Self::Allocated(part, whole) => { (meter(*part, *whole, None)) " " (formatting::size(*part)) },
+                Self::Percent(percent) => { (percent) " %" },
+                Self::Iops(0) | Self::Bandwidth(0) => span.idle { "0" },
+                Self::Iops(iops) => (iops),
+                Self::Bandwidth(bytes) => { (formatting::size(*bytes)) "/s" },
                 Self::Time(0) => "never",
                 Self::Time(ms) => (time(*ms)),
                 Self::Duration(None) => "–",
@@ -274,8 +284,23 @@ pub(crate) fn time(ms: u64) -> Markup {
 
 /// Renders an HTML utilisation bar that shows `part` as a share of `whole`.
 pub(crate) fn bar(part: u64, whole: u64) -> Markup {
+    meter(part, whole, Some(DEFAULT_THRESHOLDS))
+}
+
+/// Renders a bar that changes its colour at the two percentages of `thresholds`.
+fn meter(part: u64, whole: u64, thresholds: Option<[u64; 2]>) -> Markup {
     let percent = formatting::percent(part, whole);
-    html! { meter min="0" max="100" low="80" high="90" optimum="0" value=(percent) aria-label="used" { (percent) " %" } }
+    // A meter takes its new colour only above a bound, and a pool its new state at the threshold.
+    let bound = |at: usize| thresholds.map(|thresholds| format!("{}.5", thresholds[at].saturating_sub(1)));
+    html! {
+        meter min="0" max="100" low=[bound(0)] high=[bound(1)] optimum="0" value=(percent) aria-label="used" {
+            (percent) " %"
+        }
+    }
+}
+
+fn share(part: u64, whole: u64) -> String {
+    format!("{} of {}", formatting::size(part), formatting::size(whole))
 }
 
 #[cfg(test)]
@@ -308,9 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn user_input_is_escaped_in_html_and_csv() {
-        let page = table().markup(&Query { q: "\"><script>".into(), ..Query::default() }, "/api").into_string();
-        assert!(page.contains("&lt;c&gt;") && !page.contains("<c>") && !page.contains("<script>"), "{page}");
+    fn user_input_is_escaped_in_csv() {
         assert_eq!(table().csv(), "name,size\r\nb,9\r\n'=a,10\r\n<c>,1\r\n");
         assert_eq!(table().json()[1], json!({"name": "=a", "size": 10}));
     }
@@ -342,10 +365,37 @@ mod tests {
     }
 
     #[test]
-    fn a_long_table_has_pages_and_one_beyond_the_last_is_the_last() {
-        let rows = (0..250).map(|n| vec![Cell::Number(n)]).collect();
-        let table = Table { warning: None, columns: &[("n", "N")], rows };
-        let page = table.markup(&Query { page: "99".into(), ..Query::default() }, "/api").into_string();
-        assert!(page.contains("page 3 of 3") && page.contains(">249<") && !page.contains(">199<"));
+    fn allocated_space_sorts_by_bytes_and_rates_do_not_match_a_filter() {
+        assert_eq!(Cell::Allocated(10, 1_000).compare(&Cell::Allocated(9, 10)), Ordering::Greater);
+        assert_eq!(Cell::Allocated(10, 1_000).json(), json!(10));
+        assert!(!Cell::Iops(17).contains("17") && Cell::Number(17).contains("17"));
+    }
+
+    #[test]
+    fn a_filter_with_conditions_matches_labels_and_columns_exactly() {
+        let row = |name: &str, pool: &str, labels: &[&str]| {
+            let labels = labels.iter().map(ToString::to_string).collect();
+            vec![Cell::Text(name.into()), Cell::Text(pool.into()), Cell::Names(labels)]
+        };
+        let rows = vec![
+            row("db", "fast", &["env=prod", "team=Data base"]),
+            row("web", "fast2", &["env=production"]),
+            row("tmp", "fast", &[]),
+        ];
+        let table = Table { warning: None, columns: &[("name", ""), ("pool", ""), ("labels", "")], rows };
+        for (q, expected) in [
+            ("env=prod", "db"),
+            ("env!=prod", "web tmp"),
+            ("env=", "db web"),
+            ("pool=fast", "db tmp"),
+            ("pool=fast, env!=prod", "tmp"),
+            ("env= WE", "web"),
+            ("team=Data base", "db"),
+            ("prod", "db web"),
+            ("=", ""),
+        ] {
+            let found = table.clone().filter_and_sort(&Query { q: q.into(), ..Query::default() }).rows;
+            assert_eq!(found.iter().map(|row| row[0].text()).collect::<Vec<_>>().join(" "), expected, "{q}");
+        }
     }
 }

@@ -23,7 +23,7 @@ struct Route {
     content: fn() -> Value,
 }
 
-const OTHER_ROUTES: [Route; 8] = [
+const OTHER_ROUTES: [Route; 9] = [
     Route {
         path: "/api/v1/status",
         id: "getStatus",

@@ -115,8 +115,10 @@ fn column(collection: Collection, key: &str) -> Value {
         | (Collection::List(List::Schedules), "volumes") => text(),
         (Collection::List(List::Events), "at") | (_, "protected_until") => nullable(time()),
         (_, "eta" | "valid_for") => described(nullable(integer()), "milliseconds; null if unknown or unlimited"),
+        (_, "health" | "fullness" | "paused" | "secure") => text(),
         (_, "allocated_bytes" | "reclaimable_bytes" | "writable_bytes" | "bytes_per_second")
-        | (Collection::List(List::Volumes), "used") => {
+        | (_, "iops" | "filling_percent" | "nearly_full_percent")
+        | (Collection::List(List::Servers | List::Devices), "used_bytes") => {
             json!({"anyOf": [integer(), {"type": "string", "maxLength": 0}], "description": "empty while unknown"})
         }
         _ if key.ends_with("_at") => nullable(time()),

@@ -3,48 +3,45 @@
 use maud::{Markup, html};
 use pflex_common::mdm::MdmError;
 
+use super::{list_table::ListTable, row_menu::RowMenu};
 use crate::{
     login::Viewer,
     web::{
         App,
-        lists::{
-            List,
-            table::{Column, Table, is_on_pages},
-        },
+        lists::{List, table::Cell},
         percent_encode,
     },
 };
 
-/// Maximum rows on an object's page; a link leads to the full list.
-const MAX_ROWS: usize = 100;
+/// Maximum rows on an object's page, so that its events stay within reach; a link leads to the full list.
+const MAX_ROWS: usize = 25;
 
 /// Renders the contents of the object `name` of `list`; `None` for kinds of object that contain nothing.
 pub(crate) async fn section(list: List, name: &str, app: &App, viewer: &Viewer) -> Option<Result<Markup, MdmError>> {
-    let (contents, owner_key) = match list {
+    let (list, without) = match list {
         List::Servers => (List::Devices, "server"),
         List::Pools => (List::Volumes, "pool"),
         _ => return None,
     };
-    Some(contents.table(app, viewer, "").await.map(|table| render(contents, &table, owner_key, name)))
+    Some(list.table(app, viewer, "").await.map(|table| {
+        let menu = |row: &[Cell]| RowMenu::of_row(list, row, app, viewer);
+        render(&ListTable { list, without, is_selectable: false, menu: &menu }, table.rows, name)
+    }))
 }
 
-/// Renders the rows whose column `owner_key` is `owner`, without that column.
-fn render(list: List, table: &Table, owner_key: &str, owner: &str) -> Markup {
-    let at = table.columns.iter().position(|(key, _)| *key == owner_key);
-    let rows: Vec<_> = table.rows.iter().filter(|row| at.is_some_and(|at| row[at].text() == owner)).collect();
-    let is_shown = |column: &Column| column.0 != owner_key && is_on_pages(column);
+/// Renders the rows that have `owner` in the column that the table leaves out.
+fn render(table: &ListTable<'_>, mut rows: Vec<Vec<Cell>>, owner: &str) -> Markup {
+    let list = table.list;
+    let at = list.columns().iter().position(|(key, _)| *key == table.without);
+    rows.retain(|row| at.is_some_and(|at| row[at].text() == owner));
+    let filter = percent_encode(&format!("{}={owner}", table.without));
     html! {
         h2 { (list.title()) }
         @if rows.is_empty() { p.hint { "No " (list.title().to_lowercase()) "." } } @else {
-            div.scroll tabindex="0" role="region" aria-label=(list.title()) { table {
-                thead { tr { @for column in table.columns { @if is_shown(column) { th scope="col" { (column.1) } } } } }
-                tbody { @for row in rows.iter().take(MAX_ROWS) { tr {
-                    @for (column, cell) in table.columns.iter().zip(*row) { @if is_shown(column) { (cell.markup()) } }
-                } } }
-            } }
+            (table.table(&rows[..rows.len().min(MAX_ROWS)], None))
         }
         @if rows.len() > MAX_ROWS {
-            p.hint { a href={ (list.path()) "?q=" (percent_encode(owner)) } { (rows.len() - MAX_ROWS) " more" } }
+            p.hint { a href={ (list.path()) "?q=" (filter) } { (rows.len() - MAX_ROWS) " more" } }
         }
     }
 }
@@ -52,16 +49,20 @@ fn render(list: List, table: &Table, owner_key: &str, owner: &str) -> Markup {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::web::lists::table::Cell;
 
     #[test]
     fn only_the_first_rows_of_the_owner_are_shown() {
-        let row = |n: u64| vec![Cell::Number(n), Cell::Text(if n == 0 { "fast2" } else { "fast" }.into())];
-        let table =
-            Table { columns: &[("name", "Name"), ("pool", "Pool")], rows: (0..104).map(row).collect(), warning: None };
-        let page = render(List::Volumes, &table, "pool", "fast").into_string();
-        assert!(page.contains(">100<") && !page.contains(">0<") && !page.contains(">101<"), "{page}");
-        assert!(page.contains("href=\"/volumes?q=fast\">3 more") && !page.contains("Pool"), "{page}");
-        assert!(render(List::Volumes, &table, "pool", "slow").into_string().contains("No volumes."));
+        let list = List::Volumes;
+        let row = |n: u64| {
+            let mut row = vec![Cell::Text(if n == 0 { "fast2" } else { "fast" }.into()); list.columns().len()];
+            row[0] = Cell::Number(n);
+            row
+        };
+        let table = ListTable { list, without: "pool", is_selectable: false, menu: &|_| RowMenu::default() };
+        let page = |pool| render(&table, (0..29).map(row).collect(), pool).into_string();
+        let fast = page("fast");
+        assert!(fast.contains(">25<") && !fast.contains(">0<") && !fast.contains(">26<"), "{fast}");
+        assert!(fast.contains("href=\"/volumes?q=pool%3Dfast\">3 more") && !fast.contains("Pool"), "{fast}");
+        assert!(page("slow").contains("No volumes."));
     }
 }

@@ -12,7 +12,9 @@ use pflex_proto::pb::{AuditTokensRequest, UserRole, tokens_client::TokensClient}
 use super::{
     form_submission::mdm_error_page,
     layout::{self, Page},
+    list_table::ListTable,
     overview::{alert_cards, cluster_page_without_leader, list_picture},
+    row_menu::RowMenu,
 };
 use crate::{
     cluster::{explain, mdm_read},
@@ -20,7 +22,11 @@ use crate::{
     web::{
         App,
         action::{FormLocation, forms},
-        lists::{List, table},
+        bulk,
+        lists::{
+            List,
+            table::{self, Cell},
+        },
     },
 };
 
@@ -45,10 +51,18 @@ pub(crate) async fn list(
     } else {
         None
     };
+    let bar = bulk::bar(list, &viewer);
+    let rows = {
+        let menu = |row: &[Cell]| RowMenu::of_row(list, row, &app, &viewer);
+        ListTable { list, without: "", is_selectable: bar.is_some(), menu: &menu }.page(&table.rows, &query)
+    };
+    let has_labels = list.columns().iter().any(|(key, _)| *key == table::LABELS);
     let body = html! {
         h1 { (list.title()) }
         @if !list.related().is_empty() {
-            p { @for other in list.related() { a href=(other.path()) { (other.title()) } " " } }
+            nav.related aria-label="Related pages" { @for other in list.related() {
+                @if viewer.has_role(other.role()) { a href=(other.path()) { (other.title()) } }
+            } }
         }
         (list_picture(list, &view))
         @if let Some(told) = &told { p.hint {
@@ -68,10 +82,15 @@ pub(crate) async fn list(
         form.filter method="get" role="search" {
             input type="hidden" name="sort" value=(query.sort);
             input type="hidden" name="down" value=(query.down);
-            label { "Filter" input type="search" name="q" value=(query.q) autocomplete="off"; }
+            label {
+                "Filter"
+                input type="search" name="q" value=(query.q) autocomplete="off" autocapitalize="off"
+                    placeholder=[has_labels.then_some("text or key=value")];
+            }
             button.plain { "Apply" }
         }
-        section #rows data-live { (table.markup(&query, &format!("/api/v1{}", list.path()))) }
+        @if let Some(bar) = bar { (bar) }
+        section #rows data-live { (rows) }
     };
     layout::page(&app, &viewer, Page { title: list.title(), menu_path: list.path(), body })
 }

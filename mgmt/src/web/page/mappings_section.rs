@@ -4,7 +4,7 @@ use maud::{Markup, html};
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{Access, ListRequest, Mapping, admin_client::AdminClient};
 
-use super::attachments_section;
+use super::{attachments_section, row_menu::RowMenu};
 use crate::{
     cluster::{Attachments, ClusterPoll, mdm_read},
     formatting,
@@ -51,28 +51,38 @@ pub(crate) async fn section(
         let its = mappings.filter(|(_, mapping)| Some(mapping.sdc_id) == id);
         its.map(|(volume, mapping)| (link(List::Volumes, &volume.name), volume, mapping)).collect()
     };
+    let menus: Vec<_> = rows
+        .iter()
+        .take(MAX_ROWS)
+        .map(|(_, volume, mapping)| {
+            let client = client_name(mapping.sdc_id, known);
+            (RowMenu::of_mapping(&volume.name, &client, viewer), format!("{} on {client}", volume.name))
+        })
+        .collect();
+    let has_menus = menus.iter().any(|(menu, _)| !menu.is_empty());
     Some(Ok(html! {
         h2 { (title) }
         @if rows.is_empty() { p.hint { "No mappings." } } @else {
-            div.scroll tabindex="0" role="region" aria-label=(title) { table {
+            div.list { div.scroll tabindex="0" role="region" aria-label=(title) { table {
                 thead { tr {
                     @for title in ["Name", "Access", "Limits", "NBD address"] { th scope="col" { (title) } }
+                    @if has_menus { (RowMenu::heading()) }
                 } }
-                tbody { @for (name, volume, mapping) in rows.iter().take(MAX_ROWS) {
+                tbody { @for ((name, volume, mapping), (menu, both)) in rows.iter().zip(&menus) {
                     tr {
-                        td { (name) } td { (access(mapping)) } td { (limits(mapping)) }
+                        td.name { (name) }
+                        td data-title="Access" { (access(mapping)) }
+                        td data-title="Limits" { (limits(mapping)) }
                         @let uri = nbd_uri(&volume.name, mapping, known);
-                        td { @if let Some(uri) = uri { code { (uri) } } @else { "none" } }
+                        td data-title="NBD address" { @if let Some(uri) = uri { code { (uri) } } @else { "none" } }
+                        @if has_menus { (menu.cell(both)) }
                     }
                 } }
-            } }
+            } } }
         }
         @if rows.len() > MAX_ROWS { p.hint { (rows.len() - MAX_ROWS) " more" } }
-        @if list == List::Volumes && !rows.is_empty() { p.hint {
-            "For a block device, run " code { "sudo pflex volume attach " (name) } " on the client's host. "
-            "A loopback address works only on that host; a client with TLS needs " code { "nbds://" } "."
-        } }
-        (attachments_section::section(own_column, &attachments::rows(scope, &volumes, reported, known)))
+        @let attached = attachments::rows(scope, &volumes, reported, known);
+        @if !rows.is_empty() || !attached.is_empty() { (attachments_section::section(own_column, &attached)) }
     }))
 }
 

@@ -9,27 +9,29 @@ use axum::{
 };
 use maud::{Markup, html};
 use pflex_common::mdm::MdmError;
-use pflex_proto::pb::{ListEventsRequest, insight_client::InsightClient};
+use pflex_proto::pb::{
+    ListEventsRequest, ListRequest, UserRole, admin_client::AdminClient, insight_client::InsightClient,
+};
 
 use super::{
     charts::{self, RangeQuery},
-    contents_section,
+    connect_section, contents_section,
     form_submission::mdm_error_page,
     layout::{self, Page},
-    mappings_section,
+    list_table, mappings_section, move_section,
     overview::event_list,
     snapshots_section,
     why::render_explanation,
 };
 use crate::{
-    cluster::{explain, mdm_read},
+    cluster::{ClusterPoll, explain, mdm_read},
     login::Viewer,
     web::{
         App,
         action::{FormLocation, forms},
         lists::{
-            List,
-            table::{Cell, is_on_pages},
+            List, page_columns,
+            table::{Cell, Column, LABELS},
         },
     },
 };
@@ -57,21 +59,30 @@ pub(crate) async fn object(
     let view = app.monitor.view();
     let known = view.poll.clone().unwrap_or_default();
     let mappings = mappings_section::section(list, &name, &viewer, &known, &view.stats.io.attachments).await;
-    let snapshots = if list == List::Volumes { Some(snapshots_section::fetch(&name, &viewer).await) } else { None };
+    let volume = match list {
+        List::Volumes => match volume_sections(&name, &viewer, &known).await {
+            Ok(sections) => sections,
+            Err(error) => return mdm_error_page(&error),
+        },
+        _ => None,
+    };
     let contents = contents_section::section(list, &name, &app, &viewer).await;
     let body = html! {
         p.crumbs { a href=(list.path()) { (list.title()) } }
         h1 { (name) }
         section #facts data-live {
-            dl { @for (column, cell) in table.columns.iter().zip(row).skip(1) {
-                @if is_on_pages(column) { div { dt { (column.1) } dd { (fact(column.0, cell)) } } }
-            } }
+            dl {
+                @for at in page_columns::in_facts(list) { (fact(list, table.columns[at], &row[at])) }
+                @if let Some(volume) = &volume { (volume.facts) }
+            }
+            @if let Some(volume) = &volume { (volume.moving) }
         }
         (forms(FormLocation::Object(list), &name, row, &app, &viewer).await)
         (charts::section(list, &name, &app, &viewer, &range).await)
         @if let Some(contents) = contents { section #contents data-live { (or_error(contents)) } }
+        @if let Some(volume) = &volume { section #connect data-live { (volume.connect) } }
         @if let Some(mappings) = mappings { section #mappings data-live { (or_error(mappings)) } }
-        @if let Some(found) = snapshots { section #snapshots data-live { (or_error(found.map(snapshots_section::table))) } }
+        @if let Some(volume) = &volume { section #snapshots data-live { (volume.tree) } }
         h2 { "Health details" }
         section #why data-live { (or_error(render_explanation(&viewer, &object).await)) }
         h2 { "Recent events" }
@@ -80,13 +91,37 @@ pub(crate) async fn object(
     layout::page(&app, &viewer, Page { title: &name, menu_path: list.path(), body })
 }
 
-/// Renders one property. Labels are shown in full, because no other page has those that a list cuts off.
-fn fact(key: &str, cell: &Cell) -> Markup {
-    match cell {
+/// The parts that only a volume's page has.
+struct VolumeSections {
+    facts: Markup,
+    moving: Markup,
+    connect: Markup,
+    tree: Markup,
+}
+
+async fn volume_sections(name: &str, viewer: &Viewer, poll: &ClusterPoll) -> Result<Option<VolumeSections>, MdmError> {
+    let request = ListRequest { stale: false, name: name.to_owned() };
+    let Some(volume) = mdm_read!(viewer.caller, AdminClient.list_volumes(request))?.volumes.pop() else {
+        return Ok(None);
+    };
+    let (facts, tree) = match snapshots_section::render(&volume, viewer, poll).await {
+        Ok(tree) => (tree.facts, tree.section),
+        Err(error) => (html! {}, or_error(Err(error))),
+    };
+    let moving = move_section::section(name, viewer).await.unwrap_or_default();
+    let connect = connect_section::section(&volume, poll, viewer.has_role(UserRole::Operator));
+    Ok(Some(VolumeSections { facts, moving, connect, tree }))
+}
+
+/// Renders one property, unless it has no value. Labels are shown in full, because a list cuts them off.
+fn fact(list: List, (key, title): Column, cell: &Cell) -> Markup {
+    let value = match cell {
+        Cell::Text(text) if text.is_empty() => return html! {},
         Cell::Names(names) if names.is_empty() => html! { "none" },
-        _ if key == "labels" => html! { (cell.text()) },
+        Cell::Names(labels) if key == LABELS => list_table::labels(list, labels, usize::MAX),
         _ => cell.content(),
-    }
+    };
+    html! { div { dt { (title) } dd { (value) } } }
 }
 
 /// Renders a page section whose MDM call failed as an error message, so that the rest of the page still shows.
