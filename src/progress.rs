@@ -3,14 +3,21 @@
 //! A bar is redrawn only when its owner updates it. A timer would keep erasing the password prompt of
 //! `pflex volume export | ssh`.
 
-use std::{fmt, time::Duration};
+use std::{
+    fmt, io,
+    time::{Duration, Instant},
+};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressState, ProgressStyle};
 use pflex_common::display::escape;
+use rustix::{
+    fs::{FlockOperation, fcntl_lock},
+    io::Errno,
+};
 
 use crate::units::{format_duration, format_size};
 
-const REDRAWS_PER_SECOND: u8 = 5;
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 /// The first replies arrive in a burst, so an earlier rate would be far too high.
 const RATE_DELAY: Duration = Duration::from_secs(1);
 
@@ -26,16 +33,17 @@ pub(crate) struct Progress {
     bar: ProgressBar,
     unit: Unit,
     is_started: bool,
+    updated_at: Option<Instant>,
 }
 
 impl Progress {
     /// Creates a bar, which appears with the first [`Self::set`].
     pub(crate) fn new(verb: &'static str, unit: Unit) -> Self {
-        let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr_with_hz(REDRAWS_PER_SECOND))
+        let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr())
             .with_style(style(unit, false))
             .with_prefix(verb)
             .with_finish(ProgressFinish::AndClear);
-        Self { bar, unit, is_started: false }
+        Self { bar, unit, is_started: false, updated_at: None }
     }
 
     /// Whether the bar is drawn. If not, callers skip the requests that only the bar needs.
@@ -45,7 +53,11 @@ impl Progress {
 
     /// Shows the amount done. A total below that amount was a wrong estimate and is left out.
     pub(crate) fn set(&mut self, done: u64, total: Option<u64>) {
-        if !self.is_visible() {
+        if !self.is_visible() || self.updated_at.is_some_and(|at| at.elapsed() < REDRAW_INTERVAL) {
+            return;
+        }
+        self.updated_at = Some(Instant::now());
+        if !self.is_started && !claim_terminal() {
             return;
         }
         let total = total.filter(|total| *total > 0 && *total >= done);
@@ -70,10 +82,19 @@ impl Progress {
 
     /// Shows `details` after the figures, and each reason why the work is blocked on a line below the bar.
     pub(crate) fn describe(&self, details: &[String], blockers: &[String]) {
+        if !self.is_started {
+            return;
+        }
         let details = details.iter().map(|detail| format!(", {}", escape::line(detail)));
         let blockers = blockers.iter().filter(|why| !why.is_empty()).map(|why| format!("\n  {}", escape::line(why)));
         self.bar.set_message(details.chain(blockers).collect::<String>());
     }
+}
+
+/// Returns false while another process draws bars on this terminal, as in `pflex volume export | pflex volume import`.
+/// The lock lasts until exit. It is a POSIX lock, because a pipeline shares the open file that `flock` would lock.
+fn claim_terminal() -> bool {
+    !matches!(fcntl_lock(io::stderr(), FlockOperation::NonBlockingLockExclusive), Err(Errno::AGAIN | Errno::ACCESS))
 }
 
 fn style(unit: Unit, has_total: bool) -> ProgressStyle {

@@ -105,8 +105,17 @@ fn a_cluster_is_created_used_crashed_restarted_and_wiped() {
     );
     assert_eq!(waits[0]["waits_for"], serde_json::json!([words]), "{waits}");
     assert!(cluster.run("status", &[]).stdout.windows(8).any(|part| part == b"rebuild:"));
+    let late = cluster.run("rebuild show default --wait --timeout 2s", &[]);
+    assert!(late.status.code() == Some(7) && stderr(&late).contains("PGs left"), "{late:?}");
+    cluster.expect(3, "rebuild show nowhere --wait");
+    for (verb, paused) in [("pause", true), ("resume", false)] {
+        let policies = cluster.json(&format!("rebuild {verb} --pool default -o json"));
+        assert!(policies[0]["pool"] == "default" && policies[0]["paused"] == paused, "{policies}");
+        assert_eq!(cluster.json("rebuild policy -o json"), policies);
+    }
     cluster.up(0);
-    let done = cluster.wait_for_json("rebuild show default", |row| row["state"] == "done");
+    let done = cluster.json("rebuild show default --wait --timeout 2m -o json");
+    assert_eq!(done["state"], "done");
     assert_eq!((&done["id"], &done["groups_left"]), (&waits[0]["id"], &serde_json::json!(0)), "{done}");
     assert_eq!(done["groups_done"], waits[0]["groups_left"], "{done}");
     cluster.expect(3, "rebuild list --pool nowhere");

@@ -76,6 +76,10 @@ fn a_move_goes_on_when_its_target_a_source_and_the_leader_are_killed() {
     let _third = under_io(&cluster, || {
         cluster.expect(0, "volume move demo --pool other");
         wait_for_json(&cluster, "volume move demo --status", |row| row["trouble"].is_string());
+        let listed = &cluster.json("volume moves -o json")[0];
+        assert!(listed["name"] == "demo" && listed["kind"] == "move" && listed["moving_to"] == "other", "{listed}");
+        let top = cluster.expect(0, "top --count 1 --interval 500ms");
+        assert!(top.contains("move of demo to pool other"), "{top}");
         cluster.expect(4, "snapshot delete demo@a --yes");
         let third = cluster.start_daemon("sds3");
         cluster.kill(&format!("mdm{}", cluster.json("cluster status -o json")["leader"]));

@@ -15,7 +15,7 @@ use crate::{
 const TIB: u64 = 1 << 40;
 
 /// Returns the offsets and lengths of the data extents of a volume, by NBD block status.
-fn data_extents(cluster: &Cluster, name: &str) -> Vec<(u64, u64)> {
+pub(crate) fn data_extents(cluster: &Cluster, name: &str) -> Vec<(u64, u64)> {
     attach(cluster, name);
     let uri = format!("nbd://{}/{name}", cluster.at(8005));
     let map = Command::new("nbdinfo").args(["--json", "--map", &uri]).output().unwrap();

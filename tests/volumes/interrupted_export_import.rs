@@ -19,11 +19,11 @@ use crate::{
 };
 
 /// A command whose input and output are pipes, so that it runs until the test serves them.
-struct Running(Child);
+pub(crate) struct Running(Child);
 
 impl Running {
     /// Starts a `pflex` command. The shell code in `shell` runs first, in the same process.
-    fn start(cluster: &Cluster, shell: &str, words: &str) -> Self {
+    pub(crate) fn start(cluster: &Cluster, shell: &str, words: &str) -> Self {
         let mut command = Command::new("/usr/bin/env");
         command.args(["--default-signal=HUP", "/bin/sh", "-c", &format!("{shell}\nexec \"$0\" {words}")]);
         command.arg(env!("CARGO_BIN_EXE_pflex")).env_clear().env("HOME", cluster.dir().parent().unwrap());
@@ -47,16 +47,21 @@ impl Running {
         import
     }
 
-    fn feed(&mut self, bytes: &[u8]) {
+    pub(crate) fn feed(&mut self, bytes: &[u8]) {
         self.0.stdin.as_mut().unwrap().write_all(bytes).unwrap();
     }
 
-    fn signal(&self, signal: Signal) {
+    pub(crate) fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.0), signal).unwrap();
     }
 
+    /// Waits for the command to exit while its input stays open, and returns its status.
+    pub(crate) fn exit_status(mut self) -> Option<i32> {
+        eventually("the command exits", || self.0.try_wait().unwrap()).code()
+    }
+
     /// Lets the background `pflex` export or import run to its end, and returns whether it succeeded.
-    fn finish(mut self) -> bool {
+    pub(crate) fn finish(mut self) -> bool {
         drop(self.0.stdin.take());
         std::io::copy(self.0.stdout.as_mut().unwrap(), &mut std::io::sink()).unwrap();
         self.0.wait().unwrap().success()
@@ -139,9 +144,9 @@ fn an_import_leaves_a_running_one_alone_and_replaces_a_killed_one() {
     cluster.expect(0, &format!("volume import b {}", file.display()));
 
     // This import blocks, because its input stays open without further data.
-    let mut hung_up = Running::import(&cluster, "c", &stream);
+    let hung_up = Running::import(&cluster, "c", &stream);
     hung_up.signal(Signal::HUP);
-    assert_eq!(eventually("the import exits", || hung_up.0.try_wait().unwrap()).code(), Some(1));
+    assert_eq!(hung_up.exit_status(), Some(1));
     let mut volumes: Vec<_> = cluster.expect(0, "volume list -o name").lines().map(str::to_owned).collect();
     volumes.sort();
     assert_eq!(volumes, ["a", "b", "demo"]);
@@ -173,9 +178,9 @@ fn an_import_goes_on_when_its_access_token_is_replaced() {
 fn exports_share_a_mapping_and_a_signal_ends_it() {
     let cluster = with_snapshots(&["a"]);
     for signal in [Signal::HUP, Signal::INT, Signal::TERM] {
-        let mut export = Running::export(&cluster, "", "demo@a");
+        let export = Running::export(&cluster, "", "demo@a");
         export.signal(signal);
-        assert_eq!(eventually("the export exits", || export.0.try_wait().unwrap()).code(), Some(1));
+        assert_eq!(export.exit_status(), Some(1));
         assert!(!is_mapped(&cluster, "demo@a"), "{signal:?}");
     }
     let (first, under_nohup) =

@@ -14,6 +14,7 @@ mod interrupted_export_import;
 #[path = "../kit/mod.rs"]
 mod kit;
 mod random_operations;
+mod raw_images;
 mod recovery_from_mdm_loss;
 mod schedules;
 mod size_and_time_input;

@@ -141,6 +141,40 @@ fn a_calendar_is_checked_shown_and_kept_by_other_changes() {
 }
 
 #[test]
+fn schedule_states_pool_thresholds_and_the_cluster_name_are_changed_and_shown() {
+    let cluster = Cluster::start_with(SMALL);
+    let fields = |words: &str, keys: &[&str]| -> Value {
+        let row = cluster.json(&format!("{words} -o json"));
+        keys.iter().map(|key| row.get(key).unwrap().clone()).collect()
+    };
+    cluster.expect(0, "schedule create s --every 1h --keep 2");
+    let paused = fields("schedule pause s", &["state", "paused", "next_at"]);
+    assert_eq!(paused, json!(["paused", true, null]));
+    assert_eq!(fields("schedule rename s t", &["name", "paused"]), json!(["t", true]));
+    cluster.expect(3, "schedule resume s");
+    assert_eq!(fields("schedule resume t", &["state", "paused"]), json!(["ok", false]));
+    refused(&cluster, 2, "schedule secure t", "--yes");
+    assert_eq!(fields("schedule show t", &["secure"]), json!([false]));
+    assert_eq!(fields("schedule secure t --yes", &["secure"]), json!([true]));
+
+    let levels = ["filling_percent", "nearly_full_percent"];
+    assert_eq!(fields("pool show default", &levels), json!([80, 90]));
+    assert_eq!(fields("pool set-thresholds default --filling 60 --nearly-full 75%", &levels), json!([60, 75]));
+    assert_eq!(fields("pool set-thresholds default --nearly-full default", &levels), json!([60, 90]));
+    refused(&cluster, 2, "pool set-thresholds default --filling 0", "from 1 to 100");
+
+    assert_eq!(fields("status", &["name"]), json!([null]));
+    for words in ["cluster rename production", "status", "cluster status"] {
+        assert_eq!(fields(words, &["name"]), json!(["production"]), "{words}");
+    }
+    for words in ["status", "top --count 1 --interval 500ms"] {
+        assert!(cluster.expect(0, words).contains("production"), "{words}");
+    }
+    assert!(cluster.run("cluster rename", &[""]).status.success());
+    assert_eq!(fields("status", &["name"]), json!([null]));
+}
+
+#[test]
 fn a_deleted_volume_returns_under_its_name_from_its_protected_snapshot() {
     let cluster = Cluster::start_with(SMALL);
     cluster.expect(0, "volume create db --size 8MiB");

@@ -29,7 +29,7 @@ use pflex_proto::{
     ids::ClusterId,
     pb::{
         ClusterMember, ClusterStatus, ClusterStatusRequest, RemoveNodeRequest, RotateSecretRequest, SecretKeyState,
-        SnapshotRequest, TransferLeaderRequest, cluster_client::ClusterClient,
+        SetClusterNameRequest, SnapshotRequest, TransferLeaderRequest, cluster_client::ClusterClient,
     },
 };
 
@@ -52,6 +52,12 @@ pub(super) enum Verb {
     Status {
         #[command(flatten)]
         view: ViewArgs,
+    },
+    /// Set the name that `pflex status`, `pflex top` and the console show for the cluster.
+    #[command(after_help = "Example:\n  pflex cluster rename production")]
+    Rename {
+        /// The new name; '' removes it.
+        name: String,
     },
     /// Create a cluster: with one MDM that others join, or from a configuration that lists all MDMs.
     #[command(
@@ -301,7 +307,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 // Scripts read the output of `cluster status`, so its default format is JSON.
                 match env.format(Format::Json) {
                     Format::Table | Format::Wide => {
-                        output::print(&Document::One(summary(&status)), Format::Table)?;
+                        output::print(&Document::One(with_name(summary(&status), &status)), Format::Table)?;
                         output::write_out("\n")?;
                         let members = status.members.iter().map(member_record).collect();
                         output::print(&Document::List("members", members), Format::Table)?;
@@ -312,11 +318,18 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                         )
                     }
                     format @ (Format::Json | Format::Yaml | Format::Csv | Format::Name) => {
-                        output::print(&Document::One(record(&status)), format)
+                        output::print(&Document::One(with_name(record(&status), &status)), format)
                     }
                 }
             })
             .await
+        }
+        Verb::Rename { name } => {
+            let request = SetClusterNameRequest { request: None, name };
+            mdm_write!(session, "rename the cluster", ClusterClient.set_name(request))?;
+            let status = fetch_status(&session, Freshness::Linearizable).await?;
+            let record = Record::new(&status.name).column("cluster_id", "CLUSTER", cluster_id(&status));
+            env.print(&Document::One(with_name(record, &status)))
         }
         Verb::Snapshot => {
             let session = env.session()?;
@@ -391,6 +404,11 @@ fn summary(status: &ClusterStatus) -> Record {
         .hidden("generation", status.cluster_generation)
         .hidden("recovering", status.recovering)
         .hidden("awaited_sds", Value::List(status.awaited_sds.iter().map(|name| Value::from(name.as_str())).collect()))
+}
+
+/// Appends the cluster's name, which comes last so that the CSV columns of earlier releases keep their places.
+pub(super) fn with_name(record: Record, status: &ClusterStatus) -> Record {
+    record.column("name", "NAME", Some(&status.name).filter(|name| !name.is_empty()))
 }
 
 /// The output of `cluster status`. Scripts depend on its keys.

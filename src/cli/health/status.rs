@@ -70,7 +70,7 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<Exit, Failure> {
                     output::write_styled(&text)
                 }
                 format @ (Format::Json | Format::Yaml | Format::Csv | Format::Name) => {
-                    output::print(&Document::One(record(&status, &io)), format)
+                    output::print(&Document::One(cluster::with_name(record(&status, &io), &status)), format)
                 }
             }
         })
@@ -171,7 +171,8 @@ fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colou
         }
         None => format!("no leader known in term {}", status.term),
     };
-    line("cluster", format!("{}, revision {}", cluster::cluster_id(status), status.revision));
+    let name = if status.name.is_empty() { String::new() } else { format!("{}, ", status.name) };
+    line("cluster", format!("{name}{}, revision {}", cluster::cluster_id(status), status.revision));
     line("quorum", format!("{up} of {} members up; {leader}", status.members.len()));
     let never_seen = |server: &&Sds| {
         let mut rows = status.components.iter().filter(|row| row.kind() == ComponentKind::Sds);

@@ -7,6 +7,7 @@ pub(super) mod rebuild_progress;
 pub(super) mod rebuild_status_and_rate;
 pub(super) mod scrub;
 pub(super) mod set_copies;
+mod thresholds;
 
 use clap::{Subcommand, ValueEnum};
 use pflex_proto::pb::{
@@ -114,6 +115,15 @@ pub(super) enum Verb {
         #[command(flatten)]
         how: set_copies::Args,
     },
+    /// Set the fill levels at which a pool is reported. `pflex pool show` shows those in effect.
+    #[command(after_help = "Examples:\n  pflex pool set-thresholds fast --filling 60 --nearly-full 75\n  \
+                            pflex pool set-thresholds fast --filling default --nearly-full default")]
+    SetThresholds {
+        #[arg(add = NameKind::Pools.candidates())]
+        name: String,
+        #[command(flatten)]
+        levels: thresholds::Args,
+    },
     /// Move replicas so that each device holds its fair share. Automatic while the setting rebalance.auto is 1.
     #[command(
         after_help = "A few placement groups move at a time (setting rebalance.groups_per_device), and redundancy\n\
@@ -189,6 +199,10 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             set_copies::run(env, &session, &name, how).await?;
             generic_subcommands::print::<Pools>(env, &session, &name).await
         }
+        Verb::SetThresholds { name, levels } => {
+            thresholds::run(&session, &name, levels).await?;
+            generic_subcommands::print::<Pools>(env, &session, &name).await
+        }
         Verb::Rebalance { name, how } => rebalance::run(env, &session, &name, &how).await,
         Verb::Scrub { name, wait } => {
             scrub::run(env, &session, &name, wait).await?;
@@ -241,7 +255,11 @@ fn record(row: &PoolRow, domains: &Names) -> Record {
         .column("pgs_unavailable", "UNAVAILABLE", row.pgs_unavailable)
         .wide("pgs_unassigned", "UNASSIGNED", row.pgs_unassigned)
         .wide("devices_to_follow", "DEVICES TO SPLIT", row.devices_to_follow);
+    // An MDM of release 0.3.0 does not report the thresholds.
+    let threshold = |percent: u32| Some(percent).filter(|percent| *percent > 0);
     scrub::columns(record, row.scrub.as_ref())
+        .detail("filling_percent", "FILLING AT %", threshold(row.filling_percent))
+        .detail("nearly_full_percent", "NEARLY FULL AT %", threshold(row.nearly_full_percent))
 }
 
 #[cfg(test)]

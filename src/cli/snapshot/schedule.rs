@@ -6,8 +6,8 @@ use clap::Subcommand;
 use pflex_common::monotonic_and_log_time::wall_ms;
 use pflex_mdm::state::model;
 use pflex_proto::pb::{
-    AssignScheduleRequest, Calendar, DeleteRequest, DeleteScheduleRequest, EntityKind, ListRequest, Schedule,
-    SchedulePreview, SetScheduleRequest, snapshots_client::SnapshotsClient,
+    AssignScheduleRequest, Calendar, ChangeScheduleRequest, DeleteRequest, DeleteScheduleRequest, EntityKind,
+    ListRequest, Schedule, SchedulePreview, SetScheduleRequest, snapshots_client::SnapshotsClient,
 };
 
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
             watch_and_stale_flags::ViewArgs,
         },
     },
-    confirm::{ConfirmArgs, run_confirmed},
+    confirm::{ConfirmArgs, confirm_local, run_confirmed},
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Record, Value},
@@ -92,6 +92,34 @@ pub(crate) enum Verb {
         name: String,
         #[command(flatten)]
         view: ViewArgs,
+    },
+    /// Rename a schedule. Existing snapshots keep their names.
+    #[command(after_help = "Example:\n  pflex schedule rename hourly databases")]
+    Rename {
+        #[arg(add = NameKind::Schedules.candidates())]
+        name: String,
+        new_name: String,
+    },
+    /// Pause a schedule: it neither takes nor deletes snapshots until `resume`.
+    #[command(after_help = "Example:\n  pflex schedule pause hourly")]
+    Pause {
+        #[arg(add = NameKind::Schedules.candidates())]
+        name: String,
+    },
+    /// Resume a paused schedule.
+    #[command(after_help = "Example:\n  pflex schedule resume hourly")]
+    Resume {
+        #[arg(add = NameKind::Schedules.candidates())]
+        name: String,
+    },
+    /// Protect a schedule's future snapshots from deletion until they expire. This cannot be undone.
+    #[command(after_help = "Example:\n  pflex schedule secure nightly --yes")]
+    Secure {
+        #[arg(add = NameKind::Schedules.candidates())]
+        name: String,
+        /// Do not ask for confirmation.
+        #[arg(long)]
+        yes: bool,
     },
     /// Assign volumes to a schedule, replacing their current one. All its volumes are snapshotted at the same instant.
     #[command(after_help = "Example:\n  pflex schedule assign hourly db wal")]
@@ -181,6 +209,18 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             }
             name
         }
+        Verb::Rename { name, new_name } => {
+            change(&session, "rename", &name, |request| request.new_name = Some(new_name)).await?
+        }
+        Verb::Pause { name } => change(&session, "pause", &name, |request| request.paused = Some(true)).await?,
+        Verb::Resume { name } => change(&session, "resume", &name, |request| request.paused = Some(false)).await?,
+        Verb::Secure { name, yes } => {
+            find(&session, &name).await?;
+            let action =
+                format!("secure schedule {name} permanently, so that its new snapshots cannot be deleted early");
+            confirm_local(ConfirmArgs { yes, dry_run: false }, &action, &name)?;
+            change(&session, "secure", &name, |request| request.secure = Some(true)).await?
+        }
         Verb::Assign { name, volumes } => {
             assign(&session, &name, volumes).await?;
             name
@@ -193,6 +233,18 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
     };
     generic_subcommands::print::<Schedules>(env, &session, &changed).await
+}
+
+/// Sends the change that `fill` describes, and returns the schedule's name afterwards.
+async fn change(
+    session: &Session,
+    verb: &str,
+    name: &str,
+    fill: impl FnOnce(&mut ChangeScheduleRequest),
+) -> Result<String, Failure> {
+    let mut request = ChangeScheduleRequest { schedule: name.to_owned(), ..Default::default() };
+    fill(&mut request);
+    Ok(mdm_write!(session, &format!("{verb} schedule {name}"), SnapshotsClient.change_schedule(request))?.name)
 }
 
 /// Changes a snapshot schedule and returns whether it did. Only a change that deletes snapshots must be confirmed.
@@ -301,18 +353,25 @@ fn record(schedule: Schedule) -> Record {
     volumes.sort();
     let Calendar { at, on, time_zone } = schedule.calendar.unwrap_or_default();
     let unless_empty = |text: String| Some(text).filter(|text| !text.is_empty());
+    let state = match (schedule.paused, schedule.failure.is_empty()) {
+        (true, _) => "paused",
+        (false, true) => "ok",
+        (false, false) => "failing",
+    };
     Record::new(&schedule.name)
         .column("name", "NAME", &schedule.name)
         .wide("id", "ID", schedule.id)
         .column("every_minutes", "EVERY (MINUTES)", schedule.every_minutes)
         .column("keep", "KEEP", schedule.keep)
-        .column("next_at", "NEXT", Value::Time(wall_ms() + schedule.next_in_ms))
+        .column("next_at", "NEXT", (!schedule.paused).then(|| Value::Time(wall_ms() + schedule.next_in_ms)))
         .column("volumes", "VOLUMES", volumes)
         .column("at", "AT", unless_empty(at))
         .column("on", "ON", unless_empty(on))
         .column("time_zone", "TIME ZONE", unless_empty(time_zone))
-        .column("state", "STATE", if schedule.failure.is_empty() { "ok" } else { "failing" })
+        .column("state", "STATE", state)
         .detail("failure", "FAILURE", unless_empty(schedule.failure))
+        .hidden("paused", schedule.paused)
+        .column("secure", "SECURE", schedule.secure)
 }
 
 fn parse_minutes(text: &str) -> Result<u32, String> {

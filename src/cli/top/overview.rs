@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use pflex_common::display::format_ms;
 use pflex_proto::pb::{
-    ClusterStatus, Component, ComponentKind, ListRebuildsRequest, PoolRow, Reason, RebuildRow,
+    ClusterStatus, Component, ComponentKind, ListRebuildsRequest, PoolRow, Reason, RebuildRow, ShowMoveReply,
     admin_client::AdminClient, work_client::WorkClient,
 };
 use tokio::sync::watch;
 
 use super::rates::Kind;
 use crate::{
-    cli::{cluster, shared::id_to_name_lookup::list_all},
+    cli::{cluster, shared::id_to_name_lookup::list_all, volume::move_and_flatten},
     error::Failure,
     mdm_client::{Freshness, Session, mdm_read},
     units::format_size,
@@ -24,6 +24,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Overview {
+    /// Empty for an unnamed cluster.
+    pub(super) cluster_name: String,
     pub(super) health: String,
     pub(super) reasons: Vec<Reason>,
     pub(super) jobs: Vec<Job>,
@@ -32,13 +34,26 @@ pub(super) struct Overview {
     pub(super) error: Option<String>,
 }
 
-/// An unfinished rebuild, drain, rebalance or scrub.
+/// An unfinished rebuild, drain, rebalance, scrub, move or flatten.
 #[derive(Clone, Debug)]
 pub(super) struct Job {
     pub(super) kind: String,
+    /// For a move, the destination.
     pub(super) pool: String,
+    pub(super) volume: Option<String>,
     pub(super) state: String,
     pub(super) progress: String,
+}
+
+impl Job {
+    pub(super) fn describe(&self) -> String {
+        let Self { kind, pool, volume, state, progress } = self;
+        match volume {
+            Some(volume) if kind == "move" => format!("move of {volume} to pool {pool}: {progress}"),
+            Some(volume) => format!("{kind} of {volume}: {progress}"),
+            None => format!("{kind} of pool {pool} is {state}: {progress}"),
+        }
+    }
 }
 
 /// A server or client, with the address of its management port.
@@ -55,7 +70,11 @@ pub(super) async fn fetch(session: &Session) -> Result<Overview, Failure> {
     let request = ListRebuildsRequest { stale: false, pool: String::new(), unfinished: true };
     let rebuilds = mdm_read!(session, "list rebuilds", fresh, WorkClient.list_rebuilds(request))?.rebuilds;
     let pools = mdm_read!(session, "list pools", fresh, AdminClient.list_pools(list_all(fresh)))?.pools;
-    Ok(overview(status, &rebuilds, &pools))
+    let moves = match move_and_flatten::running_moves(session).await {
+        Err(failure) if failure.is_unimplemented() => Vec::new(),
+        moves => moves?,
+    };
+    Ok(overview(status, &rebuilds, &pools, &moves))
 }
 
 /// Keeps the published overview current. Never returns.
@@ -65,6 +84,7 @@ pub(super) async fn follow(session: &Session, interval: Duration, publish: watch
         // Twice per long interval, so that a report never carries the health from before its interval.
         tokio::time::sleep((interval / 2).max(MIN_POLL_INTERVAL)).await;
         let next = fetch(&session).await.unwrap_or_else(|failure| Overview {
+            cluster_name: publish.borrow().cluster_name.clone(),
             health: "unknown".to_owned(),
             processes: publish.borrow().processes.clone(),
             error: Some(failure.without_remedy()),
@@ -74,11 +94,13 @@ pub(super) async fn follow(session: &Session, interval: Duration, publish: watch
     }
 }
 
-fn overview(status: ClusterStatus, rebuilds: &[RebuildRow], pools: &[PoolRow]) -> Overview {
+fn overview(status: ClusterStatus, rebuilds: &[RebuildRow], pools: &[PoolRow], moves: &[ShowMoveReply]) -> Overview {
+    let jobs = rebuilds.iter().map(rebuild_job).chain(moves.iter().filter_map(move_job));
     Overview {
+        cluster_name: status.name,
         health: status.health,
         reasons: status.reasons,
-        jobs: rebuilds.iter().map(rebuild_job).chain(pools.iter().filter_map(scrub_job)).collect(),
+        jobs: jobs.chain(pools.iter().filter_map(scrub_job)).collect(),
         processes: status.components.into_iter().filter_map(process).collect(),
         error: None,
     }
@@ -99,7 +121,24 @@ fn rebuild_job(row: &RebuildRow) -> Job {
     parts.extend(row.eta_ms.map(|ms| format!("{} left", format_ms(ms))));
     parts.extend(row.waits_for.first().cloned());
     let kind = if row.kind.is_empty() { "rebuild" } else { &row.kind };
-    Job { kind: kind.to_owned(), pool: row.pool.clone(), state: row.state.clone(), progress: parts.join(", ") }
+    Job {
+        kind: kind.to_owned(),
+        pool: row.pool.clone(),
+        volume: None,
+        state: row.state.clone(),
+        progress: parts.join(", "),
+    }
+}
+
+fn move_job(row: &ShowMoveReply) -> Option<Job> {
+    let moving = row.moving.as_ref()?;
+    Some(Job {
+        kind: move_and_flatten::kind(&row.pool, moving).to_owned(),
+        pool: moving.to_pool.clone(),
+        volume: Some(row.volume.as_ref()?.name.clone()),
+        state: if moving.trouble.is_empty() { "running" } else { "waiting" }.to_owned(),
+        progress: move_and_flatten::progress(moving),
+    })
 }
 
 fn scrub_job(row: &PoolRow) -> Option<Job> {
@@ -107,6 +146,7 @@ fn scrub_job(row: &PoolRow) -> Option<Job> {
     Some(Job {
         kind: "scrub".to_owned(),
         pool: row.pool.as_ref()?.name.clone(),
+        volume: None,
         state: "running".to_owned(),
         progress: format!("{} chunks compared", scrub.chunks),
     })
@@ -114,15 +154,16 @@ fn scrub_job(row: &PoolRow) -> Option<Job> {
 
 #[cfg(test)]
 mod tests {
-    use pflex_proto::pb::{Pool, PoolScrub};
+    use pflex_proto::pb::{Pool, PoolScrub, TreeMoveStatus, Volume};
 
     use super::*;
 
     #[test]
-    fn jobs_are_the_rebuilds_and_the_unfinished_scrubs() {
+    fn jobs_are_the_rebuilds_the_moves_and_the_unfinished_scrubs() {
         let drain = RebuildRow {
             kind: "drain".into(),
             pool: "fast".into(),
+            state: "running".into(),
             groups_done: 24,
             groups_left: 40,
             bytes_per_second: Some(1 << 20),
@@ -133,8 +174,19 @@ mod tests {
             scrub: Some(PoolScrub { chunks: 7, ended_at_ms, ..PoolScrub::default() }),
             ..PoolRow::default()
         };
-        let jobs = overview(ClusterStatus::default(), &[drain], &[pool("fast", Some(1)), pool("slow", None)]).jobs;
-        let jobs: Vec<_> = jobs.iter().map(|job| format!("{} {}: {}", job.kind, job.pool, job.progress)).collect();
-        assert_eq!(jobs, ["drain fast: 24 of 64 PGs done, 1 MiB/s", "scrub slow: 7 chunks compared"]);
+        let moves = ["slow", "fast"].map(|to_pool| ShowMoveReply {
+            volume: Some(Volume { name: "db".into(), ..Volume::default() }),
+            pool: "fast".into(),
+            moving: Some(TreeMoveStatus { to_pool: to_pool.into(), round: 1, ..TreeMoveStatus::default() }),
+        });
+        let pools = [pool("fast", Some(1)), pool("slow", None)];
+        let jobs = overview(ClusterStatus::default(), &[drain], &pools, &moves).jobs;
+        let expected = [
+            "drain of pool fast is running: 24 of 64 PGs done, 1 MiB/s",
+            "move of db to pool slow: 0 B copied, round 1",
+            "flatten of db: 0 B copied, round 1",
+            "scrub of pool slow is running: 7 chunks compared",
+        ];
+        assert_eq!(jobs.iter().map(Job::describe).collect::<Vec<_>>(), expected);
     }
 }

@@ -68,14 +68,7 @@ impl Flow {
     fn add(&mut self, other: &Self) {
         self.iops += other.iops;
         self.bytes_per_second += other.bytes_per_second;
-        self.latency.sum_us += other.latency.sum_us;
-        let buckets = &mut self.latency.buckets;
-        for &(bound_us, count) in &other.latency.buckets {
-            match buckets.binary_search_by_key(&bound_us, |bucket| bucket.0) {
-                Ok(index) => buckets[index].1 += count,
-                Err(index) => buckets.insert(index, (bound_us, count)),
-            }
-        }
+        self.latency = Snapshot::merge([std::mem::take(&mut self.latency), other.latency.clone()]);
     }
 }
 
@@ -135,10 +128,7 @@ struct Counters {
 
 impl Counters {
     fn new(requests: u64, bytes: u64, latencies: &[Latency], operation: &str) -> Self {
-        let latency = latencies.iter().find(|latency| latency.of == operation).map(|latency| Snapshot {
-            sum_us: latency.sum_us,
-            buckets: latency.buckets.iter().map(|bucket| (bucket.most_us, bucket.count)).collect(),
-        });
+        let latency = latencies.iter().find(|latency| latency.of == operation).map(Snapshot::from);
         Self { requests, bytes, latency: latency.unwrap_or_default() }
     }
 

@@ -44,12 +44,14 @@ fn record(report: &Report, view: View) -> Record {
         .reasons
         .iter()
         .map(|reason| texts([("object", &reason.object), ("severity", &reason.severity), ("why", &reason.why)]));
-    let jobs = overview.jobs.iter().map(|Job { kind, pool, state, progress }| {
-        texts([("kind", kind), ("pool", pool), ("state", state), ("progress", progress)])
+    let jobs = overview.jobs.iter().map(|Job { kind, pool, volume, state, progress }| {
+        let job = Record::new(kind).hidden("kind", kind).hidden("pool", pool).hidden("volume", volume.clone());
+        job.hidden("state", state).hidden("progress", progress).value()
     });
     let rows = view.rows(&report.loads);
     Record::new("top")
         .hidden("sampled_at", Value::Time(report.at_ms))
+        .hidden("cluster_name", Some(&overview.cluster_name).filter(|name| !name.is_empty()))
         .hidden("health", &overview.health)
         .hidden("reasons", Value::List(reasons.collect()))
         .hidden("jobs", Value::List(jobs.collect()))

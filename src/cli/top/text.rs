@@ -5,6 +5,7 @@ use pflex_common::display::escape;
 
 use super::{
     Report,
+    overview::Job,
     rates::Load,
     view::{By, Column, Row, View},
 };
@@ -79,8 +80,10 @@ fn header(report: &Report) -> Vec<String> {
     let clients = View { by: By::Client, sort: Column::Name, reversed: false };
     clients.rows(&report.loads).iter().for_each(|(_, load)| total.add(load));
     let [iops, read, written] = [Column::Iops, Column::ReadBandwidth, Column::WriteBandwidth].map(|c| cell(c, &total));
+    let name = &overview.cluster_name;
+    let cluster = if name.is_empty() { String::new() } else { format!("  in cluster {name}") };
     let mut lines = vec![
-        format!("health:  {}  at {}", overview.health, format_time(report.at_ms)),
+        format!("health:  {}{cluster}  at {}", overview.health, format_time(report.at_ms)),
         format!("clients: {iops} IOPS, {read} read, {written} written"),
     ];
     lines.extend(warnings(report).iter().map(|warning| format!("missing: {warning}")));
@@ -90,9 +93,8 @@ fn header(report: &Report) -> Vec<String> {
             lines.push(format!("{label:<9}and {} more; see {command}", items.len() - MAX_HEADER_ITEMS));
         }
     };
-    let jobs =
-        overview.jobs.iter().map(|job| format!("{} of pool {} is {}: {}", job.kind, job.pool, job.state, job.progress));
-    list("job:", jobs.collect(), "`pflex rebuild list` and `pflex pool list -o wide`");
+    let jobs = overview.jobs.iter().map(Job::describe).collect();
+    list("job:", jobs, "`pflex top --count 1 -o yaml`");
     let reasons = overview.reasons.iter().map(|reason| format!("{}: {}", reason.object, reason.why));
     list("reason:", reasons.collect(), "`pflex status`");
     lines

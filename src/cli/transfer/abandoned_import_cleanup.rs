@@ -56,14 +56,14 @@ pub(super) async fn yield_to_earlier(session: &Session, name: &str, own: &Volume
     earlier.map_or(Ok(()), |volume| Err(already_running(name, &volume)))
 }
 
-/// Deletes an import's temporary volume with its mappings and snapshots, unless another import has done so.
+/// Deletes the temporary volume of an import or benchmark with its mappings and snapshots, unless it is already gone.
 pub(in crate::cli) async fn discard(session: &Session, id: u64) -> Result<(), Failure> {
     let delete = async {
         let Some(volume) = find(session, id).await? else { return Ok(()) };
         let show = pb::ShowMoveRequest { volume: by_id(id) };
         if mdm_read!(
             session,
-            "check whether the import's temporary volume is being flattened",
+            "check whether the temporary volume is being flattened",
             FRESH,
             RelocationClient.show_move(show)
         )?
@@ -78,7 +78,7 @@ pub(in crate::cli) async fn discard(session: &Session, id: u64) -> Result<(), Fa
         }
         let snapshots = snapshot::list(session, FRESH, &by_id(id), None).await?.iter().map(|it| by_id(it.id)).collect();
         let request = pb::DeleteSnapshotsRequest { snapshots, ..Default::default() };
-        mdm_write!(session, "delete imported snapshots", SnapshotsClient.delete(request))?;
+        mdm_write!(session, "delete the temporary volume's snapshots", SnapshotsClient.delete(request))?;
         let request = pb::DeleteRequest { request: None, name: by_id(id) };
         mdm_write!(session, &format!("delete volume {}", volume.name), AdminClient.delete_volume(request)).map(drop)
     };
@@ -144,7 +144,7 @@ async fn idle_ms(session: &Session, volume: &Volume) -> Result<Option<u64>, Fail
 pub(super) async fn find(session: &Session, id: u64) -> Result<Option<Volume>, Failure> {
     match mdm_read!(
         session,
-        "find the import's temporary volume",
+        "find the temporary volume",
         FRESH,
         AdminClient.list_volumes(list_named(FRESH, &by_id(id)))
     ) {

@@ -31,7 +31,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_REMEDY: &str = "run this on the host of that client, or choose with --sdc and --nbd";
 
 #[derive(clap::Args, Debug)]
-#[command(next_help_heading = "Storage client used for the transfer")]
+#[command(next_help_heading = "Storage client")]
 pub(in crate::cli) struct ClientArgs {
     /// The client's name [default: the client on this host, or the only client].
     #[arg(long, value_name = "NAME", add = NameKind::Clients.candidates())]
@@ -52,8 +52,8 @@ pub(in crate::cli) struct Client<'a> {
 }
 
 impl<'a> Client<'a> {
-    /// Chooses the storage client for an export, import or diff. Never picks one of several on other hosts, because
-    /// mapping the volume exposes its data to that host.
+    /// Chooses the storage client for an export, import, diff or benchmark. Never picks one of several on other hosts,
+    /// because mapping the volume exposes its data to that host.
     pub(in crate::cli) async fn choose(session: &'a Session, args: ClientArgs) -> Result<Self, Failure> {
         let named = list_named(FRESH, args.sdc.as_deref().unwrap_or_default());
         let mut rows = mdm_read!(session, "find a storage client", FRESH, AdminClient.list_sdcs(named))?.sdcs;
@@ -67,7 +67,7 @@ impl<'a> Client<'a> {
             rows.retain(|row| row.status == "ACTIVE" && is_here(row));
         }
         let sdc = rows.into_iter().find_map(|row| row.sdc).ok_or_else(|| {
-            Failure::new(Exit::Usage, "the transfer needs a storage client with NBD, and none runs on this host")
+            Failure::new(Exit::Usage, "this command needs a storage client with NBD, and none runs on this host")
                 .remedy("name one with --sdc")
         })?;
         let address = args.nbd.unwrap_or_else(|| sdc.addresses.clone().unwrap_or_default().nbd);

@@ -1,8 +1,9 @@
-//! `pflex volume export`: writes a snapshot, or its changes since another snapshot, as a stream.
+//! `pflex volume export`: writes a snapshot as a stream or raw image, or its changes since another one as a stream.
 
 use std::{
+    fs::File,
     io::{self, IsTerminal as _},
-    ops::Range,
+    os::{fd::AsFd as _, unix::fs::FileTypeExt as _},
     path::{Path, PathBuf},
 };
 
@@ -10,10 +11,13 @@ use pflex_proto::pb::Volume;
 use tokio::io::{AsyncWrite, BufWriter};
 
 use super::{
+    Format,
     connect_to_sdc_nbd::{Client, ClientArgs},
     export_format::{self, Header, MAX_RECORD, Origin, Writer},
+    extent_reader::ExtentReader,
     find_base_snapshot,
-    nbd_client::{BATCH, Disk},
+    nbd_client::Disk,
+    raw_export::{self, Zeros},
     read_only_snapshot,
 };
 use crate::{
@@ -28,12 +32,19 @@ use crate::{
 pub(in crate::cli) struct Args {
     #[arg(add = NameKind::Snapshots.candidates())]
     snapshot: String,
-    /// The file to create; it appears only when complete. `-` is standard output.
+    /// The file to create; it appears only when complete. `-` is standard output. A raw image can also go to a block
+    /// device.
     #[arg(default_value = "-")]
     file: PathBuf,
     /// Export only the changes since this snapshot.
     #[arg(long, value_name = "SNAPSHOT", add = NameKind::Snapshots.candidates())]
     since: Option<String>,
+    /// The format to write [default: pflex].
+    #[arg(long, value_enum)]
+    format: Option<Format>,
+    /// Overwrite a block device without asking for confirmation.
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -44,7 +55,13 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Fai
         return Err(Failure::new(Exit::Usage, "refusing to write an export to a terminal: it is binary volume data")
             .remedy("name a file, or use a pipe"));
     }
-    if !to_stdout && args.file.exists() {
+    let is_raw = args.format == Some(Format::Raw);
+    if is_raw && args.since.is_some() {
+        return Err(Failure::new(Exit::Usage, "a raw image cannot hold only the changes since another snapshot")
+            .remedy("leave out --since or --format raw"));
+    }
+    let to_device = is_raw && !to_stdout && args.file.metadata().is_ok_and(|it| it.file_type().is_block_device());
+    if !to_stdout && !to_device && args.file.exists() {
         return Err(Failure::new(
             Exit::Conflict,
             format!("{} exists; a volume export never overwrites a file", args.file.display()),
@@ -64,12 +81,40 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Fai
             snapshot.name
         );
     }
+    if args.format.is_none() && args.file.extension().is_some_and(|it| it == "img" || it == "raw") {
+        eprintln!("warning: {} will be a pflex export; for a raw disk image give --format raw", args.file.display());
+    }
     let client = Client::choose(session, args.client).await?;
-    let export = async |disk: &mut Disk| match to_stdout {
-        true => copy(&client, disk, &header, &mut tokio::io::stdout()).await,
-        false => copy_to_file(&client, disk, &header, &args.file).await,
+    let device = to_device.then(|| raw_export::open_device(&args.file, size_bytes, args.yes)).transpose()?;
+    let failed = |error| Failure::io(format!("write {}", args.file.display()), error);
+    let export = async |disk: &mut Disk| {
+        let mut write = async |output: &File, zeros| {
+            let output = output.try_clone().map_err(failed)?;
+            match is_raw {
+                true => raw_export::copy(&client, disk, output, zeros).await,
+                false => copy(&client, disk, &header, &mut tokio::fs::File::from_std(output)).await,
+            }
+        };
+        if to_stdout {
+            let stdout = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(failed)?);
+            return write(&stdout, Zeros::Written).await;
+        }
+        if let Some(device) = device {
+            let bytes = write(&device, Zeros::Written).await?;
+            return sync(device).await.map(|()| bytes).map_err(failed);
+        }
+        // The new file is owner-only, and gets its name once it is complete and durable.
+        let dir = args.file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let (file, partial) =
+            tempfile::Builder::new().prefix("pflex-export.").tempfile_in(dir).map_err(failed)?.into_parts();
+        let bytes = write(&file, Zeros::Holes).await?;
+        sync(file).await.map_err(failed)?;
+        partial.persist_noclobber(&args.file).map_err(|error| failed(error.error))?;
+        File::open(dir).and_then(|dir| dir.sync_all()).map(|()| bytes).map_err(failed)
     };
-    let bytes = client.with_snapshot(&snapshot, base.as_ref(), export).await?;
+    let exported = client.with_snapshot(&snapshot, base.as_ref(), export).await;
+    let incomplete = to_device.then(|| format!("{} may hold an incomplete image", args.file.display()));
+    let bytes = exported.map_err(|failure| failure.add_remedy(incomplete))?;
     eprintln!("exported {} with {} of data", snapshot.name, format_size(bytes));
     Ok(())
 }
@@ -79,18 +124,9 @@ pub(super) fn origin(snapshot: &Volume) -> Origin {
     Origin { name: snapshot.name.clone(), id: format!("{}-{}", snapshot.id, snapshot.created_at_ms) }
 }
 
-/// Writes the export to a new owner-only file, which is durable when this returns.
-async fn copy_to_file(client: &Client<'_>, disk: &mut Disk, header: &Header, path: &Path) -> Result<u64, Failure> {
-    let failed = |error| Failure::io(format!("write {}", path.display()), error);
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let (file, partial) =
-        tempfile::Builder::new().prefix("pflex-export.").tempfile_in(dir).map_err(failed)?.into_parts();
-    let mut file = tokio::fs::File::from_std(file);
-    let bytes = copy(client, disk, header, &mut file).await?;
-    file.sync_all().await.map_err(failed)?;
-    partial.persist_noclobber(path).map_err(|error| failed(error.error))?;
-    std::fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
-    Ok(bytes)
+/// Syncs on another thread, so that the temporary mapping is renewed meanwhile.
+async fn sync(file: File) -> io::Result<()> {
+    tokio::fs::File::from_std(file).sync_all().await
 }
 
 /// Writes the export stream and returns the number of data bytes. Only an incremental export records zeros, because a
@@ -104,45 +140,21 @@ async fn copy(
     let (unwritten, unread) = (|error| Failure::io("write the export stream", error), |error| client.failure(error));
     let output = BufWriter::with_capacity(2 * MAX_RECORD as usize, output);
     let mut writer = Writer::begin(output, header).await.map_err(unwritten)?;
-    let total = bytes_to_read(disk).await.map_err(unread)?;
-    let (mut offset, mut bytes, mut bytes_read) = (0, 0, 0);
-    let mut progress = Progress::new("export", Unit::Bytes);
-    progress.set(0, total);
-    while offset < disk.size {
-        let pieces: Vec<_> =
-            disk.extents(&mut offset).await.map_err(unread)?.into_iter().flat_map(split_extent).collect();
-        for batch in pieces.chunks(BATCH) {
-            let on_read = |length: u64| {
-                bytes_read += length;
-                progress.set(bytes_read, total);
-            };
-            let data = disk.read(batch, on_read).await.map_err(unread)?;
-            let records = batch.iter().zip(&data).flat_map(|(piece, data)| export_format::records(piece.start, data));
-            for record in records.filter(|record| record.data.is_some() || header.since.is_some()) {
-                writer.record(&record).await.map_err(unwritten)?;
-                bytes += record.data.map_or(0, |data| data.len() as u64);
-            }
+    let mut reader = ExtentReader::new(disk);
+    let total = reader.total_for_progress().await.map_err(unread)?;
+    let (mut progress, mut bytes, mut bytes_read) = (Progress::new("export", Unit::Bytes), 0, 0);
+    let mut on_read = |length: u64| {
+        bytes_read += length;
+        progress.set(bytes_read, total);
+    };
+    on_read(0);
+    while let Some(batch) = reader.next_batch(&mut on_read).await.map_err(unread)? {
+        let records = batch.iter().flat_map(|(offset, data)| export_format::records(*offset, data));
+        for record in records.filter(|record| record.data.is_some() || header.since.is_some()) {
+            writer.record(&record).await.map_err(unwritten)?;
+            bytes += record.data.map_or(0, |data| data.len() as u64);
         }
     }
     writer.finish().await.map_err(unwritten)?;
     Ok(bytes)
-}
-
-/// Sums the extents that the export reads, if a progress bar needs the total. They are not kept for the export, because
-/// their number has no bound.
-async fn bytes_to_read(disk: &mut Disk) -> io::Result<Option<u64>> {
-    let (mut offset, mut total, mut progress) = (0, 0, Progress::new("scan", Unit::Bytes));
-    if !progress.is_visible() {
-        return Ok(None);
-    }
-    while offset < disk.size {
-        progress.set(offset, Some(disk.size));
-        total += disk.extents(&mut offset).await?.iter().map(|extent| extent.end - extent.start).sum::<u64>();
-    }
-    Ok(Some(total))
-}
-
-fn split_extent(extent: Range<u64>) -> impl Iterator<Item = Range<u64>> {
-    let end = extent.end;
-    extent.step_by(MAX_RECORD as usize).map(move |start| start..end.min(start + MAX_RECORD))
 }

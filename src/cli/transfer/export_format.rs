@@ -21,7 +21,7 @@ use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-const MAGIC: [u8; 8] = *b"PFLEXVOL";
+pub(super) const MAGIC: [u8; 8] = *b"PFLEXVOL";
 const VERSION: u32 = 1;
 const HEADER: u32 = 1;
 const DATA: u32 = 2;

@@ -1,8 +1,8 @@
-//! `pflex volume import`: creates a volume from exported streams.
+//! `pflex volume import`: creates a volume from exported streams or a raw image.
 //!
-//! The data goes into a temporary volume, which is renamed once every stream has been verified. That volume is deleted
-//! after a failure, or after a crash by the next import of the same name. Each stream ends in a snapshot labelled with
-//! its origin, by which a later incremental import finds its base.
+//! The data goes into a temporary volume, which is renamed once all input has been read and verified. That volume is
+//! deleted after a failure, or after a crash by the next import of the same name. Each stream ends in a snapshot
+//! labelled with its origin, by which a later incremental import finds its base.
 
 use std::{
     path::{Path, PathBuf},
@@ -20,19 +20,22 @@ use pflex_proto::{
 };
 
 use super::{
-    FRESH,
+    FRESH, Format,
     abandoned_import_cleanup::{self, PREFIX, TARGET_LABEL},
     connect_to_sdc_nbd::{Client, ClientArgs},
     export::origin,
-    export_format::{Header, Origin},
+    export_format::Origin,
     import_input_files::{self, ExportFile},
     nbd_client::{BATCH, Disk},
+    raw_image::RawImage,
+    raw_import,
 };
 use crate::{
     cli::{help::name_completion::NameKind, snapshot, volume::new_key},
     error::{Exit, Failure},
     mdm_client::{Session, mdm_read, mdm_write},
     progress::{Progress, Unit},
+    units::parse_size,
 };
 
 /// The label on an imported snapshot that holds the id of the original snapshot ([`Origin::id`]).
@@ -45,9 +48,18 @@ pub(in crate::cli) struct Args {
     /// The name of the new volume.
     #[arg(value_parser = parse_name)]
     name: String,
-    /// The export files, each incremental to the previous one; `-` is standard input.
+    /// The export files, each incremental to the previous one, or one raw image or block device; `-` is standard input.
     #[arg(default_value = "-")]
     files: Vec<PathBuf>,
+    /// The format to read.
+    #[arg(long, value_enum, default_value_t = Format::Pflex)]
+    format: Format,
+    /// The exact length of a raw image. The import fails if it is shorter or longer, as after a broken pipe.
+    #[arg(long, value_parser = parse_size)]
+    size: Option<u64>,
+    /// Import a raw image even if it begins like another format, such as qcow2.
+    #[arg(long)]
+    force: bool,
     /// The pool [default: default]. If the first file is incremental, the volume is created in the pool of its base.
     #[arg(long, add = NameKind::Pools.candidates())]
     pool: Option<String>,
@@ -58,17 +70,32 @@ pub(in crate::cli) struct Args {
     client: ClientArgs,
 }
 
+enum Input {
+    Exports(Vec<ExportFile>),
+    Raw(Box<RawImage>),
+}
+
 pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume, Failure> {
-    let Args { name, files, pool, key_file, client } = args;
-    let chain = import_input_files::read(files, &name).await?;
+    let Args { name, files, format, size, force, pool, key_file, client } = args;
+    let input = match (format, files.as_slice()) {
+        (Format::Raw, [file]) => Input::Raw(Box::new(RawImage::open(file, &name, size, force)?)),
+        (Format::Raw, _) => return Err(Failure::new(Exit::Usage, "a raw import takes one file")),
+        (Format::Pflex, _) if size.is_some() || force => {
+            return Err(Failure::new(Exit::Usage, "--size and --force are for raw images").remedy("give --format raw"));
+        }
+        (Format::Pflex, _) => Input::Exports(import_input_files::read(files, &name).await?),
+    };
     let client = Client::choose(session, client).await?;
     abandoned_import_cleanup::remove_abandoned(session, &name).await?;
-    let volume = create(session, &chain[0].header, pool, key_file.as_deref()).await?;
+    let volume = create(session, &input, pool, key_file.as_deref()).await?;
     let mut is_complete = false;
     let import = async {
         label(session, &volume, TARGET_LABEL, &name).await?;
         abandoned_import_cleanup::yield_to_earlier(session, &name, &volume).await?;
-        write_chain(session, &client, volume.clone(), chain).await?;
+        match input {
+            Input::Exports(chain) => write_chain(session, &client, volume.clone(), chain).await?,
+            Input::Raw(image) => raw_import::write(session, &client, volume.clone(), *image).await?,
+        }
         is_complete = true;
         let request = pb::RenameRequest { request: None, name: by_id(volume.id), new_name: name.clone() };
         let renamed = mdm_write!(session, &format!("import volume {name}"), AdminClient.rename_volume(request));
@@ -106,12 +133,16 @@ fn parse_name(text: &str) -> Result<String, &'static str> {
 /// Creates the temporary volume: empty, or a clone of the base snapshot for an incremental export.
 async fn create(
     session: &Session,
-    header: &Header,
+    input: &Input,
     pool: Option<String>,
     key_file: Option<&Path>,
 ) -> Result<Volume, Failure> {
     let (name, what) = (format!("{PREFIX}{:08x}", rand::random::<u32>()), "create the temporary volume for the import");
-    if let Some(base) = &header.since {
+    let (header, size_bytes) = match input {
+        Input::Exports(chain) => (Some(&chain[0].header), chain[0].header.size_bytes),
+        Input::Raw(image) => (None, raw_import::initial_size(image)),
+    };
+    if let Some(base) = header.and_then(|header| header.since.as_ref()) {
         if pool.is_some() || key_file.is_some() {
             return Err(Failure::new(Exit::Usage, "an incremental import uses the pool and key of its base snapshot")
                 .remedy("leave out --pool and --key-file"));
@@ -123,13 +154,12 @@ async fn create(
             SnapshotsClient.clone_volume(pb::CloneVolumeRequest { request: None, source, name })
         );
     }
-    if header.encrypted && key_file.is_none() {
+    if let Some(header) = header.filter(|header| header.encrypted && key_file.is_none()) {
         eprintln!("warning: {} was encrypted; without --key-file the new volume is not", header.snapshot.name);
     }
     let (pool, wrapped_key) =
         (pool.unwrap_or_else(|| "default".to_owned()), key_file.map(new_key).transpose()?.unwrap_or_default());
-    let request =
-        pb::CreateVolumeRequest { name, pool, size_bytes: header.size_bytes, wrapped_key, ..Default::default() };
+    let request = pb::CreateVolumeRequest { name, pool, size_bytes, wrapped_key, ..Default::default() };
     mdm_write!(session, what, AdminClient.create_volume(request))
 }
 
@@ -150,7 +180,7 @@ async fn find_base(session: &Session, base: &Origin) -> Result<Volume, Failure> 
     })
 }
 
-async fn resize(session: &Session, volume: &mut Volume, size_bytes: u64) -> Result<(), Failure> {
+pub(super) async fn resize(session: &Session, volume: &mut Volume, size_bytes: u64) -> Result<(), Failure> {
     let (name, what) = (by_id(volume.id), "resize the imported volume");
     if size_bytes < volume.size_bytes {
         let request = pb::ShrinkVolumeRequest { request: None, volume: name, size_bytes, discard_data: true };

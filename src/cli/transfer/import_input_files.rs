@@ -9,7 +9,11 @@ use std::{
 use pflex_mdm::state::object_limit_constants::MAX_SNAPSHOTS_PER_VOLUME;
 use tokio::io::{AsyncRead, BufReader};
 
-use super::export_format::{Header, MAX_RECORD, Reader, UnknownFormat};
+use super::{
+    Format,
+    export_format::{Header, MAX_RECORD, Reader, UnknownFormat},
+    file_signature::Signature,
+};
 use crate::error::{Exit, Failure};
 
 /// How many snapshots an import keeps if it has more export files than a volume may have snapshots. The rest of that
@@ -37,7 +41,7 @@ pub(super) async fn read(files: Vec<PathBuf>, name: &str) -> Result<Vec<ExportFi
     let mut chain: Vec<ExportFile> = Vec::new();
     for path in files {
         let is_stdin = path == Path::new("-");
-        let what = if is_stdin { "import the standard input".to_owned() } else { format!("import {}", path.display()) };
+        let what = describe(&path);
         let (input, header) = open(&path).await.map_err(|error| read_failure(&what, name, error))?;
         if let Some(before) = chain.last().map(|link| &link.header.snapshot)
             && header.since.as_ref().is_none_or(|base| base.id != before.id)
@@ -58,6 +62,11 @@ pub(super) async fn read(files: Vec<PathBuf>, name: &str) -> Result<Vec<ExportFi
     }
     kept.into_iter().for_each(|index| chain[index].keeps_snapshot = true);
     Ok(chain)
+}
+
+/// How error messages refer to the import of `path`.
+pub(super) fn describe(path: &Path) -> String {
+    if path == Path::new("-") { "import the standard input".to_owned() } else { format!("import {}", path.display()) }
 }
 
 impl ExportFile {
@@ -113,21 +122,9 @@ fn read_failure(what: &str, name: &str, error: io::Error) -> Failure {
     let Some(foreign @ UnknownFormat(magic)) = error.get_ref().and_then(|inner| inner.downcast_ref()) else {
         return Failure::io(what, error);
     };
-    let convert = |format: &str| {
-        format!(
-            "run `pflex volume create {name} --size SIZE` and `pflex volume map {name} CLIENT --wait`, then on that \
-             client's host `qemu-img convert -n -f {format} -O raw FILE nbd://127.0.0.1:8005/{name}`"
-        )
-    };
-    let decompress = |program: &str| {
-        format!("the file is compressed, so use `{program} -dc FILE | pflex volume import {name}` if it is an export")
-    };
-    let remedy = match magic {
-        [b'Q', b'F', b'I', 0xfb, ..] => format!("the file is a qcow2 image, so {}", convert("qcow2")),
-        [0x28, 0xb5, 0x2f, 0xfd, ..] => decompress("zstd"),
-        [0x1f, 0x8b, ..] => decompress("gzip"),
-        [0xfd, b'7', b'z', b'X', b'Z', ..] => decompress("xz"),
-        _ => format!("for a raw disk image, {}", convert("raw")),
+    let remedy = match Signature::of(magic) {
+        Some(signature) => signature.advice(name, Format::Pflex),
+        None => "for a raw disk image, give --format raw".to_owned(),
     };
     Failure::new(Exit::Failed, format!("{what}: {foreign}")).remedy(remedy)
 }
@@ -148,10 +145,10 @@ mod tests {
     #[tokio::test]
     async fn a_file_of_another_format_is_answered_with_the_command_for_it() {
         for (start, command) in [
-            (&b"QFI\xfb"[..], "`qemu-img convert -n -f qcow2 -O raw FILE nbd://127.0.0.1:8005/db`"),
-            (b"", "`qemu-img convert -n -f raw -O raw FILE nbd://127.0.0.1:8005/db`"),
+            (&b"QFI\xfb"[..], "`qemu-img convert -f qcow2 -O raw FILE FILE.raw`"),
+            (b"", "give --format raw"),
             (b"\x28\xb5\x2f\xfd", "`zstd -dc FILE | pflex volume import db`"),
-            (b"\x1f\x8b", "`gzip -dc FILE"),
+            (b"\x1f\x8b\x08", "`gzip -dc FILE"),
             (b"\xfd7zXZ", "`xz -dc FILE"),
         ] {
             let file = tempfile::NamedTempFile::new().unwrap();

@@ -8,9 +8,14 @@ pub(super) mod cleanup_on_signal;
 pub(super) mod connect_to_sdc_nbd;
 pub(super) mod export;
 mod export_format;
+mod extent_reader;
+mod file_signature;
 pub(super) mod import;
 mod import_input_files;
 pub(crate) mod nbd_client;
+mod raw_export;
+mod raw_image;
+mod raw_import;
 pub(super) mod snapshot_diff;
 mod temporary_mapping;
 
@@ -23,6 +28,15 @@ use crate::{
 };
 
 const FRESH: Freshness = Freshness::Linearizable;
+
+/// The file formats of `volume export` and `volume import`.
+#[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+enum Format {
+    /// A checksummed stream without zeros, which can be incremental.
+    Pflex,
+    /// A raw disk image: the volume's bytes and nothing else.
+    Raw,
+}
 
 /// Finds a snapshot and checks that it is read-only, so that it cannot change while it is read.
 async fn read_only_snapshot(session: &Session, name: &str) -> Result<Volume, Failure> {

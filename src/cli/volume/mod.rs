@@ -3,7 +3,7 @@
 mod chunk_placement;
 mod delete;
 mod map_and_access_limit;
-mod move_and_flatten;
+pub(super) mod move_and_flatten;
 mod output_record;
 pub(super) mod overcommit_and_sharing_warnings;
 mod rotate_key;
@@ -150,6 +150,9 @@ pub(super) enum Verb {
     /// Give a clone its own copy of the data that it shares with other volumes, online.
     #[command(after_help = "Example:\n  pflex volume flatten db-test --wait")]
     Flatten(move_and_flatten::FlattenArgs),
+    /// List the running moves and flattens.
+    #[command(after_help = "Example:\n  pflex volume moves --watch")]
+    Moves(WatchArgs),
     /// Map a volume to a client, which serves it as an NBD export of the same name. Mapping it again changes only the
     /// given options.
     #[command(after_help = "Example:\n  pflex volume map db sdc1 --access ro")]
@@ -232,12 +235,15 @@ pub(super) enum Verb {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Export a snapshot, or its changes since another snapshot, to a checksummed file.
+    /// Export a snapshot, or its changes since another snapshot, to a checksummed file or a raw image.
     #[command(after_help = "Examples:\n  pflex volume export db@monday monday.pfx\n  \
-                            pflex volume export db@tuesday --since monday | zstd > tuesday.pfx.zst")]
+                            pflex volume export db@tuesday --since monday | zstd > tuesday.pfx.zst\n  \
+                            pflex volume export db@monday db.img --format raw")]
     Export(export::Args),
-    /// Create a volume from export files. It appears only if all files are intact.
-    #[command(after_help = "Example:\n  pflex volume import db-copy monday.pfx tuesday.pfx")]
+    /// Create a volume from export files or a raw image. It appears only if the import completes.
+    #[command(after_help = "Examples:\n  pflex volume import db-copy monday.pfx tuesday.pfx\n  \
+                            pflex volume import vm1 disk.img --format raw\n  \
+                            xz -dc disk.img.xz | pflex volume import vm1 --format raw --size 10GiB")]
     Import(import::Args),
     /// Wrap the keys of encrypted volumes with a new key, while they are in use. No data is rewritten.
     #[command(after_help = "Examples:\n  pflex volume rotate-key --all --key-file /etc/pflex/volumes.key\n  \
@@ -295,6 +301,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Move(args) => move_and_flatten::move_volume(env, &session, args).await,
         Verb::Flatten(args) => move_and_flatten::flatten(env, &session, args).await,
+        Verb::Moves(watch) => watch.repeat(async || move_and_flatten::list(env, &session).await).await,
         Verb::List { view } => {
             view.show(env, &session, (EntityKind::Volume, "volumes"), async || {
                 let fresh = view.freshness();

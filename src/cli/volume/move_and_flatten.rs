@@ -1,11 +1,11 @@
-//! `pflex volume move` and `pflex volume flatten`. The servers copy the data, so the operation continues if this
+//! `pflex volume move`, `flatten` and `moves`. The servers copy the data, so the operation continues if the
 //! command exits.
 
 use std::time::{Duration, Instant};
 
 use pflex_proto::pb::{
-    CancelMoveRequest, MoveVolumeRequest, ShowMoveReply, ShowMoveRequest, TreeMoveStatus, VolumeUsageRequest,
-    relocation_client::RelocationClient, snapshots_client::SnapshotsClient,
+    CancelMoveRequest, ListMovesRequest, MoveVolumeRequest, ShowMoveReply, ShowMoveRequest, TreeMoveStatus,
+    VolumeUsageRequest, relocation_client::RelocationClient, snapshots_client::SnapshotsClient,
 };
 
 use super::{CommandEnv, NameKind};
@@ -68,6 +68,21 @@ pub(super) async fn flatten(
 ) -> Result<(), Failure> {
     let request = MoveVolumeRequest { request: None, volume: name.clone(), pool: String::new() };
     start_move(env, session, &format!("flatten volume {name}"), request, wait).await
+}
+
+pub(super) async fn list(env: &CommandEnv, session: &Session) -> Result<(), Failure> {
+    let records = running_moves(session).await?.into_iter().map(record).collect();
+    env.print(&Document::List("running moves", records))
+}
+
+pub(in crate::cli) async fn running_moves(session: &Session) -> Result<Vec<ShowMoveReply>, Failure> {
+    let fresh = Freshness::Linearizable;
+    Ok(mdm_read!(session, "list volume moves", fresh, RelocationClient.list_moves(ListMovesRequest {}))?.moves)
+}
+
+/// A flatten is a move within one pool.
+pub(in crate::cli) fn kind(from_pool: &str, moving: &TreeMoveStatus) -> &'static str {
+    if moving.to_pool == from_pool { "flatten" } else { "move" }
 }
 
 async fn start_move(
@@ -133,20 +148,24 @@ async fn fetch_move(session: &Session, what: &str, name: &str) -> Result<ShowMov
     )
 }
 
-fn progress(TreeMoveStatus { round, copied_bytes, trouble, .. }: &TreeMoveStatus) -> String {
+pub(in crate::cli) fn progress(TreeMoveStatus { round, copied_bytes, trouble, .. }: &TreeMoveStatus) -> String {
     let waits = if trouble.is_empty() { String::new() } else { format!("; waiting: {trouble}") };
     format!("{} copied, round {round}{waits}", format_size(*copied_bytes))
 }
 
-fn print(env: &CommandEnv, ShowMoveReply { volume, pool, moving }: ShowMoveReply) -> Result<(), Failure> {
+fn print(env: &CommandEnv, shown: ShowMoveReply) -> Result<(), Failure> {
+    env.print(&Document::One(record(shown)))
+}
+
+fn record(ShowMoveReply { volume, pool, moving }: ShowMoveReply) -> Record {
     let name = volume.unwrap_or_default().name;
     let moving = moving.as_ref();
-    let record = Record::new(&name)
+    Record::new(&name)
         .column("name", "NAME", &name)
-        .column("pool", "POOL", pool)
+        .column("pool", "POOL", &pool)
         .column("moving_to", "MOVING TO", moving.map(|moving| &moving.to_pool))
         .column("round", "ROUND", moving.map(|moving| moving.round))
         .column("copied_bytes", "COPIED", moving.map(|moving| Value::Bytes(moving.copied_bytes)))
-        .column("trouble", "PROBLEM", moving.map(|moving| &moving.trouble).filter(|trouble| !trouble.is_empty()));
-    env.print(&Document::One(record))
+        .column("trouble", "PROBLEM", moving.map(|moving| &moving.trouble).filter(|trouble| !trouble.is_empty()))
+        .column("kind", "KIND", moving.map(|moving| kind(&pool, moving)))
 }
