@@ -57,6 +57,7 @@ const METHODS: &[&str] = &[
     "Recovery/FreezePg",
     "Recovery/ResetDevice",
     "Relocation/MoveVolume",
+    "Snapshots/ChangeSchedule",
     "Snapshots/Delete",
     "Snapshots/DeleteSchedule",
     "Snapshots/Restore",

@@ -21,7 +21,7 @@ use crate::{
             watch_and_stale_flags::ViewArgs,
         },
     },
-    confirm::{ConfirmArgs, confirm_local, run_confirmed},
+    confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Record, Value},
@@ -117,9 +117,8 @@ pub(crate) enum Verb {
     Secure {
         #[arg(add = NameKind::Schedules.candidates())]
         name: String,
-        /// Do not ask for confirmation.
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
     /// Assign volumes to a schedule, replacing their current one. All its volumes are snapshotted at the same instant.
     #[command(after_help = "Example:\n  pflex schedule assign hourly db wal")]
@@ -214,12 +213,13 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Pause { name } => change(&session, "pause", &name, |request| request.paused = Some(true)).await?,
         Verb::Resume { name } => change(&session, "resume", &name, |request| request.paused = Some(false)).await?,
-        Verb::Secure { name, yes } => {
+        Verb::Secure { name, confirm } => {
             find(&session, &name).await?;
             let action =
                 format!("secure schedule {name} permanently, so that its new snapshots cannot be deleted early");
-            confirm_local(ConfirmArgs { yes, dry_run: false }, &action, &name)?;
-            change(&session, "secure", &name, |request| request.secure = Some(true)).await?
+            let secure = async |session: &Session| change(session, "secure", &name, |it| it.secure = Some(true)).await;
+            let Some(name) = run_confirmed(&session, confirm, &action, &name, secure).await? else { return Ok(()) };
+            name
         }
         Verb::Assign { name, volumes } => {
             assign(&session, &name, volumes).await?;
