@@ -5,6 +5,10 @@
 
 use std::{
     fmt, io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -32,6 +36,8 @@ pub(crate) enum Unit {
 pub(crate) struct Progress {
     bar: ProgressBar,
     unit: Unit,
+    /// In bytes per second; shared with the bar's style.
+    copy_rate: Arc<AtomicU64>,
     is_started: bool,
     updated_at: Option<Instant>,
 }
@@ -39,11 +45,12 @@ pub(crate) struct Progress {
 impl Progress {
     /// Creates a bar, which appears with the first [`Self::set`].
     pub(crate) fn new(verb: &'static str, unit: Unit) -> Self {
+        let copy_rate = Arc::default();
         let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr())
-            .with_style(style(unit, false))
+            .with_style(style(unit, false, &copy_rate))
             .with_prefix(verb)
             .with_finish(ProgressFinish::AndClear);
-        Self { bar, unit, is_started: false, updated_at: None }
+        Self { bar, unit, copy_rate, is_started: false, updated_at: None }
     }
 
     /// Whether the bar is drawn. If not, callers skip the requests that only the bar needs.
@@ -62,7 +69,7 @@ impl Progress {
         }
         let total = total.filter(|total| *total > 0 && *total >= done);
         if total.is_some() != self.bar.length().is_some() {
-            self.bar.set_style(style(self.unit, total.is_some()));
+            self.bar.set_style(style(self.unit, total.is_some(), &self.copy_rate));
         }
         match total {
             Some(total) => self.bar.update(|state| {
@@ -78,6 +85,11 @@ impl Progress {
             // Work that was done before this command started must not count toward the rate.
             self.bar.reset_eta();
         }
+    }
+
+    /// Sets the rate for a bar that counts objects, which cannot measure bytes itself. A rate of 0 is left out.
+    pub(crate) fn set_copy_rate(&self, bytes_per_second: u64) {
+        self.copy_rate.store(bytes_per_second, Ordering::Relaxed);
     }
 
     /// Shows `details` after the figures, and each reason why the work is blocked on a line below the bar.
@@ -97,11 +109,12 @@ fn claim_terminal() -> bool {
     !matches!(fcntl_lock(io::stderr(), FlockOperation::NonBlockingLockExclusive), Err(Errno::AGAIN | Errno::ACCESS))
 }
 
-fn style(unit: Unit, has_total: bool) -> ProgressStyle {
+fn style(unit: Unit, has_total: bool, copy_rate: &Arc<AtomicU64>) -> ProgressStyle {
+    let copy_rate = Arc::clone(copy_rate);
     let template = if has_total { "{prefix} [{bar:16}] {figures}{msg}" } else { "{prefix}: {figures}{msg}" };
     let write_figures = move |state: &ProgressState, line: &mut dyn fmt::Write| {
         let rate = if state.elapsed() < RATE_DELAY { 0.0 } else { state.per_sec() };
-        let _ = line.write_str(&figures(unit, state.pos(), state.len(), rate));
+        let _ = line.write_str(&figures(unit, state.pos(), state.len(), rate, copy_rate.load(Ordering::Relaxed)));
     };
     ProgressStyle::with_template(template)
         .expect("both templates are valid")
@@ -110,7 +123,7 @@ fn style(unit: Unit, has_total: bool) -> ProgressStyle {
 }
 
 /// Formats the amounts, the rate and the time left, each as far as it is known.
-fn figures(unit: Unit, done: u64, total: Option<u64>, per_second: f64) -> String {
+fn figures(unit: Unit, done: u64, total: Option<u64>, per_second: f64, copy_rate: u64) -> String {
     let percent = |total: u64| u128::from(done) * 100 / u128::from(total.max(1));
     let mut parts = vec![match (unit, total) {
         (Unit::Bytes, Some(total)) => format!("{}% {} of {}", percent(total), format_size(done), format_size(total)),
@@ -118,6 +131,9 @@ fn figures(unit: Unit, done: u64, total: Option<u64>, per_second: f64) -> String
         (Unit::Count(noun), Some(total)) => format!("{}% {done} of {total} {noun}", percent(total)),
         (Unit::Count(noun), None) => format!("{done} {noun}"),
     }];
+    if copy_rate > 0 {
+        parts.push(format!("{}/s", format_size(copy_rate)));
+    }
     if per_second.is_normal() {
         if matches!(unit, Unit::Bytes) {
             parts.push(format!("{}/s", format_size(per_second as u64)));
@@ -140,16 +156,20 @@ mod tests {
     #[test]
     fn figures_show_the_share_the_rate_and_the_time_left() {
         let rate = (8 * MIB) as f64;
-        assert_eq!(figures(Unit::Bytes, 32 * MIB, Some(128 * MIB), rate), "25% 32 MiB of 128 MiB, 8 MiB/s, 12 s left");
-        assert_eq!(figures(Unit::Count("PGs"), 10, Some(40), 0.1), "25% 10 of 40 PGs, 5m left");
+        assert_eq!(
+            figures(Unit::Bytes, 32 * MIB, Some(128 * MIB), rate, 0),
+            "25% 32 MiB of 128 MiB, 8 MiB/s, 12 s left"
+        );
+        assert_eq!(figures(Unit::Count("PGs"), 10, Some(40), 0.1, 0), "25% 10 of 40 PGs, 5m left");
+        assert_eq!(figures(Unit::Count("PGs"), 10, Some(40), 0.1, MIB), "25% 10 of 40 PGs, 1 MiB/s, 5m left");
     }
 
     #[test]
     fn unknown_figures_are_left_out() {
-        assert_eq!(figures(Unit::Bytes, 32 * MIB, None, MIB as f64), "32 MiB, 1 MiB/s");
+        assert_eq!(figures(Unit::Bytes, 32 * MIB, None, MIB as f64, 0), "32 MiB, 1 MiB/s");
         for rate in [0.0, f64::NAN, f64::INFINITY] {
-            assert_eq!(figures(Unit::Bytes, 0, Some(MIB), rate), "0% 0 B of 1 MiB");
+            assert_eq!(figures(Unit::Bytes, 0, Some(MIB), rate, 0), "0% 0 B of 1 MiB");
         }
-        assert_eq!(figures(Unit::Bytes, 0, Some(MIB), 1e-30), "0% 0 B of 1 MiB, 0 B/s");
+        assert_eq!(figures(Unit::Bytes, 0, Some(MIB), 1e-30, 0), "0% 0 B of 1 MiB, 0 B/s");
     }
 }

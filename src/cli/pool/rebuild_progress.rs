@@ -15,12 +15,12 @@ pub(super) fn bar(verb: &'static str) -> Progress {
 }
 
 pub(super) fn show(bar: &mut Progress, row: &RebuildRow) {
+    bar.set_copy_rate(copy_rate(row));
     bar.set(row.groups_done, Some(row.groups_done.saturating_add(row.groups_left)));
     // A drain or rebalance resyncs a few PGs at a time, and its bytes left cover only those.
     let left = row.bytes_left.filter(|bytes| *bytes > 0 && row.kind == "rebuild");
     let left = left.map(|bytes| format!("{} to copy", format_size(bytes)));
-    let details: Vec<String> = row.bytes_per_second.and_then(rate).into_iter().chain(left).collect();
-    bar.describe(&details, &row.waits_for);
+    bar.describe(left.as_slice(), &row.waits_for);
 }
 
 /// Shows the oldest unfinished job of a pool, if the bar is visible.
@@ -33,9 +33,9 @@ pub(super) async fn show_pool(bar: &mut Progress, session: &Session, pool: &str)
 }
 
 /// The copy rate of all pools with a running drain.
-pub(crate) async fn drain_rate(session: &Session) -> Option<String> {
+pub(crate) async fn drain_rate(session: &Session) -> u64 {
     let drains = unfinished(session, "").await.into_iter().filter(|row| row.kind == "drain");
-    rate(drains.filter_map(|row| row.bytes_per_second).fold(0, u64::saturating_add))
+    drains.map(|row| copy_rate(&row)).fold(0, u64::saturating_add)
 }
 
 /// Ignores errors: a request that only feeds a bar must not fail the command.
@@ -43,6 +43,6 @@ async fn unfinished(session: &Session, pool: &str) -> Vec<RebuildRow> {
     fetch(session, Freshness::Linearizable, pool.to_owned(), true).await.unwrap_or_default()
 }
 
-fn rate(bytes_per_second: u64) -> Option<String> {
-    (bytes_per_second > 0).then(|| format!("{}/s", format_size(bytes_per_second)))
+fn copy_rate(row: &RebuildRow) -> u64 {
+    row.bytes_per_second.unwrap_or(0)
 }

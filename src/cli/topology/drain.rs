@@ -82,8 +82,9 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarge
         }
         if bar.is_visible() {
             total = reply.copies_left.max(total);
+            bar.set_copy_rate(rebuild_progress::drain_rate(session).await);
             bar.set(total - reply.copies_left, Some(total));
-            bar.describe(rebuild_progress::drain_rate(session).await.as_slice(), &reply.waits_for);
+            bar.describe(&[], &reply.waits_for);
         } else if missing != last_message {
             eprintln!("{label}: {missing}");
             last_message = missing;
