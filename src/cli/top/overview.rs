@@ -21,6 +21,8 @@ use crate::{
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the header may show the last known health while no leader answers.
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
+/// A job is briefly `waiting` between two batches of PGs. For this long, it is shown as running unless it has a reason.
+const MAX_BATCH_GAP_MS: u64 = 5_000;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Overview {
@@ -116,16 +118,21 @@ fn process(component: Component) -> Option<Process> {
 }
 
 fn rebuild_job(row: &RebuildRow) -> Job {
+    let is_between_batches = row.state == "waiting" && row.waits_for.is_empty() && row.state_ms < MAX_BATCH_GAP_MS;
+    let state = if is_between_batches { "running" } else { &row.state };
     let mut parts = vec![format!("{} of {} PGs done", row.groups_done, row.groups_done + row.groups_left)];
-    parts.extend(row.bytes_per_second.map(|rate| format!("{}/s", format_size(rate))));
-    parts.extend(row.eta_ms.map(|ms| format!("{} left", format_ms(ms))));
+    // The rate is an average that outlasts the copying, so it would contradict a waiting or paused job.
+    if state == "running" {
+        parts.extend(row.bytes_per_second.map(|rate| format!("{}/s", format_size(rate))));
+        parts.extend(row.eta_ms.map(|ms| format!("{} left", format_ms(ms))));
+    }
     parts.extend(row.waits_for.first().cloned());
     let kind = if row.kind.is_empty() { "rebuild" } else { &row.kind };
     Job {
         kind: kind.to_owned(),
         pool: row.pool.clone(),
         volume: None,
-        state: row.state.clone(),
+        state: state.to_owned(),
         progress: parts.join(", "),
     }
 }
@@ -169,6 +176,8 @@ mod tests {
             bytes_per_second: Some(1 << 20),
             ..RebuildRow::default()
         };
+        let between_batches = RebuildRow { state: "waiting".into(), ..drain.clone() };
+        let waiting = RebuildRow { state_ms: MAX_BATCH_GAP_MS, ..between_batches.clone() };
         let pool = |name: &str, ended_at_ms| PoolRow {
             pool: Some(Pool { name: name.into(), ..Pool::default() }),
             scrub: Some(PoolScrub { chunks: 7, ended_at_ms, ..PoolScrub::default() }),
@@ -180,9 +189,11 @@ mod tests {
             moving: Some(TreeMoveStatus { to_pool: to_pool.into(), round: 1, ..TreeMoveStatus::default() }),
         });
         let pools = [pool("fast", Some(1)), pool("slow", None)];
-        let jobs = overview(ClusterStatus::default(), &[drain], &pools, &moves).jobs;
+        let jobs = overview(ClusterStatus::default(), &[drain, between_batches, waiting], &pools, &moves).jobs;
         let expected = [
             "drain of pool fast is running: 24 of 64 PGs done, 1 MiB/s",
+            "drain of pool fast is running: 24 of 64 PGs done, 1 MiB/s",
+            "drain of pool fast is waiting: 24 of 64 PGs done",
             "move of db to pool slow: 0 B copied, round 1",
             "flatten of db: 0 B copied, round 1",
             "scrub of pool slow is running: 7 chunks compared",

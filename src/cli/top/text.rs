@@ -59,7 +59,7 @@ pub(super) fn screen(report: Option<&Report>, view: View, size: Size, colours: b
     lines.push((KEYS.to_owned(), Some(INVERSE)));
     let width = size.width;
     let finish = |(line, style): (String, Option<&str>)| {
-        let line = format!("{:<width$.width$}", escape::line(&line));
+        let line = fit(&escape::line(&line), width);
         match style.filter(|_| colours) {
             Some(style) => format!("\x1b[{style}m{line}\x1b[0m"),
             None => line,
@@ -116,14 +116,19 @@ fn table(rows: &[Row], view: View, width: usize, mark_sort: bool) -> Vec<String>
     }
     let name_width = longest.min(width.saturating_sub(figures_width(&columns))).max(MIN_NAME_WIDTH);
     let line = |name: &str, text: &dyn Fn(Column) -> String| {
-        let name = match name.chars().count() > name_width {
-            true => name.chars().take(name_width - 1).chain(['~']).collect(),
-            false => format!("{name:<name_width$}"),
-        };
+        let name = fit(name, name_width);
         columns.iter().fold(name, |line, column| format!("{line} {:>1$}", text(*column), layout(*column).1))
     };
     let titles = line(&title(Column::Name, &view.by.noun().to_uppercase()), &|column| title(column, layout(column).0));
     std::iter::once(titles).chain(rows.iter().map(|(name, load)| line(name, &|column| cell(column, load)))).collect()
+}
+
+/// Pads or truncates `text` to `width`. A `~` marks a truncation, which could otherwise pass for a smaller number.
+fn fit(text: &str, width: usize) -> String {
+    match text.chars().count() > width {
+        true => text.chars().take(width.saturating_sub(1)).chain(['~']).take(width).collect(),
+        false => format!("{text:<width$}"),
+    }
 }
 
 /// A column's title and width. Widths are fixed, so that the table does not shift as the figures change.
@@ -188,6 +193,12 @@ mod tests {
                 assert!(!lines.concat().contains(char::is_control), "{lines:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_truncated_line_is_marked() {
+        let lines = screen(Some(&report()), VIEW, Size { width: 12, height: 7 }, false);
+        assert_eq!(lines[1], "clients: 41~");
     }
 
     #[test]
