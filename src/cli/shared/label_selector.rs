@@ -70,6 +70,9 @@ impl Condition {
     /// Rejects an empty condition, key or value: an unset shell variable must not select every object.
     fn parse(text: &str) -> Result<Self, &'static str> {
         let text = text.trim();
+        if !text.contains('=') && matches!(text.split_whitespace().nth(1), Some("in" | "notin")) {
+            return Err("`in` and `notin` are not supported; give KEY=VALUE, KEY!=VALUE, KEY or !KEY");
+        }
         let (key, value, negated) = match text.split_once('=') {
             Some((key, value)) => match key.strip_suffix('!') {
                 Some(key) => (key, Some(value), true),
@@ -122,5 +125,6 @@ mod tests {
         for text in ["", " ", "!", "=gold", "tier=", "tier==", "tier!=", "!tier=gold", "tier in (gold)", "size>1"] {
             assert!(Condition::parse(text).is_err(), "{text:?}");
         }
+        assert!(Condition::parse("tier in (gold").unwrap_err().contains("not supported"));
     }
 }

@@ -16,7 +16,9 @@ use crate::{
 pub(super) async fn run(session: &Session, names: &[String], args: ConfirmArgs) -> Result<(), Failure> {
     let (mut ids, mut volumes) = (HashSet::new(), Vec::new());
     for name in names {
-        let volume = find(session, Freshness::Linearizable, "delete", name).await?;
+        let found = find(session, Freshness::Linearizable, "delete", name).await;
+        let outcome = (names.len() > 1).then(|| "no volume was deleted".to_owned());
+        let volume = found.map_err(|failure| failure.add_remedy(outcome))?;
         if ids.insert(volume.id) {
             let action = format!("remove volume {name} ({}) and its data", format_size(volume.size_bytes));
             volumes.push((name.as_str(), action));

@@ -227,7 +227,7 @@ pub(super) enum Verb {
         #[arg(long)]
         yes: bool,
     },
-    /// Delete volumes and their data. If one cannot be deleted, the others still are.
+    /// Delete volumes and their data. Every name must exist; if one volume cannot be deleted, the others still are.
     #[command(after_help = "Examples:\n  pflex volume delete db --yes\n  pflex volume delete test1 test2 --dry-run")]
     Delete {
         #[arg(required = true, value_name = "NAME", add = NameKind::Volumes.candidates())]

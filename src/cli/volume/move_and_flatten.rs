@@ -101,8 +101,14 @@ async fn start_move(
     let mut last_report = started;
     loop {
         let shown = fetch_move(session, what, &name).await?;
-        if !wait || shown.volume.as_ref().is_some_and(|volume| volume.vtree_id == to_tree) {
+        let is_done = shown.volume.as_ref().is_some_and(|volume| volume.vtree_id == to_tree);
+        if !wait || is_done {
             drop(bar);
+            match (is_done, is_flatten) {
+                (true, true) => eprintln!("volume {name} shares no data with other volumes"),
+                (true, false) => eprintln!("volume {name} is in pool {}", shown.pool),
+                (false, _) => eprintln!("volume {name} is being copied; follow it with `pflex volume moves`"),
+            }
             return print(env, shown);
         }
         let Some(moving) = shown.moving.filter(|moving| moving.to_tree_id == to_tree) else {
