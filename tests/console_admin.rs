@@ -28,6 +28,10 @@ impl Drop for Site {
             drop(daemon.kill());
             drop(daemon.wait());
         }
+        for number in (0..self.daemons.len()).filter(|_| std::thread::panicking()) {
+            let log = std::fs::read_to_string(self.path(&format!("{number}.log"))).unwrap_or_default();
+            eprintln!("log of daemon {number}:\n{log}");
+        }
     }
 }
 
@@ -64,7 +68,8 @@ impl Site {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", &format!("exec {line}")]).current_dir(self.home.path()).stdin(Stdio::null()).env_clear();
         command.env("HOME", self.home.path()).env("PATH", Path::new(env!("CARGO_BIN_EXE_pflex")).parent().unwrap());
-        command.env("PFLEX_ATTACH_ROOT", self.path("attach"));
+        // A joined client serves NBD on 127.0.0.1:8005, which another cluster on this host may hold.
+        command.env("PFLEX_ATTACH_ROOT", self.path("attach")).env("PFLEX_SDC_NBD", format!("{}:8005", host(2)));
         command
     }
 
