@@ -37,6 +37,8 @@ pub(super) enum Shown {
     Always,
     /// Only in a form that was refused because of this field.
     OnError,
+    /// A hidden input that returns what the form started with, so that only the user's changes are applied.
+    Baseline,
     Never,
 }
 

@@ -19,37 +19,48 @@ pub(super) const HINT: &str = "One key=value on each line";
 type Labels = BTreeMap<String, String>;
 
 macro_rules! label_action {
-    ($path:literal, $list:expr, $object:literal, $kind:ident) => {
-        Action::new($path, FormLocation::Object($list), "Edit labels",
-            "Labels are for people and automation, and do not affect the cluster. These replace the present ones.")
-            .fields(&[
-                field($object, "Name", FieldKind::Object),
-                optional("labels", "Labels", FieldKind::Lines).hint(HINT),
-                optional("set", "Labels to add or change, keeping the others", FieldKind::Text)
-                    .hint("Like owner=billing,tier=gold")
-                    .shown(Shown::Never),
-                optional("remove", "Keys to remove, keeping the others", FieldKind::Text)
-                    .hint("Like owner,tier")
-                    .shown(Shown::Never),
-            ])
-            .prefill(|subject| Box::pin(present(subject, EntityKind::$kind)))
-            .run(|call| Box::pin(edit(call, EntityKind::$kind, $object)))
+    ($path:literal, $list:expr, $object:literal, $kind:ident, $is_in_row:literal) => {
+        Action::new(
+            $path,
+            FormLocation::Object($list),
+            "Edit labels",
+            "Labels are for people and automation, and do not affect the cluster. Delete a line to remove its label.",
+        )
+        .fields(&[
+            field($object, "Name", FieldKind::Object),
+            optional("labels", "Labels", FieldKind::Lines).hint(HINT),
+            optional("previous", "The labels before editing", FieldKind::Lines)
+                .hint("If given, `labels` changes only what differs from these, and does not replace all labels")
+                .shown(Shown::Baseline),
+            optional("set", "Labels to add or change, keeping the others", FieldKind::Text)
+                .hint("Like owner=billing,tier=gold")
+                .shown(Shown::Never),
+            optional("remove", "Keys to remove, keeping the others", FieldKind::Text)
+                .hint("Like owner,tier")
+                .shown(Shown::Never),
+        ])
+        .in_rows_when(|_| $is_in_row)
+        .prefill(|subject| Box::pin(present(subject, EntityKind::$kind)))
+        .run(|call| Box::pin(edit(call, EntityKind::$kind, $object)))
     };
 }
 
 pub(super) const ACTIONS: &[Action] = &[
-    label_action!("volumes/label", List::Volumes, "volume", Volume),
-    label_action!("schedules/label", List::Schedules, "schedule", Schedule),
-    label_action!("pools/label", List::Pools, "pool", Pool),
-    label_action!("servers/label", List::Servers, "server", Sds),
-    label_action!("devices/label", List::Devices, "device", Device),
-    label_action!("clients/label", List::Clients, "client", Sdc),
+    label_action!("volumes/label", List::Volumes, "volume", Volume, false),
+    label_action!("schedules/label", List::Schedules, "schedule", Schedule, false),
+    label_action!("pools/label", List::Pools, "pool", Pool, false),
+    label_action!("servers/label", List::Servers, "server", Sds, false),
+    label_action!("devices/label", List::Devices, "device", Device, false),
+    label_action!("clients/label", List::Clients, "client", Sdc, false),
+    // These objects have no pages, so their rows offer the action.
+    label_action!("domains/label", List::DOMAINS, "domain", Domain, true),
+    label_action!("fault-sets/label", List::FAULT_SETS, "fault_set", FaultSet, true),
 ];
 
 async fn present(subject: &Subject<'_>, kind: EntityKind) -> Result<Prefill, ActionError> {
     let labels = read(&subject.viewer.caller, kind, subject.name).await?;
     let lines: Vec<_> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    Ok(Prefill::default().value("labels", lines.join("\n")))
+    Ok(Prefill::default().value("labels", lines.join("\n")).value("previous", lines.join("\n")))
 }
 
 async fn edit(Call { caller, params, .. }: Call<'_>, kind: EntityKind, object: &str) -> Result<Done, ActionError> {
@@ -58,7 +69,7 @@ async fn edit(Call { caller, params, .. }: Call<'_>, kind: EntityKind, object: &
     write(caller, kind, &name, changes)
         .await
         .map_err(|error| error.at_if(Code::InvalidArgument, "labels").at_if(Code::ResourceExhausted, "labels"))?;
-    Ok(Done::new(format!("The labels of {object} {name} were saved.")))
+    Ok(Done::new(format!("The labels of {} {name} were saved.", object.replace('_', " "))))
 }
 
 /// Returns the labels that differ from `present`. An empty value removes a label.
@@ -68,8 +79,11 @@ fn changes(params: &ActionParams, present: &Labels) -> Result<Labels, ActionErro
     }
     let mut changes = Labels::new();
     if params.has("labels") {
-        changes.extend(present.keys().map(|key| (key.clone(), String::new())));
+        // What someone else has changed since the form was shown stays, unless the user has changed it too.
+        let previous = if params.has("previous") { parse(params, "previous", &['\n'])? } else { present.clone() };
+        changes.extend(previous.keys().map(|key| (key.clone(), String::new())));
         changes.extend(parse(params, "labels", &['\n'])?);
+        changes.retain(|key, value| previous.get(key) != Some(&*value));
     }
     changes.extend(parse(params, "set", &['\n', ','])?);
     changes.extend(params.raw("remove").split(',').map(|key| (key.trim().to_owned(), String::new())));
@@ -119,5 +133,15 @@ mod tests {
         assert_eq!(changed(json!({"set": "c=3,e=5", "remove": "a, x"})).unwrap(), json!({"a": "", "e": "5"}));
         assert_eq!(changed(json!({"labels": "gold"})).unwrap_err().field_name(), Some("labels"));
         assert!(changed(json!({"lables": "a=1"})).is_err(), "a misspelled field must not clear the labels");
+    }
+
+    #[test]
+    fn a_form_changes_only_what_its_user_changed() {
+        let present = [("changed", "2"), ("added", "1"), ("edited", "1"), ("deleted", "1")];
+        let present = Labels::from(present.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        let form =
+            json!({"previous": "changed=1\ngone=1\nedited=1\ndeleted=1", "labels": "changed=1\ngone=1\nedited=2"});
+        let changed = changes(&ActionParams::from_json(form).unwrap(), &present).unwrap();
+        assert_eq!(json!(changed), json!({"edited": "2", "deleted": ""}));
     }
 }

@@ -24,9 +24,11 @@ pub(super) struct Form<'a> {
 impl Form<'_> {
     pub(super) fn markup(&self) -> Markup {
         let (action, values) = (self.action, self.values());
-        let is_visible = |field: &&Field| field.kind != FieldKind::Object && field.shown != Shown::Never;
+        let is_visible =
+            |field: &&Field| field.kind != FieldKind::Object && matches!(field.shown, Shown::Always | Shown::OnError);
         let at_fault = self.error.and_then(ActionError::field_name);
-        let at_fault = action.fields.iter().filter(is_visible).map(|field| field.name).find(|name| Some(*name) == at_fault);
+        let at_fault =
+            action.fields.iter().filter(is_visible).map(|field| field.name).find(|name| Some(*name) == at_fault);
         html! {
             form.grave[action.is_destructive()] method="post" action={ "/do/" (action.path) } {
                 @if let (Some(error), None) = (self.error, at_fault) {
@@ -38,6 +40,9 @@ impl Form<'_> {
                     @let error = self.error.filter(|_| at_fault == Some(field.name));
                     @if field.shown == Shown::Always || error.is_some() {
                         (self.input(field, values.get(field.name).map(String::as_str), error.is_some()))
+                    }
+                    @if field.shown == Shown::Baseline {
+                        input type="hidden" name=(field.name) value=[values.get(field.name)] data-baseline;
                     }
                     @if let Some(error) = error {
                         p #field-error .field-error role="alert" { (sentence(&error.for_form())) }
@@ -102,7 +107,7 @@ impl Form<'_> {
                         @for choice in &choices { (option(choice, value)) }
                     }
                 } @else if field.kind == FieldKind::Lines {
-                    textarea name=(field.name) required[field.is_required()] rows="3" spellcheck="false"
+                    textarea name=(field.name) required[field.is_required()] rows="5" spellcheck="false"
                         aria-invalid=[invalid] aria-describedby=[described_by] autofocus[is_invalid] {
                         (value.unwrap_or_default())
                     }

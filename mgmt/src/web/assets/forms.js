@@ -46,6 +46,9 @@
     }
     served.set(slot, markup);
     const caret = [focused?.selectionStart, focused?.selectionEnd];
+    // Edited text is still based on what the form started with.
+    const baseline = before.some((control) => edited.has(control)) && slot.querySelector("[data-baseline]");
+    if (baseline) next.querySelector("[data-baseline]")?.replaceWith(baseline);
     slot.replaceChildren(...next.childNodes);
     if (isOpen) slot.querySelector("details")?.setAttribute("open", "");
     const counterpart = (old) => controls(slot).find((control) => control.name === old.name);

@@ -1,7 +1,7 @@
 // Selection and row menus of lists, and buttons that copy commands. All but copying also work without this script.
 {
   const boxes = (page) => [...page.querySelectorAll("td.select input")];
-  const openMenu = () => document.querySelector("td.menu details[open]");
+  const openMenu = () => document.querySelector("td.row-menu details[open]");
 
   // Shows the selection in the "select all" box and in the bar of bulk actions.
   const showSelection = (page) => {
@@ -28,6 +28,10 @@
     const target = event.target;
     const menu = openMenu();
     if (menu && !menu.contains(target)) menu.open = false;
+    // The menu of a row near the window's bottom edge would open out of sight.
+    if (target.matches(".row-menu summary")) {
+      requestAnimationFrame(() => target.nextElementSibling.scrollIntoView({ block: "nearest" }));
+    }
     if (target.matches("button.copy")) copy(target);
     if (!target.matches(".select input")) return;
     const all = boxes(document);
@@ -66,7 +70,7 @@
     const menu = openMenu();
     const label = (details) => details.querySelector("summary").getAttribute("aria-label");
     const section = menu && page.getElementById(menu.closest("[data-live]")?.id);
-    for (const again of section?.querySelectorAll("td.menu details") ?? []) again.open = label(again) === label(menu);
+    for (const again of section?.querySelectorAll("td.row-menu details") ?? []) again.open = label(again) === label(menu);
     showCopyButtons(page);
     // Selected rows may be gone once the sections are replaced.
     queueMicrotask(showBar);

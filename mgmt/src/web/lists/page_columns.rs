@@ -10,7 +10,7 @@ const fn keys(list: List) -> &'static str {
             "name state fullness used_bytes writable_bytes provisioned_bytes filling_percent nearly_full_percent iops \
              bytes_per_second copies labels"
         }
-        List::Servers => "name state used_bytes iops bytes_per_second devices leads joining address version labels",
+        List::Servers => "name state used_bytes iops bytes_per_second devices joining address version labels",
         List::Devices => "id state server pool used_bytes iops bytes_per_second path remark labels",
         List::Clients => "name state approved volumes iops bytes_per_second address version labels",
         List::Schedules => "name state secure every_minutes at on time_zone keep next_at volumes failure labels",

@@ -58,11 +58,13 @@ pub(crate) async fn list(
     };
     let has_labels = list.columns().iter().any(|(key, _)| *key == table::LABELS);
     let body = html! {
-        h1 { (list.title()) }
-        @if !list.related().is_empty() {
-            nav.related aria-label="Related pages" { @for other in list.related() {
-                @if viewer.has_role(other.role()) { a href=(other.path()) { (other.title()) } }
-            } }
+        div.list-title {
+            h1 { (list.title()) }
+            @if !list.related().is_empty() {
+                nav.related aria-label="Related pages" { @for other in list.related() {
+                    @if viewer.has_role(other.role()) { a href=(other.path()) { (other.title()) } }
+                } }
+            }
         }
         (list_picture(list, &view))
         @if let Some(told) = &told { p.hint {
@@ -83,9 +85,9 @@ pub(crate) async fn list(
             input type="hidden" name="sort" value=(query.sort);
             input type="hidden" name="down" value=(query.down);
             label {
-                "Filter"
+                span.hidden { "Filter" }
                 input type="search" name="q" value=(query.q) autocomplete="off" autocapitalize="off"
-                    placeholder=[has_labels.then_some("text or key=value")];
+                    placeholder=(if has_labels { "Filter by text or key=value" } else { "Filter" });
             }
             button.plain { "Apply" }
         }

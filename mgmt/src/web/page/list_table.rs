@@ -16,7 +16,7 @@ pub(crate) const ROWS_PER_PAGE: usize = 100;
 /// Maximum labels in a row; the object's page has them all.
 const MAX_LABELS: usize = 3;
 /// Columns that are left out while no row has a value.
-const OPTIONAL: [&str; 3] = [LABELS, "remark", "failure"];
+const OPTIONAL: [&str; 6] = [LABELS, "remark", "failure", "at", "on", "time_zone"];
 
 /// How the rows of a list are shown.
 pub(crate) struct ListTable<'a> {

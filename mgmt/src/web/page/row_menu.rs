@@ -47,13 +47,13 @@ impl RowMenu {
     }
 
     pub(crate) fn heading() -> Markup {
-        html! { th.menu scope="col" { span.hidden { "Actions" } } }
+        html! { th.row-menu scope="col" { span.hidden { "Actions" } } }
     }
 
     /// Renders the menu's table cell. `name` must be unique in its table: lists.js finds an open menu again by it.
     pub(crate) fn cell(&self, name: &str) -> Markup {
         html! {
-            td.menu { @if !self.is_empty() {
+            td.row-menu { @if !self.is_empty() {
                 details name="row-menu" {
                     summary aria-label={ "Actions for " (name) } { "⋯" }
                     div { @for is_destructive in [false, true] {

@@ -2,14 +2,15 @@
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{
-    AuthoritiesRequest, Domain, JoinTokenRow, ListJoinTokensRequest, ListRequest, SettingRow, SettingsRequest,
-    UserRole, admin_client::AdminClient, insight_client::InsightClient, joining_client::JoiningClient,
+    AuthoritiesRequest, Domain, EntityKind, JoinTokenRow, ListJoinTokensRequest, ListRequest, SettingRow,
+    SettingsRequest, UserRole, admin_client::AdminClient, insight_client::InsightClient, joining_client::JoiningClient,
     topology_client::TopologyClient,
 };
 
 use super::{
     List,
-    table::{Cell, Column, Table, Tone},
+    labels::Labels,
+    table::{Cell, Column, LABELS, Table, Tone},
 };
 use crate::cluster::{Caller, mdm_read};
 
@@ -69,10 +70,16 @@ impl AdminList {
 
     pub(super) const fn columns(self) -> &'static [Column] {
         match self {
-            Self::Domains => {
-                &[("name", "Name"), ("pools", "Pools"), ("fault_sets", "Fault sets"), ("servers", "Servers")]
+            Self::Domains => &[
+                ("name", "Name"),
+                ("pools", "Pools"),
+                ("fault_sets", "Fault sets"),
+                ("servers", "Servers"),
+                (LABELS, "Labels"),
+            ],
+            Self::FaultSets => {
+                &[("name", "Name"), ("domain", "Protection domain"), ("servers", "Servers"), (LABELS, "Labels")]
             }
-            Self::FaultSets => &[("name", "Name"), ("domain", "Protection domain"), ("servers", "Servers")],
             Self::JoinTokens => &[
                 ("id", "Token"),
                 ("state", "State"),
@@ -126,6 +133,7 @@ async fn domain_rows(caller: &Caller) -> Result<Vec<Vec<Cell>>, MdmError> {
     let pools = mdm_read!(caller, AdminClient.list_pools(all()))?.pools;
     let sets = mdm_read!(caller, TopologyClient.list_fault_sets(all()))?.fault_sets;
     let servers = mdm_read!(caller, AdminClient.list_sds(all()))?.sds;
+    let labels = Labels::fetch(caller, EntityKind::Domain, "").await?;
     let row = |domain: Domain| {
         let pools = pools.iter().filter_map(|row| row.pool.as_ref()).filter(|pool| pool.domain_id == domain.id);
         let sets = sets.iter().filter(|set| set.domain_id == domain.id);
@@ -135,6 +143,7 @@ async fn domain_rows(caller: &Caller) -> Result<Vec<Vec<Cell>>, MdmError> {
             Cell::Names(pools.map(|pool| pool.name.clone()).collect()),
             Cell::Names(sets.map(|set| set.name.clone()).collect()),
             Cell::Names(servers.map(|sds| sds.name.clone()).collect()),
+            labels.cell(domain.id),
         ]
     };
     Ok(domains.into_iter().map(row).collect())
@@ -144,8 +153,14 @@ async fn fault_set_rows(caller: &Caller) -> Result<Vec<Vec<Cell>>, MdmError> {
     let sets = mdm_read!(caller, TopologyClient.list_fault_sets(ListRequest::default()))?.fault_sets;
     let domains = mdm_read!(caller, AdminClient.list_domains(ListRequest::default()))?.domains;
     let domain = |id| domains.iter().find(|domain| domain.id == id).map(|domain| domain.name.clone());
+    let labels = Labels::fetch(caller, EntityKind::FaultSet, "").await?;
     let rows = sets.into_iter().map(|set| {
-        vec![Cell::Text(set.name), Cell::Text(domain(set.domain_id).unwrap_or_default()), Cell::Names(set.sds)]
+        vec![
+            Cell::Text(set.name),
+            Cell::Text(domain(set.domain_id).unwrap_or_default()),
+            Cell::Names(set.sds),
+            labels.cell(set.id),
+        ]
     });
     Ok(rows.collect())
 }
