@@ -92,7 +92,11 @@ impl Failure {
             None => classify_code(status.code()),
         };
         let what = what.to_string();
-        let why = if status.message().is_empty() { status.code().description() } else { status.message() };
+        let why = match (status.message(), status.code()) {
+            ("", Code::Unimplemented) => "the MDM's release does not support this; upgrade the MDMs",
+            ("", code) => code.description(),
+            (message, _) => message,
+        };
         let mut failure = Self::new(exit, format!("{what}: {}", strip_repeated_object(&what, why)));
         // Omit the generic advice if the MDM's message has its own, which follows a semicolon.
         failure.remedy = remedy.filter(|_| !why.contains("; ")).map(ToOwned::to_owned);
@@ -271,6 +275,13 @@ mod tests {
         {
             assert_eq!(Failure::status("x", Status::new(code, "")).exit() as u8, exit, "{code:?}");
         }
+    }
+
+    #[test]
+    fn a_call_that_an_older_mdm_lacks_says_to_upgrade() {
+        let failure = Failure::status("pause schedule m", Status::unimplemented(""));
+        assert_eq!(failure.to_string(), "pause schedule m: the MDM's release does not support this; upgrade the MDMs");
+        assert!(failure.is_unimplemented());
     }
 
     #[test]
