@@ -14,6 +14,8 @@ use crate::formatting;
 
 /// Number of recent cluster events shown on the console's overview page.
 const RECENT_EVENTS: u32 = 12;
+/// Number of warning and critical events marked on the overview's charts.
+const RECENT_WARNINGS: u32 = 50;
 
 /// The cluster's state as read from the MDM leader in one poll.
 #[derive(Clone, Debug, Default)]
@@ -28,6 +30,9 @@ pub(crate) struct ClusterPoll {
     pub(crate) moves: Vec<VolumeMove>,
     /// The most recent cluster events, oldest first.
     pub(crate) events: Vec<Event>,
+    /// The most recent warning and critical events, oldest first. The routine events that follow a failure soon push
+    /// it out of `events`.
+    pub(crate) warnings: Vec<Event>,
     /// Number of volumes, clones included.
     pub(crate) volumes: usize,
     pub(crate) snapshots: usize,
@@ -49,6 +54,8 @@ impl ClusterPoll {
     pub(crate) async fn fetch(caller: &Caller) -> Result<Self, MdmError> {
         let all = ListRequest::default;
         let events = ListEventsRequest { limit: RECENT_EVENTS, ..Default::default() };
+        let warnings =
+            ListEventsRequest { least_severity: "warning".to_owned(), limit: RECENT_WARNINGS, ..Default::default() };
         let rebuilds = ListRebuildsRequest { unfinished: true, ..Default::default() };
         // The cluster status is read after these lists, so that the health shown is never older than the lists that
         // explain it.
@@ -59,6 +66,7 @@ impl ClusterPoll {
         let clients = mdm_read!(caller, AdminClient.list_sdcs(all()))?.sdcs;
         let rebuilds = mdm_read!(caller, WorkClient.list_rebuilds(rebuilds))?.rebuilds;
         let events = mdm_read!(caller, InsightClient.events(events))?.events;
+        let warnings = mdm_read!(caller, InsightClient.events(warnings))?.events;
         let status = mdm_read!(caller, ClusterClient.status(ClusterStatusRequest::default()))?;
         let taken_at_ms = formatting::now_ms();
         Ok(Self {
@@ -70,6 +78,7 @@ impl ClusterPoll {
             clients,
             rebuilds,
             events,
+            warnings,
             taken_at_ms,
             ..Self::default()
         })

@@ -44,7 +44,7 @@ const MAX_LISTED_JOBS: usize = 100;
 
 pub(crate) async fn overview(State(app): State<Arc<App>>, viewer: Viewer, Query(asked): Query<RangeQuery>) -> Response {
     let view = app.monitor.view();
-    let charts = charts::overview(&app, view.poll.as_ref().map_or(&[], |poll| &poll.events), &asked).await;
+    let charts = charts::overview(&app, view.poll.as_ref().map_or(&[], |poll| &poll.warnings), &asked).await;
     let trend = points(&app, Metric::UsedBytes, TREND_S).await;
     let body = html! {
         h1.hidden { "Overview" }
@@ -159,7 +159,7 @@ fn summary_cards(reading: &ClusterPoll, view: &ClusterView, trend: &[Point]) -> 
                 dd { (bar(status.used_bytes, status.capacity_bytes)) }
                 dd.hint title="Spare capacity is excluded." {
                     (formatting::size(status.used_bytes)) " of " (formatting::size(status.capacity_bytes))
-                    @if let Some(left) = status.writable_bytes { "; " (formatting::size(left)) " left" }
+                    @if let Some(left) = status.writable_bytes { "; " span.phrase { (formatting::size(left)) " left" } }
                     @if let Some(seconds) = full_in {
                         "; full in " (formatting::duration(seconds * 1_000)) " at the current rate"
                     }
@@ -175,8 +175,9 @@ fn summary_cards(reading: &ClusterPoll, view: &ClusterView, trend: &[Point]) -> 
                 @if reading.has_map { dd {
                     a.figure href="/volumes" { (reading.volumes) }
                     @if reading.volumes == 1 { " volume" } @else { " volumes" }
-                    @if reading.snapshots > 0 { ", " (reading.snapshots) " snapshot" }
-                    @if reading.snapshots > 1 { "s" }
+                    @if reading.snapshots > 0 {
+                        ", " span.phrase { (reading.snapshots) " snapshot" @if reading.snapshots > 1 { "s" } }
+                    }
                 } }
                 dd.hint { (formatting::size(status.provisioned_bytes)) " provisioned" }
             }
@@ -230,7 +231,8 @@ pub(crate) fn event_list(events: &[Event]) -> Markup {
                     @if event.severity != "info" {
                         span class={ "state " (Tone::from_state(&event.severity).class()) } { (event.severity) } " "
                     }
-                    strong { (event.object) } " " (prose(&event.what)) " " span.hint { (event.who) }
+                    strong { (event.object) } " " (prose(&event.what))
+                    @if !event.who.is_empty() { " " span.hint.phrase { "· by " (event.who) } }
                 }
             }
         } }

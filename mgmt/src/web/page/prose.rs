@@ -3,6 +3,7 @@
 use maud::{Markup, html};
 use pflex_common::input::parse_date;
 
+use super::why::explanation_url;
 use crate::web::lists::table::time;
 
 /// The MDM names this setting after a rebuild's countdown. A page has no use for it in the middle of a sentence.
@@ -18,10 +19,20 @@ pub(crate) fn prose(message: &str) -> Markup {
     html! {
         @if is_paired {
             @for (index, part) in message.split('`').enumerate() {
-                @if index.is_multiple_of(2) { (with_times(part)) } @else { code { (part) } }
+                @if index.is_multiple_of(2) { (with_times(part)) } @else { (command(part)) }
             }
         } @else {
             (with_times(&message))
+        }
+    }
+}
+
+/// Renders a command. `pflex why` links to the page that gives the same answer.
+fn command(text: &str) -> Markup {
+    html! {
+        @match text.strip_prefix("pflex why ").and_then(explanation_url) {
+            Some(url) => a href=(url) { code { (text) } },
+            None => code { (text) },
         }
     }
 }
@@ -54,6 +65,12 @@ mod tests {
         let time = "<time datetime=\"1970-01-02T00:05:00.000Z\">1970-01-02 00:05:00 UTC</time>";
         assert_eq!(page, format!("&lt;b&gt; expired at {time}; run <code>pflex cluster certify</code>"));
         assert_eq!(prose("starts in 10m (rebuild.delay_ms)").into_string(), "starts in 10m");
+    }
+
+    #[test]
+    fn a_why_command_links_to_its_page() {
+        let link = "<a href=\"/why?object=pool%20fast\"><code>pflex why pool fast</code></a>";
+        assert_eq!(prose("see `pflex why pool fast`").into_string(), format!("see {link}"));
     }
 
     #[test]

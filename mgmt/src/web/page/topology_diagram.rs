@@ -225,10 +225,14 @@ fn device_box(device: &Device, usage: &DeviceUsage) -> Markup {
     let title = format!("{description}\n{}", device.path);
     let class = format!("device {}{}", device_tone(device, usage).class(), if device.alive { "" } else { " down" });
     html! {
-        a class=(class) href={ "/devices/" (device.id) } title=(title) aria-label=(description) {
-            span { "device " (device.id) }
-            @if state != "in service" { b { (state) } } @else if let Some(percent) = percent { b { (percent) " %" } }
-            // The usage bar is hidden from screen readers, because the link's label already states the percentage.
+        a class=(class) href={ "/devices/" (device.id) } title=(title) {
+            span { "device " (device.id) } " "
+            @if state != "in service" {
+                b { (state) }
+            } @else if let Some(percent) = percent {
+                b { (percent) " %" } span.hidden { " used" }
+            }
+            // The usage bar is hidden from screen readers, because the link's title already states the percentage.
             svg aria-hidden="true" { @if let Some(percent) = percent { rect width={ (percent) "%" } {} } }
         }
     }
@@ -292,8 +296,8 @@ mod tests {
     fn device_usage_is_shown_as_a_bar_and_as_text() {
         let poll = ClusterPoll { servers: vec![server(0, 2, true)], ..ClusterPoll::default() };
         let page = diagram(&poll, &[(1, 62)].into()).into_string();
-        assert!(page.contains("aria-label=\"device 1: in service, 62 % used of 0 B\""), "{page}");
-        assert!(page.contains("aria-label=\"device 0: in service, 0 B\""), "its usage is unknown: {page}");
+        assert!(page.contains("title=\"device 1: in service, 62 % used of 0 B\n"), "{page}");
+        assert!(page.contains("title=\"device 0: in service, 0 B\n"), "its usage is unknown: {page}");
         assert!(page.contains(">device 1<"), "a bare id reads like a count: {page}");
         assert_eq!(page.matches("<rect width=\"62%\">").count(), 1, "{page}");
     }

@@ -77,10 +77,9 @@ impl RangeQuery {
     }
 }
 
-/// Renders the cluster's charts, with marks for those of `events` that are warnings or worse. Does not call the MDM.
+/// Renders the cluster's charts, with marks for `events`. Does not call the MDM.
 pub(crate) async fn overview(app: &App, events: &[Event], query: &RangeQuery) -> Markup {
-    let events = events.iter().filter(|event| event.severity != "info").cloned().collect();
-    render(app, Some(Object::Cluster), &CHARTS, events, query.range()).await
+    render(app, Some(Object::Cluster), &CHARTS, events.to_vec(), query.range()).await
 }
 
 /// Renders the charts of the object `name`; nothing if objects of this list have no metrics.
