@@ -1,8 +1,8 @@
 //! Day-to-day actions on pools, servers, devices, clients, the MDM leader and alerts.
 
 use pflex_proto::pb::{
-    ApproveSdcRequest, DrainRequest, ListRequest, MaintenanceRequest, PoolRow, RebalanceRequest, SdsRow,
-    SetRebuildPolicyRequest, StartScrubRequest, TransferLeaderRequest, UserRole, admin_client::AdminClient,
+    ApproveSdcRequest, ClusterStatusRequest, DrainRequest, ListRequest, MaintenanceRequest, PoolRow, RebalanceRequest,
+    SdsRow, SetRebuildPolicyRequest, StartScrubRequest, TransferLeaderRequest, UserRole, admin_client::AdminClient,
     cluster_client::ClusterClient, topology_client::TopologyClient, work_client::WorkClient,
 };
 
@@ -35,29 +35,41 @@ pub(super) const ACTIONS: &[Action] = &[
         .fields(&[POOL])
         .in_rows()
         .run(|call| Box::pin(scrub(call))),
-    Action::new("pools/pause-rebuild", POOLS, "Pause rebuilds",
-        "Degraded placement groups stay degraded until you resume.")
-        .fields(&[POOL])
-        .in_rows_when(|subject| !is_paused(&subject.poll.pools, subject.name))
-        .prefill(|subject| Box::pin(if_paused_is(subject, false)))
-        .run(|call| Box::pin(pause_rebuilds(call, true))),
+    Action::new(
+        "pools/pause-rebuild",
+        POOLS,
+        "Pause rebuilds",
+        "Degraded placement groups stay degraded until you resume.",
+    )
+    .fields(&[POOL])
+    .in_rows_when(|subject| !is_paused(&subject.poll.pools, subject.name))
+    .prefill(|subject| Box::pin(if_paused_is(subject, false)))
+    .run(|call| Box::pin(pause_rebuilds(call, true))),
     Action::new("pools/resume-rebuild", POOLS, "Resume rebuilds", "Missing replicas are rebuilt again.")
         .fields(&[POOL])
         .in_rows_when(|subject| is_paused(&subject.poll.pools, subject.name))
         .prefill(|subject| Box::pin(if_paused_is(subject, true)))
         .run(|call| Box::pin(pause_rebuilds(call, false))),
-    Action::new("servers/enter-maintenance", SERVERS, "Enter maintenance",
-        "A server in maintenance can be stopped without raising an alert.")
-        .fields(&[SERVER, field("protected", "During maintenance", MOVES)])
-        .in_rows_when(|subject| maintenance_is(&subject.poll.servers, subject.name, false))
-        .prefill(|subject| Box::pin(offer_if(subject, maintenance_is, false)))
-        .run(|call| Box::pin(enter_maintenance(call))),
-    Action::new("servers/exit-maintenance", SERVERS, "Leave maintenance",
-        "The server returns to service and resyncs the writes that it missed.")
-        .fields(&[SERVER])
-        .in_rows_when(|subject| maintenance_is(&subject.poll.servers, subject.name, true))
-        .prefill(|subject| Box::pin(offer_if(subject, maintenance_is, true)))
-        .run(|call| Box::pin(exit_maintenance(call))),
+    Action::new(
+        "servers/enter-maintenance",
+        SERVERS,
+        "Enter maintenance",
+        "A server in maintenance can be stopped without raising an alert.",
+    )
+    .fields(&[SERVER, field("protected", "During maintenance", MOVES)])
+    .in_rows_when(|subject| maintenance_is(&subject.poll.servers, subject.name, false))
+    .prefill(|subject| Box::pin(offer_if(subject, maintenance_is, false)))
+    .run(|call| Box::pin(enter_maintenance(call))),
+    Action::new(
+        "servers/exit-maintenance",
+        SERVERS,
+        "Leave maintenance",
+        "The server returns to service and resyncs the writes that it missed.",
+    )
+    .fields(&[SERVER])
+    .in_rows_when(|subject| maintenance_is(&subject.poll.servers, subject.name, true))
+    .prefill(|subject| Box::pin(offer_if(subject, maintenance_is, true)))
+    .run(|call| Box::pin(exit_maintenance(call))),
     Action::new("servers/drain", SERVERS, "Drain", "Permanently moves all its replicas to other servers.")
         .fields(&[SERVER])
         .destructive()
@@ -85,22 +97,34 @@ pub(super) const ACTIONS: &[Action] = &[
         .in_rows()
         .when(|subject| subject.cell("approved") != "yes")
         .run(|call| Box::pin(approve(call, true))),
-    Action::new("clients/disapprove", CLIENTS, "Revoke approval",
-        "The client loses access to all volumes at once, and its applications get IO errors.")
-        .fields(&[CLIENT])
-        .destructive()
-        .in_rows()
-        .when(|subject| subject.cell("approved") == "yes")
-        .run(|call| Box::pin(approve(call, false))),
-    Action::new("cluster/transfer", FormLocation::List(List::Members), "Transfer leadership",
-        "Makes another MDM the leader. Management requests pause briefly; IO continues.")
-        .fields(&[field("to", "New leader", FieldKind::Number).hint("An MDM's number; 0 picks the most up-to-date")])
-        .prefill(|subject| Box::pin(async { Ok(successors(subject)) }))
-        .run(|call| Box::pin(transfer(call))),
-    Action::new("alerts/acknowledge", FormLocation::Alert, "Acknowledge",
-        "Shows others that you are handling this alert.")
-        .fields(&[field("alert", "Alert", FieldKind::Object)])
-        .run(|call| Box::pin(acknowledge(call))),
+    Action::new(
+        "clients/disapprove",
+        CLIENTS,
+        "Revoke approval",
+        "The client loses access to all volumes at once, and its applications get IO errors.",
+    )
+    .fields(&[CLIENT])
+    .destructive()
+    .in_rows()
+    .when(|subject| subject.cell("approved") == "yes")
+    .run(|call| Box::pin(approve(call, false))),
+    Action::new(
+        "cluster/transfer",
+        FormLocation::List(List::Members),
+        "Transfer leadership",
+        "Makes another MDM the leader. Management requests pause briefly; IO continues.",
+    )
+    .fields(&[field("to", "New leader", FieldKind::Number).hint("An MDM's number; 0 picks the most up-to-date")])
+    .prefill(|subject| Box::pin(async { Ok(successors(subject)) }))
+    .run(|call| Box::pin(transfer(call))),
+    Action::new(
+        "alerts/acknowledge",
+        FormLocation::Alert,
+        "Acknowledge",
+        "Shows others that you are handling this alert.",
+    )
+    .fields(&[field("alert", "Alert", FieldKind::Object)])
+    .run(|call| Box::pin(acknowledge(call))),
 ];
 
 fn is_paused(pools: &[PoolRow], name: &str) -> bool {
@@ -209,7 +233,12 @@ async fn approve(Call { caller, params, .. }: Call<'_>, approved: bool) -> Resul
 }
 
 async fn transfer(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let reply = mdm_read!(caller, ClusterClient.transfer_leader(TransferLeaderRequest { to: params.number("to")? }))?;
+    let to = params.number("to")?;
+    // A transfer to the leader itself can leave the MDM unable to accept writes until it restarts.
+    if to != 0 && mdm_read!(caller, ClusterClient.status(ClusterStatusRequest::default()))?.leader == to {
+        return Ok(Done::new(format!("MDM {to} is already the leader.")));
+    }
+    let reply = mdm_read!(caller, ClusterClient.transfer_leader(TransferLeaderRequest { to }))?;
     Ok(Done::new(format!("MDM {} is now the leader.", reply.leader)))
 }
 
