@@ -86,6 +86,10 @@ pub(super) async fn object(
         Err(error) => return error_response(error.status(), &error.body_text()),
     };
     let Some(collection) = Collection::find(&segment).filter(|collection| collection.has_names()) else {
+        if action::find(&format!("{segment}/{name}")).is_some() {
+            let refusal = error_response(StatusCode::METHOD_NOT_ALLOWED, "an action needs a POST");
+            return ([(header::ALLOW, "POST")], refusal).into_response();
+        }
         return error_response(StatusCode::NOT_FOUND, "no such API path; see /api/v1/openapi.json");
     };
     match collection.object(&app, &viewer, &name).await {

@@ -78,7 +78,11 @@ const OTHER_ROUTES: [Route; 9] = [
         id: "downloadSupportBundle",
         summary: "The cluster's state, events and metrics, without secrets, as a .tar.gz file",
         parameters: &[],
-        content: || json!({"application/gzip": {"schema": {"type": "string", "format": "binary"}}}),
+        content: || {
+            // Client generators omit a response whose only media type they do not know.
+            let file = json!({"schema": {"type": "string", "format": "binary"}});
+            json!({"application/gzip": file, "application/octet-stream": file})
+        },
     },
     Route {
         path: "/api/v1/openapi.json",
@@ -90,13 +94,16 @@ const OTHER_ROUTES: [Route; 9] = [
 ];
 
 /// The error responses: status, name in the document, and meaning.
-const ERRORS: [(&str, &str, &str); 8] = [
+const ERRORS: [(&str, &str, &str); 11] = [
     ("400", "BadRequest", "A parameter or field is missing or invalid."),
     ("401", "Unauthorized", "The API key or login token is missing, wrong or expired."),
     ("403", "Forbidden", "The caller's role does not allow this."),
     ("404", "NotFound", "An object that the request names does not exist."),
     ("409", "Conflict", "The cluster's state does not allow this, or the name is taken."),
+    ("413", "BodyTooLarge", "The request's body is too large."),
+    ("415", "UnsupportedMediaType", "The request's body is not `application/json`."),
     ("429", "LimitReached", "A limit of the cluster was reached."),
+    ("502", "BadGateway", "An MDM, a webhook or a mail server failed."),
     ("503", "Unavailable", "The cluster is not responding."),
     ("default", "Failure", "Any other failure."),
 ];
@@ -182,7 +189,9 @@ fn action_operation(action: &Action) -> Value {
     let body = json!({"type": "object", "properties": properties, "required": required});
     let (list, verb) = action.path.split_once('/').expect("an action's path is LIST/VERB");
     let content = json_content(reference(&schemas::action_result(action).0));
-    let mut post = operation(&format!("{list}{}", pascal_case(verb)), action.title, content);
+    let words = format!("{list}-{verb}");
+    let (first, rest) = words.split_once('-').expect("it was joined with a hyphen");
+    let mut post = operation(&format!("{first}{}", pascal_case(rest)), action.title, content);
     post["description"] = json!(action.description);
     post["requestBody"] = json!({"required": true, "content": json_content(body)});
     post
@@ -206,7 +215,10 @@ fn query(names: &[&str], columns: &[Column]) -> Value {
             "q" => ("Only rows that contain this text, in any case", text()),
             "sort" => ("The key to sort by", or_ignored(choice(columns.iter().map(|(key, _)| *key).collect()))),
             "down" => ("1 reverses the order of `sort`", or_ignored(choice(vec!["0", "1"]))),
-            "format" => ("The format of the response; `json` by default", choice(vec!["json", "csv"])),
+            "format" => (
+                "The format of the response; `json` if absent or empty",
+                json!({"anyOf": [choice(vec!["json", "csv"]), {"type": "string", "maxLength": 0}]}),
+            ),
             "volume" => ("Only those of this volume, which may have been deleted", text()),
             "metric" => ("The metric", choice(Metric::ALL.map(Metric::name).to_vec())),
             "range_s" => ("How many seconds to look back; 3600 by default", integer()),
