@@ -130,7 +130,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 
 ##@ Test
 .PHONY: test test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
-.PHONY: test-attach test-kernel test-kubernetes test-libvirt chaos partitions fuzz
+.PHONY: test-attach test-kernel test-kubernetes test-libvirt test-openapi chaos partitions fuzz
 
 test: setup check ## run what CI runs: `make check` and all tests
 	@echo "test: all crates"
@@ -178,6 +178,9 @@ test-telemetry: setup build ## test dashboards and alerts against a real cluster
 
 test-powerflex: setup build ## test PyPowerFlex, Ansible and Cinder against a real cluster, with leader failover
 	@scripts/test/test-powerflex.sh $(ARGS)
+
+test-openapi: setup $(BUILD_UNLESS_GIVEN) ## test the OpenAPI document with a generated client and schemathesis
+	@scripts/test/test-openapi.sh $(ARGS)
 
 test-deploy: library ## test packages, the install guide, containers and upgrades (root); PREVIOUS=BINARY skips a build
 	@scripts/build/setup.sh deploy

@@ -1,0 +1,164 @@
+"""Performs the actions with valid requests, which generated ones seldom are, and checks roles and response schemas.
+
+usage: actions.py DOCUMENT URL, with API keys in ADMIN_KEY, OPERATOR_KEY and MONITOR_KEY
+"""
+
+import os
+import re
+import sys
+from typing import Any
+
+import schemathesis
+from schemathesis.specs.openapi.checks import content_type_conformance, response_schema_conformance
+
+ADMIN_ONLY = re.compile(r"(users|keys|settings|join-tokens)/.*|.*/join|alerts/(?!acknowledge).*|cluster/(?!transfer).*")
+# These contact an address from a request, or need several MDMs or an open alert. Only their roles are checked.
+NOT_PERFORMED = re.compile(r"alerts/.*|cluster/(add|replace|remove)")
+
+
+class Console:
+    def __init__(self, document: str, url: str) -> None:
+        self.schema = schemathesis.openapi.from_path(document)
+        self.url = url
+        paths = self.schema.raw_schema["paths"]
+        self.actions = {path.removeprefix("/api/v1/") for path in paths if "post" in paths[path]}
+        self.performed: set[str] = set()
+
+    def call(self, role: str, method: str, path: str, statuses: set[int], **parts: Any) -> Any:
+        case = self.schema[f"/api/v1/{path}"][method].Case(**parts)
+        key = os.environ[f"{role.upper()}_KEY"]
+        response = case.call(base_url=self.url, headers={"Authorization": f"Bearer {key}"}, timeout=60)
+        assert response.status_code in statuses, f"{path} as {role}: {response.status_code} {response.text}"
+        case.validate_response(response, checks=[content_type_conformance, response_schema_conformance])
+        return response.json()
+
+    def post(self, action: str, status: int = 200, /, **body: object) -> Any:
+        """Performs an action with the lowest role that is meant to have it."""
+        self.performed.add(action)
+        role = "admin" if ADMIN_ONLY.fullmatch(action) else "operator"
+        return self.call(role, "POST", action, {status}, body=body, media_type="application/json")
+
+    def check_roles(self) -> None:
+        for action in sorted(self.actions):
+            for role in ["monitor", "operator"] if ADMIN_ONLY.fullmatch(action) else ["monitor"]:
+                self.call(role, "POST", action, {403}, body={}, media_type="application/json")
+
+    def read_everything(self) -> None:
+        """Reads each list, and the first object of those that have a route for one."""
+        paths = self.schema.raw_schema["paths"]
+        for path, item in paths.items():
+            if any(parameter["name"] == "sort" for parameter in item.get("get", {}).get("parameters", [])):
+                segment = path.removeprefix("/api/v1/")
+                rows = self.call("admin", "GET", segment, {200})
+                if f"{path}/{{name}}" in paths:
+                    name = str(rows[0]["id" if segment == "devices" else "name"])
+                    self.call("admin", "GET", f"{segment}/{{name}}", {200}, path_parameters={"name": name})
+
+
+def create(console: Console) -> None:
+    post = console.post
+    post("domains/create", name="d0")
+    post("domains/rename", domain="d0", name="d")
+    post("fault-sets/create", name="f0", domain="d")
+    post("fault-sets/rename", fault_set="f0", name="f")
+    post("pools/create", name="p0", domain="d", copies=2, placement_groups=8, write_policy="sync")
+    post("pools/rename", pool="p0", name="p")
+    post("servers/create", name="s0", domain="d", fault_set="f")
+    post("servers/rename", server="s0", name="s")
+    post("clients/create", name="c0")
+    post("clients/rename", client="c0", name="c")
+    post("volumes/create", name="v0", pool="default", size="1GiB", labels="a=1")
+    post("volumes/rename", volume="v0", name="v")
+    post("volumes/snapshot", volume="v", name="one")
+    post("volumes/snapshot-group", volumes="v,demo", name="both")
+    post("volumes/clone", volume="v", name="clone")
+    post("volumes/map", volume="v", client="sdc1", access="read-write")
+    post("schedules/create", schedule="h0", every="1h", keep="3")
+    post("schedules/rename", schedule="h0", name="h")
+    post("users/create", name="u", password="a long test password", role="monitor")
+    post("keys/create", name="k", role="monitor", days=1)
+    # A local cluster has no certificate authority, and so no join tokens.
+    post("servers/join", 409, devices="/srv/device", device_size="1GiB")
+    post("clients/join", 409)
+    post("cluster/join", 409)
+    for noun, name in [("volume", "v"), ("pool", "p"), ("server", "s"), ("client", "c"), ("schedule", "h")]:
+        post(f"{noun}s/label", **{noun: name}, set="b=2")
+    post("domains/label", domain="d", set="b=2")
+    post("fault-sets/label", fault_set="f", set="b=2")
+    post("devices/label", device="1", labels="b=2")
+
+
+def change(console: Console) -> None:
+    post = console.post
+    post("volumes/limit", volume="v", client="sdc1", iops=1000, bandwidth="100MiB")
+    post("volumes/unmap", volume="v", client="sdc1")
+    post("volumes/restore", volume="v", snapshot="v@one", again="v")
+    post("volumes/resize", volume="v", size="2GiB")
+    post("volumes/shrink", volume="v", size="1GiB", again="v", discard_data=True)
+    post("volumes/protect-snapshot", volume="v", snapshot="v@both", protect_for="1h")
+    post("volumes/move", 409, volume="demo", pool="p")  # The pool has no devices.
+    post("volumes/cancel-move", 409, volume="demo")
+    post("volumes/flatten", volume="clone")
+    post("schedules/change", schedule="h", keep="5")
+    for verb in ["assign", "unassign"]:
+        post(f"schedules/{verb}", schedule="h", volume="v")
+    for verb in ["pause", "resume"]:
+        post(f"schedules/{verb}", schedule="h")
+    post("schedules/secure", schedule="h", again="h")
+    post("pools/set-copies", pool="p", copies=3)
+    post("pools/set-pgs", pool="p", placement_groups=16)
+    post("pools/set-thresholds", pool="p", filling_percent=70, nearly_full_percent=85)
+    post("pools/set-rebuild-policy", pool="p", mode="limit", rate="50MiB", concurrency=2)
+    for verb in ["pause-rebuild", "resume-rebuild", "rebalance", "scrub"]:
+        post(f"pools/{verb}", pool="default")
+    post("servers/enter-maintenance", server="sds3", protected="no")
+    post("servers/exit-maintenance", server="sds3")
+    for verb in ["drain", "keep"]:
+        post(f"servers/{verb}", server="sds3")
+    for verb in ["drain", "keep"]:
+        post(f"devices/{verb}", device="1")
+    post("devices/assign", 400, device="1", pool="p")  # The pool is in another domain.
+    post("devices/remove", 409, device="1", again="1")  # The device holds replicas.
+    for verb in ["disapprove", "approve"]:
+        post(f"clients/{verb}", client="c")
+    post("users/set-password", name="u", password="another long test password")
+    post("users/set-role", name="u", role="operator")
+    for verb in ["disable", "enable"]:
+        post(f"users/{verb}", name="u")
+    post("settings/change", setting="rebuild.delay_ms", value="30min")
+    post("settings/reset", setting="rebuild.delay_ms")
+    post("cluster/rename", name="lab")
+    post("cluster/transfer", to=1)  # To the leader itself, which must keep accepting the changes that follow.
+
+
+def delete(console: Console) -> None:
+    post = console.post
+    post("join-tokens/delete", 404, token="1", again="1")
+    post("volumes/delete-snapshot", volume="v", snapshot="v@one", again="v")
+    post("volumes/create", name="gone", pool="default", size="1GiB")
+    post("volumes/snapshot", volume="gone", name="last")
+    post("volumes/delete", volume="gone", again="gone")
+    post("volumes/undelete", snapshot="gone@last")
+    post("schedules/delete", schedule="h", again="h")
+    post("clients/remove", client="c", again="c")
+    post("servers/remove", server="s", again="s")
+    post("pools/delete", pool="p", again="p")
+    post("fault-sets/delete", fault_set="f", again="f")
+    post("domains/delete", domain="d", again="d")
+    post("keys/delete", name="k")
+    post("users/delete", name="u")
+
+
+def main() -> None:
+    console = Console(*sys.argv[1:])
+    console.check_roles()
+    create(console)
+    console.read_everything()
+    change(console)
+    delete(console)
+    missing = [action for action in console.actions - console.performed if not NOT_PERFORMED.fullmatch(action)]
+    assert not missing, f"add these actions to {__file__}: {missing}"
+
+
+if __name__ == "__main__":
+    main()
