@@ -220,7 +220,7 @@ impl Monitor {
         if let Ok(status) = stale_status.await {
             self.update_view(|view| {
                 let before = view.poll.as_deref().cloned().unwrap_or_default();
-                view.poll = Some(Arc::new(ClusterPoll { status, ..before }));
+                view.poll = Some(Arc::new(before.with_stale_status(status)));
             });
         }
     }

@@ -102,8 +102,28 @@ impl ClusterPoll {
         }
     }
 
+    /// Replaces the status with that of an MDM that does not lead. Only a leader knows the space in use, so its last
+    /// figures are kept.
+    pub(crate) fn with_stale_status(self, status: ClusterStatus) -> Self {
+        let ClusterStatus { used_bytes, writable_bytes, .. } = self.status;
+        Self { status: ClusterStatus { used_bytes, writable_bytes, ..status }, ..self }
+    }
+
     /// Returns the cluster's health: `ok`, `degraded` or `critical`.
     pub(crate) fn health(&self) -> &str {
         &self.status.health
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_space_in_use_outlasts_the_leader() {
+        let status = ClusterStatus { used_bytes: 7, writable_bytes: Some(3), ..Default::default() };
+        let stale = ClusterStatus { health: "critical".into(), ..Default::default() };
+        let poll = ClusterPoll { status, ..Default::default() }.with_stale_status(stale);
+        assert_eq!((poll.health(), poll.status.used_bytes, poll.status.writable_bytes), ("critical", 7, Some(3)));
     }
 }

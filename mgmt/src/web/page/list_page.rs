@@ -13,7 +13,7 @@ use super::{
     form_submission::mdm_error_page,
     layout::{self, Page},
     list_table::ListTable,
-    overview::{alert_cards, cluster_page_without_leader, list_picture},
+    overview::{alert_cards, list_picture, page_without_leader},
     row_menu::RowMenu,
 };
 use crate::{
@@ -37,8 +37,8 @@ pub(crate) async fn list(
     viewer: Viewer,
     Query(query): Query<table::Query>,
 ) -> Response {
-    if list == List::Members && app.monitor.view().unresponsive.is_some() {
-        return cluster_page_without_leader(&app, &viewer);
+    if matches!(list, List::Members | List::Rebuilds) && app.monitor.view().unresponsive.is_some() {
+        return page_without_leader(list, &app, &viewer);
     }
     let table = match list.table(&app, &viewer, "").await {
         Ok(table) => table.filter_and_sort(&query),

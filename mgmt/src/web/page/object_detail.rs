@@ -67,9 +67,11 @@ pub(crate) async fn object(
         _ => None,
     };
     let contents = contents_section::section(list, &name, &app, &viewer).await;
+    // A device's name is a bare number.
+    let title = if list == List::Devices { format!("Device {name}") } else { name.clone() };
     let body = html! {
         p.crumbs { a href=(list.path()) { (list.title()) } }
-        h1 { (name) }
+        h1 { (title) }
         section #facts data-live {
             dl {
                 @for at in page_columns::in_facts(list) { (fact(list, table.columns[at], &row[at])) }
@@ -88,7 +90,7 @@ pub(crate) async fn object(
         h2 { "Recent events" }
         section #events data-live { (or_error(events)) }
     };
-    layout::page(&app, &viewer, Page { title: &name, menu_path: list.path(), body })
+    layout::page(&app, &viewer, Page { title: &title, menu_path: list.path(), body })
 }
 
 /// The parts that only a volume's page has.

@@ -38,12 +38,13 @@ const CHARTS: [Chart; 4] = [
         unit: Unit::Microseconds,
         lines: [("p50", Metric::LatencyP50), ("p99", Metric::LatencyP99)],
     },
-    Chart {
-        title: "Space",
-        unit: Unit::Bytes,
-        lines: [("used", Metric::UsedBytes), ("capacity", Metric::CapacityBytes)],
-    },
+    space_chart("capacity"),
 ];
+const VOLUME_CHARTS: [Chart; 4] = [CHARTS[0], CHARTS[1], CHARTS[2], space_chart("size")];
+
+const fn space_chart(limit: &'static str) -> Chart {
+    Chart { title: "Space", unit: Unit::Bytes, lines: [("used", Metric::UsedBytes), (limit, Metric::CapacityBytes)] }
+}
 
 /// A selectable time range.
 #[derive(Clone, Copy)]
@@ -85,7 +86,8 @@ pub(crate) async fn overview(app: &App, events: &[Event], query: &RangeQuery) ->
 /// Renders the charts of the object `name`; nothing if objects of this list have no metrics.
 pub(crate) async fn section(list: List, name: &str, app: &App, viewer: &Viewer, query: &RangeQuery) -> Markup {
     let (noun, charts) = match list.noun() {
-        Some(noun @ ("volume" | "pool" | "sds" | "device")) => (noun, &CHARTS[..]),
+        Some(noun @ "volume") => (noun, &VOLUME_CHARTS[..]),
+        Some(noun @ ("pool" | "sds" | "device")) => (noun, &CHARTS[..]),
         // A client has no space of its own.
         Some(noun @ "sdc") => (noun, &CHARTS[..3]),
         _ => return html! {},
@@ -127,7 +129,8 @@ async fn render(app: &App, object: Option<Object>, charts: &[Chart], mut events:
             }
             p.hint.chart-foot {
                 @if history.span_s > 0 {
-                    "Each point is the mean of " (formatting::duration(history.span_s * 1_000)) ". "
+                    "Each point is the mean of " (formatting::duration(history.span_s * 1_000))
+                    "; the legends show the newest. "
                 }
                 @if !events.is_empty() { "▼ marks an event. " }
                 span.utc { "Times are in UTC." }

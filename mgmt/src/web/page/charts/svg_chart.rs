@@ -16,6 +16,7 @@ use crate::{
 const MAX_PAUSE_S: u64 = 30;
 
 /// What a chart plots.
+#[derive(Clone, Copy)]
 pub(super) struct Chart {
     pub(super) title: &'static str,
     pub(super) unit: Unit,
