@@ -36,10 +36,10 @@ check() {
 }
 
 # fuzz DOCUMENT ARGUMENTS...: runs schemathesis, except on the actions that contact an address from a request.
-# Three of its checks contradict released behaviour, and are left out:
+# These of its checks are left out:
 # - negative_data_rejection: a field accepts a string, a number or a boolean, whichever type the document gives it;
 # - positive_data_acceptance: a schema cannot express which names and sizes are valid;
-# - unsupported_method: LIST/NAME and LIST/VERB share a route, so the wrong method gets 404.
+# - unsupported_method, allow_header_conformance: LIST/NAME and LIST/VERB share a route, which takes GET and POST.
 fuzz() {
   local checks=not_a_server_error,ignored_auth,status_code_conformance
   checks+=,content_type_conformance,response_schema_conformance
