@@ -169,7 +169,8 @@ impl State {
             return Err(validate::invalid("join token", what));
         }
         if self.authorities.is_empty() {
-            let what = "this cluster has no certificate authority; run `pflex cluster secure` first";
+            let what = "this cluster has no certificate authority; run `pflex cluster secure` first if it spans \
+                        several hosts, or use `pflex up` to grow a local one";
             return Err(CommandRejection::new(ErrorCode::Precondition, "join token", what));
         }
         let is_over = |token: &&JoinToken| token.until <= context.log_time && token.console().is_none();
