@@ -20,7 +20,7 @@ use pflex_proto::{
     grpc_error_status::Reason,
     pb::{
         AddNodeRequest, ChangeMembersReply, ClusterStatusRequest, ComponentKind, IdentifyRequest, RemoveNodeRequest,
-        ReplaceNodeRequest, cluster_client::ClusterClient,
+        ReplaceNodeRequest, TransferLeaderRequest, cluster_client::ClusterClient,
     },
 };
 
@@ -363,5 +363,17 @@ async fn five_survive_the_loss_of_any_two() {
         assert_eq!(status.members.iter().filter(|member| member.state != "up").count(), 2);
         pair.iter().for_each(|at| cluster.restart(*at));
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_to_the_leader_itself_changes_nothing() {
+    let cluster = Cluster::start(1).await;
+    let before = cluster.status().await;
+    let transfer = cluster.client.read(TIMEOUT, |connection| async move {
+        ClusterClient::new(connection).transfer_leader(TransferLeaderRequest { to: before.leader }).await
+    });
+    assert_eq!(transfer.await.unwrap().term, before.term);
+    cluster.create_domain("still-writable").await.unwrap();
     cluster.stop().await;
 }

@@ -208,6 +208,10 @@ impl Group {
     /// # Errors
     /// When Raft stopped.
     pub async fn transfer_leader(&self, to: MdmId) -> Result<(), MembershipError> {
+        // After a transfer to itself, openraft's leader accepts no writes and waits for an election that never comes.
+        if to == self.0.identity.node {
+            return Ok(());
+        }
         self.0.raft.trigger().transfer_leader(to).await.map_err(|fatal| raft_stopped(&fatal))
     }
 
