@@ -278,6 +278,17 @@ impl Api {
         }
     }
 
+    /// Like [`propose_once`](Self::propose_once), for a command with figures that are measured anew for each attempt.
+    /// The state machine rejects such a retry as a different request, so the first outcome is looked up here.
+    pub(crate) async fn propose_measured(&self, request: Option<RequestId>, body: Body) -> Result<(), Status> {
+        let Err(refusal) = self.propose_once(request, body).await else { return Ok(()) };
+        let request = request.filter(|_| grpc_error_status::reason(&refusal) == Some(Reason::Invalid)).map(request_of);
+        match request.and_then(|it| self.read_local(|state| state.stored_outcome(it.client, it.sequence).cloned())) {
+            Some(first) => first.error().map_or(Ok(()), |first| Err(error::from_rejection(first))),
+            None => Err(refusal),
+        }
+    }
+
     /// Reads the cluster metadata: linearizably, or from this MDM's local copy if `stale` is set.
     pub(crate) async fn read<T>(&self, stale: bool, f: impl FnOnce(&State) -> T) -> Result<(Revision, T), Status> {
         let Ok(_slot) = self.0.reads.try_acquire() else { return Err(error::too_many_reads()) };

@@ -142,7 +142,7 @@ impl Topology for Api {
             u32::try_from(plan.await?.into_inner().moves.len()).unwrap_or(u32::MAX)
         };
         let body = Body::Rebalance(proto::Rebalance { pool: pool.clone(), planned, cancel });
-        self.propose_once(request, body).await?;
+        self.propose_measured(request, body).await?;
         // A rebalance of a pool that was never used moves no data, so report zero moves.
         let used = self.read_local(|state| state.pool_by_name(&pool).is_some_and(|pool| pool.used));
         Ok(Response::new(pb::RebalanceReply { moves: if used { planned } else { 0 } }))
@@ -156,7 +156,7 @@ impl Topology for Api {
         let device_reports = self.device_reports();
         let used = self.read_local(|state| pool_usage(state, &device_reports));
         let body = Body::Drain(proto::Drain { sds: sds.clone(), device_id, cancel, used });
-        self.propose_once(request, body).await?;
+        self.propose_measured(request, body).await?;
         self.show_drain(Request::new(pb::ShowDrainRequest { stale: false, sds, device_id })).await
     }
 
@@ -190,7 +190,7 @@ impl Topology for Api {
         let device_reports = self.device_reports();
         let used = if protected { self.read_local(|state| pool_usage(state, &device_reports)) } else { Vec::new() };
         let enter = proto::EnterMaintenance { name: sds.clone(), protected, used, prepared: false };
-        self.propose_once(request, Body::EnterMaintenance(enter)).await?;
+        self.propose_measured(request, Body::EnterMaintenance(enter)).await?;
         Ok(Response::new(self.read_local(|state| maintenance_reply(state, &sds))))
     }
 

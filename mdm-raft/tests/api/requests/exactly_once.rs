@@ -16,9 +16,9 @@ use pflex_common::net::{Endpoint, TlsContext};
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     pb::{
-        ListEventsRequest, ListRequest, OpenClientRequest, RenameRequest, RequestId, TransferLeaderRequest, Volume,
-        admin_client::AdminClient, cluster_client::ClusterClient, insight_client::InsightClient,
-        sessions_client::SessionsClient,
+        DrainRequest, ListEventsRequest, ListRequest, OpenClientRequest, RenameRequest, RequestId,
+        TransferLeaderRequest, Volume, admin_client::AdminClient, cluster_client::ClusterClient,
+        insight_client::InsightClient, sessions_client::SessionsClient, topology_client::TopologyClient,
     },
 };
 use rand::{Rng, RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
@@ -285,5 +285,22 @@ async fn no_command_is_lost_or_applied_twice_under_retries() {
     let mut after: Vec<String> = volumes(&cluster).await.into_iter().map(|volume| volume.name).collect();
     after.sort();
     assert_eq!(after, names, "nothing was done in an expired session");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retried_drain_gets_its_first_outcome_although_the_measured_usage_has_changed() {
+    let cluster = Cluster::start(1).await;
+    let request = Some(RequestId { client_id: open_session(&cluster, "c".into()).await, sequence: 1, low_water: 1 });
+    let drain = || async {
+        let call = cluster.client.read(TIMEOUT, |connection| async move {
+            let drain = DrainRequest { request, sds: "unknown".into(), device_id: 0, cancel: true };
+            TopologyClient::new(connection).drain(drain).await
+        });
+        call.await.unwrap_err().reason()
+    };
+    assert_eq!(drain().await, Some(Reason::NotFound));
+    cluster.create_pool("p", 8).await;
+    assert_eq!(drain().await, Some(Reason::NotFound));
     cluster.stop().await;
 }
