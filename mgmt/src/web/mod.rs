@@ -111,7 +111,7 @@ fn routes() -> Routes {
         .route("/logout", post(login::logout))
         .route("/live", get(live_updates::stream_updates))
         .route("/do/{list}/{verb}", get(page::form_submission::form_page).post(page::form_submission::perform))
-        .route("/bulk/{list}/{verb}", post(bulk::submit))
+        .route("/bulk/{list}/{verb}", get(bulk::without_selection).post(bulk::submit))
         .route("/assets/{name}", get(assets::asset))
         .route("/health", get(health_and_metrics::serve_health))
         .route("/metrics", get(health_and_metrics::metrics))

@@ -113,6 +113,7 @@ impl Form<'_> {
                     }
                 } @else if !is_flag {
                     input name=(field.name) required[field.is_required()] type=[kind] value=[value]
+                        placeholder=[(!field.is_required()).then_some("optional")]
                         min=[(kind == Some("number")).then_some("0")] spellcheck="false"
                         autocomplete=(if kind == Some("password") { "new-password" } else { "off" })
                         aria-invalid=[invalid] aria-describedby=[described_by] autofocus[is_invalid];

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     login::Viewer,
-    web::{App, lists::table::Cell},
+    web::{App, lists::table::Cell, page::prose::prose},
 };
 
 const DEFAULT_GROUP: &str = "Manage";
@@ -62,7 +62,7 @@ fn slot(form: &Form<'_>) -> Markup {
             @if *offer != Offer::Withheld {
                 details.grave[action.is_destructive()].blocked[is_blocked] id=(element_id(action)) {
                     summary { (action.title) }
-                    @if let Offer::Blocked(why) = offer { p.why-blocked { (why) } } @else { (form.markup()) }
+                    @if let Offer::Blocked(why) = offer { p.why-blocked { (prose(why)) } } @else { (form.markup()) }
                 }
             }
         }
@@ -88,7 +88,7 @@ pub(crate) async fn single_form(
     };
     match (&prefill.offer, error) {
         (Offer::Withheld, None) => return html! { p.notice.bad { "This action does not apply in the present state." } },
-        (Offer::Blocked(why), None) => return html! { p.notice.bad { (why) } },
+        (Offer::Blocked(why), None) => return html! { p.notice.bad { (prose(why)) } },
         _ => {}
     }
     let fields = action.fields.iter().filter(|field| error.is_some() || given.has(field.name));

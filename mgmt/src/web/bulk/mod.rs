@@ -83,10 +83,27 @@ pub(super) async fn submit(
         Ok(page) => page,
         Err(error) => return mdm_error_page(&error),
     };
-    let title = bulk.title.trim_end_matches(" of");
-    let mut response = layout::page(&app, &viewer, Page { title, menu_path: bulk.list.path(), body });
+    let mut response = page(bulk, &app, &viewer, body);
     *response.status_mut() = status;
     response
+}
+
+/// Serves a bulk action's address to a GET: from the browser's history, or to refresh the header of a submitted page.
+pub(super) async fn without_selection(
+    State(app): State<Arc<App>>,
+    viewer: Viewer,
+    Path((list, verb)): Path<(String, String)>,
+) -> Response {
+    let url = format!("/bulk/{list}/{verb}");
+    let Some(bulk) = BULK_ACTIONS.iter().find(|bulk| bulk.url() == url) else {
+        return layout::error_page(StatusCode::NOT_FOUND, "Unknown action", &url);
+    };
+    page(bulk, &app, &viewer, pages::without_selection(bulk))
+}
+
+fn page(bulk: &BulkAction, app: &App, viewer: &Viewer, body: Markup) -> Response {
+    let title = bulk.title.trim_end_matches(" of");
+    layout::page(app, viewer, Page { title, menu_path: bulk.list.path(), body })
 }
 
 async fn respond(

@@ -17,7 +17,7 @@ use crate::web::{
 /// Maximum entries of a drop-down list; beyond it the name is typed.
 const MAX_CHOICES: usize = 200;
 const ACCESS_MODES: [(&str, &str); 3] =
-    [("default", "unchanged; read-write for a new mapping"), ("read-write", "read-write"), ("read-only", "read-only")];
+    [("default", "unchanged, or read-write if new"), ("read-write", "read-write"), ("read-only", "read-only")];
 
 /// The page that names the objects and the risks of a bulk action, and asks for its inputs.
 pub(super) struct Confirmation<'a> {
@@ -89,6 +89,7 @@ impl Confirmation<'_> {
             InputKind::Client | InputKind::Schedule => (names("choose one"), true),
             InputKind::MappedClient => (names("all clients"), false),
         };
+        let if_empty = if input.kind == InputKind::MappedClient { "all clients" } else { "optional" };
         html! {
             label {
                 (input.label)
@@ -98,7 +99,7 @@ impl Confirmation<'_> {
                     }
                 } @else {
                     input name=(input.name) value=(value) required[is_required] autocomplete="off" spellcheck="false"
-                        placeholder=[(input.kind == InputKind::MappedClient).then_some("all clients")];
+                        placeholder=[(!is_required).then_some(if_empty)];
                 }
             }
         }
@@ -142,6 +143,14 @@ pub(super) fn refusal(bulk: &BulkAction, why: &str) -> Markup {
     html! {
         (heading(bulk, &format!("{} {}", bulk.title, bulk.list.title().to_lowercase())))
         p.notice.bad role="alert" { "Nothing was changed: " (why) "." }
+        (back(bulk))
+    }
+}
+
+pub(super) fn without_selection(bulk: &BulkAction) -> Markup {
+    html! {
+        (heading(bulk, &format!("{} {}", bulk.title, bulk.list.title().to_lowercase())))
+        p { "Select the rows in the list first." }
         (back(bulk))
     }
 }

@@ -12,7 +12,10 @@ use maud::{Markup, html};
 use pflex_common::mdm::MdmError;
 use tonic::Code;
 
-use super::layout::{self, Page};
+use super::{
+    layout::{self, Page},
+    object_detail::facts,
+};
 use crate::{
     cluster::{explain, is_logged_out},
     login::Viewer,
@@ -47,11 +50,13 @@ pub(crate) async fn form_page(
     let given = ActionParams::from(pairs);
     let row = match object_row(action, &app, &viewer, &given).await {
         Ok(Some(row)) => row,
+        // A submitted form's address lacks its object, but its page still refreshes the header.
+        Ok(None) if viewer.is_live => return action_page(action, &app, &viewer, &given, html! {}),
         Ok(None) => return layout::error_page(StatusCode::NOT_FOUND, "Not found", "The object does not exist."),
         Err(error) => return mdm_error_page(&error),
     };
     let form = single_form(action, &row, &app, &viewer, &given, None).await;
-    action_page(action, &app, &viewer, &given, form)
+    action_page(action, &app, &viewer, &given, html! { (context(action, &row)) (form) })
 }
 
 /// Executes the console action of a submitted HTML form.
@@ -94,7 +99,7 @@ pub(crate) async fn perform(
             let can_retry = is_genuine && viewer.has_role(action.role) && action.location != FormLocation::Alert;
             let content = if can_retry {
                 let row = object_row(action, &app, &viewer, &given).await.ok().flatten().unwrap_or_default();
-                single_form(action, &row, &app, &viewer, &given, Some(&refusal)).await
+                html! { (context(action, &row)) (single_form(action, &row, &app, &viewer, &given, Some(&refusal)).await) }
             } else {
                 html! { p.notice.bad role="alert" { "The action failed: " (refusal.for_form()) } }
             };
@@ -128,6 +133,12 @@ async fn object_row(
             Ok(rows.find(|row| list.noun().is_some() || row.first().is_some_and(|cell| cell.text() == name)))
         }
     }
+}
+
+/// Renders the properties of an object that has no page of its own, such as a setting's range and meaning.
+fn context(action: &Action, row: &[Cell]) -> Markup {
+    let list = action.location.list();
+    html! { @if list.noun().is_none() && !row.is_empty() { div #facts { dl { (facts(list, row)) } } } }
 }
 
 /// Returns the address of the page that has the action's form.

@@ -14,6 +14,7 @@ use super::{
     layout::{self, Page},
     list_table::ListTable,
     overview::{alert_cards, list_picture, page_without_leader},
+    prose::prose,
     row_menu::RowMenu,
 };
 use crate::{
@@ -70,7 +71,7 @@ pub(crate) async fn list(
         @if let Some(told) = &told { p.hint {
             @if told.is_empty() { "No notification channel is configured; alerts appear only here." } @else { "Alerts go to " (told.join(" and ")) "." }
         } }
-        @if let Some(warning) = &table.warning { p.notice.bad { "Warning: " (warning) } }
+        @if let Some(warning) = &table.warning { p.notice.bad { "Warning: " (prose(warning)) } }
         @if list == List::Tokens && !viewer.is_live { (audit(&viewer).await) }
         @if list == List::Members && viewer.has_role(UserRole::Admin) {
             (crate::web::backup_download::download_link())

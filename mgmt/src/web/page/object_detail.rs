@@ -74,7 +74,7 @@ pub(crate) async fn object(
         h1 { (title) }
         section #facts data-live {
             dl {
-                @for at in page_columns::in_facts(list) { (fact(list, table.columns[at], &row[at])) }
+                (facts(list, row))
                 @if let Some(volume) = &volume { (volume.facts) }
             }
             @if let Some(volume) = &volume { (volume.moving) }
@@ -113,6 +113,11 @@ async fn volume_sections(name: &str, viewer: &Viewer, poll: &ClusterPoll) -> Res
     let moving = move_section::section(name, viewer).await.unwrap_or_default();
     let connect = connect_section::section(&volume, poll, viewer.has_role(UserRole::Operator));
     Ok(Some(VolumeSections { facts, moving, connect, tree }))
+}
+
+/// Renders the cells of an object's row as the entries of a description list.
+pub(super) fn facts(list: List, row: &[Cell]) -> Markup {
+    html! { @for at in page_columns::in_facts(list) { (fact(list, list.columns()[at], &row[at])) } }
 }
 
 /// Renders one property, unless it has no value. Labels are shown in full, because a list cuts them off.
