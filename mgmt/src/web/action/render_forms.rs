@@ -21,10 +21,10 @@ pub(crate) async fn forms(location: FormLocation, name: &str, row: &[Cell], app:
     let subject = Subject::new(location.list(), name, row, app, viewer);
     let mut allowed: Vec<&Action> = Vec::new();
     allowed.extend(actions().filter(|action| action.location == location && viewer.has_role(action.role)));
-    // A list's page leads with the actions that create something, and among those with the one for its own objects.
+    // A list's page leads with the actions that create something, and among those with a new, empty volume.
     let creates = |action: &Action| action.creates.is_some() && name.is_empty();
     allowed.sort_by_key(|action| {
-        (action.is_destructive(), !creates(action), creates(action) && !action.path.ends_with("/create"))
+        (action.is_destructive(), !creates(action), creates(action) && !action.path.ends_with("volumes/create"))
     });
     let has_headings = allowed.iter().any(|action| action.group.is_some());
     let mut groups: Vec<(&str, Vec<Markup>)> = Vec::new();
