@@ -103,7 +103,9 @@ impl Work for Api {
 fn rebuild_row(state: &State, job: &Job, now: LogTime, progress: Option<Resync>) -> RebuildRow {
     let open = !job.is_finished();
     let progress = progress.filter(|_| open);
+    // A drain or rebalance resyncs a few PGs at a time, and the bytes left cover only those.
     let by_bytes = progress
+        .filter(|_| job.kind == JobKind::Rebuild)
         .filter(|progress| progress.bytes_per_second > 0 && progress.left_bytes > 0)
         .map(|progress| progress.left_bytes.saturating_mul(1_000) / progress.bytes_per_second);
     let finished = job.finished.unwrap_or_default();
@@ -178,6 +180,8 @@ mod tests {
         assert_eq!((row(Some(progress)).eta_ms, row(Some(progress)).bytes_left), (Some(8_000), Some(4_000)));
         let listing = Resync { left_bytes: 0, bytes_per_second: 500 };
         assert_eq!(row(Some(listing)).eta_ms, Some(6_000), "the remaining bytes are not known yet");
+        let drain = Job { kind: JobKind::Drain, ..job.clone() };
+        assert_eq!(rebuild_row(&state, &drain, now, Some(progress)).eta_ms, Some(6_000));
         let waits = Job { state: JobState::Waiting, ..job.clone() };
         assert_eq!(rebuild_row(&state, &waits, now, None).eta_ms, None);
         let done = Job { state: JobState::Done, pgs_left: 0, finished: Some(moment(6_500)), ..job };

@@ -64,7 +64,7 @@ fn jobs(poll: &ClusterPoll) -> Vec<Job> {
 fn resync(row: &RebuildRow, poll: &ClusterPoll) -> Job {
     let all = row.groups_done.saturating_add(row.groups_left);
     let mut amounts = vec![format!("{} of {all} placement groups left", row.groups_left)];
-    // A drain or rebalance resyncs a few PGs at a time, and its bytes and time left cover only those.
+    // A drain or rebalance resyncs a few PGs at a time, and its bytes left cover only those.
     let bytes_left = row.bytes_left.filter(|bytes| *bytes > 0 && row.kind == "rebuild");
     amounts.extend(bytes_left.map(|bytes| format!("up to {} to copy", size(bytes))));
     let title = match row.kind.as_str() {
@@ -77,7 +77,7 @@ fn resync(row: &RebuildRow, poll: &ClusterPoll) -> Job {
         percent: Some(percent(row.groups_done, all)),
         amounts,
         bytes_per_second: row.bytes_per_second,
-        eta_ms: row.eta_ms.filter(|_| row.kind == "rebuild"),
+        eta_ms: row.eta_ms,
         waits_for: row.waits_for.clone(),
         ..Job::new(title, List::Pools, &row.pool)
     }
