@@ -94,7 +94,7 @@ impl Detector {
         let stall = |(id, index, lag): (MdmId, u64, Duration)| {
             let why = format!(
                 "its Raft log has lagged for {} (entry {index} of {}), so it does not count towards the \
-                     quorum; check its disk and its network path to the leader",
+                     quorum; check its process, its disk and its network path to the leader",
                 whole_seconds(lag),
                 sample.last_log
             );
