@@ -102,8 +102,16 @@ pub(super) async fn object(
 }
 
 fn table_response(collection: Collection, table: Result<table::Table, MdmError>, query: &table::Query) -> Response {
+    // Text is searched for in the columns of release 0.3.0 only, so that a program's filter selects the same rows.
+    let searched = match collection {
+        Collection::List(List::Volumes) => 5,
+        Collection::List(List::Pools | List::Clients) => 6,
+        Collection::List(List::Devices) => 7,
+        Collection::List(List::Servers) => 8,
+        _ => usize::MAX,
+    };
     let table = match table {
-        Ok(table) => table.filter_and_sort(query),
+        Ok(table) => table.filter_and_sort_by_first(searched, query),
         Err(error) => return error_response(mdm_error_status(&error), &explain(&error)),
     };
     let mut response = match query.format.as_str() {

@@ -43,7 +43,7 @@ pub(crate) enum Cell {
     Iops(u64),
     /// Current bytes per second.
     Bandwidth(u64),
-    /// A table cell with a timestamp in milliseconds since 1970; 0 is shown as "never".
+    /// A table cell with a timestamp in milliseconds since 1970; 0 is shown as a dash.
     Time(u64),
     /// A table cell with a duration in milliseconds; `None` if it is unknown or unlimited.
     Duration(Option<u64>),
@@ -122,13 +122,18 @@ pub(crate) struct Table {
 
 impl Table {
     /// Filters and sorts the console table's rows by the URL's `query`, without paging.
-    pub(crate) fn filter_and_sort(mut self, query: &Query) -> Self {
+    pub(crate) fn filter_and_sort(self, query: &Query) -> Self {
+        self.filter_and_sort_by_first(usize::MAX, query)
+    }
+
+    /// Like [`Self::filter_and_sort`], but plain text is searched for only in the first `searched` columns.
+    pub(crate) fn filter_and_sort_by_first(mut self, searched: usize, query: &Query) -> Self {
         let wanted = query.q.to_lowercase();
         let columns = self.columns;
         if wanted.contains('=') && columns.iter().any(|(key, _)| *key == LABELS) {
             self.rows.retain(|row| meets_conditions(columns, row, query.q.trim()));
         } else if !wanted.is_empty() {
-            self.rows.retain(|row| row.iter().any(|cell| cell.contains(&wanted)));
+            self.rows.retain(|row| row.iter().take(searched).any(|cell| cell.contains(&wanted)));
         }
         if let Some(column) = self.columns.iter().position(|(key, _)| *key == query.sort) {
             self.rows.sort_by(|a, b| a[column].compare(&b[column]));
@@ -267,9 +272,8 @@ impl Cell {
                 Self::Iops(0) | Self::Bandwidth(0) => span.idle { "0" },
                 Self::Iops(iops) => (iops),
                 Self::Bandwidth(bytes) => { (formatting::size(*bytes)) "/s" },
-                Self::Time(0) => "never",
+                Self::Time(0) | Self::Duration(None) => "–",
                 Self::Time(ms) => (time(*ms)),
-                Self::Duration(None) => "–",
                 Self::Duration(Some(ms)) => (formatting::duration(*ms)),
             }
         }
@@ -397,5 +401,7 @@ mod tests {
             let found = table.clone().filter_and_sort(&Query { q: q.into(), ..Query::default() }).rows;
             assert_eq!(found.iter().map(|row| row[0].text()).collect::<Vec<_>>().join(" "), expected, "{q}");
         }
+        let by_name = table.filter_and_sort_by_first(1, &Query { q: "prod".into(), ..Query::default() });
+        assert!(by_name.rows.is_empty(), "only labels have this text");
     }
 }
