@@ -139,7 +139,7 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     browser.open(&url);
     browser.wait_for("All data is safe.");
     // The console polls the servers for their usage every 10 s.
-    browser.wait_for_element("#map .device[aria-label*='% used'] rect:not([width='0%'])");
+    browser.wait_for_element("#map .device[title*='% used'] rect:not([width='0%'])");
     // Keyboard focus must survive live updates of the page.
     browser.script("document.querySelector(\"#figures a[href='/servers']\").focus()", &[]);
     cluster.kill("sds2");
@@ -148,7 +148,7 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     assert!(noticed < MAX_DISPLAY_DELAY + Duration::from_secs(3), "{noticed:?}");
     browser.wait_for("2 of 3 active");
     browser.wait_for_element("#map .server.bad:first-child a[href='/servers/sds2']");
-    browser.wait_for_element("#map .device[aria-label*=': down']");
+    browser.wait_for_element("#map .device[title*=': down']");
     let title = browser.script("return document.title", &[]);
     assert!(title == "Degraded · lab · Overview · pflex" || title == "Critical · lab · Overview · pflex", "{title}");
     let focused = browser.script("return document.activeElement.getAttribute('href')", &[]);

@@ -93,7 +93,7 @@ impl Console {
         self.cluster.expect(0, "label set volume app-c env=production");
         self.begin("env=prod", "snapshot");
         assert_eq!(self.texts("#selected td:first-child"), json!(["app-a", "app-b"]));
-        self.confirm("name", "monday", "1 done.");
+        self.confirm("name", "monday", "Done.");
         let group = |name: &str| self.cluster.json(&format!("snapshot show {name}@monday -o json"))["group"].clone();
         assert!(!group("app-a").is_null() && group("app-a") == group("app-b"));
     }

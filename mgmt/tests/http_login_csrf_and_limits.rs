@@ -99,7 +99,7 @@ async fn a_form_shows_what_is_set_but_no_password() {
     let set = format!("server=mail.example.org%3A465&{people}&csrf={csrf}");
     assert_eq!(console.form("/do/alerts/email", &alice, &set).await.status, 303);
     let half = console.form("/do/alerts/email", &alice, &format!("server=&{people}&csrf={csrf}")).await;
-    assert!(half.status == 400 && half.body.contains("`server` is missing"), "{}", half.body);
+    assert!(half.status == 400 && half.body.contains("Give the mail server"), "{}", half.body);
     let page = console.page("/alerts", &alice).await.body;
     for set in ["value=\"mail.example.org:465\"", "<option value=\"tls\" selected>", "value=\"a@example.org\""] {
         assert!(page.contains(set), "{set}: {page}");

@@ -27,7 +27,7 @@ fn the_console_manages_schedules_and_the_gateway_keeps_their_calendars() {
         json!({"schedule": "s", "every": "1d", "keep": "7", "at": "2:30", "time_zone": "Asia/Tokyo"}),
     );
     let month = post(&api, &token, "schedules/change", json!({"schedule": "s", "every": "1M"}));
-    assert!(text(&month["error"]).contains("ambiguous"), "{month}");
+    assert!(text(&month["error"]).contains("write 1min for minutes or 1mo for months"), "{month}");
     done("schedules/assign", json!({"schedule": "s", "volume": "demo"}));
     done("schedules/change", json!({"schedule": "s", "on": "sun"}));
     let change = json!({"autoSnapshotCreationCadenceInMin": 60, "numOfRetainedSnapshotsPerLevel": [24, 7]});

@@ -18,8 +18,12 @@ const STYLE: &str = concat!(
     include_str!("assets/lists.css"),
     include_str!("assets/forms.css"),
 );
-const SCRIPT: &str =
-    concat!(include_str!("assets/live.js"), include_str!("assets/charts.js"), include_str!("assets/lists.js"), include_str!("assets/forms.js"));
+const SCRIPT: &str = concat!(
+    include_str!("assets/live.js"),
+    include_str!("assets/charts.js"),
+    include_str!("assets/lists.js"),
+    include_str!("assets/forms.js")
+);
 
 pub(super) async fn asset(Path(name): Path<String>) -> Response {
     let (kind, content) = match name.as_str() {

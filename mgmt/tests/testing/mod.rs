@@ -260,7 +260,7 @@ impl Console {
             ureq::Agent::from(config.build()).run(request).unwrap()
         });
         let mut answer = answer.await.unwrap();
-        let body = answer.body_mut().read_to_string().unwrap();
+        let body = String::from_utf8_lossy(&answer.body_mut().read_to_vec().unwrap()).into_owned();
         HttpResponse { status: answer.status().as_u16(), headers: answer.headers().clone(), body }
     }
 

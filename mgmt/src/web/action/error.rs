@@ -99,7 +99,8 @@ impl ActionError {
             Self::InvalidField { advice, .. } | Self::At { advice, .. } => advice.clone(),
             other => other.to_string(),
         };
-        let quoted = |(index, part): (usize, &str)| if index % 2 == 1 { format!("“{part}”") } else { part.to_owned() };
+        let quoted =
+            |(index, part): (usize, &str)| if index % 2 == 1 { format!("“{part}”") } else { part.to_owned() };
         text.split('`').enumerate().map(quoted).collect()
     }
 }

@@ -30,35 +30,47 @@ const BANDWIDTH: Field = optional("bandwidth", "Bandwidth", FieldKind::Size).hin
 const EXCLUSIVE: FieldKind = FieldKind::Choice(&[("no", "map it anyway"), ("yes", "refuse")]);
 
 pub(super) const ACTIONS: &[Action] = &[
-    Action::new("volumes/map", PAGE, "Map to a client",
-        "The client serves the volume over NBD, and its host can attach it. An empty limit is left unchanged.")
-        .fields(&[
-            VOLUME,
-            field("client", "Client", FieldKind::Client),
-            field("access", "Access", ACCESS),
-            IOPS,
-            BANDWIDTH,
-            optional("exclusive", "If mapped to another client", EXCLUSIVE),
-        ])
-        .group(GROUP)
-        .in_rows_when(|subject| !subject.poll.clients.is_empty())
-        .ask(|call| Box::pin(extra_writer(call)))
-        .risk(|call| Box::pin(lost_writes(call)))
-        .run(|call| Box::pin(map(call))),
-    Action::new("volumes/limit", PAGE, "Limit a client",
-        "Requests above the limits are delayed. An empty limit is left unchanged.")
-        .fields(&[VOLUME, MAPPED_CLIENT, IOPS, BANDWIDTH])
-        .group(GROUP)
-        .prefill(|subject| Box::pin(mapped_clients(subject, true)))
-        .run(|call| Box::pin(limit(call))),
-    Action::new("volumes/unmap", PAGE, "Unmap from a client",
-        "Applications that use the volume on that client get IO errors.")
-        .fields(&[VOLUME, MAPPED_CLIENT])
-        .destructive()
-        .in_rows_when(|subject| !subject.cell("mapped_to").is_empty())
-        .prefill(|subject| Box::pin(mapped_clients(subject, false)))
-        .risk(|call| Box::pin(in_use(call, Revoked::All)))
-        .run(|call| Box::pin(unmap(call))),
+    Action::new(
+        "volumes/map",
+        PAGE,
+        "Map to a client",
+        "The client serves the volume over NBD, and its host can attach it. An empty limit is left unchanged.",
+    )
+    .fields(&[
+        VOLUME,
+        field("client", "Client", FieldKind::Client),
+        field("access", "Access", ACCESS),
+        IOPS,
+        BANDWIDTH,
+        optional("exclusive", "If mapped to another client", EXCLUSIVE),
+    ])
+    .group(GROUP)
+    .in_rows_when(|subject| !subject.poll.clients.is_empty())
+    .ask(|call| Box::pin(extra_writer(call)))
+    .risk(|call| Box::pin(lost_writes(call)))
+    .run(|call| Box::pin(map(call))),
+    Action::new(
+        "volumes/limit",
+        PAGE,
+        "Limit a client",
+        "Requests above the limits are delayed. An empty limit is left unchanged.",
+    )
+    .fields(&[VOLUME, MAPPED_CLIENT, IOPS, BANDWIDTH])
+    .group(GROUP)
+    .prefill(|subject| Box::pin(mapped_clients(subject, true)))
+    .run(|call| Box::pin(limit(call))),
+    Action::new(
+        "volumes/unmap",
+        PAGE,
+        "Unmap from a client",
+        "Applications that use the volume on that client get IO errors.",
+    )
+    .fields(&[VOLUME, MAPPED_CLIENT])
+    .destructive()
+    .in_rows_when(|subject| !subject.cell("mapped_to").is_empty())
+    .prefill(|subject| Box::pin(mapped_clients(subject, false)))
+    .risk(|call| Box::pin(in_use(call, Revoked::All)))
+    .run(|call| Box::pin(unmap(call))),
 ];
 
 async fn mapped_clients(subject: &Subject<'_>, with_limits: bool) -> Result<Prefill, ActionError> {

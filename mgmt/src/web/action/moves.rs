@@ -11,21 +11,33 @@ use super::{
 use crate::cluster::mdm_write;
 
 pub(super) const ACTIONS: &[Action] = &[
-    Action::new("volumes/move", PAGE, "Move to a pool",
-        "Copies the volume and its snapshots to the pool in the background, also while it is in use.")
-        .fields(&[VOLUME, field("pool", "Pool", FieldKind::Existing)])
-        .prefill(|subject| Box::pin(other_pools(subject)))
-        .run(|call| Box::pin(move_to_pool(call))),
-    Action::new("volumes/flatten", PAGE, "Flatten",
-        "Copies the data that this clone shares with its source, in the background. The copy needs space.")
-        .fields(&[VOLUME])
-        .prefill(|subject| Box::pin(is_clone(subject)))
-        .run(|call| Box::pin(flatten(call))),
-    Action::new("volumes/cancel-move", PAGE, "Cancel the move",
-        "Stops the move or flatten. The volume stays in its pool, and the copied data is freed.")
-        .fields(&[VOLUME])
-        .prefill(|subject| Box::pin(async { Ok(Prefill::offered_if(subject.is_moving().await?)) }))
-        .run(|call| Box::pin(cancel(call))),
+    Action::new(
+        "volumes/move",
+        PAGE,
+        "Move to a pool",
+        "Copies the volume and its snapshots to the pool in the background, also while it is in use.",
+    )
+    .fields(&[VOLUME, field("pool", "Pool", FieldKind::Existing)])
+    .prefill(|subject| Box::pin(other_pools(subject)))
+    .run(|call| Box::pin(move_to_pool(call))),
+    Action::new(
+        "volumes/flatten",
+        PAGE,
+        "Flatten",
+        "Copies the data that this clone shares with its source, in the background. The copy needs space.",
+    )
+    .fields(&[VOLUME])
+    .prefill(|subject| Box::pin(is_clone(subject)))
+    .run(|call| Box::pin(flatten(call))),
+    Action::new(
+        "volumes/cancel-move",
+        PAGE,
+        "Cancel the move",
+        "Stops the move or flatten. The volume stays in its pool, and the copied data is freed.",
+    )
+    .fields(&[VOLUME])
+    .prefill(|subject| Box::pin(async { Ok(Prefill::offered_if(subject.is_moving().await?)) }))
+    .run(|call| Box::pin(cancel(call))),
 ];
 
 /// A snapshot moves only with its volume.

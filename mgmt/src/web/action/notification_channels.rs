@@ -3,7 +3,9 @@
 
 use pflex_proto::pb::UserRole;
 
-use super::{Action, ActionError, ActionParams, Call, Done, FieldKind, FormLocation, Prefill, Subject, field, optional};
+use super::{
+    Action, ActionError, ActionParams, Call, Done, FieldKind, FormLocation, Prefill, Subject, field, optional,
+};
 use crate::{
     notify::{Encryption, Format, Mail, NotificationChannel},
     web::lists::List,
@@ -17,34 +19,44 @@ const ENCRYPTION: FieldKind = FieldKind::Choice(&[
 ]);
 
 pub(super) const ACTIONS: &[Action] = &[
-    Action::new("alerts/webhook", PAGE, "Send alerts to a webhook",
-        "Each alert is posted as JSON when it is raised and when it is resolved. An empty URL disables this.")
-        .admin()
-        .fields(&[
-            field("url", "Address", FieldKind::Optional).hint("https://…"),
-            field("format", "Format", FieldKind::Optional)
-                .hint("slack, google-chat, discord or json; detected from the URL if empty"),
-        ])
-        .prefill(|subject| Box::pin(present_webhook(subject)))
-        .run(|call| Box::pin(set_webhook(call))),
+    Action::new(
+        "alerts/webhook",
+        PAGE,
+        "Send alerts to a webhook",
+        "Each alert is posted as JSON when it is raised and when it is resolved. An empty URL disables this.",
+    )
+    .admin()
+    .fields(&[
+        field("url", "Address", FieldKind::Optional).hint("https://…"),
+        field("format", "Format", FieldKind::Optional)
+            .hint("slack, google-chat, discord or json; detected from the URL if empty"),
+    ])
+    .prefill(|subject| Box::pin(present_webhook(subject)))
+    .run(|call| Box::pin(set_webhook(call))),
     Action::new("alerts/test", PAGE, "Test the webhook", "Sends a test alert and shows the response.")
         .admin()
-        .prefill(|subject| Box::pin(async { Ok(Prefill::offered_if(!subject.app.notifier.webhook().await.is_empty())) }))
+        .prefill(|subject| {
+            Box::pin(async { Ok(Prefill::offered_if(!subject.app.notifier.webhook().await.is_empty())) })
+        })
         .run(|call| Box::pin(test(call, NotificationChannel::Webhook))),
-    Action::new("alerts/email", PAGE, "Send alerts by e-mail",
-        "Each alert is mailed when it is raised and when it is resolved. Clear all fields to disable this.")
-        .admin()
-        .fields(&[
-            field("server", "Mail server", FieldKind::Optional).hint("HOST:PORT"),
-            optional("encryption", "Encryption", ENCRYPTION),
-            field("from", "Sender address", FieldKind::Optional),
-            field("to", "Recipients", FieldKind::Optional).hint("Separated by commas"),
-            field("user", "SMTP user name", FieldKind::Optional).hint("If the mail server requires a login"),
-            field("password", "SMTP password", FieldKind::Secret).hint("Unchanged if empty"),
-            field("ehlo_name", "EHLO name", FieldKind::Optional).hint("If empty, this host's full name or its address"),
-        ])
-        .prefill(|subject| Box::pin(present_email(subject)))
-        .run(|call| Box::pin(set_email(call))),
+    Action::new(
+        "alerts/email",
+        PAGE,
+        "Send alerts by e-mail",
+        "Each alert is mailed when it is raised and when it is resolved. Clear all fields to disable this.",
+    )
+    .admin()
+    .fields(&[
+        field("server", "Mail server", FieldKind::Optional).hint("HOST:PORT"),
+        optional("encryption", "Encryption", ENCRYPTION),
+        field("from", "Sender address", FieldKind::Optional),
+        field("to", "Recipients", FieldKind::Optional).hint("Separated by commas"),
+        field("user", "SMTP user name", FieldKind::Optional).hint("If the mail server requires a login"),
+        field("password", "SMTP password", FieldKind::Secret).hint("Unchanged if empty"),
+        field("ehlo_name", "EHLO name", FieldKind::Optional).hint("If empty, this host's full name or its address"),
+    ])
+    .prefill(|subject| Box::pin(present_email(subject)))
+    .run(|call| Box::pin(set_email(call))),
     Action::new("alerts/test-email", PAGE, "Test e-mail", "Sends a test message and shows the mail server's response.")
         .admin()
         .prefill(|subject| Box::pin(async { Ok(Prefill::offered_if(subject.app.notifier.mail().await.is_some())) }))
@@ -124,9 +136,10 @@ fn mail(params: &ActionParams, set: Option<&Mail>) -> Result<Option<Mail>, Actio
         "tls" => Encryption::Tls,
         "none" => Encryption::None,
         other => {
-            return Err(ActionError::field("encryption", format!(
-                "must be `starttls`, `tls` or `none`, got “{other}”"
-            )));
+            return Err(ActionError::field(
+                "encryption",
+                format!("must be `starttls`, `tls` or `none`, got “{other}”"),
+            ));
         }
     };
     let (server, user) = (params.text("server")?, params.raw("user").trim());

@@ -70,7 +70,9 @@ impl ActionParams {
     pub(crate) fn text(&self, name: &str) -> Result<String, ActionError> {
         match self.raw(name).trim() {
             "" => Err(ActionError::missing(name)),
-            text if text.len() > MAX_VALUE_BYTES => Err(ActionError::worded(name, format!("`{name}` is too long"), "this text is too long")),
+            text if text.len() > MAX_VALUE_BYTES => {
+                Err(ActionError::worded(name, format!("`{name}` is too long"), "this text is too long"))
+            }
             text => Ok(text.to_owned()),
         }
     }

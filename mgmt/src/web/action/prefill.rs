@@ -88,7 +88,10 @@ pub(super) fn exact(amount: u64, units: &[(u64, &str)]) -> String {
 
 pub(super) fn exact_size(bytes: u64) -> String {
     const GB: u64 = 1_000_000_000;
-    exact(bytes, &[(1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (GB, "GB"), (GB / 1_000, "MB"), (1 << 10, "KiB")])
+    exact(
+        bytes,
+        &[(1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (GB, "GB"), (GB / 1_000, "MB"), (1 << 10, "KiB")],
+    )
 }
 
 #[cfg(test)]

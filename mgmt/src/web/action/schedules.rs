@@ -25,29 +25,41 @@ const ON: Field = optional("on", "Weekdays", FieldKind::Text).hint("Like sun or 
 const TIME_ZONE: Field = optional("time_zone", "Time zone", FieldKind::Text).hint("Like Europe/Berlin or UTC");
 
 pub(super) const ACTIONS: &[Action] = &[
-    Action::new("schedules/create", FormLocation::List(List::Schedules), "Create a schedule",
-        "Takes snapshots of its volumes and deletes old ones. Without a time zone, times are UTC.")
-        .fields(&[
-            field("schedule", "Name", FieldKind::NewName),
-            field("every", "Interval", FieldKind::Text).hint(EVERY),
-            field("keep", "Snapshots to keep", FieldKind::Text).hint(KEEP),
-            AT, ON, TIME_ZONE,
-        ])
-        .creates(List::Schedules)
-        .run(|call| Box::pin(create(call))),
-    Action::new("schedules/change", PAGE, "Change",
-        "Empty fields are left unchanged. A change that deletes snapshots lists them and must be confirmed.")
-        .fields(&[
-            SCHEDULE,
-            optional("every", "Interval", FieldKind::Text).hint(EVERY),
-            optional("keep", "Snapshots to keep", FieldKind::Text).hint(KEEP),
-            AT, ON, TIME_ZONE,
-            optional("again", "To confirm deleting snapshots, type the schedule's name", FieldKind::Text)
-                .shown(Shown::OnError),
-        ])
-        .in_rows()
-        .prefill(|subject| Box::pin(async { Ok(present(subject.schedule().await?)) }))
-        .run(|call| Box::pin(change(call))),
+    Action::new(
+        "schedules/create",
+        FormLocation::List(List::Schedules),
+        "Create a schedule",
+        "Takes snapshots of its volumes and deletes old ones. Without a time zone, times are UTC.",
+    )
+    .fields(&[
+        field("schedule", "Name", FieldKind::NewName),
+        field("every", "Interval", FieldKind::Text).hint(EVERY),
+        field("keep", "Snapshots to keep", FieldKind::Text).hint(KEEP),
+        AT,
+        ON,
+        TIME_ZONE,
+    ])
+    .creates(List::Schedules)
+    .run(|call| Box::pin(create(call))),
+    Action::new(
+        "schedules/change",
+        PAGE,
+        "Change",
+        "Empty fields are left unchanged. A change that deletes snapshots lists them and must be confirmed.",
+    )
+    .fields(&[
+        SCHEDULE,
+        optional("every", "Interval", FieldKind::Text).hint(EVERY),
+        optional("keep", "Snapshots to keep", FieldKind::Text).hint(KEEP),
+        AT,
+        ON,
+        TIME_ZONE,
+        optional("again", "To confirm deleting snapshots, type the schedule's name", FieldKind::Text)
+            .shown(Shown::OnError),
+    ])
+    .in_rows()
+    .prefill(|subject| Box::pin(async { Ok(present(subject.schedule().await?)) }))
+    .run(|call| Box::pin(change(call))),
     Action::new("schedules/assign", PAGE, "Add a volume", "The volume leaves any other schedule.")
         .fields(&[SCHEDULE, field("volume", "Volume", FieldKind::Text)])
         .in_rows()
@@ -70,11 +82,15 @@ pub(super) const ACTIONS: &[Action] = &[
         .fields(&[SCHEDULE, field("name", "New name", FieldKind::NewName)])
         .prefill(|subject| Box::pin(async { Ok(Prefill::default().value("name", subject.name)) }))
         .run(|call| Box::pin(rename(call))),
-    Action::new("schedules/secure", PAGE, "Make secure",
-        "Nobody can delete the schedule's future snapshots before they expire. This cannot be turned off.")
-        .fields(&[SCHEDULE, CONFIRM])
-        .prefill(|subject| Box::pin(async { Ok(Prefill::offered_if(!subject.schedule().await?.secure)) }))
-        .run(|call| Box::pin(secure(call))),
+    Action::new(
+        "schedules/secure",
+        PAGE,
+        "Make secure",
+        "Nobody can delete the schedule's future snapshots before they expire. This cannot be turned off.",
+    )
+    .fields(&[SCHEDULE, CONFIRM])
+    .prefill(|subject| Box::pin(async { Ok(Prefill::offered_if(!subject.schedule().await?.secure)) }))
+    .run(|call| Box::pin(secure(call))),
     Action::new("schedules/delete", PAGE, "Delete", "No more snapshots are taken. Existing snapshots are kept.")
         .fields(&[SCHEDULE, CONFIRM])
         .in_rows()

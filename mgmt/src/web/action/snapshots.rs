@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{
     CloneVolumeRequest, CreateSnapshotsRequest, DeleteSnapshotsRequest, ProtectSnapshotRequest, RestoreVolumeRequest,
     SnapshotTarget, Volume, snapshots_client::SnapshotsClient,
 };
-use pflex_common::display::safety_warnings;
 use tonic::Code;
 
 use super::{
@@ -30,50 +30,74 @@ const PROTECT: Field = optional("protect_for", "Protect from deletion for", Fiel
     .hint("Optional, like 12h or 30d. Nobody can shorten it.");
 
 pub(super) const ACTIONS: &[Action] = &[
-    Action::new("volumes/snapshot", PAGE, "Take a snapshot",
-        "Preserves the volume's current content, and uses space only as the volume changes.")
-        .fields(&[VOLUME, field("name", "Name of the snapshot", FieldKind::NewName), PROTECT])
-        .group(GROUP)
-        .in_rows_when(|subject| !subject.name.contains('@'))
-        .prefill(|subject| Box::pin(async { Ok(Prefill::offered_if(!subject.volume().await?.frozen)) }))
-        .ask(|call| Box::pin(ask_protection(call)))
-        .creates_in(Creates::One(Collection::Snapshots))
-        .run(|call| Box::pin(take(call))),
-    Action::new("volumes/snapshot-group", LIST, "Snapshot several volumes",
-        "Takes the snapshots at one point in time, so that they are consistent with each other: all, or none.")
-        .fields(&[
-            field("volumes", "Volumes", FieldKind::Text).hint("Separated by commas, like db,wal"),
-            field("name", "Name of the snapshots", FieldKind::NewName),
-            PROTECT,
-        ])
-        .ask(|call| Box::pin(ask_protection(call)))
-        .creates_in(Creates::Several(Collection::Snapshots))
-        .run(|call| Box::pin(take_group(call))),
-    Action::new("volumes/clone", PAGE, "Clone",
-        "A new volume with the same content, writable at once. To clone a snapshot, open its page.")
-        .fields(&[VOLUME, field("name", "Name of the new volume", FieldKind::NewName)])
-        .group(GROUP)
-        .in_rows()
-        .creates(List::Volumes)
-        .run(|call| Box::pin(clone(call))),
-    Action::new("volumes/protect-snapshot", PAGE, "Protect a snapshot",
-        "Nobody can delete the snapshot or make it writable during this period. It can be extended, but not shortened.")
-        .fields(&[VOLUME, SNAPSHOT, field("protect_for", "Period", FieldKind::Text).hint("From now, like 12h or 30d")])
-        .group(GROUP)
-        .prefill(|subject| Box::pin(protectable(subject)))
-        .ask(|call| Box::pin(ask_protection(call)))
-        .run(|call| Box::pin(protect(call))),
-    Action::new("volumes/restore", PAGE, "Restore a snapshot",
-        "Rolls the volume back. Its current content is kept as a safety snapshot.")
-        .fields(&[VOLUME, SNAPSHOT, CONFIRM])
-        .prefill(|subject| Box::pin(restorable(subject)))
-        .risk(|call| Box::pin(restore_risk(call)))
-        .run(|call| Box::pin(restore(call))),
-    Action::new("volumes/delete-snapshot", PAGE, "Delete a snapshot",
-        "The volume and its other snapshots are unaffected. Space is reclaimed in the background.")
-        .fields(&[VOLUME, SNAPSHOT, CONFIRM])
-        .prefill(|subject| Box::pin(deletable(subject)))
-        .run(|call| Box::pin(delete(call))),
+    Action::new(
+        "volumes/snapshot",
+        PAGE,
+        "Take a snapshot",
+        "Preserves the volume's current content, and uses space only as the volume changes.",
+    )
+    .fields(&[VOLUME, field("name", "Name of the snapshot", FieldKind::NewName), PROTECT])
+    .group(GROUP)
+    .in_rows_when(|subject| !subject.name.contains('@'))
+    .prefill(|subject| Box::pin(async { Ok(Prefill::offered_if(!subject.volume().await?.frozen)) }))
+    .ask(|call| Box::pin(ask_protection(call)))
+    .creates_in(Creates::One(Collection::Snapshots))
+    .run(|call| Box::pin(take(call))),
+    Action::new(
+        "volumes/snapshot-group",
+        LIST,
+        "Snapshot several volumes",
+        "Takes the snapshots at one point in time, so that they are consistent with each other: all, or none.",
+    )
+    .fields(&[
+        field("volumes", "Volumes", FieldKind::Text).hint("Separated by commas, like db,wal"),
+        field("name", "Name of the snapshots", FieldKind::NewName),
+        PROTECT,
+    ])
+    .ask(|call| Box::pin(ask_protection(call)))
+    .creates_in(Creates::Several(Collection::Snapshots))
+    .run(|call| Box::pin(take_group(call))),
+    Action::new(
+        "volumes/clone",
+        PAGE,
+        "Clone",
+        "A new volume with the same content, writable at once. To clone a snapshot, open its page.",
+    )
+    .fields(&[VOLUME, field("name", "Name of the new volume", FieldKind::NewName)])
+    .group(GROUP)
+    .in_rows()
+    .creates(List::Volumes)
+    .run(|call| Box::pin(clone(call))),
+    Action::new(
+        "volumes/protect-snapshot",
+        PAGE,
+        "Protect a snapshot",
+        "Nobody can delete the snapshot or make it writable during this period. It can be extended, but not shortened.",
+    )
+    .fields(&[VOLUME, SNAPSHOT, field("protect_for", "Period", FieldKind::Text).hint("From now, like 12h or 30d")])
+    .group(GROUP)
+    .prefill(|subject| Box::pin(protectable(subject)))
+    .ask(|call| Box::pin(ask_protection(call)))
+    .run(|call| Box::pin(protect(call))),
+    Action::new(
+        "volumes/restore",
+        PAGE,
+        "Restore a snapshot",
+        "Rolls the volume back. Its current content is kept as a safety snapshot.",
+    )
+    .fields(&[VOLUME, SNAPSHOT, CONFIRM])
+    .prefill(|subject| Box::pin(restorable(subject)))
+    .risk(|call| Box::pin(restore_risk(call)))
+    .run(|call| Box::pin(restore(call))),
+    Action::new(
+        "volumes/delete-snapshot",
+        PAGE,
+        "Delete a snapshot",
+        "The volume and its other snapshots are unaffected. Space is reclaimed in the background.",
+    )
+    .fields(&[VOLUME, SNAPSHOT, CONFIRM])
+    .prefill(|subject| Box::pin(deletable(subject)))
+    .run(|call| Box::pin(delete(call))),
 ];
 
 pub(super) fn with_barrier_timeout(caller: &Caller) -> Caller {

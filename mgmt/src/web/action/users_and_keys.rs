@@ -70,13 +70,17 @@ pub(super) const ACTIONS: &[Action] = &[
         .in_rows()
         .prefill(|subject| Box::pin(users(subject, |_| true)))
         .run(|call| Box::pin(delete_user(call))),
-    Action::new("keys/create", KEYS, "Create an API key",
-        "A program that sends the key has the permissions of its role. The key is shown only once.")
-        .admin()
-        .fields(&[NEW_NAME, ROLE, field("days", "Validity in days", FieldKind::Number).hint("0 never expires")])
-        .creates(List::Keys)
-        .returns(&[("key", "The secret, which is not shown again")])
-        .run(|call| Box::pin(create_key(call))),
+    Action::new(
+        "keys/create",
+        KEYS,
+        "Create an API key",
+        "A program that sends the key has the permissions of its role. The key is shown only once.",
+    )
+    .admin()
+    .fields(&[NEW_NAME, ROLE, field("days", "Validity in days", FieldKind::Number).hint("0 never expires")])
+    .creates(List::Keys)
+    .returns(&[("key", "The secret, which is not shown again")])
+    .run(|call| Box::pin(create_key(call))),
     Action::new("keys/delete", KEYS, "Delete a key", "Programs that use the key lose access at once.")
         .admin()
         .fields(&[field("name", "Key", FieldKind::Existing)])

@@ -120,7 +120,11 @@ pub(super) fn report(bulk: &BulkAction, count: usize, steps: &[Step], outcomes: 
     let totals: Vec<_> = totals.map(|word| format!("{} {word}", total(word))).collect();
     html! {
         (heading(bulk, &format!("{} {}", bulk.title, bulk.count(count))))
-        p.notice.bad[total("failed") > 0] role="status" { (totals.join(", ")) "." }
+        // An action on the whole selection, such as a group snapshot, is one step.
+        @let is_one_success = count > 1 && matches!(outcomes, [Outcome::Done { .. }]);
+        p.notice.bad[total("failed") > 0] role="status" {
+            @if is_one_success { "Done." } @else { (totals.join(", ")) "." }
+        }
         ul #results { @for (step, outcome) in results {
             @let (_, word, tone) = kind(outcome);
             li {
