@@ -196,9 +196,11 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     check_phone_layout(&browser, &url);
 
     // The web console must not show an unresponsive cluster as healthy.
-    browser.open(&url);
+    browser.open(&format!("{url}/volumes"));
     let mdms = ["mdm1", "mdm2", "mdm3"];
     mdms.iter().for_each(|mdm| cluster.signal(mdm, Signal::STOP));
+    browser.wait_for("The cluster has not answered for");
+    browser.open(&url);
     browser.wait_for("The cluster is not responding.");
     browser.wait_until_gone("Survives 1 MDM failure");
     browser.open(&format!("{url}/cluster"));
@@ -305,7 +307,7 @@ fn check_http_api(browser: &Browser) {
 /// Checks the pages that show `db`, which is mapped and has one snapshot. The other volume is `demo`.
 fn check_object_pages(cluster: &Cluster, browser: &Browser, url: &str) {
     cluster.expect(0, "label set volume db owner=billing");
-    assert_eq!(api(browser, "/api/v1/volumes?q=billing")[0]["labels"], "owner=billing");
+    assert_eq!(api(browser, "/api/v1/volumes?q=owner%3Dbilling")[0]["labels"], "owner=billing");
     browser.open(&format!("{url}/volumes/db"));
     browser.wait_for("owner=billing");
     browser.wait_for(&format!("nbd://{}/db", cluster.at(8005)));

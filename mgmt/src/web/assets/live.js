@@ -43,18 +43,20 @@ async function refresh() {
   const answer = await fetch(location.href, { headers: { "x-pflex-live": "1" } });
   // The session has expired: reloading leads to the login page.
   if (answer.status === 401 || answer.redirected) return location.reload();
-  if (!answer.ok) return;
+  // During an outage the answer still has the cluster's health. The rest of the page stays, with any typed input.
+  if (!answer.ok && answer.status !== 503) return;
   const page = new DOMParser().parseFromString(await answer.text(), "text/html");
+  if (!page.getElementById("main")) return;
   showTimes(page);
-  document.dispatchEvent(new CustomEvent("refreshing", { detail: page }));
+  if (answer.ok) document.dispatchEvent(new CustomEvent("refreshing", { detail: page }));
   // The tab's title and icon show the cluster's health.
   document.title = page.title;
   const [icon, newIcon] = [document, page].map((one) => one.querySelector("link[rel=icon]"));
   if (icon.getAttribute("href") !== newIcon.getAttribute("href")) icon.replaceWith(newIcon);
   // The set of sections changed, for example after the cluster's first response.
   const main = document.getElementById("main");
-  if (names(page) !== names(document) && !isUsed(main)) replace(main, page.getElementById("main"));
-  document.dispatchEvent(new CustomEvent("pflex-refresh", { detail: page }));
+  if (answer.ok && names(page) !== names(document) && !isUsed(main)) replace(main, page.getElementById("main"));
+  if (answer.ok) document.dispatchEvent(new CustomEvent("pflex-refresh", { detail: page }));
   for (const old of live(document)) {
     const now = page.getElementById(old.id);
     if (now && now.innerHTML !== old.innerHTML && !isUsed(old)) replace(old, now);

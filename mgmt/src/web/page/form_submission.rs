@@ -22,6 +22,7 @@ use crate::{
     web::{
         App,
         action::{Action, ActionError, ActionParams, FormLocation, find, risk, run, single_form},
+        lists::List,
         lists::table::Cell,
         percent_encode,
     },
@@ -198,6 +199,17 @@ pub(crate) fn mdm_error_status(error: &MdmError) -> StatusCode {
         Some(Code::Internal | Code::Unknown | Code::DataLoss) => StatusCode::BAD_GATEWAY,
         Some(_) => StatusCode::CONFLICT,
     }
+}
+
+/// Renders a list or object page that could not be read. During an outage it keeps the menu and the cluster's health,
+/// and reloads when the cluster is back.
+pub(crate) fn unreadable_page(list: List, app: &App, viewer: &Viewer, error: &MdmError) -> Response {
+    let status = mdm_error_status(error);
+    if status != StatusCode::SERVICE_UNAVAILABLE {
+        return mdm_error_page(error);
+    }
+    let body = html! { h1 { (list.title()) } p.notice.bad { "This page cannot be shown now: " (explain(error)) } };
+    (status, layout::page(app, viewer, Page { title: list.title(), menu_path: list.path(), body })).into_response()
 }
 
 /// Renders the error page for a failed MDM call, or redirects to the login.

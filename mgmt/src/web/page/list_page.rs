@@ -10,7 +10,7 @@ use maud::{Markup, html};
 use pflex_proto::pb::{AuditTokensRequest, UserRole, tokens_client::TokensClient};
 
 use super::{
-    form_submission::mdm_error_page,
+    form_submission::unreadable_page,
     layout::{self, Page},
     list_table::ListTable,
     overview::{alert_cards, list_picture, page_without_leader},
@@ -47,7 +47,7 @@ pub(crate) async fn list(
     }
     let table = match list.table(&app, &viewer, "").await {
         Ok(table) => table.filter_and_sort(&query),
-        Err(error) => return mdm_error_page(&error),
+        Err(error) => return unreadable_page(list, &app, &viewer, &error),
     };
     let view = app.monitor.view();
     // A webhook URL may contain a secret, so only administrators see it.

@@ -16,7 +16,7 @@ use pflex_proto::pb::{
 use super::{
     charts::{self, RangeQuery},
     connect_section, contents_section,
-    form_submission::mdm_error_page,
+    form_submission::unreadable_page,
     layout::{self, Page},
     list_table, mappings_section, move_section,
     overview::event_list,
@@ -48,7 +48,7 @@ pub(crate) async fn object(
 ) -> Response {
     let table = match list.table(&app, &viewer, &name).await {
         Ok(table) => table,
-        Err(error) => return mdm_error_page(&error),
+        Err(error) => return unreadable_page(list, &app, &viewer, &error),
     };
     let Some(row) = table.rows.first() else {
         return layout::error_page(StatusCode::NOT_FOUND, "Not found", &format!("{noun} “{name}” does not exist"));
@@ -62,7 +62,7 @@ pub(crate) async fn object(
     let volume = match list {
         List::Volumes => match volume_sections(&name, &viewer, &known).await {
             Ok(sections) => sections,
-            Err(error) => return mdm_error_page(&error),
+            Err(error) => return unreadable_page(list, &app, &viewer, &error),
         },
         _ => None,
     };
