@@ -181,7 +181,6 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     browser.click("#do-cluster-transfer button");
     browser.wait_for("is now the leader.");
     browser.wait_for_element("#quorum .member.leader");
-    check_time_zone(&browser, &url);
 
     browser.open(&format!("{url}/volumes"));
     browser.wait_for_element("#rows meter");
@@ -192,6 +191,7 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     browser.wait_for("read-write");
     check_backup_download(&cluster, &url);
     check_disabled_user_is_logged_out(&cluster, &url);
+    check_time_zone(&browser, &url);
     check_accessibility(&browser, &url, &PAGES[3..]);
     check_phone_layout(&browser, &url);
 

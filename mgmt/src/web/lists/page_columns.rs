@@ -14,6 +14,7 @@ const fn keys(list: List) -> &'static str {
         List::Devices => "id state server pool used_bytes iops bytes_per_second path remark labels",
         List::Clients => "name state approved volumes iops bytes_per_second address version labels",
         List::Schedules => "name state secure every_minutes at on time_zone keep next_at volumes failure labels",
+        List::Alerts => "id state severity object text raised_at resolved_at acknowledged_by",
         _ => "",
     }
 }

@@ -22,8 +22,7 @@ use crate::{
     web::{
         App,
         action::{Action, ActionError, ActionParams, FormLocation, find, risk, run, single_form},
-        lists::List,
-        lists::table::Cell,
+        lists::{List, table::Cell},
         percent_encode,
     },
 };
