@@ -1,6 +1,6 @@
 //! The console in a real browser, against a real cluster in which a server fails.
 //!
-//! `PFLEX_PICTURES=DIR` saves screenshots of the main pages in both themes, for docs/console.md.
+//! `PFLEX_PICTURES=DIR` saves screenshots of the main pages in both themes.
 
 mod kit;
 
