@@ -278,7 +278,7 @@ impl Api {
         }
     }
 
-    /// Like [`propose_once`](Self::propose_once), for a command with figures that are measured anew for each attempt.
+    /// Like [`propose_once`](Self::propose_once), for a command with figures that are remeasured for each attempt.
     /// The state machine rejects such a retry as a different request, so the first outcome is looked up here.
     pub(crate) async fn propose_measured(&self, request: Option<RequestId>, body: Body) -> Result<(), Status> {
         let Err(refusal) = self.propose_once(request, body).await else { return Ok(()) };

@@ -86,7 +86,7 @@ pub(super) const ACTIONS: &[Action] = &[
         "schedules/secure",
         PAGE,
         "Make secure",
-        "Nobody can delete the schedule's future snapshots before they expire. This cannot be turned off.",
+        "Future snapshots are protected from deletion until they expire. This cannot be turned off.",
     )
     .fields(&[SCHEDULE, CONFIRM])
     .prefill(|subject| Box::pin(async { Ok(Prefill::offered_if(!subject.schedule().await?.secure)) }))

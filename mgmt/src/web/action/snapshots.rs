@@ -27,7 +27,7 @@ const GROUP: &str = "Snapshots";
 const SNAPSHOT: Field = field("snapshot", "Snapshot", FieldKind::Existing);
 const CONFIRM: Field = field("again", "Type the name of the volume", FieldKind::ConfirmName);
 const PROTECT: Field = optional("protect_for", "Protect from deletion for", FieldKind::Text)
-    .hint("Optional, like 12h or 30d. Nobody can shorten it.");
+    .hint("Optional, like 12h or 30d. The period cannot be shortened.");
 
 pub(super) const ACTIONS: &[Action] = &[
     Action::new(
@@ -72,7 +72,7 @@ pub(super) const ACTIONS: &[Action] = &[
         "volumes/protect-snapshot",
         PAGE,
         "Protect a snapshot",
-        "Nobody can delete the snapshot or make it writable during this period. It can be extended, but not shortened.",
+        "The snapshot cannot be deleted or made writable during this period, which can be extended but not shortened.",
     )
     .fields(&[VOLUME, SNAPSHOT, field("protect_for", "Period", FieldKind::Text).hint("From now, like 12h or 30d")])
     .group(GROUP)

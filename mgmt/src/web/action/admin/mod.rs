@@ -48,8 +48,8 @@ async fn present_name(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
     Ok(Prefill::default().value("name", subject.name))
 }
 
-/// Offers the protection domains and fault sets in the fields of these names. They are read anew, because the last
-/// poll may lack one that the user has just created.
+/// Offers the protection domains and fault sets in the fields of these names. They are read from the MDM, because the
+/// last poll may lack one that the user has just created.
 async fn placement_choices(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
     let caller = &subject.viewer.caller;
     let domains = mdm_read!(caller, AdminClient.list_domains(ListRequest::default()))?.domains;
