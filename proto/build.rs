@@ -13,6 +13,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex/attachments.proto",
             "pflex/attach_socket.proto",
             "pflex/users.proto",
+            "pflex/backups.proto",
+            "pflex/replication.proto",
+            "pflex/transfer_workers.proto",
             "pflex/insight.proto",
             "pflex/lists.proto",
             "pflex/joining.proto",
@@ -51,6 +54,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex.v1.JoinRequest",
             "pflex.v1.ChangeUserRequest",
             "pflex.v1.CreateKeyReply",
+            "pflex.v1.BackupSecrets",
+            "pflex.v1.InvitePeerReply",
+            "pflex.v1.AddPeerRequest",
+            "pflex.v1.PeerAssignment",
+            "pflex.v1.ConfirmPeerRequest",
         ])
         .compile_fds(descriptors)?;
     Ok(())

@@ -15,11 +15,13 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("pflex-common", &["pflex-proto"]),
     ("pflex-credentials", &["pflex-proto", "pflex-common"]),
     ("pflex-support-bundle", &["pflex-proto", "pflex-common"]),
+    ("pflex-backup", &["pflex-proto", "pflex-common"]),
     ("pflex-mdm", &["pflex-proto", "pflex-common"]),
     ("pflex-sds", &["pflex-proto", "pflex-common"]),
     ("pflex-sdc", &["pflex-proto", "pflex-common"]),
     ("pflex-mgmt", &["pflex-proto", "pflex-common", "pflex-support-bundle"]),
     ("pflex-attach", &["pflex-proto", "pflex-common"]),
+    ("pflex-transfer", &["pflex-proto", "pflex-common", "pflex-backup", "pflex-sdc"]),
     (
         "pflex",
         &[
@@ -32,6 +34,8 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
             "pflex-sdc",
             "pflex-mgmt",
             "pflex-attach",
+            "pflex-backup",
+            "pflex-transfer",
         ],
     ),
     ("pflex-client", &["pflex-proto", "pflex-common", "pflex-credentials", "pflex-sdc"]),

@@ -12,6 +12,7 @@ pub mod frame;
 pub mod grpc_error_status;
 pub mod id_in_place_of_name;
 pub mod ids;
+pub mod internal_volume;
 pub mod layer_tree;
 pub mod mdm_history_position;
 pub mod pb;

@@ -20,3 +20,4 @@ hidden_debug!(SecretKey, KeysReply, IssuedToken, IssueTokensReply);
 hidden_debug!(LoginRequest, LoginReply, RefreshRequest, LogoutRequest, CreateLoginCodeReply);
 hidden_debug!(CreateUserRequest, ChangeUserRequest, CreateKeyReply);
 hidden_debug!(CreateJoinTokenReply, JoinRequest);
+hidden_debug!(BackupSecrets, InvitePeerReply, AddPeerRequest, PeerAssignment, ConfirmPeerRequest);
