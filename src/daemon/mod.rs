@@ -177,7 +177,7 @@ pub(crate) fn sdc(args: SdcArgs, target: Target) -> Result<(), Failure> {
     let file: pflex_sdc::daemon::ConfigFile = settings.parse()?;
     let config = file.validate().map_err(|error| settings.invalid(error))?;
     serve(&settings, &tls, config.name.clone(), async |shutdown| {
-        pflex_sdc::daemon::run(config, tls.clone(), shutdown).await
+        pflex_sdc::daemon::run_with_worker(config, tls.clone(), pflex_transfer::run, shutdown).await
     })
 }
 

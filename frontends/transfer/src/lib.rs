@@ -1,1 +1,41 @@
-//! The transfer worker.
+//! The transfer worker: runs inside `pflex sdc`, and moves the data of backups and replication.
+//!
+//! The MDM leader assigns the work (`poll`) and maps internal volumes to this client ([`volume`]). The worker keeps no
+//! state of its own, so any other can continue its transfers. [`status`] collects what it reports, and [`pacing`] keeps
+//! it out of the applications' way.
+
+pub mod backoff;
+pub mod context;
+pub mod pacing;
+mod poll;
+mod replication;
+pub mod status;
+#[cfg(test)]
+mod testing;
+pub mod volume;
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use pflex_common::shutdown::Shutdown;
+use pflex_sdc::daemon::WorkerInputs;
+use tokio::sync::watch;
+
+use self::{context::Context, pacing::ApplicationLoad, status::StatusBoard, volume::Volumes};
+
+/// Runs the worker until `shutdown`. This is the [`pflex_sdc::daemon::Worker`] of `pflex sdc`.
+pub fn run(WorkerInputs { mdm, sdc, cluster, volumes }: WorkerInputs, shutdown: Shutdown) -> BoxFuture<'static, ()> {
+    let (sender, assignments) = watch::channel(Arc::default());
+    let load = ApplicationLoad::new({
+        let volumes = Arc::clone(&volumes);
+        move || volumes.application_requests()
+    });
+    let (status, volumes) = (StatusBoard::default(), Volumes::of_client(volumes));
+    let context = Context { mdm, sdc, cluster, assignments, status, volumes, load };
+    Box::pin(async move {
+        let replication = tokio::spawn(replication::run(context.clone(), shutdown.clone()));
+        shutdown.run_until_cancelled(poll::run(&context, &sender)).await;
+        // A task's panic is already logged.
+        let _ = replication.await;
+    })
+}

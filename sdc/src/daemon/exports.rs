@@ -1,21 +1,21 @@
 //! The volumes mapped to this client, as the map has them, offered as NBD exports under their names.
 //!
-//! A snapshot is a volume called `volume@snapshot`, with mappings of its own.
+//! A snapshot is a volume called `volume@snapshot`, with mappings of its own. Internal volumes are not exports.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
-use pflex_common::map::{Access, ClusterMap, Limits, MappingIdentity, VolumeInfo, Watcher};
+use pflex_common::map::{Access, ClusterMap, Limits, MappingIdentity, PoolInfo, VolumeInfo, Watcher};
 use pflex_common::shutdown::Shutdown;
 use pflex_proto::auth::io_token::TokenMode;
-use pflex_proto::id_in_place_of_name;
 use pflex_proto::ids::{ClusterGeneration, Revision, SdcId, VolumeEpoch, VolumeId};
+use pflex_proto::{id_in_place_of_name, internal_volume};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::wrapping_key_reload::WrappingKeys;
+use super::{InternalVolumes, wrapping_key_reload::WrappingKeys};
 use crate::{
     block::{Export, ExportInfo, ExportSummary, Exports, MINIMUM_BLOCK_SIZE, OpenError},
     engine::{
@@ -74,6 +74,14 @@ pub struct MappedVolumes {
     changes: watch::Sender<u64>,
     /// Unwraps the keys of encrypted volumes.
     keys: WrappingKeys,
+    internal: Arc<InternalVolumes>,
+}
+
+/// Returns what the IO engine needs to know about a volume.
+pub(super) fn volume_spec(volume: &VolumeInfo, pool: &PoolInfo) -> VolumeSpec {
+    let layout = Layout { pool: pool.id, pg_count: pool.pg_count, vtree: volume.vtree, layer: volume.layer };
+    let per_io = volume.token_mode == TokenMode::PerIo;
+    VolumeSpec { id: volume.id, name: volume.name.clone(), layout, writeback: pool.writeback, per_io }
 }
 
 /// Keeps the set of exports in step with the cluster map until `shutdown`.
@@ -93,6 +101,7 @@ pub(super) async fn follow(volumes: Arc<MappedVolumes>, mut watcher: Watcher, sh
 impl MappedVolumes {
     pub(super) fn new(engine: Arc<Engine>, keeper: Arc<TokenKeeper>, sdc: SdcId, keys: WrappingKeys) -> Self {
         Self {
+            internal: Arc::new(InternalVolumes::new(Arc::clone(&engine), Arc::clone(&keeper), sdc)),
             engine,
             keeper,
             sdc,
@@ -108,6 +117,10 @@ impl MappedVolumes {
     /// Returns the IO engine that serves this client's mapped volumes.
     pub const fn engine(&self) -> &Arc<Engine> {
         &self.engine
+    }
+
+    pub(super) const fn internal(&self) -> &Arc<InternalVolumes> {
+        &self.internal
     }
 
     /// Applies a cluster map. Routes to the primaries are updated first, so that a new volume is usable at once.
@@ -133,6 +146,8 @@ impl MappedVolumes {
             self.engine.routes().replace(map.pgs.values().map(AsRef::as_ref), addresses);
         }
 
+        // A rename can turn an internal volume into an export, or the reverse. Its old handles must be closed first.
+        self.internal.remove_unmapped(map);
         let mut present = self.volumes_in(&before, map);
         let previous = self.by_id();
         let mut outdated = Vec::new();
@@ -185,6 +200,7 @@ impl MappedVolumes {
             self.engine.remove_volume(old.spec.id);
             self.keeper.remove_volume(old.spec.id);
         }
+        self.internal.add_mapped(&before, map);
         self.changes.send_modify(|count| *count += 1);
     }
 
@@ -203,9 +219,8 @@ impl MappedVolumes {
     }
 
     fn mapped_volume(&self, map: &ClusterMap, volume: &VolumeInfo) -> Option<MappedVolume> {
-        let mapping = volume.mapping(self.sdc)?;
+        let mapping = volume.mapping(self.sdc).filter(|_| !internal_volume::is_internal(&volume.name))?;
         let pool = map.pools.get(&volume.pool)?;
-        let layout = Layout { pool: pool.id, pg_count: pool.pg_count, vtree: volume.vtree, layer: volume.layer };
         let info = ExportInfo {
             name: volume.name.clone(),
             description: format!("pflex volume {} in pool {}", volume.id, pool.name),
@@ -213,8 +228,7 @@ impl MappedVolumes {
             read_only: mapping.access == Access::ReadOnly,
             minimum_block: if volume.wrapped_key.is_empty() { MINIMUM_BLOCK_SIZE } else { SECTOR },
         };
-        let per_io = volume.token_mode == TokenMode::PerIo;
-        let spec = VolumeSpec { id: volume.id, name: volume.name.clone(), layout, writeback: pool.writeback, per_io };
+        let spec = volume_spec(volume, pool);
         let (epoch, limits, ended) = (volume.epoch, mapping.limits, CancellationToken::new());
         let usage = self.engine.enter(Usage::new);
         let wrapped_key = Arc::from(volume.wrapped_key.as_slice());
@@ -349,7 +363,7 @@ impl MappedVolumes {
         else {
             return OpenError::Unknown { name: name.to_owned() };
         };
-        if self.map().volume_named(name).is_some() {
+        if !internal_volume::is_internal(name) && self.map().volume_named(name).is_some() {
             let reason = format!("the snapshot is not mapped to this client; run `pflex volume map {name} CLIENT`");
             return OpenError::Refused { name: name.to_owned(), reason };
         }
@@ -413,6 +427,6 @@ impl Exports for MappedVolumes {
             Some(id) => map.volumes.get(&VolumeId(id))?.as_ref(),
             None => map.volume_named(&format!("{volume}@{snapshot}")).or_else(|| map.volume_named(snapshot))?,
         };
-        (base.layers.frozen && base.vtree == tree).then_some(base.id)
+        (base.layers.frozen && base.vtree == tree && !internal_volume::is_internal(&base.name)).then_some(base.id)
     }
 }

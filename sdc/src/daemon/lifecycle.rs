@@ -22,7 +22,7 @@ use tokio_rustls::rustls::ServerConfig;
 use tracing::{info, warn};
 
 use super::{
-    Embedding, MappedVolumes, NbdTls, SdcConfig, SdcError,
+    Embedding, MappedVolumes, NbdTls, SdcConfig, SdcError, Worker, WorkerInputs,
     cluster_id_and_boot_count::State,
     detect_unreachable_sds, exports, health_and_stats_services, io_rates,
     io_runtime_and_ports::DataPlane,
@@ -45,6 +45,7 @@ pub(super) async fn serve(
     config: SdcConfig,
     tls: TlsContext,
     embedding: Option<Embedding>,
+    worker: Option<Worker>,
     shutdown: Shutdown,
 ) -> Result<(), SdcError> {
     // A child cancellation token, because this process also shuts itself down if another registers as the same client.
@@ -119,7 +120,7 @@ pub(super) async fn serve(
     let takeover = Takeover::default();
     let resumed = Arc::new(AtomicBool::new(cache.is_some()));
     let follower = TaskInputs {
-        client,
+        client: client.clone(),
         config: config.clone(),
         identity,
         state,
@@ -167,6 +168,11 @@ pub(super) async fn serve(
         serving.push(data.runtime().spawn(server.serve_unix(unix, shutdown.clone())));
     }
     health_and_stats_services::set_serving(&health).await;
+    if let Some(worker) = worker {
+        let volumes = Arc::clone(volumes.internal());
+        let inputs = WorkerInputs { mdm: client, sdc: identity.sdc, cluster: identity.cluster, volumes };
+        serving.push(tokio::spawn(worker(inputs, shutdown.clone())));
+    }
     if let Some(embedding) = embedding
         && embedding.ready.send(Arc::clone(&volumes)).is_ok()
     {
@@ -373,6 +379,7 @@ impl TaskInputs {
             identity,
             takeover,
             Arc::clone(&cache_writer),
+            Arc::clone(&volumes),
             Arc::clone(&attachments),
         );
         let tokens = data.runtime().spawn({

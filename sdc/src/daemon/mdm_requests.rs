@@ -231,6 +231,7 @@ pub(super) struct LeaderTokens {
     identity: Identity,
     takeover: Takeover,
     cache_writer: Arc<CacheWriter>,
+    volumes: Arc<MappedVolumes>,
     attachments: Arc<Attachments>,
 }
 
@@ -242,9 +243,10 @@ impl LeaderTokens {
         identity: Identity,
         takeover: Takeover,
         cache_writer: Arc<CacheWriter>,
+        volumes: Arc<MappedVolumes>,
         attachments: Arc<Attachments>,
     ) -> Self {
-        Self { client, identity, takeover, cache_writer, attachments }
+        Self { client, identity, takeover, cache_writer, volumes, attachments }
     }
 }
 
@@ -277,7 +279,9 @@ impl TokenSource for LeaderTokens {
     async fn issue(&self, volumes: &[VolumeId]) -> anyhow::Result<Vec<VolumeToken>> {
         let requested_at = MonotonicTime::now();
         let reply = self.request_tokens(volumes.iter().map(|volume| volume.0).collect(), Vec::new()).await?;
-        for refusal in &reply.refused {
+        // Internal volumes are deleted every few seconds, often while their tokens are being requested.
+        let is_export = |volume| self.volumes.get(VolumeId(volume)).0.is_some();
+        for refusal in reply.refused.iter().filter(|refusal| is_export(refusal.volume_id)) {
             warn!(volume = refusal.volume_id, why = refusal.why, "the MDM refused an IO token for a volume");
         }
         for token in &reply.tokens {

@@ -13,6 +13,7 @@ mod config;
 mod detect_unreachable_sds;
 mod exports;
 mod health_and_stats_services;
+mod internal_volumes;
 mod io_rates;
 mod io_runtime_and_ports;
 mod lifecycle;
@@ -25,15 +26,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use pflex_common::mdm::MdmClient;
 use pflex_common::net::{self, TlsContext};
 use pflex_common::shutdown::Shutdown;
 use pflex_common::tls_pem_files::TlsError;
-use pflex_proto::ids::ClusterId;
+use pflex_proto::ids::{ClusterId, SdcId};
 
 pub use cluster_id_and_boot_count::StateError;
 pub use config::{ConfigError, ConfigFile, NbdTls, SdcConfig};
 pub(crate) use exports::MappedVolume;
 pub use exports::MappedVolumes;
+pub use internal_volumes::{InternalVolume, InternalVolumes};
 
 /// Why the SDC process cannot start or must exit.
 #[derive(Debug, thiserror::Error)]
@@ -102,7 +105,36 @@ pub enum SdcError {
 ///
 /// Boxed, so that the whole process is compiled with its own crate and not again with its caller.
 pub fn run(config: SdcConfig, tls: TlsContext, shutdown: Shutdown) -> BoxFuture<'static, Result<(), SdcError>> {
-    Box::pin(lifecycle::serve(config, tls, None, shutdown))
+    Box::pin(lifecycle::serve(config, tls, None, None, shutdown))
+}
+
+/// What an SDC gives its transfer worker, which moves the data of backups and replication.
+#[derive(Debug)]
+pub struct WorkerInputs {
+    /// The SDC's client of the MDMs.
+    pub mdm: MdmClient,
+    /// The id of the SDC.
+    pub sdc: SdcId,
+    /// The cluster that the SDC belongs to.
+    pub cluster: ClusterId,
+    /// The volumes that the MDMs map to the worker.
+    pub volumes: Arc<InternalVolumes>,
+}
+
+/// Runs a transfer worker until the shutdown. Passed as a function, because the worker's crate depends on this one.
+pub type Worker = fn(WorkerInputs, Shutdown) -> BoxFuture<'static, ()>;
+
+/// Like [`run`], and runs `worker` on the control plane's runtime while the SDC serves applications.
+///
+/// # Errors
+/// See [`SdcError`].
+pub fn run_with_worker(
+    config: SdcConfig,
+    tls: TlsContext,
+    worker: Worker,
+    shutdown: Shutdown,
+) -> BoxFuture<'static, Result<(), SdcError>> {
+    Box::pin(lifecycle::serve(config, tls, None, Some(worker), shutdown))
 }
 
 /// What an SDC that is embedded in an application uses in place of its own IO threads and NBD server.
@@ -124,5 +156,5 @@ pub fn run_embedded(
     embedding: Embedding,
     shutdown: Shutdown,
 ) -> BoxFuture<'static, Result<(), SdcError>> {
-    Box::pin(lifecycle::serve(config, tls, Some(embedding), shutdown))
+    Box::pin(lifecycle::serve(config, tls, Some(embedding), None, shutdown))
 }

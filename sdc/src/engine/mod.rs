@@ -168,9 +168,10 @@ impl Engine {
         }
     }
 
-    /// Returns all volumes that the SDC's IO engine currently tracks.
+    /// Returns the applications' volumes: all that the engine tracks, except the internal ones of transfers.
     pub fn volumes(&self) -> Vec<Arc<Volume>> {
-        self.volumes.lock().expect("no holder panics").values().cloned().collect()
+        let volumes = self.volumes.lock().expect("no holder panics");
+        volumes.values().filter(|volume| !volume.spec().is_internal()).cloned().collect()
     }
 
     /// Returns a volume, if the engine has it.

@@ -18,7 +18,7 @@
 //! Each file: magic `PFLEXKPT`, version (u32), CRC32C of what follows (u32), length of the JSON (u32), the JSON, and in
 //! the map's file a `pflex.ClusterMap` as protobuf. Little endian. Replaced whole, at most twice a second.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -30,7 +30,7 @@ use pflex_common::monotonic_and_log_time::MonotonicTime;
 use pflex_common::shutdown::Shutdown;
 use pflex_proto::auth::io_token::{KEY_SIZE, TokenKey};
 use pflex_proto::ids::{ClusterGeneration, ClusterId, ProcessId, SdcId, VolumeId};
-use pflex_proto::pb;
+use pflex_proto::{internal_volume, pb};
 use prost::Message as _;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -265,17 +265,18 @@ impl CacheWriter {
     fn write(&self, map: Option<&ClusterMap>, last_map: &mut Vec<u8>, last_tokens: &mut Vec<u8>) {
         let Some(map) = map else { return };
         let owner = self.owner.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let is_mapped = |volume: &VolumeId| {
-            map.volumes.get(volume).is_some_and(|volume| volume.mapping(SdcId(owner.sdc)).is_some())
-        };
+        let mut subset = map.subset_for(SdcId(owner.sdc));
+        // Internal volumes change every few seconds, and transfers need the MDMs anyway.
+        subset.volumes.retain(|volume| !internal_volume::is_internal(&volume.name));
+        let exports: HashSet<_> = subset.volumes.iter().map(|volume| VolumeId(volume.id)).collect();
         let tokens = {
             let mut cached = self.tokens();
-            cached.retain(|volume, _| is_mapped(volume));
+            cached.retain(|volume, _| exports.contains(volume));
             let mut tokens: Vec<_> = cached.values().cloned().collect();
             tokens.sort_by_key(|token| token.volume);
             tokens
         };
-        let map = encode_file(&MapFile { owner: owner.clone() }, &map.subset_for(SdcId(owner.sdc)).encode_to_vec());
+        let map = encode_file(&MapFile { owner: owner.clone() }, &subset.encode_to_vec());
         let tokens = encode_file(&TokenFile { owner, tokens }, &[]);
         for (name, content, last) in [(MAP, map, last_map), (TOKENS, tokens, last_tokens)] {
             if content == *last {

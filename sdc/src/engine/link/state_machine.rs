@@ -8,7 +8,7 @@
 //! the existing session stays in use until the device reports that its token has expired.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -29,7 +29,7 @@ use tracing::debug;
 
 use super::{AttemptError, CandidateQuery, DeviceReply, Operation, Submission};
 use crate::{
-    engine::{Generations, pg_routing_table::Routes},
+    engine::{Generations, VolumeAuth, pg_routing_table::Routes},
     socket_read_and_writev::Output,
 };
 
@@ -79,6 +79,8 @@ struct Session {
     waiting: Vec<Submission>,
     /// The earliest time to retry an IO token renewal that the device temporarily refused.
     renew_after: Option<Instant>,
+    /// The volume's token holder, which is dropped once the volume is unmapped and its handles are closed.
+    auth: Weak<VolumeAuth>,
 }
 
 impl Session {
@@ -176,8 +178,18 @@ impl LinkState {
             (None, None) => {
                 session.waiting.push(submission);
                 self.open(volume, None, now);
+                self.drop_unmapped_sessions();
             }
         }
+    }
+
+    /// Bounds the sessions of a long-lived connection: a replication uses new volumes every few seconds.
+    fn drop_unmapped_sessions(&mut self) {
+        self.sessions.retain(|volume, session| {
+            session.auth.strong_count() > 0
+                || session.opening.is_some()
+                || self.sent.values().any(|sent| sent.submission.request.auth.volume() == *volume)
+        });
     }
 
     /// Sends the frame that opens a volume's IO session at the device, or renews its IO token.
@@ -186,6 +198,7 @@ impl LinkState {
         let Some(token) = session.waiting.first().and_then(|submission| submission.request.auth.token()) else {
             return self.abandon(volume, &AttemptError::NoToken);
         };
+        session.auth = Arc::downgrade(&session.waiting[0].request.auth);
         let request_id = self.next_request_id;
         self.next_request_id += 1;
         let generation = renews.map_or_else(|| self.generations.next(), |(_, generation)| generation);

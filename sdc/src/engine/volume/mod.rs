@@ -73,6 +73,13 @@ pub struct VolumeSpec {
     pub per_io: bool,
 }
 
+impl VolumeSpec {
+    /// Whether the volume belongs to a backup or a replication, and not to an application.
+    pub fn is_internal(&self) -> bool {
+        pflex_proto::internal_volume::is_internal(&self.name)
+    }
+}
+
 /// The monotonic counters and in-flight requests of one volume.
 #[derive(Debug, Default)]
 pub struct Statistics {

@@ -152,7 +152,9 @@ impl Volume {
     /// # Errors
     /// If the record of unflushed writes cannot be saved.
     pub(super) async fn record_unflushed(self: &Arc<Self>, pg: PgId, volatility: VolatilityId) -> Result<(), IoError> {
-        if lock(&self.unflushed.marked).get(&pg) != Some(&volatility) {
+        let is_marked = lock(&self.unflushed.marked).get(&pg) == Some(&volatility);
+        // Internal volumes need no marks: after a restart, a transfer repeats everything that it had not flushed.
+        if !is_marked && !self.spec().is_internal() {
             self.mark(pg, volatility).await?;
         }
         let same = lock(&self.unflushed.dirty).acknowledge(pg, volatility);
