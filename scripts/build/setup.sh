@@ -6,7 +6,7 @@
 #   check             shellcheck, for `make check`
 #   check-python      Python with venv, for ruff and mypy
 #   deb, deploy, fio  for `make deb`, `make test-deploy` and `make fio-engine`
-#   chaos             the tools of the faults that need root, and libfaketime
+#   chaos             the tools of the faults that need root, libfaketime, and the S3 server seaweedfs
 #   kubernetes        the container runtime, the image builder and etcd of `make test-kubernetes`
 #   all               for the tests, the demo and the benchmarks; the following sets include it
 #   peers             the systems that `make bench-mdm` compares against
@@ -74,6 +74,13 @@ if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|deb|deploy|fio|kubernetes)
   tool chromium chromium
   tool chromedriver chromium-driver
 fi
+wants_s3=true
+if [[ ${1:-all} =~ ^(build|check|check-python|deb|deploy|fio|kubernetes)$ || -n ${PFLEX_WEED:-} ]]; then wants_s3=false; fi
+if $wants_s3 && ! has micromamba; then
+  tool curl curl
+  tool unzip unzip
+  tool zstd zstd
+fi
 if [ "${1:-all}" = peers ]; then
   tool etcd etcd-server
   tool etcdctl etcd-client
@@ -128,6 +135,29 @@ nginx_binary() {
   mkdir -p "$dir"
   (cd "$dir" && apt-get download -qq nginx 2>/dev/null && dpkg-deb -x nginx_*.deb . && rm nginx_*.deb) ||
     say "setup: apt-get could not fetch nginx, so THE MANUAL'S PROXY WILL NOT BE TESTED"
+}
+
+# seaweedfs: the S3 server of the backup tests, from conda-forge. Debian has none. The binary is static.
+seaweedfs() {
+  local version=4.18 build=hfc2019e_0 sha256=9267bfd6eaa3b3c0fd8278f28cca98b8f63c8593b1ab02b309aad26043445288
+  local dir=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/seaweedfs
+  local package=seaweedfs-$version-$build
+  if [ -x "$dir/bin/weed" ] && grep -qsx "$version" "$dir/version"; then return; fi
+  say "setup: fetching seaweedfs $version into $dir"
+  rm -rf "$dir"
+  if has micromamba; then
+    micromamba create -y -q -p "$dir" --override-channels -c conda-forge "seaweedfs=$version" >&2 || return
+  elif [ "$(uname -m)" = x86_64 ]; then
+    mkdir -p "$dir"
+    curl -fsSL --connect-timeout 10 -o "$dir/package.zip" \
+      "https://conda.anaconda.org/conda-forge/linux-64/$package.conda" || return
+    sha256sum --check --quiet <<<"$sha256  $dir/package.zip" >&2 || return
+    unzip -p "$dir/package.zip" "pkg-$package.tar.zst" | tar --zstd -x -C "$dir" bin/weed || return
+    rm "$dir/package.zip"
+  else
+    return 1
+  fi
+  echo "$version" >"$dir/version"
 }
 
 # use_bookworm_sources: sets $bookworm to the options with which apt sees Debian 12 and its backports. The sources and
@@ -189,4 +219,7 @@ has cargo || die "cargo is missing: install rustup (https://rustup.rs); it fetch
 if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|deb|deploy|fio|kubernetes)$ ]]; then
   axe_core
   nginx_binary
+fi
+if $wants_s3 && ! seaweedfs; then
+  say "setup: cannot fetch seaweedfs, so THE BACKUP TESTS WILL FAIL; install it, and set PFLEX_WEED to its \`weed\` binary"
 fi
