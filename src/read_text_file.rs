@@ -27,6 +27,11 @@ pub(crate) fn secret(given: &str) -> Result<String, Failure> {
     }
 }
 
+/// Reads a secret from a file, or from standard input if the path is `-`.
+pub(crate) fn secret_file(what: &str, path: &Path) -> Result<String, Failure> {
+    if path == Path::new("-") { secret("-") } else { Ok(read(what, path)?.trim().to_owned()) }
+}
+
 fn failure(what: &str, error: io::Error) -> Failure {
     if error.kind() == io::ErrorKind::InvalidData {
         Failure::new(Exit::Usage, format!("{what}: {error}"))

@@ -44,6 +44,27 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     parse_timeout(text).inspect(|_| warn_if_ambiguous(text))
 }
 
+/// Parses an interval in whole minutes.
+pub(crate) fn parse_minutes(text: &str) -> Result<u32, String> {
+    let ms = parse_duration(text)?.as_millis();
+    let minutes = u32::try_from(ms / 60_000).ok().filter(|_| ms.is_multiple_of(60_000));
+    minutes.ok_or_else(|| "the interval must be whole minutes, like 15m, 1h or 1d".to_owned())
+}
+
+/// Like [`parse_minutes`], for a flag on which 0 has a meaning of its own.
+pub(crate) fn parse_minutes_or_zero(text: &str) -> Result<u32, String> {
+    if text == "0" { Ok(0) } else { parse_minutes(text) }
+}
+
+/// Parses `NAME` or `NAME=VALUE`. An empty part is an error, because it may come from an unset shell variable.
+pub(crate) fn parse_name_and_value(text: &str) -> Result<(String, Option<String>), String> {
+    let (name, value) = text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));
+    if name.is_empty() || value == Some("") {
+        return Err("a name is missing".to_owned());
+    }
+    Ok((name.to_owned(), value.map(ToOwned::to_owned)))
+}
+
 /// Parses a timeout above zero. There is no ambiguity warning, because seconds and minutes are the expected units.
 pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
     // Reject a timeout below 1 ms: requests carry milliseconds, and 0 often means "forever" there.

@@ -5,6 +5,7 @@
 
 mod attach;
 mod auth;
+mod backup;
 mod bench;
 mod cluster;
 mod config_check;
@@ -14,6 +15,7 @@ mod help;
 mod label;
 mod log_level;
 mod pool;
+mod replication;
 mod settings;
 mod shared;
 mod snapshot;
@@ -75,7 +77,7 @@ enum Command {
     Status(health::status::Args),
     /// Show live IOPS, bandwidth and latency by volume, client, server or device.
     Top(top::Args),
-    /// Manage the cluster: MDM membership, security, backup and restore.
+    /// Manage the cluster: MDM membership, security, metadata backup and restore.
     #[command(after_help = "Example:\n  pflex cluster status -o table")]
     Cluster(cluster::Args),
     /// Manage protection domains.
@@ -108,6 +110,18 @@ enum Command {
     /// Manage schedules that take and expire snapshots automatically.
     #[command(after_help = "Example:\n  pflex schedule create hourly --every 1h --keep 24,7")]
     Schedule(snapshot::schedule::Args),
+    /// Back up volumes to S3 or a directory, and restore them.
+    #[command(
+        after_help = "Examples:\n  pflex backup target add nas /mnt/backups\n  pflex backup create db --wait\n  \
+                            pflex backup list"
+    )]
+    Backup(backup::Args),
+    /// Pair this cluster with others for replication.
+    #[command(after_help = "Example:\n  pflex peer list")]
+    Peer(replication::peer::Args),
+    /// Replicate volumes to a standby cluster, and fail over to it.
+    #[command(after_help = "Examples:\n  pflex replication create shop db wal --rpo 15s\n  pflex replication list")]
+    Replication(replication::Args),
     /// Monitor and throttle the rebuild of replicas.
     #[command(after_help = "Example:\n  pflex rebuild list --watch")]
     Rebuild(pool::rebuild_status_and_rate::Args),
@@ -257,6 +271,13 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::Schedule(args) => {
             done(env(args.target).block_on(async |env| snapshot::schedule::run(args.verb, env).await))
         }
+        Command::Backup(args) => done(env(args.cluster).block_on(async |env| backup::run(args.verb, env).await)),
+        Command::Peer(args) => {
+            done(env(args.target).block_on(async |env| replication::peer::run(args.verb, env).await))
+        }
+        Command::Replication(args) => {
+            done(env(args.target).block_on(async |env| replication::run(args.verb, env).await))
+        }
         Command::Rebuild(args) => {
             done(env(args.target).block_on(async |env| pool::rebuild_status_and_rate::run(args.verb, env).await))
         }
@@ -394,6 +415,9 @@ mod tests {
             let flags: &[&str] = match name {
                 // Contexts come from a local file, so there is no stale read.
                 "list" if path.ends_with(" context") => &["watch"],
+                // Backups are listed by their target, not by an MDM, and each gets a new id.
+                "list" | "show" if path.ends_with(" backup") => &["watch"],
+                "create" if path.ends_with(" backup") => &["wait"],
                 "list" | "show" | "status" | "health" | "history" | "topology" | "chunks" => &["watch", "stale"],
                 "create" | "add" => &["if_not_exists"],
                 "delete" | "remove" | "resize" | "down" => &["yes", "dry_run"],
@@ -451,6 +475,13 @@ mod tests {
             "pflex volume list --watch 2s",
             "pflex top --interval 100ms",
             "pflex top --count 0",
+            "pflex backup create",
+            "pflex backup create db --metadata",
+            "pflex backup restore latest --as db=",
+            "pflex backup job show 0",
+            "pflex peer invite b --worker sdc1=no-port",
+            "pflex peer set b",
+            "pflex replication set shop",
         ] {
             assert!(!parses(line), "{line}");
         }

@@ -14,6 +14,7 @@ pub(super) fn render(records: &[Record]) -> String {
 fn raw(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
+        Value::Labelled(value, _) => raw(value),
         Value::Bool(value) => value.to_string(),
         Value::Text(text) | Value::State { value: text, .. } => text.clone(),
         Value::Count(number) | Value::Bytes(number) => number.to_string(),

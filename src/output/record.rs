@@ -26,6 +26,8 @@ pub(crate) enum Value {
     Time(u64),
     List(Vec<Value>),
     Object(Vec<(&'static str, Value)>),
+    /// A value for JSON, YAML and CSV, and the text that tables print in its place.
+    Labelled(Box<Value>, String),
 }
 
 impl Value {
@@ -39,14 +41,39 @@ impl Value {
         Self::State { value: value.to_owned(), label: label.to_owned() }
     }
 
+    /// Makes tables print `label` in place of this value.
+    pub(crate) fn labelled(self, label: impl Into<String>) -> Self {
+        Self::Labelled(Box::new(self), label.into())
+    }
+
+    /// Returns the value without labels, as the data formats print it.
+    pub(super) fn unlabelled(&self) -> Self {
+        match self {
+            Self::Labelled(value, _) => value.unlabelled(),
+            Self::List(values) => Self::List(values.iter().map(Self::unlabelled).collect()),
+            Self::Object(fields) => {
+                Self::Object(fields.iter().map(|(key, value)| (*key, value.unlabelled())).collect())
+            }
+            Self::Null
+            | Self::Bool(_)
+            | Self::Text(_)
+            | Self::State { .. }
+            | Self::Count(_)
+            | Self::Bytes(_)
+            | Self::Time(_) => self.clone(),
+        }
+    }
+
     /// Formats the value for a table cell.
     pub(super) fn cell(&self) -> String {
         match self {
             Self::Null => "-".to_owned(),
             Self::Bool(true) => "yes".to_owned(),
             Self::Bool(false) => "no".to_owned(),
-            Self::Text(text) | Self::State { label: text, .. } if text.is_empty() => "-".to_owned(),
-            Self::Text(text) | Self::State { label: text, .. } => text.clone(),
+            Self::Text(text) | Self::State { label: text, .. } | Self::Labelled(_, text) if text.is_empty() => {
+                "-".to_owned()
+            }
+            Self::Text(text) | Self::State { label: text, .. } | Self::Labelled(_, text) => text.clone(),
             Self::Count(count) => count.to_string(),
             Self::Bytes(bytes) => format_size(*bytes),
             Self::Time(ms) => format_time(*ms),
@@ -62,6 +89,7 @@ impl Serialize for Value {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Null => serializer.serialize_unit(),
+            Self::Labelled(value, _) => value.serialize(serializer),
             Self::Bool(value) => serializer.serialize_bool(*value),
             Self::Text(text) | Self::State { value: text, .. } => serializer.serialize_str(text),
             Self::Count(number) | Self::Bytes(number) => serializer.serialize_u64(*number),
@@ -187,6 +215,6 @@ impl Record {
     }
 
     pub(crate) fn value(&self) -> Value {
-        Value::Object(self.fields.iter().map(|field| (field.key, field.value.clone())).collect())
+        Value::Object(self.fields.iter().map(|field| (field.key, field.value.unlabelled())).collect())
     }
 }

@@ -45,6 +45,7 @@ fn block(value: &Value, depth: usize, text: &mut String) {
         | Value::Bool(_)
         | Value::Text(_)
         | Value::State { .. }
+        | Value::Labelled(..)
         | Value::Count(_)
         | Value::Bytes(_)
         | Value::Time(_) => {}
@@ -58,6 +59,7 @@ fn scalar(value: &Value) -> Option<String> {
         Value::List(values) if values.is_empty() => Some("[]".to_owned()),
         Value::Object(fields) if fields.is_empty() => Some("{}".to_owned()),
         Value::List(_) | Value::Object(_) => None,
+        Value::Labelled(value, _) => scalar(value),
         Value::Null
         | Value::Bool(_)
         | Value::Text(_)

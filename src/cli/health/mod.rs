@@ -6,4 +6,5 @@ pub(super) mod component_columns;
 pub(super) mod component_status;
 pub(super) mod limit_usage;
 pub(super) mod status;
+mod transfer_status;
 pub(super) mod why;

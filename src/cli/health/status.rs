@@ -14,7 +14,7 @@ use pflex_common::{
 };
 use pflex_proto::pb::{ClusterStatus, Component, ComponentKind, Reason, SdcStats, Sds, admin_client::AdminClient};
 
-use super::component_columns;
+use super::{component_columns, transfer_status::Transfers};
 use crate::{
     cli::{
         CommandEnv, Target, cluster,
@@ -59,19 +59,22 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<Exit, Failure> {
             let mut status = cluster::fetch_status(&session, args.view.freshness()).await?;
             add_probe_failures(&mut status, suspects);
             healthy.set(is_healthy(&status));
-            let io = client_stats(&status, session.tls()).await;
+            let (io, transfers) =
+                tokio::join!(client_stats(&status, session.tls()), Transfers::fetch(&session, args.view.freshness()));
             match env.format(Format::Table) {
                 Format::Table | Format::Wide => {
                     let mut text = render_status(&status, &servers, &io, output::colours());
-                    if let Some(warning) = local::directory_warning(&cluster::cluster_id(&status)) {
-                        let warning = escape::line(&warning);
-                        writeln!(text, "{:<11}{warning}", "processes:").expect("writing to a string does not fail");
+                    let warning = local::directory_warning(&cluster::cluster_id(&status));
+                    for (key, value) in transfers.lines().into_iter().chain(warning.map(|it| ("processes:", it))) {
+                        writeln!(text, "{key:<10} {}", escape::line(&value))
+                            .expect("writing to a string does not fail");
                     }
                     output::write_styled(&text)
                 }
-                format @ (Format::Json | Format::Yaml | Format::Csv | Format::Name) => {
-                    output::print(&Document::One(cluster::with_name(record(&status, &io), &status)), format)
-                }
+                format @ (Format::Json | Format::Yaml | Format::Csv | Format::Name) => output::print(
+                    &Document::One(transfers.add_to(cluster::with_name(record(&status, &io), &status))),
+                    format,
+                ),
             }
         })
         .await?;

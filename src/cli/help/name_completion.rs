@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use pflex_common::net::TlsContext;
-use pflex_proto::pb::{admin_client::AdminClient, snapshots_client::SnapshotsClient, topology_client::TopologyClient};
+use pflex_proto::pb::{
+    admin_client::AdminClient, backups_client::BackupsClient, replications_client::ReplicationsClient,
+    snapshots_client::SnapshotsClient, topology_client::TopologyClient,
+};
 
 use crate::{
     cli::{Target, shared::id_to_name_lookup::list_all},
@@ -29,6 +32,9 @@ pub(crate) enum NameKind {
     Volumes,
     Snapshots,
     Schedules,
+    BackupTargets,
+    Peers,
+    Replications,
 }
 
 impl NameKind {
@@ -78,6 +84,18 @@ async fn names(session: &Session, kind: NameKind) -> Result<Vec<String>, Failure
         }
         NameKind::Schedules => {
             let rows = mdm_read!(session, what, STALE, SnapshotsClient.list_schedules(request))?.schedules;
+            rows.into_iter().map(|row| row.name).collect()
+        }
+        NameKind::BackupTargets => {
+            let rows = mdm_read!(session, what, STALE, BackupsClient.list_targets(request))?.targets;
+            rows.into_iter().map(|row| row.name).collect()
+        }
+        NameKind::Peers => {
+            let rows = mdm_read!(session, what, STALE, ReplicationsClient.list_peers(request))?.peers;
+            rows.into_iter().map(|row| row.name).collect()
+        }
+        NameKind::Replications => {
+            let rows = mdm_read!(session, what, STALE, ReplicationsClient.list(request))?.replications;
             rows.into_iter().map(|row| row.name).collect()
         }
         NameKind::Volumes => {

@@ -25,7 +25,7 @@ use crate::{
     error::{Exit, Failure},
     mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{Record, Value},
-    units::parse_duration,
+    units::parse_minutes,
 };
 
 const DAY_MINUTES: u32 = 24 * 60;
@@ -372,10 +372,4 @@ fn record(schedule: Schedule) -> Record {
         .detail("failure", "FAILURE", unless_empty(schedule.failure))
         .hidden("paused", schedule.paused)
         .column("secure", "SECURE", schedule.secure)
-}
-
-fn parse_minutes(text: &str) -> Result<u32, String> {
-    let ms = parse_duration(text)?.as_millis();
-    let minutes = u32::try_from(ms / 60_000).ok().filter(|_| ms.is_multiple_of(60_000));
-    minutes.ok_or_else(|| "the interval must be whole minutes, like 15m, 1h or 1d".to_owned())
 }

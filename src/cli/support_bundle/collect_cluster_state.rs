@@ -17,7 +17,7 @@ use crate::{
     mdm_client::{Freshness, Session},
 };
 
-const STATE_COMMANDS: [&str; 17] = [
+const STATE_COMMANDS: [&str; 22] = [
     "status",
     "cluster status",
     "cluster authority list",
@@ -31,6 +31,11 @@ const STATE_COMMANDS: [&str; 17] = [
     "device list",
     "sdc list",
     "volume list",
+    "backup target list",
+    "backup job list",
+    "backup schedule list",
+    "peer list",
+    "replication list",
     "rebuild list",
     "settings list",
     "limits",

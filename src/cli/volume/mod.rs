@@ -6,6 +6,7 @@ mod map_and_access_limit;
 pub(super) mod move_and_flatten;
 mod output_record;
 pub(super) mod overcommit_and_sharing_warnings;
+mod protection_columns;
 mod rotate_key;
 pub(super) mod space_usage_columns;
 mod unmap;
@@ -161,7 +162,7 @@ pub(super) enum Verb {
         volume: String,
         #[arg(add = NameKind::Clients.candidates())]
         sdc: String,
-        /// The access mode [default for a new mapping: rw, or ro for a read-only snapshot].
+        /// The access mode [default for a new mapping: rw, or ro for a read-only snapshot or a standby volume].
         #[arg(long, value_enum)]
         access: Option<Rights>,
         /// Maximum IOPS; 0 for no limit.
@@ -310,10 +311,11 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 reply.volumes.retain(|volume| volume.snapshot_of == 0);
                 let without_data = reply.volumes.iter().filter(|volume| volume.without_data);
                 warn_without_data(without_data.map(|volume| volume.name.as_str()));
-                let records = reply
-                    .volumes
-                    .iter()
-                    .map(|volume| space_usage_columns::with_allocation(names.record(volume), volume));
+                let has_standby = reply.volumes.iter().any(protection_columns::is_standby);
+                let records = reply.volumes.iter().map(|volume| {
+                    let record = space_usage_columns::with_allocation(names.record(volume), volume);
+                    protection_columns::with_standby(record, volume, has_standby)
+                });
                 Ok(records.collect())
             })
             .await
@@ -324,6 +326,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 let volume = find(&session, fresh, "show", &name).await?;
                 let record = Lookup::load(&session, fresh).await?.record(&volume);
                 let record = space_usage_columns::with_usage(record, &session, fresh, &volume).await?;
+                let record = protection_columns::with_protection(record, &session, fresh, &volume).await?;
                 let usage = usage_by_clients::for_display(&session, &volume).await;
                 Ok(Document::One(attach::with_attachments(record, &usage)))
             })
@@ -359,6 +362,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 wait_until_mapped::wait(&session, &what, &volume, &sdc).await?;
             }
             overcommit_and_sharing_warnings::warn_shared(&volume);
+            protection_columns::note_if_standby(&volume);
             print(env, &session, &volume).await
         }
         Verb::AccessLimit { volume, limit } => map_and_access_limit::limit(env, &session, volume, limit).await,

@@ -1,0 +1,214 @@
+//! Lists and finds the backups in a target, and describes them for output.
+
+use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_proto::pb::{
+    Backup, BackupVolume, ListBackupsReply, ListBackupsRequest, TokenMode, backups_client::BackupsClient,
+};
+
+use super::{TargetChoice, target_session};
+use crate::{
+    cli::{
+        CommandEnv,
+        help::name_completion::NameKind,
+        shared::transfer_fields::{self as fields, format_age},
+    },
+    error::{Exit, Failure},
+    mdm_client::{Freshness, Session, mdm_read},
+    output::{Record, Value},
+    units::format_size,
+};
+
+/// The arguments that name one backup.
+#[derive(clap::Args, Debug)]
+pub(in crate::cli) struct BackupChoice {
+    /// The backup's id, or `latest` for the newest backup of volumes.
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    id: String,
+    /// `latest` is the newest backup that contains this volume.
+    #[arg(long, add = NameKind::Volumes.candidates(), value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub(super) volume: Option<String>,
+    /// `latest` is the newest backup of the MDMs' metadata.
+    #[arg(long, conflicts_with = "volume")]
+    metadata: bool,
+}
+
+impl BackupChoice {
+    pub(super) fn is_latest(&self) -> bool {
+        self.id == "latest"
+    }
+}
+
+/// The backups in one target.
+pub(super) enum Catalog {
+    /// A target of the cluster, which one of its workers reads.
+    Cluster { session: Session, target: String },
+}
+
+impl Catalog {
+    pub(super) fn of_cluster(env: &CommandEnv, choice: &TargetChoice) -> Result<Self, Failure> {
+        Ok(Self::Cluster { session: target_session(env)?, target: choice.target.clone() })
+    }
+
+    /// Returns all backups, or those that contain `volume` if it is not empty, newest first.
+    pub(super) async fn list(&self, volume: &str) -> Result<Vec<Backup>, Failure> {
+        let mut request = ListBackupsRequest { volume: volume.to_owned(), ..Default::default() };
+        let mut backups = Vec::new();
+        loop {
+            let page = self.page("list backups", request.clone()).await?;
+            backups.extend(page.backups);
+            if page.next_before.is_empty() {
+                return Ok(backups);
+            }
+            request.before = page.next_before;
+        }
+    }
+
+    /// Returns the id of the chosen backup. Reads the target only for `latest`.
+    pub(super) async fn resolve(&self, choice: &BackupChoice) -> Result<String, Failure> {
+        if choice.is_latest() { Ok(self.latest(choice).await?.id) } else { Ok(choice.id.clone()) }
+    }
+
+    pub(super) async fn find(&self, choice: &BackupChoice) -> Result<Backup, Failure> {
+        if choice.is_latest() {
+            return self.latest(choice).await;
+        }
+        let request = ListBackupsRequest { backup: choice.id.clone(), ..Default::default() };
+        let page = self.page(&format!("find backup {}", choice.id), request).await?;
+        crate::cli::shared::id_to_name_lookup::expect_one(page.backups, "backup", &choice.id)
+    }
+
+    async fn latest(&self, choice: &BackupChoice) -> Result<Backup, Failure> {
+        // The volume is matched here: the target's filter would hide a newer backup whose manifest is damaged.
+        let mut request = ListBackupsRequest::default();
+        loop {
+            let page = self.page("find the newest backup", request.clone()).await?;
+            for backup in page.backups {
+                if !backup.damage.is_empty() {
+                    eprintln!("warning: skipping backup {}, which cannot be read: {}", backup.id, backup.damage);
+                } else if is_candidate(&backup, choice) {
+                    return Ok(backup);
+                }
+            }
+            if page.next_before.is_empty() {
+                break;
+            }
+            request.before = page.next_before;
+        }
+        let content = match (&choice.volume, choice.metadata) {
+            (Some(volume), _) => format!("volume {volume}"),
+            (None, true) => "the metadata".to_owned(),
+            (None, false) => "any volume".to_owned(),
+        };
+        Err(Failure::new(Exit::NotFound, format!("the target has no backup of {content}"))
+            .remedy("see `pflex backup list`"))
+    }
+
+    async fn page(&self, what: &str, request: ListBackupsRequest) -> Result<ListBackupsReply, Failure> {
+        match self {
+            Self::Cluster { session, target } => {
+                let request = ListBackupsRequest { target: target.clone(), ..request };
+                mdm_read!(session, what, Freshness::Linearizable, BackupsClient.list(request))
+            }
+        }
+    }
+}
+
+fn is_candidate(backup: &Backup, choice: &BackupChoice) -> bool {
+    let has_volume = |name: &String| backup.volumes.iter().any(|volume| volume.name == *name);
+    backup.metadata == choice.metadata && choice.volume.as_ref().is_none_or(has_volume)
+}
+
+/// Says what a backup holds and how old it is.
+pub(super) fn summary(backup: &Backup) -> String {
+    match age_ms(backup) {
+        Some(age) => format!("{}, {} old", content(backup), format_age(age)),
+        None => content(backup),
+    }
+}
+
+pub(super) fn record(backup: &Backup) -> Record {
+    let size = |volume: &BackupVolume| format!("{} {}", volume.name, format_size(volume.size_bytes));
+    let volumes = Value::List(backup.volumes.iter().map(volume_fields).collect());
+    let sum = |field: fn(&BackupVolume) -> u64| backup.volumes.iter().map(field).fold(0, u64::saturating_add);
+    let sizes = backup.volumes.iter().map(size).collect::<Vec<_>>().join(", ");
+    Record::new(&backup.id)
+        .column("id", "ID", &backup.id)
+        .column("age_ms", "AGE", fields::duration(age_ms(backup)))
+        .detail("taken_at", "TAKEN", fields::time(backup.taken_at_ms))
+        .detail("finished_at", "FINISHED", fields::time(backup.finished_at_ms))
+        .column("volumes", "VOLUMES", volumes.labelled(content(backup)))
+        .detail("size_bytes", "SIZE", Value::Bytes(sum(|volume| volume.size_bytes)).labelled(sizes))
+        .column("data_bytes", "DATA", Value::Bytes(sum(|volume| volume.data_bytes)))
+        .detail("read_bytes", "READ", Value::Bytes(backup.read_bytes))
+        .column("stored_bytes", "ADDED TO TARGET", Value::Bytes(backup.stored_bytes))
+        .column("schedule", "SCHEDULE", fields::text(&backup.schedule))
+        .hidden("metadata", backup.metadata)
+        .detail("encrypted", "ENCRYPTED BY TARGET", backup.encrypted)
+        .detail("cluster_id", "CLUSTER", fields::cluster_id(&backup.cluster_id))
+        .detail("damage", "DAMAGE", fields::text(&backup.damage))
+}
+
+fn volume_fields(volume: &BackupVolume) -> Value {
+    let token_mode = match volume.token_mode() {
+        TokenMode::Lease | TokenMode::Unspecified => "lease",
+        TokenMode::PerIo => "per-io",
+    };
+    Value::Object(vec![
+        ("name", (&volume.name).into()),
+        ("volume_id", volume.volume_id.into()),
+        ("size_bytes", Value::Bytes(volume.size_bytes)),
+        ("data_bytes", Value::Bytes(volume.data_bytes)),
+        ("encrypted", (!volume.wrapped_key.is_empty()).into()),
+        ("incremental", volume.incremental.into()),
+        ("token_mode", token_mode.into()),
+    ])
+}
+
+fn content(backup: &Backup) -> String {
+    match (backup.damage.is_empty(), backup.metadata) {
+        (false, _) => "DAMAGED".to_owned(),
+        (true, true) => "MDM metadata".to_owned(),
+        (true, false) => backup.volumes.iter().map(|volume| volume.name.as_str()).collect::<Vec<_>>().join(","),
+    }
+}
+
+/// By this host's clock, because the cluster that made the backup may be gone.
+fn age_ms(backup: &Backup) -> Option<u64> {
+    (backup.taken_at_ms > 0).then(|| wall_ms().saturating_sub(backup.taken_at_ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::output::{Document, Format, render};
+
+    fn backup_of_db() -> Backup {
+        let volume = BackupVolume { name: "db".into(), wrapped_key: vec![7; 92], ..BackupVolume::default() };
+        Backup { id: "b1".into(), taken_at_ms: 1, volumes: vec![volume], ..Backup::default() }
+    }
+
+    #[test]
+    fn latest_means_a_metadata_backup_only_on_request() {
+        let choice = |volume: Option<&str>, metadata| BackupChoice {
+            id: "latest".into(),
+            volume: volume.map(Into::into),
+            metadata,
+        };
+        let backups = [backup_of_db(), Backup { metadata: true, ..Backup::default() }];
+        let matches = |choice| backups.each_ref().map(|backup| is_candidate(backup, &choice));
+        assert_eq!(matches(choice(None, false)), [true, false]);
+        assert_eq!(matches(choice(Some("db"), false)), [true, false]);
+        assert_eq!(matches(choice(Some("wal"), false)), [false, false]);
+        assert_eq!(matches(choice(None, true)), [false, true]);
+    }
+
+    #[test]
+    fn the_plain_list_marks_a_damaged_backup_and_json_has_the_volumes() {
+        let damaged = Backup { id: "b2".into(), damage: "bad checksum".into(), ..Backup::default() };
+        let list = Document::List("backups", vec![record(&damaged), record(&backup_of_db())]);
+        assert!(render(&list, Format::Table).lines().nth(1).unwrap().contains("DAMAGED"));
+        let json: serde_json::Value = serde_json::from_str(&render(&list, Format::Json)).unwrap();
+        assert!(json[0]["age_ms"].is_null() && json[1]["age_ms"].is_u64());
+        assert_eq!(json[1]["volumes"][0]["encrypted"], true);
+    }
+}

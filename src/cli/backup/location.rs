@@ -1,0 +1,145 @@
+//! The flags that say where a backup target is and how to access it.
+//!
+//! Secrets come only from the files that are named here: never from arguments, variables or an AWS profile.
+
+use std::path::{Path, PathBuf};
+
+use pflex_common::volume_wrapping_keys::KeyRing;
+use pflex_proto::pb::{BackupLocation, BackupSecrets};
+
+use crate::{
+    error::{Exit, Failure},
+    read_text_file,
+};
+
+#[derive(clap::Args, Debug, Default, PartialEq, Eq)]
+pub(in crate::cli) struct AccessArgs {
+    /// The S3 server, like https://s3.eu-central-1.amazonaws.com. Required for a bucket.
+    #[arg(long, value_name = "URL")]
+    endpoint: Option<String>,
+    /// The bucket's region [default: us-east-1].
+    #[arg(long)]
+    region: Option<String>,
+    /// Put the bucket into the host name, not into the path.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(hide_possible_values = true)]
+    virtual_hosted: Option<bool>,
+    /// The CA certificates of the S3 server, as PEM [default: those that the host trusts].
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    /// A file with the lines `aws_access_key_id = ID` and `aws_secret_access_key = KEY`; `-` is standard input.
+    #[arg(long, value_name = "FILE")]
+    credentials_file: Option<PathBuf>,
+    /// The target's encryption key: the first in this file, as from `openssl rand -hex 32`. Without it, encrypted
+    /// backups cannot be restored.
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+}
+
+impl AccessArgs {
+    /// Applies the given flags to a target's location.
+    pub(super) fn apply_to(&self, old: BackupLocation) -> Result<BackupLocation, Failure> {
+        let ca_pem = self.ca_file.as_deref().map(|path| read_text_file::read("CA file", path)).transpose()?;
+        let location = BackupLocation {
+            url: old.url,
+            endpoint: self.endpoint.clone().unwrap_or(old.endpoint),
+            region: self.region.clone().unwrap_or(old.region),
+            virtual_hosted: self.virtual_hosted.unwrap_or(old.virtual_hosted),
+            ca_pem: ca_pem.unwrap_or(old.ca_pem),
+        };
+        if location.url.starts_with("s3://") && location.endpoint.is_empty() {
+            return Err(Failure::new(Exit::Usage, format!("{} needs the address of its S3 server", location.url))
+                .remedy("give --endpoint, like https://s3.eu-central-1.amazonaws.com"));
+        }
+        Ok(location)
+    }
+
+    /// Reads the given files. The other secrets stay empty.
+    pub(super) fn secrets(&self) -> Result<BackupSecrets, Failure> {
+        let mut secrets = BackupSecrets::default();
+        if let Some(path) = &self.credentials_file {
+            secrets = parse_credentials(&read_text_file::secret_file("credentials file", path)?)
+                .map_err(|why| Failure::new(Exit::Usage, format!("credentials file {}: {why}", path.display())))?;
+        }
+        if let Some(path) = &self.key_file {
+            secrets.encryption_key = read_key(path)?;
+        }
+        Ok(secrets)
+    }
+}
+
+/// Parses `s3://BUCKET/PREFIX`, `file:///DIRECTORY` or an absolute path, and returns it as a URL.
+pub(super) fn parse_url(text: &str) -> Result<String, String> {
+    if text.starts_with('/') {
+        Ok(format!("file://{text}"))
+    } else if text.starts_with("s3://") || text.starts_with("file:///") {
+        Ok(text.to_owned())
+    } else {
+        Err("give s3://BUCKET/PREFIX (with --endpoint), or the absolute path of a directory".to_owned())
+    }
+}
+
+/// Parses one profile of an AWS credentials file. Errors never quote the file, which is secret.
+fn parse_credentials(text: &str) -> Result<BackupSecrets, String> {
+    let value_of = |key: &str| {
+        let pairs = text.lines().filter_map(|line| line.split_once('='));
+        let mut values = pairs.filter(|(name, _)| name.trim().eq_ignore_ascii_case(key)).map(|(_, value)| value);
+        match (values.next(), values.next()) {
+            (value, None) => Ok(value.unwrap_or_default().trim().trim_matches(['"', '\'']).to_owned()),
+            (_, Some(_)) => Err(format!("{key} is set more than once; give a file with only one profile")),
+        }
+    };
+    let required = |key: &str| {
+        Some(value_of(key)?).filter(|value| !value.is_empty()).ok_or_else(|| format!("it has no line `{key} = ...`"))
+    };
+    Ok(BackupSecrets {
+        access_key_id: required("aws_access_key_id")?,
+        secret_access_key: required("aws_secret_access_key")?,
+        session_token: value_of("aws_session_token")?,
+        encryption_key: Vec::new(),
+    })
+}
+
+/// Reads the first key of a file in the format of volume key files.
+fn read_key(path: &Path) -> Result<Vec<u8>, Failure> {
+    let text = read_text_file::read("key file", path)?;
+    // The key ring checks the file's mode and syntax, but does not reveal its keys.
+    KeyRing::load(path).map_err(|error| Failure::new(Exit::Usage, error.to_string()).cause(error))?;
+    first_key(&text).ok_or_else(|| Failure::new(Exit::Usage, format!("key file {} has no key", path.display())))
+}
+
+fn first_key(text: &str) -> Option<Vec<u8>> {
+    let mut lines = text.lines().filter_map(|line| Some(line.split('#').next()?.trim_start_matches('\u{feff}').trim()));
+    let digits = lines.find(|digits| !digits.is_empty())?;
+    (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_are_one_aws_profile() {
+        let profile =
+            "[default]\n# aws_access_key_id = old\naws_access_key_id = ID\nAWS_SECRET_ACCESS_KEY=\"se=cret\"\n";
+        let secrets = parse_credentials(profile).unwrap();
+        assert_eq!((secrets.access_key_id.as_str(), secrets.secret_access_key.as_str()), ("ID", "se=cret"));
+        for wrong in [profile.repeat(2), "aws_secret_access_key = se=cret".to_owned(), "ID:se=cret".to_owned()] {
+            assert!(!parse_credentials(&wrong).unwrap_err().contains("se=cret"));
+        }
+    }
+
+    #[test]
+    fn the_first_key_follows_any_comments() {
+        let text = format!("# offsite\n\n{} # new\n{}\n", "a0".repeat(32), "11".repeat(32));
+        assert_eq!(first_key(&text), Some(vec![0xa0; 32]));
+    }
+
+    #[test]
+    fn a_directory_must_be_absolute() {
+        assert_eq!(parse_url("/mnt/backups").unwrap(), "file:///mnt/backups");
+        for wrong in ["backups", "file://backups", "https://s3.example.com/bucket", ""] {
+            assert!(parse_url(wrong).is_err(), "{wrong}");
+        }
+    }
+}

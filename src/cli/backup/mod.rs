@@ -1,0 +1,222 @@
+//! `pflex backup`: backups of volumes and of the MDMs' metadata, in S3 buckets and directories.
+//!
+//! The cluster runs each backup, restore, verification and deletion as a job.
+
+mod catalog;
+pub(super) mod job;
+mod location;
+mod schedule;
+mod target;
+
+use std::{collections::HashMap, time::Duration};
+
+use clap::Subcommand;
+use pflex_proto::pb::{BackupReference, CreateBackupRequest, RestoreBackupRequest, backups_client::BackupsClient};
+
+use super::{CommandEnv, Target, help::name_completion::NameKind, shared::watch_and_stale_flags::WatchArgs};
+use crate::{
+    confirm::{ConfirmArgs, run_confirmed},
+    error::{Exit, Failure},
+    mdm_client::{Session, mdm_write},
+    output::Document,
+};
+use catalog::{BackupChoice, Catalog};
+
+/// Timeout of one attempt of a call for which the MDM leader has a worker read the target.
+const TARGET_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Default timeout of such a call: a second attempt may follow a change of the MDM leader.
+const TARGET_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(clap::Args, Debug)]
+#[command(arg_required_else_help = true)]
+pub(super) struct Args {
+    #[command(flatten)]
+    pub(super) cluster: Target,
+    #[command(subcommand)]
+    pub(super) verb: Verb,
+}
+
+#[derive(clap::Args, Debug)]
+pub(super) struct TargetChoice {
+    /// The backup target [default: the only one].
+    #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
+    #[arg(add = NameKind::BackupTargets.candidates())]
+    target: String,
+}
+
+#[derive(Subcommand, Debug)]
+pub(super) enum Verb {
+    /// Back up volumes, all at one point in time, or read-only snapshots. Only changes since the last backup are read.
+    #[command(after_help = "Examples:\n  pflex backup create db wal --wait\n  pflex backup create db@monday\n  \
+                            pflex backup create --metadata")]
+    Create {
+        #[arg(value_name = "VOLUME|SNAPSHOT", required_unless_present = "metadata")]
+        #[arg(add = NameKind::Volumes.candidates())]
+        sources: Vec<String>,
+        /// Back up the MDMs' metadata instead, for `pflex cluster restore`.
+        #[arg(long, conflicts_with_all = ["sources", "full"])]
+        metadata: bool,
+        /// Read and store all data again, sharing nothing with earlier backups.
+        #[arg(long)]
+        full: bool,
+        #[command(flatten)]
+        target: TargetChoice,
+        /// Wait until the job ends. Interrupting the wait does not cancel it.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// List the backups in a target, newest first.
+    #[command(after_help = "Examples:\n  pflex backup list\n  pflex backup list db --target offsite")]
+    List {
+        /// Only backups that contain this volume.
+        #[arg(add = NameKind::Volumes.candidates())]
+        volume: Option<String>,
+        #[command(flatten)]
+        target: TargetChoice,
+        #[command(flatten)]
+        watch: WatchArgs,
+    },
+    /// Show a backup.
+    #[command(after_help = "Example:\n  pflex backup show latest --volume db")]
+    Show {
+        #[command(flatten)]
+        backup: BackupChoice,
+        #[command(flatten)]
+        target: TargetChoice,
+        #[command(flatten)]
+        watch: WatchArgs,
+    },
+    /// Read all data of a backup, and check it against its checksums.
+    #[command(after_help = "Example:\n  pflex backup verify latest --wait")]
+    Verify {
+        #[command(flatten)]
+        backup: BackupChoice,
+        #[command(flatten)]
+        target: TargetChoice,
+        /// Wait until the job ends. Interrupting the wait does not cancel it.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Restore a backup as new volumes, which appear when they are complete. Nothing is overwritten.
+    #[command(after_help = "Examples:\n  pflex backup restore latest --wait\n  \
+                            pflex backup restore 20261227-120000-9f3a1c2e --as db=db-old --as wal=wal-old")]
+    Restore(RestoreArgs),
+    /// Delete a backup, and the data that no other backup needs.
+    #[command(after_help = "Example:\n  pflex backup delete 20261227-120000-9f3a1c2e --yes")]
+    Delete {
+        #[command(flatten)]
+        backup: BackupChoice,
+        #[command(flatten)]
+        target: TargetChoice,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+        /// Wait until the job ends. Interrupting the wait does not cancel it.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Manage the buckets and directories that hold backups.
+    #[command(subcommand, after_help = "Example:\n  pflex backup target list")]
+    Target(target::Verb),
+    /// Follow and cancel backups, restores, verifications and deletions.
+    #[command(subcommand, after_help = "Example:\n  pflex backup job list --watch")]
+    Job(job::Verb),
+    /// Back up the snapshots of a snapshot schedule automatically.
+    #[command(subcommand, after_help = "Example:\n  pflex backup schedule set hourly --every 1d --keep-daily 7")]
+    Schedule(schedule::Verb),
+}
+
+#[derive(clap::Args, Debug)]
+pub(super) struct RestoreArgs {
+    #[command(flatten)]
+    backup: BackupChoice,
+    /// Restore only this volume of the backup, under a new name if one is given. Repeatable.
+    #[arg(long = "as", value_name = "OLD[=NEW]", value_parser = parse_renaming)]
+    names: Vec<(String, String)>,
+    /// The pool of the new volumes [default: the only one].
+    #[arg(long, add = NameKind::Pools.candidates())]
+    pool: Option<String>,
+    #[command(flatten)]
+    target: TargetChoice,
+    /// Wait until the job ends. Interrupting the wait does not cancel it.
+    #[arg(long)]
+    wait: bool,
+}
+
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    match verb {
+        Verb::Create { sources, metadata, full, target: TargetChoice { target }, wait } => {
+            let session = target_session(env)?;
+            let what = format!("back up {}", if metadata { "the metadata".to_owned() } else { sources.join(", ") });
+            let request = CreateBackupRequest { request: None, target, sources, metadata, full };
+            job::report(env, mdm_write!(session, &what, BackupsClient.create(request))?, wait).await
+        }
+        Verb::List { volume, target, watch } => {
+            let catalog = Catalog::of_cluster(env, &target)?;
+            let list = async || {
+                let backups = catalog.list(volume.as_deref().unwrap_or_default()).await?;
+                env.print(&Document::List("backups", backups.iter().map(catalog::record).collect()))
+            };
+            watch.repeat(list).await
+        }
+        Verb::Show { backup, target, watch } => {
+            let catalog = Catalog::of_cluster(env, &target)?;
+            watch.repeat(async || env.print(&Document::One(catalog::record(&catalog.find(&backup).await?)))).await
+        }
+        Verb::Verify { backup, target, wait } => {
+            let (session, id) = (target_session(env)?, Catalog::of_cluster(env, &target)?.resolve(&backup).await?);
+            let what = format!("verify backup {id}");
+            let request = BackupReference { request: None, target: target.target, backup: id };
+            job::report(env, mdm_write!(session, &what, BackupsClient.verify(request))?, wait).await
+        }
+        Verb::Restore(args) => restore(env, args).await,
+        Verb::Delete { backup, target, confirm, wait } => {
+            let (session, found) = (target_session(env)?, Catalog::of_cluster(env, &target)?.find(&backup).await?);
+            let what = format!("delete backup {}", found.id);
+            let action = format!("{what} ({})", catalog::summary(&found));
+            let request = BackupReference { request: None, target: target.target, backup: found.id.clone() };
+            let delete = async |session: &Session| mdm_write!(session, &what, BackupsClient.delete(request));
+            match run_confirmed(&session, confirm, &action, &found.id, delete).await? {
+                Some(job) => job::report(env, job, wait).await,
+                None => Ok(()),
+            }
+        }
+        Verb::Target(verb) => target::run(verb, env).await,
+        Verb::Job(verb) => job::run(verb, env).await,
+        Verb::Schedule(verb) => schedule::run(verb, env).await,
+    }
+}
+
+async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
+    let RestoreArgs { backup, names: renamings, pool, target, wait, .. } = args;
+    if let Some(volume) = backup.volume.as_ref().filter(|_| !backup.is_latest() && renamings.is_empty()) {
+        return Err(Failure::new(Exit::Usage, "--volume selects a backup, not the volumes to restore")
+            .remedy(format!("to restore only that volume, give --as {volume}")));
+    }
+    let mut names = HashMap::new();
+    for (old, new) in renamings {
+        if names.insert(old.clone(), new).is_some() {
+            return Err(Failure::new(Exit::Usage, format!("--as names volume {old} twice")));
+        }
+    }
+    let (session, id) = (target_session(env)?, Catalog::of_cluster(env, &target)?.resolve(&backup).await?);
+    let what = format!("restore backup {id}");
+    let request = RestoreBackupRequest {
+        request: None,
+        target: target.target,
+        backup: id,
+        names,
+        pool: pool.unwrap_or_default(),
+    };
+    job::report(env, mdm_write!(session, &what, BackupsClient.restore(request))?, wait).await
+}
+
+/// Returns an MDM client for calls that may wait for a worker to read a target.
+fn target_session(env: &CommandEnv) -> Result<Session, Failure> {
+    let session = env.session()?.with_timeout(env.options.timeout.unwrap_or(TARGET_TIMEOUT));
+    Ok(session.with_attempt_timeout(TARGET_ATTEMPT_TIMEOUT))
+}
+
+fn parse_renaming(text: &str) -> Result<(String, String), String> {
+    let (old, new) = crate::units::parse_name_and_value(text)?;
+    Ok((old.clone(), new.unwrap_or(old)))
+}

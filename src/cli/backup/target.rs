@@ -1,0 +1,202 @@
+//! `pflex backup target`: the buckets and directories that hold backups.
+
+use clap::Subcommand;
+use pflex_proto::pb::{
+    BackupLocation, BackupTarget, RemoveBackupTargetRequest, SetBackupTargetRequest, WorkerNames,
+    backups_client::BackupsClient,
+};
+
+use super::{
+    location::{AccessArgs, parse_url},
+    target_session,
+};
+use crate::{
+    cli::{
+        CommandEnv,
+        help::name_completion::NameKind,
+        shared::{
+            id_to_name_lookup::{expect_one, list_all, list_named},
+            transfer_fields as fields,
+            watch_and_stale_flags::ViewArgs,
+        },
+    },
+    confirm::{ConfirmArgs, run_confirmed},
+    error::{Exit, Failure},
+    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    output::{Document, Record, Value},
+    units::{parse_minutes_or_zero, parse_rate},
+};
+
+const FRESH: Freshness = Freshness::Linearizable;
+
+#[derive(Subcommand, Debug)]
+pub(in crate::cli) enum Verb {
+    /// Add a target, after a worker has checked that it can use it. Backups that are already there can be restored.
+    #[command(after_help = "Examples:\n  pflex backup target add nas /mnt/backups --worker sdc1\n  \
+                            pflex backup target add offsite s3://backups/prod --endpoint https://s3.example.com \
+                            --credentials-file s3.txt --key-file backup.key")]
+    Add {
+        name: String,
+        /// s3://BUCKET/PREFIX, or a directory that all of the target's workers have mounted.
+        #[arg(value_parser = parse_url)]
+        url: String,
+        #[command(flatten)]
+        settings: Settings,
+        /// Succeed, and change nothing, if the target already exists with this URL.
+        #[arg(long)]
+        if_not_exists: bool,
+    },
+    /// Change the given settings of a target.
+    #[command(after_help = "Example:\n  pflex backup target set offsite --credentials-file new.txt --bandwidth 100MiB")]
+    Set {
+        #[arg(add = NameKind::BackupTargets.candidates())]
+        name: String,
+        #[command(flatten)]
+        settings: Settings,
+    },
+    /// List the targets.
+    #[command(after_help = "Example:\n  pflex backup target list")]
+    List(ViewArgs),
+    /// Show a target, without its secrets.
+    #[command(after_help = "Example:\n  pflex backup target show offsite")]
+    Show {
+        #[arg(add = NameKind::BackupTargets.candidates())]
+        name: String,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Remove a target, with its credentials and key, from the cluster. Its backups stay where they are.
+    #[command(after_help = "Example:\n  pflex backup target remove offsite --yes")]
+    Remove {
+        #[arg(add = NameKind::BackupTargets.candidates())]
+        name: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+#[derive(clap::Args, Debug, Default, PartialEq, Eq)]
+pub(in crate::cli) struct Settings {
+    #[command(flatten)]
+    access: AccessArgs,
+    /// A client that runs the target's jobs, and receives its secrets. Repeatable [default: the only client].
+    #[arg(long = "worker", value_name = "CLIENT", value_delimiter = ',', add = NameKind::Clients.candidates())]
+    workers: Vec<String>,
+    /// Maximum bytes of volume data per second for each job, like 100MiB; 0 for no limit.
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
+    bandwidth: Option<u64>,
+    /// Back up the MDMs' metadata at this interval, like 1d; 0 for never.
+    #[arg(long, value_name = "TIME", value_parser = parse_minutes_or_zero)]
+    metadata_every: Option<u32>,
+    /// The number of scheduled metadata backups to keep [default: 7].
+    #[arg(long, value_name = "N")]
+    metadata_keep: Option<u32>,
+}
+
+impl Settings {
+    fn into_request(self, name: String, old: BackupLocation, is_new: bool) -> Result<SetBackupTargetRequest, Failure> {
+        let location = self.access.apply_to(old.clone())?;
+        Ok(SetBackupTargetRequest {
+            request: None,
+            target: name,
+            must_be_new: is_new,
+            location: (is_new || location != old).then_some(location),
+            secrets: Some(self.access.secrets()?).filter(|secrets| is_new || *secrets != Default::default()),
+            workers: (!self.workers.is_empty()).then_some(WorkerNames { names: self.workers }),
+            bandwidth_limit: self.bandwidth,
+            metadata_every_minutes: self.metadata_every,
+            metadata_keep: self.metadata_keep,
+        })
+    }
+}
+
+pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
+    let (what, request) = match verb {
+        Verb::Add { name, url, settings, if_not_exists } => {
+            let has_url = |target: &BackupTarget| target.location.as_ref().is_some_and(|location| location.url == url);
+            if if_not_exists && let Some(target) = find(&session, FRESH, &name).await.ok().filter(has_url) {
+                return env.print(&Document::One(record(&target)));
+            }
+            let location = BackupLocation { url, ..Default::default() };
+            (format!("add backup target {name}"), settings.into_request(name, location, true)?)
+        }
+        Verb::Set { name, settings } => {
+            let what = format!("change backup target {name}");
+            if settings == Settings::default() {
+                return Err(Failure::new(Exit::Usage, format!("{what}: no setting was given")).remedy("see --help"));
+            }
+            let location = find(&session, FRESH, &name).await?.location.unwrap_or_default();
+            (what, settings.into_request(name, location, false)?)
+        }
+        Verb::List(view) => {
+            let fresh = view.freshness();
+            let list = async || {
+                let reply =
+                    mdm_read!(session, "list backup targets", fresh, BackupsClient.list_targets(list_all(fresh)))?;
+                Ok(Document::List("backup targets", reply.targets.iter().map(record).collect()))
+            };
+            return view.show(env, list).await;
+        }
+        Verb::Show { name, view } => {
+            let show = async || Ok(Document::One(record(&find(&session, view.freshness(), &name).await?)));
+            return view.show(env, show).await;
+        }
+        Verb::Remove { name, confirm } => return remove(&session, &name, confirm).await,
+    };
+    let has_key = request.secrets.as_ref().is_some_and(|secrets| !secrets.encryption_key.is_empty());
+    let session = target_session(env)?;
+    let target = mdm_write!(session, &what, BackupsClient.set_target(request))?;
+    if has_key {
+        eprintln!("note: keep a copy of the key file at another site; the backups cannot be restored without it");
+    }
+    env.print(&Document::One(record(&target)))
+}
+
+async fn remove(session: &Session, name: &str, confirm: ConfirmArgs) -> Result<(), Failure> {
+    let target = find(session, FRESH, name).await?;
+    let what = format!("remove backup target {name}");
+    let action = if target.encrypted { format!("{what} and the cluster's copy of its key") } else { what.clone() };
+    let request = RemoveBackupTargetRequest { request: None, target: name.to_owned() };
+    let remove = async |session: &Session| mdm_write!(session, &what, BackupsClient.remove_target(request));
+    if run_confirmed(session, confirm, &action, name, remove).await?.is_some() {
+        eprintln!(
+            "backup target {name} is removed; its backups are still in {}",
+            target.location.unwrap_or_default().url
+        );
+    }
+    Ok(())
+}
+
+async fn find(session: &Session, fresh: Freshness, name: &str) -> Result<BackupTarget, Failure> {
+    let what = format!("find backup target {name}");
+    let reply = mdm_read!(session, &what, fresh, BackupsClient.list_targets(list_named(fresh, name)))?;
+    expect_one(reply.targets, "backup target", name)
+}
+
+fn record(target: &BackupTarget) -> Record {
+    let location = target.location.clone().unwrap_or_default();
+    let label = match location.endpoint.as_str() {
+        "" => location.url.clone(),
+        endpoint => format!("{} at {endpoint}", location.url),
+    };
+    let location = Value::Object(vec![
+        ("url", (&location.url).into()),
+        ("endpoint", fields::text(&location.endpoint)),
+        ("region", fields::text(&location.region)),
+        ("virtual_hosted", location.virtual_hosted.into()),
+        ("ca_pem", fields::text(&location.ca_pem)),
+    ]);
+    Record::new(&target.name)
+        .column("name", "NAME", &target.name)
+        .wide("id", "ID", target.id)
+        .column("location", "LOCATION", location.labelled(label))
+        .column("workers", "WORKERS", target.workers.clone())
+        .column("encrypted", "ENCRYPTED", target.encrypted)
+        .detail("bandwidth_limit", "BANDWIDTH LIMIT", fields::bandwidth_limit(target.bandwidth_limit))
+        .detail("metadata_every_minutes", "METADATA EVERY", fields::minutes(target.metadata_every_minutes))
+        .detail("metadata_keep", "METADATA KEEP", target.metadata_keep)
+        .detail("newest_metadata_at", "NEWEST METADATA", fields::time(target.newest_metadata_at_ms))
+        .detail("metadata_overdue", "METADATA OVERDUE", target.metadata_overdue)
+        .column("problem", "PROBLEM", fields::text(&target.problem))
+}

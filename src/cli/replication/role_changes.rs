@@ -1,0 +1,126 @@
+//! `pflex replication switchover`, `failover` and `demote`: the verbs that change which cluster is the primary.
+
+use std::ops::ControlFlow;
+
+use pflex_proto::pb::{
+    DemoteRequest, PeerState, Replication, ReplicationReference, ReplicationRole, ReplicationState,
+    replications_client::ReplicationsClient,
+};
+
+use super::{
+    FRESH, find,
+    output_record::{describe_divergence, record},
+    peer, pending,
+};
+use crate::{
+    cli::{
+        CommandEnv,
+        shared::{
+            transfer_fields::{self as fields, format_age},
+            wait_for_transfer::Wait,
+        },
+    },
+    confirm::{ConfirmArgs, run_confirmed},
+    error::{Exit, Failure},
+    mdm_client::{Session, mdm_write},
+    output::Document,
+    units::format_time,
+};
+
+pub(super) async fn switchover(env: &CommandEnv, session: &Session, name: &str, wait: bool) -> Result<(), Failure> {
+    let (what, follow) = (format!("switch over replication {name}"), format!("replication show {name}"));
+    let request = ReplicationReference { request: None, name: name.to_owned() };
+    let mut replication = mdm_write!(session, &what, ReplicationsClient.switchover(request))?;
+    if wait {
+        let poll = async || {
+            let now = find(session, FRESH, name).await?;
+            match (now.state(), now.role()) {
+                (ReplicationState::SwitchingOver, _) => Ok(ControlFlow::Continue(pending(now))),
+                (_, ReplicationRole::Standby) => Ok(ControlFlow::Break(now)),
+                (_, ReplicationRole::Primary | ReplicationRole::Unspecified) => Err(Failure::new(
+                    Exit::Failed,
+                    format!("{what}: it was cancelled, and this cluster is the primary"),
+                )
+                .remedy(format!("see `pflex {follow}` and `pflex event list`"))),
+            }
+        };
+        replication =
+            Wait { what: &what, verb: "switchover", follow: &follow, limit: env.options.timeout }.until(poll).await?;
+        eprintln!("peer {} is now the primary of replication {name}; map the volumes there", replication.peer);
+    } else {
+        eprintln!("the switchover runs in the background; follow it with `pflex {follow}`");
+    }
+    env.print(&Document::One(record(&replication)))
+}
+
+pub(super) async fn failover(
+    env: &CommandEnv,
+    session: &Session,
+    name: &str,
+    confirm: ConfirmArgs,
+) -> Result<(), Failure> {
+    let before = find(session, FRESH, name).await?;
+    let what = format!("fail over replication {name}");
+    let is_standby = before.role() == ReplicationRole::Standby;
+    let action = match before.lag_ms.filter(|_| is_standby) {
+        _ if before.state() == ReplicationState::SwitchingOver => {
+            format!("cancel the switchover of replication {name} and make this cluster its primary")
+        }
+        Some(age) => format!(
+            "make this cluster the primary of replication {name}, with data that is {} old (from {})",
+            format_age(age),
+            format_time(before.recovery_point_at_ms)
+        ),
+        None => format!("make this cluster the primary of replication {name}"),
+    };
+    if is_standby && peer::find(session, FRESH, &before.peer).await.is_ok_and(|it| it.state() == PeerState::Connected) {
+        eprintln!(
+            "note: peer {} was reachable just now; `pflex replication switchover` there loses no data",
+            before.peer
+        );
+    }
+    let request = ReplicationReference { request: None, name: name.to_owned() };
+    let promote = async |session: &Session| mdm_write!(session, &what, ReplicationsClient.failover(request));
+    let Some(reply) = run_confirmed(session, confirm, &action, name, promote).await? else { return Ok(()) };
+    if is_standby {
+        eprintln!(
+            "this cluster is now the primary of replication {name}; its data is {} old, and writes on peer {} after {} are \
+             missing",
+            format_age(reply.age_ms),
+            before.peer,
+            format_time(reply.recovery_point_at_ms)
+        );
+    } else {
+        eprintln!("this cluster remains the primary of replication {name}");
+    }
+    let after =
+        Replication { recovery_point_at_ms: reply.recovery_point_at_ms, ..reply.replication.unwrap_or_default() };
+    env.print(&Document::One(record(&after).detail("age_ms", "AGE OF THE DATA", fields::duration(Some(reply.age_ms)))))
+}
+
+pub(super) async fn demote(
+    env: &CommandEnv,
+    session: &Session,
+    name: &str,
+    discard_changes: bool,
+    confirm: ConfirmArgs,
+) -> Result<(), Failure> {
+    let before = find(session, FRESH, name).await?;
+    if before.state() == ReplicationState::SplitBrain {
+        eprintln!("since the common recovery point: {}", describe_divergence(before.divergence.unwrap_or_default()));
+    }
+    let what = format!("demote replication {name}");
+    let action = format!(
+        "make this cluster the standby of replication {name}, and replace its data with that of peer {}",
+        before.peer
+    );
+    let request = DemoteRequest { request: None, name: name.to_owned(), discard_changes };
+    let demote = async |session: &Session| mdm_write!(session, &what, ReplicationsClient.demote(request));
+    let Some(reply) = run_confirmed(session, confirm, &action, name, demote).await? else { return Ok(()) };
+    eprintln!("this cluster is now the standby of replication {name}");
+    if !reply.safety_snapshots.is_empty() {
+        eprintln!("its previous data stays in {} until you delete that", reply.safety_snapshots.join(", "));
+    }
+    let record = record(&reply.replication.unwrap_or_default());
+    env.print(&Document::One(record.detail("safety_snapshots", "SAFETY SNAPSHOTS", reply.safety_snapshots)))
+}

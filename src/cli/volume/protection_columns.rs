@@ -1,0 +1,67 @@
+//! Output about a volume's replication and backups.
+
+use pflex_proto::pb::{Volume, backups_client::BackupsClient, replications_client::ReplicationsClient};
+
+use crate::{
+    cli::{
+        replication::output_record::role_name,
+        shared::{
+            id_to_name_lookup::list_all,
+            transfer_fields::{self as fields, format_age},
+        },
+    },
+    error::Failure,
+    mdm_client::{Freshness, Session, mdm_read},
+    output::{Record, Value},
+};
+
+/// Whether a replication writes this volume. All other read-only volumes are snapshots.
+pub(super) const fn is_standby(volume: &Volume) -> bool {
+    volume.frozen && volume.snapshot_of == 0
+}
+
+/// Adds the field `standby`, which a normal table shows only if `is_shown`.
+pub(super) fn with_standby(record: Record, volume: &Volume, is_shown: bool) -> Record {
+    let add = if is_shown { Record::column } else { Record::wide };
+    add(record, "standby", "STANDBY", is_standby(volume))
+}
+
+pub(super) fn note_if_standby(volume: &Volume) {
+    if is_standby(volume) {
+        eprintln!(
+            "note: {} is a standby volume: it is read-only, and stays at its recovery point until it is unmapped",
+            volume.name
+        );
+    }
+}
+
+/// Adds the volume's replication and its newest backup in any target.
+pub(super) async fn with_protection(
+    record: Record,
+    session: &Session,
+    fresh: Freshness,
+    volume: &Volume,
+) -> Result<Record, Failure> {
+    let what = format!("show volume {}", volume.name);
+    let replications =
+        or_empty(mdm_read!(session, &what, fresh, ReplicationsClient.list(list_all(fresh))))?.replications;
+    let replication = replications
+        .iter()
+        .find(|it| it.volumes.iter().any(|member| member.volume_id == volume.id))
+        .map(|it| Value::from(&it.name).labelled(format!("{} ({}, peer {})", it.name, role_name(it.role()), it.peer)));
+    let backups = or_empty(mdm_read!(session, &what, fresh, BackupsClient.list_newest(list_all(fresh))))?.backups;
+    let newest = backups.iter().filter(|it| it.volume_id == volume.id).max_by_key(|it| it.taken_at_ms);
+    let newest = newest.map(|it| {
+        fields::newest_backup(it).labelled(format!("{} in {}, {} old", it.backup, it.target, format_age(it.age_ms)))
+    });
+    Ok(with_standby(record, volume, false).detail("replication", "REPLICATION", replication).detail(
+        "newest_backup",
+        "NEWEST BACKUP",
+        newest,
+    ))
+}
+
+/// An MDM of release 0.3.0 has neither backups nor replications.
+fn or_empty<T: Default>(reply: Result<T, Failure>) -> Result<T, Failure> {
+    reply.or_else(|failure| if failure.is_unimplemented() { Ok(T::default()) } else { Err(failure) })
+}
