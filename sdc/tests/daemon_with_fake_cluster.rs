@@ -12,14 +12,16 @@ mod fake_sds;
 mod nbd;
 
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use fake_mdm::{SDC, cluster_map, config, start_mdm, volume};
 use fake_sds::{FakeCluster, POOL};
 use pflex_common::net::{Endpoint, TlsContext};
-use pflex_proto::ids::ClusterId;
+use pflex_proto::ids::{ByteOffset, ClusterId, VolumeId};
 use pflex_proto::pb;
-use pflex_sdc::daemon::{SdcError, run};
+use pflex_sdc::block::{BlockBackend as _, ByteRange, Durability, IoError};
+use pflex_sdc::daemon::{InternalVolumes, SdcError, Worker, run, run_with_worker};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -42,10 +44,19 @@ struct RunningSdc {
 
 impl RunningSdc {
     async fn start(cluster: &FakeCluster) -> Self {
+        Self::with_worker(cluster, |_inputs, _shutdown| Box::pin(async {})).await
+    }
+
+    async fn with_worker(cluster: &FakeCluster, worker: Worker) -> Self {
         let (mdm, endpoint) = start_mdm(cluster).await;
         let dir = tempfile::tempdir().unwrap();
         let shutdown = CancellationToken::new();
-        let running = tokio::spawn(run(config(&endpoint, dir.path()), TlsContext::plaintext(), shutdown.clone()));
+        let running = tokio::spawn(run_with_worker(
+            config(&endpoint, dir.path()),
+            TlsContext::plaintext(),
+            worker,
+            shutdown.clone(),
+        ));
         let mut registrations = mdm.registered.subscribe();
         let registered = registrations.wait_for(Option::is_some).await.unwrap().clone().unwrap();
         Self { mdm, dir, registered, shutdown, running }
@@ -106,6 +117,41 @@ async fn from_registration_to_bytes_over_nbd_and_a_clean_end() {
 
     let dir = sdc.stop().await;
     assert!(!dir.path().join("nbd.sock").exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_internal_volume_is_only_for_the_worker_until_a_rename_makes_it_an_export() {
+    static INTERNAL: OnceLock<Arc<InternalVolumes>> = OnceLock::new();
+    let cluster = FakeCluster::start(2, 1).await;
+    let worker: Worker = |inputs, _shutdown| Box::pin(async { INTERNAL.set(inputs.volumes).unwrap() });
+    let sdc = RunningSdc::with_worker(&cluster, worker).await;
+    let publish = |revision, second: pb::Volume| {
+        let volumes = vec![volume(9, "demo", POOL.0), second];
+        sdc.mdm.map.send_replace(pb::ClusterMap { revision, volumes, ..cluster_map(&cluster) });
+    };
+    // The client has no key for this volume.
+    publish(2, pb::Volume { wrapped_key: vec![7; 100], ..volume(11, "demo@.staging", POOL.0) });
+    let internal = tokio::task::spawn_blocking(|| INTERNAL.wait()).await.unwrap();
+    let staging = internal.open(VolumeId(11)).await;
+    staging.backend.write(ByteOffset(0), vec![5; 4096].into(), Durability::Policy).await.unwrap();
+    assert_eq!(internal.application_requests(), 0);
+
+    let nbd = format!("nbd://{}", sdc.nbd());
+    assert!(!client("nbdinfo", &["--list", &nbd]).await.unwrap().contains("staging"));
+    assert!(client("nbdinfo", &[&format!("{nbd}/demo@.staging")]).await.is_err());
+    assert!(client("nbdinfo", &[&nbd]).await.unwrap().contains("demo"), "the only export is still the default");
+    assert!(internal.application_requests() > 0, "nbdinfo reads the start of the export");
+    let management: Endpoint = sdc.registered.addresses.clone().unwrap().management.parse().unwrap();
+    let mut stats = pb::sdc_management_client::SdcManagementClient::new(management.channel(&TlsContext::plaintext()));
+    let rows = stats.stats(pb::SdcStatsRequest {}).await.unwrap().into_inner().volumes;
+    assert_eq!(rows.iter().map(|row| row.name.as_str()).collect::<Vec<_>>(), ["demo"]);
+
+    publish(3, volume(11, "restored", POOL.0));
+    staging.unmapped.cancelled().await;
+    assert!(matches!(staging.backend.read(ByteRange::new(0, 4096)).await, Err(IoError::Unmapped(_))));
+    let read = client("qemu-io", &["-f", "raw", "-c", "read -P 5 0 4k", &format!("{nbd}/restored")]).await.unwrap();
+    assert!(!read.contains("failed"), "{read}");
+    sdc.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -141,7 +141,7 @@ impl Pacer {
         });
         while self.is_yielding() {
             if let Ok(turn) = tokio::time::timeout(RECHECK_INTERVAL, &mut turn).await {
-                return Some(turn);
+                return self.is_yielding().then_some(turn);
             }
         }
         None

@@ -22,7 +22,7 @@ fn map() -> ClusterMap {
         cluster_id: CLUSTER.as_bytes().to_vec(),
         revision: 5,
         pools: vec![pb::Pool { id: 1, pg_count: 1, copies: 2, ..Default::default() }],
-        volumes: vec![volume],
+        volumes: vec![pb::Volume { id: 3, name: "v@.internal".into(), ..volume.clone() }, volume],
         ..Default::default()
     };
     ClusterMap::from_full(full).unwrap()
@@ -40,7 +40,7 @@ fn killed_process() -> (tempfile::TempDir, ProcessId) {
     state.raise_boot(1).unwrap();
     let process = ProcessId::from_bytes([8; 16]);
     let cache_writer = CacheWriter::new(state.dir(), Owner::new(&state, CLUSTER, SDC, process), None);
-    cache_writer.record_tokens(&[issued(1), issued(2)], at(100));
+    cache_writer.record_tokens(&[issued(1), issued(2), issued(3)], at(100));
     cache_writer.write(Some(&map()), &mut Vec::new(), &mut Vec::new());
     (dir, process)
 }
@@ -56,7 +56,7 @@ fn a_killed_process_resumes_its_identity_while_a_token_is_valid() {
         let cache = start(dir.path(), at(seconds)).unwrap_or_else(|why| panic!("{why}"));
         assert_eq!((cache.owner.process, cache.owner.sdc, cache.map.volumes.len()), (process, SDC.0, 1));
         let tokens: Vec<_> = cache.tokens().map(|token| (token.volume, token.signed)).collect();
-        assert_eq!(tokens, [(VolumeId(1), vec![9, 9])], "only the mapped volume's token is cached");
+        assert_eq!(tokens, [(VolumeId(1), vec![9, 9])], "only the exported volume's token is cached");
     }
     assert!(matches!(start(dir.path(), at(160)), Err(CacheError::Expired(_))));
     assert!(matches!(start(dir.path(), at(100)), Err(CacheError::Missing)), "a refused cache is removed");
