@@ -18,7 +18,7 @@ PROFILE ?= release
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 PROFILE_DIR := $(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 USE_PGO := $(filter 1,$(PGO))
-# The attach tests build nothing if the caller names a binary.
+# Some targets build nothing if the caller names a binary.
 BUILD_UNLESS_GIVEN := $(if $(PFLEX),,build)
 CSI_UNLESS_GIVEN := $(if $(PFLEX_CSI),,csi)
 export PFLEX ?= $(abspath $(TARGET_DIR)/$(if $(USE_PGO),pgo,$(PROFILE_DIR))/pflex)
@@ -130,7 +130,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 
 ##@ Test
 .PHONY: test test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
-.PHONY: test-attach test-kernel test-kubernetes test-libvirt test-openapi chaos partitions fuzz
+.PHONY: test-attach test-kernel test-disaster test-kubernetes test-libvirt test-openapi chaos partitions fuzz
 
 test: setup check ## run what CI runs: `make check` and all tests
 	@echo "test: all crates"
@@ -163,6 +163,11 @@ test-attach: $(BUILD_UNLESS_GIVEN) ## test mounted volumes through kills, an out
 test-kernel: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## the same in virtual machines: nbd on Linux 6.1, ublk on Linux 6.12 (root)
 	@scripts/build/setup.sh $(if $(KERNEL),kernel,kernel-images)
 	@scripts/test/test-kernel.sh $(ARGS)
+
+# Also takes PFLEX=BINARY.
+test-disaster: $(BUILD_UNLESS_GIVEN) ## PostgreSQL loses its cluster, and returns from the standby and from S3 (root)
+	@scripts/build/setup.sh postgres
+	@scripts/test/disaster/run.py $(ARGS)
 
 # Also takes PFLEX=BINARY, PFLEX_CSI=BINARY, KUBERNETES=DIRECTORY and LAB=DIRECTORY; ARGS=--help lists the steps.
 test-kubernetes: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## test the chart and the CSI driver on two Kubernetes nodes (root); SIDECARS=DIRECTORY
@@ -216,7 +221,7 @@ fuzz: rocksdb ## fuzz the network parsers for an hour; ARGS="--minutes 5 nbd" fo
 
 ##@ Benchmark
 .PHONY: bench bench-cores bench-rebuild bench-snapshots bench-store bench-fair bench-nbd bench-tls bench-auth
-.PHONY: bench-telemetry bench-mdm bench-console bench-powerflex
+.PHONY: bench-telemetry bench-mdm bench-console bench-powerflex bench-backup
 
 bench: setup fio-engine ## six fio jobs; VITASTOR=BUILD-DIRECTORY and PEER="fio arguments" add other systems
 	@$(if $(VITASTOR),scripts/build/setup.sh peers)
@@ -230,6 +235,10 @@ bench-rebuild: setup build ## rebuild after a permanent server failure, under lo
 
 bench-snapshots: setup build ## cost of snapshots and clones; ARGS="--ceph-pool rbd" compares with a running Ceph
 	@scripts/bench/bench-snapshots.sh $(ARGS)
+
+# Also takes PFLEX=BINARY; ARGS=--help lists the steps.
+bench-backup: setup $(BUILD_UNLESS_GIVEN) ## backups to S3 beside nbdcopy and zstd, the application's p99, replication lag (root)
+	@scripts/bench/bench_backup.py $(ARGS)
 
 bench-store: setup build ## memory, restart time and paged IO of a server with 2 TiB; ARGS="--baseline BINARY" compares
 	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-sds --bin store-fill

@@ -1,0 +1,54 @@
+"""SeaweedFS as an S3 server with one bucket, on a host of its own."""
+
+import json
+import os
+import secrets
+from pathlib import Path
+
+from network import Host
+from process import Daemon, attempt, require, wait_for
+
+BUCKET = "backups"
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "pflex"
+# SeaweedFS names sockets in /tmp after its ports, where those of two servers would collide. The directory ($0) and the
+# program ($1) may be under /tmp, so they are opened first.
+WITH_PRIVATE_TMP = 'exec 3<"$1" && cd "$0" && shift && mount -t tmpfs tmp /tmp && exec /proc/self/fd/3 "$@"'
+
+
+class S3Server:
+    def __init__(self, host: Host, work: Path, logs: Path) -> None:
+        program = Path(os.environ.get("PFLEX_WEED") or CACHE / "seaweedfs" / "bin" / "weed")
+        require(program.is_file(), "SeaweedFS is not installed: run `scripts/build/setup.sh`")
+        self.host = host
+        directory = work / "s3"
+        directory.mkdir()
+        key_id, secret = "pflex-test", secrets.token_hex(20)
+        self.credentials = work / "credentials"
+        self.credentials.touch(0o600)
+        self.credentials.write_text(f"aws_access_key_id = {key_id}\naws_secret_access_key = {secret}\n")
+        identity = {"name": key_id, "credentials": [{"accessKey": key_id, "secretKey": secret}], "actions": ["Admin"]}
+        (directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
+        self.endpoint = f"http://{host.address}:8333"
+        self.bucket_url = f"{self.endpoint}/{BUCKET}"
+        signature = ("--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{key_id}:{secret}")
+        unsigned_body = ("--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD")
+        self.curl = ("curl", "--silent", "--show-error", "--fail", "--noproxy", "*", *signature, *unsigned_body)
+        private_tmp = ("unshare", "--mount", "sh", "-c", WITH_PRIVATE_TMP, directory, program)
+        options = (f"-ip={host.address}", "-dir=/proc/self/cwd", "-master.peers=none", "-master.telemetry=false")
+        gateway = ("-s3", "-s3.config=s3.json", "-s3.port.iceberg=0")
+        limits = ("-master.volumeSizeLimitMB=1024", "-volume.max=100", "-volume.minFreeSpace=0")
+        self.daemon = Daemon("s3", logs, *host.prefix, *private_tmp, "server", *options, *gateway, *limits)
+
+    def wait_until_ready(self) -> None:
+        """Creates the bucket, and waits until it stores objects."""
+
+        def stores() -> bool:
+            self.daemon.check()
+            attempt(*self.host.prefix, *self.curl, "--request", "PUT", self.bucket_url)
+            return attempt(*self.host.prefix, *self.curl, "--upload-file", __file__, f"{self.bucket_url}/probe")[0] == 0
+
+        wait_for("the S3 server to store an object", stores, 0.5)
+
+    def location(self, prefix: str) -> tuple[object, ...]:
+        """Returns the URL and the options that name a prefix of the bucket."""
+        return (f"s3://{BUCKET}/{prefix}", "--endpoint", self.endpoint, "--credentials-file", self.credentials)
