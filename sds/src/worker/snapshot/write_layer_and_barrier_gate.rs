@@ -157,8 +157,16 @@ impl HeadLayers {
     }
 
     /// Like [`Self::resolve_head`], but a request never waits if its volume has no snapshot layers in the `newest` map.
+    /// It does wait while that map has advanced a standby volume, whose head changes without a barrier.
     pub(crate) fn head_for(&mut self, newest: &ClusterMap, io: &IoHeader, writes: bool) -> Option<Head> {
-        if newest.trees.contains_key(&io.chunk.vtree) { self.resolve_head(io, writes) } else { Some(Head::default()) }
+        if !newest.trees.contains_key(&io.chunk.vtree) {
+            return Some(Head::default());
+        }
+        let (in_force, newest) = (&self.map.volumes.get(&io.volume)?.layers, newest.volumes.get(&io.volume));
+        if newest.is_some_and(|it| (it.layers.frozen || in_force.frozen) && it.layers.head != in_force.head) {
+            return None;
+        }
+        self.resolve_head(io, writes)
     }
 
     /// Returns the PGs whose primary is `device` in the applied cluster map.
@@ -263,6 +271,13 @@ pub(crate) mod tests {
         assert_eq!((layers(&mut heads, 0), heads.expires_at()), ([Some(1), Some(1)], None));
         assert!(heads.open_gate(ATTEMPT));
         assert_eq!(layers(&mut heads, 1), [None, None]);
+    }
+
+    #[test]
+    fn a_standby_volume_is_not_read_before_the_map_that_advances_it_is_in_force() {
+        let at = |head| heads(pb::Volume { frozen: true, head_layer_id: Some(head), ..Default::default() });
+        assert!(at(0).head_for(at(1).map(), &io(0), false).is_none());
+        assert!(at(1).head_for(at(1).map(), &io(0), false).is_some());
     }
 
     #[test]
