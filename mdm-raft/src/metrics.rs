@@ -182,7 +182,7 @@ fn rows(readings: &mut Readings<'_>, state: &State, device_reports: &DeviceRepor
     readings.put(&DEVICES, [&"in_service"], in_service);
     readings.put(&DEVICES, [&"slow"], slow);
     readings.put(&DEVICES, [&"out_of_service"], down);
-    readings.put(&VOLUMES, [], to_gauge_value(state.all_volumes().len()));
+    readings.put(&VOLUMES, [], to_gauge_value(state.user_volumes().count()));
     for pool in state.all_pools() {
         let usage = state.usage_of(pool);
         readings.put(&POOL_GROUPS, [&pool.name, &"active"], i64::from(usage.active));

@@ -29,6 +29,7 @@ use super::{
     snapshot::{barrier::ServerStreams, schedules::Schedules},
     state_to_protobuf::SoftState,
     tls::migration_state::TlsMigration,
+    transfer_workers::Workers,
     volume::temporary_mappings::TemporaryMappings,
 };
 use crate::{
@@ -88,6 +89,9 @@ struct Inner {
     server_streams: ServerStreams,
     temporary_mappings: TemporaryMappings,
     schedules: Schedules,
+    workers: Workers,
+    /// Users' commands share it, and the start of an internal snapshot barrier has it alone.
+    barrier_turns: tokio::sync::RwLock<()>,
     login_throttle: Mutex<LoginThrottle>,
     tls_migration: Mutex<TlsMigration>,
     /// A per-process key from which secrets are derived, so that a retried request gets the same secret.
@@ -125,6 +129,8 @@ impl Api {
             server_streams: ServerStreams::default(),
             temporary_mappings: TemporaryMappings::default(),
             schedules: Schedules::default(),
+            workers: Workers::default(),
+            barrier_turns: tokio::sync::RwLock::default(),
             login_throttle: Mutex::default(),
             tls_migration: Mutex::default(),
             salt: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
@@ -194,6 +200,14 @@ impl Api {
         &self.0.schedules
     }
 
+    pub(super) fn workers(&self) -> &Workers {
+        &self.0.workers
+    }
+
+    pub(super) fn barrier_turns(&self) -> &tokio::sync::RwLock<()> {
+        &self.0.barrier_turns
+    }
+
     pub(super) fn temporary_mappings(&self) -> &TemporaryMappings {
         &self.0.temporary_mappings
     }
@@ -232,6 +246,7 @@ impl Api {
         if let Some(note) = self.unrecorded_layer_support(&body) {
             Box::pin(self.propose(None, note)).await?;
         }
+        let _turn = self.user_turn(&body).await?;
         let command = match request {
             Some(id) if id.client_id != 0 => Command::once(request_of(id), wall_ms(), body),
             Some(_) | None => Command::internal(wall_ms(), body),

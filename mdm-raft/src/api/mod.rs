@@ -21,9 +21,11 @@ mod pagination;
 mod pg_reconfiguration;
 mod rebuild_rpcs_and_snapshot_list;
 mod recovery;
+mod replication;
 mod snapshot;
 pub(crate) mod state_to_protobuf;
 mod tls;
+mod transfer_workers;
 mod volume;
 
 use auth_deadline_middleware::RequestMiddleware;
@@ -40,10 +42,11 @@ use pflex_proto::{
         lists_server::ListsServer, liveness_server::LivenessServer, log_filters_server::LogFiltersServer,
         placement_server::PlacementServer, process_server::ProcessServer, properties_server::PropertiesServer,
         recovery_server::RecoveryServer, refused_tokens_server::RefusedTokensServer,
-        relocation_server::RelocationServer, sessions_server::SessionsServer, snapshots_server::SnapshotsServer,
+        relocation_server::RelocationServer, replication_workers_server::ReplicationWorkersServer,
+        replications_server::ReplicationsServer, sessions_server::SessionsServer, snapshots_server::SnapshotsServer,
         temporary_mappings_server::TemporaryMappingsServer, tokens_server::TokensServer,
-        topology_server::TopologyServer, users_server::UsersServer, vitals_server::VitalsServer,
-        volume_keys_server::VolumeKeysServer, work_server::WorkServer,
+        topology_server::TopologyServer, transfer_workers_server::TransferWorkersServer, users_server::UsersServer,
+        vitals_server::VitalsServer, volume_keys_server::VolumeKeysServer, work_server::WorkServer,
     },
 };
 use tonic::service::{Routes, RoutesBuilder, interceptor::InterceptedService};
@@ -74,6 +77,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
     tokio::spawn(snapshot::schedules::run(api.clone()));
     tokio::spawn(health::stalls::run(api.clone()));
     tokio::spawn(volume::temporary_mappings::run(api.clone()));
+    tokio::spawn(replication::assign_workers(api.clone()));
     let (reporter, health) = tonic_health::server::health_reporter();
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(pflex_proto::pb::DESCRIPTORS)
@@ -108,6 +112,9 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         InsightServer: MAX_SMALL_REQUEST_BYTES,
         WorkServer: MAX_SMALL_REQUEST_BYTES,
         SnapshotsServer: MAX_LIST_REQUEST_BYTES,
+        ReplicationsServer: MAX_SMALL_REQUEST_BYTES,
+        ReplicationWorkersServer: MAX_SMALL_REQUEST_BYTES,
+        TransferWorkersServer: MAX_LIST_REQUEST_BYTES,
         RecoveryServer: MAX_LIST_REQUEST_BYTES,
         ClusterServer: MAX_SMALL_REQUEST_BYTES,
         UsersServer: MAX_SMALL_REQUEST_BYTES,

@@ -61,6 +61,11 @@ impl Body {
         references!(self, &).iter().any(|(_, name)| id_in_place_of_name::id_of(name).is_some())
     }
 
+    /// Returns the names or ids of the volumes that this Raft command refers to.
+    pub fn volume_references(&self) -> Vec<&String> {
+        references!(self, &).into_iter().filter(|(kind, _)| *kind == EntityKind::Volume).map(|(_, name)| name).collect()
+    }
+
     /// Returns the command with each object name or `id:N` reference replaced by the result of `resolve`.
     #[must_use]
     pub fn resolved(mut self, resolve: impl Fn(EntityKind, &str) -> String) -> Self {

@@ -25,6 +25,7 @@ mod pool_totals;
 mod query;
 mod rebuild;
 pub mod recovery;
+mod replication;
 pub mod rows;
 mod snapshot;
 pub mod table_names_and_row_changes;
@@ -141,6 +142,9 @@ pub struct State {
     authorities: Tracked<TrustedCa>,
     authority_keys: Tracked<CaKey>,
     join_tokens: Tracked<JoinToken>,
+    peers: Tracked<model::Peer>,
+    peer_keys: Tracked<model::PeerKeys>,
+    replications: Tracked<model::Replication>,
     /// Indexes from object names to ids, derived from the tables after each apply and at load.
     names: NameIndex,
     /// Per-pool totals such as capacity, derived from the tables and never stored.
@@ -152,7 +156,8 @@ macro_rules! each_table {
     ($state:expr, $table:ident => $code:expr) => {{
         each_table!(@ $state, $table => $code; config secrets sessions outcomes domains pools fault_sets sds devices
             sdcs nodes history metadata health heartbeats metrics pgs volumes trees barriers policies reported_trees catalog_parts jobs
-            mappings properties tokens bad_tokens events pg_reports users passwords credentials authorities authority_keys join_tokens);
+            mappings properties tokens bad_tokens events pg_reports users passwords credentials authorities authority_keys join_tokens
+            peers peer_keys replications);
     }};
     (@ $state:expr, $table:ident => $code:expr; $($field:ident)*) => {
         $({ let $table = &mut $state.$field; $code; })*
@@ -202,6 +207,8 @@ impl State {
                 SnapshotsRowKind::Policy => self.policies.load(key, value),
                 SnapshotsRowKind::ReportedTree => self.reported_trees.load(key, value),
                 SnapshotsRowKind::Catalog => self.catalog_parts.load(key, value),
+                SnapshotsRowKind::Peer => self.peers.load(key, value),
+                SnapshotsRowKind::Replication => self.replications.load(key, value),
             },
             Table::RebuildJobs => self.jobs.load(key, value),
             Table::VolumeMappings => self.mappings.load(key, value),
@@ -214,6 +221,7 @@ impl State {
             Table::Credentials => self.credentials.load(key, value),
             Table::Authorities => self.authorities.load(key, value),
             Table::AuthorityKeys => self.authority_keys.load(key, value),
+            Table::JoinTokens if rows::replication::is_peer_keys(key) => self.peer_keys.load(key, value),
             Table::JoinTokens => self.join_tokens.load(key, value),
         }
     }

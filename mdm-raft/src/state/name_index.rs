@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_proto::ids::{DeviceId, DeviceUuid, DomainId, FaultSetId, PoolId, SdcId, SdsId, VolumeId, VtreeId};
+use pflex_proto::{
+    ids::{DeviceId, DeviceUuid, DomainId, FaultSetId, PoolId, SdcId, SdsId, VolumeId, VtreeId},
+    internal_volume,
+};
 
 use super::{State, model::Volume};
 
@@ -14,7 +17,10 @@ pub(super) struct NameIndex {
     pub(super) fault_sets: BTreeMap<String, FaultSetId>,
     pub(super) sds: BTreeMap<String, SdsId>,
     pub(super) sdcs: BTreeMap<String, SdcId>,
+    /// Without the internal volumes, so that no command can name one.
     pub(super) volumes: BTreeMap<String, VolumeId>,
+    /// The internal volumes, by the suffix of their name.
+    pub(super) internal: BTreeSet<(String, VolumeId)>,
     pub(super) devices: BTreeMap<DeviceUuid, DeviceId>,
     /// The volumes of each volume tree, except the one that shares the tree's id. Most trees have no others.
     pub(super) trees: BTreeSet<(VtreeId, VolumeId)>,
@@ -29,7 +35,8 @@ impl NameIndex {
             fault_sets: state.fault_sets.values().map(|row| (row.name.clone(), row.id)).collect(),
             sds: state.sds.values().map(|row| (row.name.clone(), row.id)).collect(),
             sdcs: state.sdcs.values().map(|row| (row.name.clone(), row.id)).collect(),
-            volumes: state.volumes.values().map(|row| (row.name.clone(), row.id)).collect(),
+            volumes: state.user_volumes().map(|row| (row.name.clone(), row.id)).collect(),
+            internal: state.volumes.values().filter_map(by_suffix).collect(),
             devices: state.devices.values().map(|row| (row.uuid, row.id)).collect(),
             trees: state.volumes.values().filter_map(in_tree).collect(),
         }
@@ -68,8 +75,19 @@ impl State {
                 self.names.trees.remove(&before);
             }
             self.names.trees.extend(now.and_then(in_tree));
+            if let Some(before) = before.and_then(by_suffix) {
+                self.names.internal.remove(&before);
+            }
+            if let Some(now) = now.filter(|now| now.is_internal()) {
+                self.names.volumes.remove(&now.name);
+                self.names.internal.extend(by_suffix(now));
+            }
         }
     }
+}
+
+fn by_suffix(volume: &Volume) -> Option<(String, VolumeId)> {
+    internal_volume::split(&volume.name).map(|(_, suffix)| (suffix.to_owned(), volume.id))
 }
 
 fn in_tree(volume: &Volume) -> Option<(VtreeId, VolumeId)> {

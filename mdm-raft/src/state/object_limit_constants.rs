@@ -156,3 +156,18 @@ pub const MAX_REFUSED_CALLERS: usize = 64;
 pub const MAX_WRAPPED_KEY_BYTES: usize = 256;
 /// Wrapped keys that one command replaces. Each changes a volume with all its snapshots and clones in one map update.
 pub const MAX_REWRAPPED_KEYS: usize = 64;
+
+/// The maximum number of other clusters that this one replicates with.
+pub const MAX_PEERS: usize = 16;
+/// The maximum number of clients that transfer data for one peer.
+pub const MAX_PEER_WORKERS: usize = 16;
+/// The maximum number of replications. Each takes a snapshot barrier and a few Raft commands per transfer.
+pub const MAX_REPLICATIONS: usize = 256;
+/// The maximum number of volumes in one replication; their description must fit into one small request.
+pub const MAX_REPLICATED_VOLUMES: usize = 64;
+/// The most recovery points that a primary keeps: those that the peer has or is receiving, and a new one.
+pub const MAX_RECOVERY_POINTS: usize = 6;
+/// The shortest recovery point objective. A transfer starts every third of it.
+pub const MIN_RPO_MS: u64 = 15_000;
+/// The longest recovery point objective; backups serve longer ones better.
+pub const MAX_RPO_MS: u64 = 24 * 3_600_000;

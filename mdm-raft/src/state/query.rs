@@ -296,15 +296,21 @@ impl State {
             .filter(|device| device.alive)
     }
 
-    /// The snapshots of a volume, the oldest first.
-    pub fn snapshots_of(&self, volume: &Volume) -> impl Iterator<Item = &Volume> {
-        let id = volume.id;
-        self.volumes_of_tree(volume.vtree).filter(move |snapshot| snapshot.snapshot_of == Some(id))
+    /// Every volume and snapshot except the internal ones, in id order.
+    pub fn user_volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.volumes.values().filter(|volume| !volume.is_internal())
     }
 
-    /// Every snapshot, the oldest first.
+    /// The user's snapshots of a volume, the oldest first.
+    pub fn snapshots_of(&self, volume: &Volume) -> impl Iterator<Item = &Volume> {
+        let id = volume.id;
+        self.volumes_of_tree(volume.vtree)
+            .filter(move |snapshot| snapshot.snapshot_of == Some(id) && !snapshot.is_internal())
+    }
+
+    /// Every snapshot except the internal ones, the oldest first.
     pub fn all_snapshots(&self) -> impl Iterator<Item = &Volume> {
-        self.volumes.values().filter(|volume| volume.snapshot_of.is_some())
+        self.user_volumes().filter(|volume| volume.snapshot_of.is_some())
     }
 
     /// The mappings of a volume.

@@ -128,7 +128,7 @@ impl Api {
                     "volume",
                     &name,
                     state.volume_by_name(&state.resolve(EntityKind::Volume, &name)),
-                    state.all_volumes(),
+                    state.user_volumes(),
                 )
                 .map(|rows| rows.into_iter().map(|row| schedules::listed_volume(state, row)).collect())
             })

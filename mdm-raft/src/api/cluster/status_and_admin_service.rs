@@ -46,6 +46,7 @@ impl Cluster for Api {
                 ..status_from_state(state, &device_reports, &soft_state)
             })
             .await?;
+        self.add_transfer_reasons(&mut answer.reasons);
         let group = self.group().status();
         answer.cluster_id = self.cluster().as_bytes().to_vec();
         answer.revision = revision.get();
@@ -185,7 +186,7 @@ impl Cluster for Api {
         self.propose_once(request, Body::EndRecovery(proto::EndRecovery { without })).await?;
         let is_empty = |volume: &&Volume| volume.data == VolumeData::Missing;
         let without_data =
-            self.read_local(|state| state.all_volumes().filter(is_empty).map(|row| row.name.clone()).collect());
+            self.read_local(|state| state.user_volumes().filter(is_empty).map(|row| row.name.clone()).collect());
         Ok(Response::new(EndRecoveryReply { without_data }))
     }
 
@@ -230,6 +231,7 @@ impl Api {
             answer.reasons.push(warning("mdm".to_owned(), describe_joint_consensus(old, new)));
         }
         answer.reasons.extend(self.missing_history().map(|why| critical("cluster".to_owned(), why)));
+        self.add_transfer_reasons(&mut answer.reasons);
         self.add_stalls(&mut answer.reasons);
         answer.health = overall_health(&answer.reasons).to_owned();
         answer

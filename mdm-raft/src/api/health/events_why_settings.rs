@@ -192,6 +192,8 @@ fn limits_of(state: &State) -> Vec<pb::Limit> {
         cluster_limit("volumes", usage.volumes, max::MAX_VOLUMES),
         cluster_limit("snapshots that are being taken", state.all_barriers().len(), max::MAX_BARRIERS),
         cluster_limit("policies", state.all_policies().len(), max::MAX_POLICIES),
+        cluster_limit("peers", state.all_peers().len(), max::MAX_PEERS),
+        cluster_limit("replications", state.all_replications().len(), max::MAX_REPLICATIONS),
         cluster_limit("sessions", usage.sessions, max::MAX_SESSIONS),
         cluster_limit("tokens recorded", usage.tokens, max::MAX_TOKENS),
         cluster_limit("sources of refused tokens", usage.bad_sources, max::MAX_REJECTION_SOURCES),
@@ -225,7 +227,13 @@ fn limits_of(state: &State) -> Vec<pb::Limit> {
     let trees = trees.max_by_key(|(_, n)| *n);
     let name = "volumes that come from one another by snapshots and clones";
     limits.push(fullest(name, max::MAX_TREE_VOLUMES as u64, trees));
-    let largest = state.all_volumes().max_by_key(|volume| volume.size);
+    let members = state.all_replications().map(|it| (format!("replication {}", it.name), it.members.len() as u64));
+    limits.push(fullest(
+        "volumes of one replication",
+        max::MAX_REPLICATED_VOLUMES as u64,
+        members.max_by_key(|(_, n)| *n),
+    ));
+    let largest = state.user_volumes().max_by_key(|volume| volume.size);
     let largest = largest.map(|volume| (format!("volume {}", volume.name), volume.size.get()));
     limits.push(fullest("bytes of one volume", max::MAX_VOLUME_BYTES, largest));
     limits.extend(state.all_pools().map(|pool| {

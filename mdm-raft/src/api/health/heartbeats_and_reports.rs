@@ -105,6 +105,9 @@ impl LivenessService for Api {
         let metrics: BTreeMap<String, f64> =
             metrics.filter(|m| m.name.len() <= MAX_METRIC_NAME).map(|metric| (metric.name, metric.value)).collect();
         let next = Some(Duration::from_millis(report.next_ms)).filter(|next| !next.is_zero());
+        if component.kind == Kind::Sdc {
+            self.workers().record_client_io(component.id.into(), &metrics);
+        }
         self.reports().record(component, process, metrics, next);
         let progress = match component.kind {
             Kind::Sdc => ProgressReport {

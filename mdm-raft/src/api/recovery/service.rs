@@ -77,7 +77,7 @@ impl Recovery for Api {
                 let sds = state.sds(member.sds).map_or_else(|| member.sds.to_string(), |sds| sds.name.clone());
                 format!("device {} of sds {sds}", member.device)
             });
-            let volumes = state.all_volumes().filter(|volume| volume.pool == pg.id.pool);
+            let volumes = state.user_volumes().filter(|volume| volume.pool == pg.id.pool);
             Some(FrozenPg {
                 pg: Some(state_to_protobuf::pg(pg)),
                 lost: lost.collect(),
@@ -195,7 +195,7 @@ fn reset_impact(state: &State, id: DeviceId) -> Result<ResetDeviceReply, Status>
         sds: state.sds(device.sds).map(|sds| sds.name.clone()).unwrap_or_default(),
         path: device.path.clone(),
         refused: refused.why.clone(),
-        volumes: state.all_volumes().filter(is_affected).map(|volume| volume.name.clone()).collect(),
+        volumes: state.user_volumes().filter(is_affected).map(|volume| volume.name.clone()).collect(),
         needed: needed.into_iter().map(Into::into).collect(),
     })
 }

@@ -2,11 +2,14 @@
 
 mod audit;
 mod auth;
+mod backup_hooks;
 mod cluster;
 mod health;
+mod internal_volumes;
 mod pg;
 mod rebuild;
 mod recovery;
+mod replication;
 mod snapshot;
 mod topology;
 mod validate;
@@ -114,6 +117,9 @@ impl State {
         self.drop_reports_of_served_pgs();
         self.drop_orphaned_properties();
         self.refresh_names();
+        self.repair_replications_after_recovery();
+        self.advance_standbys();
+        self.sync_internal_volumes();
         self.update_barriers(revision);
         self.refresh_totals();
         self.update_jobs(Moment { revision, at: log_time, wall_ms: wall_time_ms });
@@ -266,6 +272,7 @@ impl State {
             Body::CreateJoinToken(create) => self.create_join_token(context, create),
             Body::DeleteJoinToken(delete) => self.delete_join_token(delete),
             Body::Join(join) => self.join(context, join),
+            Body::Replication(command) => self.apply_replication(context, command),
         }
     }
 

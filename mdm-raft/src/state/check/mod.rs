@@ -28,6 +28,7 @@ macro_rules! hold {
 }
 
 // These invariant checks are declared after the `hold!` macro, which they use.
+mod replication_invariants;
 mod snapshot_invariants;
 mod transition_invariants;
 
@@ -48,6 +49,7 @@ impl State {
         self.check_tokens()?;
         self.check_credentials()?;
         self.check_properties()?;
+        self.check_replications()?;
         let sums = PoolTotals::compute(self);
         hold!(self.totals.missing == sums.missing, "the missing replica counts differ from the PGs");
         self.check_jobs()?;
@@ -117,7 +119,7 @@ impl State {
             ("fault sets", self.fault_sets.len(), self.names.fault_sets.len()),
             ("SDSs", self.sds.len(), self.names.sds.len()),
             ("SDCs", self.sdcs.len(), self.names.sdcs.len()),
-            ("volumes", self.volumes.len(), self.names.volumes.len()),
+            ("volumes", self.volumes.len(), self.names.volumes.len() + self.names.internal.len()),
             ("devices", self.devices.len(), self.names.devices.len()),
         ] {
             hold!(rows == names, "{rows} {table} share {names} names");
@@ -460,6 +462,7 @@ impl State {
             || self.barriers.changes().next().is_some()
             || self.policies.changes().next().is_some()
             || self.reported_trees.changes().next().is_some()
+            || self.has_changed_replications()
             || self.catalog_parts.changes().next().is_some()
             || self.mappings.changes().next().is_some()
             || self.properties.changes().next().is_some()

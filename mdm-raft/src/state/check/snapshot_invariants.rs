@@ -21,7 +21,7 @@ impl State {
         let mut snapshots: BTreeMap<VolumeId, usize> = BTreeMap::new();
         for volume in self.volumes.values() {
             *heads.entry((volume.vtree, volume.head)).or_default() += 1;
-            if let Some(of) = volume.snapshot_of {
+            if let Some(of) = volume.snapshot_of.filter(|_| !volume.is_internal()) {
                 *snapshots.entry(of).or_default() += 1;
             }
             self.check_head(volume)?;
@@ -167,6 +167,10 @@ impl State {
             }
             for volume in self.volumes_of_tree(id).filter(|_| !is_reported) {
                 let was = self.volumes.changes().find(|(changed, ..)| *changed == volume.id);
+                // A standby volume advances to each new recovery point.
+                if was.is_some_and(|(_, before, _)| before.is_some_and(Volume::is_standby)) {
+                    continue;
+                }
                 let Some(head) = was.map_or(Some(volume.head), |(_, before, _)| before.map(|before| before.head))
                 else {
                     continue;
@@ -187,7 +191,7 @@ impl State {
             let (Some(before), Some(now)) = (before, now) else { continue };
             hold!(now.head >= before.head, "volume {id} went back to snapshot layer {}", now.head);
             let moved = now.frozen && (!before.frozen || now.head != before.head);
-            hold!(!moved, "read-only snapshot {id} has changed");
+            hold!(!moved || now.is_standby(), "read-only snapshot {id} has changed");
         }
         self.check_attempts()
     }

@@ -11,6 +11,9 @@ mod snapshot;
 mod topology;
 mod volume;
 
+pub use crate::pb::pflex::mdm::rows::v1::{
+    Incoming, IncomingVolume, Peer, PeerKeys, PeerWorker, Point, Replication, ReplicationMember,
+};
 pub use audit_event::{Event, EventPart, ObjectEvent, Severity};
 pub use auth::{
     ca_and_join_tokens::{CaGeneration, CaKey, JoinToken, JoinTokenId, JoinUse, TrustedCa},

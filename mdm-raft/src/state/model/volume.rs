@@ -83,6 +83,16 @@ pub struct Volume {
 }
 
 impl Volume {
+    /// Returns whether this is a snapshot or staging volume of a backup or replication, which users do not see.
+    pub fn is_internal(&self) -> bool {
+        pflex_proto::internal_volume::is_internal(&self.name)
+    }
+
+    /// Returns whether this is the read-only copy of a peer's volume. Unlike a snapshot's, its content advances.
+    pub fn is_standby(&self) -> bool {
+        self.frozen && self.snapshot_of.is_none() && !self.is_internal()
+    }
+
     /// Returns the bytes provisioned for this volume; 0 for a read-only snapshot, which cannot grow.
     pub const fn provisioned_bytes(&self) -> u64 {
         if self.frozen { 0 } else { self.size.get() }

@@ -13,6 +13,7 @@ pub mod labels_and_read_only_limit;
 mod node_health_and_metrics;
 mod pg;
 mod rebuild_job;
+pub(super) mod replication;
 mod reported_pg_configs;
 mod token_rejection_counts;
 mod topology;

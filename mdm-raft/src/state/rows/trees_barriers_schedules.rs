@@ -42,6 +42,10 @@ pub enum SnapshotsRowKind {
     ReportedTree,
     /// A row that holds a part of the cluster map that a server uploads after a restore ([`CatalogPart`]).
     Catalog,
+    /// A row that holds another cluster that this one replicates with.
+    Peer,
+    /// A row that holds this cluster's side of a replication.
+    Replication,
 }
 
 impl SnapshotsRowKind {
@@ -56,6 +60,8 @@ impl SnapshotsRowKind {
             Some(&POLICY) => Ok(Self::Policy),
             Some(&REPORTED_TREE) => Ok(Self::ReportedTree),
             Some(&CATALOG) => Ok(Self::Catalog),
+            Some(&super::replication::PEER) => Ok(Self::Peer),
+            Some(&super::replication::REPLICATION) => Ok(Self::Replication),
             Some(_) | None => Err(RowError::Key { key: key.to_vec() }),
         }
     }

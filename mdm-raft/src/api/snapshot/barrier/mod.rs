@@ -143,7 +143,10 @@ impl Api {
     /// registrations lack it. It is logged only when needed, so that a cluster that never takes snapshots can be
     /// downgraded to the previous release.
     pub(in crate::api) fn unrecorded_layer_support(&self, body: &Body) -> Option<Body> {
-        if !matches!(body, Body::BeginCut(_) | Body::BeginMove(_) | Body::AdvanceMove(_) | Body::RunTick(_)) {
+        if !matches!(
+            body,
+            Body::BeginCut(_) | Body::BeginMove(_) | Body::AdvanceMove(_) | Body::RunTick(_) | Body::Replication(_)
+        ) {
             return None;
         }
         let process_ids: Vec<Vec<u8>> = self.read_local(|state| {

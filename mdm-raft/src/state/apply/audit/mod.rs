@@ -185,6 +185,7 @@ impl State {
             Body::SetClusterName(set) => Self::set_cluster_name_event(set),
             Body::SetCopies(set) => Self::set_copies_event(set),
             Body::EndCut(_) | Body::AbandonCut(_) if self.has_ended_move_barrier() => return None,
+            Body::EndCut(_) | Body::AbandonCut(_) if self.has_ended_internal_barrier() => return None,
             Body::EndCut(_) => self.end_barrier_event(),
             Body::BeginMove(_) | Body::AdvanceMove(_) => self.volume_move_event(None)?,
             Body::AbandonMove(abandon) => self.volume_move_event(Some(&abandon.why))?,
@@ -244,6 +245,7 @@ impl State {
             Body::CreateJoinToken(create) => Self::create_join_token_event(create),
             Body::DeleteJoinToken(_) => Self::delete_join_token_event(),
             Body::Join(join) => self.join_event(join),
+            Body::Replication(command) => self.replication_event(command)?,
         })
     }
 }

@@ -199,8 +199,10 @@ pub(crate) fn decode_reported_tree(bytes: &[u8]) -> Result<ReportedTree, String>
 pub(crate) fn decode_reported_volume(tree: &VolumeTree, raw: pb::Volume) -> Result<Volume, String> {
     let (id, layer) = (VolumeId(raw.id), LayerId(raw.layer_id));
     let head = raw.head_layer_id.map_or(layer, LayerId);
-    let named = raw.name.len() <= MAX_SNAPSHOT_NAME_BYTES
-        && raw.name.split('@').all(|part| validate::name("volume", part).is_ok());
+    let (name, suffix) = pflex_proto::internal_volume::split(&raw.name).unzip();
+    let name = name.unwrap_or(&raw.name);
+    let named = name.len() <= MAX_SNAPSHOT_NAME_BYTES
+        && name.split('@').chain(suffix).all(|part| validate::name("volume", part).is_ok());
     let size =
         raw.size_bytes > 0 && raw.size_bytes.is_multiple_of(pflex_proto::sizes_and_chunk_to_pg::BLOCK_SIZE.into());
     let is_live = tree.layers.resolve(head) == LayerResolution::Live(head);

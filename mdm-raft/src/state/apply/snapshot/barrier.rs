@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pflex_common::display::size::format_size;
 use pflex_proto::{
     ids::{ByteCount, ByteOffset, ClientId, ClientSequence, LayerId, PoolId, VolumeId, VtreeId},
+    internal_volume,
     layer_tree::{MAX_CHAIN_LENGTH, TreeError},
 };
 
@@ -28,6 +29,10 @@ use crate::{
     },
 };
 
+/// The extra stacked layers for internal snapshots, which must not use up the user's. A tree has a few for each backup
+/// target, backup job and replication.
+const INTERNAL_LAYERS: usize = 64;
+
 /// Staged changes to volume trees, committed only if the command is accepted.
 #[derive(Default)]
 pub(crate) struct StagedTrees(BTreeMap<VtreeId, VolumeTree>);
@@ -43,19 +48,34 @@ impl StagedTrees {
         over: Option<BarrierId>,
     ) -> Result<LayerId, CommandRejection> {
         let tree = self.0.entry(volume.vtree).or_insert_with(|| state.working_tree(volume, over));
-        tree.layers.add_layer(below).map_err(|why| tree_is_full(volume, why))
+        tree.layers.add_layer_within(below, state.max_user_depth(volume)).map_err(|why| tree_is_full(volume, why))
     }
 
-    /// Allocates a volume's head layer for a snapshot barrier attempt. A barrier that creates no volume, such as a
-    /// shrink, gets a higher limit on stacked layers, so that it is possible with any number of snapshots.
+    /// Allocates a layer on `below` for a standby volume or its staging volume, with a number above the volume's head
+    /// (layer rule L5). The user's limit on stacked layers does not apply.
+    pub(crate) fn add_standby_layer(
+        &mut self,
+        state: &State,
+        volume: &Volume,
+        below: LayerId,
+    ) -> Result<LayerId, CommandRejection> {
+        let tree = self.0.entry(volume.vtree).or_insert_with(|| state.working_tree(volume, None));
+        let mut add =
+            || tree.layers.add_layer_within(below, 2 * MAX_CHAIN_LENGTH).map_err(|why| tree_is_full(volume, why));
+        // A second child of a layer starts a new run, which is above all numbers in use.
+        add().and_then(|layer| if layer > volume.head { Ok(layer) } else { add() })
+    }
+
+    /// Allocates a volume's head layer for a snapshot barrier attempt. A barrier that creates no volume for the user,
+    /// such as a shrink, gets a higher limit on stacked layers, so that it is possible with any number of snapshots.
     fn next_head(
         &mut self,
         state: &State,
         volume: &Volume,
-        purpose: BarrierPurpose,
+        is_for_user: bool,
         over: Option<BarrierId>,
     ) -> Result<LayerId, CommandRejection> {
-        let max_depth = if purpose.makes_volumes() { MAX_CHAIN_LENGTH } else { 2 * MAX_CHAIN_LENGTH };
+        let max_depth = if is_for_user { state.max_user_depth(volume) } else { 2 * MAX_CHAIN_LENGTH };
         let tree = self.0.entry(volume.vtree).or_insert_with(|| state.working_tree(volume, over));
         tree.layers.add_layer_within(volume.head, max_depth).map_err(|why| tree_is_full(volume, why))
     }
@@ -78,6 +98,8 @@ pub(crate) struct StagedBarrier {
     request: BarrierRequest,
     /// The snapshot barrier's snapshots are called NAME, not VOLUME@NAME.
     plain_names: bool,
+    /// They are internal volumes, and NAME is their suffix.
+    is_internal: bool,
     staged_trees: StagedTrees,
     volumes: Vec<BarrierVolume>,
     /// The layers that the volumes write after the snapshot barrier, in the order of `volumes`.
@@ -91,6 +113,7 @@ impl StagedBarrier {
             purpose,
             request: BarrierRequest::default(),
             plain_names: false,
+            is_internal: false,
             staged_trees: StagedTrees::default(),
             volumes: Vec::new(),
             heads: Vec::new(),
@@ -98,9 +121,14 @@ impl StagedBarrier {
         }
     }
 
+    pub(crate) fn for_internal_snapshots() -> Self {
+        Self { is_internal: true, ..Self::new(BarrierPurpose::Snapshots) }
+    }
+
     /// Adds a volume to the snapshot barrier. `name` is the name of its snapshot (without `VOLUME@`) or of its clone.
     pub(crate) fn add(&mut self, state: &State, volume: &Volume, name: &str) -> Result<(), CommandRejection> {
         let name = match self.purpose {
+            BarrierPurpose::Snapshots if self.is_internal => internal_volume::name(&volume.name, name),
             BarrierPurpose::Snapshots if self.plain_names => state.new_volume_name(name)?,
             BarrierPurpose::Snapshots | BarrierPurpose::Tick(_) | BarrierPurpose::Restore { .. } => {
                 state.new_snapshot_name(volume, name)?
@@ -111,8 +139,9 @@ impl StagedBarrier {
         if !name.is_empty() && self.names.contains(&name) {
             return Err(validate::invalid(format!("volume {name}"), "the name is given twice"));
         }
-        state.check_can_add_layer(volume, self.purpose)?;
-        self.heads.push(self.staged_trees.next_head(state, volume, self.purpose, None)?);
+        let is_for_user = self.purpose.makes_volumes() && !self.is_internal;
+        state.check_can_add_layer(volume, self.purpose, is_for_user)?;
+        self.heads.push(self.staged_trees.next_head(state, volume, is_for_user, None)?);
         self.names.insert(name.clone());
         self.volumes.push(BarrierVolume { volume: volume.id, from: volume.head, name });
         Ok(())
@@ -272,9 +301,10 @@ impl State {
     pub(in crate::state::apply) fn retry_barrier(&mut self, context: Context, retry: &proto::RetryCut) -> Effect {
         let mut barrier = self.require_attempt(retry.cut_id, retry.attempt)?.clone();
         let (mut staged_trees, mut heads) = (StagedTrees::default(), Vec::with_capacity(barrier.volumes.len()));
+        let is_for_user = barrier.purpose.makes_volumes() && !barrier.is_internal();
         for one in &mut barrier.volumes {
             let Some(volume) = self.volumes.get(one.volume) else { continue };
-            heads.push((one.volume, staged_trees.next_head(self, volume, barrier.purpose, Some(barrier.id))?));
+            heads.push((one.volume, staged_trees.next_head(self, volume, is_for_user, Some(barrier.id))?));
             one.from = volume.head;
         }
         staged_trees.commit(self);
@@ -310,6 +340,7 @@ impl State {
                 BarrierPurpose::Clones => (staged_trees.add_layer(self, volume, one.from, None)?, false, None),
             };
             counters.volume = counters.volume.next();
+            let derive = if barrier.is_internal() { Volume::derive_internal } else { Volume::derive_volume };
             made.push(Volume {
                 id: counters.volume,
                 name: one.name.clone(),
@@ -318,7 +349,7 @@ impl State {
                 protected,
                 created_by_barrier: Some(barrier.id),
                 tick,
-                ..volume.derive_volume(head, context.wall_time_ms)
+                ..derive(volume, head, context.wall_time_ms)
             });
         }
         staged_trees.commit(self);
@@ -420,8 +451,20 @@ impl State {
     }
 
     /// Rejects a volume that cannot be snapshotted, cloned, restored or shrunk now, each of which starts a new layer.
-    fn check_can_add_layer(&self, volume: &Volume, purpose: BarrierPurpose) -> Result<(), CommandRejection> {
+    fn check_can_add_layer(
+        &self,
+        volume: &Volume,
+        purpose: BarrierPurpose,
+        is_for_user: bool,
+    ) -> Result<(), CommandRejection> {
         let object = format!("volume {}", volume.name);
+        self.check_not_standby(volume)?;
+        if matches!(
+            purpose,
+            BarrierPurpose::Restore { .. } | BarrierPurpose::Shrink { .. } | BarrierPurpose::Move { .. }
+        ) {
+            self.check_not_switching_over(volume)?;
+        }
         if volume.frozen {
             let what = "it is a read-only snapshot; clone it, or run `pflex snapshot make-writable` first";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
@@ -430,7 +473,7 @@ impl State {
         if !matches!(purpose, BarrierPurpose::Move { .. }) {
             self.check_no_open_barrier(volume)?;
         }
-        if purpose.makes_volumes()
+        if is_for_user
             && purpose != BarrierPurpose::Clones
             && self.snapshots_of(volume).count() >= MAX_SNAPSHOTS_PER_VOLUME
         {
@@ -438,6 +481,12 @@ impl State {
         }
         self.check_not_dormant(volume.pool)?;
         self.check_layer_support(volume.pool)
+    }
+
+    /// Returns how many layers the user's snapshots and clones may stack in a volume's tree.
+    fn max_user_depth(&self, volume: &Volume) -> usize {
+        let internal = self.volumes_of_tree(volume.vtree).filter(|other| other.is_internal());
+        MAX_CHAIN_LENGTH + internal.take(INTERNAL_LAYERS).count()
     }
 
     /// Rejects changes to a volume that takes part in an open snapshot barrier or a volume move.

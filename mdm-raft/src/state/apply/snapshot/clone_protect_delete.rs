@@ -7,7 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_common::display::format_ms;
-use pflex_proto::ids::{ByteCount, LayerId, PoolId, VolumeEpoch, VolumeId, VtreeId};
+use pflex_proto::{
+    ids::{ByteCount, LayerId, PoolId, VolumeEpoch, VolumeId, VtreeId},
+    internal_volume,
+};
 
 use super::barrier::{StagedTrees, merge_events};
 use crate::{
@@ -258,6 +261,20 @@ impl State {
     /// Refuses a volume name that is in use, reserved by an open snapshot barrier, or held by a deleted volume's
     /// snapshots. `by` is the volume being renamed, if any.
     fn check_name_free(&self, name: &str, by: Option<VolumeId>) -> Result<(), CommandRejection> {
+        self.check_name_unused(name, by)?;
+        if self.staging_named(name).next().is_none() {
+            return Ok(());
+        }
+        let what = "the name is reserved for a volume that is being restored from a backup or replicated from a peer";
+        Err(CommandRejection::new(ErrorCode::AlreadyExists, format!("volume {name}"), what))
+    }
+
+    /// Like [`Self::check_name_free`], but ignores staging volumes.
+    pub(in crate::state::apply) fn check_name_unused(
+        &self,
+        name: &str,
+        by: Option<VolumeId>,
+    ) -> Result<(), CommandRejection> {
         let taken = self.volume_by_name(name).filter(|other| Some(other.id) != by);
         let is_reserved = self.barriers.values().flat_map(|barrier| &barrier.volumes).any(|one| one.name == name);
         if taken.is_some() || is_reserved {
@@ -305,7 +322,13 @@ impl State {
                 self.check_no_open_barrier(volume)?;
             }
         }
-        for (id, name) in renamed {
+        let internal_name = |other: &Volume| {
+            let (owner, suffix) = internal_volume::split(&other.name)?;
+            let is_renamed = |(id, _): &&(VolumeId, String)| self.name_of_volume(*id) == owner;
+            renamed.iter().find(is_renamed).map(|(_, name)| (other.id, internal_volume::name(name, suffix)))
+        };
+        let internal: Vec<_> = self.volumes_of_tree(volume.vtree).filter_map(internal_name).collect();
+        for (id, name) in renamed.into_iter().chain(internal) {
             self.volumes.update(id, |volume| volume.name = name);
         }
         done(id.get())

@@ -61,9 +61,9 @@ impl State {
         self.policy_by_name(name).ok_or_else(|| validate::not_found("schedule", name))
     }
 
-    /// Returns the volumes that are assigned to a snapshot schedule.
+    /// Returns the volumes that are assigned to a snapshot schedule. A standby volume is skipped until it is promoted.
     pub fn volumes_on_policy(&self, policy: PolicyId) -> impl Iterator<Item = &Volume> {
-        self.volumes.values().filter(move |volume| volume.policy == Some(policy))
+        self.volumes.values().filter(move |volume| volume.policy == Some(policy) && !volume.frozen)
     }
 
     /// Creates a snapshot schedule, or updates the one with this name. A new schedule first runs at its next due time.
@@ -143,7 +143,8 @@ impl State {
     /// Deletes a snapshot schedule. Its snapshots remain as ordinary snapshots.
     pub(in crate::state::apply) fn delete_policy(&mut self, delete: &proto::DeletePolicy) -> Effect {
         let id = self.named_policy(&delete.name)?.id;
-        let assigned: Vec<VolumeId> = self.volumes_on_policy(id).map(|volume| volume.id).collect();
+        let assigned: Vec<VolumeId> =
+            self.volumes.values().filter(|volume| volume.policy == Some(id)).map(|volume| volume.id).collect();
         assigned.into_iter().for_each(|volume| self.volumes.update(volume, |volume| volume.policy = None));
         self.policies.remove(id);
         done(id.0)
@@ -162,6 +163,7 @@ impl State {
             return done(id.get());
         }
         let policy = self.named_policy(&follow.policy)?.id;
+        self.check_not_standby(volume)?;
         if frozen {
             let what = "it is a read-only snapshot; only writable volumes can be on a schedule";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));

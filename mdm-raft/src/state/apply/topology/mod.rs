@@ -293,10 +293,13 @@ impl State {
 
     fn delete_sdc(&mut self, name: &str) -> Effect {
         let id = self.named_sdc(name)?.id;
-        if let Some(mapping) = self.mappings.values().find(|mapping| mapping.sdc == id) {
+        let is_internal = |volume| self.volumes.get(volume).is_some_and(|volume| volume.is_internal());
+        if let Some(mapping) = self.mappings.values().find(|it| it.sdc == id && !is_internal(it.volume)) {
             let volume = self.volumes.get(mapping.volume).map_or_else(String::new, |volume| volume.name.clone());
             return Err(in_use("sdc", name, format!("volume {volume} is mapped to it; unmap it first")));
         }
+        let transferred: Vec<_> = self.mappings.keys().filter(|(_, sdc)| *sdc == id).collect();
+        transferred.into_iter().for_each(|(volume, _)| self.map_only_to(volume, None));
         self.sdcs.remove(id);
         self.remove_component_rows(Component { kind: Kind::Sdc, id: id.get() });
         done(id.get())

@@ -122,6 +122,10 @@ impl State {
             );
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
+        if size != old {
+            self.check_not_standby(volume)?;
+            self.check_not_switching_over(volume)?;
+        }
         if volume.frozen && size != old {
             let what = "it is a read-only snapshot and cannot be resized; clone it, or run `pflex snapshot \
                  make-writable` first";
@@ -143,7 +147,7 @@ impl State {
     /// Maps a volume to an SDC, or updates the access and limits of an existing mapping. A downgrade to read-only
     /// revokes IO tokens as an unmap does.
     pub(super) fn map_volume(&mut self, context: Context, map: &proto::MapVolume) -> Effect {
-        let &Volume { id: volume, pool, frozen, epoch, .. } = self.named_volume(&map.volume)?;
+        let row @ &Volume { id: volume, pool, frozen, epoch, .. } = self.named_volume(&map.volume)?;
         let sdc = self.named_sdc(&map.sdc)?;
         if let Some(process) = &sdc.registration
             && let Some(pool) = self.pools.get(pool).filter(|pool| pool.is_split() && process.lacks_split_support())
@@ -152,6 +156,10 @@ impl State {
         }
         let sdc = sdc.id;
         let access = validate::access(map.access)?;
+        if access == Access::ReadWrite {
+            self.check_not_standby(row)?;
+            self.check_not_switching_over(row)?;
+        }
         if frozen && access == Access::ReadWrite {
             let what = "it is a read-only snapshot; map it read-only, or run `pflex snapshot make-writable` first";
             return Err(CommandRejection::new(ErrorCode::Precondition, format!("volume {}", map.volume), what));
@@ -316,6 +324,7 @@ impl State {
         let (id, name) = (volume.id, &volume.name);
         self.check_no_open_barrier(volume)?;
         self.check_not_protected(context, volume)?;
+        self.check_not_replicated(volume)?;
         if let Some(mapping) = self.mappings_of(id).next() {
             let sdc = self.sdcs.get(mapping.sdc).map_or_else(|| SdcId::to_string(&mapping.sdc), |sdc| sdc.name.clone());
             let what = format!("it is mapped to client {sdc}; unmap it first");

@@ -52,6 +52,7 @@ impl State {
     pub(in crate::state::apply) fn begin_move(&mut self, context: Context, begin: &proto::BeginMove) -> Effect {
         let volume = self.named_volume(&begin.volume)?;
         let (tree, object) = (volume.vtree, format!("volume {}", volume.name));
+        self.check_not_standby(volume)?;
         if volume.frozen || volume.name.contains('@') {
             let what = "a snapshot moves with its volume; to move it alone, clone it and move the clone";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));

@@ -160,6 +160,11 @@ pub struct OpenBarrier {
 }
 
 impl Barrier {
+    /// Returns whether the barrier takes the internal snapshots of a backup or replication.
+    pub fn is_internal(&self) -> bool {
+        self.volumes.first().is_some_and(|one| pflex_proto::internal_volume::is_internal(&one.name))
+    }
+
     /// Returns the layer of `volume` that this barrier closes, or `None` if the volume is not part of it.
     pub fn closed_layer(&self, volume: VolumeId) -> Option<LayerId> {
         self.volumes.iter().find(|one| one.volume == volume).map(|one| one.from)
