@@ -68,9 +68,14 @@ impl Pacer {
         self.0.is_urgent.store(urgent, Ordering::Relaxed);
     }
 
+    /// Whether the transfer is urgent.
+    pub fn is_urgent(&self) -> bool {
+        self.0.is_urgent.load(Ordering::Relaxed)
+    }
+
     /// Whether the transfer currently yields to applications.
     pub fn is_yielding(&self) -> bool {
-        !self.0.is_urgent.load(Ordering::Relaxed) && self.0.load.is_busy()
+        !self.is_urgent() && self.0.load.is_busy()
     }
 
     /// Runs CPU-bound work on a blocking thread, which has the lowest priority while the transfer yields.
