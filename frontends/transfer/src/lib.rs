@@ -2,9 +2,10 @@
 //!
 //! The MDM leader assigns the work (`poll`) and maps internal volumes to this client ([`volume`]). The worker keeps no
 //! state of its own, so any other can continue its transfers. [`status`] collects what it reports, and [`pacing`] keeps
-//! it out of the applications' way.
+//! it out of the applications' way. `backups` and `replication` do the work.
 
 pub mod backoff;
+mod backups;
 pub mod context;
 pub mod pacing;
 mod poll;
@@ -16,7 +17,7 @@ pub mod volume;
 
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
+use futures::future::{self, BoxFuture};
 use pflex_common::shutdown::Shutdown;
 use pflex_sdc::daemon::WorkerInputs;
 use tokio::sync::watch;
@@ -34,7 +35,7 @@ pub fn run(WorkerInputs { mdm, sdc, cluster, volumes }: WorkerInputs, shutdown: 
     let context = Context { mdm, sdc, cluster, assignments, status, volumes, load };
     Box::pin(async move {
         let replication = tokio::spawn(replication::run(context.clone(), shutdown.clone()));
-        shutdown.run_until_cancelled(poll::run(&context, &sender)).await;
+        shutdown.run_until_cancelled(future::join(poll::run(&context, &sender), backups::run(context.clone()))).await;
         // A task's panic is already logged.
         let _ = replication.await;
     })

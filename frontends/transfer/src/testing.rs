@@ -71,7 +71,7 @@ impl Devices for MemoryVolumes {
                 let size = self.0.lock().unwrap().get(&id).map(|content| content.size);
                 match size {
                     Some(size) => return Arc::new(MemoryDevice { volumes: self.clone(), id, size }) as Arc<dyn Device>,
-                    None => tokio::time::sleep(Duration::from_millis(5)).await,
+                    None => tokio::time::sleep(Duration::from_millis(250)).await,
                 }
             }
         })

@@ -1,0 +1,51 @@
+//! Answers the leader's queries of a target: a check of its access, or a listing of its backups.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pflex_backup::{Error, Result};
+use pflex_common::display::format_duration;
+use pflex_common::mdm::CallTimeouts;
+use pflex_proto::pb::{ListBackupsReply, TargetAnswer, TargetQuery, backup_workers_client::BackupWorkersClient};
+use tokio::sync::Semaphore;
+use tracing::debug;
+
+use super::Repositories;
+use crate::{context::Context, status::shortened};
+
+/// Below the 25 s for which the leader waits, so that the user learns the cause.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
+const ANSWER_TIMEOUTS: CallTimeouts = CallTimeouts { deadline: QUERY_TIMEOUT, attempt: Duration::from_secs(5) };
+
+pub(super) async fn answer(context: Context, repositories: Repositories, slots: Arc<Semaphore>, query: TargetQuery) {
+    let outcome = tokio::time::timeout(QUERY_TIMEOUT, async {
+        let _slot = slots.acquire().await;
+        execute(&repositories, &query).await
+    });
+    let outcome = outcome.await.unwrap_or_else(|_elapsed| {
+        Err(Error::transient(format!("the target did not answer within {}", format_duration(QUERY_TIMEOUT))))
+    });
+    let mut answer = TargetAnswer { sdc_id: context.sdc.0, query_id: query.id, ..TargetAnswer::default() };
+    match outcome {
+        Ok(list) => answer.list = list,
+        Err(error) => (answer.failure, answer.not_found) = (shortened(error.to_string()), error.is_not_found()),
+    }
+    let call = |connection| {
+        let answer = answer.clone();
+        async move { BackupWorkersClient::new(connection).answer_query(answer).await }
+    };
+    if let Err(error) = context.mdm.read(ANSWER_TIMEOUTS, call).await {
+        debug!(query = query.id, %error, "cannot deliver the answer to a query of a backup target");
+    }
+}
+
+async fn execute(repositories: &Repositories, query: &TargetQuery) -> Result<Option<ListBackupsReply>> {
+    let target = query.target.as_ref();
+    match &query.list {
+        Some(request) => repositories.get(target)?.list(request).await.map(Some),
+        None => {
+            repositories.forget(target);
+            repositories.get(target)?.check().await.map(|()| None)
+        }
+    }
+}
