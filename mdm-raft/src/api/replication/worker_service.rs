@@ -89,7 +89,13 @@ impl ReplicationWorkers for Api {
 
     async fn record_peer_role(&self, request: Request<pb::RecordPeerRoleRequest>) -> Reply<pb::ReplicationSide> {
         let is_primary = request.get_ref().role() == pb::ReplicationRole::Primary;
-        self.step(request.into_inner().replication, 0, Step::PeerIsPrimary(is_primary)).await
+        let call = request.into_inner().replication.unwrap_or_default();
+        // Workers repeat this call throughout a split brain, which must not fill the Raft log.
+        let known = self.show(Request::new(call.clone())).await?;
+        if is_primary && known.get_ref().split_brain {
+            return Ok(known);
+        }
+        self.step(Some(call), 0, Step::PeerIsPrimary(is_primary)).await
     }
 
     async fn begin_receive(&self, request: Request<pb::BeginReceiveRequest>) -> Reply<pb::ReplicationSide> {

@@ -9,6 +9,7 @@ mod pg;
 mod random_commands;
 mod rebuild;
 mod recovery;
+mod replication;
 mod snapshot;
 mod testing;
 mod topology;

@@ -1,0 +1,5 @@
+//! Tests of replication between two state machines.
+
+mod commands;
+mod simulation;
+mod site;
